@@ -1,7 +1,7 @@
-//! The job's user on this machine: whether the number is the same person's here, and the names that the container has for it.
+//! Checks that the job's uid belongs to the same person on this machine, and gives the user a name in the container.
 //!
-//! A container cannot ask the machine's directory (LDAP, Active Directory): the sockets of sssd, nslcd and winbind are not in it.
-//! So its `/etc/passwd` and `/etc/group` get the lines of the job's user.
+//! A container cannot ask the machine's directory (LDAP, Active Directory), because it lacks the sockets of sssd, nslcd
+//! and winbind. So it gets copies of `/etc/passwd` and `/etc/group` with the lines for the job's user added.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,21 +14,20 @@ use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::identity::Identity;
-use crate::sys::{Kind, Sys};
+use crate::sys::{FileKind, Sys};
 
 const PASSWD: &str = "/etc/passwd";
 const GROUP: &str = "/etc/group";
 
-/// Checks that the user's number is nobody else's on this machine. It may wait for a directory server.
-///
-/// # Errors
-/// The job would have another person's rights here, or the directory cannot tell.
+/// Checks that the job's uid belongs to nobody else on this machine, whose rights the job would otherwise get. Fails
+/// too if the directory cannot answer. May block while it waits for a directory server.
 pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
-    let (Identity { uid, user_name, .. }, node) = (&spec.identity, &spec.node_name);
+    let Identity { uid, user_name, .. } = &spec.identity;
+    let node = &spec.node_name;
     match local_name(*uid) {
-        Ok(Some(name)) if spec.sealed.is_some() => {
-            Err(PrepareError::node(format!("user number {uid}, of those that guests get on {node}, belongs to {name}")))
-        }
+        Ok(Some(name)) if spec.sealed.is_some() => Err(PrepareError::node(format!(
+            "user number {uid} is reserved for guests on {node}, but belongs to {name}"
+        ))),
         Ok(Some(name)) if name != *user_name => Err(PrepareError {
             kind: ExitKind::OtherUser,
             reason: format!("user number {uid} of {user_name} belongs to somebody else on {node}"),
@@ -38,80 +37,125 @@ pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
     }
 }
 
-/// The binds that give the user and the groups their names in a job without an image.
-///
-/// # Errors
-/// A file cannot be written.
+/// Returns the binds that name the user and the groups in a job without an image.
 pub fn for_host(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
-    let who = &spec.identity;
-    let has_name = who.user_name != who.uid.to_string();
-    let user = |uid| sys.passwd_line(uid).or_else(|| has_name.then(|| passwd_line(who)));
-    let group = |gid| {
-        let name = sys.group_name(gid).or_else(|| (has_name && gid == who.gid).then(|| who.user_name.clone()));
-        name.map(|name| group_line(&name, gid))
-    };
-    let gids = who.groups.iter().copied().chain([who.gid]).collect();
-    let rows: [(&str, BTreeSet<u32>, &dyn Fn(u32) -> Option<String>); 2] =
-        [(PASSWD, [who.uid].into(), &user), (GROUP, gids, &group)];
+    let user = &spec.identity;
+    let gids = user.groups.iter().copied().chain([user.gid]).collect();
+    let passwd = extend_host_file(sys, dir, spec, PASSWD, [user.uid].into(), |_| host_passwd_line(sys, user))?;
+    let group = extend_host_file(sys, dir, spec, GROUP, gids, |gid| host_group_line(sys, user, gid))?;
+    Ok(passwd.into_iter().chain(group).collect())
+}
+
+/// Copies the host's `file` with a line for each of `ids` that it lacks. Returns `None` if no copy is needed.
+fn extend_host_file(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    file: &str,
+    ids: BTreeSet<u32>,
+    line_for: impl Fn(u32) -> Option<String>,
+) -> Result<Option<Bind>, PrepareError> {
+    let path = Path::new(file);
+    if !matches!(sys.kind(path), Ok(FileKind::File)) {
+        return Ok(None);
+    }
+    let text = sys.read(path).map_err(on_node("cannot read", path))?;
+    let lines: Vec<String> = ids.into_iter().filter(|id| !has_line_for(&text, *id)).filter_map(line_for).collect();
+    // A restore needs every mount that the job had on its last node, and ignores additional ones.
+    if lines.is_empty() && spec.resume.is_none() {
+        return Ok(None);
+    }
+    bind_extended_copy(sys, dir, file, text, &lines).map(Some)
+}
+
+/// Returns false if the cluster knows the user only by number.
+fn has_name(user: &Identity) -> bool {
+    user.user_name != user.uid.to_string()
+}
+
+/// Returns the user's line from the machine's directory, or else one with the name in the cluster.
+fn host_passwd_line(sys: &dyn Sys, user: &Identity) -> Option<String> {
+    match sys.passwd_line(user.uid) {
+        Some(line) => Some(line),
+        None if has_name(user) => Some(passwd_line(user)),
+        None => None,
+    }
+}
+
+/// Returns a line with the group's name in the machine's directory. An unknown primary group is named after the user.
+fn host_group_line(sys: &dyn Sys, user: &Identity, gid: u32) -> Option<String> {
+    match sys.group_name(gid) {
+        Some(name) => Some(group_line(&name, gid)),
+        None if has_name(user) && gid == user.gid => Some(group_line(&user.user_name, gid)),
+        None => None,
+    }
+}
+
+/// A line that names the user or the primary group, with the file in which it belongs.
+struct AccountLine {
+    file: &'static str,
+    id: u32,
+    line: String,
+}
+
+fn account_lines(user: &Identity) -> [AccountLine; 2] {
+    [
+        AccountLine { file: PASSWD, id: user.uid, line: passwd_line(user) },
+        AccountLine { file: GROUP, id: user.gid, line: group_line(&user.user_name, user.gid) },
+    ]
+}
+
+/// Returns the binds that name the user and the primary group in an image, as `ssh` and `whoami` demand. A name that
+/// the image has for the number stays.
+pub fn for_image(sys: &dyn Sys, dir: &JobDir, user: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
-    for (file, ids, line) in rows.into_iter().filter(|(file, ..)| matches!(sys.kind(Path::new(file)), Ok(Kind::File))) {
-        let text = sys.read(Path::new(file)).map_err(on_node("cannot read", Path::new(file)))?;
-        let lines: Vec<String> = ids.into_iter().filter(|id| !has(&text, *id)).filter_map(line).collect();
-        // A restore needs every mount that the job had on its last node, and passes over those that it had not.
-        if !lines.is_empty() || spec.resume.is_some() {
-            binds.push(extended(sys, dir, file, text, &lines)?);
+    for AccountLine { file, id, line } in account_lines(user) {
+        let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
+        if !has_line_for(&text, id) {
+            binds.push(bind_extended_copy(sys, dir, file, text, &[line])?);
         }
     }
     Ok(binds)
 }
 
-/// The same in an image, as programs such as `ssh` and `whoami` demand.
-///
-/// # Errors
-/// A file cannot be written.
-pub fn for_image(sys: &dyn Sys, dir: &JobDir, who: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
-    let rows = [(PASSWD, who.uid, passwd_line(who)), (GROUP, who.gid, group_line(&who.user_name, who.gid))];
-    let missing = rows.into_iter().filter_map(|(file, id, line)| {
+/// Returns the binds that name the user and the primary group in a sealed job. Their lines come first, so the user
+/// keeps the name even if the image has another for that number.
+pub fn for_sealed(sys: &dyn Sys, dir: &JobDir, user: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
+    let mut binds = Vec::new();
+    for AccountLine { file, id, line } in account_lines(user) {
         let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
-        (!has(&text, id)).then(|| extended(sys, dir, file, text, &[line]))
-    });
-    missing.collect()
+        // Root's job may add users, so it keeps the image's writable file.
+        if id == 0 && user.uid == 0 {
+            continue;
+        }
+        binds.push(bind_extended_copy(sys, dir, file, [line.as_bytes(), b"\n", &text].concat(), &[])?);
+    }
+    Ok(binds)
 }
 
-/// The same in a sealed job, whose user keeps the name also where the image has another for that number.
-///
-/// # Errors
-/// A file cannot be written.
-pub fn for_sealed(sys: &dyn Sys, dir: &JobDir, who: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
-    let rows = [(PASSWD, who.uid, passwd_line(who)), (GROUP, who.gid, group_line(&who.user_name, who.gid))];
-    let named = rows.into_iter().filter_map(|(file, id, line)| {
-        let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
-        // Root's job may add users, for which the files have to be its own.
-        (id != 0 || who.uid != 0).then(|| extended(sys, dir, file, [line.as_bytes(), b"\n", &text].concat(), &[]))
-    });
-    named.collect()
-}
-
-fn passwd_line(who: &Identity) -> String {
-    format!("{}:x:{}:{}::{}:/bin/sh", field(&who.user_name), who.uid, who.gid, field(&who.home.lossy()))
+fn passwd_line(user: &Identity) -> String {
+    let name = to_field(&user.user_name);
+    let home = to_field(&user.home.lossy());
+    format!("{name}:x:{}:{}::{home}:/bin/sh", user.uid, user.gid)
 }
 
 fn group_line(name: &str, gid: u32) -> String {
-    format!("{}:x:{gid}:", field(name))
+    format!("{}:x:{gid}:", to_field(name))
 }
 
-fn field(text: &str) -> String {
-    text.replace(|sign: char| sign.is_control() || sign == ':', "")
+/// Removes the characters that could end a field or a line.
+fn to_field(text: &str) -> String {
+    text.replace(|character: char| character.is_control() || character == ':', "")
 }
 
-/// True if a line of the file is about that number.
-fn has(text: &[u8], id: u32) -> bool {
+/// Returns true if a passwd or group file has a line for `id`.
+fn has_line_for(text: &[u8], id: u32) -> bool {
     let id = id.to_string();
     String::from_utf8_lossy(text).lines().any(|line| line.split(':').nth(2) == Some(&id))
 }
 
-/// Writes a copy of the file with more lines, and returns its bind.
-fn extended(
+/// Writes `text` and `lines` into the bundle, and returns a read-only bind of that copy at `file`.
+fn bind_extended_copy(
     sys: &dyn Sys,
     dir: &JobDir,
     file: &str,
@@ -122,11 +166,12 @@ fn extended(
         text.push(b'\n');
     }
     for line in lines {
-        text.extend(line.replace(char::is_control, "").bytes().chain([b'\n']));
+        text.extend(line.replace(char::is_control, "").bytes());
+        text.push(b'\n');
     }
-    let own = dir.bundle().join(file.trim_start_matches("/etc/"));
-    sys.create(&own, &text, 0o644, None).map_err(on_node("cannot write", &own))?;
-    Ok(Bind::plain(&own, Path::new(file), true))
+    let copy = dir.bundle().join(file.trim_start_matches("/etc/"));
+    sys.create(&copy, &text, 0o644, None).map_err(on_node("cannot write", &copy))?;
+    Ok(Bind::plain(&copy, Path::new(file), true))
 }
 
 #[cfg(test)]
@@ -144,7 +189,8 @@ mod tests {
             (3_999_999_999, "alice", None),
         ] {
             let mut spec = spec();
-            (spec.identity.uid, spec.identity.user_name) = (uid, name.to_owned());
+            spec.identity.uid = uid;
+            spec.identity.user_name = name.to_owned();
             assert_eq!(check(&spec).err().map(|error| error.kind), right, "{uid} {name}");
         }
     }
@@ -152,7 +198,8 @@ mod tests {
     #[test]
     fn the_user_has_a_name_wherever_it_comes_from() {
         const LOCAL: &str = "alice:x:7001:\nlab:x:7100:";
-        // The host's files, its directory, the name in the cluster, whether the job is restored → the container's files.
+        // The host's files, its directory, the name in the cluster, whether the job is restored → the container's
+        // files.
         let rows: [(&str, &[(u32, &str)], &str, bool, &[&str]); 5] = [
             (LOCAL, &[], "alice", false, &[]),
             (LOCAL, &[], "alice", true, &["alice:x:7001:\nlab:x:7100:\n"; 2]),

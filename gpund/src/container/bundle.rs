@@ -1,7 +1,7 @@
-//! The OCI bundle's `config.json`, pure: the same input gives the same bytes.
+//! Generates the OCI bundle's `config.json`. There is no I/O: the same input results in the same bytes.
 //!
-//! It is kept small, since the runtime parses it twice and every mount costs about 0.1 ms: what the job itself needs
-//! (arguments, environment, streams) goes to `gpun-init` in the task file instead.
+//! The file is kept small, because the runtime parses it twice and each mount costs about 0.1 ms. The job's arguments,
+//! environment and streams reach `gpun-init` through the task file instead.
 
 use std::path::Path;
 
@@ -10,47 +10,90 @@ use serde_json::{Value, json};
 use super::hostroot::Bind;
 use crate::launch::spec::{LaunchSpec, Limits};
 use crate::sys::device::Device;
+use crate::sys::slot::Extent;
 
-/// The file in the bundle with options for CRIU.
+#[doc(hidden)]
+pub use self::BundleParts as Parts;
+
+/// The name of the file in the bundle that holds CRIU's options.
 pub const CRIU_OPTIONS: &str = "criu.conf";
 
-/// What the configuration needs beyond the launch itself.
+/// The content of [`CRIU_OPTIONS`].
+pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
+    // The runtime makes the new node's control group, with its limits, and starts CRIU in it. CRIU would move the job
+    // back to a group with the old node's name, which has no limits.
+    "manage-cgroups=ignore\n",
+    // The `checkpoint` module saves connections itself. A peer that connects while the job is frozen is no obstacle.
+    "tcp-close\nskip-in-flight\n",
+    // By default CRIU refuses a deleted file of more than 1 MiB, and one that has a second name, like a named
+    // semaphore.
+    "ghost-limit 1024G\nlink-remap\n",
+);
+
+/// The inputs of the configuration besides the launch itself.
 #[derive(Debug)]
-pub struct Parts<'a> {
-    /// The bundle.
+pub struct BundleParts<'a> {
+    /// The bundle's folder.
     pub folder: &'a Path,
     /// The root file system's folder on the host.
     pub rootfs: &'a Path,
-    /// Whether the root itself is read-only.
+    /// Whether the root file system itself is read-only.
     pub read_only: bool,
-    /// All binds, in order.
+    /// All binds, in the order in which they are mounted.
     pub binds: &'a [Bind],
-    /// What the job may open beside the devices of every container.
+    /// The devices that the job may open besides those of every container.
     pub devices: &'a [Device],
-    /// The host limits memory with swap.
+    /// Whether the host can limit memory and swap together.
     pub limit_swap: bool,
-    /// The host's groups are version 2; there the container sees them under `/sys/fs/cgroup` for one mount, in
-    /// version 1 it would take one for each controller.
+    /// Whether the host has cgroup v2. Only then does the container see `/sys/fs/cgroup`, because v1 would cost a mount
+    /// for each controller.
     pub cgroup_v2: bool,
-    /// Out-of-memory score of the container, when the daemon's own must not be inherited.
+    /// The container's out-of-memory score. With `None` it inherits the daemon's.
     pub oom_score_adj: Option<i32>,
 }
 
-/// A path or value cannot stand in `config.json`.
+/// A path cannot be written to `config.json`.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("the path {0} is not UTF-8, which no OCI runtime can bind; rename it")]
 pub struct NotUtf8(pub String);
 
-/// `config.json`.
-pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> {
-    let ((uid, gid), groups) = (spec.user(), &spec.identity.groups);
-    // Empty sets: with no_new_privs nothing in the container can ever hold one. Root's own jobs do with files and processes
-    // what root expects; mounting, devices, raw sockets and tracing have no place in a batch job.
+/// Returns the content of `config.json`.
+pub fn config(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<u8>, NotUtf8> {
+    let mut config = json!({
+        "ociVersion": "1.0.2",
+        "process": process(spec, parts),
+        "root": {"path": to_utf8(parts.rootfs)?, "readonly": parts.read_only},
+        "hostname": spec.node_name,
+        "mounts": mounts(parts)?,
+        "annotations": {"org.criu.config": to_utf8(&parts.folder.join(CRIU_OPTIONS))?},
+        "linux": {
+            "cgroupsPath": spec.cgroup(),
+            "resources": resources(&spec.limits, parts),
+            // There is no network namespace: a batch job uses the node's network, as in Slurm. For a sealed job, the
+            // runtime itself is started in the job's network.
+            "namespaces": [{"type": "pid"}, {"type": "mount"}, {"type": "ipc"}, {"type": "uts"}],
+            "maskedPaths": ["/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/acpi", "/proc/scsi", "/sys/firmware"],
+            "readonlyPaths": ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"],
+        },
+    });
+    if spec.identity.uid != 0 {
+        // Only the machine's root could read or write the other paths anyway.
+        config["linux"]["maskedPaths"] = json!(["/proc/keys", "/proc/timer_list"]);
+        config["linux"]["readonlyPaths"] = json!([]);
+        add_user_namespace(&mut config, spec);
+    }
+    config["linux"]["seccomp"] = seccomp(spec);
+    Ok(config.to_string().into_bytes())
+}
+
+fn process(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Value {
+    let (uid, gid) = spec.user();
+    // With empty sets and `no_new_privs`, nothing in the container can ever gain a capability.
     let held: &[&str] = if uid == 0 { &ROOT_CAPABILITIES } else { &[] };
     let mut process = json!({
-        "user": {"uid": uid, "gid": gid, "additionalGids": groups},
+        "user": {"uid": uid, "gid": gid, "additionalGids": spec.identity.groups},
         "args": ["/.gpun/init"],
-        // HOME spares the runtime a search through the container's passwd file.
+        // HOME saves the runtime a search through the container's passwd file.
         "env": ["PATH=/usr/bin:/bin", "HOME=/"],
         "cwd": "/",
         "capabilities": {"bounding": held, "effective": held, "permitted": held, "inheritable": [], "ambient": []},
@@ -59,98 +102,73 @@ pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> 
     if let Some(score) = parts.oom_score_adj {
         process["oomScoreAdj"] = score.into();
     }
-    let mut config = json!({
-        "ociVersion": "1.0.2",
-        "process": process,
-        "root": {"path": text(parts.rootfs)?, "readonly": parts.read_only},
-        "hostname": spec.node_name,
-        "mounts": mounts(parts)?,
-        "annotations": {"org.criu.config": text(&parts.folder.join(CRIU_OPTIONS))?},
-        "linux": {
-            "cgroupsPath": spec.cgroup(),
-            "resources": resources(&spec.limits, parts),
-            // No network namespace: a batch job uses the node's network, as in Slurm. For a sealed one the runtime is started in its own.
-            "namespaces": [{"type": "pid"}, {"type": "mount"}, {"type": "ipc"}, {"type": "uts"}],
-            "maskedPaths": ["/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/acpi", "/proc/scsi", "/sys/firmware"],
-            "readonlyPaths": ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"],
-        },
-    });
-    if spec.identity.uid != 0 {
-        // Who is not the machine's root can neither read nor write these anyway.
-        config["linux"]["maskedPaths"] = json!(["/proc/keys", "/proc/timer_list"]);
-        config["linux"]["readonlyPaths"] = json!([]);
-        isolate(&mut config, spec);
-    }
-    config["linux"]["seccomp"] = seccomp(spec.moves.by_itself || spec.moves.nodes > 1);
-    Ok(config.to_string().into_bytes())
+    process
 }
 
-/// The text of [`CRIU_OPTIONS`].
-pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
-    // The runtime makes the new node's control group, with its limits, and starts CRIU in it. CRIU would move the job back to a group
-    // of the old node's name, which has no limits.
-    "manage-cgroups=ignore\n",
-    // Connections are saved by `leave::connections`. Somebody outside who calls while the job is frozen is no obstacle.
-    "tcp-close\nskip-in-flight\n",
-    // CRIU saves no deleted file of more than 1 MiB by itself, and none that has a second name, as a named semaphore has.
-    "ghost-limit 1024G\nlink-remap\n",
-);
-
-/// A user namespace in which everybody is who they are outside, unless the job is sealed. It is one more wall; a checkpoint needs it where root is not
-/// almighty; and in it the kernel counts the job's processes by themselves. That count is looked at before the work of a fork is
-/// done, that of the control group after it: a thousand processes that fork in vain would else keep the kernel's locks busy, and
-/// every other process that starts would wait for seconds.
-fn isolate(config: &mut Value, spec: &LaunchSpec) {
-    let maps = spec.slot().map_or_else(|| [(); 2].map(|()| vec![(0, 0, u32::MAX)]), |slot| slot.maps());
-    let extent = |(inside, outside, size)| json!({"containerID": inside, "hostID": outside, "size": size});
-    let [users, groups] = maps.map(|map| map.into_iter().map(extent).collect::<Value>());
-    if let Some(kinds) = config["linux"]["namespaces"].as_array_mut() {
-        kinds.push(json!({"type": "user"}));
+/// Adds a user namespace. It maps every id to itself, unless the job is sealed.
+///
+/// The namespace is one more barrier, and a checkpoint needs it on machines where root's rights are restricted. It also
+/// makes the kernel count the job's processes separately for `RLIMIT_NPROC`. That limit is checked before the work of a
+/// fork, and the control group's only afterwards. Without it, a thousand processes that fork in vain would keep the
+/// kernel's locks busy, and every other process would need seconds to start.
+fn add_user_namespace(config: &mut Value, spec: &LaunchSpec) {
+    const SAME_IDS: Extent = (0, 0, u32::MAX);
+    let [users, groups] = match spec.slot() {
+        Some(slot) => slot.maps(),
+        None => [vec![SAME_IDS], vec![SAME_IDS]],
+    };
+    if let Some(namespaces) = config["linux"]["namespaces"].as_array_mut() {
+        namespaces.push(json!({"type": "user"}));
     }
-    config["linux"]["uidMappings"] = users;
-    config["linux"]["gidMappings"] = groups;
+    config["linux"]["uidMappings"] = id_mappings(&users);
+    config["linux"]["gidMappings"] = id_mappings(&groups);
     if let Some(max) = spec.limits.pids_max {
         config["process"]["rlimits"] = json!([{"type": "RLIMIT_NPROC", "soft": max, "hard": max}]);
     }
 }
 
-fn mounts(parts: &Parts<'_>) -> Result<Vec<Value>, NotUtf8> {
+fn id_mappings(map: &[Extent]) -> Value {
+    map.iter().map(|(inside, outside, size)| json!({"containerID": inside, "hostID": outside, "size": size})).collect()
+}
+
+fn mounts(parts: &BundleParts<'_>) -> Result<Vec<Value>, NotUtf8> {
     let mut mounts = vec![
         json!({"destination": "/proc", "type": "proc", "source": "proc", "options": ["nosuid", "noexec", "nodev"]}),
         json!({"destination": "/dev", "type": "tmpfs", "source": "tmpfs",
                "options": ["nosuid", "strictatime", "mode=755", "size=64k"]}),
         json!({"destination": "/dev/pts", "type": "devpts", "source": "devpts",
                "options": ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"]}),
-        // As large as the host's: the job's memory limit counts it.
+        // `/dev/shm` has no size limit of its own, because the job's memory limit counts it.
         json!({"destination": "/dev/shm", "type": "tmpfs", "source": "shm",
                "options": ["nosuid", "noexec", "nodev", "mode=1777"]}),
     ];
-    // The first bind is `/sys`.
+    // `/sys` is not listed above, because it is the first bind.
     for bind in parts.binds {
-        // systemd shares all mounts, so a bind is a slave of the host's. CRIU cannot restore several slaves of one mount.
+        // systemd shares all mounts, so a bind is a slave of the host's. CRIU cannot restore several slaves of one
+        // mount.
         let options = if bind.recursive { ["rbind", "rslave"] } else { ["bind", "private"] };
-        let mount = json!({"destination": text(&bind.target)?, "type": "bind", "source": text(&bind.source)?,
+        let mount = json!({"destination": to_utf8(&bind.target)?, "type": "bind", "source": to_utf8(&bind.source)?,
                            "options": options});
-        // A `/dev` of the node's takes the place of the runtime's, below `pts` and `shm`.
-        match mounts.iter_mut().find(|own| own["type"] == "tmpfs" && own["destination"] == mount["destination"]) {
-            Some(own) => *own = mount,
+        // A bind of `/dev` replaces the tmpfs at its position, so that `pts` and `shm` are still mounted on top of it.
+        match mounts.iter_mut().find(|old| old["type"] == "tmpfs" && old["destination"] == mount["destination"]) {
+            Some(tmpfs) => *tmpfs = mount,
             None => mounts.push(mount),
         }
     }
     if parts.cgroup_v2 {
-        // Not of type `cgroup`: in a user namespace runc binds it all the same, without telling CRIU, and outside of one a new
-        // mount resets the options of the whole machine's.
+        // The type `cgroup` does not work. In a user namespace runc binds the folder anyway, without telling CRIU.
+        // Outside of one, a new mount resets the options of the whole machine's hierarchy.
         mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "bind", "source": "/sys/fs/cgroup",
                            "options": ["bind", "private", "nosuid", "noexec", "nodev", "ro"]}));
     }
     Ok(mounts)
 }
 
-/// The least memory limit of a container. runc 1.1.5 itself takes 1.5 to 2 MiB in it before the job starts, and more on
-/// machines with many CPUs; this is Slurm's own least limit (`MinRAMSpace`).
+/// The lowest memory limit of a container, which is also Slurm's (`MinRAMSpace`). runc 1.1.5 itself uses 1.5 to 2 MiB
+/// of the limit before the job starts, and more on machines with many CPUs.
 const MEMORY_MIN_MIB: u64 = 30;
 
-/// The limit of a container whose job has so many MiB.
+/// Returns the container's memory limit in bytes, for a job that has `mib` MiB.
 pub(crate) fn memory_bytes(mib: u64) -> u64 {
     mib.max(MEMORY_MIN_MIB).saturating_mul(1 << 20)
 }
@@ -159,18 +177,19 @@ fn device_type(device: &Device) -> &'static str {
     if device.is_block { "b" } else { "c" }
 }
 
-fn resources(limits: &Limits, parts: &Parts<'_>) -> Value {
-    // The runtime itself allows null, zero, full, random, urandom, tty, ptmx and pts beside what is allowed here.
-    let nothing = json!({"allow": false, "access": "rwm"});
-    let given = parts.devices.iter().map(|device| {
-        json!({"allow": true, "type": device_type(device), "major": device.major, "minor": device.minor, "access": "rw"})
-    });
-    let mut resources = json!({"devices": std::iter::once(nothing).chain(given).collect::<Vec<_>>()});
+fn resources(limits: &Limits, parts: &BundleParts<'_>) -> Value {
+    // The runtime also allows null, zero, full, random, urandom, tty, ptmx and pts.
+    let mut device_rules = vec![json!({"allow": false, "access": "rwm"})];
+    for device in parts.devices {
+        device_rules.push(json!({"allow": true, "type": device_type(device), "major": device.major,
+                                 "minor": device.minor, "access": "rw"}));
+    }
+    let mut resources = json!({"devices": device_rules});
     if let Some(mib) = limits.memory_mib {
         let bytes = i64::try_from(memory_bytes(mib)).unwrap_or(i64::MAX);
         resources["memory"] = json!({"limit": bytes});
         if parts.limit_swap {
-            // Memory and swap together: no swap beyond the limit.
+            // The value limits memory and swap together, so swapping gains the job nothing.
             resources["memory"]["swap"] = bytes.into();
         }
     }
@@ -191,7 +210,8 @@ fn resources(limits: &Limits, parts: &Parts<'_>) -> Value {
     resources
 }
 
-/// What a job that root submitted may do beyond its files: those of other users, and becoming one.
+/// The capabilities of root's jobs: they may handle other users' files and processes, and become another user.
+/// Mounting, devices, raw sockets and tracing have no place in a batch job.
 const ROOT_CAPABILITIES: [&str; 9] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -204,10 +224,9 @@ const ROOT_CAPABILITIES: [&str; 9] = [
     "CAP_SETUID",
 ];
 
-/// Denied with EPERM: what no capability guards fully and no batch job needs. Keyrings are not kept apart by namespaces;
-/// the others are favourite ways into a kernel. CRIU cannot save an io_uring, so a job that may be saved is told that the kernel has
-/// none, and its libraries do without.
-fn seccomp(is_never_saved: bool) -> Value {
+/// Returns a filter that denies, with `EPERM`, calls that no capability guards fully and no batch job needs. Namespaces
+/// do not separate keyrings, and the other calls are favourite ways to attack a kernel.
+fn seccomp(spec: &LaunchSpec) -> Value {
     // A call of an architecture that is not listed kills the process.
     let architectures: &[&str] = match std::env::consts::ARCH {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
@@ -223,13 +242,16 @@ fn seccomp(is_never_saved: bool) -> Value {
             "action": "SCMP_ACT_ERRNO",
         }],
     });
-    if let Some(calls) = filter["syscalls"].as_array_mut().filter(|_| !is_never_saved) {
+    // CRIU cannot save an io_uring. A job that may be saved is told that the kernel has none, so its libraries do
+    // without.
+    let is_never_saved = spec.moves.by_itself || spec.moves.nodes > 1;
+    if !is_never_saved && let Some(calls) = filter["syscalls"].as_array_mut() {
         calls.push(json!({"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
     }
     filter
 }
 
-fn text(path: &Path) -> Result<&str, NotUtf8> {
+fn to_utf8(path: &Path) -> Result<&str, NotUtf8> {
     path.to_str().ok_or_else(|| NotUtf8(path.display().to_string()))
 }
 
@@ -241,12 +263,12 @@ pub(crate) mod tests {
 
     pub fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
         let rootfs = Path::new("/share/roots/x");
-        let parts = Parts { binds, limit_swap, cgroup_v2, ..parts(rootfs) };
+        let parts = BundleParts { binds, limit_swap, cgroup_v2, ..parts(rootfs) };
         serde_json::from_slice(&config(spec, &parts).unwrap()).unwrap()
     }
 
-    fn parts(rootfs: &Path) -> Parts<'_> {
-        Parts {
+    fn parts(rootfs: &Path) -> BundleParts<'_> {
+        BundleParts {
             folder: Path::new("/bundle"),
             rootfs,
             read_only: true,
@@ -317,7 +339,7 @@ pub(crate) mod tests {
         ];
         for (limits, swap, mut expected) in rows {
             expected["devices"] = json!([{"allow": false, "access": "rwm"}]);
-            let parts = Parts { limit_swap: swap, ..parts(Path::new("/")) };
+            let parts = BundleParts { limit_swap: swap, ..parts(Path::new("/")) };
             assert_eq!(resources(&limits, &parts), expected);
         }
     }
@@ -326,7 +348,7 @@ pub(crate) mod tests {
     fn a_job_may_open_its_own_devices_and_no_others() {
         let device = |path: &str, is_block, minor| Device { path: path.into(), is_block, major: 10, minor };
         let devices = [device("/dev/fuse", false, 229), device("/dev/x/disk", true, 1)];
-        let parts = Parts { devices: &devices, ..parts(Path::new("/")) };
+        let parts = BundleParts { devices: &devices, ..parts(Path::new("/")) };
         let config: Value = serde_json::from_slice(&config(&spec(), &parts).unwrap()).unwrap();
         let rules = json!([
             {"allow": false, "access": "rwm"},
@@ -350,7 +372,7 @@ pub(crate) mod tests {
         use std::os::unix::ffi::OsStrExt;
         let source = Path::new(std::ffi::OsStr::from_bytes(b"/\xff"));
         let odd = Bind::plain(source, Path::new("/t"), false);
-        let parts = Parts { binds: &[odd], ..parts(Path::new("/")) };
+        let parts = BundleParts { binds: &[odd], ..parts(Path::new("/")) };
         assert!(super::config(&spec(), &parts).unwrap_err().to_string().contains("not UTF-8"));
     }
 }

@@ -1,5 +1,6 @@
-//! Device files of jobs. Which ones there are is said by the node alone, never by a controller; here they become the numbers by
-//! which the kernel knows them, and with which the container is allowed to open them.
+//! Looks up the major and minor numbers of a job's device files, by which the container is allowed to open them.
+//!
+//! Only the node decides which devices there are, never a controller.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,35 +10,41 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::device::Device;
 
-/// What CUDA opens beside the GPUs. None of them gives access to a GPU by itself.
+/// The devices that CUDA opens besides the GPUs. None of them grants access to a GPU by itself.
 const NVIDIA_CONTROL: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 
-/// The devices for a job with these files: for NVIDIA's GPUs also the control devices that are there.
-///
-/// # Errors
-/// A file is missing, so that the job has to run elsewhere.
+/// Looks up these device files. If one is an NVIDIA GPU, adds the control devices that exist. A missing file is the
+/// node's fault, so the job can run elsewhere.
 pub fn of_job(sys: &dyn Sys, files: &[PathBuf]) -> Result<Vec<Device>, PrepareError> {
-    let find = |path: &PathBuf| {
-        let problem = |error| PrepareError::node(format!("cannot give the job {}: {error}", path.display()));
-        sys.device(path).map_err(problem)
-    };
-    let mut devices = files.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    let mut devices = Vec::new();
+    for path in files {
+        match sys.device(path) {
+            Ok(device) => devices.push(device),
+            Err(error) => return Err(PrepareError::node(format!("cannot give the job {}: {error}", path.display()))),
+        }
+    }
     if files.iter().any(|path| is_nvidia_gpu(path)) {
-        let control = NVIDIA_CONTROL.iter().map(Path::new).filter(|path| !files.iter().any(|file| file == path));
-        devices.extend(control.filter_map(|path| sys.device(path).ok()));
+        for control in NVIDIA_CONTROL.map(Path::new) {
+            if !files.iter().any(|file| file == control) {
+                devices.extend(sys.device(control).ok());
+            }
+        }
     }
     Ok(devices)
 }
 
-/// All devices of a launch: those of its GPUs that were found, and those that are only named.
+/// Returns each device of a launch once: those of its discovered GPUs, and those that it names only by path.
 pub(crate) fn of_launch(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Device>, PrepareError> {
-    let mut all: Vec<Device> =
-        spec.gpus.iter().flat_map(|given| &given.found.units).flat_map(|unit| unit.devices.clone()).collect();
-    let named = spec.limits.devices.iter().filter(|path| all.iter().all(|device| device.path != **path));
-    all.extend(of_job(sys, &named.cloned().collect::<Vec<_>>())?);
+    let mut devices = Vec::new();
+    for unit in spec.gpus.iter().flat_map(|gpus| &gpus.found.units) {
+        devices.extend_from_slice(&unit.devices);
+    }
+    let mut only_named = spec.limits.devices.clone();
+    only_named.retain(|path| devices.iter().all(|device| device.path != *path));
+    devices.extend(of_job(sys, &only_named)?);
     let mut seen = BTreeSet::new();
-    all.retain(|device| seen.insert(device.path.clone()));
-    Ok(all)
+    devices.retain(|device| seen.insert(device.path.clone()));
+    Ok(devices)
 }
 
 fn is_nvidia_gpu(path: &Path) -> bool {

@@ -1,5 +1,7 @@
-//! A session's own folders for editors. An editor notes its server's process number and port in the home, which all jobs of a user
-//! share: a window for one job would find the server of another.
+//! Gives a session private folders for the servers of remote editors.
+//!
+//! An editor records its server's pid and port in the home, which all jobs of a user share. Without private folders, a
+//! window for one job would connect to the server of another.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,42 +13,50 @@ use super::hostroot::Bind;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::identity::Identity;
 use crate::sys::{Sys, as_user, ensure_dir};
 
-/// In the job's folder.
+/// The subfolder of a job's folder that holds the editors' folders.
 pub(crate) const FOLDER: &str = "editors";
 
-/// Makes the folders, unless a checkpoint has brought them, and gives their binds. Where the user cannot make the mount point in the
-/// home, an editor could not install itself either.
+/// Makes the editors' folders, unless a checkpoint has brought them, and returns their binds. An editor is skipped if
+/// the user cannot make its mount point in the home, because it could not install itself there either.
 pub(super) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
-    let (folder, who) = (dir.path().join(FOLDER), &spec.identity);
-    let is_restored = spec.resume.is_some();
+    let user = &spec.identity;
+    let home = user.home.as_path();
     let mut binds = Vec::new();
-    for name in EDITORS.into_iter().filter(|_| spec.moves.session && who.home.as_path().parent().is_some()) {
-        let (own, target) = (folder.join(name), who.home.as_path().join(name));
-        let make = || Ok(target.is_dir() || fs::create_dir(&target).is_ok());
-        // A restored job has the mounts that it had.
-        if if is_restored {
-            sys.kind(&own).is_ok()
-        } else {
-            as_user(who.uid, who.gid, &who.groups, make).unwrap_or(false)
-        } {
-            let made = ensure_dir(sys, &folder, 0o755, None)
-                .and_then(|()| ensure_dir(sys, &own, 0o700, Some((who.uid, who.gid))));
-            made.map_err(on_node("cannot make", &own))?;
-            binds.push(Bind::plain(&own, &target, false));
+    if !spec.moves.session || home.parent().is_none() {
+        return Ok(binds);
+    }
+    let folder = dir.path().join(FOLDER);
+    for name in EDITORS {
+        let source = folder.join(name);
+        let target = home.join(name);
+        // A restored job must get the same mounts that it had before.
+        let is_wanted =
+            if spec.resume.is_some() { sys.kind(&source).is_ok() } else { ensure_mount_point(&target, user) };
+        if !is_wanted {
+            continue;
         }
+        ensure_dir(sys, &folder, 0o755, None).map_err(on_node("cannot make", &source))?;
+        ensure_dir(sys, &source, 0o700, Some((user.uid, user.gid))).map_err(on_node("cannot make", &source))?;
+        binds.push(Bind::plain(&source, &target, false));
     }
     Ok(binds)
 }
 
-/// True if a mount's source is one of these folders, wherever the supervisor has mounted it.
+/// Makes the folder `target` as the user unless it exists. Returns false if that fails.
+fn ensure_mount_point(target: &Path, user: &Identity) -> bool {
+    as_user(user.uid, user.gid, &user.groups, || Ok(target.is_dir() || fs::create_dir(target).is_ok())).unwrap_or(false)
+}
+
+/// Returns true if a mount's source is one of the editors' folders, wherever the supervisor has staged it.
 pub(crate) fn is_one(dir: &JobDir, source: &Path) -> bool {
     EDITORS.into_iter().any(|name| is_same(&dir.path().join(FOLDER).join(name), source))
 }
 
-/// True if both paths lead to one file. The second is looked at only if the first is there.
+/// Returns true if both paths lead to the same file. `other` is examined only if `own` exists.
 pub(crate) fn is_same(own: &Path, other: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
-    identity(own).is_some_and(|own| identity(other) == Some(own))
+    let Ok(own) = fs::metadata(own) else { return false };
+    fs::metadata(other).is_ok_and(|other| other.dev() == own.dev() && other.ino() == own.ino())
 }

@@ -1,7 +1,7 @@
-//! The static `gpun-init` that this build carries.
+//! Installs the static `gpun-init` that is embedded in this build.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -11,16 +11,16 @@ use crate::sys::text::to_hex;
 
 static INIT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gpun-init"));
 
-/// Users may start it and not read it: so the kernel lets none of them trace process 1 of a job or write to its memory. What
-/// the node finds by way of that process, such as the container's root folder, is not the job's to change.
+/// Users may execute the program but not read it. The kernel then lets none of them trace a job's process 1 or write to
+/// its memory, so a job cannot change what the node finds through that process, such as the container's root folder.
 const MODE: u32 = 0o111;
 
-/// Writes `gpun-init` into `dir` under a name made from its content, unless it is there, and gives the path. Jobs that
-/// run on another version of gpund keep theirs.
+/// Writes `gpun-init` into `dir` unless it is there already, and returns its path. The name is derived from the
+/// content, so jobs that another version of gpund has started keep theirs.
 pub fn install_init(dir: &Path) -> io::Result<PathBuf> {
     let path = dir.join(format!("gpun-init-{}", &to_hex(&Sha256::digest(INIT))[..16]));
     if fs::read(&path).is_ok_and(|found| found == INIT) {
-        // An earlier version left it readable.
+        // An earlier version of gpund may have installed it readable.
         fs::set_permissions(&path, fs::Permissions::from_mode(MODE))?;
         return Ok(path);
     }
@@ -39,7 +39,8 @@ mod tests {
     fn program_headers(elf: &[u8]) -> Vec<u32> {
         assert!(elf.starts_with(b"\x7fELF\x02\x01"), "64-bit little-endian ELF");
         let start = u64::from_le_bytes(elf[0x20..0x28].try_into().unwrap()) as usize;
-        let (size, count) = (usize::from(elf[0x36]), usize::from(elf[0x38]));
+        let size = usize::from(elf[0x36]);
+        let count = usize::from(elf[0x38]);
         assert!(count > 0);
         (0..count).map(|i| u32::from_le_bytes(elf[start + i * size..][..4].try_into().unwrap())).collect()
     }

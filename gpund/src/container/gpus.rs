@@ -1,8 +1,7 @@
-//! What a job's container gets for its GPUs beside the device files: the driver's libraries.
+//! Provides a container with the libraries of its GPUs' driver. The device files are in [`super::device`].
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
@@ -13,75 +12,96 @@ use crate::sys::cuda::library_folders;
 use crate::sys::text::RawText;
 use crate::sys::{gone_is_fine, raw, tree};
 
-/// Where NVIDIA's images expect the driver.
-const IN_IMAGES: &str = "/usr/local/nvidia";
+/// The folder in which NVIDIA's images expect the driver.
+const DRIVER_IN_IMAGE: &str = "/usr/local/nvidia";
 
-/// Where a job without an image finds a driver that is not installed on the machine's own root.
-const BESIDE_HOST: &str = "/run/gpunion-driver";
+/// The folder in which a job without an image finds a driver that is not installed under the machine's own `/`.
+const DRIVER_WITHOUT_IMAGE: &str = "/run/gpunion-driver";
 
-/// The bind of the driver's folder; `None` if the job has the driver already, or no GPU.
-pub(crate) fn bind(spec: &LaunchSpec) -> io::Result<Option<Bind>> {
-    let Some(found) = spec.equipped().map(|given| &given.found) else { return Ok(None) };
+/// Returns the bind of the driver's folder, or `None` if the job has no GPU or sees the driver already.
+pub(crate) fn bind_driver(spec: &LaunchSpec) -> io::Result<Option<Bind>> {
+    let Some(gpus) = spec.equipped() else { return Ok(None) };
     let target = match spec.root {
-        Root::Image(_) => IN_IMAGES,
-        Root::Host { .. } if found.root == Path::new("/") => return Ok(None),
-        Root::Host { .. } => BESIDE_HOST,
+        Root::Image(_) => DRIVER_IN_IMAGE,
+        Root::Host { .. } if gpus.found.root == Path::new("/") => return Ok(None),
+        Root::Host { .. } => DRIVER_WITHOUT_IMAGE,
     };
-    Ok(Some(Bind::plain(&gather(found, &spec.share.join("drivers"))?, Path::new(target), true)))
+    let source = ensure_driver_folder(&gpus.found, &spec.share.join("drivers"))?;
+    Ok(Some(Bind::plain(&source, Path::new(target), true)))
 }
 
-/// Has the job's programs find what [`bind`] gave.
-pub(crate) fn announce(bind: &Bind, env: &mut Vec<RawText>, image: Option<&Path>) -> io::Result<()> {
-    for (name, folder) in [("LD_LIBRARY_PATH=", "lib64"), ("PATH=", "bin")] {
-        let folder = bind.target.join(folder).display().to_string();
-        match env.iter_mut().find(|entry| entry.0.starts_with(name.as_bytes())) {
-            // An empty element would be the working folder.
-            Some(entry) if entry.0.len() == name.len() => entry.0.extend(folder.bytes()),
+/// Makes the job's programs find the driver that [`bind_driver`] provides: through the environment, and through links
+/// in the mounted `image` for programs that clear their environment.
+pub(crate) fn expose_driver(driver: &Bind, env: &mut Vec<RawText>, image: Option<&Path>) -> io::Result<()> {
+    for (prefix, folder) in [("LD_LIBRARY_PATH=", "lib64"), ("PATH=", "bin")] {
+        let folder = driver.target.join(folder).display().to_string();
+        match env.iter_mut().find(|entry| entry.0.starts_with(prefix.as_bytes())) {
+            // A leading colon would add the working directory to the search path.
+            Some(entry) if entry.0.len() == prefix.len() => entry.0.extend(folder.bytes()),
             Some(entry) => entry.0.extend(format!(":{folder}").bytes()),
-            // Without any `PATH` a shell has one of its own.
-            None if name == "PATH=" => {}
-            None => env.push(format!("{name}{folder}").into()),
+            // A shell uses its default `PATH` only if the variable is unset.
+            None if prefix == "PATH=" => {}
+            None => env.push(format!("{prefix}{folder}").into()),
         }
     }
-    // For programs that clear their environment. No link of the image leads out of it, and none of its programs runs.
-    let open = |folder: &String| {
-        raw::open_in_root(image?, Path::new(folder)).ok().filter(|at| at.metadata().is_ok_and(|meta| meta.is_dir()))
-    };
-    let Some(folder) = library_folders().iter().find_map(open) else { return Ok(()) };
-    for entry in fs::read_dir(bind.source.join("lib64"))? {
+    match image {
+        Some(image) => link_libraries(driver, image),
+        None => Ok(()),
+    }
+}
+
+/// Links the driver's libraries into the image's first library folder. The image is untrusted: its links cannot lead
+/// out of it here, and none of its programs runs.
+fn link_libraries(driver: &Bind, image: &Path) -> io::Result<()> {
+    let Some(folder) = library_folders().iter().find_map(|folder| open_folder_in(image, folder)) else { return Ok(()) };
+    for entry in fs::read_dir(driver.source.join("lib64"))? {
         let name = entry?.file_name();
-        let at = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(&name);
-        // A folder of that name is the image's fault, and costs only this link.
-        if gone_is_fine(fs::remove_file(&at)).is_ok() {
-            symlink(bind.target.join("lib64").join(name), at)?;
+        let link = raw::descriptor_path(&folder).join(&name);
+        // If the image has a folder of that name, only this link is missing.
+        if gone_is_fine(fs::remove_file(&link)).is_ok() {
+            symlink(driver.target.join("lib64").join(name), link)?;
         }
     }
     Ok(())
 }
 
-/// The folder with the files of one version of the driver, made at its first use. It is empty for AMD's GPUs: ROCm is the image's.
-fn gather(found: &Found, drivers: &Path) -> io::Result<PathBuf> {
+fn open_folder_in(image: &Path, folder: &str) -> Option<File> {
+    let opened = raw::open_in_root(image, Path::new(folder)).ok()?;
+    opened.metadata().ok()?.is_dir().then_some(opened)
+}
+
+/// Returns the folder in `drivers` with the files of the GPUs' driver version, and makes it at its first use. It has no
+/// files for AMD's GPUs, because ROCm comes with the image.
+fn ensure_driver_folder(found: &Found, drivers: &Path) -> io::Result<PathBuf> {
     let version = found.units.iter().find(|unit| unit.sort != Sort::Amd).map(|unit| unit.chip.driver.as_str());
     let folder = drivers.join(version.unwrap_or("none"));
-    let make = |folder: &Path| DirBuilder::new().recursive(true).mode(0o755).create(folder);
-    make(drivers)?;
-    let one_at_a_time = fs::File::open(drivers)?;
-    one_at_a_time.lock()?;
+    make_folders(drivers)?;
+    // Only one supervisor at a time builds a folder.
+    let lock = File::open(drivers)?;
+    lock.lock()?;
     if folder.exists() {
         return Ok(folder);
     }
-    let new = drivers.join("new");
-    tree::remove(&new)?;
-    make(&new.join("lib64")).and_then(|()| make(&new.join("bin")))?;
-    if let Some((version, from)) = version.zip(found.libraries.as_ref()) {
-        copy_libraries(from, version, &new.join("lib64"))?;
-        gone_is_fine(fs::copy(found.root.join("usr/bin/nvidia-smi"), new.join("bin/nvidia-smi")).map(drop))?;
+    let unfinished = drivers.join("new");
+    tree::remove(&unfinished)?;
+    make_folders(&unfinished.join("lib64"))?;
+    make_folders(&unfinished.join("bin"))?;
+    if let Some(version) = version
+        && let Some(libraries) = &found.libraries
+    {
+        copy_libraries(libraries, version, &unfinished.join("lib64"))?;
+        gone_is_fine(fs::copy(found.root.join("usr/bin/nvidia-smi"), unfinished.join("bin/nvidia-smi")).map(drop))?;
     }
-    nix::unistd::syncfs(&one_at_a_time)?;
-    fs::rename(&new, &folder).map(|()| folder)
+    nix::unistd::syncfs(&lock)?;
+    fs::rename(&unfinished, &folder)?;
+    Ok(folder)
 }
 
-/// Copies the libraries of that version with the links that lead to them, which have their SONAMEs.
+fn make_folders(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o755).create(path)
+}
+
+/// Copies the libraries of this driver version, together with the links that give them their SONAMEs.
 fn copy_libraries(from: &Path, version: &str, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -99,13 +119,15 @@ fn copy_libraries(from: &Path, version: &str, to: &Path) -> io::Result<()> {
     }
     let cuda = format!("libcuda.so.{version}");
     if !to.join(&cuda).exists() {
-        return Err(io::Error::other(format!(
-            "{} has no {cuda}; after an update of the driver, reboot",
-            from.display()
-        )));
+        let message = format!("{} has no {cuda}; after an update of the driver, reboot", from.display());
+        return Err(io::Error::other(message));
     }
-    let mut missing = ["libcuda.so.1", "libcuda.so"].into_iter().filter(|name| !to.join(name).exists());
-    missing.try_for_each(|name| symlink(&cuda, to.join(name)))
+    for name in ["libcuda.so.1", "libcuda.so"] {
+        if !to.join(name).exists() {
+            symlink(&cuda, to.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -130,7 +152,7 @@ mod tests {
         assert!(copy_libraries(&host, "610.3", &driver.join("lib64")).unwrap_err().to_string().contains("reboot"));
         copy_libraries(&host, "595.1", &driver.join("lib64")).unwrap();
         let mut env = vec!["PATH=/bin".into(), "LD_LIBRARY_PATH=".into()];
-        announce(&Bind::plain(&driver, Path::new(IN_IMAGES), true), &mut env, Some(&image)).unwrap();
+        expose_driver(&Bind::plain(&driver, Path::new(DRIVER_IN_IMAGE), true), &mut env, Some(&image)).unwrap();
         assert_eq!(
             env,
             ["PATH=/bin:/usr/local/nvidia/bin", "LD_LIBRARY_PATH=/usr/local/nvidia/lib64"].map(RawText::from)

@@ -1,10 +1,12 @@
 //! Keeps the processes that work for jobs outside their containers under the owner's caps.
 //!
-//! These *helpers* cannot be in a job's control group: a checkpoint would freeze them, and the job's end or its lack of memory would
-//! kill them. So a node has two groups for them beside those of its jobs, and its daemon keeps their limits up to date.
+//! These *helpers* cannot be in a job's control group: a checkpoint would freeze them, and the job's end or its lack of
+//! memory would kill them. So a node has two groups for them beside those of its jobs, and its daemon keeps their
+//! limits up to date.
 //!
-//! Both groups run on the lent CPUs. [`HelperGroup::Small`] also shares the memory that the jobs leave of the cap. The node's group
-//! as a whole has no memory limit, because the kernel would then kill jobs that a lowered cap only sends away.
+//! Both groups run on the lent CPUs. [`HelperGroup::Small`] also shares the memory that the jobs leave of the cap. The
+//! node's group as a whole has no memory limit, because the kernel would then kill jobs that a lowered cap only sends
+//! away.
 
 use std::fs::File;
 use std::io;
@@ -24,15 +26,16 @@ use crate::sys::{Linux, Sys, ensure_dirs, probe, raw};
 const MEMORY_MIN_MIB: u64 = 128;
 const MEMORY_MIN_PER_JOB_MIB: u64 = 64;
 
-/// Version 1 refuses a limit below what a group uses at that moment.
+/// The pause after a failed update. cgroup v1 refuses a memory limit below what the group uses at that moment.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// One of a node's two control groups for helpers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HelperGroup {
-    /// For pasta, and the processes that send output and files.
+    /// Holds pasta and the processes that send output and files.
     Small,
-    /// Has no memory limit. It is for work before and after a job, while the job's own memory is unused, and for a transfer that the
-    /// kernel has killed in the small group.
+    /// Has no memory limit. Holds work before and after a job, while the job's own memory is unused, and a transfer
+    /// that the kernel has killed in the small group.
     Large,
 }
 
@@ -76,9 +79,10 @@ impl HelperGroup {
         folders.iter().map(|folder| File::options().write(true).open(folder.join("cgroup.procs"))).collect()
     }
 
-    /// Starts the command's child in the group, so that all its memory counts there. Call it before the command drops root's rights.
+    /// Starts the command's child in the group, so that all its memory counts there. Call it before the command drops
+    /// root's rights.
     pub(crate) fn place(self, command: &mut Command, cgroup_parent: &str) -> io::Result<()> {
-        let lists = self.open_member_lists(cgroup_parent).map_err(|error| self.explain(cgroup_parent, &error))?;
+        let lists = self.open_member_lists(cgroup_parent).map_err(|error| self.add_context(cgroup_parent, &error))?;
         raw::start_in_cgroups(command, lists);
         Ok(())
     }
@@ -87,15 +91,15 @@ impl HelperGroup {
     pub fn join(self, dir: &JobDir) -> io::Result<()> {
         let cgroup_parent = dir.read_launch()?.cgroup_parent;
         let joined = self.open_member_lists(&cgroup_parent).and_then(|lists| raw::join_cgroups(&lists));
-        joined.map_err(|error| self.explain(&cgroup_parent, &error))
+        joined.map_err(|error| self.add_context(&cgroup_parent, &error))
     }
 
-    fn explain(self, cgroup_parent: &str, error: &io::Error) -> io::Error {
+    fn add_context(self, cgroup_parent: &str, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("cannot use the control group {}: {error}", self.path(cgroup_parent)))
     }
 }
 
-/// `None` means unlimited.
+/// The limits of the helpers' groups. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HelperLimits {
     /// Jobs get the CPUs with the lowest numbers, and helpers share those.
@@ -104,11 +108,11 @@ pub(crate) struct HelperLimits {
 }
 
 impl HelperLimits {
-    /// Returns the limits under the owner's caps, beside jobs with these amounts of memory.
+    /// Returns the limits under the owner's caps, on a node whose jobs have these amounts of memory.
     pub(crate) fn new(cpu_cap: Option<u32>, memory_cap: Option<MemoryMib>, jobs: &[MemoryMib]) -> Self {
-        let given = jobs.iter().fold(0_u64, |sum, job| sum.saturating_add(job.0));
-        let least = MEMORY_MIN_MIB + MEMORY_MIN_PER_JOB_MIB * jobs.len() as u64;
-        Self { cpus: cpu_cap, memory: memory_cap.map(|cap| MemoryMib(cap.0.saturating_sub(given).max(least))) }
+        let used_by_jobs = jobs.iter().fold(0_u64, |sum, job| sum.saturating_add(job.0));
+        let minimum = MEMORY_MIN_MIB + MEMORY_MIN_PER_JOB_MIB * jobs.len() as u64;
+        Self { cpus: cpu_cap, memory: memory_cap.map(|cap| MemoryMib(cap.0.saturating_sub(used_by_jobs).max(minimum))) }
     }
 
     fn apply(self, sys: &dyn Sys, cgroups: &Cgroups, cgroup_parent: &str, machine_cpus: usize) -> io::Result<()> {
@@ -140,7 +144,8 @@ impl HelperLimits {
     }
 }
 
-/// Applies the limits whenever they change. The kernel may take long to free memory, so the daemon's own thread does not write them.
+/// Applies the limits whenever they change. The kernel may take long to free memory, so the daemon's own thread does
+/// not write them.
 pub(crate) async fn keep_limited(cgroups: Cgroups, cgroup_parent: String, mut wanted: watch::Receiver<HelperLimits>) {
     // Groups that an earlier daemon has left may have any limits.
     let has_groups = cgroups.folders(&HelperGroup::Small.path(&cgroup_parent)).iter().any(|folder| folder.exists());

@@ -1,257 +1,297 @@
-//! The default root file system: the host's programs read-only, a private `/tmp`, and the user's own folders.
+//! Plans the root file system of a job without an image: the host's programs read-only, a private `/tmp`, and the
+//! user's own folders.
 //!
-//! [`plan`] is pure: from what the host looks like it makes a skeleton (an almost empty folder with all mount points) and
-//! the list of binds. Skeletons depend on nothing of the job but the mount points, so jobs share them.
+//! [`plan`] does no I/O. From facts about the host it computes a list of binds and a *skeleton*: an almost empty folder
+//! that holds their mount points. A skeleton depends only on those mount points, so jobs can share it.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use crate::sys::Kind;
+use crate::launch::error::{PrepareError, on_node};
 use crate::sys::cgroup::unescape;
+use crate::sys::{FileKind, Sys};
 
-/// One bind mount in the container.
+#[doc(hidden)]
+pub use self::{ReachedPath as Reached, SkeletonEntry as Entry};
+
+/// The names in the host's `/` that a job sees.
+pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
+
+/// The folders that every skeleton has.
+const SKELETON_FOLDERS: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/var", "/var/tmp", "/.gpun", "/mnt"];
+
+/// At most this many links are followed in one path of the skeleton.
+const LINKS_MAX: usize = 16;
+
+/// A bind mount in the container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bind {
-    /// On the host.
+    /// The path on the host.
     pub source: PathBuf,
-    /// In the container.
+    /// The path in the container.
     pub target: PathBuf,
-    /// Whether it can be written.
     pub read_only: bool,
-    /// With what is mounted below the source. After [`super::pin`] has made a bind of each file system, only an automounter's is.
+    /// Includes the mounts below the source. Once each file system has a bind of its own (see `pin`), only an
+    /// automounter's folder is recursive.
     pub recursive: bool,
-    /// The user names the source, or could exchange a folder above it: it is opened as the user and held before the
-    /// runtime mounts it, see [`super::pin`].
+    /// The user names the source, or could exchange a folder above it. Such a source is opened as the user before the
+    /// runtime mounts it (see `pin`).
     pub pin: bool,
 }
 
 impl Bind {
-    /// A bind of the node's own choice.
+    /// Returns a bind whose source the node has chosen.
     pub fn plain(source: &Path, target: &Path, read_only: bool) -> Self {
         Self { source: source.into(), target: target.into(), read_only, recursive: false, pin: false }
     }
 
-    /// A bind of what the user names.
+    /// Returns a bind whose source the user has named.
     pub fn of_user(source: &Path, target: &Path, read_only: bool) -> Self {
         Self { pin: true, ..Self::plain(source, target, read_only) }
     }
+
+    /// Returns true if this bind shows the host's `path` under the same name in the container.
+    fn mirrors(&self, path: &Path) -> bool {
+        self.source == self.target && path.starts_with(&self.target)
+    }
+
+    /// Returns true if this bind makes the name that the job uses lead to the folder.
+    fn provides_name(&self, folder: &ReachedPath) -> bool {
+        self.mirrors(&folder.named)
+            || folder.named.strip_prefix(&self.target).is_ok_and(|rest| self.source.join(rest) == folder.real)
+    }
 }
 
-/// A path that the job names, as the submitting user reaches it on this host.
+/// A path that the job names, resolved on this host with the rights of the job's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reached {
-    /// As the job names it, or its nearest folder that is there.
+pub struct ReachedPath {
+    /// The path as the job names it, or its nearest ancestor that exists.
     pub named: PathBuf,
-    /// Without symbolic links.
+    /// `named` without symbolic links.
     pub real: PathBuf,
-    /// Where `real` is mounted from: itself, or a folder above it. Users cannot exchange it where the container's copy of that
-    /// place is read-only.
+    /// The folder that is bound to show `real`: `real` itself or an ancestor. In a folder that is read-only in the
+    /// container, this is a path that users cannot exchange.
     pub held: PathBuf,
 }
 
-/// What the plan needs to know of the host.
+/// The facts about the host that [`plan`] needs.
 #[derive(Clone, Debug, Default)]
 pub struct HostFacts {
-    /// `(name, what it is)` of [`SYSTEM`] at the host's root; missing ones left out.
-    pub system: Vec<(&'static str, Kind)>,
+    /// The names of [`SYSTEM`] that exist on the host, with their kinds.
+    pub system: Vec<(&'static str, FileKind)>,
     /// Every mount point of the host.
     pub mount_points: Vec<PathBuf>,
-    /// Folders bound writable for all jobs, that are there.
+    /// The existing folders that every job may write to.
     pub writable: Vec<PathBuf>,
-    /// Home and work directory, as far as they can be reached.
-    pub folders: Vec<Reached>,
-    /// The folders of the standard streams, as far as they can be reached.
-    pub stream_folders: Vec<Reached>,
-    /// The work directory, if it can be reached.
+    /// The home and the working directory, as far as the user can reach them.
+    pub folders: Vec<ReachedPath>,
+    /// The folders of the standard streams, as far as the user can reach them.
+    pub stream_folders: Vec<ReachedPath>,
+    /// The working directory without links. `None` if the user cannot reach it.
     pub work_dir: Option<PathBuf>,
 }
 
-/// What stands in a skeleton.
+/// The content of a skeleton at one path. The `Debug` output is hashed into the name of a shared skeleton.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Entry {
-    /// A folder.
+pub enum SkeletonEntry {
     Dir,
-    /// An empty file, as a mount point for one.
+    /// An empty file, on which a file can be mounted.
     File,
-    /// A symbolic link.
+    /// A symbolic link to this path.
     Link(PathBuf),
 }
 
-/// The root file system to be.
+/// The planned root file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPlan {
-    /// The skeleton: absolute path in the container → what. Parents stand before children.
-    pub skeleton: BTreeMap<PathBuf, Entry>,
-    /// No entry comes from this job's own paths: the skeleton is one of few, worth keeping.
+    /// The skeleton's entries, by their absolute paths in the container. Parents sort before their children.
+    pub skeleton: BTreeMap<PathBuf, SkeletonEntry>,
+    /// True if no entry comes from this job's own paths. There are few such skeletons, so they are worth keeping.
     pub shared: bool,
-    /// The binds, in order.
+    /// The binds, in the order in which they are mounted.
     pub binds: Vec<Bind>,
-    /// `/tmp` or `/var/tmp` lies under a private folder and a standard stream lies in it: these files are bound one by
-    /// one, else the output would vanish with the job.
+    /// Lists `/tmp` and `/var/tmp` if they are private and a standard stream is in them. The caller must bind those
+    /// files one by one, or the output would vanish with the job.
     pub private_tmp: Vec<PathBuf>,
 }
 
-/// What of the host's root a job sees.
-pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
-
-/// Folders that are always there. Neither is ever bound from the host.
-const OWN: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/var", "/var/tmp", "/.gpun", "/mnt"];
-
-/// Plans it. `tmp` and `var_tmp` are the job's private folders.
+/// Plans the root file system. `tmp` and `var_tmp` are the job's private folders on the host.
 pub fn plan(facts: &HostFacts, tmp: &Path, var_tmp: &Path) -> HostPlan {
     let mut plan = HostPlan { skeleton: BTreeMap::new(), shared: true, binds: Vec::new(), private_tmp: Vec::new() };
-    for own in OWN {
-        plan.skeleton.insert(own.into(), Entry::Dir);
+    for folder in SKELETON_FOLDERS {
+        plan.skeleton.insert(folder.into(), SkeletonEntry::Dir);
     }
-    plan.skeleton.insert("/var/run".into(), Entry::Link("/run".into()));
+    plan.skeleton.insert("/var/run".into(), SkeletonEntry::Link("/run".into()));
     for (name, kind) in &facts.system {
-        let at = Path::new("/").join(name);
+        let path = Path::new("/").join(name);
         match kind {
-            // A bind of what lies behind a link cannot be restored from a checkpoint.
-            Kind::Link(to) => plan.enter(&at, Entry::Link(to.clone())),
-            Kind::Dir => plan.bind(facts, Bind::plain(&at, &at, true)),
-            Kind::File => {}
+            // A link stays a link, because a bind of its destination cannot be restored from a checkpoint.
+            FileKind::Link(destination) => plan.link(&path, destination),
+            FileKind::Dir => plan.add_folder_bind(facts, Bind::plain(&path, &path, true)),
+            FileKind::File => {}
         }
     }
-    for (at, private) in [("/tmp", tmp), ("/var/tmp", var_tmp)] {
-        let at = Path::new(at);
-        // Whoever works in /tmp wants that one.
-        let is_shared = facts.work_dir.as_deref() == Some(at) || facts.writable.iter().any(|folder| folder == at);
-        let source = if is_shared { at } else { private };
-        plan.binds.push(Bind::plain(source, at, false));
-        if source == private && facts.stream_folders.iter().any(|f| f.real == at) {
-            plan.private_tmp.push(at.into());
+    plan.add_temporary_folder(facts, Path::new("/tmp"), tmp);
+    plan.add_temporary_folder(facts, Path::new("/var/tmp"), var_tmp);
+    for folder in &facts.writable {
+        if folder != Path::new("/tmp") && folder != Path::new("/var/tmp") {
+            plan.add_folder_bind(facts, Bind::plain(folder, folder, false));
         }
     }
-    for folder in
-        facts.writable.iter().filter(|folder| *folder != Path::new("/tmp") && *folder != Path::new("/var/tmp"))
-    {
-        plan.bind(facts, Bind::plain(folder, folder, false));
-    }
-    let known = plan.skeleton.clone();
+    let common_skeleton = plan.skeleton.clone();
     for folder in facts.folders.iter().chain(&facts.stream_folders) {
-        plan.user_folder(facts, folder);
+        plan.add_user_folder(facts, folder);
     }
-    plan.shared = plan.skeleton == known;
-    plan.binds.sort_by_key(|b| b.target.components().count());
+    plan.shared = plan.skeleton == common_skeleton;
+    plan.binds.sort_by_key(|bind| bind.target.components().count());
     plan
 }
 
 impl HostPlan {
-    /// Makes a mount point for a folder or a file. A user names as many as there are words: a skeleton with such is not kept.
+    /// Adds a mount point for a folder or a file. Users can name any number of targets, so a skeleton with a mount
+    /// point that a user has chosen is not shared.
     pub fn reserve(&mut self, target: &Path, is_dir: bool, by_user: bool) {
         self.shared &= !by_user;
-        self.enter(target, if is_dir { Entry::Dir } else { Entry::File });
+        self.add_entry(target, if is_dir { SkeletonEntry::Dir } else { SkeletonEntry::File });
     }
 
-    /// Makes a symbolic link.
-    pub(crate) fn link(&mut self, at: &Path, to: &Path) {
-        self.enter(at, Entry::Link(to.into()));
+    /// Adds a symbolic link to the skeleton.
+    pub(crate) fn link(&mut self, path: &Path, destination: &Path) {
+        self.add_entry(path, SkeletonEntry::Link(destination.into()));
     }
 
-    /// What the skeleton has at a path.
-    ///
-    /// # Errors
-    /// Nothing.
-    pub fn kind(&self, at: &Path) -> io::Result<Kind> {
+    /// Returns the kind of the skeleton's entry at a path, or `NotFound`.
+    pub fn kind(&self, at: &Path) -> io::Result<FileKind> {
         match self.skeleton.get(at) {
-            Some(Entry::Dir) => Ok(Kind::Dir),
-            Some(Entry::File) => Ok(Kind::File),
-            Some(Entry::Link(to)) => Ok(Kind::Link(to.clone())),
+            Some(SkeletonEntry::Dir) => Ok(FileKind::Dir),
+            Some(SkeletonEntry::File) => Ok(FileKind::File),
+            Some(SkeletonEntry::Link(destination)) => Ok(FileKind::Link(destination.clone())),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    fn user_folder(&mut self, facts: &HostFacts, folder: &Reached) {
+    /// Binds the job's `private` folder at `target`. The job gets the host's folder instead if that is its working
+    /// directory, or if the node shares it with all jobs.
+    fn add_temporary_folder(&mut self, facts: &HostFacts, target: &Path, private: &Path) {
+        let is_shared =
+            facts.work_dir.as_deref() == Some(target) || facts.writable.iter().any(|folder| folder == target);
+        let source = if is_shared { target } else { private };
+        self.binds.push(Bind::plain(source, target, false));
+        if source == private && facts.stream_folders.iter().any(|folder| folder.real == target) {
+            self.private_tmp.push(target.into());
+        }
+    }
+
+    fn add_user_folder(&mut self, facts: &HostFacts, folder: &ReachedPath) {
         if !may_bind(&folder.held) {
             return;
         }
-        if !self.binds.iter().any(|b| !b.read_only && same_place(b, &folder.real)) {
-            self.bind(facts, Bind::of_user(&folder.held, &folder.held, false));
+        if !self.binds.iter().any(|bind| !bind.read_only && bind.mirrors(&folder.real)) {
+            self.add_folder_bind(facts, Bind::of_user(&folder.held, &folder.held, false));
         }
-        // Through a link that the container does not see: the folder appears under both names.
-        let below = |b: &Bind| Some(b.source.join(folder.named.strip_prefix(&b.target).ok()?));
-        let shown = |b: &Bind| same_place(b, &folder.named) || below(b).is_some_and(|path| path == folder.real);
-        if folder.named != folder.real && !self.binds.iter().any(shown) {
-            self.bind(facts, Bind::of_user(&folder.real, &folder.named, false));
+        // If the name leads through a link that the container does not see, the folder appears under both names.
+        if folder.named != folder.real && !self.binds.iter().any(|bind| bind.provides_name(folder)) {
+            self.add_folder_bind(facts, Bind::of_user(&folder.real, &folder.named, false));
         }
     }
 
-    fn bind(&mut self, facts: &HostFacts, bind: Bind) {
-        if !self.binds.iter().any(|b| bind.target.starts_with(&b.target)) {
-            self.enter(&bind.target, Entry::Dir);
+    /// Adds the bind of a folder, and its mount point unless an earlier bind covers the target. The bind is recursive
+    /// if the host has mounts below its source.
+    fn add_folder_bind(&mut self, facts: &HostFacts, bind: Bind) {
+        if !self.binds.iter().any(|earlier| bind.target.starts_with(&earlier.target)) {
+            self.add_entry(&bind.target, SkeletonEntry::Dir);
         }
-        let recursive = facts.mount_points.iter().any(|m| *m != bind.source && m.starts_with(&bind.source));
+        let recursive = facts.mount_points.iter().any(|point| *point != bind.source && point.starts_with(&bind.source));
         self.binds.push(Bind { recursive, ..bind });
     }
 
-    fn enter(&mut self, target: &Path, what: Entry) {
-        let Some(target) = self.behind_links(target) else { return };
-        for parent in target.ancestors().skip(1).filter(|p| p.parent().is_some()) {
-            self.skeleton.entry(parent.into()).or_insert(Entry::Dir);
+    /// Adds an entry and its missing parents to the skeleton. An existing entry stays.
+    fn add_entry(&mut self, path: &Path, entry: SkeletonEntry) {
+        let Some(path) = self.resolve_links(path) else { return };
+        for parent in path.ancestors().skip(1) {
+            if parent.parent().is_some() {
+                self.skeleton.entry(parent.into()).or_insert(SkeletonEntry::Dir);
+            }
         }
-        self.skeleton.entry(target).or_insert(what);
+        self.skeleton.entry(path).or_insert(entry);
     }
 
-    /// The path without the skeleton's own links: it is made from outside, where `/var/run` leads to the host's `/run`. `None`:
-    /// they go round in circles.
-    fn behind_links(&self, path: &Path) -> Option<PathBuf> {
+    /// Resolves the skeleton's own links in `path`. Returns `None` if they form a loop.
+    ///
+    /// The skeleton is built from outside the container, where its `/var/run` would lead to the host's `/run`.
+    fn resolve_links(&self, path: &Path) -> Option<PathBuf> {
         let mut path = path.to_owned();
-        for _ in 0..16 {
-            let mut links = path.ancestors().filter_map(|at| match self.skeleton.get(at) {
-                Some(Entry::Link(to)) => Some(at.parent()?.join(to).join(path.strip_prefix(at).ok()?)),
-                _ => None,
-            });
-            let Some(next) = links.next() else { return Some(path) };
+        for _ in 0..LINKS_MAX {
+            let Some(next) = self.follow_one_link(&path) else { return Some(path) };
             path = without_dots(&next);
         }
         None
     }
+
+    /// Replaces the last link in `path` by its destination. Returns `None` if the path has no link.
+    fn follow_one_link(&self, path: &Path) -> Option<PathBuf> {
+        path.ancestors().find_map(|link| match self.skeleton.get(link) {
+            Some(SkeletonEntry::Link(destination)) => {
+                Some(link.parent()?.join(destination).join(path.strip_prefix(link).ok()?))
+            }
+            _ => None,
+        })
+    }
 }
 
-/// Resolves `.` and `..` in an absolute path, by its text.
+/// Resolves `.` and `..` in an absolute path without looking at the file system.
 pub(crate) fn without_dots(path: &Path) -> PathBuf {
-    path.components().fold(PathBuf::from("/"), |mut path, part| {
+    let mut resolved = PathBuf::from("/");
+    for part in path.components() {
         match part {
-            Component::Normal(name) => path.push(name),
-            Component::ParentDir => drop(path.pop()),
+            Component::Normal(name) => resolved.push(name),
+            Component::ParentDir => {
+                resolved.pop();
+            }
             _ => {}
         }
-        path
-    })
+    }
+    resolved
 }
 
-/// True for paths in the host's folders that every job without an image sees.
+/// Returns true for paths in the host's folders that every job without an image sees.
 pub(crate) fn is_system(path: &Path) -> bool {
     SYSTEM.iter().any(|name| path.starts_with(Path::new("/").join(name)))
 }
 
-/// Whether a path shows the same in the container as on the host, because of that bind.
-fn same_place(bind: &Bind, path: &Path) -> bool {
-    bind.source == bind.target && path.starts_with(&bind.target)
+/// Returns true if a folder that the job names may be bound writable. System folders stay read-only even for root,
+/// the kernel's file systems are the container's own, and a private `/tmp` is meant to hide the host's.
+fn may_bind(folder: &Path) -> bool {
+    const REFUSED_TREES: [&str; 13] = [
+        "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/boot", "/proc", "/sys", "/dev",
+        "/.gpun",
+    ];
+    /// Folders below these may be bound.
+    const REFUSED_FOLDERS: [&str; 7] = ["/", "/opt", "/tmp", "/var", "/var/tmp", "/run", "/mnt"];
+    !REFUSED_TREES.iter().any(|tree| folder.starts_with(tree))
+        && !REFUSED_FOLDERS.iter().any(|refused| folder == Path::new(refused))
 }
 
-/// Whether a user's folder is bound at all. System folders stay read-only also for root, kernel file systems are the
-/// container's own, and a private `/tmp` is meant to hide the host's.
-fn may_bind(real: &Path) -> bool {
-    let system =
-        ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/boot", "/proc", "/sys", "/dev"];
-    let itself = ["/", "/opt", "/tmp", "/var", "/var/tmp", "/run", "/mnt"];
-    !system.iter().any(|s| real.starts_with(s))
-        && !itself.iter().any(|s| real == Path::new(s))
-        && !real.starts_with("/.gpun")
+/// Reads this process's mount table.
+pub(super) fn read_mountinfo(sys: &dyn Sys) -> Result<String, PrepareError> {
+    let path = Path::new("/proc/self/mountinfo");
+    let bytes = sys.read(path).map_err(on_node("cannot read", path))?;
+    Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
-/// The mount points in `/proc/PID/mountinfo`.
+/// Returns the mount points in the text of `/proc/PID/mountinfo`.
 pub fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
-    mountinfo.lines().filter_map(|l| l.split(' ').nth(4)).map(|m| unescape(m).into()).collect()
+    mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(|point| unescape(point).into()).collect()
 }
 
-/// The folders in `/proc/PID/mountinfo` in which an automounter makes and mounts subfolders on demand.
+/// Returns the folders in `/proc/PID/mountinfo` in which an automounter makes and mounts subfolders on demand.
 pub(crate) fn automounts(mountinfo: &str) -> Vec<PathBuf> {
-    let is_indirect = |line: &&str| line.split_once(" - autofs ").is_some_and(|(_, rest)| rest.contains(",indirect"));
-    mountinfo.lines().filter(is_indirect).flat_map(mount_points).collect()
+    mountinfo.lines().filter(|line| is_indirect_automount(line)).flat_map(mount_points).collect()
+}
+
+fn is_indirect_automount(line: &str) -> bool {
+    line.split_once(" - autofs ").is_some_and(|(_, options)| options.contains(",indirect"))
 }
 
 #[cfg(test)]
@@ -260,26 +300,30 @@ mod tests {
 
     fn facts() -> HostFacts {
         HostFacts {
-            system: vec![("usr", Kind::Dir), ("bin", Kind::Link("usr/bin".into())), ("etc", Kind::Dir)],
+            system: vec![("usr", FileKind::Dir), ("bin", FileKind::Link("usr/bin".into())), ("etc", FileKind::Dir)],
             mount_points: vec!["/".into(), "/home".into(), "/home/nfs".into(), "/usr".into()],
             writable: vec!["/home".into()],
             ..HostFacts::default()
         }
     }
 
-    fn reached(named: &str, real: &str) -> Reached {
-        Reached { named: named.into(), real: real.into(), held: real.into() }
+    fn reached(named: &str, real: &str) -> ReachedPath {
+        ReachedPath { named: named.into(), real: real.into(), held: real.into() }
     }
 
+    /// Describes the binds that not every job has.
     fn shown(plan: &HostPlan) -> Vec<String> {
-        let own = |b: &Bind| !["/usr", "/etc", "/home", "/tmp", "/var/tmp"].iter().any(|t| b.target == Path::new(t));
-        let flags = |b: &Bind| match (b.read_only, b.pin) {
-            (true, _) => "ro",
-            (false, false) => "rw",
-            (false, true) => "rw held",
-        };
-        let show = |b: &Bind| format!("{} {} {}", b.source.display(), b.target.display(), flags(b));
-        plan.binds.iter().filter(|b| own(b)).map(show).collect()
+        let common = ["/usr", "/etc", "/home", "/tmp", "/var/tmp"].map(Path::new);
+        let mut lines = Vec::new();
+        for bind in plan.binds.iter().filter(|bind| !common.contains(&bind.target.as_path())) {
+            let flags = match (bind.read_only, bind.pin) {
+                (true, _) => "ro",
+                (false, false) => "rw",
+                (false, true) => "rw held",
+            };
+            lines.push(format!("{} {} {flags}", bind.source.display(), bind.target.display()));
+        }
+        lines
     }
 
     #[test]
@@ -294,10 +338,10 @@ mod tests {
         for (target, right) in rows {
             let mut facts = facts();
             let links = [("up", "../../mnt"), ("twice", "var/run"), ("circle", "circle")];
-            facts.system.extend(links.map(|(name, to)| (name, Kind::Link(to.into()))));
+            facts.system.extend(links.map(|(name, to)| (name, FileKind::Link(to.into()))));
             let mut plan = plan(&facts, Path::new("/job/tmp"), Path::new("/job/vartmp"));
             plan.reserve(Path::new(target), false, true);
-            let files = plan.skeleton.iter().filter(|(_, what)| **what == Entry::File);
+            let files = plan.skeleton.iter().filter(|(_, what)| **what == SkeletonEntry::File);
             assert_eq!(
                 files.map(|(at, _)| at.as_path()).collect::<Vec<_>>(),
                 right.map(Path::new).as_slice(),
@@ -334,7 +378,7 @@ mod tests {
         let find = |t: &str| plan.binds.iter().find(|b| b.target == Path::new(t)).cloned().unwrap();
         assert!(find("/usr").read_only && find("/etc").read_only && !find("/home").read_only);
         assert!(find("/home").recursive && !find("/usr").recursive);
-        assert_eq!(plan.skeleton[Path::new("/bin")], Entry::Link("usr/bin".into()));
+        assert_eq!(plan.skeleton[Path::new("/bin")], SkeletonEntry::Link("usr/bin".into()));
         assert_eq!(find("/tmp").source, Path::new("/j/tmp"));
         assert!(plan.skeleton.contains_key(Path::new("/.gpun")));
     }
@@ -366,9 +410,9 @@ mod tests {
         plan.reserve(Path::new("/run/gpun/ctl.sock"), false, false);
         assert!(plan.shared);
         plan.reserve(Path::new("/data"), true, true);
-        assert_eq!(plan.skeleton[Path::new("/run/gpun/ctl.sock")], Entry::File);
-        assert_eq!(plan.skeleton[Path::new("/run/gpun")], Entry::Dir);
-        assert_eq!(plan.skeleton[Path::new("/data")], Entry::Dir);
+        assert_eq!(plan.skeleton[Path::new("/run/gpun/ctl.sock")], SkeletonEntry::File);
+        assert_eq!(plan.skeleton[Path::new("/run/gpun")], SkeletonEntry::Dir);
+        assert_eq!(plan.skeleton[Path::new("/data")], SkeletonEntry::Dir);
         assert!(!plan.shared, "there would be one for each word that a user thinks of");
     }
 }

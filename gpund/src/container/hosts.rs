@@ -1,9 +1,12 @@
-//! How host names resolve in a container. Its `/etc/hosts` is the node's own, and the job's nodes by their names: programs look for
-//! each other by what `SLURM_JOB_NODELIST` says. Its name servers are the node's.
+//! Sets up how host names resolve in a container.
+//!
+//! The container's `/etc/hosts` is the node's own plus the job's nodes, because programs look for each other by the
+//! names in `SLURM_JOB_NODELIST`. Its name servers are the node's.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::str::SplitWhitespace;
 
 use gpun_proto::HOSTS_MARK;
 
@@ -11,91 +14,106 @@ use super::hostroot::{Bind, HostPlan, is_system, without_dots};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::{Kind, Sys, behind_links};
+use crate::sys::{FileKind, Sys, behind_links};
 
-/// Where names are looked up first.
 const HOSTS: &str = "/etc/hosts";
 
-/// Which name servers are asked.
 pub const RESOLVER: &str = "/etc/resolv.conf";
 
-/// The copy of [`RESOLVER`] in the job's run folder.
+/// The name of the copy of [`RESOLVER`] in the job's run folder.
 pub const RESOLVER_COPY: &str = "resolv.conf";
 
-/// Gives a job without an image the node's name servers where [`RESOLVER`] is a link out of what the job sees, as into `/run` with
-/// systemd-resolved. The link then leads on to a copy. A bind would be a mount that the job's next node may not have.
-///
-/// # Errors
-/// The copy can't be written.
+/// Repairs [`RESOLVER`] for a job without an image if it is a link to a path that the job does not see, as it is with
+/// systemd-resolved. The skeleton gets a link from that path to a copy. A bind would add a mount that the job's next
+/// node may not have.
 pub fn link_resolver(sys: &dyn Sys, dir: &JobDir, plan: &mut HostPlan) -> Result<(), PrepareError> {
-    let next = |at: &PathBuf| match sys.kind(at) {
-        Ok(Kind::Link(to)) => Some(without_dots(&at.parent()?.join(to))),
-        _ => None,
-    };
-    let unseen = std::iter::successors(Some(RESOLVER.into()), next).take(16).find(|at| !is_system(at));
+    let Some(hidden) = first_hidden_resolver_path(sys) else { return Ok(()) };
+    let Ok(text) = sys.read(&behind_links(sys, Path::new(RESOLVER))) else { return Ok(()) };
     let copy = dir.run().join(RESOLVER_COPY);
-    if let (Some(at), Ok(text)) = (unseen, sys.read(&behind_links(sys, Path::new(RESOLVER)))) {
-        sys.create(&copy, &text, 0o644, None).map_err(on_node("cannot write", &copy))?;
-        plan.link(&at, &Path::new(gpun_init::RUN_DIR).join(RESOLVER_COPY));
-    }
+    sys.create(&copy, &text, 0o644, None).map_err(on_node("cannot write", &copy))?;
+    plan.link(&hidden, &Path::new(gpun_init::RUN_DIR).join(RESOLVER_COPY));
     Ok(())
 }
 
-/// Writes the file; gives its mount.
-///
-/// # Errors
-/// It can't be written.
-pub fn bind(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Bind, PrepareError> {
-    let of_node = sys.read(Path::new(HOSTS)).unwrap_or_default();
-    let own = dir.bundle().join("hosts");
-    let text = with_nodes(&String::from_utf8_lossy(&of_node), spec);
-    sys.create(&own, text.as_bytes(), 0o644, None).map_err(on_node("cannot write", &own))?;
-    Ok(Bind::plain(&own, Path::new(HOSTS), true))
+/// Follows the links from [`RESOLVER`], and returns the first path that is outside the system folders.
+fn first_hidden_resolver_path(sys: &dyn Sys) -> Option<PathBuf> {
+    let mut path = PathBuf::from(RESOLVER);
+    for _ in 0..16 {
+        if !is_system(&path) {
+            return Some(path);
+        }
+        let Ok(FileKind::Link(destination)) = sys.kind(&path) else { return None };
+        path = without_dots(&path.parent()?.join(destination));
+    }
+    None
 }
 
-/// What the node's own file says of a name counts. A name stands there once: several clusters on one machine have an `n1` each, and who
-/// looks that up would find as many addresses.
-fn with_nodes(of_node: &str, spec: &LaunchSpec) -> String {
-    let (ours, theirs): (Vec<&str>, Vec<&str>) =
-        of_node.split_inclusive('\n').partition(|line| line.contains(HOSTS_MARK));
-    let of_node = theirs.concat();
-    let known = |name: &str| {
-        let lines = of_node.lines().map(|line| line.split('#').next().unwrap_or_default());
-        lines.flat_map(|line| line.split_whitespace().skip(1)).any(|have| have == name)
+/// Writes the container's `/etc/hosts` into the bundle and returns its bind.
+pub fn bind(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Bind, PrepareError> {
+    let node_file = sys.read(Path::new(HOSTS)).unwrap_or_default();
+    let copy = dir.bundle().join("hosts");
+    let text = with_nodes(&String::from_utf8_lossy(&node_file), spec);
+    sys.create(&copy, text.as_bytes(), 0o644, None).map_err(on_node("cannot write", &copy))?;
+    Ok(Bind::plain(&copy, Path::new(HOSTS), true))
+}
+
+/// Returns the node's hosts file with the job's nodes added. The administrator's lines take precedence.
+///
+/// Of the lines that gpunion itself has added to the node's file, each name is kept only once. Several clusters on one
+/// machine each have an `n1`, and a lookup would otherwise find all their addresses.
+fn with_nodes(node_file: &str, spec: &LaunchSpec) -> String {
+    let (gpunion_lines, admin_lines): (Vec<&str>, Vec<&str>) =
+        node_file.split_inclusive('\n').partition(|line| line.contains(HOSTS_MARK));
+
+    // A job that has moved keeps its host name and variables, so its first node's name must lead to this node.
+    let first_node = spec.moves.first_node.as_str();
+    let mut text = if !first_node.is_empty() && first_node != spec.node_name {
+        let address = spec.own_address().unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let others: String = admin_lines.iter().map(|line| without_name(line, first_node)).collect();
+        format!("{address}\t{first_node}\n{others}")
+    } else {
+        admin_lines.concat()
     };
-    let mut text = of_node.clone();
-    // A job that has moved keeps its host name and variables, and means itself by them.
-    let first = &spec.moves.first_node;
-    if !first.is_empty() && *first != spec.node_name {
-        let without = |line: &str| {
-            let mut words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
-            let count = words.len();
-            words.retain(|word| word != first);
-            match words.len() {
-                left if left == count => line.to_owned(),
-                0 | 1 => String::new(),
-                _ => words.join(" ") + "\n",
-            }
-        };
-        let own = spec.own_address().unwrap_or(Ipv4Addr::LOCALHOST.into());
-        text = format!("{own}\t{first}\n") + &of_node.split_inclusive('\n').map(without).collect::<String>();
-    }
-    for (name, address) in spec.hosts.iter().filter(|(name, _)| !known(name)) {
+
+    for (name, address) in &spec.hosts {
+        if admin_lines.iter().any(|line| has_name(line, name)) {
+            continue;
+        }
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
         text.push_str(&format!("{address}\t{name}\n"));
     }
-    let mut told: BTreeSet<&str> = spec.hosts.iter().map(|(name, _)| name.as_str()).chain([first.as_str()]).collect();
-    for line in ours {
-        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
-        let address = words.next().unwrap_or_default();
-        let new: Vec<&str> = words.filter(|name| told.insert(name)).collect();
-        if !new.is_empty() {
-            text.push_str(&format!("{address}\t{}\n", new.join(" ")));
+
+    let mut listed: BTreeSet<&str> = spec.hosts.iter().map(|(name, _)| name.as_str()).collect();
+    listed.insert(first_node);
+    for line in gpunion_lines {
+        let mut fields = fields(line);
+        let address = fields.next().unwrap_or_default();
+        let new_names: Vec<&str> = fields.filter(|name| listed.insert(name)).collect();
+        if !new_names.is_empty() {
+            text.push_str(&format!("{address}\t{}\n", new_names.join(" ")));
         }
     }
     text
+}
+
+/// Returns the address and then the names of a line, without its comment.
+fn fields(line: &str) -> SplitWhitespace<'_> {
+    line.split('#').next().unwrap_or_default().split_whitespace()
+}
+
+fn has_name(line: &str, name: &str) -> bool {
+    fields(line).skip(1).any(|listed| listed == name)
+}
+
+/// Removes `name` from a line. Returns `""` if no other name is left.
+fn without_name(line: &str, name: &str) -> String {
+    if !fields(line).any(|field| field == name) {
+        return line.to_owned();
+    }
+    let remaining: Vec<&str> = fields(line).filter(|field| *field != name).collect();
+    if remaining.len() < 2 { String::new() } else { remaining.join(" ") + "\n" }
 }
 
 #[cfg(test)]

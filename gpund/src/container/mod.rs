@@ -1,4 +1,15 @@
-//! From a launch to a bundle that the runtime can start: files, root file system, configuration; and its removal.
+//! Turns a launch into an OCI bundle that the runtime can start, and removes it afterwards.
+//!
+//! [`prepare`] runs as root in the job's supervisor. It first enters a mount namespace of its own, so that all mounts
+//! vanish with the launch's last process. Then it works in this order:
+//!
+//! 1. It builds the root file system, from the host's folders ([`hostroot`]) or from an [`image`], and lists the binds.
+//! 2. It fills the run folder, which the job sees as `/.gpun`.
+//! 3. It replaces each source that a user could exchange by a mount that only root controls (`pin`).
+//! 4. It mounts the binds whose targets lie in users' folders ([`target`]), and leaves the others to the runtime.
+//! 5. It writes `config.json` ([`bundle`]).
+//!
+//! Paths that the job names are opened with its user's rights, never with root's.
 
 pub(crate) mod accounts;
 pub mod bundle;
@@ -13,106 +24,136 @@ pub(crate) mod hosts;
 pub mod image;
 pub mod network;
 pub(crate) mod pin;
+mod rootfs;
 pub(crate) mod runtime_error;
 pub(crate) mod sealed;
 pub mod target;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path};
 
 use gpun_init::{END_FILE_SIZE, Task};
-use sha2::{Digest, Sha256};
 
 use crate::launch::error::{self, PrepareError};
 use crate::launch::folder::JobDir;
-use crate::launch::spec::{ImageRoot, LaunchSpec, Root, Stdio};
+use crate::launch::parcel::PARCEL_FOLDER;
+use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
-use crate::sys::text::{RawText, to_hex};
-use crate::sys::{Kind, OWNED_LAYERS, Sys, ensure_dir, ensure_dirs};
-use bundle::Parts;
-use hostroot::{Bind, Entry, HostFacts, HostPlan, Reached, SYSTEM};
-use pin::Places;
-use target::{Inside, Landing};
+use crate::sys::text::RawText;
+use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, gone_is_fine, slot};
+use bundle::BundleParts;
+use hostroot::Bind;
+use pin::StagingArea;
+use rootfs::PreparedRoot;
 
 #[doc(hidden)]
 pub use crate::former::container::*;
 
-/// The root file system, mounted or planned, and what it asks of the task.
-struct Rooted {
-    rootfs: PathBuf,
-    read_only: bool,
-    binds: Vec<Bind>,
-    /// Where each of the binds lands.
-    landings: Vec<Landing>,
-    argv_front: Vec<RawText>,
-    env: Vec<RawText>,
-    work_dir: RawText,
-    stdio: Stdio,
-}
+/// The highest possible score, so that a machine without memory kills its jobs before any program of its owner. The
+/// programs of a desktop have up to 300.
+pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 
-/// Makes everything that the runtime needs, in this order: a mount namespace for the shim, the root file system, the run
-/// folder, and last `config.json`.
+/// Folders that the container provides itself. Nothing that a user names may be mounted in them.
+const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
+
+/// The folders in a job's folder that [`remove_files`] removes.
+const TEMPORARY_FOLDERS: [&str; 13] = [
+    "tmp",
+    "vartmp",
+    "workspace",
+    "home",
+    editors::FOLDER,
+    "doors",
+    "upper",
+    "work",
+    OWNED_LAYERS,
+    "run",
+    "bundle",
+    "checkpoint",
+    PARCEL_FOLDER,
+];
+
+/// Makes everything that the runtime needs, and moves the calling thread into a new mount namespace.
 pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> Result<(), PrepareError> {
     if spec.identity.uid != 0 && !allows_user_namespaces(sys) {
-        // The runtime would say "no space left on device".
-        return Err(PrepareError::node(format!(
-            "{} allows no user namespaces (user.max_user_namespaces = 0)",
-            spec.node_name
-        )));
+        // The runtime would only say "no space left on device".
+        let reason = format!("{} allows no user namespaces (user.max_user_namespaces = 0)", spec.node_name);
+        return Err(PrepareError::node(reason));
     }
-    // Whatever the runtime or we mount from here on is gone when the last process of the launch is, also by kill -9.
-    sys.private_mounts().map_err(|e| PrepareError::node(format!("cannot make a mount namespace: {e}")))?;
-    let bundle = dir.bundle();
-    ensure_dir(sys, &bundle, 0o755, None).map_err(error::on_node("cannot make", &bundle))?;
-    // Those of a sealed job lie in its workspace.
-    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec)? };
-    let no_driver = |error| PrepareError::node(format!("cannot give the job the GPU's driver: {error}"));
-    let driver = gpus::bind(spec).map_err(no_driver)?;
-    mounts.extend(driver.clone());
-    // First: an image's streams lie below it, and no mount of the launch may.
-    let own = Bind::plain(&dir.run(), Path::new(gpun_init::RUN_DIR), false);
-    let mut rooted = match &spec.root {
-        Root::Host { writable } => host_root(sys, dir, spec, writable, own, mounts)?,
-        Root::Image(image) => image_root(sys, dir, spec, image, own, mounts)?,
-    };
-    let image = matches!(spec.root, Root::Image(_)).then_some(rooted.rootfs.as_path());
-    driver.iter().try_for_each(|driver| gpus::announce(driver, &mut rooted.env, image)).map_err(no_driver)?;
-    fill_run_folder(sys, dir, spec, &rooted)?;
-    let places = Places::open(sys, spec)?;
-    places.hold(&mut rooted.binds)?;
+    // All later mounts, including the runtime's, vanish with the launch's last process, even after `kill -9`.
+    sys.private_mounts().map_err(|error| PrepareError::node(format!("cannot make a mount namespace: {error}")))?;
+    let bundle_dir = dir.bundle();
+    ensure_dir(sys, &bundle_dir, 0o755, None).map_err(error::on_node("cannot make", &bundle_dir))?;
+
+    let mut root = prepare_root(sys, dir, spec)?;
+    fill_run_folder(sys, dir, spec, &root)?;
+
+    let staging = StagingArea::open(sys, spec)?;
+    staging.pin_user_sources(&mut root.binds)?;
     if spec.sealed.is_some() {
-        rooted.rootfs = places.stage(dir, &rooted.rootfs, &mut rooted.binds)?;
+        root.rootfs = staging.stage_sealed(dir, &root.rootfs, &mut root.binds)?;
     }
-    let attached = target::attach(sys, spec, rooted.binds, &rooted.landings)?;
-    let mut binds = vec![places.system()?];
-    binds.extend(places.flatten(attached)?);
+    let left_to_runtime = target::attach(sys, spec, root.binds, &root.placements)?;
+    let mut binds = vec![staging.bind_sysfs()?];
+    binds.extend(staging.split_by_file_system(left_to_runtime)?);
     let devices = device::of_launch(sys, spec)?;
-    binds.extend(if spec.equipped().is_some() { places.whole_dev(&devices)? } else { places.devices(&devices)? });
-    let parts = Parts {
-        rootfs: &rooted.rootfs,
-        read_only: rooted.read_only,
+    if spec.equipped().is_some() {
+        binds.extend(staging.bind_whole_dev(&devices)?);
+    } else {
+        binds.extend(staging.bind_devices(&devices)?);
+    }
+
+    let parts = BundleParts {
+        rootfs: &root.rootfs,
+        read_only: root.read_only,
         binds: &binds,
         devices: &devices,
         limit_swap: cgroups.can_limit_swap(sys),
         cgroup_v2: cgroups.is_v2(),
-        folder: &bundle,
+        folder: &bundle_dir,
         oom_score_adj: Some(OOM_SCORE_ADJ),
     };
-    sys.create(&bundle.join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT.as_bytes(), 0o644, None)
-        .map_err(error::on_node("cannot write in", &bundle))?;
-    let config = bundle::config(spec, &parts).map_err(|e| PrepareError::request(e.to_string()))?;
-    let path = bundle.join("config.json");
+    write_configuration(sys, spec, &parts)
+}
+
+/// Builds the root file system and lists its binds, including the launch's own mounts and the GPU's driver.
+fn prepare_root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<PreparedRoot, PrepareError> {
+    // The sources of a sealed job's mounts are in its workspace; `sealed::binds` checks them.
+    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec)? };
+    let driver = gpus::bind_driver(spec).map_err(driver_error)?;
+    mounts.extend(driver.clone());
+    let mut root = match &spec.root {
+        Root::Host { writable } => rootfs::from_host(sys, dir, spec, writable, mounts)?,
+        Root::Image(image) => rootfs::from_image(sys, dir, spec, image, mounts)?,
+    };
+    if let Some(driver) = &driver {
+        let image = matches!(spec.root, Root::Image(_)).then_some(root.rootfs.as_path());
+        gpus::expose_driver(driver, &mut root.env, image).map_err(driver_error)?;
+    }
+    Ok(root)
+}
+
+fn driver_error(error: io::Error) -> PrepareError {
+    PrepareError::node(format!("cannot give the job the GPU's driver: {error}"))
+}
+
+/// Writes CRIU's options, and then `config.json`.
+fn write_configuration(sys: &dyn Sys, spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<(), PrepareError> {
+    sys.create(&parts.folder.join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT.as_bytes(), 0o644, None)
+        .map_err(error::on_node("cannot write in", parts.folder))?;
+    let config = bundle::config(spec, parts).map_err(|error| PrepareError::request(error.to_string()))?;
+    let path = parts.folder.join("config.json");
     sys.create(&path, &config, 0o600, None).map_err(error::on_node("cannot write", &path))
 }
 
-/// False where the kernel makes no user namespace, for root neither. Every job of a user has one.
+/// Returns false if the kernel refuses user namespaces, even to root. Every job that is not root's needs one.
 pub(crate) fn allows_user_namespaces(sys: &dyn Sys) -> bool {
-    !sys.read(Path::new("/proc/sys/user/max_user_namespaces")).is_ok_and(|most| most.trim_ascii() == b"0")
+    !sys.read(Path::new("/proc/sys/user/max_user_namespaces")).is_ok_and(|limit| limit.trim_ascii() == b"0")
 }
 
-/// Arguments of the runtime that start the container.
+/// Returns the arguments with which the runtime starts the container.
 pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
-    // `run --detach` is create and start in one process: it spares a start of the Go runtime, 5 ms here.
+    // `run --detach` creates and starts in one process, which saves a start of the Go runtime (about 5 ms).
     let mut args = vec!["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned()];
     args.extend(["run", "--detach", "--bundle"].map(str::to_owned));
     args.push(dir.bundle().to_string_lossy().into_owned());
@@ -122,331 +163,147 @@ pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
     args
 }
 
-/// Removes all that [`prepare`] made, but for the launch itself and the logs.
+/// Removes everything that [`prepare`] made, and frees a sealed job's slot. The launch's own file and the logs stay.
 pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if matches!(spec.root, Root::Image(_)) {
-        // Seen only from the shim's own mount namespace; from any other there is nothing to detach.
+        // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
         let _ = sys.unmount(&dir.bundle().join("rootfs"));
         image::remove_remains(sys, spec)?;
     }
-    let private = ["tmp", "vartmp", "workspace", "home", editors::FOLDER, "doors", "upper", "work", OWNED_LAYERS];
-    for name in private.into_iter().chain(["run", "bundle", "checkpoint", crate::launch::parcel::PARCEL_FOLDER]) {
+    for name in TEMPORARY_FOLDERS {
         sys.remove_tree(&dir.path().join(name))?;
     }
-    // A supervisor that was killed may have been writing it under a longer name.
-    let temporary = dir.running().with_added_extension("new");
-    for path in sys.list(dir.path()).unwrap_or_default().iter().map(|name| dir.path().join(name)) {
-        if path.as_os_str().as_encoded_bytes().starts_with(temporary.as_os_str().as_encoded_bytes()) {
-            crate::sys::gone_is_fine(sys.remove_file(&path))?;
+    // A supervisor that was killed may have left the record of the running job under a temporary name.
+    let temporary_prefix = dir.running().with_added_extension("new");
+    for name in sys.list(dir.path()).unwrap_or_default() {
+        let path = dir.path().join(name);
+        if path.as_os_str().as_encoded_bytes().starts_with(temporary_prefix.as_os_str().as_encoded_bytes()) {
+            gone_is_fine(sys.remove_file(&path))?;
         }
     }
     if spec.sealed.is_some() {
-        crate::sys::slot::release(|folder| folder == dir.path());
+        slot::release(|folder| folder == dir.path());
     }
-    crate::sys::gone_is_fine(sys.remove_file(&dir.running()))
+    gone_is_fine(sys.remove_file(&dir.running()))
 }
 
-/// The highest value, so that a machine without memory loses its jobs before any program of its owner. A desktop's have up to 300.
-pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
+/// Fills the folder that the job sees as `/.gpun`. The folder belongs to root, so the job cannot exchange the files in
+/// it. The job may write to `exit`.
+fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &PreparedRoot) -> Result<(), PrepareError> {
+    let run = dir.run();
+    write_run_files(sys, dir, spec, root).map_err(error::on_node("cannot fill", &run))
+}
 
-/// `/.gpun`: root's folder, so the job cannot exchange what is in it; `exit` is its own.
-fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rooted: &Rooted) -> Result<(), PrepareError> {
+fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &PreparedRoot) -> io::Result<()> {
     let run = dir.run();
     let owner = (spec.identity.uid, spec.identity.gid);
-    let failed = || error::on_node("cannot fill", &run);
-    let init = match spec.slot() {
-        // The kernel lets nobody in a user namespace look into a program that is nobody's there, CRIU neither.
-        Some(slot) => {
-            sys.read(&spec.init).and_then(|init| sys.create(&run.join("init"), &init, 0o111, Some(slot.root())))
-        }
-        None => sys.link(&spec.init, &run.join("init")),
-    };
-    match init {
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-        other => other.map_err(failed())?,
+    match provide_init(sys, spec, &run.join("init")) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        other => other?,
     }
-    sys.own(&dir.script(), 0o500, owner).map_err(failed())?;
-    sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner)).map_err(failed())?;
+    sys.own(&dir.script(), 0o500, owner)?;
+    sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner))?;
     if !spec.moves.notice.is_empty() {
-        sys.create(&dir.notice(), crate::notice::line(&spec.moves.notice).as_bytes(), 0o644, None).map_err(failed())?;
+        sys.create(&dir.notice(), crate::notice::line(&spec.moves.notice).as_bytes(), 0o644, None)?;
     }
+    sys.create(&run.join("task"), &script_task(spec, root).encode(), 0o400, Some(owner))
+}
+
+/// Puts `gpun-init` at `path`: a hard link, or for a sealed job a copy that belongs to the job's root.
+fn provide_init(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> io::Result<()> {
+    match spec.slot() {
+        // Nobody in a user namespace, not even CRIU, may inspect an unreadable program whose owner is not mapped there.
+        Some(slot) => sys.create(path, &sys.read(&spec.init)?, 0o111, Some(slot.root())),
+        None => sys.link(&spec.init, path),
+    }
+}
+
+/// Returns the task that tells process 1 how to run the job's script.
+fn script_task(spec: &LaunchSpec, root: &PreparedRoot) -> Task {
     let mut argv = Vec::new();
     if !spec.hold {
-        argv.clone_from(&rooted.argv_front);
+        argv.clone_from(&root.entrypoint);
         argv.push(format!("{}/script", gpun_init::RUN_DIR).into());
         argv.extend(spec.args.iter().cloned());
     }
-    let bytes = |list: &[RawText]| list.iter().map(|t| t.0.clone()).collect();
-    let task = Task {
+    Task {
         signature: spec.signature().into_bytes(),
-        argv: bytes(&argv),
-        env: bytes(&rooted.env),
-        work_dir: rooted.work_dir.0.clone(),
-        stdin: rooted.stdio.stdin.0.clone(),
-        stdout: rooted.stdio.stdout.0.clone(),
-        stderr: rooted.stdio.stderr.0.clone(),
-        append: spec.stdio.open_mode == crate::launch::spec::OpenMode::Append,
+        argv: to_byte_strings(&argv),
+        env: to_byte_strings(&root.env),
+        work_dir: root.work_dir.0.clone(),
+        stdin: root.stdio.stdin.0.clone(),
+        stdout: root.stdio.stdout.0.clone(),
+        stderr: root.stdio.stderr.0.clone(),
+        append: spec.stdio.open_mode == OpenMode::Append,
         umask: spec.umask,
-        rlimits: spec.rlimits.iter().filter_map(|r| Some((r.number()?, r.soft))).collect(),
+        rlimits: spec.rlimits.iter().filter_map(|limit| Some((limit.number()?, limit.soft))).collect(),
         hold: spec.hold,
         kill_wait_s: spec.kill_wait_s,
         ..Task::default()
-    };
-    sys.create(&run.join("task"), &task.encode(), 0o400, Some(owner)).map_err(failed())
-}
-
-fn host_root(
-    sys: &dyn Sys,
-    dir: &JobDir,
-    spec: &LaunchSpec,
-    writable: &[PathBuf],
-    own: Bind,
-    mounts: Vec<Bind>,
-) -> Result<Rooted, PrepareError> {
-    let (tmp, var_tmp) = (dir.path().join("tmp"), dir.path().join("vartmp"));
-    for private in [&tmp, &var_tmp] {
-        ensure_dir(sys, private, 0o1777, None).map_err(error::on_node("cannot make", private))?;
-    }
-    let facts = host_facts(sys, spec, writable)?;
-    let mut plan = hostroot::plan(&facts, &tmp, &var_tmp);
-    let mut wanted = std::mem::take(&mut plan.binds);
-    for stream in streams(spec).filter(|p| plan.private_tmp.iter().any(|t| p.parent() == Some(t))) {
-        make_stream(sys, spec, stream)?;
-        wanted.push(Bind::of_user(stream, stream, false));
-    }
-    if matches!(sys.kind(Path::new("/etc/hosts")), Ok(Kind::File)) {
-        wanted.push(hosts::bind(sys, dir, spec)?);
-    }
-    hosts::link_resolver(sys, dir, &mut plan)?;
-    wanted.extend(accounts::for_host(sys, dir, spec)?);
-    wanted.extend(commands(sys, dir, spec));
-    wanted.extend(mounts);
-    wanted.extend(editors::binds(sys, dir, spec)?);
-    let (mut binds, mut landings) = (vec![own], vec![Landing::Runtime]);
-    for mount in wanted {
-        let by_user = mount.pin;
-        let kind = if by_user { sys.kind_as(&mount.source, &spec.identity) } else { sys.kind(&mount.source) };
-        let is_dir = matches!(kind, Ok(Kind::Dir));
-        let lands_at_users = by_user || mount.source.starts_with(dir.path().join(editors::FOLDER));
-        binds.push(mount);
-        let landing = if lands_at_users {
-            let root = |at: &Path| plan.kind(at);
-            let inside = Inside { sys, root: &root, private: dir.path() };
-            inside.settle(&mut binds, &landings, landings.len())?
-        } else {
-            Landing::Runtime
-        };
-        if let Some((last, before)) = binds.split_last()
-            && !before.iter().any(|bind| last.target.starts_with(&bind.target))
-        {
-            plan.reserve(&last.target, is_dir, lands_at_users);
-        }
-        landings.push(landing);
-    }
-    Ok(Rooted {
-        rootfs: skeleton(sys, dir, spec, &plan)?,
-        read_only: true,
-        binds,
-        landings,
-        argv_front: Vec::new(),
-        env: spec.env.clone(),
-        work_dir: spec.work_dir.clone(),
-        stdio: spec.stdio.clone(),
-    })
-}
-
-/// Where a login shell looks for programs, whatever the job's `PATH` was.
-const IN_EVERY_PATH: &str = "/usr/local/bin";
-
-/// The cluster's commands stand among the host's own there: many scripts begin with `#!/bin/bash -l`, and then call srun.
-fn commands(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<Bind> {
-    let there = Path::new(IN_EVERY_PATH);
-    let of_cluster = spec.cluster_dir()?.join("bin");
-    let are_folders = [there, &of_cluster].iter().all(|folder| matches!(sys.kind(folder), Ok(Kind::Dir)));
-    let at = dir.bundle().join("commands");
-    let shown = || {
-        ensure_dir(sys, &at, 0o755, None)?;
-        sys.mount_together(&[&of_cluster, there], &at)
-    };
-    // Without it they are still at the end of `PATH`.
-    (are_folders && shown().is_ok()).then(|| Bind::plain(&at, there, true))
-}
-
-fn streams(spec: &LaunchSpec) -> impl Iterator<Item = &Path> {
-    let all = [&spec.stdio.stdin, &spec.stdio.stdout, &spec.stdio.stderr];
-    all.into_iter().map(RawText::as_path).filter(|p| p.is_absolute() && !p.starts_with("/dev"))
-}
-
-/// An output file in the host's `/tmp` is made beforehand, as a mount point needs it.
-fn make_stream(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Result<(), PrepareError> {
-    match sys.kind(path) {
-        Ok(Kind::File) => Ok(()),
-        Ok(_) => Err(PrepareError::request(format!("{} is not a plain file; choose another output", path.display()))),
-        Err(_) => {
-            let failed = |e| PrepareError::request(format!("cannot make {}: {e}", path.display()));
-            sys.create_as(path, 0o666 & !spec.umask, &spec.identity).map_err(failed)
-        }
     }
 }
 
-fn host_facts(sys: &dyn Sys, spec: &LaunchSpec, writable: &[PathBuf]) -> Result<HostFacts, PrepareError> {
-    let system = SYSTEM.into_iter().filter_map(|n| Some((n, sys.kind(&Path::new("/").join(n)).ok()?)));
-    let reach = |path: &Path| {
-        let reached = nearest(sys, spec, path)?;
-        // Only root's folders are under these names; where a user has one below them, it is mounted whole.
-        let is_covered = hostroot::is_system(&reached.real);
-        let held = |at: &&Path| matches!(sys.only_root_changes(at), Ok(true));
-        let held = if is_covered { reached.real.ancestors().find(held)? } else { &reached.real }.to_owned();
-        Some(Reached { held, ..reached })
-    };
-    let stream_folders = streams(spec).filter_map(Path::parent).filter_map(reach).collect();
-    let folders = [&spec.identity.home, &spec.work_dir].into_iter().filter_map(|p| reach(p.as_path())).collect();
-    // Only now: reaching a folder has an automounter mount it.
-    let mountinfo = Path::new("/proc/self/mountinfo");
-    let mounted = sys.read(mountinfo).map_err(error::on_node("cannot read", mountinfo))?;
-    let mounted = String::from_utf8_lossy(&mounted);
-    // Of automounted homes the job gets its own folders only: it cannot be saved while it sees a mount of the automounter's.
-    let mut homes = hostroot::automounts(&mounted);
-    homes.retain(|folder| folder.starts_with("/home") || spec.identity.home.as_path().starts_with(folder));
-    let is_shown =
-        |w: &&PathBuf| !homes.iter().any(|folder| folder.starts_with(w)) && matches!(sys.kind(w), Ok(Kind::Dir));
-    Ok(HostFacts {
-        system: system.collect(),
-        mount_points: hostroot::mount_points(&mounted),
-        writable: writable.iter().filter(is_shown).cloned().collect(),
-        folders,
-        stream_folders,
-        work_dir: sys.reach(spec.work_dir.as_path(), &spec.identity).ok(),
-    })
-}
-
-/// The path as the user reaches it, or the nearest folder above that is there: what is missing below it can then be
-/// made from inside.
-fn nearest(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Option<Reached> {
-    path.is_absolute().then_some(())?;
-    for named in path.ancestors() {
-        match sys.reach(named, &spec.identity) {
-            Ok(real) => return Some(Reached { named: named.into(), held: real.clone(), real }),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(_) => return None,
-        }
-    }
-    None
-}
-
-/// Makes the skeleton, or finds one that an earlier job made.
-fn skeleton(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, plan: &HostPlan) -> Result<PathBuf, PrepareError> {
-    let own = dir.bundle().join("rootfs");
-    let build = || build_skeleton(sys, &own, plan).map_err(error::on_node("cannot make", &own));
-    if !plan.shared {
-        build()?;
-        return Ok(own);
-    }
-    let key = to_hex(&Sha256::digest(format!("{:?}", plan.skeleton)));
-    let roots = spec.share.join("roots");
-    let path = roots.join(&key[..16]);
-    if sys.kind(&path).is_ok() {
-        return Ok(path);
-    }
-    ensure_dirs(sys, &roots).map_err(error::on_node("cannot make", &roots))?;
-    build()?;
-    // Another job may have been quicker, or `share` may be another file system: then this one is the job's own.
-    match sys.rename(&own, &path) {
-        Ok(()) => Ok(path),
-        Err(_) => Ok(own),
-    }
-}
-
-fn build_skeleton(sys: &dyn Sys, root: &Path, plan: &HostPlan) -> io::Result<()> {
-    sys.remove_tree(root)?;
-    sys.make_dir(root, 0o755, None)?;
-    for (at, entry) in &plan.skeleton {
-        let at = root.join(at.strip_prefix("/").unwrap_or(at));
-        match entry {
-            Entry::Dir => sys.make_dir(&at, 0o755, None)?,
-            Entry::File => sys.create(&at, b"", 0o644, None)?,
-            Entry::Link(to) => sys.symlink(to, &at)?,
-        }
-    }
-    Ok(())
-}
-
-fn image_root(
-    sys: &dyn Sys,
-    dir: &JobDir,
-    spec: &LaunchSpec,
-    image: &ImageRoot,
-    own: Bind,
-    mounts: Vec<Bind>,
-) -> Result<Rooted, PrepareError> {
-    let r = image::root(sys, dir, spec, image)?;
-    let mut binds = vec![own];
-    binds.extend(r.binds.into_iter().chain(mounts));
-    // An image's links are a stranger's: also what the node itself binds may be led astray by them.
-    let root = |at: &Path| sys.kind(&r.rootfs.join(at.strip_prefix("/").unwrap_or(at)));
-    let inside = Inside { sys, root: &root, private: dir.path() };
-    let mut landings = vec![Landing::Runtime];
-    while landings.len() < binds.len() {
-        landings.push(inside.settle(&mut binds, &landings, landings.len())?);
-    }
-    Ok(Rooted {
-        rootfs: r.rootfs,
-        read_only: image.read_only,
-        binds,
-        landings,
-        argv_front: r.entrypoint,
-        env: r.env,
-        work_dir: r.work_dir,
-        stdio: r.stdio,
-    })
+fn to_byte_strings(texts: &[RawText]) -> Vec<Vec<u8>> {
+    texts.iter().map(|text| text.0.clone()).collect()
 }
 
 fn check_path(path: &Path) -> Result<(), &'static str> {
-    let is_plain = path.is_absolute() && !path.components().any(|c| c == std::path::Component::ParentDir);
+    let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
     if is_plain { Ok(()) } else { Err("both paths must be absolute and without `..`") }
 }
 
-/// Checks that something may be mounted there.
+/// Returns true for `/` and for paths in the folders that the container provides itself.
+fn is_reserved(target: &Path) -> bool {
+    target == Path::new("/") || RESERVED_FOLDERS.iter().any(|folder| target.starts_with(folder))
+}
+
+/// Checks that a user may mount something at `target`.
 fn check_target(target: &Path) -> Result<(), &'static str> {
-    if target == Path::new("/") || ["/proc", "/sys", "/dev", "/.gpun"].iter().any(|s| target.starts_with(s)) {
-        return Err("the container has its own there; choose another target");
+    if is_reserved(target) {
+        return Err("the container provides that path itself; choose another target");
     }
     check_path(target)
 }
 
-/// The launch's own mounts, checked: the sources are there and the user's to see, the targets are no one else's.
+/// Returns the binds for the launch's own mounts. Checks that each source exists, that the user can reach those that
+/// the user names, and that no target is reserved.
 fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
     for mount in &spec.mounts {
-        let (source, target) = (mount.source.as_path(), mount.target.as_path());
-        let bad = |why: &str| {
-            let pair = format!("{}:{}", mount.source.lossy(), mount.target.lossy());
-            PrepareError::request(format!("cannot mount {pair}: {why}"))
+        let source = mount.source.as_path();
+        let target = mount.target.as_path();
+        check_path(source).map_err(|why| mount_refused(mount, why))?;
+        check_target(target).map_err(|why| mount_refused(mount, why))?;
+        let bind = if mount.by_user {
+            sys.reach(source, &spec.identity).map(|real| Bind::of_user(&real, target, mount.read_only))
+        } else {
+            sys.kind(source).map(|_| Bind::plain(source, target, mount.read_only))
         };
-        check_path(source).and(check_target(target)).map_err(bad)?;
-        let found = match mount.by_user {
-            true => sys.reach(source, &spec.identity).map(|real| Bind::of_user(&real, target, mount.read_only)),
-            false => sys.kind(source).map(|_| Bind::plain(source, target, mount.read_only)),
-        };
-        match found {
-            Err(e) if mount.optional && e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(bad(&e.to_string())),
+        match bind {
             Ok(bind) => binds.push(bind),
+            Err(error) if mount.optional && error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(mount_refused(mount, &error.to_string())),
         }
     }
     Ok(binds)
 }
 
+fn mount_refused(mount: &Mount, why: &str) -> PrepareError {
+    PrepareError::request(format!("cannot mount {}:{}: {why}", mount.source.lossy(), mount.target.lossy()))
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::path::PathBuf;
+
     use gpun_node::phase::ExitKind;
 
+    use super::rootfs::host_facts;
     use super::*;
-    use crate::launch::spec::{Mount, OpenMode};
-
+    use crate::launch::spec::Stdio;
     use crate::sys::record::Record;
 
-    /// A launch for tests.
+    /// Returns a launch for tests.
     pub fn spec() -> LaunchSpec {
         LaunchSpec {
             attempt: 2,
@@ -529,7 +386,8 @@ pub(crate) mod tests {
             ("/data/p", "/data/p/alice", &["/home"]),
             ("/data", "/home/alice", &["/home", "/data"]),
         ] {
-            let (sys, mut spec) = (host(), spec());
+            let sys = host();
+            let mut spec = spec();
             let table = format!("{MOUNTS}31 1 0:50 / {automounted} rw - autofs map rw,fd=7,indirect\n");
             sys.files.borrow_mut().insert("/proc/self/mountinfo".into(), Some(table.into_bytes()));
             spec.identity.home = home.into();

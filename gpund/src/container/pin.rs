@@ -1,218 +1,268 @@
-//! What the runtime mounts from: places of the node's own.
+//! Protects bind mounts from symlink races, by having the runtime mount from a staging area that only root controls.
 //!
-//! **What a user names is mounted as the user found it.** The runtime follows a bind's source as root, a moment after we looked at
-//! it as the user. Whoever owns a folder on the way could put a symbolic link there in between and have a folder mounted that lies
-//! behind one they cannot enter. So such a source is opened as the user, and what was opened is bound to a place first; the
-//! runtime gets that place.
+//! **A source that the user names is mounted as the user found it.** The runtime follows a bind's source as root, a
+//! moment after the node has checked it as the user. The owner of a folder on the way could put a symbolic link there
+//! in between, and so have a folder mounted that is behind one they cannot enter. Such a source is therefore opened
+//! as the user, the opened file is bound into the staging area, and the runtime gets that path.
 //!
-//! **Each file system is mounted by itself.** A user namespace cannot take a part of a mount that has others below it, and a
-//! container that has such a bind cannot be restored. Nor may it change whether a mount is read-only. An automounter's folder works
-//! only as a whole, and stays so.
+//! **Each file system gets a bind of its own.** A user namespace cannot bind a part of a mount that has other mounts
+//! below it, and a container with such a bind cannot be restored. Nor may a user namespace change whether a mount is
+//! read-only. An automounter's folder is the exception: it works only as a whole.
 //!
-//! The places are in a file system in memory that only the supervisor's mount namespace has: all is gone with it.
+//! The staging area is a tmpfs in the supervisor's mount namespace, and vanishes with it.
 
 use std::cell::Cell;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::hostroot::{Bind, automounts, mount_points};
+use super::hostroot::{Bind, automounts, mount_points, read_mountinfo};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::device::{Device, LINKS};
 use crate::sys::identity::Identity;
-use crate::sys::{Kind, Sys, ensure_dirs};
+use crate::sys::{FileKind, Sys, ensure_dirs};
 
-/// The places of one launch.
-pub struct Places<'a> {
+/// The staging area of one launch.
+pub struct StagingArea<'a> {
     sys: &'a dyn Sys,
     spec: &'a LaunchSpec,
-    made: Cell<usize>,
+    /// The number in the name of the next mount point.
+    next_number: Cell<usize>,
 }
 
-/// The folder of all places.
-fn folder(spec: &LaunchSpec) -> PathBuf {
-    spec.sealed.as_ref().map_or_else(|| spec.share.join("places"), |sealed| sealed.stage.clone())
+/// The two subfolders of the staging area. Checkpoints and the runtime's errors tell mounts apart by them.
+#[derive(Clone, Copy)]
+enum Section {
+    /// Holds the sources that the user names. For a sealed job, it holds the folders that belong to a checkpoint.
+    User,
+    /// Holds the sources that the node chooses.
+    Node,
 }
 
-/// The folder of those that hold what a user names, and nothing else.
+impl Section {
+    fn folder(self, spec: &LaunchSpec) -> PathBuf {
+        match self {
+            Self::User => staging_folder(spec).join("named"),
+            Self::Node => staging_folder(spec).join("own"),
+        }
+    }
+}
+
+fn staging_folder(spec: &LaunchSpec) -> PathBuf {
+    match &spec.sealed {
+        Some(sealed) => sealed.stage.clone(),
+        None => spec.share.join("places"),
+    }
+}
+
+/// Returns the folder in which the sources that the user names are staged.
 pub fn named(spec: &LaunchSpec) -> PathBuf {
-    folder(spec).join("named")
+    Section::User.folder(spec)
 }
 
-impl<'a> Places<'a> {
-    /// Makes room for them.
-    ///
-    /// # Errors
-    /// The folder cannot be made or mounted on.
+/// The mounts of the supervisor's namespace.
+struct MountTable {
+    /// All mount points, each before those below it.
+    points: Vec<PathBuf>,
+    automounts: Vec<PathBuf>,
+}
+
+impl MountTable {
+    fn read(sys: &dyn Sys) -> Result<Self, PrepareError> {
+        let mountinfo = read_mountinfo(sys)?;
+        let mut points = mount_points(&mountinfo);
+        points.sort_by_cached_key(|point| (point.components().count(), point.clone()));
+        points.dedup();
+        Ok(Self { points, automounts: automounts(&mountinfo) })
+    }
+
+    fn points_below(&self, folder: &Path) -> Vec<&PathBuf> {
+        self.points.iter().filter(|point| point.starts_with(folder) && *point != folder).collect()
+    }
+
+    /// Returns true if `point` is below an automounter's folder that is in `folder`.
+    fn is_automounted_within(&self, point: &Path, folder: &Path) -> bool {
+        self.automounts.iter().any(|above| above.starts_with(folder) && point.starts_with(above) && point != above)
+    }
+}
+
+impl<'a> StagingArea<'a> {
+    /// Mounts an empty staging area.
     pub fn open(sys: &'a dyn Sys, spec: &'a LaunchSpec) -> Result<Self, PrepareError> {
-        let folder = folder(spec);
-        ensure_dirs(sys, &folder).and_then(|()| sys.mount_memory(&folder)).map_err(on_node("cannot make", &folder))?;
-        for part in [named(spec), folder.join("own")] {
-            sys.make_dir(&part, 0o700, None).map_err(on_node("cannot make", &part))?;
+        let folder = staging_folder(spec);
+        ensure_dirs(sys, &folder).map_err(on_node("cannot make", &folder))?;
+        sys.mount_memory(&folder).map_err(on_node("cannot make", &folder))?;
+        for section in [Section::User.folder(spec), Section::Node.folder(spec)] {
+            sys.make_dir(&section, 0o700, None).map_err(on_node("cannot make", &section))?;
         }
-        Ok(Self { sys, spec, made: Cell::new(0) })
+        Ok(Self { sys, spec, next_number: Cell::new(0) })
     }
 
-    /// For a sealed job, whose runtime cannot enter the node's folders: gives the place of the root file system, and puts places instead
-    /// of the folders that belong to a checkpoint. Those are the [`named`] ones then.
-    ///
-    /// # Errors
-    /// A place cannot be made.
-    pub fn stage(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
-        for part in [folder(self.spec), named(self.spec), folder(self.spec).join("own")] {
-            self.sys.own(&part, 0o711, (0, 0)).map_err(on_node("cannot open", &part))?;
-        }
-        for bind in binds.iter_mut().filter(|bind| !bind.read_only || bind.source.starts_with(dir.workspace())) {
-            bind.source = self.part(&bind.source, true)?;
-        }
-        self.part(rootfs, false)
-    }
-
-    fn next(&self, by_user: bool, is_dir: bool) -> Result<PathBuf, PrepareError> {
-        let number = self.made.replace(self.made.get() + 1);
-        let part = if by_user { named(self.spec) } else { folder(self.spec).join("own") };
-        let at = part.join(format!("{}{number}", if is_dir { "folder" } else { "file" }));
-        let made = if is_dir { self.sys.make_dir(&at, 0o700, None) } else { self.sys.create(&at, b"", 0o600, None) };
-        made.map_err(on_node("cannot make", &at))?;
-        Ok(at)
-    }
-
-    /// Opens the sources of all binds that ask for it and puts places instead of them.
-    ///
-    /// # Errors
-    /// A source cannot be reached as the user, or a place cannot be made.
-    pub fn hold(&self, binds: &mut [Bind]) -> Result<(), PrepareError> {
-        for bind in binds.iter_mut().filter(|b| b.pin) {
-            let failed = |e| PrepareError::request(format!("cannot mount {}: {e}", bind.source.display()));
-            let is_dir = matches!(self.sys.kind_as(&bind.source, &self.spec.identity).map_err(failed)?, Kind::Dir);
-            let at = self.next(true, is_dir)?;
-            self.sys.pin(&bind.source, &self.spec.identity, &at, bind.recursive).map_err(failed)?;
-            bind.source = at;
+    /// Opens the source of each bind that has [`Bind::pin`] as the user, and replaces it by its staged path.
+    pub fn pin_user_sources(&self, binds: &mut [Bind]) -> Result<(), PrepareError> {
+        let user = &self.spec.identity;
+        for bind in binds.iter_mut().filter(|bind| bind.pin) {
+            let kind = self.sys.kind_as(&bind.source, user).map_err(|error| source_refused(bind, &error))?;
+            let staged = self.new_mount_point(Section::User, kind == FileKind::Dir)?;
+            self.sys.pin(&bind.source, user, &staged, bind.recursive).map_err(|error| source_refused(bind, &error))?;
+            bind.source = staged;
         }
         Ok(())
     }
 
-    /// A bind for each file system, with nothing mounted below its source and as writable as it is to be. In order.
-    ///
-    /// # Errors
-    /// The node cannot mount something that is there.
-    pub fn flatten(&self, binds: Vec<Bind>) -> Result<Vec<Bind>, PrepareError> {
-        let table = Path::new("/proc/self/mountinfo");
-        let table = self.sys.read(table).map_err(on_node("cannot read", table))?;
-        let table = String::from_utf8_lossy(&table);
-        let (mut mounted, automounts) = (mount_points(&table), automounts(&table));
-        mounted.sort_by_cached_key(|at| (at.components().count(), at.clone()));
-        mounted.dedup();
-        let places = folder(self.spec);
-        let mut flat = Vec::new();
+    /// Stages a sealed job's root file system and returns its staged path, because that job's runtime cannot enter the
+    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`named`] folder.
+    pub fn stage_sealed(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
+        for folder in [staging_folder(self.spec), Section::User.folder(self.spec), Section::Node.folder(self.spec)] {
+            self.sys.own(&folder, 0o711, (0, 0)).map_err(on_node("cannot open", &folder))?;
+        }
         for bind in binds {
-            let is_place = bind.source.starts_with(&places);
-            let below: Vec<&PathBuf> =
-                mounted.iter().filter(|at| at.starts_with(&bind.source) && **at != bind.source).collect();
-            // The runtime mounts something in its own folder while it restores a container.
-            let is_parted = !below.is_empty() || self.spec.runc_root.starts_with(&bind.source);
-            let by_user = bind.source.starts_with(named(self.spec));
-            if automounts.contains(&bind.source) {
-                flat.push(self.whole(&bind.source, bind.target, bind.read_only)?);
+            if !bind.read_only || bind.source.starts_with(dir.workspace()) {
+                bind.source = self.stage(&bind.source, Section::User)?;
+            }
+        }
+        self.stage(rootfs, Section::Node)
+    }
+
+    /// Returns one bind for each file system that `binds` show, in order. Nothing is mounted below a returned source,
+    /// except an automounter's, and the sources of read-only binds are read-only already.
+    pub fn split_by_file_system(&self, binds: Vec<Bind>) -> Result<Vec<Bind>, PrepareError> {
+        let table = MountTable::read(self.sys)?;
+        let mut split = Vec::new();
+        for bind in &binds {
+            self.split_bind(bind, &table, &mut split)?;
+        }
+        Ok(split)
+    }
+
+    /// Appends to `split` the bind's own file system and, for a recursive bind, those that are mounted below it.
+    fn split_bind(&self, bind: &Bind, table: &MountTable, split: &mut Vec<Bind>) -> Result<(), PrepareError> {
+        if table.automounts.contains(&bind.source) {
+            split.push(self.bind_automount(&bind.source, &bind.target, bind.read_only)?);
+            return Ok(());
+        }
+        let staging = staging_folder(self.spec);
+        let is_staged = bind.source.starts_with(&staging);
+        let section = if bind.source.starts_with(named(self.spec)) { Section::User } else { Section::Node };
+        let submounts = table.points_below(&bind.source);
+        // The runtime mounts something in its own folder while it restores a container.
+        let has_submounts = !submounts.is_empty() || self.spec.runc_root.starts_with(&bind.source);
+        let source = if has_submounts || (bind.read_only && !is_staged) {
+            self.stage(&bind.source, section)?
+        } else {
+            bind.source.clone()
+        };
+        split.push(self.finish_bind(&source, &bind.target, bind.read_only)?);
+        if !bind.recursive {
+            return Ok(());
+        }
+        for point in submounts {
+            let exposes_staging = !is_staged && point.starts_with(&staging);
+            if exposes_staging || table.is_automounted_within(point, &bind.source) {
                 continue;
             }
-            let source = if is_parted || (bind.read_only && !is_place) {
-                self.part(&bind.source, by_user)?
+            let Ok(relative) = point.strip_prefix(&bind.source) else { continue };
+            // A mount that hangs, or that only its user may look at, is left out. The job loses only that mount's
+            // files.
+            if self.sys.kind(point).is_err() {
+                continue;
+            }
+            let target = bind.target.join(relative);
+            if table.automounts.contains(point) {
+                split.push(self.bind_automount(point, &target, bind.read_only)?);
             } else {
-                bind.source.clone()
-            };
-            flat.push(self.finished(source, bind.target.clone(), bind.read_only)?);
-            let is_automounted = |at: &Path| {
-                automounts.iter().any(|above| above.starts_with(&bind.source) && at.starts_with(above) && at != above)
-            };
-            let shown = below.into_iter().filter(|at| bind.recursive && (is_place || !at.starts_with(&places)));
-            for at in shown.filter(|at| !is_automounted(at)) {
-                // One that hangs, or that only its user may look at, costs the job no more than its own files.
-                let Ok(rest) = at.strip_prefix(&bind.source) else { continue };
-                if self.sys.kind(at).is_err() {
-                    continue;
-                }
-                flat.push(match automounts.contains(at) {
-                    true => self.whole(at, bind.target.join(rest), bind.read_only)?,
-                    false => self.finished(self.part(at, by_user)?, bind.target.join(rest), bind.read_only)?,
-                });
+                split.push(self.finish_bind(&self.stage(point, section)?, &target, bind.read_only)?);
             }
         }
-        Ok(flat)
+        Ok(())
     }
 
-    /// Binds one file system, or a part of it, to a place, without what is mounted below.
-    fn part(&self, source: &Path, by_user: bool) -> Result<PathBuf, PrepareError> {
-        let failed = on_node("cannot mount", source);
-        let is_dir = match self.sys.kind(source) {
-            Ok(kind) => kind == Kind::Dir,
-            Err(e) => return Err(failed(e)),
-        };
-        let at = self.next(by_user, is_dir)?;
-        self.sys.bind(source, &at).map_err(failed)?;
-        Ok(at)
+    /// Returns a read-only bind of the host's `/sys`. A user namespace cannot mount a sysfs for the host's network.
+    pub fn bind_sysfs(&self) -> Result<Bind, PrepareError> {
+        let sysfs = Path::new("/sys");
+        self.finish_bind(&self.stage(sysfs, Section::Node)?, sysfs, true)
     }
 
-    /// Binds a mount point with all that is mounted below it, now and later.
-    fn whole(&self, source: &Path, target: PathBuf, read_only: bool) -> Result<Bind, PrepareError> {
-        let (at, root) = (self.next(false, true)?, Identity { uid: 0, ..self.spec.identity.clone() });
-        self.sys.pin(source, &root, &at, true).map_err(on_node("cannot mount", source))?;
-        Ok(Bind { recursive: true, ..self.finished(at, target, read_only)? })
-    }
-
-    fn finished(&self, source: PathBuf, target: PathBuf, read_only: bool) -> Result<Bind, PrepareError> {
-        if read_only {
-            self.sys.make_read_only(&source).map_err(on_node("cannot mount", &source))?;
+    /// Makes a file for each device that anyone in the container may open, and returns their binds. The host's own
+    /// file would not do, because the job is not in its group.
+    pub fn bind_devices(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
+        let mut binds = Vec::new();
+        for (number, device) in devices.iter().enumerate() {
+            let file = Section::Node.folder(self.spec).join(format!("device{number}"));
+            self.sys.make_device(&file, device).map_err(on_node("cannot make", &file))?;
+            binds.push(Bind::plain(&file, &device.path, false));
         }
-        Ok(Bind::plain(&source, &target, read_only))
+        Ok(binds)
     }
 
-    /// The kernel's view of the machine, read-only. A user namespace cannot mount one of its own for the host's network.
-    ///
-    /// # Errors
-    /// It cannot be mounted.
-    pub fn system(&self) -> Result<Bind, PrepareError> {
-        let at = Path::new("/sys");
-        self.finished(self.part(at, false)?, at.into(), true)
-    }
-
-    /// Device files that anyone in the container may open: the device's own group on the host is not the job's.
-    ///
-    /// # Errors
-    /// One cannot be made.
-    pub fn devices(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
-        let made = devices.iter().enumerate().map(|(number, device)| {
-            let at = folder(self.spec).join(format!("own/device{number}"));
-            self.sys.make_device(&at, device).map_err(on_node("cannot make", &at))?;
-            Ok(Bind::plain(&at, &device.path, false))
-        });
-        made.collect()
-    }
-
-    /// A whole `/dev` with these devices. A restore finds it whatever the GPUs are called there, which it would not with a bind of each.
-    ///
-    /// # Errors
-    /// It cannot be made.
-    pub fn whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
-        let at = self.next(false, true)?.join("dev");
-        let usual = Device::usual();
-        let fill = || {
-            ensure_dirs(self.sys, &at.join("pts"))?;
-            // runc before 1.1.8 copies the mode of a mount point to its tmpfs, whatever its options say.
-            self.sys.make_dir(&at.join("shm"), 0o1777, None)?;
-            LINKS.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
-            for device in usual.iter().chain(devices.iter().filter(|device| !usual.contains(device))) {
-                let file = at.join(device.path.strip_prefix("/dev").map_err(std::io::Error::other)?);
-                ensure_dirs(self.sys, file.parent().unwrap_or(&at))?;
-                self.sys.make_device(&file, device)?;
-            }
-            Ok(())
-        };
-        fill().map_err(on_node("cannot fill", &at))?;
-        // The runtime hides files behind the container's `/dev/null`, and restores them from the machine's: the mounts' flags must agree.
+    /// Makes a complete `/dev` with these devices and returns its binds. Unlike a bind for each device, it can be
+    /// restored on a node whose GPUs have other names.
+    pub fn bind_whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
+        let dev = self.new_mount_point(Section::Node, true)?.join("dev");
+        self.fill_dev(&dev, devices).map_err(on_node("cannot fill", &dev))?;
+        let dev_bind = self.finish_bind(&self.stage(&dev, Section::Node)?, Path::new("/dev"), true)?;
+        // The runtime masks files with the container's `/dev/null` but restores the masks from the host's, so the flags
+        // of both mounts must agree.
         let null = Path::new("/dev/null");
-        Ok(vec![self.finished(self.part(&at, false)?, "/dev".into(), true)?, Bind::plain(null, null, false)])
+        Ok(vec![dev_bind, Bind::plain(null, null, false)])
     }
+
+    fn fill_dev(&self, dev: &Path, devices: &[Device]) -> io::Result<()> {
+        ensure_dirs(self.sys, &dev.join("pts"))?;
+        // runc before 1.1.8 copies the mode of a mount point to its tmpfs, whatever its options say.
+        self.sys.make_dir(&dev.join("shm"), 0o1777, None)?;
+        for (name, destination) in LINKS {
+            self.sys.symlink(Path::new(destination), &dev.join(name))?;
+        }
+        let usual = Device::usual();
+        let additional = devices.iter().filter(|device| !usual.contains(device));
+        for device in usual.iter().chain(additional) {
+            let file = dev.join(device.path.strip_prefix("/dev").map_err(io::Error::other)?);
+            ensure_dirs(self.sys, file.parent().unwrap_or(dev))?;
+            self.sys.make_device(&file, device)?;
+        }
+        Ok(())
+    }
+
+    /// Makes an empty folder or file to mount on, and returns its path.
+    fn new_mount_point(&self, section: Section, is_dir: bool) -> Result<PathBuf, PrepareError> {
+        let number = self.next_number.replace(self.next_number.get() + 1);
+        let prefix = if is_dir { "folder" } else { "file" };
+        let path = section.folder(self.spec).join(format!("{prefix}{number}"));
+        let made =
+            if is_dir { self.sys.make_dir(&path, 0o700, None) } else { self.sys.create(&path, b"", 0o600, None) };
+        made.map_err(on_node("cannot make", &path))?;
+        Ok(path)
+    }
+
+    /// Binds `source` into the staging area as root, without the mounts below it, and returns the staged path.
+    fn stage(&self, source: &Path, section: Section) -> Result<PathBuf, PrepareError> {
+        let kind = self.sys.kind(source).map_err(on_node("cannot mount", source))?;
+        let staged = self.new_mount_point(section, kind == FileKind::Dir)?;
+        self.sys.bind(source, &staged).map_err(on_node("cannot mount", source))?;
+        Ok(staged)
+    }
+
+    /// Stages an automounter's folder with all present and future mounts below it, and returns its bind.
+    fn bind_automount(&self, source: &Path, target: &Path, read_only: bool) -> Result<Bind, PrepareError> {
+        let staged = self.new_mount_point(Section::Node, true)?;
+        let root = Identity { uid: 0, ..self.spec.identity.clone() };
+        self.sys.pin(source, &root, &staged, true).map_err(on_node("cannot mount", source))?;
+        Ok(Bind { recursive: true, ..self.finish_bind(&staged, target, read_only)? })
+    }
+
+    /// Makes the mount at `source` read-only if required, and returns the bind for the runtime.
+    fn finish_bind(&self, source: &Path, target: &Path, read_only: bool) -> Result<Bind, PrepareError> {
+        if read_only {
+            self.sys.make_read_only(source).map_err(on_node("cannot mount", source))?;
+        }
+        Ok(Bind::plain(source, target, read_only))
+    }
+}
+
+fn source_refused(bind: &Bind, error: &io::Error) -> PrepareError {
+    PrepareError::request(format!("cannot mount {}: {error}", bind.source.display()))
 }
 
 #[cfg(test)]
@@ -228,7 +278,7 @@ mod tests {
         let recursive = Bind { recursive: true, ..Bind::of_user(data, Path::new("/work"), false) };
         let mut binds = [Bind::plain(usr, usr, true), recursive, Bind::of_user(out, out, false)];
         let spec = spec();
-        Places::open(&sys, &spec).unwrap().hold(&mut binds).unwrap();
+        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds).unwrap();
         let sources = binds.each_ref().map(|b| b.source.to_string_lossy().into_owned());
         assert_eq!(sources, ["/usr", "/node/share/places/named/folder0", "/node/share/places/named/file1"]);
         let acts = sys.acts.borrow();
@@ -248,11 +298,11 @@ mod tests {
         let data = Path::new("/data/p");
         *sys.fail.borrow_mut() = Some(("pin ".into(), libc::EACCES));
         let spec = spec();
-        let places = Places::open(&sys, &spec).unwrap();
-        let error = places.hold(&mut [Bind::of_user(data, data, false)]).unwrap_err();
+        let staging = StagingArea::open(&sys, &spec).unwrap();
+        let error = staging.pin_user_sources(&mut [Bind::of_user(data, data, false)]).unwrap_err();
         assert_eq!(error.kind, gpun_node::phase::ExitKind::LaunchFailed);
         assert!(error.reason.starts_with("cannot mount /data/p: Permission denied"), "{error}");
-        let error = places.hold(&mut [Bind::of_user(Path::new("/none"), data, false)]).unwrap_err();
+        let error = staging.pin_user_sources(&mut [Bind::of_user(Path::new("/none"), data, false)]).unwrap_err();
         assert!(error.reason.starts_with("cannot mount /none: "), "{error}");
     }
 
@@ -262,7 +312,7 @@ mod tests {
         let table: String = mounts.iter().map(|at| format!("1 1 0:1 / {at} rw - ext4 x rw\n")).collect();
         let files = ["/home/nfs/deep/x", "/usr/local/x", "/node/runc/x", "/data/x"].map(|path| (path, ""));
         let files: Vec<_> = files.into_iter().chain([("/proc/self/mountinfo", table.as_str())]).collect();
-        // source, read-only, with what is below → what is bound to places, and what the container gets.
+        // source, read-only, recursive → the paths that are staged, and the targets in the container.
         let home = ["/home", "/home/nfs", "/home/nfs/deep"];
         let rows: [(&str, bool, bool, &[&str], &[&str]); 5] = [
             ("/data", false, false, &[], &["/data"]),
@@ -274,9 +324,9 @@ mod tests {
         let spec = spec();
         for (source, read_only, recursive, bound, targets) in rows {
             let sys = Record::with(&files);
-            let places = Places::open(&sys, &spec).unwrap();
+            let staging = StagingArea::open(&sys, &spec).unwrap();
             let bind = Bind { recursive, ..Bind::plain(Path::new(source), Path::new(source), read_only) };
-            let flat = places.flatten(vec![bind]).unwrap();
+            let flat = staging.split_by_file_system(vec![bind]).unwrap();
             let acts = sys.acts.borrow();
             let binds = acts.iter().filter_map(|act| act.strip_prefix("bind ")?.split(' ').next());
             assert_eq!(binds.collect::<Vec<_>>(), bound, "{source}");
@@ -290,14 +340,16 @@ mod tests {
         let sys = Record::with(&[("/projects/lab/run1/x", "")]);
         sys.squashed.borrow_mut().push("/projects/lab".into());
         let run = Path::new("/projects/lab/run1");
-        let (spec, mut binds) = (spec(), [Bind::of_user(run, run, false)]);
-        Places::open(&sys, &spec).unwrap().hold(&mut binds).unwrap();
+        let spec = spec();
+        let mut binds = [Bind::of_user(run, run, false)];
+        StagingArea::open(&sys, &spec).unwrap().pin_user_sources(&mut binds).unwrap();
         assert_eq!(binds[0].source, Path::new("/node/share/places/named/folder0"));
     }
 
     #[test]
     fn only_an_automounters_folder_stays_whole() {
-        let (indirect, direct) = ("autofs x rw,fd=6,indirect", "autofs x rw,fd=7,direct");
+        let indirect = "autofs x rw,fd=6,indirect";
+        let direct = "autofs x rw,fd=7,direct";
         let mounts =
             [("/data", indirect), ("/data/a", "nfs4"), ("/s/on", indirect), ("/s/on/b", "nfs4"), ("/s/one", direct)];
         let table: String = mounts.iter().map(|(at, kind)| format!("1 1 0:1 / {at} rw - {kind}\n")).collect();
@@ -305,7 +357,8 @@ mod tests {
             Record::with(&[("/data/a/x", ""), ("/s/on/b/x", ""), ("/s/one/x", ""), ("/proc/self/mountinfo", &table)]);
         let whole = |at| Bind { recursive: true, ..Bind::plain(Path::new(at), Path::new(at), false) };
         let spec = spec();
-        let flat = Places::open(&sys, &spec).unwrap().flatten(vec![whole("/data"), whole("/s")]).unwrap();
+        let flat =
+            StagingArea::open(&sys, &spec).unwrap().split_by_file_system(vec![whole("/data"), whole("/s")]).unwrap();
         let seen: Vec<_> = flat.iter().map(|bind| (bind.target.to_str().unwrap(), bind.recursive)).collect();
         assert_eq!(seen, [("/data", true), ("/s", false), ("/s/on", true), ("/s/one", false)]);
     }

@@ -1,5 +1,6 @@
-//! Whose fault it is that the OCI runtime could not start a container. What lies in the request fails alike on every node,
-//! so the job ends; what lies in the node lets the job try another.
+//! Decides whose fault it is that the OCI runtime could not start a container.
+//!
+//! A fault in the request would recur on every node, so the job ends. After a fault of the node, the job tries another.
 
 use std::path::Path;
 
@@ -8,15 +9,15 @@ use gpun_node::phase::ExitKind;
 use super::pin;
 use crate::launch::spec::{LaunchSpec, Root};
 
-/// What a node has run out of, whatever was asked of it.
-const SHORTAGES: [&str; 4] =
+/// Errors that are the node's fault, whatever the request was.
+const NODE_SHORTAGES: [&str; 4] =
     ["no space left on device", "cannot allocate memory", "input/output error", "too many open files"];
 
-/// Limits and ids that the request names and runc refuses. Other limits are the node's own or what it registered.
-const REFUSED: [&str; 3] = ["unable to set memory limit", "memory limit too low", "unable to setup user"];
+/// Errors about limits and ids that the request names. All other limits come from the node.
+const REFUSED_REQUESTS: [&str; 3] = ["unable to set memory limit", "memory limit too low", "unable to setup user"];
 
-/// An image has something else where the container needs a folder or a file.
-const MISFITS: [&str; 6] = [
+/// Errors that mean that an image has something else where the container needs a folder or a file.
+const IMAGE_CONFLICTS: [&str; 6] = [
     "not a directory",
     "is a directory",
     "file exists",
@@ -25,29 +26,41 @@ const MISFITS: [&str; 6] = [
     "must be mounted on ordinary directory",
 ];
 
-/// The last line that is not empty.
-pub fn last_line(said: &str) -> &str {
-    said.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default()
+/// Returns the last line that is not blank, or `""`.
+pub fn last_line(output: &str) -> &str {
+    output.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default()
 }
 
-/// The runtime's last error, out of its log line.
-pub fn message(said: &str) -> String {
-    let line = last_line(said);
-    let quoted = line.split_once("msg=\"").and_then(|(_, rest)| rest.rsplit_once('"')).map(|(text, _)| text);
-    quoted.map_or_else(|| line.trim().to_owned(), |text| text.replace("\\\"", "\"").replace("\\\\", "\\"))
-}
-
-/// Reads the runtime's last error: [`ExitKind::LaunchFailed`] or [`ExitKind::NodeFailed`].
-pub fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
-    let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
-    let mounted = message.split_once("error mounting \"").map(|(_, source)| Path::new(source));
-    let by_user = mounted.is_some_and(|source| source.starts_with(pin::named(spec)));
-    let by_image = mounted.is_some() && matches!(spec.root, Root::Image(_)) && has(&MISFITS);
-    if !has(&SHORTAGES) && (has(&REFUSED) || by_user || by_image) {
-        ExitKind::LaunchFailed
-    } else {
-        ExitKind::NodeFailed
+/// Extracts the last error message from the runtime's log.
+pub fn message(log: &str) -> String {
+    let line = last_line(log);
+    if let Some((_, rest)) = line.split_once("msg=\"")
+        && let Some((quoted, _)) = rest.rsplit_once('"')
+    {
+        return quoted.replace("\\\"", "\"").replace("\\\\", "\\");
     }
+    line.trim().to_owned()
+}
+
+/// Classifies an error message of the runtime as [`ExitKind::LaunchFailed`] or [`ExitKind::NodeFailed`].
+pub fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
+    if is_fault_of_request(message, spec) { ExitKind::LaunchFailed } else { ExitKind::NodeFailed }
+}
+
+fn is_fault_of_request(message: &str, spec: &LaunchSpec) -> bool {
+    if contains_any(message, &NODE_SHORTAGES) {
+        return false;
+    }
+    if contains_any(message, &REFUSED_REQUESTS) {
+        return true;
+    }
+    let Some((_, source)) = message.split_once("error mounting \"") else { return false };
+    let is_users_mount = Path::new(source).starts_with(pin::named(spec));
+    is_users_mount || (matches!(spec.root, Root::Image(_)) && contains_any(message, &IMAGE_CONFLICTS))
+}
+
+fn contains_any(message: &str, fragments: &[&str]) -> bool {
+    fragments.iter().any(|fragment| message.contains(fragment))
 }
 
 #[cfg(test)]
@@ -58,7 +71,7 @@ mod tests {
 
     #[test]
     fn each_error_of_the_runtime_has_its_side() {
-        // What runc 1.1.5 said to each of these, without the common beginning.
+        // The job has an image, the request is at fault, and the message of runc 1.1.5 without its common beginning.
         let rows = [
             (false, true, "unable to set memory limit to 1048576 (current usage: 1515520, peak usage: 1728512)"),
             (false, true, "container init was OOM-killed (memory limit too low?)"),

@@ -1,148 +1,171 @@
-//! Where the binds that a user can influence land in the container.
+//! Decides where and by whom a bind is mounted if a user can influence its target.
 //!
-//! The runtime makes a missing mount point as root, and follows links on the way. Below a bind of a host's folder that would
-//! put root's files into anybody's folder, so such a place is never left to it: it is opened, and made if it is missing, as
-//! the user, and the mount is attached there in the supervisor's mount namespace. The runtime takes it along with the bind
-//! that it lies on.
+//! The runtime makes a missing mount point as root, and follows links on the way. Below the bind of a host's folder,
+//! that would put root's files into anybody's folder. Such a mount point is therefore never left to the runtime: the
+//! supervisor opens or makes it as the user, and mounts there in its own mount namespace. The runtime then brings that
+//! mount along with the bind that covers it.
 
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::hostroot::Bind;
+use super::is_reserved;
 use crate::launch::error::PrepareError;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::{Kind, Sys};
+use crate::sys::{AttachPoint, FileKind, Sys};
 
-/// Most links on the way to one path, as in the kernel.
+#[doc(hidden)]
+pub use self::{ContainerView as Inside, MountPlacement as Landing};
+
+/// At most this many links are followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
-/// Folders of the container's own, where no user's mount belongs.
-const RESERVED: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
-
-/// Where a mount is put.
+/// Says who mounts a bind, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Landing {
-    /// The runtime mounts it at the bind's target, which leads through no link and which only root can exchange.
+pub enum MountPlacement {
+    /// The runtime mounts it at its target, which leads through no link and which only root can exchange.
     Runtime,
-    /// It is attached below what another bind shows.
+    /// The supervisor mounts it below the source of another bind.
     Below {
-        /// The number of that bind.
+        /// The index of that bind.
         cover: usize,
-        /// The path below its source.
+        /// The mount point, relative to that bind's source.
         path: PathBuf,
     },
 }
 
-/// The container's file system as the binds make it.
-pub struct Inside<'a> {
-    /// The system.
+/// Resolves paths on the host as the container will see them once its binds are mounted.
+pub struct ContainerView<'a> {
     pub sys: &'a dyn Sys,
-    /// What the root file system has at a path of the container.
-    pub root: &'a dyn Fn(&Path) -> io::Result<Kind>,
+    /// Looks up a path of the container in its root file system, without any binds.
+    pub root: &'a dyn Fn(&Path) -> io::Result<FileKind>,
     /// The job's folder on the host, which no user can enter.
     pub private: &'a Path,
 }
 
-impl Inside<'_> {
-    /// Settles where the bind with that number lands; those before it are settled. Its target becomes a path without links.
+impl ContainerView<'_> {
+    /// Returns the placement of `binds[index]`, and resolves the links in its target. `placements` holds those of the
+    /// earlier binds.
     ///
-    /// # Errors
-    /// It would lie where a user must not mount, or where root would have to make its place in a user's folder.
-    pub fn settle(&self, binds: &mut [Bind], landings: &[Landing], number: usize) -> Result<Landing, PrepareError> {
-        let (before, rest) = binds.split_at_mut(number);
-        let Some(bind) = rest.first_mut() else { return Ok(Landing::Runtime) };
-        let named = bind.target.clone();
-        let refuse = |why: &str| Err(PrepareError::request(format!("cannot mount at {}: {why}", named.display())));
-        let target = match self.resolve(before, &bind.target) {
-            Ok(target) => target,
-            Err(error) => return refuse(&error.to_string()),
-        };
-        let reserved = target == Path::new("/") || RESERVED.iter().any(|own| target.starts_with(own));
-        if reserved && target != bind.target {
-            return refuse("a link there leads to what the container has of its own; choose another target");
+    /// Refuses a target that links lead into a reserved folder, and one that root would have to make in a user's
+    /// folder.
+    pub fn settle(
+        &self,
+        binds: &mut [Bind],
+        placements: &[MountPlacement],
+        index: usize,
+    ) -> Result<MountPlacement, PrepareError> {
+        let (earlier, rest) = binds.split_at_mut(index);
+        let Some(bind) = rest.first_mut() else { return Ok(MountPlacement::Runtime) };
+        let resolved =
+            self.resolve(earlier, &bind.target).map_err(|error| target_refused(&bind.target, &error.to_string()))?;
+        if is_reserved(&resolved) && resolved != bind.target {
+            let why = "a link leads to a path that the container provides itself; choose another target";
+            return Err(target_refused(&bind.target, why));
         }
-        bind.target = target;
-        // What is attached itself shows on the bind below it.
-        let is_mounted = |(number, below): &(usize, &Bind)| {
-            landings.get(*number) == Some(&Landing::Runtime) && bind.target.starts_with(&below.target)
-        };
-        let Some((cover, below)) = before.iter().enumerate().rev().find(is_mounted) else {
-            return Ok(Landing::Runtime);
-        };
-        let path = bind.target.strip_prefix(&below.target).unwrap_or(Path::new("")).to_owned();
-        let is_jobs_own =
-            below.source.starts_with(self.private) && !matches!(self.sys.kind(&below.source), Ok(Kind::File));
-        if path.as_os_str().is_empty() || is_jobs_own {
-            return Ok(Landing::Runtime);
+        let named = std::mem::replace(&mut bind.target, resolved);
+        self.place(earlier, placements, &bind.target).map_err(|why| target_refused(&named, why))
+    }
+
+    /// Returns the placement for a target without links, or the reason why it is refused.
+    fn place(
+        &self,
+        earlier: &[Bind],
+        placements: &[MountPlacement],
+        target: &Path,
+    ) -> Result<MountPlacement, &'static str> {
+        // Only a bind that the runtime mounts can be the cover. The others become part of their own cover.
+        let covering = earlier.iter().enumerate().rfind(|(index, bind)| {
+            placements.get(*index) == Some(&MountPlacement::Runtime) && target.starts_with(&bind.target)
+        });
+        let Some((cover_index, cover)) = covering else { return Ok(MountPlacement::Runtime) };
+        let path = target.strip_prefix(&cover.target).unwrap_or(Path::new("")).to_owned();
+        let is_private_folder =
+            cover.source.starts_with(self.private) && !matches!(self.sys.kind(&cover.source), Ok(FileKind::File));
+        if path.as_os_str().is_empty() || is_private_folder {
+            return Ok(MountPlacement::Runtime);
         }
-        if !below.read_only {
-            return Ok(Landing::Below { cover, path });
+        if !cover.read_only {
+            return Ok(MountPlacement::Below { cover: cover_index, path });
         }
-        match self.sys.only_root_changes(&below.source.join(path)) {
-            Ok(true) => Ok(Landing::Runtime),
+        match self.sys.only_root_changes(&cover.source.join(path)) {
+            Ok(true) => Ok(MountPlacement::Runtime),
             Ok(false) => {
-                refuse("the folder is read-only in the container, and a user can change it; choose another target")
+                Err("the folder is read-only in the container, and a user can change it; choose another target")
             }
-            Err(_) => refuse("it does not exist, and the folder is read-only in the container; choose another target"),
+            Err(_) => Err("it does not exist, and the folder is read-only in the container; choose another target"),
         }
     }
 
-    /// The path without links, each followed as it would be inside. What is missing is taken as it is named.
+    /// Resolves the links in `path` as the container would. Missing parts are kept as they are named.
     fn resolve(&self, binds: &[Bind], path: &Path) -> io::Result<PathBuf> {
-        let parts =
-            |path: &Path| path.components().rev().map(|part| part.as_os_str().to_owned()).collect::<Vec<OsString>>();
-        let (mut at, mut left, mut links) = (PathBuf::from("/"), parts(path), 0);
-        while let Some(part) = left.pop() {
+        let mut resolved = PathBuf::from("/");
+        let mut remaining = reversed_components(path);
+        let mut links_followed = 0;
+        while let Some(part) = remaining.pop() {
             match Path::new(&part).components().next() {
-                Some(Component::RootDir) => at = "/".into(),
-                Some(Component::ParentDir) => drop(at.pop()),
-                Some(Component::Normal(name)) => match self.kind(binds, &at.join(name)) {
-                    Ok(Kind::Link(to)) if links < LINKS_MAX => {
-                        links += 1;
-                        left.extend(parts(&to));
+                Some(Component::RootDir) => resolved = "/".into(),
+                Some(Component::ParentDir) => {
+                    resolved.pop();
+                }
+                Some(Component::Normal(name)) => match self.kind(binds, &resolved.join(name)) {
+                    Ok(FileKind::Link(destination)) if links_followed < LINKS_MAX => {
+                        links_followed += 1;
+                        remaining.extend(reversed_components(&destination));
                     }
-                    Ok(Kind::Link(_)) => return Err(io::Error::from_raw_os_error(libc::ELOOP)),
-                    _ => at.push(name),
+                    Ok(FileKind::Link(_)) => return Err(io::Error::from_raw_os_error(libc::ELOOP)),
+                    _ => resolved.push(name),
                 },
                 _ => {}
             }
         }
-        Ok(at)
+        Ok(resolved)
     }
 
-    fn kind(&self, binds: &[Bind], at: &Path) -> io::Result<Kind> {
-        match binds.iter().rev().find(|bind| at.starts_with(&bind.target)) {
-            Some(bind) if bind.target == at => self.sys.kind(&bind.source),
-            Some(bind) => self.sys.kind(&bind.source.join(at.strip_prefix(&bind.target).unwrap_or(at))),
-            None => (self.root)(at),
+    /// Looks up `path` in the last bind that covers it, or else in the root file system.
+    fn kind(&self, binds: &[Bind], path: &Path) -> io::Result<FileKind> {
+        match binds.iter().rfind(|bind| path.starts_with(&bind.target)) {
+            Some(bind) if bind.target == path => self.sys.kind(&bind.source),
+            Some(bind) => self.sys.kind(&bind.source.join(path.strip_prefix(&bind.target).unwrap_or(path))),
+            None => (self.root)(path),
         }
     }
 }
 
-/// Attaches what is not the runtime's to mount, and leaves the rest in `binds`.
-///
-/// # Errors
-/// The user may not open or make the place of a mount.
+fn reversed_components(path: &Path) -> Vec<OsString> {
+    path.components().rev().map(|part| part.as_os_str().to_owned()).collect()
+}
+
+fn target_refused(target: &Path, why: &str) -> PrepareError {
+    PrepareError::request(format!("cannot mount at {}: {why}", target.display()))
+}
+
+/// Mounts the binds that are placed [`MountPlacement::Below`] another, and returns the rest for the runtime. Their
+/// covers become recursive.
 pub fn attach(
     sys: &dyn Sys,
     spec: &LaunchSpec,
     binds: Vec<Bind>,
-    landings: &[Landing],
+    placements: &[MountPlacement],
 ) -> Result<Vec<Bind>, PrepareError> {
-    let mut left = binds.clone();
-    for (bind, landing) in binds.iter().zip(landings) {
-        let Landing::Below { cover, path } = landing else { continue };
-        let Some(below) = left.get_mut(*cover) else { continue };
-        below.recursive = true;
-        let place = crate::sys::Place { base: &below.source, path, umask: spec.umask };
-        sys.attach(&bind.source, bind.read_only, &place, &spec.identity).map_err(|error| {
-            let why = format!("cannot mount at {}: {error}; its place is made as you", bind.target.display());
-            PrepareError::request(why)
+    let mut updated = binds.clone();
+    for (bind, placement) in binds.iter().zip(placements) {
+        let MountPlacement::Below { cover, path } = placement else { continue };
+        let Some(cover) = updated.get_mut(*cover) else { continue };
+        cover.recursive = true;
+        let point = AttachPoint { base: &cover.source, path, umask: spec.umask };
+        sys.attach(&bind.source, bind.read_only, &point, &spec.identity).map_err(|error| {
+            target_refused(&bind.target, &format!("{error}; the mount point is opened or made with your rights"))
         })?;
     }
-    let is_left = |(number, _): &(usize, Bind)| !matches!(landings.get(*number), Some(Landing::Below { .. }));
-    Ok(left.into_iter().enumerate().filter(is_left).map(|(_, bind)| bind).collect())
+    let mut left_to_runtime = Vec::new();
+    for (index, bind) in updated.into_iter().enumerate() {
+        if !matches!(placements.get(index), Some(MountPlacement::Below { .. })) {
+            left_to_runtime.push(bind);
+        }
+    }
+    Ok(left_to_runtime)
 }
 
 #[cfg(test)]
@@ -169,14 +192,14 @@ mod tests {
             sys.links.borrow_mut().insert(at.into(), to.into());
         }
         sys.users.borrow_mut().push("/usr/share/theirs".into());
-        let below = |cover: usize, path: &str| Ok(Landing::Below { cover, path: path.into() });
-        let rows: [(&str, &str, Result<Landing, &str>); 14] = [
-            ("/new/place", "/new/place", Ok(Landing::Runtime)),
-            ("/etc/hosts", "/etc/hosts", Ok(Landing::Runtime)),
-            ("/tmp/a", "/tmp/a", Ok(Landing::Runtime)),
+        let below = |cover: usize, path: &str| Ok(MountPlacement::Below { cover, path: path.into() });
+        let rows: [(&str, &str, Result<MountPlacement, &str>); 14] = [
+            ("/new/place", "/new/place", Ok(MountPlacement::Runtime)),
+            ("/etc/hosts", "/etc/hosts", Ok(MountPlacement::Runtime)),
+            ("/tmp/a", "/tmp/a", Ok(MountPlacement::Runtime)),
             ("/home/bob/.bash_login", "/home/bob/.bash_login", below(0, "bob/.bash_login")),
-            ("/home", "/home", Ok(Landing::Runtime)),
-            ("/localtime", "/usr/share/zone", Ok(Landing::Runtime)),
+            ("/home", "/home", Ok(MountPlacement::Runtime)),
+            ("/localtime", "/usr/share/zone", Ok(MountPlacement::Runtime)),
             ("/trap/.bash_login", "/home/bob/.bash_login", below(0, "bob/.bash_login")),
             ("/trap/../x", "/home/x", below(0, "x")),
             ("/mnt/link/y", "/home/bob/y", below(0, "bob/y")),
@@ -184,10 +207,10 @@ mod tests {
             ("/usr/missing", "/usr/missing", Err("it does not exist")),
             ("/usr/share/theirs", "/usr/share/theirs", Err("a user can change it")),
             ("/loop", "/loop", Err("Too many levels")),
-            ("/device/3", "/dev/pts/3", Err("of its own")),
+            ("/device/3", "/dev/pts/3", Err("provides itself")),
         ];
         let root = |at: &Path| sys.kind(&Path::new("/image").join(at.strip_prefix("/").unwrap()));
-        let inside = Inside { sys: &sys, root: &root, private: Path::new("/node/job") };
+        let inside = ContainerView { sys: &sys, root: &root, private: Path::new("/node/job") };
         let plain = |source: &str, target: &str, ro| Bind::plain(Path::new(source), Path::new(target), ro);
         for (target, resolved, expected) in rows {
             let mut binds = vec![
@@ -197,13 +220,13 @@ mod tests {
                 Bind::of_user(Path::new("/data/alice"), Path::new("/mnt"), false),
                 Bind::of_user(Path::new("/etc/hostname"), Path::new(target), true),
             ];
-            let landing = inside.settle(&mut binds, &vec![Landing::Runtime; 4], 4);
-            match (landing, expected) {
-                (Ok(landing), Ok(expected)) => {
-                    assert_eq!((landing, binds[4].target.as_path()), (expected, Path::new(resolved)), "{target}");
+            let placement = inside.settle(&mut binds, &vec![MountPlacement::Runtime; 4], 4);
+            match (placement, expected) {
+                (Ok(placement), Ok(expected)) => {
+                    assert_eq!((placement, binds[4].target.as_path()), (expected, Path::new(resolved)), "{target}");
                 }
                 (Err(error), Err(expected)) => assert!(error.reason.contains(expected), "{target}: {error}"),
-                (landing, _) => panic!("{target}: {landing:?}"),
+                (placement, _) => panic!("{target}: {placement:?}"),
             }
         }
     }
@@ -213,8 +236,9 @@ mod tests {
         let sys = Record::default();
         let bind = |target: &str| Bind::of_user(Path::new("/node/pins/file0"), Path::new(target), true);
         let binds = vec![Bind::plain(Path::new("/home"), Path::new("/home"), false), bind("/home/a/f"), bind("/x")];
-        let landings = [Landing::Runtime, Landing::Below { cover: 0, path: "a/f".into() }, Landing::Runtime];
-        let left = attach(&sys, &crate::container::tests::spec(), binds, &landings).unwrap();
+        let placements =
+            [MountPlacement::Runtime, MountPlacement::Below { cover: 0, path: "a/f".into() }, MountPlacement::Runtime];
+        let left = attach(&sys, &crate::container::tests::spec(), binds, &placements).unwrap();
         let targets: Vec<_> = left.iter().map(|bind| (bind.target.to_str().unwrap(), bind.recursive)).collect();
         assert_eq!(targets, [("/home", true), ("/x", false)]);
         assert_eq!(sys.acts.borrow().as_slice(), ["attach /node/pins/file0 ro at /home a/f as 7001"]);

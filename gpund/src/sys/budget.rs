@@ -1,91 +1,94 @@
-//! How much an image may unpack to. What comes out of it is counted, not what it says of itself: some KB of an archive can
-//! hold terabytes of zeros.
+//! Limits how much an image may unpack to.
+//!
+//! The unpacked bytes are counted, rather than the sizes that the image states, because a few KB of an archive can hold
+//! terabytes of zeros.
 
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// What a file or folder takes on the disk besides its content.
+#[doc(hidden)]
+pub use self::BudgetedReader as Counted;
+
+/// The disk space that a file or folder is assumed to take besides its content.
 const ENTRY_BYTES: u64 = 4096;
 
-/// What is left of an image's share of the disk.
+/// The remainder of an image's share of the disk. Once it is exceeded, every further charge fails.
 #[derive(Debug)]
 pub struct Budget {
-    bytes: Cell<u64>,
-    entries: Cell<u64>,
-    /// Bytes and entries at the start, for the message.
-    given: (u64, u64),
+    /// Zero means that the budget is exceeded, in bytes or in entries.
+    bytes_left: Cell<u64>,
+    entries_left: Cell<u64>,
+    max_bytes: u64,
+    max_entries: u64,
 }
 
 impl Budget {
-    /// At most so many bytes and so many files and folders.
+    /// Returns a budget of `bytes` bytes and `entries` files and folders.
     pub fn new(bytes: u64, entries: u64) -> Self {
-        Self { bytes: Cell::new(bytes), entries: Cell::new(entries), given: (bytes, entries) }
+        Self { bytes_left: Cell::new(bytes), entries_left: Cell::new(entries), max_bytes: bytes, max_entries: entries }
     }
 
-    /// This share of what is free on the disk of `path`.
+    /// Returns a budget of this percentage of the free bytes and inodes on the disk that holds `path`.
     pub fn share_of(path: &Path, percent: u32) -> io::Result<Self> {
         let disk = nix::sys::statvfs::statvfs(path)?;
-        let share = |free: u64| u64::try_from(u128::from(free) * u128::from(percent) / 100).unwrap_or(u64::MAX);
-        let bytes = share(disk.blocks_available().saturating_mul(disk.fragment_size()));
-        // Some file systems make files as long as they have room, and say 0.
-        let entries = if disk.files() == 0 { u64::MAX } else { share(disk.files_available()) };
+        let bytes = percent_of(disk.blocks_available().saturating_mul(disk.fragment_size()), percent);
+        // File systems that make inodes as they need them report 0.
+        let entries = if disk.files() == 0 { u64::MAX } else { percent_of(disk.files_available(), percent) };
         Ok(Self::new(bytes, entries))
     }
 
-    /// Takes bytes off.
-    ///
-    /// # Errors
-    /// So many are not left; nothing is from then on.
+    /// Charges `count` bytes. Fails if no byte is left afterwards.
     pub fn bytes(&self, count: u64) -> io::Result<()> {
-        self.take(&self.bytes, count)
+        self.charge(&self.bytes_left, count)
     }
 
-    /// Takes off one file or folder.
-    ///
-    /// # Errors
-    /// None is left.
+    /// Charges one file or folder.
     pub fn entry(&self) -> io::Result<()> {
-        self.take(&self.entries, 1)?;
+        self.charge(&self.entries_left, 1)?;
         self.bytes(ENTRY_BYTES)
     }
 
-    fn take(&self, of: &Cell<u64>, count: u64) -> io::Result<()> {
-        match of.get().checked_sub(count) {
-            Some(left) => of.set(left),
-            None => self.bytes.set(0),
+    fn charge(&self, counter: &Cell<u64>, count: u64) -> io::Result<()> {
+        match counter.get().checked_sub(count) {
+            Some(left) => counter.set(left),
+            None => self.bytes_left.set(0),
         }
         self.check()
     }
 
-    /// # Errors
-    /// It was exceeded.
+    /// Fails with a [`BadImage`] inside the error if the budget is exceeded.
     pub fn check(&self) -> io::Result<()> {
-        if self.bytes.get() > 0 {
+        if self.bytes_left.get() > 0 {
             return Ok(());
         }
-        let (mib, entries) = (self.given.0 >> 20, self.given.1);
-        let most = if entries == u64::MAX { String::new() } else { format!(" or {entries} files") };
+        let mib = self.max_bytes >> 20;
+        let or_files =
+            if self.max_entries == u64::MAX { String::new() } else { format!(" or {} files", self.max_entries) };
         Err(io::Error::other(BadImage(format!(
-            "it unpacks to more than the {mib} MiB{most} that an image may take of this node's disk: use a smaller image, or \
-             have some of the disk freed"
+            "it unpacks to more than the {mib} MiB{or_files} that an image may take of this node's disk: use a smaller \
+             image, or have some of the disk freed"
         ))))
     }
 
-    /// Counts what is read through it.
-    pub fn reader<R>(&self, inner: R) -> Counted<'_, R> {
-        Counted { inner, budget: self }
+    /// Returns a reader that charges all bytes that it reads from `inner`.
+    pub fn reader<R>(&self, inner: R) -> BudgetedReader<'_, R> {
+        BudgetedReader { inner, budget: self }
     }
 }
 
-/// A reader that ends with an error when its budget is spent.
+fn percent_of(amount: u64, percent: u32) -> u64 {
+    u64::try_from(u128::from(amount) * u128::from(percent) / 100).unwrap_or(u64::MAX)
+}
+
+/// A reader that fails once its budget is exceeded.
 #[derive(Debug)]
-pub struct Counted<'a, R> {
+pub struct BudgetedReader<'a, R> {
     inner: R,
     budget: &'a Budget,
 }
 
-impl<R: Read> Read for Counted<'_, R> {
+impl<R: Read> Read for BudgetedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.budget.bytes(count as u64)?;
@@ -93,7 +96,7 @@ impl<R: Read> Read for Counted<'_, R> {
     }
 }
 
-/// An image that cannot be used.
+/// An image cannot be used. The message completes "the image PATH: ".
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{0}")]
 pub struct BadImage(pub String);

@@ -1,6 +1,8 @@
-//! Control groups, version 1 (each controller mounted apart) and version 2, as found at run time.
+//! Reads, freezes, kills and removes control groups, on machines with cgroup v1, v2 or both.
 //!
-//! A job's groups and limits are made at its start; here they are read, killed and removed.
+//! v1 mounts a hierarchy for each controller, and v2 one for all. [`Cgroups`] finds the mounts at run time. A group is
+//! named by its absolute path within a hierarchy, such as `/n1/job_7`. A job's own groups and limits are made when its
+//! container starts, not here.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,78 +12,96 @@ use gpun_node::phase::Usage;
 
 use crate::sys::{Sys, ensure_dir, ensure_dirs, gone_is_fine, raw};
 
-/// Version 2: the group of a job's own processes, once one of its steps has a limit of memory or a container.
+/// In v2, the subgroup into which a job's own processes move once one of its steps has a memory limit or a container.
 pub const BESIDE: &str = "beside_steps";
 
-/// One mounted hierarchy.
+/// A mounted hierarchy of v1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hierarchy {
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
-    /// Its controllers; empty for version 2.
+    /// The controllers, or a name such as `name=systemd`.
     pub controllers: Vec<String>,
 }
 
-/// Has the kernel move processes between groups without waiting for every processor (`favordynmods`, an option of version 2 that holds
-/// for version 1 too). Without it each move takes about 8 ms, a container needs ten of them, and no process of the machine can start
-/// or end meanwhile.
-///
-/// # Errors
-/// The kernel is older than 6.0, or does not let this process change it.
-pub fn favor_moves(sys: &dyn Sys) -> io::Result<()> {
-    const OPTION: &str = "favordynmods";
-    let mounts = sys.read(Path::new("/proc/self/mountinfo"))?;
-    let mounted = v2_options(&String::from_utf8_lossy(&mounts));
-    if mounted.as_ref().is_some_and(|(_, options)| options.iter().any(|option| option == OPTION)) {
-        return Ok(());
+impl Hierarchy {
+    fn has(&self, controller: &str) -> bool {
+        self.controllers.iter().any(|own| own == controller)
     }
-    let (mount, mut options) = mounted.unzip();
-    // Those that are not named again would be switched off.
-    options.get_or_insert_default().push(OPTION.to_owned());
-    raw::configure_cgroup2(mount.as_deref(), &options.unwrap_or_default())
 }
 
-/// Where version 2 is mounted, and the options that hold for all its mounts.
+/// Lets the kernel move processes between groups without waiting for every processor.
+///
+/// Without this, each move takes about 8 ms, a container needs ten of them, and no process on the machine can start or
+/// end meanwhile. The option (`favordynmods`) belongs to v2 but also applies to v1. Fails on kernels before 6.0, and if
+/// this process may not change it.
+pub fn favor_moves(sys: &dyn Sys) -> io::Result<()> {
+    const OPTION: &str = "favordynmods";
+    let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
+    let Some((mount, mut options)) = v2_options(&String::from_utf8_lossy(&mountinfo)) else {
+        return raw::configure_cgroup2(None, &[OPTION.to_owned()]);
+    };
+    if options.iter().any(|option| option == OPTION) {
+        return Ok(());
+    }
+    // The current options are passed again, or the kernel would switch them off.
+    options.push(OPTION.to_owned());
+    raw::configure_cgroup2(Some(&mount), &options)
+}
+
+/// Returns a mount point of v2, and the options that apply to all its mounts.
 fn v2_options(mountinfo: &str) -> Option<(PathBuf, Vec<String>)> {
     mountinfo.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - cgroup2 ")?;
-        let options = right.split(' ').nth(1)?.split(',').filter(|option| !matches!(*option, "rw" | "ro"));
-        Some((PathBuf::from(unescape(left.split(' ').nth(4)?)), options.map(str::to_owned).collect()))
+        let (mount_fields, file_system_fields) = line.split_once(" - cgroup2 ")?;
+        let options = file_system_fields.split(' ').nth(1)?.split(',');
+        let options = options.filter(|option| !matches!(*option, "rw" | "ro")).map(str::to_owned).collect();
+        Some((mount_point(mount_fields)?, options))
     })
 }
 
-/// The mounted hierarchies.
+/// Returns the mount point in a line of mountinfo.
+fn mount_point(line: &str) -> Option<PathBuf> {
+    Some(unescape(line.split(' ').nth(4)?).into())
+}
+
+/// Returns the controllers among the mount options of a v1 hierarchy.
+fn v1_controllers(options: &str) -> Vec<String> {
+    options
+        .split(',')
+        .filter(|option| !matches!(*option, "rw" | "ro" | "xattr" | "clone_children"))
+        .filter(|option| !option.starts_with("release_agent="))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// The machine's mounted hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroups {
     v1: Vec<Hierarchy>,
+    /// The mount point of v2.
     v2: Option<PathBuf>,
 }
 
 impl Cgroups {
-    /// Looks at this process's mounts.
+    /// Finds the hierarchies among this process's mounts.
     pub fn detect(sys: &dyn Sys) -> io::Result<Self> {
-        let mounts = sys.read(Path::new("/proc/self/mountinfo"))?;
-        Ok(Self::parse(&String::from_utf8_lossy(&mounts)))
+        let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
+        Ok(Self::parse(&String::from_utf8_lossy(&mountinfo)))
     }
 
-    /// Reads `/proc/PID/mountinfo`. A hierarchy mounted twice counts once, at its first place.
+    /// Parses the text of `/proc/PID/mountinfo`. Of several mounts of one hierarchy, the first is used.
     pub fn parse(mountinfo: &str) -> Self {
         let mut found = Self { v1: Vec::new(), v2: None };
         for line in mountinfo.lines() {
-            let Some((left, right)) = line.split_once(" - ") else { continue };
-            let (Some(mount), mut right) = (left.split(' ').nth(4), right.split(' ')) else { continue };
-            let mount = PathBuf::from(unescape(mount));
-            match right.next() {
+            let Some((mount_fields, file_system_fields)) = line.split_once(" - ") else { continue };
+            let Some(mount) = mount_point(mount_fields) else { continue };
+            // These fields are the type, the source and the options.
+            let mut fields = file_system_fields.split(' ');
+            match fields.next() {
                 Some("cgroup2") if found.v2.is_none() => found.v2 = Some(mount),
                 Some("cgroup") => {
-                    let options = right.nth(1).unwrap_or_default();
-                    let controllers: Vec<String> = options
-                        .split(',')
-                        .filter(|o| !matches!(*o, "rw" | "ro" | "xattr" | "clone_children"))
-                        .filter(|o| !o.starts_with("release_agent="))
-                        .map(str::to_owned)
-                        .collect();
-                    if !found.v1.iter().any(|h| h.controllers == controllers) {
+                    let controllers = v1_controllers(fields.nth(1).unwrap_or_default());
+                    if !found.v1.iter().any(|hierarchy| hierarchy.controllers == controllers) {
                         found.v1.push(Hierarchy { mount, controllers });
                     }
                 }
@@ -91,74 +111,92 @@ impl Cgroups {
         found
     }
 
-    /// Whether limits go through version 2: no controller is mounted the old way.
+    /// Returns true if limits are set through v2: it is mounted, and v1 has neither `memory` nor `cpu`.
     pub fn is_v2(&self) -> bool {
-        self.v2.is_some() && !self.v1.iter().any(|h| h.controllers.iter().any(|c| c == "memory" || c == "cpu"))
+        self.v2.is_some() && !self.v1.iter().any(|hierarchy| hierarchy.has("memory") || hierarchy.has("cpu"))
     }
 
-    /// Folder of a group in every hierarchy. `group` is absolute.
+    /// Returns a group's folder in every hierarchy, with that of v2 last.
     pub fn folders(&self, group: &str) -> Vec<PathBuf> {
-        let mounts = self.v1.iter().map(|h| &h.mount).chain(&self.v2);
-        mounts.map(|m| m.join(group.trim_start_matches('/'))).collect()
+        let mounts = self.v1.iter().map(|hierarchy| &hierarchy.mount).chain(&self.v2);
+        mounts.map(|mount| group_folder(mount, group)).collect()
     }
 
-    /// Folder of a group in the hierarchy that has that controller; none: not mounted.
+    /// Returns a group's folder in the hierarchy that has the controller, or `None` if that is not mounted.
     pub fn folder(&self, controller: &str, group: &str) -> Option<PathBuf> {
-        let v1 = self.v1.iter().find(|h| h.controllers.iter().any(|c| c == controller)).map(|h| &h.mount);
-        let mount = v1.or(self.v2.as_ref().filter(|_| self.is_v2()))?;
-        Some(mount.join(group.trim_start_matches('/')))
-    }
-
-    /// Whether memory with swap can be limited.
-    pub fn can_limit_swap(&self, sys: &dyn Sys) -> bool {
-        self.is_v2()
-            || self.folder("memory", "/").is_some_and(|f| sys.kind(&f.join("memory.memsw.limit_in_bytes")).is_ok())
-    }
-
-    /// Those of these controllers that the machine lacks.
-    pub(crate) fn lacking(&self, sys: &dyn Sys, wanted: &[&'static str]) -> Vec<&'static str> {
-        let listed = |top: &Path| sys.read(&top.join("cgroup.controllers")).unwrap_or_default();
-        let has = |name: &str| match self.folder(name, "/") {
-            // Version 2 freezes without a controller.
-            Some(top) if self.is_v2() && name != "freezer" => {
-                String::from_utf8_lossy(&listed(&top)).split_whitespace().any(|have| have == name)
-            }
-            other => other.is_some(),
+        let mount = match self.v1.iter().find(|hierarchy| hierarchy.has(controller)) {
+            Some(hierarchy) => &hierarchy.mount,
+            None if self.is_v2() => self.v2.as_ref()?,
+            None => return None,
         };
-        wanted.iter().copied().filter(|name| !has(name)).collect()
+        Some(group_folder(mount, group))
     }
 
-    /// The memory limit of a group in bytes, if that process is in the group.
+    /// Returns the content of a group's control file, or `""` if it cannot be read.
+    fn read_file(&self, sys: &dyn Sys, controller: &str, group: &str, file: &str) -> String {
+        let Some(folder) = self.folder(controller, group) else { return String::new() };
+        String::from_utf8_lossy(&sys.read(&folder.join(file)).unwrap_or_default()).into_owned()
+    }
+
+    /// Returns true if memory and swap can be limited together.
+    pub fn can_limit_swap(&self, sys: &dyn Sys) -> bool {
+        self.is_v2() || self.folder("memory", "/").is_some_and(|top| sys.kind(&top.join(V1_SWAP_LIMIT_FILE)).is_ok())
+    }
+
+    /// Returns the controllers among `wanted` that the machine lacks.
+    pub(crate) fn lacking(&self, sys: &dyn Sys, wanted: &[&'static str]) -> Vec<&'static str> {
+        wanted.iter().copied().filter(|controller| !self.has_controller(sys, controller)).collect()
+    }
+
+    fn has_controller(&self, sys: &dyn Sys, controller: &str) -> bool {
+        // v2 freezes without a controller.
+        if self.is_v2() && controller != "freezer" {
+            let listed = self.read_file(sys, controller, "/", "cgroup.controllers");
+            return listed.split_whitespace().any(|name| name == controller);
+        }
+        self.folder(controller, "/").is_some()
+    }
+
+    /// Returns a group's memory limit in bytes, but only if the process `pid` is in the group.
     pub(crate) fn memory_limit_of(&self, sys: &dyn Sys, group: &str, pid: i32) -> Option<u64> {
         let folder = self.folder("memory", group)?;
-        limit_in(sys, &folder.join(self.memory_limit_file()))
-            .filter(|_| members(sys, &folder).is_some_and(|all| all.contains(&pid)))
+        let limit = read_limit(sys, &folder.join(self.memory_limit_file()))?;
+        members(sys, &folder)?.contains(&pid).then_some(limit)
     }
 
     fn memory_limit_file(&self) -> &'static str {
         if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" }
     }
 
-    /// A group and those below it, as far as they have a memory limit, each with it in bytes.
+    /// Returns the name and the memory limit in bytes of a group and its descendants, parents first. Groups without a
+    /// limit are left out.
     pub(crate) fn memory_limits(&self, sys: &dyn Sys, group: &str) -> Vec<(String, u64)> {
-        let Some(folder) = self.folder("memory", group) else { return Vec::new() };
-        let own = limit_in(sys, &folder.join(self.memory_limit_file())).map(|bytes| (group.to_owned(), bytes));
-        let below = sys.list_dirs(&folder).unwrap_or_default().into_iter();
-        own.into_iter().chain(below.flat_map(|name| self.memory_limits(sys, &format!("{group}/{name}")))).collect()
+        let mut limits = Vec::new();
+        let Some(folder) = self.folder("memory", group) else { return limits };
+        if let Some(bytes) = read_limit(sys, &folder.join(self.memory_limit_file())) {
+            limits.push((group.to_owned(), bytes));
+        }
+        for child in sys.list_dirs(&folder).unwrap_or_default() {
+            limits.extend(self.memory_limits(sys, &format!("{group}/{child}")));
+        }
+        limits
     }
 
-    /// Changes the memory limit of a group, and with it that of memory and swap together.
+    /// Sets a group's memory limit. In v1, an existing limit of memory and swap together gets the same value.
     pub(crate) fn set_memory(&self, sys: &dyn Sys, group: &str, bytes: u64) -> io::Result<()> {
         let folder = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?;
-        let mut files = vec![folder.join(self.memory_limit_file())];
-        let with_swap = folder.join("memory.memsw.limit_in_bytes");
-        // That one is never the lower of the two.
-        match limit_in(sys, &with_swap) {
-            Some(before) if before < bytes => files.insert(0, with_swap),
-            Some(_) => files.push(with_swap),
-            None => {}
+        let memory = folder.join(self.memory_limit_file());
+        let with_swap = folder.join(V1_SWAP_LIMIT_FILE);
+        // The limit with swap must never be the lower one, so it is raised first and lowered last.
+        let files = match read_limit(sys, &with_swap) {
+            Some(current) if current < bytes => vec![with_swap, memory],
+            Some(_) => vec![memory, with_swap],
+            None => vec![memory],
+        };
+        for file in files {
+            sys.write(&file, bytes.to_string().as_bytes())?;
         }
-        files.iter().try_for_each(|file| sys.write(file, bytes.to_string().as_bytes()))
+        Ok(())
     }
 
     /// Removes the memory limit of a group that has no limit of memory and swap together.
@@ -168,68 +206,76 @@ impl Cgroups {
         sys.write(&folder.join(self.memory_limit_file()), unlimited.as_bytes())
     }
 
-    /// [`Cgroups::set_memory`], once the group has given back what it had beyond that, or has had its time to.
+    /// Waits up to five seconds for the group's anonymous memory to fall to `bytes`, and then sets that limit.
     pub(crate) fn lower_memory(&self, sys: &dyn Sys, group: &str, bytes: u64) -> io::Result<()> {
-        let stat = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?.join("memory.stat");
-        let name = if self.is_v2() { "anon" } else { "total_rss" };
-        let is_over = || sys.read(&stat).is_ok_and(|text| field(&String::from_utf8_lossy(&text), name) > bytes);
-        (0..250).take_while(|_| is_over()).for_each(|_| sys.pause(Duration::from_millis(20)));
+        let key = if self.is_v2() { "anon" } else { "total_rss" };
+        for _ in 0..250 {
+            if keyed_number(&self.read_file(sys, "memory", group, "memory.stat"), key) <= bytes {
+                break;
+            }
+            sys.pause(Duration::from_millis(20));
+        }
         self.set_memory(sys, group, bytes)
     }
 
-    /// Takes this process out of the service that started it: a service manager that stops gpund by its group must not
-    /// stop the jobs. `parent` is the node's own group. Outside a service nothing is done.
+    /// Moves this process out of the service that started it, into `shims` below the node's group `parent`. A service
+    /// manager stops gpund by its group, and must not stop the jobs with it. Does nothing outside a service.
     pub fn leave_service(&self, sys: &dyn Sys, parent: &str) -> io::Result<()> {
-        let own = sys.read(Path::new("/proc/self/cgroup"))?;
-        let Some(mount) = self.service_mount(&String::from_utf8_lossy(&own)) else { return Ok(()) };
-        let folder = mount.join(parent.trim_start_matches('/')).join("shims");
+        let own_groups = sys.read(Path::new("/proc/self/cgroup"))?;
+        let Some(mount) = self.service_mount(&String::from_utf8_lossy(&own_groups)) else { return Ok(()) };
+        let folder = group_folder(mount, parent).join("shims");
         ensure_dirs(sys, &folder)?;
         sys.write(&folder.join("cgroup.procs"), b"0")
     }
 
-    /// The hierarchy in which the service manager keeps the group of a process, if that is a service's.
+    /// Returns the mount point of the service manager's hierarchy, if the text of `/proc/PID/cgroup` puts the process
+    /// into a service or a scope there.
     fn service_mount(&self, proc_cgroup: &str) -> Option<&Path> {
-        let mut lines = proc_cgroup.lines().filter_map(|l| l.split_once(':')?.1.split_once(':'));
-        lines.find_map(|(controllers, group)| {
-            let service = group.split('/').any(|part| part.ends_with(".service") || part.ends_with(".scope"));
-            let mount = match controllers {
-                "" => self.v2.as_ref(),
-                name => self.v1.iter().find(|h| h.controllers == [name]).map(|h| &h.mount),
-            };
-            let managed = controllers == "name=systemd" || (controllers.is_empty() && self.is_v2());
-            mount.filter(|_| service && managed).map(PathBuf::as_path)
-        })
-    }
-
-    /// Limits the memory of a group below a job's.
-    ///
-    /// # Errors
-    /// No controller of memory is mounted, or the kernel refuses.
-    pub fn limit_memory(&self, sys: &dyn Sys, job: &str, group: &str, bytes: u64) -> io::Result<()> {
-        let folder = self.folder("memory", group);
-        let folder = folder.ok_or_else(|| io::Error::other("the kernel's controller of memory is not mounted"))?;
-        if !self.is_v2() {
-            return sys.write(&folder.join("memory.limit_in_bytes"), bytes.to_string().as_bytes());
+        for line in proc_cgroup.lines() {
+            // A line is `ID:CONTROLLERS:GROUP`.
+            let Some((_, rest)) = line.split_once(':') else { continue };
+            let Some((controllers, group)) = rest.split_once(':') else { continue };
+            if !group.split('/').any(|part| part.ends_with(".service") || part.ends_with(".scope")) {
+                continue;
+            }
+            if controllers.is_empty() && self.is_v2() {
+                return self.v2.as_deref();
+            }
+            if controllers == "name=systemd"
+                && let Some(hierarchy) = self.v1.iter().find(|hierarchy| hierarchy.controllers == [controllers])
+            {
+                return Some(&hierarchy.mount);
+            }
         }
-        self.make_room_below(sys, job)?;
-        sys.write(&self.folder("memory", job).unwrap_or_default().join("cgroup.subtree_control"), b"+memory")?;
-        sys.write(&folder.join("memory.max"), bytes.to_string().as_bytes())
+        None
     }
 
-    /// Lets groups below a job's have limits. Version 2 limits no group that stands beside processes, so those of the job itself
-    /// move into [`BESIDE`].
-    ///
-    /// # Errors
-    /// The job's group is gone.
+    /// Limits the memory of `group`, which is below the group `job`.
+    pub fn limit_memory(&self, sys: &dyn Sys, job: &str, group: &str, bytes: u64) -> io::Result<()> {
+        let Some(folder) = self.folder("memory", group) else {
+            return Err(io::Error::other("the kernel's memory controller is not mounted"));
+        };
+        if self.is_v2() {
+            self.make_room_below(sys, job)?;
+            sys.write(&self.folder("memory", job).unwrap_or_default().join("cgroup.subtree_control"), b"+memory")?;
+        }
+        sys.write(&folder.join(self.memory_limit_file()), bytes.to_string().as_bytes())
+    }
+
+    /// Allows limits on the groups below a job's. v2 refuses them while the parent group has processes, so the job's
+    /// own move into [`BESIDE`]. Does nothing in v1.
     pub(crate) fn make_room_below(&self, sys: &dyn Sys, job: &str) -> io::Result<()> {
-        let Some(above) = self.folder("memory", job).filter(|_| self.is_v2()) else { return Ok(()) };
-        let beside = above.join(BESIDE);
+        if !self.is_v2() {
+            return Ok(());
+        }
+        let Some(job_folder) = self.folder("memory", job) else { return Ok(()) };
+        let beside = job_folder.join(BESIDE);
         ensure_dir(sys, &beside, 0o755, None)?;
-        move_all(sys, &[above], &beside, &|_| true);
+        move_processes(sys, &[job_folder], &beside, &|_| true);
         Ok(())
     }
 
-    /// Moves those of a job's own processes that `belongs` names into a group below the job's.
+    /// Moves the job's own processes for which `belongs` returns true into `group`, in the controller's hierarchy.
     pub(crate) fn gather(
         &self,
         sys: &dyn Sys,
@@ -238,119 +284,112 @@ impl Cgroups {
         group: &str,
         belongs: &dyn Fn(i32) -> bool,
     ) {
-        if let (Some(above), Some(folder)) = (self.folder(controller, job), self.folder(controller, group)) {
-            move_all(sys, &[above.join(BESIDE), above], &folder, belongs);
-        }
+        let Some(job_folder) = self.folder(controller, job) else { return };
+        let Some(destination) = self.folder(controller, group) else { return };
+        move_processes(sys, &[job_folder.join(BESIDE), job_folder], &destination, belongs);
     }
 
-    /// Puts a process among those of a job, which count for no step.
-    ///
-    /// # Errors
-    /// The group or the process is gone.
+    /// Moves a process among the job's own, which belong to no step.
     pub fn adopt(&self, sys: &dyn Sys, job: &str, pid: u32) -> io::Result<()> {
         let mut folders = self.folders(job);
-        // A job that was started directly is not in every hierarchy.
+        // A job that was started without a runtime is not in every hierarchy, but always in that of memory.
         let memory = self.folder("memory", job);
         folders.retain(|folder| Some(folder) == memory.as_ref() || sys.kind(folder).is_ok());
-        folders.iter().try_for_each(|folder| {
+        for folder in folders {
             let beside = folder.join(BESIDE);
-            let folder = if sys.kind(&beside).is_ok() { &beside } else { folder };
-            sys.write(&folder.join("cgroup.procs"), pid.to_string().as_bytes())
-        })
+            let destination = if sys.kind(&beside).is_ok() { beside } else { folder };
+            sys.write(&destination.join("cgroup.procs"), pid.to_string().as_bytes())?;
+        }
+        Ok(())
     }
 
-    /// What a group used so far. Files that are not there count as 0.
+    /// Returns a group's peak memory and CPU time so far. A missing file counts as 0.
     pub fn usage(&self, sys: &dyn Sys, group: &str) -> Usage {
-        let read = |controller: &str, file: &str| {
-            let text = self.folder(controller, group).and_then(|f| sys.read(&f.join(file)).ok()).unwrap_or_default();
-            String::from_utf8_lossy(&text).into_owned()
-        };
         if self.is_v2() {
-            let cpu = read("cpu", "cpu.stat");
+            let cpu_stat = self.read_file(sys, "cpu", group, "cpu.stat");
             return Usage {
-                max_rss_kib: number(&read("memory", "memory.peak")) / 1024,
-                user_us: field(&cpu, "user_usec"),
-                sys_us: field(&cpu, "system_usec"),
+                max_rss_kib: number(&self.read_file(sys, "memory", group, "memory.peak")) / 1024,
+                user_us: keyed_number(&cpu_stat, "user_usec"),
+                sys_us: keyed_number(&cpu_stat, "system_usec"),
                 gpu: None,
             };
         }
         Usage {
-            max_rss_kib: number(&read("memory", "memory.max_usage_in_bytes")) / 1024,
-            user_us: number(&read("cpuacct", "cpuacct.usage_user")) / 1000,
-            sys_us: number(&read("cpuacct", "cpuacct.usage_sys")) / 1000,
+            max_rss_kib: number(&self.read_file(sys, "memory", group, "memory.max_usage_in_bytes")) / 1024,
+            user_us: number(&self.read_file(sys, "cpuacct", group, "cpuacct.usage_user")) / 1000,
+            sys_us: number(&self.read_file(sys, "cpuacct", group, "cpuacct.usage_sys")) / 1000,
             gpu: None,
         }
     }
 
-    /// The bytes of a group's memory that no file on a disk holds, and a dump therefore has to. Files that are not there count as 0.
+    /// Returns the bytes of a group's memory that no file on a disk backs, which a checkpoint has to store. A missing
+    /// file counts as 0.
     pub(crate) fn anonymous_bytes(&self, sys: &dyn Sys, group: &str) -> u64 {
-        let stat = self.memory_file(sys, group, "memory.stat");
+        let stat = self.read_file(sys, "memory", group, "memory.stat");
         if self.is_v2() {
-            field(&stat, "anon") + field(&stat, "shmem") + number(&self.memory_file(sys, group, "memory.swap.current"))
+            let swapped = number(&self.read_file(sys, "memory", group, "memory.swap.current"));
+            keyed_number(&stat, "anon") + keyed_number(&stat, "shmem") + swapped
         } else {
-            field(&stat, "total_rss") + field(&stat, "total_shmem") + field(&stat, "total_swap")
+            keyed_number(&stat, "total_rss") + keyed_number(&stat, "total_shmem") + keyed_number(&stat, "total_swap")
         }
     }
 
-    fn memory_file(&self, sys: &dyn Sys, group: &str, file: &str) -> String {
-        let text = self.folder("memory", group).and_then(|folder| sys.read(&folder.join(file)).ok());
-        String::from_utf8_lossy(&text.unwrap_or_default()).into_owned()
-    }
-
-    /// How many processes of a group the kernel killed for want of memory.
+    /// Returns how many of a group's processes the kernel has killed because memory ran out.
     pub fn oom_kills(&self, sys: &dyn Sys, group: &str) -> u64 {
         let file = if self.is_v2() { "memory.events" } else { "memory.oom_control" };
-        field(&self.memory_file(sys, group, file), "oom_kill")
+        keyed_number(&self.read_file(sys, "memory", group, file), "oom_kill")
     }
 
-    /// True if the kernel has killed a process of a group although neither that nor one below it ran out of its own memory. Version 1
-    /// does not tell.
+    /// Returns true if the kernel has killed a process of the group although neither the group nor a descendant reached
+    /// its own limit. Always false in v1, which does not report this.
     pub(crate) fn has_outside_oom_kill(&self, sys: &dyn Sys, group: &str) -> bool {
-        let events = self.memory_file(sys, group, "memory.events");
-        field(&events, "oom_kill") > 0 && field(&events, "oom") == 0
+        let events = self.read_file(sys, "memory", group, "memory.events");
+        keyed_number(&events, "oom_kill") > 0 && keyed_number(&events, "oom") == 0
     }
 
-    /// Stops every process of a group and of those below it, or lets them go on.
-    ///
-    /// # Errors
-    /// No freezer is mounted, or the group does not exist.
+    /// Starts to freeze all processes of a group and its descendants if `on` is true, and thaws them otherwise.
     pub fn freeze(&self, sys: &dyn Sys, group: &str, on: bool) -> io::Result<()> {
-        let folder = self.folder("freezer", group);
-        let folder = folder.ok_or_else(|| io::Error::other("the kernel's freezer is not mounted"))?;
-        match (self.is_v2(), on) {
-            (true, true) => sys.write(&folder.join("cgroup.freeze"), b"1"),
-            (true, false) => sys.write(&folder.join("cgroup.freeze"), b"0"),
-            (false, true) => sys.write(&folder.join("freezer.state"), b"FROZEN"),
-            (false, false) => sys.write(&folder.join("freezer.state"), b"THAWED"),
+        let Some(folder) = self.folder("freezer", group) else {
+            return Err(io::Error::other("the kernel's freezer is not mounted"));
+        };
+        if self.is_v2() {
+            sys.write(&folder.join("cgroup.freeze"), if on { b"1" } else { b"0" })
+        } else {
+            sys.write(&folder.join("freezer.state"), if on { b"FROZEN" } else { b"THAWED" })
         }
     }
 
-    /// Freezes a group, and waits for up to a second until that is done: a process may be stuck.
+    /// Freezes a group and waits until it is frozen. A process may be stuck, so it returns `Ok` after a second anyway.
     pub(crate) fn freeze_and_wait(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
         self.freeze(sys, group, true)?;
-        (0..1000).take_while(|_| !self.is_frozen(sys, group)).for_each(|_| sys.pause(Duration::from_millis(1)));
+        for _ in 0..1000 {
+            if self.is_frozen(sys, group) {
+                break;
+            }
+            sys.pause(Duration::from_millis(1));
+        }
         Ok(())
     }
 
-    /// True once all processes of a group that is being frozen have stopped.
+    /// Returns true once all processes of a group that is being frozen have stopped.
     pub(crate) fn is_frozen(&self, sys: &dyn Sys, group: &str) -> bool {
-        let (file, line) = if self.is_v2() { ("cgroup.events", "frozen 1") } else { ("freezer.state", "FROZEN") };
-        let text = self.folder("freezer", group).and_then(|folder| sys.read(&folder.join(file)).ok());
-        String::from_utf8_lossy(&text.unwrap_or_default()).lines().any(|have| have == line)
+        let (file, frozen) = if self.is_v2() { ("cgroup.events", "frozen 1") } else { ("freezer.state", "FROZEN") };
+        self.read_file(sys, "freezer", group, file).lines().any(|line| line == frozen)
     }
 
-    /// The processes of a group and of those below it.
+    /// Returns the processes of a group and its descendants.
     pub(crate) fn processes(&self, sys: &dyn Sys, group: &str) -> Vec<i32> {
-        processes(sys, self.folder("freezer", group).as_slice())
+        processes_below(sys, self.folder("freezer", group).as_slice())
     }
 
-    /// SIGKILL to every process of a group and of those below it, until none is left. A process that the kernel cannot
-    /// end within `patience` (a hung file server) is an error that names it.
+    /// Kills all processes of a group and its descendants, until none is left. If some are still alive after
+    /// `patience`, as with a hung file server, the error names them.
     pub fn kill(&self, sys: &dyn Sys, group: &str, patience: Duration) -> io::Result<()> {
         self.kill_while(sys, group, patience, &|| true)
     }
 
-    /// The same, as long as the group is still the one that is meant: a job that starts again has groups of the same names.
+    /// Kills like [`Self::kill`], but stops as soon as `is_meant` returns false. A job that starts again reuses the
+    /// names of its groups, so the group may have become another attempt's.
     pub fn kill_while(
         &self,
         sys: &dyn Sys,
@@ -359,15 +398,16 @@ impl Cgroups {
         is_meant: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         let folders = self.folders(group);
-        let frozen: Option<PathBuf> = self.folder("freezer", group).filter(|_| !self.is_v2());
+        let v2_folder = self.v2.as_ref().map(|mount| group_folder(mount, group));
+        let v1_freezer = if self.is_v2() { None } else { self.folder("freezer", group) };
         let mut waited = Duration::ZERO;
         let mut pause = Duration::from_micros(200);
         while is_meant() {
-            if let Some(v2) = folders.last().filter(|_| self.v2.is_some()) {
-                // One write, complete also against forks (kernel 5.14).
-                let _ = sys.write(&v2.join("cgroup.kill"), b"1");
+            if let Some(folder) = &v2_folder {
+                // Since Linux 5.14, this one write kills all processes, even those that are forking.
+                let _ = sys.write(&folder.join("cgroup.kill"), b"1");
             }
-            let pids = processes(sys, &folders);
+            let pids = processes_below(sys, &folders);
             if pids.is_empty() {
                 return Ok(());
             }
@@ -375,10 +415,14 @@ impl Cgroups {
                 let list: Vec<String> = pids.iter().map(i32::to_string).collect();
                 return Err(io::Error::other(format!("processes do not die: {}", list.join(" "))));
             }
-            // Frozen, none of them can fork while the list is worked off.
-            let _ = frozen.as_ref().map(|folder| sys.write(&folder.join("freezer.state"), b"FROZEN"));
-            sys.kill_all(&|| processes(sys, &folders));
-            frozen.iter().for_each(|folder| thaw_all(sys, folder));
+            // Frozen processes cannot fork while they are killed one by one.
+            if let Some(freezer) = &v1_freezer {
+                let _ = sys.write(&freezer.join("freezer.state"), b"FROZEN");
+            }
+            sys.kill_all(&|| processes_below(sys, &folders));
+            if let Some(freezer) = &v1_freezer {
+                thaw_recursively(sys, freezer);
+            }
             sys.pause(pause);
             waited += pause;
             pause = (pause * 2).min(Duration::from_millis(20));
@@ -386,92 +430,109 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Removes a group in which nothing is left, which is what a job's end mostly finds. False: something is, or was.
+    /// Removes a group that is empty, which is the usual case when a job ends. Returns false if it has, or just had,
+    /// processes or subgroups.
     pub fn remove_idle(&self, sys: &dyn Sys, group: &str) -> bool {
         self.folders(group).iter().all(|folder| gone_is_fine(sys.remove_dir(folder)).is_ok())
     }
 
-    /// Removes a group and those below it from every hierarchy. It must have no process; for the moment that the kernel
-    /// takes to forget the last one, it is tried again.
+    /// Removes a group and its descendants, which must have no processes. Tries every hierarchy, and returns the first
+    /// error.
     pub fn remove(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
         let mut result = Ok(());
         for folder in self.folders(group) {
-            for attempt in 0u32.. {
-                match remove_below(sys, &folder) {
-                    Err(e) if e.raw_os_error() == Some(libc::EBUSY) && attempt < 200 => {
-                        sys.pause(Duration::from_millis(u64::from(attempt.min(10))));
-                    }
-                    other => {
-                        result = result.and(other);
-                        break;
-                    }
-                }
-            }
+            result = result.and(remove_with_retries(sys, &folder));
         }
         result
     }
 }
 
-/// The limit in a file; `None` for `max`, and for version 1's number that means it.
-fn limit_in(sys: &dyn Sys, file: &Path) -> Option<u64> {
-    String::from_utf8_lossy(&sys.read(file).ok()?).trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
+/// v1's file for the limit of memory and swap together.
+const V1_SWAP_LIMIT_FILE: &str = "memory.memsw.limit_in_bytes";
+
+fn group_folder(mount: &Path, group: &str) -> PathBuf {
+    mount.join(group.trim_start_matches('/'))
 }
 
-/// Moves processes between groups, again and again until none is left: they may fork meanwhile.
-fn move_all(sys: &dyn Sys, from: &[PathBuf], to: &Path, is_meant: &dyn Fn(i32) -> bool) {
-    const TRIES: usize = 100;
-    for _ in 0..TRIES {
+/// Reads a limit in bytes. Returns `None` for "unlimited", which is `max` in v2 and a huge number in v1.
+fn read_limit(sys: &dyn Sys, file: &Path) -> Option<u64> {
+    let bytes: u64 = String::from_utf8_lossy(&sys.read(file).ok()?).trim().parse().ok()?;
+    (bytes < 1 << 62).then_some(bytes)
+}
+
+/// Moves the selected processes from some groups into another. They may fork meanwhile, so it repeats until none is
+/// left.
+fn move_processes(sys: &dyn Sys, from: &[PathBuf], to: &Path, is_selected: &dyn Fn(i32) -> bool) {
+    const ROUNDS_MAX: usize = 100;
+    for _ in 0..ROUNDS_MAX {
         let pids = from.iter().filter_map(|folder| members(sys, folder)).flatten();
-        let pids: Vec<i32> = pids.filter(|pid| is_meant(*pid)).collect();
+        let pids: Vec<i32> = pids.filter(|pid| is_selected(*pid)).collect();
         if pids.is_empty() {
             break;
         }
-        // One that has ended meanwhile is no obstacle.
-        pids.iter().for_each(|pid| drop(sys.write(&to.join("cgroup.procs"), pid.to_string().as_bytes())));
+        for pid in pids {
+            // The process may have ended meanwhile.
+            let _ = sys.write(&to.join("cgroup.procs"), pid.to_string().as_bytes());
+        }
     }
 }
 
-/// The processes of one group; `None`: there is no such group.
+/// Returns the processes directly in a group, or `None` if the group does not exist.
 fn members(sys: &dyn Sys, folder: &Path) -> Option<Vec<i32>> {
     let text = sys.read(&folder.join("cgroup.procs")).ok()?;
-    Some(String::from_utf8_lossy(&text).lines().filter_map(|l| l.parse().ok()).filter(|&p| p > 0).collect())
+    Some(String::from_utf8_lossy(&text).lines().filter_map(|line| line.parse().ok()).filter(|&pid| pid > 0).collect())
 }
 
-/// The processes of these groups and of those below them, each once.
-fn processes(sys: &dyn Sys, folders: &[PathBuf]) -> Vec<i32> {
+/// Returns the processes of these groups and their descendants, each once.
+fn processes_below(sys: &dyn Sys, folders: &[PathBuf]) -> Vec<i32> {
     let mut pids = Vec::new();
     for folder in folders {
-        collect(sys, folder, &mut pids);
+        collect_processes(sys, folder, &mut pids);
     }
     pids.sort_unstable();
     pids.dedup();
     pids
 }
 
-/// Version 1: a process does not die while its own group or any above is frozen.
-fn thaw_all(sys: &dyn Sys, folder: &Path) {
-    let _ = sys.write(&folder.join("freezer.state"), b"THAWED");
-    children(sys, folder).into_iter().for_each(|child| thaw_all(sys, &child));
-}
-
-fn collect(sys: &dyn Sys, folder: &Path, pids: &mut Vec<i32>) {
+fn collect_processes(sys: &dyn Sys, folder: &Path, pids: &mut Vec<i32>) {
     let Some(own) = members(sys, folder) else { return };
     pids.extend(own);
     for child in children(sys, folder) {
-        collect(sys, &child, pids);
+        collect_processes(sys, &child, pids);
+    }
+}
+
+/// Thaws a group of v1 and its descendants. A killed process does not die while its group or an ancestor is frozen.
+fn thaw_recursively(sys: &dyn Sys, folder: &Path) {
+    let _ = sys.write(&folder.join("freezer.state"), b"THAWED");
+    for child in children(sys, folder) {
+        thaw_recursively(sys, &child);
     }
 }
 
 fn children(sys: &dyn Sys, folder: &Path) -> Vec<PathBuf> {
-    sys.list_dirs(folder).unwrap_or_default().into_iter().map(|n| folder.join(n)).collect()
+    sys.list_dirs(folder).unwrap_or_default().into_iter().map(|name| folder.join(name)).collect()
 }
 
-fn remove_below(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
+/// Removes a group and its descendants. A group stays busy for a moment after its last process has ended, so this
+/// retries for about two seconds.
+fn remove_with_retries(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
+    const RETRIES_MAX: u64 = 200;
+    for retry in 0..RETRIES_MAX {
+        match remove_recursively(sys, folder) {
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => sys.pause(Duration::from_millis(retry.min(10))),
+            other => return other,
+        }
+    }
+    remove_recursively(sys, folder)
+}
+
+fn remove_recursively(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
     match gone_is_fine(sys.remove_dir(folder)) {
-        // Only a group with groups in it needs the walk.
-        Err(e) if e.raw_os_error() == Some(libc::EBUSY) || e.raw_os_error() == Some(libc::ENOTEMPTY) => {
+        // Most groups have no subgroups, so the folder is listed only after a failure.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTEMPTY)) => {
             for child in children(sys, folder) {
-                remove_below(sys, &child)?;
+                remove_recursively(sys, &child)?;
             }
             gone_is_fine(sys.remove_dir(folder))
         }
@@ -479,28 +540,38 @@ fn remove_below(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
     }
 }
 
-/// The first number in a text; 0: none.
+/// Parses a text that holds one number. Returns 0 for any other text.
 fn number(text: &str) -> u64 {
     text.trim().parse().unwrap_or(0)
 }
 
-/// The number after a name in a flat keyed file; 0: none.
-fn field(text: &str, name: &str) -> u64 {
-    let value = text.lines().filter_map(|l| l.split_once(' ')).find(|(key, _)| *key == name);
-    value.map_or(0, |(_, value)| number(value))
+/// Returns the number for `key` in a file with lines of the form `KEY NUMBER`, or 0 if it has none.
+fn keyed_number(text: &str, key: &str) -> u64 {
+    let entry = text.lines().filter_map(|line| line.split_once(' ')).find(|(name, _)| *name == key);
+    entry.map_or(0, |(_, value)| number(value))
 }
 
-/// Undoes the octal escapes of mountinfo: `\040` is a blank.
+/// Decodes the octal escapes in a path from mountinfo, such as `\040` for a blank.
 pub fn unescape(text: &str) -> String {
-    let mut out = Vec::new();
+    let mut decoded = Vec::new();
     let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let code = (first == b'\\').then(|| after.get(..3)).flatten();
-        let byte = code.and_then(|c| std::str::from_utf8(c).ok()).and_then(|c| u8::from_str_radix(c, 8).ok());
-        out.push(byte.unwrap_or(first));
-        rest = if byte.is_some() { &after[3..] } else { after };
+    while let Some((&first, after_first)) = rest.split_first() {
+        if first == b'\\'
+            && let Some((digits, after_escape)) = after_first.split_at_checked(3)
+            && let Some(byte) = parse_octal(digits)
+        {
+            decoded.push(byte);
+            rest = after_escape;
+        } else {
+            decoded.push(first);
+            rest = after_first;
+        }
     }
-    String::from_utf8_lossy(&out).into_owned()
+    String::from_utf8_lossy(&decoded).into_owned()
+}
+
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
 }
 
 #[cfg(test)]
@@ -508,7 +579,7 @@ mod tests {
     use super::*;
     use crate::sys::record::Record;
 
-    /// Only ends a hang.
+    /// Long enough that only a hang reaches it.
     const HANG: Duration = Duration::from_secs(120);
 
     const V1: &str = "30 25 0:26 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n\
@@ -622,7 +693,7 @@ mod tests {
         let sys = Record::with(&[("/sys/fs/cgroup/j/cgroup.procs", "11\n"), ("/sys/fs/cgroup/j/step_0/x", "")]);
         Cgroups::parse(V2).limit_memory(&sys, "/j", "/j/step_0", 4096).unwrap();
         let mut acts = sys.acts.borrow().clone();
-        // Nothing moves in a record, so it is tried again and again.
+        // The double never moves a process, so the move is repeated.
         acts.dedup();
         assert_eq!(
             acts,

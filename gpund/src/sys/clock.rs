@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 
-/// The machine's boot clock, in milliseconds.
+/// Returns the milliseconds since the machine booted, including the time that it was suspended.
 pub fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from);
     now.map(|now| now.as_millis() as u64).unwrap_or_default()

@@ -1,5 +1,6 @@
-//! The calls of NVIDIA's libcuda, which is loaded at run time, and two of NVML that `nvml-wrapper` lacks. Names, types and layouts are
-//! those of `cuda.h`; a test compares the layouts.
+//! Calls NVIDIA's libcuda, which is loaded at run time, and two functions of NVML that `nvml-wrapper` lacks.
+//!
+//! Types and layouts are those of `cuda.h`. A test compares the layouts with that header.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
@@ -11,10 +12,14 @@ use std::time::Duration;
 
 use libloading::Library;
 
-/// `CUDA_ERROR_INVALID_VALUE`, `CUDA_ERROR_NOT_INITIALIZED` and `CUDA_ERROR_OPERATING_SYSTEM`: the process has no CUDA, or is gone.
-const NO_CUDA: [c_int; 3] = [1, 3, 304];
+#[doc(hidden)]
+pub use self::{CudaError as Failure, LoadedKernel as Work, ProcessState as State};
 
-/// The words that are copied from a GPU at once.
+/// The errors that mean that a process does not use CUDA or has exited: `CUDA_ERROR_INVALID_VALUE`,
+/// `CUDA_ERROR_NOT_INITIALIZED` and `CUDA_ERROR_OPERATING_SYSTEM`.
+const NO_CUDA_ERRORS: [c_int; 3] = [1, 3, 304];
+
+/// The number of 32-bit words that are copied from a GPU at once.
 const CHUNK_WORDS: u64 = 1 << 20;
 
 type Handle = *mut c_void;
@@ -39,7 +44,7 @@ struct RestoreArgs {
     reserved: [u32; 13],
 }
 
-/// Sizes and offsets of the structures above, under the header's names.
+/// Returns the sizes and offsets of the checkpoint calls' structures, under their names in the header.
 pub fn layout() -> [(&'static str, usize); 8] {
     [
         ("CUcheckpointLockArgs", size_of::<LockArgs>()),
@@ -53,40 +58,41 @@ pub fn layout() -> [(&'static str, usize); 8] {
     ]
 }
 
-/// `CUprocessState`.
+/// The checkpoint state of a process (`CUprocessState`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// It makes its calls.
+pub enum ProcessState {
+    /// The process can call CUDA.
     Running,
-    /// Its calls wait.
+    /// The process's calls of CUDA block.
     Locked,
-    /// It has nothing on a GPU.
+    /// The process has nothing on a GPU.
     Checkpointed,
-    /// The driver has lost it.
+    /// The driver has lost the process's state.
     Failed,
 }
 
-/// A call that failed.
+/// A call of libcuda has returned an error code.
 #[derive(Debug, thiserror::Error)]
 #[error("{call} gave {code} ({name})")]
-pub struct Failure {
+pub struct CudaError {
     call: &'static str,
     /// The `CUresult`.
     pub code: c_int,
     name: String,
 }
 
-impl Failure {
-    /// The `CUresult` in an error of a call.
+impl CudaError {
+    /// Returns the `CUresult` if the error comes from a call of libcuda.
     pub fn code_of(error: &io::Error) -> Option<c_int> {
         Some(error.get_ref()?.downcast_ref::<Self>()?.code)
     }
 }
 
-/// Calls a function of the library, looked up by its name. Each argument comes with its type in the header.
+/// Looks up a function of the library by its name and calls it. Each argument is written `value => type in the header`.
 macro_rules! call {
     ($cuda:expr, $name:ident($($value:expr => $kind:ty),*)) => {{
-        // SAFETY: the types are those of the header, and each pointer is null or leads to a live value of the size that it names.
+        // SAFETY: the types are those of the header, and each pointer is null or leads to a live value of the size that
+        // it names.
         let code = unsafe {
             let function = $cuda.0.get::<unsafe extern "C" fn($($kind),*) -> c_int>(stringify!($name).as_bytes());
             function.map(|function| function($($value),*))
@@ -95,22 +101,20 @@ macro_rules! call {
     }};
 }
 
-/// The library. It is never unloaded: it starts threads.
+/// The loaded libcuda. It is never unloaded, because it starts threads.
 pub struct Cuda(ManuallyDrop<Library>);
 
 impl Cuda {
-    /// Loads that of the driver below `root`.
-    ///
-    /// # Errors
-    /// It is not there.
+    /// Loads libcuda from the driver that is installed below `root`.
     pub fn load(root: &Path) -> io::Result<Self> {
-        // SAFETY: it is the driver's library, whose initialisers are meant to run in any process.
-        let loaded = unsafe { Library::new(library(root, "libcuda.so.1")) };
-        loaded
-            .map(|loaded| Self(ManuallyDrop::new(loaded)))
-            .map_err(|error| io::Error::other(format!("CUDA cannot be loaded: {error}")))
+        // SAFETY: this is the driver's library, whose initialisers are meant to run in any process.
+        match unsafe { Library::new(library(root, "libcuda.so.1")) } {
+            Ok(library) => Ok(Self(ManuallyDrop::new(library))),
+            Err(error) => Err(io::Error::other(format!("CUDA cannot be loaded: {error}"))),
+        }
     }
 
+    /// Converts the outcome of looking up and calling the function `call`.
     fn check(&self, call: &'static str, code: Result<c_int, libloading::Error>) -> io::Result<()> {
         let code = code.map_err(|_| io::Error::other(format!("libcuda has no {call}")))?;
         if code == 0 {
@@ -123,44 +127,49 @@ impl Cuda {
             let is_known = function.is_ok_and(|function| function(code, &raw mut name) == 0) && !name.is_null();
             if is_known { CStr::from_ptr(name) } else { c"unknown" }
         };
-        Err(io::Error::other(Failure { call, code, name: name.to_string_lossy().into_owned() }))
+        Err(io::Error::other(CudaError { call, code, name: name.to_string_lossy().into_owned() }))
     }
 
-    /// `cuInit`.
+    /// Calls `cuInit`.
     pub fn init(&self) -> io::Result<()> {
         call!(self, cuInit(0 => c_uint))
     }
 
-    /// The thread of a process that does the driver's work; `None` if the process does not use CUDA.
+    /// Returns the id of the thread that does the driver's work in a process, or `None` if the process does not use
+    /// CUDA.
     pub fn restore_thread(&self, pid: i32) -> io::Result<Option<i32>> {
         let mut thread = 0;
         match call!(self, cuCheckpointProcessGetRestoreThreadId(pid => c_int, &raw mut thread => *mut c_int)) {
-            Err(error) if Failure::code_of(&error).is_some_and(|code| NO_CUDA.contains(&code)) => Ok(None),
+            Err(error) if CudaError::code_of(&error).is_some_and(|code| NO_CUDA_ERRORS.contains(&code)) => Ok(None),
             other => other.map(|()| Some(thread)),
         }
     }
 
-    /// How far a process is.
-    pub fn state(&self, pid: i32) -> io::Result<State> {
+    pub fn state(&self, pid: i32) -> io::Result<ProcessState> {
         let mut state = 0;
         call!(self, cuCheckpointProcessGetState(pid => c_int, &raw mut state => *mut c_uint))?;
-        Ok([State::Running, State::Locked, State::Checkpointed].get(state as usize).copied().unwrap_or(State::Failed))
+        Ok(match state {
+            0 => ProcessState::Running,
+            1 => ProcessState::Locked,
+            2 => ProcessState::Checkpointed,
+            _ => ProcessState::Failed,
+        })
     }
 
-    /// Waits for the calls of a process to end, and has later ones wait.
+    /// Waits up to `within` for a process's running CUDA calls to end, and blocks its later ones.
     pub fn lock(&self, pid: i32, within: Duration) -> io::Result<()> {
-        // 0 would wait for ever.
+        // A timeout of 0 would mean no timeout.
         let mut args =
             LockArgs { timeout_ms: within.as_millis().clamp(1, u32::MAX.into()) as c_uint, ..LockArgs::default() };
         call!(self, cuCheckpointProcessLock(pid => c_int, &raw mut args => *mut LockArgs))
     }
 
-    /// Copies the GPU memory of a locked process into its own. After an error the process is lost.
+    /// Moves a locked process's GPU memory into its main memory. After an error the process is lost.
     pub fn checkpoint(&self, pid: i32) -> io::Result<()> {
         call!(self, cuCheckpointProcessCheckpoint(pid => c_int, null_mut() => Handle))
     }
 
-    /// Copies it back, to the second GPU of each pair of UUIDs.
+    /// Moves a process's GPU memory back. Each pair holds the UUIDs of an old GPU and of the GPU that replaces it.
     pub fn restore(&self, pid: i32, pairs: &[(&str, &str)]) -> io::Result<()> {
         let pairs = pairs.iter().map(|(old, new)| Ok(GpuPair { old: raw_uuid(old)?, new: raw_uuid(new)? }));
         let pairs = pairs.collect::<io::Result<Vec<_>>>()?;
@@ -169,29 +178,34 @@ impl Cuda {
         call!(self, cuCheckpointProcessRestore(pid => c_int, &raw mut args => *mut RestoreArgs))
     }
 
-    /// Lets a process make its calls again.
+    /// Lets a locked process call CUDA again.
     pub fn unlock(&self, pid: i32) -> io::Result<()> {
         call!(self, cuCheckpointProcessUnlock(pid => c_int, null_mut() => Handle))
     }
 
-    fn device(&self) -> io::Result<c_int> {
+    fn first_device(&self) -> io::Result<c_int> {
         let mut device = 0;
         call!(self, cuDeviceGet(&raw mut device => *mut c_int, 0 => c_int)).map(|()| device)
     }
 
-    /// How many GPUs this process sees, and the UUID of the first without its prefix and dashes.
+    /// Returns the number of GPUs that this process sees, and the first one's UUID without its prefix and dashes.
     pub fn first_gpu(&self) -> io::Result<(i32, String)> {
-        let (mut count, mut uuid, device) = (0, [0; 16], self.device()?);
+        let device = self.first_device()?;
+        let mut count = 0;
+        let mut uuid = [0; 16];
         call!(self, cuDeviceGetCount(&raw mut count => *mut c_int))?;
         call!(self, cuDeviceGetUuid_v2(&raw mut uuid => *mut [u8; 16], device => c_int))?;
         Ok((count, super::text::to_hex(&uuid)))
     }
 
-    /// Takes so many words of the first GPU's memory, for a kernel `name(u32 *words, u64 count, u32 seed)` in PTX that ends with a NUL.
-    pub fn prepare(&self, ptx: &str, name: &CStr, words: u64) -> io::Result<Work<'_>> {
-        let (ptx, device) = (CStr::from_bytes_with_nul(ptx.as_bytes()).map_err(io::Error::other)?, self.device()?);
-        let (mut context, mut module) = (null_mut(), null_mut());
-        let mut work = Work { cuda: self, kernel: null_mut(), memory: 0, words, chunk: null_mut() };
+    /// Loads a kernel `name(u32 *words, u64 count, u32 seed)` on the first GPU, and allocates `words` words there for
+    /// it. `ptx` must end with a NUL.
+    pub fn prepare(&self, ptx: &str, name: &CStr, words: u64) -> io::Result<LoadedKernel<'_>> {
+        let ptx = CStr::from_bytes_with_nul(ptx.as_bytes()).map_err(io::Error::other)?;
+        let device = self.first_device()?;
+        let mut context = null_mut();
+        let mut module = null_mut();
+        let mut work = LoadedKernel { cuda: self, kernel: null_mut(), memory: 0, words, chunk: null_mut() };
         call!(self, cuDevicePrimaryCtxRetain(&raw mut context => *mut Handle, device => c_int))?;
         call!(self, cuCtxSetCurrent(context => Handle))?;
         call!(self, cuMemAlloc_v2(&raw mut work.memory => *mut u64, words as usize * 4 => usize))?;
@@ -202,17 +216,18 @@ impl Cuda {
     }
 }
 
-/// A kernel and its memory, for the life of the process.
-pub struct Work<'a> {
+/// A kernel and its GPU memory. Neither is freed before the process ends.
+pub struct LoadedKernel<'a> {
     cuda: &'a Cuda,
     kernel: Handle,
+    /// The address of the words on the GPU.
     memory: u64,
     words: u64,
-    /// [`CHUNK_WORDS`] of pinned memory.
+    /// A buffer of [`CHUNK_WORDS`] words in pinned host memory.
     chunk: *mut u32,
 }
 
-impl Work<'_> {
+impl LoadedKernel<'_> {
     /// Runs the kernel, with a thread for each word.
     pub fn launch(&mut self, mut seed: u32) -> io::Result<()> {
         const THREADS: c_uint = 256;
@@ -225,16 +240,17 @@ impl Work<'_> {
         ))
     }
 
-    /// Some words from that one on.
+    /// Copies the next chunk of words from the GPU, beginning at index `from`.
     pub fn read(&mut self, from: u64) -> io::Result<&[u32]> {
         let count = self.words.saturating_sub(from).min(CHUNK_WORDS) as usize;
         call!(self.cuda, cuMemcpyDtoH_v2(self.chunk => *mut u32, self.memory + from * 4 => u64, count * 4 => usize))?;
-        // SAFETY: the chunk has room for so many, they were just written, and nothing writes it while `self` is borrowed.
+        // SAFETY: the chunk has room for `count` words, they were just written, and nothing writes it while `self` is
+        // borrowed.
         Ok(unsafe { std::slice::from_raw_parts(self.chunk, count) })
     }
 }
 
-/// The 16 bytes of NVML's `GPU-01234567-89ab-...`.
+/// Parses a UUID in NVML's form `GPU-01234567-89ab-...`.
 pub(crate) fn raw_uuid(text: &str) -> io::Result<[u8; 16]> {
     let digits = text.trim_start_matches("GPU-").trim_start_matches("MIG-").replace('-', "");
     u128::from_str_radix(&digits, 16)
@@ -242,14 +258,14 @@ pub(crate) fn raw_uuid(text: &str) -> io::Result<[u8; 16]> {
         .map_err(|_| io::Error::other(format!("{text} is not a UUID")))
 }
 
-/// The folder of the libcuda that this process has loaded, behind all links.
+/// Returns the folder of the libcuda that this process has loaded, with all links resolved.
 pub(crate) fn folder() -> Option<PathBuf> {
     let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
     let line = maps.lines().find(|line| line.contains("/libcuda.so"))?;
     Some(Path::new(&line[line.find('/')?..]).parent()?.to_owned())
 }
 
-/// Forks a child that does nothing with what it inherits, as a worker of a data loader does nothing with the GPU.
+/// Forks a child that only sleeps. It imitates a data loader's worker, which inherits the GPU but never uses it.
 pub(crate) fn fork_idle_child() -> io::Result<()> {
     // SAFETY: the child only sleeps, which is safe after a fork.
     if unsafe { nix::unistd::fork() }?.is_child() {
@@ -260,27 +276,31 @@ pub(crate) fn fork_idle_child() -> io::Result<()> {
     Ok(())
 }
 
-/// The ids of a MIG instance's GPU instance and compute instance.
+/// Returns the ids of a MIG device's GPU instance and compute instance.
 pub(crate) fn mig_ids(instance: &nvml_wrapper::Device<'_>) -> io::Result<(u32, u32)> {
     let library = instance.nvml().lib();
-    let ids = [&library.nvmlDeviceGetGpuInstanceId, &library.nvmlDeviceGetComputeInstanceId].map(|function| {
-        let (function, mut id) = (function.as_ref().ok()?, 0);
+    let getters = [&library.nvmlDeviceGetGpuInstanceId, &library.nvmlDeviceGetComputeInstanceId];
+    let [gpu_instance, compute_instance] = getters.map(|getter| {
+        let getter = getter.as_ref().ok()?;
+        let mut id = 0;
         // SAFETY: the handle is alive, and the pointer is that of a live number.
-        (unsafe { function(instance.handle(), &raw mut id) } == 0).then_some(id)
+        let code = unsafe { getter(instance.handle(), &raw mut id) };
+        (code == 0).then_some(id)
     });
-    ids[0].zip(ids[1]).ok_or_else(|| io::Error::other("a MIG instance does not tell its ids"))
+    gpu_instance.zip(compute_instance).ok_or_else(|| io::Error::other("cannot read the ids of a MIG instance"))
 }
 
-/// Where one of NVIDIA's libraries is loaded from: on the machine's own root the dynamic linker knows.
+/// Returns the path from which to load one of NVIDIA's libraries. For the machine's own `/` that is the bare name,
+/// which the dynamic linker resolves.
 pub(crate) fn library(root: &Path, name: &str) -> PathBuf {
     if root == Path::new("/") {
         return name.into();
     }
-    let places = library_folders().map(|folder| root.join(folder).join(name));
-    places.into_iter().find(|path| path.exists()).unwrap_or_else(|| root.join(name))
+    let candidates = library_folders().map(|folder| root.join(folder).join(name));
+    candidates.into_iter().find(|path| path.exists()).unwrap_or_else(|| root.join(name))
 }
 
-/// Where distributions keep libraries.
+/// Returns the folders in which distributions keep libraries, relative to `/`.
 pub(crate) fn library_folders() -> [String; 3] {
     [format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH), "usr/lib64".to_owned(), "usr/lib".to_owned()]
 }

@@ -1,5 +1,10 @@
-//! What sealed jobs may not reach. Their connections are made by pasta under one user number, and a table of nftables refuses that
-//! number this machine, its subnets and all private addresses.
+//! Restricts the addresses that sealed jobs can reach.
+//!
+//! pasta makes all connections of a node's sealed jobs under one uid. A table of nftables refuses that uid this
+//! machine, its subnets and all private addresses, except for the name servers and the ranges that the owner opens.
+//!
+//! Other programs may change or flush the machine's firewall, so [`ensure`] checks the table. It avoids running `nft`
+//! by remembering the kernel's generation number, which changes with any change to any table.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -15,11 +20,11 @@ use serde::{Deserialize, Serialize};
 use super::{program, slot};
 
 /// Private, shared, link-local, benchmarking, multicast and reserved addresses.
-const PRIVATE: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16, \
+const PRIVATE_RANGES: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16, \
                        198.18.0.0/15, 224.0.0.0/3";
 
-/// In the node's folder: the [`AppliedRules`].
-const APPLIED: &str = "firewall.json";
+/// The file in the node's folder that holds the [`AppliedRules`].
+const APPLIED_RULES_FILE: &str = "firewall.json";
 
 /// The rules that were last given to the kernel.
 #[derive(Default, Serialize, Deserialize)]
@@ -27,87 +32,132 @@ struct AppliedRules {
     script: String,
     /// The table as `nft` listed it then.
     listing: String,
-    /// The [`generation`] in which the table was last found to be so.
+    /// The last [`generation`] in which the table was known to match `listing`.
     generation: u32,
 }
 
-/// A network: its address, and the length of its prefix.
-type Range = (Ipv4Addr, u32);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Subnet {
+    address: Ipv4Addr,
+    prefix_length: u32,
+}
 
-/// What the rules depend on of the machine.
+/// The parts of the machine's network configuration on which the rules depend.
 #[derive(Debug, Default)]
-struct Machine {
-    subnets: BTreeSet<Range>,
+struct MachineNetwork {
+    subnets: BTreeSet<Subnet>,
     resolvers: BTreeSet<Ipv4Addr>,
 }
 
-impl Machine {
+impl MachineNetwork {
     fn find() -> io::Result<Self> {
-        let v4 = |address: Option<socket::SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
-        let subnets = nix::ifaddrs::getifaddrs()?.filter_map(|one| {
-            let (address, mask) = (v4(one.address)?, v4(one.netmask)?);
-            Some((address & mask, mask.to_bits().count_ones()))
-        });
-        let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        let named =
-            text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok());
-        Ok(Self { subnets: subnets.collect(), resolvers: named.collect() })
+        let mut network = Self::default();
+        for interface in nix::ifaddrs::getifaddrs()? {
+            if let Some(address) = to_ipv4(interface.address)
+                && let Some(mask) = to_ipv4(interface.netmask)
+            {
+                network.subnets.insert(Subnet { address: address & mask, prefix_length: mask.to_bits().count_ones() });
+            }
+        }
+        let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        network.resolvers = resolv_conf.lines().filter_map(parse_name_server).collect();
+        Ok(network)
     }
 }
 
-fn table(uid: u32) -> String {
+fn to_ipv4(address: Option<socket::SockaddrStorage>) -> Option<Ipv4Addr> {
+    Some(address?.as_sockaddr_in()?.ip())
+}
+
+fn parse_name_server(line: &str) -> Option<Ipv4Addr> {
+    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
+}
+
+fn table_name(uid: u32) -> String {
     format!("gpunion_{uid}")
 }
 
-/// A script that replaces the table in one step.
-fn rules(uid: u32, machine: &Machine, reach: &Opening) -> String {
-    let mut lines = vec![format!("meta skuid {uid} jump guests\n  }}\n  chain guests {{")];
-    for (bits, length) in &reach.ranges {
-        let address = Ipv4Addr::from(*bits);
-        // A range leaves out the machine's own addresses and broadcasts. An owner who names a single address means that one.
-        lines.push(match length {
-            32 => format!("ip daddr {address} accept"),
-            _ => format!("ip daddr {address}/{length} fib daddr type unicast accept"),
-        });
-    }
-    if !reach.no_network {
-        let resolves = |at| format!("ip daddr {at} meta l4proto {{ tcp, udp }} th dport 53 accept");
-        lines.extend(machine.resolvers.iter().map(resolves));
-        lines
-            .extend(machine.subnets.iter().map(|(address, length)| format!("ip daddr {address}/{length} goto closed")));
-        lines.push(format!("ip daddr {{ {PRIVATE} }} goto closed"));
-        lines.push("meta nfproto ipv4 fib daddr type unicast accept".to_owned());
-    }
-    let (name, lines) = (table(uid), lines.join("\n    "));
+/// Returns a script for `nft` that replaces the table in one step.
+fn rules(uid: u32, machine: &MachineNetwork, opening: &Opening) -> String {
+    let name = table_name(uid);
+    let guest_rules: String = guest_rules(machine, opening).iter().map(|rule| format!("    {rule}\n")).collect();
+    // The first line makes the table if it is missing, so that deleting it cannot fail.
     format!(
-        "table inet {name}\ndelete table inet {name}\ntable inet {name} {{\n  chain closed {{\n    \
-         meta l4proto tcp reject with tcp reset\n    reject\n  }}\n  chain output {{\n    \
-         type filter hook output priority -150; policy accept;\n    {lines}\n    goto closed\n  }}\n}}\n"
+        "table inet {name}
+delete table inet {name}
+table inet {name} {{
+  chain closed {{
+    meta l4proto tcp reject with tcp reset
+    reject
+  }}
+  chain output {{
+    type filter hook output priority -150; policy accept;
+    meta skuid {uid} jump guests
+  }}
+  chain guests {{
+{guest_rules}    goto closed
+  }}
+}}
+"
     )
 }
 
-/// Asks the kernel's nftables, and returns the attributes of the answer, or `None` if it refuses. `nft` would take a thousand times
-/// as long.
-fn ask_kernel(question: i32, attributes: &[u8]) -> io::Result<Option<Vec<u8>>> {
+/// Returns the rules for the guests' packets. The first that matches decides, and a packet that matches none is
+/// refused.
+fn guest_rules(machine: &MachineNetwork, opening: &Opening) -> Vec<String> {
+    let mut rules = Vec::new();
+    for (bits, prefix_length) in &opening.ranges {
+        let address = Ipv4Addr::from(*bits);
+        // A range leaves out the machine's own addresses and broadcasts. An owner who names a single address means it.
+        rules.push(match prefix_length {
+            32 => format!("ip daddr {address} accept"),
+            _ => format!("ip daddr {address}/{prefix_length} fib daddr type unicast accept"),
+        });
+    }
+    if opening.no_network {
+        return rules;
+    }
+    for resolver in &machine.resolvers {
+        rules.push(format!("ip daddr {resolver} meta l4proto {{ tcp, udp }} th dport 53 accept"));
+    }
+    for Subnet { address, prefix_length } in &machine.subnets {
+        rules.push(format!("ip daddr {address}/{prefix_length} goto closed"));
+    }
+    rules.push(format!("ip daddr {{ {PRIVATE_RANGES} }} goto closed"));
+    rules.push("meta nfproto ipv4 fib daddr type unicast accept".to_owned());
+    rules
+}
+
+/// Sends a netlink request to nftables and returns the attributes of the answer, or `None` if the kernel refuses.
+/// Running `nft` would take a thousand times as long.
+fn ask_kernel(message_type: i32, attributes: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    /// The size of `nlmsghdr` and `nfgenmsg` together.
     const HEADERS_BYTES: usize = 20;
     let length = (HEADERS_BYTES + attributes.len()) as u32;
-    let kind = (libc::NFNL_SUBSYS_NFTABLES << 8 | question) as u16;
+    let kind = (libc::NFNL_SUBSYS_NFTABLES << 8 | message_type) as u16;
     let flags = libc::NLM_F_REQUEST as u16;
+    let sequence_and_port = [0; 8];
     let family = [libc::NFPROTO_INET as u8, 0, 0, 0];
     let request =
-        [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &family, attributes].concat();
-    let link =
+        [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &sequence_and_port, &family, attributes]
+            .concat();
+    let netlink =
         socket::socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)?;
-    socket::send(link.as_raw_fd(), &request, MsgFlags::empty())?;
+    socket::send(netlink.as_raw_fd(), &request, MsgFlags::empty())?;
     let mut answer = [0; 1024];
-    socket::recv(link.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-    let is_answered = u16::from_ne_bytes([answer[4], answer[5]]) != libc::NLMSG_ERROR as u16;
-    Ok(is_answered.then(|| answer[HEADERS_BYTES..].to_vec()))
+    socket::recv(netlink.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
+    let answer_kind = u16::from_ne_bytes([answer[4], answer[5]]);
+    if answer_kind == libc::NLMSG_ERROR as u16 {
+        return Ok(None);
+    }
+    Ok(Some(answer[HEADERS_BYTES..].to_vec()))
 }
 
 fn has_table(name: &str) -> io::Result<bool> {
-    const TABLE_NAME: u16 = 1;
-    let mut attribute = [&(name.len() as u16 + 5).to_ne_bytes(), &TABLE_NAME.to_ne_bytes(), name.as_bytes()].concat();
+    const NFTA_TABLE_NAME: u16 = 1;
+    // The length counts the attribute's header of 4 bytes and the name's NUL. The padding to 4 bytes does not count.
+    let length = name.len() as u16 + 5;
+    let mut attribute = [&length.to_ne_bytes(), &NFTA_TABLE_NAME.to_ne_bytes(), name.as_bytes()].concat();
     attribute.resize((attribute.len() + 1).next_multiple_of(4), 0);
     Ok(ask_kernel(libc::NFT_MSG_GETTABLE, &attribute)?.is_some())
 }
@@ -118,58 +168,64 @@ fn generation() -> io::Result<u32> {
     Ok(u32::from_be_bytes([attributes[4], attributes[5], attributes[6], attributes[7]]))
 }
 
-fn nft(script: &str) -> io::Result<String> {
+/// Runs a script with `nft` and returns its output.
+fn run_nft(script: &str) -> io::Result<String> {
     let mut command = Command::new(program("nft").ok_or_else(|| io::Error::other("nftables is not installed"))?);
     let mut child =
         command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
-    let ran = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&ran.stderr);
-    if ran.status.success() {
-        written.map(|()| String::from_utf8_lossy(&ran.stdout).into_owned())
-    } else {
-        Err(io::Error::other(format!("nft says `{}`", said.lines().next().unwrap_or_default())))
+    let output = child.wait_with_output()?;
+    // If `nft` has failed, its own message says more than a broken pipe.
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("nft failed: {}", errors.lines().next().unwrap_or_default())));
     }
+    written?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Makes the node's table anew if somebody has changed or removed it, or the machine's addresses or the owner's terms have changed.
-/// While the machine's firewall is unchanged, this costs a few system calls.
-pub fn ensure(node_dir: &Path, reach: impl Fn() -> io::Result<Opening>) -> io::Result<()> {
+/// Replaces the node's table if somebody has changed or removed it, or if the machine's addresses or the owner's terms
+/// have changed. While the machine's firewall is unchanged, this costs only a few system calls.
+///
+/// `read_opening` returns what the owner has opened. It is called while the node's folder is locked.
+pub fn ensure(node_dir: &Path, read_opening: impl Fn() -> io::Result<Opening>) -> io::Result<()> {
     let uid = slot::of_network(node_dir);
-    let name = table(uid);
-    let file = node_dir.join(APPLIED);
-    // Each job's supervisor does this: what the file says has to be what came last.
-    let turn = std::fs::File::open(node_dir)?;
-    turn.lock()?;
-    let script = rules(uid, &Machine::find()?, &reach()?);
+    let name = table_name(uid);
+    let record_path = node_dir.join(APPLIED_RULES_FILE);
+    // Every job's supervisor calls this. The lock ensures that the record describes the rules that were applied last.
+    let lock = std::fs::File::open(node_dir)?;
+    lock.lock()?;
+    let script = rules(uid, &MachineNetwork::find()?, &read_opening()?);
     let mut applied: AppliedRules =
-        serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).unwrap_or_default();
-    let before = generation()?;
-    let is_current = applied.script == script && has_table(&name)?;
-    if is_current && applied.generation == before {
+        serde_json::from_slice(&std::fs::read(&record_path).unwrap_or_default()).unwrap_or_default();
+    let generation_before = generation()?;
+    let was_applied = applied.script == script && has_table(&name)?;
+    if was_applied && applied.generation == generation_before {
         return Ok(());
     }
-    let list = format!("list table inet {name}\n");
-    if is_current && nft(&list).is_ok_and(|listing| listing == applied.listing) {
-        applied.generation = before;
+    let list_command = format!("list table inet {name}\n");
+    if was_applied && run_nft(&list_command).is_ok_and(|listing| listing == applied.listing) {
+        // Only other tables have changed.
+        applied.generation = generation_before;
     } else {
-        nft(&script)?;
-        applied = AppliedRules { script, listing: nft(&list).unwrap_or_default(), generation: generation()? };
-        // After another change meanwhile, the listing may not be that of the script.
-        if applied.generation != before.wrapping_add(1) {
+        run_nft(&script)?;
+        let listing = run_nft(&list_command).unwrap_or_default();
+        applied = AppliedRules { script, listing, generation: generation()? };
+        // If somebody else has changed a table meanwhile, the listing may not be that of the script.
+        if applied.generation != generation_before.wrapping_add(1) {
             applied = AppliedRules::default();
         }
     }
-    gpun_proto::file::replace_unsynced(&file, &serde_json::to_vec(&applied)?, 0o600)
+    gpun_proto::file::replace_unsynced(&record_path, &serde_json::to_vec(&applied)?, 0o600)
 }
 
-/// Removes the node's table.
-///
-/// # Errors
-/// `nft` fails.
+/// Removes the node's table if it exists.
 pub fn remove(node_dir: &Path) -> io::Result<()> {
-    let name = table(slot::of_network(node_dir));
-    if has_table(&name).unwrap_or(false) { nft(&format!("delete table inet {name}\n")).map(drop) } else { Ok(()) }
+    let name = table_name(slot::of_network(node_dir));
+    if has_table(&name).unwrap_or(false) {
+        run_nft(&format!("delete table inet {name}\n"))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -178,13 +234,15 @@ mod tests {
 
     #[test]
     fn only_what_the_owner_opens_comes_before_what_is_closed() {
-        let machine =
-            Machine { subnets: [([203, 0, 113, 0].into(), 24)].into(), resolvers: [[127, 0, 0, 53].into()].into() };
+        let machine = MachineNetwork {
+            subnets: [Subnet { address: [203, 0, 113, 0].into(), prefix_length: 24 }].into(),
+            resolvers: [[127, 0, 0, 53].into()].into(),
+        };
         let verdicts = |reach: &Opening| {
             let rules = rules(7, &machine, reach);
             let guests =
                 rules.split("chain guests {").nth(1).unwrap().lines().map(str::trim).filter(|line| line.len() > 1);
-            guests.map(|line| line.replace(PRIVATE, "PRIVATE")).collect::<Vec<_>>()
+            guests.map(|line| line.replace(PRIVATE_RANGES, "PRIVATE_RANGES")).collect::<Vec<_>>()
         };
         let ranges = vec![(0x0a01_0000, 16), (0x0a02_0001, 32)];
         let right = [
@@ -192,7 +250,7 @@ mod tests {
             "ip daddr 10.2.0.1 accept",
             "ip daddr 127.0.0.53 meta l4proto { tcp, udp } th dport 53 accept",
             "ip daddr 203.0.113.0/24 goto closed",
-            "ip daddr { PRIVATE } goto closed",
+            "ip daddr { PRIVATE_RANGES } goto closed",
             "meta nfproto ipv4 fib daddr type unicast accept",
             "goto closed",
         ];

@@ -4,17 +4,16 @@ use serde::{Deserialize, Serialize};
 
 use super::text::RawText;
 
-/// The submitting user. Numbers, as the submit host authenticated them: no name is looked up here.
+/// The user who submitted a job. The ids are those that the submit host authenticated; the node does not derive them
+/// from the name.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Identity {
-    /// User id.
     pub uid: u32,
-    /// Primary group id.
+    /// The primary group.
     pub gid: u32,
-    /// Supplementary group ids.
+    /// The supplementary groups.
     pub groups: Vec<u32>,
-    /// Login name, for messages.
+    /// The login name in the cluster, or the uid in decimal if the user has no name.
     pub user_name: String,
-    /// Home directory.
     pub home: RawText,
 }

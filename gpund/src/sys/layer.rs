@@ -1,8 +1,10 @@
-//! A layer's tar, unpacked the way overlayfs reads it: a removed file is a device 0:0, an opaque folder has an attribute.
+//! Unpacks the tar of an image's layer into the form that overlayfs reads: a removed file (a *whiteout*) is the device
+//! 0:0, and a folder that hides the lower layers' content is marked as *opaque* by an attribute.
 //!
-//! The tar is not trusted. Nothing is written outside the folder: names with `..` are refused, and so is every path that
-//! leads through a symbolic link.
+//! The tar is untrusted. Nothing is written outside the folder, because names with `..` and paths through symbolic
+//! links are refused.
 
+use std::borrow::Cow;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
@@ -16,27 +18,26 @@ use tar::{Archive, Entry, EntryType};
 use super::budget::{BadImage, Budget};
 use super::{set_xattr, tree};
 
-const OPAQUE: &str = ".wh..wh..opq";
-const WHITEOUT: &str = ".wh.";
-/// The attribute by which overlayfs hides what lies below a folder.
+/// In a tar, a file of this name marks its folder as opaque.
+const OPAQUE_MARKER: &str = ".wh..wh..opq";
+/// In a tar, a file named `.wh.NAME` is a whiteout of `NAME`.
+const WHITEOUT_PREFIX: &str = ".wh.";
+/// The attribute that makes a folder opaque in overlayfs.
 pub const OPAQUE_ATTRIBUTE: &str = "trusted.overlay.opaque";
 
-/// Unpacks a tar into a folder that is empty and nobody else's. Reads to the end of the stream.
+/// Unpacks a tar into an empty folder that nobody else can change. Reads the stream to its end.
 pub fn unpack(layer: &mut dyn Read, into: &Path, budget: &Budget) -> io::Result<()> {
     let mut archive = Archive::new(budget.reader(layer));
-    // Times of folders are set last, since what is put into them changes them.
+    // The times of folders are set last, because adding their entries changes them.
     let mut folders = Vec::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();
-        let describe = |e: io::Error| match e.get_ref() {
-            Some(inner) if inner.is::<BadImage>() => e,
-            _ => io::Error::new(e.kind(), format!("{}: {e}", name.display())),
-        };
-        let Some(at) = inside(into, &name, budget).map_err(describe)? else { continue };
-        unpack_entry(&mut entry, into, &at, budget).map_err(describe)?;
+        let path = prepare_path(into, &name, budget).map_err(|error| name_entry(error, &name))?;
+        let Some(path) = path else { continue };
+        unpack_entry(&mut entry, into, &path, budget).map_err(|error| name_entry(error, &name))?;
         if entry.header().entry_type().is_dir() {
-            folders.push((at, entry.header().mtime().unwrap_or(0)));
+            folders.push((path, entry.header().mtime().unwrap_or(0)));
         }
     }
     for (folder, mtime) in folders.iter().rev() {
@@ -45,8 +46,16 @@ pub fn unpack(layer: &mut dyn Read, into: &Path, budget: &Budget) -> io::Result<
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
-/// Where an entry goes, its parents made. None: the root itself.
-fn inside(root: &Path, name: &Path, budget: &Budget) -> io::Result<Option<PathBuf>> {
+/// Puts the entry's name before an error's message. A [`BadImage`] concerns the whole image, and stays as it is.
+fn name_entry(error: io::Error, name: &Path) -> io::Error {
+    match error.get_ref() {
+        Some(inner) if inner.is::<BadImage>() => error,
+        _ => io::Error::new(error.kind(), format!("{}: {error}", name.display())),
+    }
+}
+
+/// Checks an entry's name, makes its parent folders, and returns its path in `root`. Returns `None` for `root` itself.
+fn prepare_path(root: &Path, name: &Path, budget: &Budget) -> io::Result<Option<PathBuf>> {
     let mut parts = Vec::new();
     for part in name.components() {
         match part {
@@ -58,122 +67,142 @@ fn inside(root: &Path, name: &Path, budget: &Budget) -> io::Result<Option<PathBu
         }
     }
     let Some((last, parents)) = parts.split_last() else { return Ok(None) };
-    let mut at = root.to_owned();
+    let mut folder = root.to_owned();
     for part in parents {
-        at.push(part);
-        match fs::symlink_metadata(&at) {
+        folder.push(part);
+        match fs::symlink_metadata(&folder) {
             Ok(meta) if meta.is_dir() => {}
-            Ok(meta) if is_whiteout(&meta) => make_opaque(&at)?,
+            Ok(meta) if is_whiteout(&meta) => replace_whiteout_by_folder(&folder)?,
             Ok(_) => return Err(refused("the path leads through a link or a file")),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 budget.entry()?;
-                fs::create_dir(&at)?;
+                fs::create_dir(&folder)?;
             }
-            Err(e) => return Err(e),
+            Err(error) => return Err(error),
         }
     }
-    Ok(Some(at.join(last)))
+    Ok(Some(folder.join(last)))
 }
 
 fn is_whiteout(meta: &fs::Metadata) -> bool {
     meta.file_type().is_char_device() && meta.rdev() == 0
 }
 
-/// Replaces a whiteout by a folder that hides the same.
-fn make_opaque(at: &Path) -> io::Result<()> {
-    fs::remove_file(at)?;
-    fs::create_dir(at)?;
-    set_xattr(at, OPAQUE_ATTRIBUTE, b"y")
+/// Replaces a whiteout by an opaque folder, which hides the same files of the lower layers.
+fn replace_whiteout_by_folder(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    fs::create_dir(path)?;
+    mark_opaque(path)
+}
+
+fn mark_opaque(folder: &Path) -> io::Result<()> {
+    set_xattr(folder, OPAQUE_ATTRIBUTE, b"y")
 }
 
 fn refused(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-fn unpack_entry(entry: &mut Entry<'_, impl Read>, root: &Path, at: &Path, budget: &Budget) -> io::Result<()> {
+fn unpack_entry(entry: &mut Entry<'_, impl Read>, root: &Path, path: &Path, budget: &Budget) -> io::Result<()> {
     budget.entry()?;
-    let name = at.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    if name == OPAQUE {
-        return set_xattr(at.parent().unwrap_or(root), OPAQUE_ATTRIBUTE, b"y");
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name == OPAQUE_MARKER {
+        return mark_opaque(path.parent().unwrap_or(root));
     }
-    if let Some(hidden) = name.strip_prefix(WHITEOUT) {
+    if let Some(hidden) = name.strip_prefix(WHITEOUT_PREFIX) {
         if matches!(hidden, "" | "." | "..") {
-            return Err(refused("a whiteout of nothing"));
+            return Err(refused("the whiteout names no file"));
         }
-        let at = at.with_file_name(hidden);
-        // A whiteout hides what lower layers have, never what its own has.
-        return match fs::symlink_metadata(&at) {
-            Ok(meta) if meta.is_dir() => set_xattr(&at, OPAQUE_ATTRIBUTE, b"y"),
-            Ok(_) => Ok(()),
-            Err(_) => Ok(mknod(&at, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?),
-        };
+        return make_whiteout(&path.with_file_name(hidden));
     }
     let kind = entry.header().entry_type();
     if !kind.is_dir() {
         // A later entry of the same name replaces an earlier one.
-        tree::remove(at)?;
+        tree::remove(path)?;
     }
     match kind {
-        EntryType::Directory => match fs::symlink_metadata(at) {
-            Ok(meta) if meta.is_dir() => {}
-            Ok(meta) if is_whiteout(&meta) => make_opaque(at)?,
-            _ => {
-                tree::remove(at)?;
-                fs::create_dir(at)?;
-            }
-        },
+        EntryType::Directory => make_folder(path)?,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-            let mut file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(at)?;
+            let mut file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
             if kind == EntryType::GNUSparse {
-                // Its holes are not in the stream, and are written here.
+                // The holes are written as zeros. They are not in the stream, so they have not been counted yet.
                 io::copy(&mut budget.reader(entry.by_ref()), &mut file)?;
             } else {
                 io::copy(entry, &mut file)?;
             }
         }
-        EntryType::Symlink => {
-            let to = entry.link_name()?.ok_or_else(|| refused("a link to nothing"))?;
-            std::os::unix::fs::symlink(to, at)?;
-        }
+        EntryType::Symlink => std::os::unix::fs::symlink(link_destination(entry)?, path)?,
         EntryType::Link => {
-            let to = entry.link_name()?.ok_or_else(|| refused("a link to nothing"))?.into_owned();
-            let to = inside(root, &to, budget)?.ok_or_else(|| refused("a link to the root"))?;
-            return fs::hard_link(to, at);
+            let original = prepare_path(root, &link_destination(entry)?, budget)?;
+            return fs::hard_link(original.ok_or_else(|| refused("the hard link leads to the layer's root"))?, path);
         }
-        EntryType::Fifo => nix::unistd::mkfifo(at, Mode::from_bits_truncate(0o600))?,
-        // Devices: the container has its own /dev, and no other device could be opened.
+        EntryType::Fifo => nix::unistd::mkfifo(path, Mode::from_bits_truncate(0o600))?,
+        // Devices are skipped: the container has its own `/dev`, and could not open any other device.
         _ => return Ok(()),
     }
-    set_attributes(entry, at)
+    set_attributes(entry, path)
 }
 
-fn set_attributes(entry: &Entry<'_, impl Read>, at: &Path) -> io::Result<()> {
-    let header = entry.header();
-    let id = |n: io::Result<u64>| n.map(|n| u32::try_from(n).unwrap_or(u32::MAX - 1));
-    lchown(at, Some(id(header.uid())?), Some(id(header.gid())?))?;
-    if !header.entry_type().is_symlink() {
-        fs::set_permissions(at, fs::Permissions::from_mode(header.mode()? & 0o7777))?;
+/// Hides what the lower layers have at `path`. An entry of this layer stays.
+fn make_whiteout(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(meta) if meta.is_dir() => mark_opaque(path),
+        Ok(_) => Ok(()),
+        Err(_) => Ok(mknod(path, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?),
     }
-    if header.entry_type().is_dir() { Ok(()) } else { set_time(at, header.mtime().unwrap_or(0)) }
 }
 
-fn set_time(at: &Path, mtime_s: u64) -> io::Result<()> {
+/// Makes a folder. An existing folder is kept, and anything else is replaced.
+fn make_folder(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(meta) if meta.is_dir() => Ok(()),
+        Ok(meta) if is_whiteout(&meta) => replace_whiteout_by_folder(path),
+        _ => {
+            tree::remove(path)?;
+            fs::create_dir(path)
+        }
+    }
+}
+
+fn link_destination<'a>(entry: &'a Entry<'_, impl Read>) -> io::Result<Cow<'a, Path>> {
+    entry.link_name()?.ok_or_else(|| refused("the link has no destination"))
+}
+
+/// Sets the owner, the mode and, except for a folder, the time that the entry's header states.
+fn set_attributes(entry: &Entry<'_, impl Read>, path: &Path) -> io::Result<()> {
+    let header = entry.header();
+    lchown(path, Some(to_id(header.uid()?)), Some(to_id(header.gid()?)))?;
+    if !header.entry_type().is_symlink() {
+        fs::set_permissions(path, fs::Permissions::from_mode(header.mode()? & 0o7777))?;
+    }
+    if header.entry_type().is_dir() { Ok(()) } else { set_time(path, header.mtime().unwrap_or(0)) }
+}
+
+/// Converts a uid or gid from a tar. One that does not fit becomes the highest valid id.
+fn to_id(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX - 1)
+}
+
+fn set_time(path: &Path, mtime_s: u64) -> io::Result<()> {
     let time = TimeSpec::new(i64::try_from(mtime_s).unwrap_or(0), 0);
-    Ok(utimensat(nix::fcntl::AT_FDCWD, at, &time, &time, UtimensatFlags::NoFollowSymlink)?)
+    Ok(utimensat(nix::fcntl::AT_FDCWD, path, &time, &time, UtimensatFlags::NoFollowSymlink)?)
 }
 
-/// Copies an unpacked layer onto a folder, for hosts without overlayfs: what it hides is removed, what it has replaces.
+/// Applies an unpacked layer to a folder, for hosts without overlayfs. The files that the layer hides are removed, and
+/// its own files replace those in the folder.
 pub fn copy_layer(layer: &Path, onto: &Path) -> io::Result<()> {
     for entry in fs::read_dir(layer)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), onto.join(entry.file_name()));
+        let from = entry.path();
+        let to = onto.join(entry.file_name());
         let meta = fs::symlink_metadata(&from)?;
         let kind = meta.file_type();
         if is_whiteout(&meta) {
             tree::remove(&to)?;
             continue;
         }
-        let merges = kind.is_dir() && fs::symlink_metadata(&to).is_ok_and(|m| m.is_dir()) && !is_opaque(&from);
+        let merges =
+            kind.is_dir() && fs::symlink_metadata(&to).is_ok_and(|existing| existing.is_dir()) && !is_opaque(&from);
         if !merges {
             tree::remove(&to)?;
         }
@@ -201,15 +230,13 @@ fn is_opaque(folder: &Path) -> bool {
     crate::sys::has_xattr(folder, OPAQUE_ATTRIBUTE)
 }
 
-/// Marks a layer as used now, and as in use until the file is closed.
-///
-/// # Errors
-/// The file cannot be made or locked.
+/// Takes a shared lock on a layer's use file, and sets its time to now. The layer counts as in use until the returned
+/// file is closed.
 pub fn hold(path: &Path) -> io::Result<File> {
     loop {
         let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
         file.lock_shared()?;
-        // A collector may have taken the layer away, and this file with it.
+        // A collector may have removed the layer and this file meanwhile.
         if is_at(&file, path) {
             file.set_modified(SystemTime::now())?;
             return Ok(file);
@@ -217,7 +244,8 @@ pub fn hold(path: &Path) -> io::Result<File> {
     }
 }
 
+/// Returns true if `path` still leads to the open `file`.
 pub(crate) fn is_at(file: &File, path: &Path) -> bool {
-    let found = fs::metadata(path).and_then(|there| file.metadata().map(|ours| (there, ours)));
-    found.is_ok_and(|(there, ours)| (there.dev(), there.ino()) == (ours.dev(), ours.ino()))
+    let Ok(at_path) = fs::metadata(path) else { return false };
+    file.metadata().is_ok_and(|open| open.dev() == at_path.dev() && open.ino() == at_path.ino())
 }

@@ -1,9 +1,10 @@
-//! The real system.
+//! The implementation of [`Sys`] that makes real system calls.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown, lchown};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
@@ -13,17 +14,29 @@ use gpun_init::Order;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::{Group, User};
 
 use super::budget::Budget;
 use super::device::Device;
 use super::identity::Identity;
-use super::{Kind, Overlay, Owner, Place, Sys, raw};
+use super::raw::{self, NetworkNamespace, ProcessHandle, descriptor_path};
+use super::slot::Slot;
+use super::{AttachPoint, FileKind, Overlay, Owner, Sys};
 
-/// The most that is read of one file: a job may have made it as large as its disk.
-const READ_MAX: u64 = 16 << 20;
+/// The subfolder of a job's folder in which the layers of its image are mounted with other owners.
+pub const OWNED_LAYERS: &str = "layers";
 
-/// The real system.
+/// At most this much of a file is read, because a job may have made it as large as its disk.
+const READ_MAX_BYTES: u64 = 16 << 20;
+
+/// How long process 1 may take from its start until it accepts orders.
+const INIT_READY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An unused argument of `mount`.
+const UNUSED: Option<&str> = None;
+
+/// The machine that this process runs on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linux;
 
@@ -32,20 +45,19 @@ impl Sys for Linux {
         let file = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
         // An empty buffer would begin with reads of 32 bytes.
         let mut bytes = Vec::with_capacity(8192);
-        file.take(READ_MAX).read_to_end(&mut bytes)?;
+        file.take(READ_MAX_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
     fn read_in_root(&self, root: &Path, path: &Path) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        raw::open_in_root(root, path)?.take(READ_MAX).read_to_end(&mut bytes)?;
+        raw::open_in_root(root, path)?.take(READ_MAX_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
     fn open_as(&self, path: &Path, who: &Identity) -> io::Result<File> {
-        // A FIFO would make the open wait for a writer.
-        let open = || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
-        let file = if who.uid == 0 { open() } else { raw::as_user(who.uid, who.gid, &who.groups, open) }?;
+        // Without `O_NONBLOCK`, opening a FIFO would wait for a writer.
+        let file = open_as_user(path, libc::O_NONBLOCK | libc::O_NOCTTY, who)?;
         let kind = file.metadata()?.file_type();
         if kind.is_file() || kind.is_dir() {
             Ok(file)
@@ -62,10 +74,9 @@ impl Sys for Linux {
         loop {
             let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
             file.lock()?;
-            // Whoever held it before may have removed it.
-            use std::os::unix::fs::MetadataExt;
-            let same = fs::metadata(path).is_ok_and(|m| file.metadata().is_ok_and(|f| f.ino() == m.ino()));
-            if same {
+            // The previous holder may have removed the file.
+            if fs::metadata(path).is_ok_and(|at_path| file.metadata().is_ok_and(|locked| locked.ino() == at_path.ino()))
+            {
                 return Ok(file);
             }
         }
@@ -93,7 +104,7 @@ impl Sys for Linux {
         let mut options = OpenOptions::new();
         options.create_new(true).write(true).mode(mode);
         let mut file = match options.open(path) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 fs::remove_file(path)?;
                 options.open(path)?
             }
@@ -123,7 +134,7 @@ impl Sys for Linux {
 
     fn link(&self, from: &Path, at: &Path) -> io::Result<()> {
         match fs::hard_link(from, at) {
-            Err(e) if matches!(e.raw_os_error(), Some(libc::EXDEV | libc::EMLINK | libc::EPERM)) => {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EXDEV | libc::EMLINK | libc::EPERM)) => {
                 fs::copy(from, at).map(drop)
             }
             other => other,
@@ -139,19 +150,19 @@ impl Sys for Linux {
         fs::rename(from, to)
     }
 
-    fn kind(&self, path: &Path) -> io::Result<Kind> {
+    fn kind(&self, path: &Path) -> io::Result<FileKind> {
         let meta = fs::symlink_metadata(path)?;
         Ok(if meta.is_dir() {
-            Kind::Dir
+            FileKind::Dir
         } else if meta.is_symlink() {
-            Kind::Link(fs::read_link(path)?)
+            FileKind::Link(fs::read_link(path)?)
         } else {
-            Kind::File
+            FileKind::File
         })
     }
 
-    fn kind_as(&self, path: &Path, who: &Identity) -> io::Result<Kind> {
-        raw::as_user(who.uid, who.gid, &who.groups, || self.kind(path))
+    fn kind_as(&self, path: &Path, who: &Identity) -> io::Result<FileKind> {
+        act_as(who, || self.kind(path))
     }
 
     fn passwd_line(&self, uid: u32) -> Option<String> {
@@ -203,30 +214,26 @@ impl Sys for Linux {
         if who.uid == 0 {
             return fs::canonicalize(path);
         }
-        raw::as_user(who.uid, who.gid, &who.groups, || fs::canonicalize(path))
+        act_as(who, || fs::canonicalize(path))
     }
 
     fn private_mounts(&self) -> io::Result<()> {
         unshare(CloneFlags::CLONE_NEWNS)?;
-        let none: Option<&str> = None;
-        Ok(mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?)
+        Ok(mount(UNUSED, "/", UNUSED, MsFlags::MS_REC | MsFlags::MS_SLAVE, UNUSED)?)
     }
 
     fn pin(&self, path: &Path, who: &Identity, at: &Path, recursive: bool) -> io::Result<()> {
-        let open = || OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path);
-        let file = if who.uid == 0 { open() } else { raw::as_user(who.uid, who.gid, &who.groups, open) }?;
-        let held = PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file)));
-        if fs::read_link(&held)? != path {
-            return Err(io::Error::other("a folder on the way was exchanged meanwhile"));
+        let file = open_as_user(path, libc::O_PATH | libc::O_NOFOLLOW, who)?;
+        let opened = descriptor_path(&file);
+        if fs::read_link(&opened)? != path {
+            return Err(io::Error::other("a folder in the path was replaced while it was being mounted"));
         }
-        let none: Option<&str> = None;
         let flags = if recursive { MsFlags::MS_BIND | MsFlags::MS_REC } else { MsFlags::MS_BIND };
-        Ok(mount(Some(&held), at, none, flags, none)?)
+        Ok(mount(Some(&opened), at, UNUSED, flags, UNUSED)?)
     }
 
     fn bind(&self, path: &Path, at: &Path) -> io::Result<()> {
-        let none: Option<&str> = None;
-        Ok(mount(Some(path), at, none, MsFlags::MS_BIND, none)?)
+        Ok(mount(Some(path), at, UNUSED, MsFlags::MS_BIND, UNUSED)?)
     }
 
     fn make_read_only(&self, at: &Path) -> io::Result<()> {
@@ -238,74 +245,66 @@ impl Sys for Linux {
     }
 
     fn make_device(&self, at: &Path, device: &Device) -> io::Result<()> {
-        use nix::sys::stat::{Mode, SFlag, makedev, mknod};
         let kind = if device.is_block { SFlag::S_IFBLK } else { SFlag::S_IFCHR };
         mknod(at, kind, Mode::empty(), makedev(u64::from(device.major), u64::from(device.minor)))?;
-        // The umask has no say here.
+        // Unlike `mknod`, this ignores the umask.
         fs::set_permissions(at, fs::Permissions::from_mode(0o666))
     }
 
-    fn attach(&self, source: &Path, read_only: bool, place: &Place<'_>, who: &Identity) -> io::Result<()> {
+    fn attach(&self, source: &Path, read_only: bool, point: &AttachPoint<'_>, who: &Identity) -> io::Result<()> {
         if read_only {
             raw::make_read_only(source)?;
         }
         let is_dir = fs::metadata(source)?.is_dir();
-        let base = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(place.base)?;
-        let open = || raw::open_or_make(&base, place.path, is_dir, place.umask);
-        let at = raw::as_user(who.uid, who.gid, &who.groups, open)?;
-        let at = PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&at)));
-        let none: Option<&str> = None;
-        Ok(mount(Some(source), &at, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?)
+        let base = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(point.base)?;
+        let target = act_as(who, || raw::open_or_make(&base, point.path, is_dir, point.umask))?;
+        Ok(mount(Some(source), &descriptor_path(&target), UNUSED, MsFlags::MS_BIND | MsFlags::MS_REC, UNUSED)?)
     }
 
     fn create_as(&self, path: &Path, mode: u32, who: &Identity) -> io::Result<()> {
-        let make = || OpenOptions::new().create_new(true).write(true).mode(mode).open(path).map(drop);
-        raw::as_user(who.uid, who.gid, &who.groups, make)
+        act_as(who, || OpenOptions::new().create_new(true).write(true).mode(mode).open(path).map(drop))
     }
 
     fn only_root_changes(&self, path: &Path) -> io::Result<bool> {
-        use std::os::unix::fs::MetadataExt;
-        let mut at = fs::symlink_metadata(path)?;
-        let mut is_roots = !at.is_symlink();
-        for folder in path.ancestors().skip(1) {
-            let above = fs::symlink_metadata(folder)?;
-            // From a folder with the sticky bit others can't remove what is root's.
-            let is_closed = above.mode() & 0o022 == 0 || (above.mode() & 0o1000 != 0 && at.uid() == 0);
-            is_roots &= above.uid() == 0 && is_closed && !above.is_symlink();
-            at = above;
+        let mut entry = fs::symlink_metadata(path)?;
+        let mut is_protected = !entry.is_symlink();
+        for ancestor in path.ancestors().skip(1) {
+            let folder = fs::symlink_metadata(ancestor)?;
+            let others_may_write = folder.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
+            // In a folder with the sticky bit, others cannot remove an entry of root's.
+            let is_kept_by_sticky_bit = folder.mode() & libc::S_ISVTX != 0 && entry.uid() == 0;
+            is_protected &= folder.uid() == 0 && !folder.is_symlink() && (!others_may_write || is_kept_by_sticky_bit);
+            entry = folder;
         }
-        Ok(is_roots)
+        Ok(is_protected)
     }
 
     fn mount_together(&self, folders: &[&Path], target: &Path) -> io::Result<()> {
-        let folders: Vec<String> = folders.iter().map(|folder| escaped(folder)).collect();
+        let folders: Vec<String> = folders.iter().map(|folder| escape_for_overlay(folder)).collect();
         let options = format!("lowerdir={}", folders.join(":"));
         Ok(mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_RDONLY, Some(options.as_str()))?)
     }
 
-    fn mount_overlay(&self, o: &Overlay) -> io::Result<()> {
-        let (space, (uid, gid)) = match (o.slot, o.owner) {
-            (Some(slot), _) => (raw::new_spaces(&slot.maps(), false).map(|[user, _]| user)?, slot.root()),
-            (_, Some((uid, gid))) => (raw::user_space(uid, gid)?, (uid, gid)),
-            _ => return overlay(o, &o.layers, &o.lower),
+    fn mount_overlay(&self, overlay: &Overlay) -> io::Result<()> {
+        let (user_namespace, (uid, gid)) = match (overlay.slot, overlay.owner) {
+            (Some(slot), _) => (raw::new_namespaces(&slot.maps(), NetworkNamespace::Inherited)?.user, slot.root()),
+            (None, Some((uid, gid))) => (raw::namespace_for_remapped_root(uid, gid)?, (uid, gid)),
+            (None, None) => return mount_overlay_of(overlay, &overlay.layers, &overlay.lower),
         };
-        chown(&o.upper, Some(uid), Some(gid))?;
-        let folder = o.upper.with_file_name(OWNED_LAYERS);
-        let show = |(at, name): (usize, &String)| {
-            let layer = folder.join(at.to_string());
-            fs::create_dir_all(&layer)?;
-            raw::mount_mapped(&o.layers.join(name), &layer, &space).map(|()| at.to_string())
-        };
-        let shown = o.lower.iter().enumerate().map(show).collect::<io::Result<Vec<_>>>();
-        let mounted = shown.and_then(|lower| overlay(o, &folder, &lower));
-        // The overlay holds them by itself, and the job's folder is removed with all that is seen in it.
-        (0..o.lower.len()).for_each(|at| drop(self.unmount(&folder.join(at.to_string()))));
-        let (Err(_), Some(slot)) = (&mounted, o.slot) else { return mounted };
-        // Linux before 5.19 has no overlay over such mounts.
-        let copy = folder.join("copy");
-        fs::create_dir_all(&copy)?;
-        o.lower.iter().rev().try_for_each(|name| self.copy_layer(&o.layers.join(name), &copy))?;
-        slot.shift(&copy).and_then(|()| overlay(o, &folder, &["copy".to_owned()]))
+        chown(&overlay.upper, Some(uid), Some(gid))?;
+        let folder = overlay.upper.with_file_name(OWNED_LAYERS);
+        let result = mount_mapped_layers(overlay, &folder, &user_namespace)
+            .and_then(|names| mount_overlay_of(overlay, &folder, &names));
+        // The overlay keeps its own references to the layers. Their mounts must go, because removing the job's folder
+        // would remove the store's files through them.
+        for index in 0..overlay.lower.len() {
+            let _ = self.unmount(&folder.join(index.to_string()));
+        }
+        match overlay.slot {
+            // Linux before 5.19 cannot put an overlay on mounts with mapped owners.
+            Some(slot) if result.is_err() => mount_shifted_copy(overlay, &folder, slot),
+            _ => result,
+        }
     }
 
     fn unmount(&self, path: &Path) -> io::Result<()> {
@@ -314,8 +313,7 @@ impl Sys for Linux {
 
     fn spawn(&self, program: &Path, args: &[String]) -> io::Result<i32> {
         let mut command = Command::new(program);
-        let log = io::stderr();
-        let log: File = std::os::fd::AsFd::as_fd(&log).try_clone_to_owned()?.into();
+        let log = io::stderr().as_fd().try_clone_to_owned()?;
         command.args(args).stdin(Stdio::null()).stdout(Stdio::from(log));
         raw::die_with_parent(&mut command);
         let child = command.spawn()?;
@@ -333,21 +331,23 @@ impl Sys for Linux {
     }
 
     fn kill_all(&self, list: &dyn Fn() -> Vec<i32>) {
-        /// Held at the same time, as each takes a descriptor.
-        const TOGETHER: usize = 256;
-        for pids in list().chunks(TOGETHER) {
-            let held: Vec<_> = pids.iter().filter_map(|pid| Some((*pid, raw::Held::open(*pid).ok()?))).collect();
-            // A number that is still listed is that of the process that is held, or the signal goes nowhere.
-            let still: BTreeSet<i32> = list().into_iter().collect();
-            for (_, process) in held.iter().filter(|(pid, _)| still.contains(pid)) {
-                let _ = process.signal(libc::SIGKILL);
+        /// Limits the number of descriptors that are open at once.
+        const BATCH_SIZE: usize = 256;
+        for batch in list().chunks(BATCH_SIZE) {
+            let opened: Vec<_> = batch.iter().filter_map(|pid| Some((*pid, ProcessHandle::open(*pid).ok()?))).collect();
+            // If a pid is still listed, it belongs to the opened process, or that one has ended and gets no signal.
+            let still_listed: BTreeSet<i32> = list().into_iter().collect();
+            for (pid, process) in &opened {
+                if still_listed.contains(pid) {
+                    let _ = process.signal(libc::SIGKILL);
+                }
             }
         }
     }
 
     fn order(&self, pid: i32, order: Order) -> io::Result<()> {
         wait_for_orders(pid);
-        raw::Held::open(pid)?.order(order)
+        ProcessHandle::open(pid)?.order(order)
     }
 
     fn pause(&self, time: Duration) {
@@ -356,51 +356,87 @@ impl Sys for Linux {
 
     fn now_ms(&self) -> u64 {
         static START: OnceLock<(SystemTime, Instant)> = OnceLock::new();
-        let (wall, at) = START.get_or_init(|| (SystemTime::now(), Instant::now()));
-        let since = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default() + at.elapsed();
+        let (wall_time, instant) = START.get_or_init(|| (SystemTime::now(), Instant::now()));
+        let since = wall_time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default() + instant.elapsed();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// Mounts an overlay of these folders in `folder`.
-fn overlay(o: &Overlay, folder: &Path, lower: &[String]) -> io::Result<()> {
-    let options = format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), escaped(&o.upper), escaped(&o.work));
+/// Runs `action` with the user's rights over files.
+fn act_as<T>(user: &Identity, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    raw::as_user(user.uid, user.gid, &user.groups, action)
+}
+
+/// Opens a path for reading with the user's rights. For root, this thread's own rights apply.
+fn open_as_user(path: &Path, flags: libc::c_int, user: &Identity) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(flags);
+    if user.uid == 0 { options.open(path) } else { act_as(user, || options.open(path)) }
+}
+
+/// Mounts each lower layer in `folder` with its owners mapped by the user namespace. Returns the mounts' names.
+fn mount_mapped_layers(overlay: &Overlay, folder: &Path, user_namespace: &OwnedFd) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for (index, layer) in overlay.lower.iter().enumerate() {
+        let name = index.to_string();
+        let mount_point = folder.join(&name);
+        fs::create_dir_all(&mount_point)?;
+        raw::mount_mapped(&overlay.layers.join(layer), &mount_point, user_namespace)?;
+        names.push(name);
+    }
+    Ok(names)
+}
+
+/// Copies all layers into one in `folder`, shifts its owners into the slot, and mounts the overlay on that copy.
+fn mount_shifted_copy(overlay: &Overlay, folder: &Path, slot: Slot) -> io::Result<()> {
+    let copy = folder.join("copy");
+    fs::create_dir_all(&copy)?;
+    for layer in overlay.lower.iter().rev() {
+        super::layer::copy_layer(&overlay.layers.join(layer), &copy)?;
+    }
+    slot.shift(&copy)?;
+    mount_overlay_of(overlay, folder, &["copy".to_owned()])
+}
+
+/// Mounts the overlay with the subfolders `lower` of `folder` as its lower layers.
+fn mount_overlay_of(overlay: &Overlay, folder: &Path, lower: &[String]) -> io::Result<()> {
+    let upper = escape_for_overlay(&overlay.upper);
+    let work = escape_for_overlay(&overlay.work);
+    let options = format!("lowerdir={},upperdir={upper},workdir={work}", lower.join(":"));
+    // The kernel resolves the relative names from the working directory.
     std::env::set_current_dir(folder)?;
-    let result = mount(Some("overlay"), &o.target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
+    let result = mount(Some("overlay"), &overlay.target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
     std::env::set_current_dir("/")?;
     Ok(result?)
 }
 
-/// In a job's folder: the layers of its image with other owners.
-pub const OWNED_LAYERS: &str = "layers";
-
-/// How long process 1 may take from its start until it takes orders.
-const ORDER_WAIT: Duration = Duration::from_secs(2);
-
-/// Waits until process 1 of a container waits for signals: before that, the kernel drops them for it.
+/// Waits up to two seconds for a container's process 1 to accept orders. Before that, the kernel would drop the
+/// signals.
 pub fn wait_for_orders(pid: i32) {
-    let until = Instant::now() + ORDER_WAIT;
-    while !takes_orders(pid) && Instant::now() < until {
+    let deadline = Instant::now() + INIT_READY_TIMEOUT;
+    while is_starting(pid) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_micros(200));
     }
 }
 
-/// Whether process 1 of a container has begun its work; also true once it is gone, or the job wrote over what it says.
-fn takes_orders(pid: i32) -> bool {
-    let mut first = [0];
-    let (root, file) = (format!("/proc/{pid}/root"), format!("{}/exit", gpun_init::RUN_DIR));
-    let read = raw::open_in_root(Path::new(&root), Path::new(&file)).and_then(|mut file| file.read(&mut first));
-    !matches!(read, Ok(1)) || first != [0]
+/// Returns true while the first byte of the container's exit file is 0. Process 1 changes it when it is ready. The
+/// answer is also false once the process has exited, or if the job has overwritten the file.
+fn is_starting(pid: i32) -> bool {
+    let root = format!("/proc/{pid}/root");
+    let exit_file = format!("{}/exit", gpun_init::RUN_DIR);
+    let Ok(mut file) = raw::open_in_root(Path::new(&root), Path::new(&exit_file)) else { return false };
+    let mut first_byte = [0];
+    matches!(file.read(&mut first_byte), Ok(1)) && first_byte == [0]
 }
 
-/// The option string's own separators, escaped as overlayfs reads them.
-fn escaped(path: &Path) -> String {
+/// Escapes the characters that overlayfs takes for separators in its options.
+fn escape_for_overlay(path: &Path) -> String {
     let mut out = String::new();
-    for c in path.to_string_lossy().chars() {
-        if matches!(c, ',' | ':' | '\\') {
+    for character in path.to_string_lossy().chars() {
+        if matches!(character, ',' | ':' | '\\') {
             out.push('\\');
         }
-        out.push(c);
+        out.push(character);
     }
     out
 }

@@ -1,34 +1,37 @@
-//! Finds a process again by its number and start time, and tells whether it is in `vfork`.
+//! Finds a process again by its pid and start time, and tells whether a process is in `vfork`.
 
-use std::io::{self};
+use std::io;
 
 use gpun_node::phase::Running;
 
-use super::Held;
+use super::ProcessHandle;
 
-/// Field 22 of `/proc/PID/stat`. The second field, a name in parentheses, may hold anything.
-pub(crate) fn start_ticks(stat: &str) -> Option<u64> {
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+/// Returns a field of `/proc/PID/stat` by its number in proc(5), which must be at least 3. The count starts behind
+/// field 2, a name in parentheses that may contain anything.
+fn stat_field<T: std::str::FromStr>(stat: &str, number: usize) -> Option<T> {
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_whitespace().nth(number - 3)?.parse().ok()
 }
 
-/// True for a process that still uses its parent's memory.
+/// Returns a process's start time in clock ticks since boot, from the text of `/proc/PID/stat`.
+pub(crate) fn start_ticks(stat: &str) -> Option<u64> {
+    stat_field(stat, 22)
+}
+
+/// Returns true if the process still uses its parent's memory.
 pub(crate) fn is_in_vfork(pid: i32) -> bool {
     let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let stat = String::from_utf8_lossy(&stat);
-    let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1)?.parse().ok());
+    let parent = stat_field(&String::from_utf8_lossy(&stat), 4);
     parent.is_some_and(|parent| super::raw::share_memory(pid, parent))
 }
 
-/// Process 1 of a container, if it still is that process.
-///
-/// # Errors
-/// It has ended; its number may be another's by now.
-pub fn hold_init(running: &Running) -> io::Result<Held> {
-    let process = Held::open(running.init_pid)?;
+/// Opens a container's process 1. Fails if it has ended, even if another process has its pid by now.
+pub fn hold_init(running: &Running) -> io::Result<ProcessHandle> {
+    let process = ProcessHandle::open(running.init_pid)?;
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", running.init_pid))?;
-    // A start time of 0 was never known.
+    // A start time of 0 means that it was never known.
     let is_same = running.init_start_ticks == 0 || start_ticks(&stat) == Some(running.init_start_ticks);
-    if is_same && process.lives() { Ok(process) } else { Err(io::Error::other("its process 1 is gone")) }
+    if is_same && process.lives() { Ok(process) } else { Err(io::Error::other("the container's process 1 has exited")) }
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
-//! What the processor can do that programs look for when they start. A program that goes on from a checkpoint does not look again, so
-//! it may only go on where the processor can do as much.
+//! Finds the processor's features that programs test for when they start.
+//!
+//! A program that is restored from a checkpoint does not test again, so it may only be restored on a processor that has
+//! all the same features.
 
 use std::fs;
 use std::sync::LazyLock;
 
-/// Instructions and registers, as Linux names them for x86-64 and for Arm. What changes only speed or safety is left out.
-const USED: [&str; 75] = [
+/// The sets of instructions and registers, by Linux's names for x86-64 and Arm, sorted. Features that affect only speed
+/// or safety are left out.
+const RELEVANT_FEATURES: [&str; 75] = [
     "abm",
     "adx",
     "aes",
@@ -83,22 +86,28 @@ const USED: [&str; 75] = [
     "xsavec",
 ];
 
-/// What this machine's can.
+/// Returns the features that all of this machine's processors have, sorted.
 pub fn found() -> Vec<String> {
     static FOUND: LazyLock<Vec<String>> =
-        LazyLock::new(|| of(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
+        LazyLock::new(|| common_features(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
     FOUND.clone()
 }
 
-/// What `/proc/cpuinfo` says that all processors can, sorted.
-fn of(cpuinfo: &str) -> Vec<String> {
-    let lists = cpuinfo.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| {
-        let name = name.trim();
-        name == "flags" || name == "Features"
-    });
-    let lists: Vec<Vec<&str>> = lists.map(|(_, flags)| flags.split_whitespace().collect()).collect();
-    let all_can = |name: &&&str| !lists.is_empty() && lists.iter().all(|flags| flags.contains(*name));
-    USED.iter().filter(all_can).map(|name| (*name).to_owned()).collect()
+/// Returns those of [`RELEVANT_FEATURES`] that the text of `/proc/cpuinfo` lists for every processor.
+fn common_features(cpuinfo: &str) -> Vec<String> {
+    let mut processors: Vec<Vec<&str>> = Vec::new();
+    for line in cpuinfo.lines() {
+        if let Some((key, features)) = line.split_once(':')
+            && matches!(key.trim(), "flags" | "Features")
+        {
+            processors.push(features.split_whitespace().collect());
+        }
+    }
+    if processors.is_empty() {
+        return Vec::new();
+    }
+    let common = RELEVANT_FEATURES.into_iter().filter(|name| processors.iter().all(|features| features.contains(name)));
+    common.map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -115,8 +124,8 @@ mod tests {
             ("", ""),
         ];
         for (cpuinfo, right) in rows {
-            assert_eq!(of(cpuinfo).join(" "), right, "{cpuinfo:?}");
+            assert_eq!(common_features(cpuinfo).join(" "), right, "{cpuinfo:?}");
         }
-        assert!(USED.is_sorted(), "the controller searches in it");
+        assert!(RELEVANT_FEATURES.is_sorted(), "the controller searches in it");
     }
 }

@@ -1,4 +1,4 @@
-//! Text that a user gave and that need not be UTF-8: arguments, environment, paths.
+//! Text from users that need not be UTF-8: arguments, environment variables and paths.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -9,23 +9,23 @@ use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde::ser::{SerializeMap, Serializer};
 use serde::{Deserialize, Serialize};
 
-/// Bytes that are nearly always text. In JSON a plain string when they are UTF-8, else `{"hex": "..."}`, so that a
-/// variable or a path in another encoding survives the way from `sbatch` to the script unchanged.
+/// Bytes that are nearly always text.
+///
+/// In JSON they are a plain string if they are UTF-8, and otherwise `{"hex": "..."}`. So a variable or a path in
+/// another encoding gets from `sbatch` to the script unchanged.
 #[derive(Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RawText(pub Vec<u8>);
 
 impl RawText {
-    /// The bytes as a path.
     pub fn as_path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.0))
     }
 
-    /// The bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// For messages: bytes that are not UTF-8 are replaced.
+    /// Returns the text for messages, with invalid UTF-8 replaced.
     pub fn lossy(&self) -> String {
         String::from_utf8_lossy(&self.0).into_owned()
     }
@@ -38,35 +38,35 @@ impl fmt::Debug for RawText {
 }
 
 impl From<&str> for RawText {
-    fn from(s: &str) -> Self {
-        Self(s.as_bytes().to_vec())
+    fn from(text: &str) -> Self {
+        Self(text.as_bytes().to_vec())
     }
 }
 
 impl From<String> for RawText {
-    fn from(s: String) -> Self {
-        Self(s.into_bytes())
+    fn from(text: String) -> Self {
+        Self(text.into_bytes())
     }
 }
 
 impl From<Vec<u8>> for RawText {
-    fn from(b: Vec<u8>) -> Self {
-        Self(b)
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(bytes)
     }
 }
 
 impl From<&Path> for RawText {
-    fn from(p: &Path) -> Self {
-        Self(p.as_os_str().as_bytes().to_vec())
+    fn from(path: &Path) -> Self {
+        Self(path.as_os_str().as_bytes().to_vec())
     }
 }
 
 impl Serialize for RawText {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
-            Ok(text) => s.serialize_str(text),
+            Ok(text) => serializer.serialize_str(text),
             Err(_) => {
-                let mut map = s.serialize_map(Some(1))?;
+                let mut map = serializer.serialize_map(Some(1))?;
                 map.serialize_entry("hex", &to_hex(&self.0))?;
                 map.end()
             }
@@ -75,17 +75,17 @@ impl Serialize for RawText {
 }
 
 impl<'de> Deserialize<'de> for RawText {
-    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct RawTextVisitor;
+        impl<'de> Visitor<'de> for RawTextVisitor {
             type Value = RawText;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or {\"hex\": \"...\"}")
             }
 
-            fn visit_str<E: de::Error>(self, v: &str) -> Result<RawText, E> {
-                Ok(RawText(v.as_bytes().to_vec()))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<RawText, E> {
+                Ok(RawText(text.as_bytes().to_vec()))
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawText, A::Error> {
@@ -98,25 +98,32 @@ impl<'de> Deserialize<'de> for RawText {
                 }
             }
         }
-        d.deserialize_any(Either)
+        deserializer.deserialize_any(RawTextVisitor)
     }
 }
 
-/// Lower-case hexadecimal.
+/// Encodes bytes as lower-case hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut out = String::with_capacity(bytes.len() * 2);
-    for b in bytes {
-        out.push(char::from(DIGITS[usize::from(b >> 4)]));
-        out.push(char::from(DIGITS[usize::from(b & 15)]));
+    for byte in bytes {
+        out.push(char::from(DIGITS[usize::from(byte >> 4)]));
+        out.push(char::from(DIGITS[usize::from(byte & 15)]));
     }
     out
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = text.bytes().map(|c| char::from(c).to_digit(16).map(|d| d as u8)).collect();
-    let digits = digits?;
-    digits.len().is_multiple_of(2).then(|| digits.chunks(2).map(|p| p[0] << 4 | p[1]).collect())
+    if !text.len().is_multiple_of(2) {
+        return None;
+    }
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    for pair in text.as_bytes().chunks(2) {
+        let high = char::from(pair[0]).to_digit(16)?;
+        let low = char::from(pair[1]).to_digit(16)?;
+        bytes.push((high << 4 | low) as u8);
+    }
+    Some(bytes)
 }
 
 #[cfg(test)]

@@ -1,200 +1,254 @@
-//! Removes and measures whole trees that a job made: however deep they are, with few open folders and a flat stack.
+//! Removes and measures folder trees that a job has made, with few open folders and without recursion.
 //!
-//! To remove: the standard library's way opens a folder for each level and calls itself, so a job could end the process that cleans up
-//! after it. Here every folder that is not empty is moved to the top first: no path ever has more than two names in it.
+//! A job decides how deep its trees are. The standard library's removal opens a folder and recurses for each level, so
+//! a job could crash the process that cleans up after it. [`remove`] instead moves every subfolder that is not empty to
+//! the top of the tree, and so never works more than two levels deep.
 
 use std::collections::HashSet;
-use std::fs::{self, File, OpenOptions, ReadDir};
+use std::fs::{self, File, Metadata, OpenOptions, ReadDir};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Removes a file, or a folder and all below it, following no link. A missing one is no error.
+use super::{gone_is_fine, raw};
+
+#[doc(hidden)]
+pub use self::DiskUsage as Amount;
+
+/// Removes a file, or a folder and everything below it, without following links. A missing path is not an error.
 ///
-/// Everything that can be removed is, also when something cannot.
-///
-/// # Errors
-/// The first thing that could not be removed, such as a mount point.
+/// If something cannot be removed, such as a mount point, the rest is still removed and the first error is returned.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => {}
-        Ok(_) => return super::gone_is_fine(fs::remove_file(path)),
-        Err(error) => return super::gone_is_fine(Err(error)),
+        Ok(meta) if meta.is_dir() => {}
+        Ok(_) => return gone_is_fine(fs::remove_file(path)),
+        Err(error) => return gone_is_fine(Err(error)),
     }
-    let top = Folder::open(path)?;
-    let mut mover = Mover { salt: RandomState::new().hash_one(0), moved: 0 };
+    let top = OpenFolder::open(path)?;
+    let mut remover = Remover { top: &top, salt: RandomState::new().hash_one(0), folders_moved: 0 };
+    // Reading a folder that is being changed may skip names, so the passes repeat until one removes nothing.
     loop {
-        let (mut progress, mut problem) = (false, None);
+        let mut has_removed_any = false;
+        let mut first_error = None;
         for entry in fs::read_dir(top.path())? {
-            match mover.take(&top, &entry?.path()) {
-                Ok(()) => progress = true,
-                Err(error) => problem = problem.or(Some(error)),
+            match remover.remove_top_entry(&entry?.path()) {
+                Ok(()) => has_removed_any = true,
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        match problem {
-            // A folder that is changed while it is read may show only some of its names.
-            _ if progress => {}
-            Some(error) => return Err(error),
-            None => return super::gone_is_fine(fs::remove_dir(path)),
+        if !has_removed_any {
+            return match first_error {
+                Some(error) => Err(error),
+                None => gone_is_fine(fs::remove_dir(path)),
+            };
         }
     }
 }
 
-/// An open folder. Its path leads to it wherever it is, and is short.
-struct Folder(File);
+/// A folder that is held open, and so has a short path however deep it is or wherever it is moved.
+struct OpenFolder(File);
 
-impl Folder {
+impl OpenFolder {
     fn open(path: &Path) -> io::Result<Self> {
         let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
         OpenOptions::new().read(true).custom_flags(flags).open(path).map(Self)
     }
 
     fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+        raw::descriptor_path(&self.0)
+    }
+
+    /// Lists a folder below this one. No link is followed, because a job may replace a folder by a link at any time.
+    fn read_below(&self, relative: &Path) -> io::Result<ReadDir> {
+        fs::read_dir(Self(raw::open_below(&self.0, relative, libc::O_DIRECTORY)?).path())
     }
 }
 
-struct Mover {
+struct Remover<'a> {
+    top: &'a OpenFolder,
     /// Keeps a job from guessing the names that folders are moved to.
     salt: u64,
-    moved: u64,
+    folders_moved: u64,
 }
 
-impl Mover {
-    /// Removes an entry of the top folder. What it holds of folders that are not empty is at the top afterwards.
-    fn take(&mut self, top: &Folder, entry: &Path) -> io::Result<()> {
-        if remove_one(entry)? {
+impl Remover<'_> {
+    /// Removes an entry of the top folder. Its subfolders that are not empty are moved to the top.
+    fn remove_top_entry(&mut self, entry: &Path) -> io::Result<()> {
+        if remove_file_or_empty_folder(entry)? {
             return Ok(());
         }
-        let folder = Folder::open(entry)?;
+        let folder = OpenFolder::open(entry)?;
         loop {
-            let mut problem = None;
-            for inner in fs::read_dir(folder.path())? {
-                let inner = inner?.path();
-                let removed = remove_one(&inner).and_then(|gone| if gone { Ok(()) } else { self.lift(top, &inner) });
-                problem = problem.or(removed.err());
+            let mut first_error = None;
+            for child in fs::read_dir(folder.path())? {
+                first_error = first_error.or(self.remove_or_move_to_top(&child?.path()).err());
             }
-            match fs::remove_dir(entry) {
-                Err(error) if problem.is_none() && error.raw_os_error() == Some(libc::ENOTEMPTY) => {}
-                removed => return problem.map_or(removed, Err),
+            let removed = fs::remove_dir(entry);
+            if let Some(error) = first_error {
+                return Err(error);
+            }
+            match removed {
+                Err(error) if error.raw_os_error() == Some(libc::ENOTEMPTY) => {}
+                other => return other,
             }
         }
     }
 
-    fn lift(&mut self, top: &Folder, inner: &Path) -> io::Result<()> {
-        self.moved += 1;
-        fs::rename(inner, top.path().join(format!(".{:x}-{}", self.salt, self.moved)))
+    fn remove_or_move_to_top(&mut self, path: &Path) -> io::Result<()> {
+        if remove_file_or_empty_folder(path)? {
+            return Ok(());
+        }
+        self.folders_moved += 1;
+        fs::rename(path, self.top.path().join(format!(".{:x}-{}", self.salt, self.folders_moved)))
     }
 }
 
-/// Removes a file or an empty folder. False: it is a folder with something in it.
-fn remove_one(path: &Path) -> io::Result<bool> {
+/// Returns false, and removes nothing, if the path is a folder that is not empty.
+fn remove_file_or_empty_folder(path: &Path) -> io::Result<bool> {
     let removed = if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
     match removed {
+        Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::ENOTEMPTY) => Ok(false),
-        other => other.map(|()| true),
+        Err(error) => Err(error),
     }
 }
 
-/// What a tree takes of a disk.
+/// The space and the inodes that a tree takes on its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
-    /// As the file system counts them: holes take nothing.
+pub struct DiskUsage {
+    /// The allocated bytes. Holes in sparse files do not count.
     pub bytes: u64,
-    /// Files, folders and whatever else has a name.
+    /// The number of files, folders and other entries.
     pub files: u64,
 }
 
-/// Folders that are open at the same time while a tree is measured.
-const OPEN_MAX: usize = 32;
-/// Folders below those that wait for their turn. No program nests so many so deep.
-const LATER_MAX: usize = 10_000;
+/// At most this many folders are open at once while a tree is measured. Deeper ones are deferred.
+const OPEN_FOLDERS_MAX: usize = 32;
 
-/// Measures what is below a folder, on one file system and through no link, up to where it is more than `most`. `None`: it is
-/// nested deeper than can be measured.
+/// At most this many deep folders may be deferred at once. No ordinary program makes that many.
+const DEFERRED_FOLDERS_MAX: usize = 10_000;
+
+/// Measures everything below a folder, without following links or leaving its file system.
 ///
-/// # Errors
-/// The folder itself cannot be read. What vanishes below it meanwhile is not counted.
-pub fn measure(path: &Path, most: Amount) -> io::Result<Option<Amount>> {
-    measure_without(path, None, most)
+/// Stops as soon as the sum exceeds `limit`. Returns `None` if the tree is nested too deeply to be measured. Entries
+/// that cannot be read, or that vanish meanwhile, are not counted.
+pub fn measure(path: &Path, limit: DiskUsage) -> io::Result<Option<DiskUsage>> {
+    measure_without(path, None, limit)
 }
 
-/// Measures as [`measure`] does, without the entry of the folder itself that has the name `left_out`.
-pub(crate) fn measure_without(path: &Path, left_out: Option<&str>, most: Amount) -> io::Result<Option<Amount>> {
-    let top = Folder::open(path)?;
-    let device = top.0.metadata()?.dev();
-    let mut sum = Amount::default();
-    // A file with several names takes its room once.
-    let mut linked = HashSet::new();
-    let mut starts = vec![PathBuf::from(".")];
-    while let Some(mut at) = starts.pop() {
-        let mut open: Vec<ReadDir> = match read_below(&top, &at) {
-            Err(error) if error.raw_os_error() == Some(libc::ENAMETOOLONG) => return Ok(None),
-            opened => opened.into_iter().collect(),
+/// Measures like [`measure`], but skips the entry named `left_out` directly in the folder.
+pub(crate) fn measure_without(path: &Path, left_out: Option<&str>, limit: DiskUsage) -> io::Result<Option<DiskUsage>> {
+    let top = OpenFolder::open(path)?;
+    let mut measurement = Measurement {
+        device: top.0.metadata()?.dev(),
+        top,
+        left_out,
+        limit,
+        usage: DiskUsage::default(),
+        counted_inodes: HashSet::new(),
+        deferred: vec![PathBuf::from(".")],
+    };
+    while let Some(start) = measurement.deferred.pop() {
+        match measurement.walk(start) {
+            WalkEnd::Complete => {}
+            WalkEnd::OverLimit => break,
+            WalkEnd::TooDeep => return Ok(None),
+        }
+    }
+    Ok(Some(measurement.usage))
+}
+
+struct Measurement<'a> {
+    top: OpenFolder,
+    /// The file system of `top`.
+    device: u64,
+    left_out: Option<&'a str>,
+    limit: DiskUsage,
+    usage: DiskUsage,
+    /// The files with several hard links that have been counted.
+    counted_inodes: HashSet<u64>,
+    /// The folders that have yet to be walked, relative to `top`.
+    deferred: Vec<PathBuf>,
+}
+
+enum WalkEnd {
+    Complete,
+    OverLimit,
+    TooDeep,
+}
+
+impl Measurement<'_> {
+    /// Counts the entries below `folder`, depth first, and defers the folders that are too deep for this walk.
+    fn walk(&mut self, mut folder: PathBuf) -> WalkEnd {
+        let mut open_folders = match self.top.read_below(&folder) {
+            Ok(entries) => vec![entries],
+            Err(error) if error.raw_os_error() == Some(libc::ENAMETOOLONG) => return WalkEnd::TooDeep,
+            Err(_) => return WalkEnd::Complete,
         };
-        while let Some(entries) = open.last_mut() {
+        while let Some(entries) = open_folders.last_mut() {
             let Some(entry) = entries.next() else {
-                open.pop();
-                at.pop();
+                open_folders.pop();
+                folder.pop();
                 continue;
             };
-            let Some((entry, meta)) = entry.ok().and_then(|entry| entry.metadata().ok().map(|meta| (entry, meta)))
-            else {
-                continue;
-            };
-            if left_out.is_some_and(|name| at == Path::new(".") && entry.file_name() == name) {
-                continue;
-            }
-            if meta.dev() != device || (!meta.is_dir() && meta.nlink() > 1 && !linked.insert(meta.ino())) {
+            let Ok(entry) = entry else { continue };
+            let Ok(meta) = entry.metadata() else { continue };
+            let is_left_out = self.left_out.is_some_and(|name| folder == Path::new(".") && entry.file_name() == name);
+            if is_left_out || !self.count(&meta) {
                 continue;
             }
-            sum.files += 1;
-            sum.bytes = sum.bytes.saturating_add(meta.blocks().saturating_mul(512));
-            if sum.bytes > most.bytes || sum.files > most.files {
-                return Ok(Some(sum));
+            if self.usage.bytes > self.limit.bytes || self.usage.files > self.limit.files {
+                return WalkEnd::OverLimit;
             }
             if !meta.is_dir() {
                 continue;
             }
-            let below = at.join(entry.file_name());
-            if open.len() >= OPEN_MAX {
-                if starts.len() >= LATER_MAX {
-                    return Ok(None);
+            let subfolder = folder.join(entry.file_name());
+            if open_folders.len() >= OPEN_FOLDERS_MAX {
+                if self.deferred.len() >= DEFERRED_FOLDERS_MAX {
+                    return WalkEnd::TooDeep;
                 }
-                starts.push(below);
+                self.deferred.push(subfolder);
                 continue;
             }
-            match read_below(&top, &below) {
+            match self.top.read_below(&subfolder) {
                 Ok(entries) => {
-                    open.push(entries);
-                    at = below;
+                    open_folders.push(entries);
+                    folder = subfolder;
                 }
-                Err(error) if error.raw_os_error() == Some(libc::ENAMETOOLONG) => return Ok(None),
+                Err(error) if error.raw_os_error() == Some(libc::ENAMETOOLONG) => return WalkEnd::TooDeep,
                 Err(_) => {}
             }
         }
+        WalkEnd::Complete
     }
-    Ok(Some(sum))
-}
 
-/// A job may exchange a folder for a link at any time: none is followed.
-fn read_below(top: &Folder, path: &Path) -> io::Result<ReadDir> {
-    fs::read_dir(Folder(super::raw::open_below(&top.0, path, libc::O_DIRECTORY)?).path())
+    /// Adds an entry to the sum. Returns false if it is on another file system, or was counted under another name.
+    fn count(&mut self, meta: &Metadata) -> bool {
+        if meta.dev() != self.device {
+            return false;
+        }
+        if !meta.is_dir() && meta.nlink() > 1 && !self.counted_inodes.insert(meta.ino()) {
+            return false;
+        }
+        self.usage.files += 1;
+        self.usage.bytes = self.usage.bytes.saturating_add(meta.blocks().saturating_mul(512));
+        true
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Folders within each other, deeper than any path can name.
+    /// Makes `depth` folders within each other, each with a file beside it. They may be deeper than a path can name.
     fn nest(at: &Path, depth: usize) {
-        let mut folder = Folder::open(at).unwrap();
+        let mut folder = OpenFolder::open(at).unwrap();
         for _ in 0..depth {
             fs::create_dir(folder.path().join("d")).unwrap();
             fs::write(folder.path().join("f"), "").unwrap();
-            folder = Folder::open(&folder.path().join("d")).unwrap();
+            folder = OpenFolder::open(&folder.path().join("d")).unwrap();
         }
     }
 
@@ -212,9 +266,9 @@ mod tests {
     #[test]
     fn a_tree_is_measured_once_and_no_further_than_asked() {
         let temp = tempfile::tempdir().unwrap();
-        let all = Amount { bytes: u64::MAX, files: u64::MAX };
+        let all = DiskUsage { bytes: u64::MAX, files: u64::MAX };
         let measured = |most| measure(temp.path(), most).unwrap();
-        assert_eq!(measured(all), Some(Amount::default()));
+        assert_eq!(measured(all), Some(DiskUsage::default()));
         fs::create_dir_all(temp.path().join("a/b")).unwrap();
         let empty = measured(all).unwrap();
         fs::write(temp.path().join("a/b/file"), vec![1; 1 << 20]).unwrap();
@@ -224,14 +278,14 @@ mod tests {
         let found = measured(all).unwrap();
         assert_eq!((empty.files, found.files), (2, 5));
         assert_eq!(found.bytes - empty.bytes, 1 << 20, "what is linked twice, a hole and a link");
-        assert!(measured(Amount { bytes: 1 << 19, files: 9 }).unwrap().bytes > 1 << 19);
-        assert_eq!(measured(Amount { files: 2, ..all }).unwrap().files, 3);
+        assert!(measured(DiskUsage { bytes: 1 << 19, files: 9 }).unwrap().bytes > 1 << 19);
+        assert_eq!(measured(DiskUsage { files: 2, ..all }).unwrap().files, 3);
     }
 
     #[test]
     fn what_lies_deep_is_measured_and_what_no_path_can_name_is_told() {
         let temp = tempfile::tempdir().unwrap();
-        let all = Amount { bytes: u64::MAX, files: u64::MAX };
+        let all = DiskUsage { bytes: u64::MAX, files: u64::MAX };
         nest(temp.path(), 200);
         assert_eq!(measure(temp.path(), all).unwrap().map(|found| found.files), Some(400));
         let deep = temp.path().join("deep");
@@ -244,7 +298,8 @@ mod tests {
     #[test]
     fn links_are_removed_and_not_followed() {
         let temp = tempfile::tempdir().unwrap();
-        let (tree, kept) = (temp.path().join("tree"), temp.path().join("kept"));
+        let tree = temp.path().join("tree");
+        let kept = temp.path().join("kept");
         fs::create_dir_all(tree.join("a/b")).unwrap();
         fs::create_dir(&kept).unwrap();
         fs::write(kept.join("file"), "x").unwrap();

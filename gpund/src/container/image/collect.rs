@@ -1,7 +1,8 @@
-//! Layers that nobody used for long are taken away.
+//! Removes unpacked layers that have not been used for long, or that exceed the store's size.
 //!
-//! Each launch holds a lock file of each of its layers, shared, for as long as its supervisor lives, and that file's time is
-//! when the layer was last used. A collector takes the lock alone, so it never takes a layer from under a job.
+//! Each layer has a *use file*, whose modification time is the layer's last use. A launch holds a shared lock on the
+//! use files of its layers for as long as its supervisor lives. A collector needs the exclusive lock, so it never
+//! removes a layer that a job is using.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -12,117 +13,150 @@ use std::time::{Duration, SystemTime};
 use crate::sys::layer::is_at;
 use crate::sys::tree;
 
-/// The lock file of a layer.
+/// Returns the path of a layer's use file.
 pub fn use_file(layers: &Path, name: &str) -> PathBuf {
     layers.join(format!(".{name}.used"))
 }
 
-/// What a collection took away.
+/// The things that [`collect`] has removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Names of layers.
+    /// The names of the layers.
     pub layers: Vec<String>,
-    /// So many notes of what an archive was found to be.
+    /// The number of records, each of which said what image an archive holds.
     pub notes: usize,
 }
 
-/// Takes away, of the store in `store`, what was last used longer than `keep` before `now` and is not in use.
-///
-/// # Errors
-/// The store cannot be read, or something in it cannot be removed.
-pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Collected> {
-    let mut taken = Collected::default();
-    let is_old = |time: SystemTime| now.duration_since(time).is_ok_and(|age| age > keep);
-    let layers = store.join("layers");
-    for name in names(&layers)?.iter().filter(|name| !name.starts_with('.')) {
-        let used = use_file(&layers, name);
-        if last_used(&layers, name).is_ok_and(is_old) && take(&layers, name, &used)? {
-            taken.layers.push(name.clone());
-        }
-    }
-    for name in names(&layers)?.iter().filter(|name| name.starts_with('.')) {
-        remains(&layers, name, &is_old)?;
-    }
-    let refs = store.join("refs");
-    for name in names(&refs)? {
-        let path = refs.join(&name);
-        // The note's own time is when it was written: one that is needed is written again, which costs little.
-        if fs::metadata(&path).and_then(|meta| meta.modified()).is_ok_and(is_old) {
-            fs::remove_file(&path)?;
-            taken.notes += 1;
-        }
-    }
-    Ok(taken)
+/// Decides which files are old enough to be removed.
+#[derive(Clone, Copy)]
+struct Expiry {
+    now: SystemTime,
+    keep: Duration,
 }
 
+impl Expiry {
+    fn is_old(self, time: SystemTime) -> bool {
+        self.now.duration_since(time).is_ok_and(|age| age > self.keep)
+    }
+
+    fn is_old_file(self, path: &Path) -> bool {
+        fs::metadata(path).and_then(|meta| meta.modified()).is_ok_and(|time| self.is_old(time))
+    }
+}
+
+/// Removes the layers, records and leftovers that are not in use and were last used more than `keep` before `now`.
+pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Collected> {
+    let expiry = Expiry { now, keep };
+    let mut removed = Collected::default();
+    let layers = store.join("layers");
+    for name in layer_names(&layers)? {
+        if last_used(&layers, &name).is_ok_and(|time| expiry.is_old(time)) && remove_if_unused(&layers, &name)? {
+            removed.layers.push(name);
+        }
+    }
+    for name in sorted_names(&layers)? {
+        remove_if_leftover(&layers, &name, expiry)?;
+    }
+    let records = store.join("refs");
+    for name in sorted_names(&records)? {
+        let path = records.join(&name);
+        // A record's age counts from when it was written. If it is still needed, writing it again costs little.
+        if expiry.is_old_file(&path) {
+            fs::remove_file(&path)?;
+            removed.notes += 1;
+        }
+    }
+    Ok(removed)
+}
+
+/// Returns the time of the layer's use file, or of the layer itself if it has none.
 fn last_used(layers: &Path, name: &str) -> io::Result<SystemTime> {
     fs::metadata(use_file(layers, name)).or_else(|_| fs::metadata(layers.join(name)))?.modified()
 }
 
-/// Takes away the longest unused layers that no job has, while all together take more than so many bytes.
-///
-/// # Errors
-/// As [`collect`].
-pub fn shrink(store: &Path, most: u64) -> io::Result<()> {
-    let (layers, any) = (store.join("layers"), tree::Amount { bytes: u64::MAX, files: u64::MAX });
-    let measured = names(&layers)?.into_iter().filter(|name| !name.starts_with('.')).filter_map(|name| {
-        Some((last_used(&layers, &name).ok()?, tree::measure(&layers.join(&name), any).ok()??.bytes, name))
-    });
-    let mut all: Vec<_> = measured.collect();
-    all.sort();
-    let mut bytes: u64 = all.iter().map(|(_, bytes, _)| bytes).sum();
-    for (_, own, name) in all {
-        if bytes > most && take(&layers, &name, &use_file(&layers, &name))? {
-            bytes -= own;
+/// A layer with its size. Sorting puts the least recently used first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MeasuredLayer {
+    last_used: SystemTime,
+    bytes: u64,
+    name: String,
+}
+
+/// Removes unused layers, the least recently used first, until all layers together take at most `max_bytes`.
+pub fn shrink(store: &Path, max_bytes: u64) -> io::Result<()> {
+    let layers = store.join("layers");
+    let unlimited = tree::DiskUsage { bytes: u64::MAX, files: u64::MAX };
+    let mut measured = Vec::new();
+    for name in layer_names(&layers)? {
+        let Ok(last_used) = last_used(&layers, &name) else { continue };
+        let Ok(Some(usage)) = tree::measure(&layers.join(&name), unlimited) else { continue };
+        measured.push(MeasuredLayer { last_used, bytes: usage.bytes, name });
+    }
+    measured.sort();
+    let mut total_bytes: u64 = measured.iter().map(|layer| layer.bytes).sum();
+    for layer in measured {
+        if total_bytes > max_bytes && remove_if_unused(&layers, &layer.name)? {
+            total_bytes -= layer.bytes;
         }
     }
     Ok(())
 }
 
-/// Takes away what an interrupted launch or collection left beside the layers.
-fn remains(layers: &Path, name: &str, is_old: &impl Fn(SystemTime) -> bool) -> io::Result<()> {
+/// Removes the entry `name` if an interrupted launch or collection has left it beside the layers.
+fn remove_if_leftover(layers: &Path, name: &str, expiry: Expiry) -> io::Result<()> {
     let path = layers.join(name);
-    let old = || fs::metadata(&path).and_then(|meta| meta.modified()).is_ok_and(is_old);
-    let layer = |end: &str| name.strip_prefix('.').and_then(|name| name.strip_suffix(end));
-    if layer(".old").is_some() {
-        return tree::remove(&path);
+    let Some(hidden_name) = name.strip_prefix('.') else { return Ok(()) };
+    let Some((stem, extension)) = hidden_name.rsplit_once('.') else { return Ok(()) };
+    match extension {
+        "old" => tree::remove(&path),
+        "new" if expiry.is_old_file(&path) => {
+            // A launch that is still unpacking holds this lock.
+            let use_file = use_file(layers, stem);
+            let Some(_lock) = try_lock_exclusive(&use_file)? else { return Ok(()) };
+            tree::remove(&path)?;
+            fs::remove_file(&use_file)
+        }
+        "used" if !layers.join(stem).exists() && expiry.is_old_file(&path) => {
+            if try_lock_exclusive(&path)?.is_some() {
+                fs::remove_file(&path)?;
+            }
+            Ok(())
+        }
+        _ => Ok(()),
     }
-    if let Some(layer) = layer(".new").filter(|_| old()) {
-        // Whoever unpacks it holds it.
-        let used = use_file(layers, layer);
-        return match lock_alone(&used)? {
-            Some(_lock) => tree::remove(&path).and_then(|()| fs::remove_file(&used)),
-            None => Ok(()),
-        };
-    }
-    if layer(".used").is_some_and(|layer| !layers.join(layer).exists()) && old() && lock_alone(&path)?.is_some() {
-        fs::remove_file(&path)?;
-    }
-    Ok(())
 }
 
-/// The lock of a layer that nobody uses.
-fn lock_alone(used: &Path) -> io::Result<Option<File>> {
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(used)?;
+/// Locks a use file exclusively. Returns `None` if somebody holds it, or has removed it meanwhile.
+fn try_lock_exclusive(use_file: &Path) -> io::Result<Option<File>> {
+    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(use_file)?;
     match file.try_lock() {
-        Ok(()) if is_at(&file, used) => Ok(Some(file)),
+        Ok(()) if is_at(&file, use_file) => Ok(Some(file)),
         Ok(()) | Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// Takes a layer away unless somebody uses it.
-fn take(layers: &Path, name: &str, used: &Path) -> io::Result<bool> {
-    let Some(_lock) = lock_alone(used)? else { return Ok(false) };
-    // Away in one step, so that nobody ever finds half of it.
-    let old = layers.join(format!(".{name}.old"));
-    fs::rename(layers.join(name), &old)?;
-    fs::remove_file(used)?;
-    tree::remove(&old)?;
+/// Removes a layer and returns true, unless it is in use.
+fn remove_if_unused(layers: &Path, name: &str) -> io::Result<bool> {
+    let use_file = use_file(layers, name);
+    let Some(_lock) = try_lock_exclusive(&use_file)? else { return Ok(false) };
+    // The layer is renamed first, so that nobody ever finds half of it.
+    let renamed = layers.join(format!(".{name}.old"));
+    fs::rename(layers.join(name), &renamed)?;
+    fs::remove_file(use_file)?;
+    tree::remove(&renamed)?;
     Ok(true)
 }
 
-fn names(dir: &Path) -> io::Result<Vec<String>> {
+/// Returns the names of the complete layers. All other entries begin with a dot.
+fn layer_names(layers: &Path) -> io::Result<Vec<String>> {
+    let mut names = sorted_names(layers)?;
+    names.retain(|name| !name.starts_with('.'));
+    Ok(names)
+}
+
+/// Returns the names in a folder. A missing folder counts as empty.
+fn sorted_names(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
@@ -167,8 +201,8 @@ mod tests {
         set("old", 31 * DAY);
         set("recent", 29 * DAY);
         assert_eq!(collect(temp.path(), now, 30 * DAY).unwrap().layers, ["old"]);
-        assert_eq!(names(&layers).unwrap(), [".held.used", ".recent.used", "held", "never", "recent"]);
-        // One without a note of its use is as old as itself.
+        assert_eq!(sorted_names(&layers).unwrap(), [".held.used", ".recent.used", "held", "never", "recent"]);
+        // A layer without a use file has the age of its folder.
         let later = collect(temp.path(), now + 40 * DAY, 30 * DAY).unwrap();
         assert_eq!(later.layers, ["never", "recent"]);
     }
@@ -201,9 +235,9 @@ mod tests {
         let _held = hold(&use_file(&layers, "coming")).unwrap();
         let now = SystemTime::now();
         collect(temp.path(), now, DAY).unwrap();
-        assert_eq!(names(&layers).unwrap(), [".bad.used", ".coming.new", ".coming.used", ".left.new"]);
+        assert_eq!(sorted_names(&layers).unwrap(), [".bad.used", ".coming.new", ".coming.used", ".left.new"]);
         collect(temp.path(), now + 2 * DAY, DAY).unwrap();
-        assert_eq!(names(&layers).unwrap(), [".coming.new", ".coming.used"]);
+        assert_eq!(sorted_names(&layers).unwrap(), [".coming.new", ".coming.used"]);
     }
 
     #[test]
@@ -232,6 +266,6 @@ mod tests {
             File::create(use_file(&layers, name)).unwrap().set_modified(SystemTime::now() - days * DAY).unwrap();
         }
         shrink(temp.path(), 5 << 19).unwrap();
-        assert_eq!(names(&layers).unwrap(), [".held.used", ".new.used", "held", "new"]);
+        assert_eq!(sorted_names(&layers).unwrap(), [".held.used", ".new.used", "held", "new"]);
     }
 }

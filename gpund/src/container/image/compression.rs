@@ -1,4 +1,4 @@
-//! How blobs and archives are compressed: told by their first bytes, since media types are often wrong.
+//! Detects the compression of blobs and archives by their first bytes, because media types are often wrong.
 
 use std::io::{self, BufRead, Read};
 
@@ -7,7 +7,6 @@ use flate2::bufread::MultiGzDecoder;
 /// A stream's compression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// As it is.
     None,
     /// gzip (RFC 1952), of one or more members.
     Gzip,
@@ -16,7 +15,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// By the first bytes of a stream.
+    /// Detects the compression from the first four bytes of a stream.
     pub fn of(start: &[u8]) -> Self {
         if start.starts_with(&[0x1f, 0x8b]) {
             Self::Gzip
@@ -27,10 +26,7 @@ impl Compression {
         }
     }
 
-    /// What is in a stream that is compressed so.
-    ///
-    /// # Errors
-    /// There is no memory for the decoder.
+    /// Returns a reader of the stream's decompressed content.
     pub fn decoder<'a>(self, stream: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
         Ok(match self {
             Self::None => Box::new(stream),
@@ -40,7 +36,7 @@ impl Compression {
     }
 }
 
-/// Frames with other data, with which chunked Zstandard (`zstd:chunked`) may begin.
+/// Returns true for a frame of metadata, with which chunked Zstandard (`zstd:chunked`) may begin.
 fn is_skippable_frame(start: &[u8]) -> bool {
     matches!(start, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..])
 }

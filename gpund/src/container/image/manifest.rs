@@ -1,5 +1,5 @@
-//! What images say about themselves: OCI index, manifest and configuration, and the `manifest.json` of `docker save`.
-//! Pure: texts in, [`Image`] out.
+//! Parses an image's description into an [`Image`]: the OCI index, manifest and configuration, or the `manifest.json`
+//! of `docker save`. The texts are untrusted, and there is no I/O.
 
 use std::collections::BTreeMap;
 
@@ -12,32 +12,27 @@ use crate::sys::budget::BadImage;
 pub struct Image {
     /// Digest of the manifest (OCI) or the configuration (`docker save`).
     pub digest: String,
-    /// `NAME=value`.
+    /// The environment, as `NAME=value`.
     pub env: Vec<String>,
-    /// Where its programs start; empty: `/`.
+    /// The working directory. Empty means `/`.
     pub work_dir: String,
-    /// What it starts.
     pub entrypoint: Vec<String>,
     /// The layers, lowest first.
     pub layers: Vec<Layer>,
 }
 
-/// One layer.
+/// A layer of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layer {
-    /// `sha256:...` of the uncompressed tar: its name in the store.
+    /// The digest of the uncompressed tar (`sha256:...`), after which the layer is named in the store.
     pub diff_id: String,
-    /// `sha256:...` of the blob, where the manifest states it.
+    /// The digest of the blob as it is stored, if the manifest states one.
     pub blob: Option<String>,
     /// The blob's name in the layout or archive.
     pub name: String,
 }
 
-fn bad<T>(why: impl Into<String>) -> Result<T, BadImage> {
-    Err(BadImage(why.into()))
-}
-
-/// A pointer to a blob.
+/// An OCI descriptor: a reference to a blob.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
@@ -66,9 +61,10 @@ struct Manifest {
     layers: Vec<Descriptor>,
 }
 
+/// An entry in the `manifest.json` of `docker save`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct SavedImage {
     config: String,
     #[serde(default)]
     repo_tags: Option<Vec<String>>,
@@ -76,15 +72,15 @@ struct Saved {
 }
 
 #[derive(Deserialize)]
-struct Config {
+struct ImageConfig {
     #[serde(default)]
-    config: Option<Run>,
+    config: Option<RunSettings>,
     rootfs: RootFs,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Run {
+struct RunSettings {
     env: Option<Vec<String>>,
     working_dir: Option<String>,
     entrypoint: Option<Vec<String>>,
@@ -95,61 +91,93 @@ struct RootFs {
     diff_ids: Vec<String>,
 }
 
+/// A layer as a manifest lists it, before its `diff_id` is known.
+struct ListedLayer {
+    name: String,
+    blob_digest: Option<String>,
+}
+
 impl Descriptor {
-    /// Its digest.
     pub fn digest(&self) -> &str {
         &self.digest
     }
 
-    /// Whether it leads to a further index.
+    /// Returns true if the blob is another index rather than a manifest.
     pub fn is_index(&self) -> bool {
         self.media_type.ends_with("image.index.v1+json") || self.media_type.ends_with("manifest.list.v2+json")
     }
+
+    /// Returns the image's names, each of which is a tag or ends with one.
+    fn names(&self) -> impl Iterator<Item = &str> {
+        let keys = ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
+        keys.into_iter().filter_map(|key| self.annotations.get(key).map(String::as_str))
+    }
 }
 
-/// Path of a blob in an OCI layout. Only plain sha256 digests lead anywhere.
+impl Platform {
+    fn is_this_machine(&self) -> bool {
+        self.os == "linux" && self.architecture == architecture()
+    }
+}
+
+/// Returns the path of a blob in an OCI layout. Accepts only well-formed sha256 digests, so the path stays in the
+/// layout.
 pub fn blob_path(digest: &str) -> Result<String, BadImage> {
     match digest.strip_prefix("sha256:") {
-        Some(hex) if hex.len() == 64 && hex.bytes().all(|c| c.is_ascii_digit() || (b'a'..=b'f').contains(&c)) => {
+        Some(hex) if hex.len() == 64 && hex.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) => {
             Ok(format!("blobs/sha256/{hex}"))
         }
-        _ => bad(format!("the digest {digest:?} is not sha256 in lower case")),
+        _ => Err(BadImage(format!("the digest {digest:?} is not sha256 in lower case"))),
     }
 }
 
-/// Chooses the manifest of an index: by tag when one is asked for, by platform when several are left.
+/// Returns the only entry of an index that has the tag, if one is given, and is not for another platform.
 pub fn choose(index: &[u8], tag: Option<&str>) -> Result<Descriptor, BadImage> {
-    let index: Index = parse("index", index)?;
-    let names = |d: &Descriptor| {
-        let keys = ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
-        keys.iter().filter_map(|k| d.annotations.get(*k).cloned()).collect::<Vec<_>>()
-    };
-    let wanted = |d: &Descriptor| tag.is_none_or(|t| names(d).iter().any(|n| n == t || n.ends_with(&format!(":{t}"))));
-    let found: Vec<&Descriptor> = index.manifests.iter().filter(|d| wanted(d)).collect();
-    let fits =
-        |d: &&Descriptor| d.platform.as_ref().is_none_or(|p| p.os == "linux" && p.architecture == architecture());
-    let mut fitting = found.iter().copied().filter(fits);
-    match (fitting.next(), fitting.next()) {
-        (Some(one), None) => Ok(one.clone()),
-        (Some(_), Some(_)) => {
-            let tags: Vec<String> = found.iter().flat_map(|d| names(d)).collect();
-            bad(format!("the layout holds several images; name one by its tag: {}", tags.join(", ")))
+    let mut tagged = parse::<Index>("index", index)?.manifests;
+    if let Some(tag) = tag {
+        tagged.retain(|entry| entry.names().any(|name| has_tag(name, tag)));
+    }
+    if tagged.is_empty() {
+        return Err(no_such_tag(tag));
+    }
+    let runnable: Vec<&Descriptor> =
+        tagged.iter().filter(|entry| entry.platform.as_ref().is_none_or(Platform::is_this_machine)).collect();
+    match runnable[..] {
+        [] => Err(no_image_for_this_machine()),
+        [only] => Ok(only.clone()),
+        _ => {
+            let tags: Vec<&str> = tagged.iter().flat_map(Descriptor::names).collect();
+            Err(BadImage(format!("the layout holds several images; name one by its tag: {}", tags.join(", "))))
         }
-        (None, _) if found.is_empty() => bad(format!("there is no image with the tag {}", tag.unwrap_or("(none)"))),
-        (None, _) => bad(format!("there is no image for linux/{}", architecture())),
     }
 }
 
-/// The digest of this machine's manifest in a registry's index; none: the text is a manifest itself. Of several variants the depot has
-/// the first.
+/// Returns the digest of this machine's manifest in a registry's index, or `None` if the text is not an index. Of
+/// several variants it chooses the first, as the depot does.
 pub fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
     let Ok(index) = parse::<Index>("index", text) else { return Ok(None) };
-    let fits =
-        |d: &Descriptor| d.platform.as_ref().is_some_and(|p| p.os == "linux" && p.architecture == architecture());
-    let found = index.manifests.into_iter().find(fits).map(|found| found.digest);
-    if found.is_some() { Ok(found) } else { bad(format!("there is no image for linux/{}", architecture())) }
+    for entry in index.manifests {
+        if entry.platform.as_ref().is_some_and(Platform::is_this_machine) {
+            return Ok(Some(entry.digest));
+        }
+    }
+    Err(no_image_for_this_machine())
 }
 
+/// Returns true if `name` is the tag itself or `REPOSITORY:TAG`.
+fn has_tag(name: &str, tag: &str) -> bool {
+    name == tag || name.ends_with(&format!(":{tag}"))
+}
+
+fn no_such_tag(tag: Option<&str>) -> BadImage {
+    BadImage(format!("there is no image with the tag {}", tag.unwrap_or("(none)")))
+}
+
+fn no_image_for_this_machine() -> BadImage {
+    BadImage(format!("there is no image for linux/{}", architecture()))
+}
+
+/// Returns OCI's name for this machine's architecture.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -158,71 +186,71 @@ fn architecture() -> &'static str {
     }
 }
 
-/// Digest of the configuration that a manifest names.
+/// Returns the digest of the configuration that a manifest names.
 pub fn config_digest(manifest: &[u8]) -> Result<String, BadImage> {
     Ok(parse::<Manifest>("manifest", manifest)?.config.digest)
 }
 
-/// An image of an OCI layout.
+/// Builds an image from an OCI manifest, which has the digest `digest`, and its configuration.
 pub fn from_oci(digest: &str, manifest: &[u8], config: &[u8]) -> Result<Image, BadImage> {
     let manifest: Manifest = parse("manifest", manifest)?;
     let mut layers = Vec::new();
     for layer in manifest.layers {
-        layers.push((blob_path(&layer.digest)?, Some(layer.digest)));
+        layers.push(ListedLayer { name: blob_path(&layer.digest)?, blob_digest: Some(layer.digest) });
     }
-    image(digest, layers, config)
+    build_image(digest, layers, config)
 }
 
-/// Names of the configuration and of the image's layers in a `docker save` archive.
+/// Returns the file names of an image's configuration and layers, from the `manifest.json` of `docker save`.
 pub fn saved_config(manifest: &[u8], tag: Option<&str>) -> Result<(String, Vec<String>), BadImage> {
-    let saved: Vec<Saved> = parse("manifest.json", manifest)?;
-    let fits = |s: &&Saved| {
-        let tags = s.repo_tags.as_deref().unwrap_or_default();
-        tag.is_none_or(|t| tags.iter().any(|n| n == t || n.ends_with(&format!(":{t}"))))
-    };
-    let mut fitting = saved.iter().filter(fits);
-    match (fitting.next(), fitting.next()) {
-        (Some(one), None) => {
-            // Root reads the images that were sent to the depot, so a name must not lead out of the image's folder.
-            for name in one.layers.iter().chain([&one.config]) {
-                if name.starts_with('/') || name.split('/').any(|part| part == "..") {
-                    return bad(format!("its manifest.json names {name:?}, which is outside the image; save it again"));
-                }
-            }
-            Ok((one.config.clone(), one.layers.clone()))
+    let mut images: Vec<SavedImage> = parse("manifest.json", manifest)?;
+    if let Some(tag) = tag {
+        images.retain(|image| image.repo_tags.iter().flatten().any(|name| has_tag(name, tag)));
+    }
+    let Some(image) = images.pop() else { return Err(no_such_tag(tag)) };
+    if !images.is_empty() {
+        return Err(BadImage("the archive holds several images; name one by its tag".into()));
+    }
+    // Root reads the images that were sent to the depot, so a name must not lead out of the image's folder.
+    for name in image.layers.iter().chain([&image.config]) {
+        if name.starts_with('/') || name.split('/').any(|part| part == "..") {
+            let why = format!("its manifest.json names {name:?}, which is outside the image; save it again");
+            return Err(BadImage(why));
         }
-        (None, _) => bad(format!("there is no image with the tag {}", tag.unwrap_or("(none)"))),
-        _ => bad("the archive holds several images; name one by its tag"),
     }
+    Ok((image.config, image.layers))
 }
 
-/// An image of a `docker save` archive.
+/// Builds an image from the layers' file names and the configuration in an archive of `docker save`.
 pub fn from_saved(digest: &str, layers: Vec<String>, config: &[u8]) -> Result<Image, BadImage> {
-    image(digest, layers.into_iter().map(|name| (name, None)).collect(), config)
+    build_image(digest, layers.into_iter().map(|name| ListedLayer { name, blob_digest: None }).collect(), config)
 }
 
-fn image(digest: &str, layers: Vec<(String, Option<String>)>, config: &[u8]) -> Result<Image, BadImage> {
-    let config: Config = parse("configuration", config)?;
-    let ids = config.rootfs.diff_ids;
-    if ids.len() != layers.len() || layers.is_empty() {
-        return bad(format!("its manifest has {} layers and its configuration {}", layers.len(), ids.len()));
+fn build_image(digest: &str, listed: Vec<ListedLayer>, config: &[u8]) -> Result<Image, BadImage> {
+    let config: ImageConfig = parse("configuration", config)?;
+    let diff_ids = config.rootfs.diff_ids;
+    if diff_ids.len() != listed.len() || listed.is_empty() {
+        let why = format!("its manifest has {} layers and its configuration {}", listed.len(), diff_ids.len());
+        return Err(BadImage(why));
     }
-    for id in &ids {
-        blob_path(id)?;
+    let mut layers = Vec::new();
+    for (layer, diff_id) in listed.into_iter().zip(diff_ids) {
+        // The id names a folder in the store, so it must be a well-formed digest.
+        blob_path(&diff_id)?;
+        layers.push(Layer { diff_id, blob: layer.blob_digest, name: layer.name });
     }
-    let run = config.config.unwrap_or_default();
-    let layers = layers.into_iter().zip(ids).map(|((name, blob), diff_id)| Layer { diff_id, blob, name });
+    let settings = config.config.unwrap_or_default();
     Ok(Image {
         digest: digest.to_owned(),
-        env: run.env.unwrap_or_default(),
-        work_dir: run.working_dir.unwrap_or_default(),
-        entrypoint: run.entrypoint.unwrap_or_default(),
-        layers: layers.collect(),
+        env: settings.env.unwrap_or_default(),
+        work_dir: settings.working_dir.unwrap_or_default(),
+        entrypoint: settings.entrypoint.unwrap_or_default(),
+        layers,
     })
 }
 
 fn parse<'a, T: Deserialize<'a>>(what: &str, text: &'a [u8]) -> Result<T, BadImage> {
-    serde_json::from_slice(text).map_err(|e| BadImage(format!("its {what} is damaged: {e}")))
+    serde_json::from_slice(text).map_err(|error| BadImage(format!("its {what} is damaged: {error}")))
 }
 
 #[cfg(test)]

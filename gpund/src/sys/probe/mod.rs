@@ -1,6 +1,7 @@
-//! What this machine has, unless it is stated: CPUs, memory, temporary disk; and how loaded it is.
+//! Finds the machine's CPUs, memory and temporary disk, unless the configuration states them, and measures its load.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,45 +12,42 @@ use gpun_node::memory::MachineMemory;
 use gpun_proto::gres::{self, BadGres};
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::statvfs::statvfs;
-use nix::sys::utsname::uname;
+use nix::sys::utsname::{UtsName, uname};
 use nix::unistd::Pid;
 use thiserror::Error;
 
 use super::device::Device;
 use super::processor;
 
-/// Sizes that are stated rather than found.
+#[doc(hidden)]
+pub use self::{CpuLocation as Place, StatedResources as Stated};
+
+/// The resources that a node's configuration states. They replace those that would be found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stated {
-    /// CPUs.
+pub struct StatedResources {
     pub cpus: Option<u32>,
-    /// Sockets.
     pub sockets: Option<u32>,
-    /// Cores of a socket.
+    /// Cores per socket.
     pub cores: Option<u32>,
-    /// Threads of a core.
+    /// Threads per core.
     pub threads: Option<u32>,
-    /// Memory in MiB.
     pub memory_mib: Option<u64>,
-    /// Temporary disk in MiB.
     pub tmp_disk_mib: Option<u64>,
-    /// Generic resources.
     pub gres: Vec<GresInventory>,
-    /// Features.
     pub features: Vec<String>,
-    /// Scheduling weight; lower is used first.
+    /// The scheduling weight. Nodes with a lower one are used first.
     pub weight: Option<u32>,
 }
 
-/// Sockets, cores of each and threads of each core.
+/// The number of sockets, of cores per socket and of threads per core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Shape {
+struct Topology {
     sockets: u32,
     cores: u32,
     threads: u32,
 }
 
-/// How loaded the machine is.
+/// The machine's current load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// The load average of the last minute, in hundredths.
@@ -58,76 +56,42 @@ pub struct Health {
     pub memory_unused_mib: u64,
 }
 
-/// What is wrong with a stated size.
+/// The reason why the stated resources are refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StatedError {
-    /// `--cpus` and the shape contradict each other.
+    /// The number of CPUs contradicts the topology.
     #[error("{cpus} CPUs are not {sockets} sockets of {cores} cores of {threads} threads; give only one of them")]
-    Shape {
-        /// CPUs.
-        cpus: u32,
-        /// Sockets.
-        sockets: u32,
-        /// Cores of a socket.
-        cores: u32,
-        /// Threads of a core.
-        threads: u32,
-    },
-    /// A node has at least one CPU.
+    Shape { cpus: u32, sockets: u32, cores: u32, threads: u32 },
+    /// The number of CPUs or the memory is 0.
     #[error("a node has at least one CPU and one MiB of memory")]
     Nothing,
-    /// Not a resource.
+    /// The text of a generic resource does not parse.
     #[error(
         "{0:?} is not a valid resource; write NAME:COUNT or NAME:TYPE:COUNT[:FILES] with files below /dev, such as \
          gpu:a100:4:/dev/nvidia[0-3]"
     )]
     Gres(String),
-    /// Files and count differ.
+    /// A generic resource's count differs from the number of its device files.
     #[error("{text:?} counts {count} but names {files} files")]
-    Files {
-        /// What was written.
-        text: String,
-        /// The count.
-        count: u32,
-        /// How many files.
-        files: usize,
-    },
-    /// Jobs would be given what is not there.
+    Files { text: String, count: u32, files: usize },
+    /// A device file of the generic resource `name` is missing, or is not a device.
     #[error("{name}: cannot use the device file {path}: {reason}; load its driver, or correct the node's gres")]
-    Device {
-        /// The resource.
-        name: String,
-        /// The device file.
-        path: String,
-        /// Why it cannot be used.
-        reason: String,
-    },
+    Device { name: String, path: String, reason: String },
 }
 
-/// What this node has. CPU numbers are the machine's own unless CPUs were stated.
-///
-/// # Errors
-/// The stated sizes contradict each other, or a device file is missing.
-pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
-    let sizes_stated =
+/// Returns the node's inventory: the stated resources, and the machine's own for all that are not stated. CPU numbers
+/// refer to real CPUs only if neither the CPUs nor their topology is stated.
+pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
+    let has_stated_cpus =
         stated.cpus.is_some() || stated.sockets.is_some() || stated.cores.is_some() || stated.threads.is_some();
-    let (cpus, shape) = if sizes_stated { stated_shape(stated)? } else { found_shape(Path::new("/sys")) };
+    let (cpus, topology) = if has_stated_cpus { stated_topology(stated)? } else { found_topology(Path::new("/sys")) };
     let memory = stated.memory_mib.unwrap_or_else(|| meminfo(&read("/proc/meminfo"), "MemTotal"));
     if cpus == 0 || memory == 0 {
         return Err(StatedError::Nothing);
     }
-    for (gres, path) in stated.gres.iter().flat_map(|gres| gres.files.iter().map(move |path| (gres, path))) {
-        let problem = |error: std::io::Error| {
-            let (name, path) = (gres.name.clone(), path.clone());
-            StatedError::Device { name, path, reason: error.to_string() }
-        };
-        Device::find(Path::new(path)).map_err(problem)?;
-    }
+    check_device_files(&stated.gres)?;
     let uname = uname().ok();
-    let text = |part: fn(&nix::sys::utsname::UtsName) -> &std::ffi::OsStr| {
-        uname.as_ref().map(|uname| part(uname).to_string_lossy().into_owned()).unwrap_or_default()
-    };
-    let host_name = text(|uname| uname.nodename());
+    let host_name = uname_field(&uname, UtsName::nodename);
     Ok(Inventory {
         cpus,
         boards: 1,
@@ -135,9 +99,9 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
         seals: false,
         apart: false,
         terms: None,
-        sockets: shape.sockets,
-        cores_per_socket: shape.cores,
-        threads_per_core: shape.threads,
+        sockets: topology.sockets,
+        cores_per_socket: topology.cores,
+        threads_per_core: topology.threads,
         memory: MemoryMib(memory),
         tmp_disk: MemoryMib(stated.tmp_disk_mib.unwrap_or_else(|| disk_mib(Path::new("/tmp")))),
         gres: stated.gres.clone(),
@@ -145,17 +109,12 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
         weight: stated.weight.unwrap_or(1),
         address: host_name.clone(),
         host_name,
-        os: format!(
-            "{} {} {}",
-            text(|uname| uname.sysname()),
-            text(|uname| uname.release()),
-            text(|uname| uname.version())
-        ),
-        arch: text(|uname| uname.machine()),
+        os: [UtsName::sysname, UtsName::release, UtsName::version].map(|field| uname_field(&uname, field)).join(" "),
+        arch: uname_field(&uname, UtsName::machine),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         boot_time: TimeMs(boot_time_s(&read("/proc/stat")).saturating_mul(1000)),
         daemon_start: now(),
-        stated: sizes_stated,
+        stated: has_stated_cpus,
         taken_back: None,
         processor: processor::found(),
         gpu_problem: None,
@@ -164,12 +123,32 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
     })
 }
 
-/// The machine's own clock.
+/// Checks that all device files exist, so that no job is given a device that is missing.
+fn check_device_files(resources: &[GresInventory]) -> Result<(), StatedError> {
+    for gres in resources {
+        for path in &gres.files {
+            if let Err(error) = Device::find(Path::new(path)) {
+                return Err(StatedError::Device {
+                    name: gres.name.clone(),
+                    path: path.clone(),
+                    reason: error.to_string(),
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn uname_field(uname: &Option<UtsName>, field: fn(&UtsName) -> &OsStr) -> String {
+    uname.as_ref().map(|uname| field(uname).to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Returns the time on this machine's wall clock.
 pub fn now() -> TimeMs {
     TimeMs(SystemTime::now().duration_since(UNIX_EPOCH).map(|time| time.as_millis() as u64).unwrap_or_default())
 }
 
-/// How loaded the machine is now.
+/// Measures the machine's load.
 pub fn health() -> Health {
     let load = read("/proc/loadavg");
     Health {
@@ -178,14 +157,19 @@ pub fn health() -> Health {
     }
 }
 
-/// Most processes and threads that this machine can have: the least of the kernel's limits, or its usual one.
+/// Returns the maximum number of processes and threads on this machine: the lower of the kernel's two limits, or the
+/// kernel's default if neither can be read.
 pub fn machine_pids() -> u32 {
-    const USUAL: u32 = 32_768;
-    let read = |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
-    ["pid_max", "threads-max"].into_iter().filter_map(read).min().unwrap_or(USUAL)
+    const DEFAULT_PID_MAX: u32 = 32_768;
+    let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+    limits.into_iter().filter_map(|path| read_number(Path::new(path))).min().unwrap_or(DEFAULT_PID_MAX)
 }
 
-/// How many CPUs this process may use.
+fn read_number<T: std::str::FromStr>(path: &Path) -> Option<T> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+/// Returns the number of CPUs that this process may use.
 pub fn usable_cpus() -> usize {
     affinity().len().max(1)
 }
@@ -195,8 +179,10 @@ fn affinity() -> Vec<usize> {
     (0..CpuSet::count()).filter(|cpu| set.is_set(*cpu).unwrap_or(false)).collect()
 }
 
-fn stated_shape(stated: &Stated) -> Result<(u32, Shape), StatedError> {
-    let (cores, threads) = (stated.cores.unwrap_or(1), stated.threads.unwrap_or(1));
+/// Completes the stated numbers, and returns the number of CPUs and their topology.
+fn stated_topology(stated: &StatedResources) -> Result<(u32, Topology), StatedError> {
+    let cores = stated.cores.unwrap_or(1);
+    let threads = stated.threads.unwrap_or(1);
     let per_socket = cores.saturating_mul(threads);
     let sockets = match (stated.sockets, stated.cpus) {
         (Some(sockets), _) => sockets,
@@ -208,71 +194,70 @@ fn stated_shape(stated: &Stated) -> Result<(u32, Shape), StatedError> {
     if cpus != product {
         return Err(StatedError::Shape { cpus, sockets, cores, threads });
     }
-    Ok((cpus, Shape { sockets, cores, threads }))
+    Ok((cpus, Topology { sockets, cores, threads }))
 }
 
-/// Where a CPU is in the machine.
+/// The socket and the core to which a CPU belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// Its socket.
+pub struct CpuLocation {
     pub socket: i32,
-    /// Its core, within the socket.
+    /// The core's id within the socket.
     pub core: i32,
 }
 
-/// Where that CPU is. One of which nothing is known is a core of its own.
-pub fn place(cpu: u32) -> Place {
-    let number = |name| topology_number(Path::new("/sys"), cpu as usize, name);
-    Place { socket: number("physical_package_id").unwrap_or(0), core: number("core_id").unwrap_or(cpu as i32) }
+/// Returns a CPU's location. A CPU that the kernel says nothing about counts as a core of its own in socket 0.
+pub fn place(cpu: u32) -> CpuLocation {
+    let sysfs = Path::new("/sys");
+    CpuLocation {
+        socket: topology_number(sysfs, cpu as usize, "physical_package_id").unwrap_or(0),
+        core: topology_number(sysfs, cpu as usize, "core_id").unwrap_or(cpu as i32),
+    }
 }
 
-fn topology_number(sys: &Path, cpu: usize, name: &str) -> Option<i32> {
-    let path = sys.join(format!("devices/system/cpu/cpu{cpu}/topology/{name}"));
-    fs::read_to_string(path).ok()?.trim().parse().ok()
+fn topology_number(sysfs: &Path, cpu: usize, name: &str) -> Option<i32> {
+    read_number(&sysfs.join(format!("devices/system/cpu/cpu{cpu}/topology/{name}")))
 }
 
-/// CPUs that may be used, and their shape. Where sockets or cores are uneven, the CPUs count as sockets of one core.
-fn found_shape(sys: &Path) -> (u32, Shape) {
+/// Returns the number of CPUs that this process may use, and their topology. If sockets or cores differ in size, each
+/// CPU counts as a socket with one core.
+fn found_topology(sysfs: &Path) -> (u32, Topology) {
     let cpus = affinity();
     let count = cpus.len().max(1) as u32;
-    let shape = topology(&cpus, |cpu, name| topology_number(sys, cpu, name));
-    (
-        count,
-        shape.filter(|s| s.sockets * s.cores * s.threads == count).unwrap_or(Shape {
-            sockets: count,
-            cores: 1,
-            threads: 1,
-        }),
-    )
+    match topology(&cpus, |cpu, name| topology_number(sysfs, cpu, name)) {
+        Some(found) if found.sockets * found.cores * found.threads == count => (count, found),
+        _ => (count, Topology { sockets: count, cores: 1, threads: 1 }),
+    }
 }
 
-fn topology(cpus: &[usize], number: impl Fn(usize, &str) -> Option<i32>) -> Option<Shape> {
+/// Counts the sockets, cores and threads of `cpus`. `number` reads one of a CPU's topology files.
+fn topology(cpus: &[usize], number: impl Fn(usize, &str) -> Option<i32>) -> Option<Topology> {
     let mut sockets: BTreeSet<i32> = BTreeSet::new();
-    let mut cores: BTreeMap<(i32, i32), u32> = BTreeMap::new();
+    let mut threads_by_core: BTreeMap<(i32, i32), u32> = BTreeMap::new();
     for cpu in cpus {
         let socket = number(*cpu, "physical_package_id")?;
         sockets.insert(socket);
-        *cores.entry((socket, number(*cpu, "core_id")?)).or_default() += 1;
+        *threads_by_core.entry((socket, number(*cpu, "core_id")?)).or_default() += 1;
     }
-    let threads = cores.values().max().copied()?;
-    let per_socket = cores.len() / sockets.len().max(1);
-    Some(Shape { sockets: sockets.len() as u32, cores: per_socket as u32, threads })
+    let threads = threads_by_core.values().max().copied()?;
+    let per_socket = threads_by_core.len() / sockets.len().max(1);
+    Some(Topology { sockets: sockets.len() as u32, cores: per_socket as u32, threads })
 }
 
+/// Reads one of the kernel's files. Logs a failure, and returns `""` then.
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| {
-        tracing::warn!(path, %error, "can't be read");
+        tracing::warn!(path, %error, "cannot read a file of the kernel; treating it as empty");
         String::new()
     })
 }
 
-/// A row of `/proc/meminfo`, in MiB; 0: not there.
+/// Returns a row of `/proc/meminfo` in MiB, or 0 if it is missing.
 fn meminfo(text: &str, name: &str) -> u64 {
     let row = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     row.and_then(|row| row.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or_default() / 1024
 }
 
-/// Returns `None` if the kernel does not say.
+/// Returns the machine's total and available memory, or `None` if the kernel does not report the latter.
 pub(crate) fn machine_memory() -> Option<MachineMemory> {
     let text = read("/proc/meminfo");
     if !text.contains("MemAvailable:") {
@@ -282,14 +267,14 @@ pub(crate) fn machine_memory() -> Option<MachineMemory> {
     Some(MachineMemory { total: MemoryMib(meminfo(&text, "MemTotal")), available: MemoryMib(available) })
 }
 
-/// Returns how much ZFS can drop of its cache, which the kernel does not count as available.
+/// Returns how much of its cache ZFS can drop. The kernel does not count that as available.
 fn zfs_cache_mib() -> u64 {
     let stats = std::fs::read_to_string("/proc/spl/kstat/zfs/arcstats").unwrap_or_default();
-    let [size, least] = ["size ", "c_min "].map(|name| {
+    let [size, minimum] = ["size ", "c_min "].map(|name| {
         let row = stats.lines().find(|line| line.starts_with(name));
         row.and_then(|row| row.split_whitespace().last()?.parse::<u64>().ok()).unwrap_or(0)
     });
-    size.saturating_sub(least) >> 20
+    size.saturating_sub(minimum) >> 20
 }
 
 fn boot_time_s(stat: &str) -> u64 {
@@ -302,15 +287,12 @@ fn load_hundredths(loadavg: &str) -> Option<u32> {
     whole.parse::<u32>().ok()?.checked_mul(100)?.checked_add(part)
 }
 
-/// The size of the file system on which a path lies; 0 if it is not known.
+/// Returns the size of the file system that holds `path`, or 0 if it is unknown.
 pub fn disk_mib(path: &Path) -> u64 {
     statvfs(path).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()) >> 20).unwrap_or_default()
 }
 
-/// Reads `NAME:COUNT` or `NAME:TYPE:COUNT[:FILES]`.
-///
-/// # Errors
-/// It is none, or names another number of files than it counts.
+/// Parses a generic resource of the form `NAME:COUNT` or `NAME:TYPE:COUNT[:FILES]`.
 pub fn gres(text: &str) -> Result<GresInventory, StatedError> {
     gres::parse(text).map_err(|error| match error {
         BadGres::Shape | BadGres::NotDevice(_) => StatedError::Gres(text.to_owned()),

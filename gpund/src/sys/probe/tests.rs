@@ -43,7 +43,8 @@ fn a_resource_is_read_with_its_files() {
 
 #[test]
 fn stated_cpus_have_a_shape() {
-    let stated = |cpus, sockets, cores, threads| Stated { cpus, sockets, cores, threads, ..Stated::default() };
+    let stated =
+        |cpus, sockets, cores, threads| StatedResources { cpus, sockets, cores, threads, ..StatedResources::default() };
     let rows = [
         (stated(Some(8), None, None, None), Some((8, 8, 1, 1))),
         (stated(Some(8), None, Some(2), Some(2)), Some((8, 2, 2, 2))),
@@ -54,17 +55,20 @@ fn stated_cpus_have_a_shape() {
         (stated(Some(8), None, Some(0), None), None),
     ];
     for (stated, right) in rows {
-        let shape = stated_shape(&stated).ok().map(|(cpus, shape)| (cpus, shape.sockets, shape.cores, shape.threads));
+        let shape =
+            stated_topology(&stated).ok().map(|(cpus, shape)| (cpus, shape.sockets, shape.cores, shape.threads));
         assert_eq!(shape, right, "{stated:?}");
     }
-    for nothing in [stated(Some(0), None, None, None), Stated { memory_mib: Some(0), ..Stated::default() }] {
+    for nothing in
+        [stated(Some(0), None, None, None), StatedResources { memory_mib: Some(0), ..StatedResources::default() }]
+    {
         assert_eq!(inventory(&nothing), Err(StatedError::Nothing));
     }
 }
 
 #[test]
 fn a_missing_device_is_found_at_the_start() {
-    let stated = |text| Stated { gres: vec![gres(text).unwrap()], ..Stated::default() };
+    let stated = |text| StatedResources { gres: vec![gres(text).unwrap()], ..StatedResources::default() };
     let right = inventory(&stated("x:y:1:/dev/null")).unwrap();
     assert_eq!(right.gres[0].files, ["/dev/null"]);
     for (text, words) in [
@@ -95,8 +99,8 @@ fn the_shape_of_a_machine_is_counted() {
         assert_eq!(shape.map(|s| (s.sockets, s.cores, s.threads)), *right, "{cpus:?}");
     }
     assert_eq!(topology(&[0], |_, _| None), None);
-    let nowhere = found_shape(Path::new("/nowhere"));
-    assert_eq!(nowhere.1, Shape { sockets: nowhere.0, cores: 1, threads: 1 });
+    let nowhere = found_topology(Path::new("/nowhere"));
+    assert_eq!(nowhere.1, Topology { sockets: nowhere.0, cores: 1, threads: 1 });
 }
 
 #[test]
@@ -115,7 +119,7 @@ fn the_kernels_files_are_read() {
 
 #[test]
 fn this_machine_has_something() {
-    let found = inventory(&Stated::default()).unwrap();
+    let found = inventory(&StatedResources::default()).unwrap();
     assert!(
         !found.stated
             && found.cpus > 0
@@ -125,8 +129,12 @@ fn this_machine_has_something() {
     );
     assert_eq!(found.sockets * found.cores_per_socket * found.threads_per_core, found.cpus);
     assert!(found.os.starts_with("Linux ") && !found.arch.is_empty() && !found.host_name.is_empty());
-    let stated = inventory(&Stated { cpus: Some(64), memory_mib: Some(64_000), ..Stated::default() }).unwrap();
+    let stated =
+        inventory(&StatedResources { cpus: Some(64), memory_mib: Some(64_000), ..StatedResources::default() }).unwrap();
     assert_eq!((stated.cpus, stated.memory.0, stated.stated), (64, 64_000, true));
-    assert!(!inventory(&Stated { memory_mib: Some(5), ..Stated::default() }).unwrap().stated, "its CPUs are real");
+    assert!(
+        !inventory(&StatedResources { memory_mib: Some(5), ..StatedResources::default() }).unwrap().stated,
+        "its CPUs are real"
+    );
     assert!(health().memory_unused_mib > 0);
 }

@@ -1,0 +1,282 @@
+//! Builds a container's root file system, from the host's folders or from an image, and decides how each of its binds
+//! is mounted.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use super::hostroot::{self, Bind, HostFacts, HostPlan, ReachedPath, SYSTEM, SkeletonEntry};
+use super::target::{ContainerView, MountPlacement};
+use super::{accounts, editors, hosts, image};
+use crate::launch::error::{PrepareError, on_node};
+use crate::launch::folder::JobDir;
+use crate::launch::spec::{ImageRoot, LaunchSpec, Stdio};
+use crate::sys::text::{RawText, to_hex};
+use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs};
+
+/// A folder in which a login shell looks for programs, whatever the job's `PATH` was.
+const LOGIN_SHELL_BIN: &str = "/usr/local/bin";
+
+/// A root file system that exists on the host, the binds that complete it, and the settings of the job that depend on
+/// it.
+pub(super) struct PreparedRoot {
+    pub rootfs: PathBuf,
+    pub read_only: bool,
+    pub binds: Vec<Bind>,
+    /// The placement of each bind, in the same order.
+    pub placements: Vec<MountPlacement>,
+    /// The arguments that precede the script.
+    pub entrypoint: Vec<RawText>,
+    pub env: Vec<RawText>,
+    pub work_dir: RawText,
+    /// The standard streams, by their paths in the container.
+    pub stdio: Stdio,
+}
+
+/// Returns the bind of `/.gpun`. It must be the first bind, because an image's streams are bound below it. No mount of
+/// the launch may be.
+fn run_folder_bind(dir: &JobDir) -> Bind {
+    Bind::plain(&dir.run(), Path::new(gpun_init::RUN_DIR), false)
+}
+
+/// Mounts the job's image, which must be unpacked, and adds `mounts` to its binds.
+pub(super) fn from_image(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    image: &ImageRoot,
+    mounts: Vec<Bind>,
+) -> Result<PreparedRoot, PrepareError> {
+    let mounted = image::root(sys, dir, spec, image)?;
+    let mut binds = vec![run_folder_bind(dir)];
+    binds.extend(mounted.binds);
+    binds.extend(mounts);
+    // An image's links are untrusted and could redirect any bind, so the node's own binds are checked too.
+    let view = ContainerView { sys, root: &|path| sys.kind(&below(&mounted.rootfs, path)), private: dir.path() };
+    let mut placements = vec![MountPlacement::Runtime];
+    for index in 1..binds.len() {
+        placements.push(view.settle(&mut binds, &placements, index)?);
+    }
+    Ok(PreparedRoot {
+        rootfs: mounted.rootfs,
+        read_only: image.read_only,
+        binds,
+        placements,
+        entrypoint: mounted.entrypoint,
+        env: mounted.env,
+        work_dir: mounted.work_dir,
+        stdio: mounted.stdio,
+    })
+}
+
+/// Builds the root of a job without an image: a skeleton of mount points, onto which the host's folders and `mounts`
+/// are bound.
+pub(super) fn from_host(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    writable: &[PathBuf],
+    mounts: Vec<Bind>,
+) -> Result<PreparedRoot, PrepareError> {
+    let tmp = dir.path().join("tmp");
+    let var_tmp = dir.path().join("vartmp");
+    for private in [&tmp, &var_tmp] {
+        ensure_dir(sys, private, 0o1777, None).map_err(on_node("cannot make", private))?;
+    }
+    let facts = host_facts(sys, spec, writable)?;
+    let mut plan = hostroot::plan(&facts, &tmp, &var_tmp);
+
+    let mut wanted = std::mem::take(&mut plan.binds);
+    for stream in stream_files(spec) {
+        if plan.private_tmp.iter().any(|folder| stream.parent() == Some(folder)) {
+            ensure_stream_file(sys, spec, stream)?;
+            wanted.push(Bind::of_user(stream, stream, false));
+        }
+    }
+    if matches!(sys.kind(Path::new("/etc/hosts")), Ok(FileKind::File)) {
+        wanted.push(hosts::bind(sys, dir, spec)?);
+    }
+    hosts::link_resolver(sys, dir, &mut plan)?;
+    wanted.extend(accounts::for_host(sys, dir, spec)?);
+    wanted.extend(bind_cluster_commands(sys, dir, spec));
+    wanted.extend(mounts);
+    wanted.extend(editors::binds(sys, dir, spec)?);
+
+    let mut binds = vec![run_folder_bind(dir)];
+    let mut placements = vec![MountPlacement::Runtime];
+    for bind in wanted {
+        let placement = add_host_bind(sys, dir, spec, bind, &mut binds, &placements, &mut plan)?;
+        placements.push(placement);
+    }
+    Ok(PreparedRoot {
+        rootfs: ensure_skeleton(sys, dir, spec, &plan)?,
+        read_only: true,
+        binds,
+        placements,
+        entrypoint: Vec::new(),
+        env: spec.env.clone(),
+        work_dir: spec.work_dir.clone(),
+        stdio: spec.stdio.clone(),
+    })
+}
+
+/// Appends `bind` to `binds` and returns its placement. Adds its mount point to the skeleton, unless an earlier bind
+/// covers its target.
+fn add_host_bind(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    bind: Bind,
+    binds: &mut Vec<Bind>,
+    placements: &[MountPlacement],
+    plan: &mut HostPlan,
+) -> Result<MountPlacement, PrepareError> {
+    let kind = if bind.pin { sys.kind_as(&bind.source, &spec.identity) } else { sys.kind(&bind.source) };
+    let is_dir = matches!(kind, Ok(FileKind::Dir));
+    let user_controls_target = bind.pin || bind.source.starts_with(dir.path().join(editors::FOLDER));
+    let index = binds.len();
+    binds.push(bind);
+    let placement = if user_controls_target {
+        let view = ContainerView { sys, root: &|path| plan.kind(path), private: dir.path() };
+        view.settle(binds, placements, index)?
+    } else {
+        MountPlacement::Runtime
+    };
+    let target = &binds[index].target;
+    if !binds[..index].iter().any(|earlier| target.starts_with(&earlier.target)) {
+        plan.reserve(target, is_dir, user_controls_target);
+    }
+    Ok(placement)
+}
+
+/// Overlays the cluster's commands on the host's [`LOGIN_SHELL_BIN`], because many scripts begin with `#!/bin/bash -l`
+/// and then call `srun`. A failure is not an error: the commands are still at the end of `PATH`.
+fn bind_cluster_commands(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<Bind> {
+    let host_bin = Path::new(LOGIN_SHELL_BIN);
+    let cluster_bin = spec.cluster_dir()?.join("bin");
+    if ![host_bin, &cluster_bin].iter().all(|folder| matches!(sys.kind(folder), Ok(FileKind::Dir))) {
+        return None;
+    }
+    let merged = dir.bundle().join("commands");
+    ensure_dir(sys, &merged, 0o755, None).ok()?;
+    sys.mount_together(&[&cluster_bin, host_bin], &merged).ok()?;
+    Some(Bind::plain(&merged, host_bin, true))
+}
+
+/// Returns the standard streams that have an absolute path outside `/dev`.
+fn stream_files(spec: &LaunchSpec) -> impl Iterator<Item = &Path> {
+    let streams = [&spec.stdio.stdin, &spec.stdio.stdout, &spec.stdio.stderr];
+    streams.into_iter().map(RawText::as_path).filter(|path| path.is_absolute() && !path.starts_with("/dev"))
+}
+
+/// Creates a stream's file in the host's `/tmp` as the user, because a file must exist before it can be bound.
+fn ensure_stream_file(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Result<(), PrepareError> {
+    match sys.kind(path) {
+        Ok(FileKind::File) => Ok(()),
+        Ok(_) => Err(PrepareError::request(format!("{} is not a plain file; choose another output", path.display()))),
+        Err(_) => sys
+            .create_as(path, 0o666 & !spec.umask, &spec.identity)
+            .map_err(|error| PrepareError::request(format!("cannot make {}: {error}", path.display()))),
+    }
+}
+
+/// Collects what [`hostroot::plan`] needs to know about the host.
+pub(super) fn host_facts(sys: &dyn Sys, spec: &LaunchSpec, writable: &[PathBuf]) -> Result<HostFacts, PrepareError> {
+    let mut facts = HostFacts::default();
+    for folder in stream_files(spec).filter_map(Path::parent) {
+        facts.stream_folders.extend(reach_user_folder(sys, spec, folder));
+    }
+    for folder in [&spec.identity.home, &spec.work_dir] {
+        facts.folders.extend(reach_user_folder(sys, spec, folder.as_path()));
+    }
+    // The mount table is read afterwards, because reaching a folder makes an automounter mount it.
+    let mountinfo = hostroot::read_mountinfo(sys)?;
+    facts.mount_points = hostroot::mount_points(&mountinfo);
+    for name in SYSTEM {
+        if let Ok(kind) = sys.kind(&Path::new("/").join(name)) {
+            facts.system.push((name, kind));
+        }
+    }
+    // Where homes are automounted, the job gets only its own folders: it cannot be saved while it sees a mount of the
+    // automounter's.
+    let mut automounted_homes = hostroot::automounts(&mountinfo);
+    automounted_homes.retain(|folder| folder.starts_with("/home") || spec.identity.home.as_path().starts_with(folder));
+    for folder in writable {
+        let has_automounted_homes = automounted_homes.iter().any(|homes| homes.starts_with(folder));
+        if !has_automounted_homes && matches!(sys.kind(folder), Ok(FileKind::Dir)) {
+            facts.writable.push(folder.clone());
+        }
+    }
+    facts.work_dir = sys.reach(spec.work_dir.as_path(), &spec.identity).ok();
+    Ok(facts)
+}
+
+/// Resolves a folder that the job names, and chooses the folder to bind for it.
+fn reach_user_folder(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Option<ReachedPath> {
+    let mut reached = reach_nearest(sys, spec, path)?;
+    // System folders are expected to hold only root's. If a user has a folder in one, the bind starts at the nearest
+    // path that only root can exchange.
+    if hostroot::is_system(&reached.real) {
+        let fixed = reached.real.ancestors().find(|folder| matches!(sys.only_root_changes(folder), Ok(true)))?;
+        reached.held = fixed.to_owned();
+    }
+    Some(reached)
+}
+
+/// Resolves `path` as the user, or else its nearest ancestor that exists. The missing folders can then be made from
+/// inside the container.
+fn reach_nearest(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Option<ReachedPath> {
+    if !path.is_absolute() {
+        return None;
+    }
+    for named in path.ancestors() {
+        match sys.reach(named, &spec.identity) {
+            Ok(real) => return Some(ReachedPath { named: named.into(), held: real.clone(), real }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(_) => return None,
+        }
+    }
+    None
+}
+
+/// Returns the folder of the plan's skeleton. A shared skeleton is built once and kept for later jobs.
+fn ensure_skeleton(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, plan: &HostPlan) -> Result<PathBuf, PrepareError> {
+    let private = dir.bundle().join("rootfs");
+    if !plan.shared {
+        build_skeleton(sys, &private, plan).map_err(on_node("cannot make", &private))?;
+        return Ok(private);
+    }
+    let key = to_hex(&Sha256::digest(format!("{:?}", plan.skeleton)));
+    let roots = spec.share.join("roots");
+    let shared = roots.join(&key[..16]);
+    if sys.kind(&shared).is_ok() {
+        return Ok(shared);
+    }
+    ensure_dirs(sys, &roots).map_err(on_node("cannot make", &roots))?;
+    build_skeleton(sys, &private, plan).map_err(on_node("cannot make", &private))?;
+    // The move fails if another job was quicker or `share` is on another file system. The job then keeps its own copy.
+    match sys.rename(&private, &shared) {
+        Ok(()) => Ok(shared),
+        Err(_) => Ok(private),
+    }
+}
+
+fn build_skeleton(sys: &dyn Sys, root: &Path, plan: &HostPlan) -> io::Result<()> {
+    sys.remove_tree(root)?;
+    sys.make_dir(root, 0o755, None)?;
+    for (path, entry) in &plan.skeleton {
+        let path = below(root, path);
+        match entry {
+            SkeletonEntry::Dir => sys.make_dir(&path, 0o755, None)?,
+            SkeletonEntry::File => sys.create(&path, b"", 0o644, None)?,
+            SkeletonEntry::Link(destination) => sys.symlink(destination, &path)?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the host's path for a path in the container whose root file system is at `root`.
+fn below(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
