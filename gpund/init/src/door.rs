@@ -1,21 +1,23 @@
-//! The files in `/.gpun` by which the node and a job's SSH server work together.
+//! The files in `/.gpun` through which the node and a job's SSH server cooperate.
 
-/// The server's program.
+/// The name of the server's program.
 pub const PROGRAM: &str = "ssh";
 
-/// A folder that only the job's user can open: the server's socket, and those of the user's programs.
+/// The name of a folder that only the job's user can open. It holds the sockets of the server and of the user's
+/// programs.
 pub const FOLDER: &str = "ssh.d";
 
-/// In the server's environment: the 32 bytes of its host key, in hexadecimal.
+/// The environment variable that passes the server its host key: 32 bytes in hexadecimal.
 pub const KEY: &str = "GPUN_SSH_KEY";
 
-/// Holds a [`Stay`].
+/// The name of the file that holds the [`JobStay`].
 pub const STAY: &str = "stay";
 
-/// Lines for the job's terminals that name the processes that were ended so that the job could be saved.
+/// The name of a file with lines for the job's terminals. They name the processes that were ended so that the job could
+/// be saved.
 pub const ENDED: &str = "ended";
 
-/// Folders in the home in which editors note their server's process number and port. A session has its own of each.
+/// The folders in the home in which editors record their server's pid and port. A session has a private one of each.
 pub const EDITORS: [&str; 6] = [
     ".vscode-server",
     ".vscode-server-insiders",
@@ -25,29 +27,31 @@ pub const EDITORS: [&str; 6] = [
     ".windsurf-server",
 ];
 
-/// Where and until when the job runs.
+#[doc(hidden)]
+pub use self::JobStay as Stay;
+
+/// Tells the SSH server on which node the job runs, and until when.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stay {
-    /// The job.
+pub struct JobStay {
     pub job: u32,
-    /// Its node.
     pub node: String,
-    /// The end of its time limit: in seconds since 1970, and in the node's local time.
+    /// The end of the time limit, as Unix seconds and as text in the node's local time. `None` means no limit.
     pub end: Option<(u64, String)>,
 }
 
-impl Stay {
-    /// One field on each line.
+impl JobStay {
+    /// Encodes each value on a line of its own.
     pub fn encode(&self) -> String {
-        let end = self.end.as_ref().map(|(at_s, shown)| format!("{at_s}\n{shown}\n"));
+        let end = self.end.as_ref().map(|(unix_s, local_time)| format!("{unix_s}\n{local_time}\n"));
         format!("{}\n{}\n{}", self.job, self.node, end.unwrap_or_default())
     }
 
-    /// Reads what [`Stay::encode`] wrote.
+    /// Decodes the output of [`JobStay::encode`].
     pub fn decode(text: &str) -> Option<Self> {
         let mut lines = text.lines();
-        let (job, node) = (lines.next()?.parse().ok()?, lines.next()?.to_owned());
-        let end = lines.next().and_then(|at_s| Some((at_s.parse().ok()?, lines.next()?.to_owned())));
+        let job = lines.next()?.parse().ok()?;
+        let node = lines.next()?.to_owned();
+        let end = lines.next().and_then(|unix_s| Some((unix_s.parse().ok()?, lines.next()?.to_owned())));
         Some(Self { job, node, end })
     }
 }
@@ -59,9 +63,9 @@ mod tests {
     #[test]
     fn a_stay_is_read_as_it_was_written() {
         for end in [None, Some((1_800_000_000, "Mon 17:12".to_owned()))] {
-            let stay = Stay { job: 7, node: "n1".to_owned(), end };
-            assert_eq!(Stay::decode(&stay.encode()), Some(stay));
+            let stay = JobStay { job: 7, node: "n1".to_owned(), end };
+            assert_eq!(JobStay::decode(&stay.encode()), Some(stay));
         }
-        assert_eq!(Stay::decode(""), None);
+        assert_eq!(JobStay::decode(""), None);
     }
 }

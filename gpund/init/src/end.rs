@@ -1,40 +1,43 @@
-//! How the script ended.
+//! The exit record that process 1 leaves for the supervisor: exit code, signal, peak memory and start error.
 
-/// How big `/.gpun/exit` is made beforehand. Its blocks exist before the job runs, so a full disk cannot lose the end.
+/// The size of `/.gpun/exit`. The file is written in full before the job runs, so that a full disk cannot lose the
+/// record.
 pub const END_FILE_SIZE: usize = 2048;
 
-/// How the script ended, as process 1 saw it.
+/// The way the script ended, as process 1 saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct End {
-    /// Exit code.
+pub struct ScriptExit {
+    /// The exit code, or 0 if a signal ended the script.
     pub code: u8,
-    /// Terminating signal; 0: none.
+    /// The signal that ended the script, or 0.
     pub signal: u8,
-    /// The biggest process, in KiB.
+    /// The peak memory of the largest process.
     pub max_rss_kib: u64,
-    /// Why the script could not be started; empty: it was.
+    /// The reason why the script could not be started. Empty if it was started.
     pub reason: String,
 }
 
-impl End {
-    /// One line, at most [`END_FILE_SIZE`] bytes. It is complete when it ends in a line feed.
+impl ScriptExit {
+    /// Encodes the record as one line of at most [`END_FILE_SIZE`] bytes, cutting `reason` if necessary. The line feed
+    /// at its end shows that it is complete.
     pub fn encode(&self) -> Vec<u8> {
         let mut line = format!("end {} {} {} ", self.code, self.signal, self.max_rss_kib);
-        for c in self.reason.chars() {
-            if line.len() + c.len_utf8() + 1 > END_FILE_SIZE {
+        for character in self.reason.chars() {
+            if line.len() + character.len_utf8() + 1 > END_FILE_SIZE {
                 break;
             }
-            line.push(if c.is_control() { ' ' } else { c });
+            line.push(if character.is_control() { ' ' } else { character });
         }
         line.push('\n');
         line.into_bytes()
     }
 
-    /// Reads what [`End::encode`] wrote; none: it is not (wholly) there, or the job scribbled over it. A job may make the file
-    /// as large as it likes: only [`END_FILE_SIZE`] bytes of it count.
+    /// Decodes the output of [`ScriptExit::encode`]. Returns `None` if the record is missing or incomplete, or the job
+    /// has overwritten it. A job can make the file as large as it likes, so only the first [`END_FILE_SIZE`] bytes are
+    /// read.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..END_FILE_SIZE).unwrap_or(bytes);
-        let line = bytes.get(..bytes.iter().position(|&b| b == b'\n')?)?;
+        let line = bytes.get(..bytes.iter().position(|&byte| byte == b'\n')?)?;
         let mut fields = std::str::from_utf8(line).ok()?.strip_prefix("end ")?.splitn(4, ' ');
         Some(Self {
             code: fields.next()?.parse().ok()?,
@@ -52,18 +55,18 @@ mod tests {
     #[test]
     fn what_is_encoded_is_decoded() {
         for (end, line) in [
-            (End { code: 3, ..End::default() }, "end 3 0 0 \n"),
-            (End { signal: 9, max_rss_kib: 77, ..End::default() }, "end 0 9 77 \n"),
-            (End { reason: "no such\nfile é".into(), ..End::default() }, "end 0 0 0 no such file é\n"),
+            (ScriptExit { code: 3, ..ScriptExit::default() }, "end 3 0 0 \n"),
+            (ScriptExit { signal: 9, max_rss_kib: 77, ..ScriptExit::default() }, "end 0 9 77 \n"),
+            (ScriptExit { reason: "no such\nfile é".into(), ..ScriptExit::default() }, "end 0 0 0 no such file é\n"),
         ] {
             assert_eq!(end.encode(), line.as_bytes());
             let mut file = vec![0; END_FILE_SIZE];
             file[..line.len()].copy_from_slice(line.as_bytes());
-            let back = End::decode(&file).unwrap();
+            let back = ScriptExit::decode(&file).unwrap();
             assert_eq!((back.code, back.signal, back.max_rss_kib), (end.code, end.signal, end.max_rss_kib));
         }
-        let long = End { reason: "é".repeat(5000), ..End::default() };
-        assert!(long.encode().len() <= END_FILE_SIZE && End::decode(&long.encode()).is_some());
+        let long = ScriptExit { reason: "é".repeat(5000), ..ScriptExit::default() };
+        assert!(long.encode().len() <= END_FILE_SIZE && ScriptExit::decode(&long.encode()).is_some());
     }
 
     #[test]
@@ -72,7 +75,7 @@ mod tests {
         for bad in
             [&endless, &b""[..], b"\0\0\0", b"end 1 0 5", b"end 256 0 0 \n", b"end -1 0 0 \n", b"end 1 0\n", b"\xff\n"]
         {
-            assert_eq!(End::decode(bad), None, "{bad:?}");
+            assert_eq!(ScriptExit::decode(bad), None, "{bad:?}");
         }
     }
 }

@@ -1,22 +1,28 @@
-//! The three small formats between `gpund-shim` and process 1 of a container: the task that the shim writes to
-//! `/.gpun/task`, the end that process 1 writes to `/.gpun/exit`, and the value that rides on a control signal.
+//! The formats that `gpund-shim` and a container's process 1 exchange:
 //!
-//! They are hand-made so that the static binary carries no parser generator: it is mapped, dumped and restored with
-//! every job.
+//! - the [`Task`] that the shim writes to `/.gpun/task`,
+//! - the [`Order`] that the shim sends as the value of a signal,
+//! - the [`ScriptExit`] that process 1 writes to `/.gpun/exit`.
+//!
+//! The codecs are written by hand to keep the static binary small, because it is mapped, dumped and restored with every
+//! job. A checkpoint keeps its process 1 across upgrades, so the formats must stay compatible with released versions.
 
 pub mod door;
 mod end;
 mod order;
 mod task;
 
-pub use end::{END_FILE_SIZE, End};
+#[doc(hidden)]
+pub use end::ScriptExit as End;
+pub use end::{END_FILE_SIZE, ScriptExit};
 pub use order::{Order, STEP_TASKS, STEPS};
 pub use task::{BadTask, Task};
 
-/// Where the run folder is bound inside every container.
+/// The path of the job's run folder inside every container.
 pub const RUN_DIR: &str = "/.gpun";
-/// What stands at the beginning of `/.gpun/exit` from when process 1 takes orders until its end: the kernel drops a signal
-/// for a process 1 that does not wait for it yet.
+
+/// The text at the start of `/.gpun/exit` from the moment when process 1 accepts orders until it exits. The shim waits
+/// for it, because the kernel drops signals for a process 1 that does not handle or block them yet.
 pub const READY: &[u8] = b"ready";
 
 /// Slurm's signal number for "a standard stream could not be opened".

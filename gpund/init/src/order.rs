@@ -1,81 +1,86 @@
-//! What the shim asks of a running process 1.
+//! Requests from the shim to a running process 1.
 //!
-//! An order rides as the value of a queued real-time signal. So process 1 needs no descriptor that leads out of the
-//! container (a checkpoint would choke on it), and an idle container wakes for nothing.
+//! An order is sent as the value of a queued real-time signal. So process 1 needs no descriptor that leads out of the
+//! container, which could not be checkpointed, and an idle container never wakes up.
 
-/// One order.
+/// A request to process 1. Each `u8` is a signal's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Signal the script's process.
     Script(u8),
     /// Signal the script's process group.
     Group(u8),
-    /// Signal every process but process 1.
+    /// Signal every process except process 1.
     All(u8),
     /// Copy `/.gpun/notice` to the script's standard error.
     Notice,
-    /// Let others look into this process, or nobody but root: the kernel wants the first when a job that was restored is saved again.
+    /// Set whether process 1 is dumpable, which lets others than root inspect it. The kernel requires that when a
+    /// restored job is saved again.
     Open(bool),
-    /// When the script ends, wait for all other processes too: they may be saving their work.
+    /// When the script ends, wait for all other processes too, because they may be saving their work.
     AwaitAll,
     /// Signal the tasks of all steps.
     Steps(u8),
-    /// Signal the tasks of one step, by its number modulo [`STEPS`]. See also [`Order::TERMINATE`].
+    /// Signal the tasks of one step, given by its number modulo [`STEPS`]. See also [`Order::TERMINATE`].
     Step(u32, u8),
-    /// Start the task of a step whose file is `/.gpun/steps/N`. N is below [`Order::START_MAX`].
+    /// Start the step's task that the file `/.gpun/steps/N` describes. N is below [`Order::START_MAX`].
     Start(u32),
 }
 
-/// Most tasks of a step on one node. Task I of step S has the number `(S % STEPS) * STEP_TASKS + I`.
+/// A step has at most this many tasks on one node. Task I of step S has the number `(S % STEPS) * STEP_TASKS + I`.
 pub const STEP_TASKS: u32 = 4096;
 
-/// After so many steps, numbers of tasks come again.
+/// The number of steps after which the numbers of tasks repeat.
 pub const STEPS: u32 = Order::START_MAX / STEP_TASKS;
 
 impl Order {
-    /// Offset from `SIGRTMIN` of the signal that carries orders.
+    /// The signal that carries orders is `SIGRTMIN + RT_OFFSET`.
     pub const RT_OFFSET: i32 = 2;
 
-    /// In place of a signal for a step: SIGCONT and SIGTERM, to those of its tasks that have not been told to end yet.
+    /// Used in place of a signal for steps. Sends SIGCONT and SIGTERM to those tasks that have not been told to end
+    /// yet.
     pub const TERMINATE: u8 = 0;
 
-    /// Numbers of tasks to start are below this.
+    /// All numbers of tasks are below this.
     pub const START_MAX: u32 = 1 << 30;
-    const START: i32 = 1 << 30;
-    const STEP: i32 = 1 << 29;
 
-    /// The signal's value.
+    /// Marks [`Order::Start`]. The lower bits hold the task's number.
+    const START_BIT: i32 = 1 << 30;
+    /// Marks [`Order::Step`]. Bits 8 to 25 hold the step, and bits 0 to 7 the signal.
+    const STEP_BIT: i32 = 1 << 29;
+
+    /// Returns the value to queue with the signal.
     pub fn encode(self) -> i32 {
         match self {
-            Self::Script(n) => 0x100 | i32::from(n),
-            Self::Group(n) => 0x200 | i32::from(n),
-            Self::All(n) => 0x300 | i32::from(n),
+            Self::Script(signal) => 0x100 | i32::from(signal),
+            Self::Group(signal) => 0x200 | i32::from(signal),
+            Self::All(signal) => 0x300 | i32::from(signal),
             Self::Notice => 0x400,
-            Self::Steps(n) => 0x500 | i32::from(n),
+            Self::Steps(signal) => 0x500 | i32::from(signal),
             Self::Open(open) => 0x600 | i32::from(open),
             Self::AwaitAll => 0x700,
-            Self::Step(step, n) => Self::STEP | ((step % STEPS) << 8) as i32 | i32::from(n),
-            Self::Start(n) => Self::START | (n % Self::START_MAX) as i32,
+            Self::Step(step, signal) => Self::STEP_BIT | ((step % STEPS) << 8) as i32 | i32::from(signal),
+            Self::Start(task) => Self::START_BIT | (task % Self::START_MAX) as i32,
         }
     }
 
-    /// Reads a signal's value.
+    /// Decodes a signal's value. Returns `None` for an unknown order.
     pub fn decode(value: i32) -> Option<Self> {
-        if value >= Self::START {
-            return Some(Self::Start((value & !Self::START) as u32));
+        if value >= Self::START_BIT {
+            return Some(Self::Start((value & !Self::START_BIT) as u32));
         }
-        let number = (value & 0xff) as u8;
-        if value >= Self::STEP {
-            return Some(Self::Step(((value & !Self::STEP) >> 8) as u32, number))
-                .filter(|_| value & !Self::STEP < 1 << 26);
+        let low_byte = (value & 0xff) as u8;
+        if value >= Self::STEP_BIT {
+            let step = ((value & !Self::STEP_BIT) >> 8) as u32;
+            return (step < STEPS).then_some(Self::Step(step, low_byte));
         }
         match value & !0xff {
-            0x100 => Some(Self::Script(number)),
-            0x200 => Some(Self::Group(number)),
-            0x300 => Some(Self::All(number)),
+            0x100 => Some(Self::Script(low_byte)),
+            0x200 => Some(Self::Group(low_byte)),
+            0x300 => Some(Self::All(low_byte)),
             0x400 => Some(Self::Notice),
-            0x500 => Some(Self::Steps(number)),
-            0x600 => Some(Self::Open(number > 0)),
+            0x500 => Some(Self::Steps(low_byte)),
+            0x600 => Some(Self::Open(low_byte > 0)),
             0x700 => Some(Self::AwaitAll),
             _ => None,
         }

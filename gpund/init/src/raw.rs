@@ -1,4 +1,4 @@
-//! The system calls that process 1 needs. The only unsafe code of this crate; every function checks its result.
+//! The system calls that process 1 needs. This is the crate's only unsafe code.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
@@ -12,7 +12,7 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-fn full_set() -> libc::sigset_t {
+fn all_signals() -> libc::sigset_t {
     // SAFETY: an all-zero sigset_t is a valid value, and sigfillset writes only to it.
     unsafe {
         let mut set = std::mem::zeroed();
@@ -24,39 +24,37 @@ fn full_set() -> libc::sigset_t {
 /// Blocks every signal, so that they wait for [`next_signal`].
 pub fn block_signals() -> io::Result<()> {
     // SAFETY: the set lives through the call; the old mask is not asked for.
-    check(unsafe { libc::sigprocmask(libc::SIG_SETMASK, &full_set(), ptr::null_mut()) }).map(drop)
+    check(unsafe { libc::sigprocmask(libc::SIG_SETMASK, &all_signals(), ptr::null_mut()) }).map(drop)
 }
 
-/// A signal that arrived.
-pub struct Arrived {
-    /// Its number.
+pub struct ReceivedSignal {
     pub number: i32,
-    /// Whether it came from outside this pid namespace.
+    /// True if the sender is outside this pid namespace.
     pub from_outside: bool,
-    /// The value queued with it; none: it was not queued with one.
+    /// The value that was queued with the signal, if any.
     pub value: Option<i32>,
 }
 
 /// Sleeps until a signal arrives.
-pub fn next_signal() -> Arrived {
+pub fn next_signal() -> ReceivedSignal {
     loop {
-        if let Some(arrived) = next_signal_within(None) {
-            return arrived;
+        if let Some(signal) = next_signal_within(None) {
+            return signal;
         }
     }
 }
 
-/// Sleeps until a signal arrives, or so long.
-pub fn next_signal_within(time: Option<Duration>) -> Option<Arrived> {
+/// Sleeps until a signal arrives. Returns `None` if `time` passes first, or the sleep is interrupted.
+pub fn next_signal_within(time: Option<Duration>) -> Option<ReceivedSignal> {
     let limit = time.map(|time| libc::timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
     let limit = limit.as_ref().map_or(ptr::null(), ptr::from_ref);
-    // SAFETY: an all-zero siginfo_t is a valid value that sigtimedwait fills in; si_pid and si_value are read as it left them, and are
-    // plain integers for each origin. The limit lives through the call, and none means that there is no end.
+    // SAFETY: an all-zero siginfo_t is a valid value, which sigtimedwait fills in. si_pid and si_value are plain
+    // integers whatever the signal's origin. The limit is null, which means no limit, or lives through the call.
     unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
-        let number = libc::sigtimedwait(&full_set(), &mut info, limit);
+        let number = libc::sigtimedwait(&all_signals(), &mut info, limit);
         let queued = info.si_code == libc::SI_QUEUE;
-        (number > 0).then(|| Arrived {
+        (number > 0).then(|| ReceivedSignal {
             number,
             from_outside: info.si_pid() == 0,
             value: queued.then(|| info.si_value().sival_ptr as usize as i32),
@@ -64,65 +62,86 @@ pub fn next_signal_within(time: Option<Duration>) -> Option<Arrived> {
     }
 }
 
-/// A child that ended.
-pub enum Reaped {
-    /// Its pid, wait status and what it used.
-    Child(i32, i32, Used),
-    /// Children live, none has ended.
-    None,
-    /// There are no children.
+pub enum ReapOutcome {
+    /// A child has ended with this wait status.
+    Ended {
+        pid: i32,
+        status: i32,
+        usage: ResourceUsage,
+    },
+    /// There are children, but none has ended.
+    AllRunning,
     NoChildren,
 }
 
-/// What a child and those that it waited for used.
+/// The resources that a child, and the children that it waited for, have used.
 #[derive(Clone, Copy, Default)]
-pub struct Used {
-    /// The biggest process, in KiB.
+pub struct ResourceUsage {
+    /// The peak memory of the largest process.
     pub max_rss_kib: u64,
-    /// CPU time in user mode, in microseconds.
+    /// CPU time in user mode.
     pub user_us: u64,
-    /// CPU time in the kernel, in microseconds.
+    /// CPU time in the kernel.
     pub system_us: u64,
 }
 
-/// Collects one child. `block`: waits for it.
-pub fn reap(block: bool) -> Reaped {
+/// Waits for any child to end, and reaps it.
+pub fn reap() -> ReapOutcome {
+    wait_for_child(0)
+}
+
+/// Reaps a child that has ended, without waiting.
+pub fn try_reap() -> ReapOutcome {
+    wait_for_child(libc::WNOHANG)
+}
+
+fn wait_for_child(options: libc::c_int) -> ReapOutcome {
     let mut status = 0;
     loop {
-        // SAFETY: an all-zero rusage is valid; both are valid places for the result.
-        let (pid, usage) = unsafe {
-            let mut usage: libc::rusage = std::mem::zeroed();
-            (libc::wait4(-1, &mut status, if block { 0 } else { libc::WNOHANG }, &mut usage), usage)
-        };
-        let micros = |time: libc::timeval| (time.tv_sec as u64).saturating_mul(1_000_000) + time.tv_usec as u64;
+        // SAFETY: an all-zero rusage is valid.
+        let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
+        // SAFETY: both pointers lead to live values.
+        let pid = unsafe { libc::wait4(-1, &mut status, options, &mut usage) };
         match pid {
-            0 => return Reaped::None,
+            0 => return ReapOutcome::AllRunning,
             1.. => {
-                let used = Used {
+                let usage = ResourceUsage {
                     max_rss_kib: u64::try_from(usage.ru_maxrss).unwrap_or(0),
-                    user_us: micros(usage.ru_utime),
-                    system_us: micros(usage.ru_stime),
+                    user_us: to_microseconds(usage.ru_utime),
+                    system_us: to_microseconds(usage.ru_stime),
                 };
-                return Reaped::Child(pid, status, used);
+                return ReapOutcome::Ended { pid, status, usage };
             }
             _ if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
-            _ => return Reaped::NoChildren,
+            _ => return ReapOutcome::NoChildren,
         }
     }
 }
 
-/// Sends a signal. False: there is no such target (any more).
+fn to_microseconds(time: libc::timeval) -> u64 {
+    (time.tv_sec as u64).saturating_mul(1_000_000) + time.tv_usec as u64
+}
+
+/// Sends a signal. Returns false if no process has received it.
 pub fn kill(pid: i32, signal: u8) -> bool {
     // SAFETY: kill takes two integers.
     unsafe { libc::kill(pid, libc::c_int::from(signal)) == 0 }
 }
 
-/// Code and signal of a wait status.
+/// Signals the process group that a child leads. A child that has not started its session yet has no group, and is
+/// signalled alone. It keeps the signal pending until it is ready for it.
+pub fn kill_group(leader: i32, signal: u8) {
+    if !kill(-leader, signal) {
+        kill(leader, signal);
+    }
+}
+
+/// Returns the exit code and the signal in a wait status. At least one of them is 0.
 pub fn split_status(status: i32) -> (u8, u8) {
     if libc::WIFSIGNALED(status) { (0, libc::WTERMSIG(status) as u8) } else { (libc::WEXITSTATUS(status) as u8, 0) }
 }
 
-/// The biggest child so far, in KiB.
+/// Returns the peak memory of the largest child that has been reaped.
 pub fn max_rss_kib() -> u64 {
     // SAFETY: an all-zero rusage is valid, getrusage fills it in.
     unsafe {
@@ -132,10 +151,10 @@ pub fn max_rss_kib() -> u64 {
     }
 }
 
-/// Whether others of the same user may look into this process.
-pub fn set_open(open: bool) {
-    // SAFETY: it takes numbers and has no other effect.
-    unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(open), 0, 0, 0) };
+/// Sets whether other processes of the same user may inspect this one.
+pub fn set_dumpable(is_dumpable: bool) {
+    // SAFETY: all arguments are integers.
+    unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(is_dumpable), 0, 0, 0) };
 }
 
 /// Sets the file mode creation mask.
@@ -146,33 +165,30 @@ pub fn umask(mask: u32) {
     }
 }
 
-/// Opens a file that children do not inherit.
+/// Opens a file that is closed on exec and does not become the controlling terminal.
 pub fn open(path: &CStr, flags: i32, mode: u32) -> io::Result<RawFd> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::open(path.as_ptr(), flags | libc::O_CLOEXEC | libc::O_NOCTTY, mode) })
 }
 
-/// Makes a folder.
 pub fn mkdir(path: &CStr, mode: libc::mode_t) -> io::Result<()> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::mkdir(path.as_ptr(), mode) }).map(drop)
 }
 
-/// Makes a terminal the controlling one of this session.
-pub fn take_terminal(fd: RawFd) -> io::Result<()> {
+pub fn set_controlling_terminal(fd: RawFd) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes an integer.
     check(unsafe { libc::ioctl(fd, libc::TIOCSCTTY, 0) }).map(drop)
 }
 
-/// Closes a descriptor of this process's own.
 pub fn close(fd: RawFd) {
-    // SAFETY: close takes an integer; whoever calls this does not use it again.
+    // SAFETY: close takes an integer; the caller does not use the descriptor again.
     unsafe {
         libc::close(fd);
     }
 }
 
-/// Sleeps until one byte was read, or there is none.
+/// Blocks until it has read one byte, or the input has ended.
 pub fn read_byte(fd: RawFd) {
     let mut byte = 0u8;
     // SAFETY: the pointer is that of a live byte.
@@ -181,31 +197,29 @@ pub fn read_byte(fd: RawFd) {
     {}
 }
 
-/// This process's number.
 pub fn own_pid() -> i32 {
     // SAFETY: getpid takes nothing and cannot fail.
     unsafe { libc::getpid() }
 }
 
-/// Changes the working directory.
 pub fn chdir(path: &CStr) -> io::Result<()> {
     // SAFETY: path ends in NUL and lives through the call.
     check(unsafe { libc::chdir(path.as_ptr()) }).map(drop)
 }
 
-/// Makes descriptor `to` a copy of `from` that children inherit.
+/// Makes the descriptor `to` a copy of `from` that stays open on exec.
 pub fn dup_to(from: RawFd, to: RawFd) -> io::Result<()> {
-    // SAFETY: dup2 takes two integers; both descriptors are this process's own affair.
+    // SAFETY: dup2 takes two integers; no Rust value owns the descriptor that it may close.
     check(unsafe { libc::dup2(from, to) }).map(drop)
 }
 
-/// Writes all of it, at the descriptor's position.
+/// Writes all bytes at the descriptor's position.
 pub fn write_all(fd: RawFd, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         // SAFETY: the pointer and the length are those of a live slice.
-        let n = unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) };
-        match usize::try_from(n) {
-            Ok(n) => bytes = bytes.get(n..).unwrap_or(&[]),
+        let written = unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) };
+        match usize::try_from(written) {
+            Ok(written) => bytes = bytes.get(written..).unwrap_or(&[]),
             Err(_) if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             Err(_) => return Err(io::Error::last_os_error()),
         }
@@ -213,7 +227,6 @@ pub fn write_all(fd: RawFd, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The address of a socket at `path`.
 fn socket_address(path: &CStr) -> io::Result<libc::sockaddr_un> {
     // SAFETY: an all-zero sockaddr_un is a valid value.
     let mut address: libc::sockaddr_un = unsafe { std::mem::zeroed() };
@@ -222,70 +235,77 @@ fn socket_address(path: &CStr) -> io::Result<libc::sockaddr_un> {
     if name.len() >= address.sun_path.len() {
         return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
     }
-    address.sun_path.iter_mut().zip(name).for_each(|(to, from)| *to = *from as libc::c_char);
+    for (slot, byte) in address.sun_path.iter_mut().zip(name) {
+        *slot = *byte as libc::c_char;
+    }
     Ok(address)
 }
 
-/// Connects with the socket at `path`; programs that this process becomes keep the descriptor.
+/// Connects to the stream socket at `path`. The descriptor stays open on exec.
 pub fn connect(path: &CStr) -> io::Result<RawFd> {
     let address = socket_address(path)?;
-    // SAFETY: the address lives through the call and its size is given; the descriptor is closed once when it is of no use.
+    // SAFETY: the address lives through the call and has the stated size.
     unsafe {
         let fd = check(libc::socket(libc::AF_UNIX, libc::SOCK_STREAM, 0))?;
         let size = size_of::<libc::sockaddr_un>() as libc::socklen_t;
-        let connected = check(libc::connect(fd, (&raw const address).cast(), size));
-        connected.map(|_| fd).inspect_err(|_| close(fd))
+        if let Err(error) = check(libc::connect(fd, (&raw const address).cast(), size)) {
+            close(fd);
+            return Err(error);
+        }
+        Ok(fd)
     }
 }
 
-/// Takes the descriptor that whoever listens at `path` sends at once. Programs that this process becomes do not keep it.
+/// Connects to the socket at `path`, and receives the descriptor that its listener sends at once. The descriptor is
+/// closed on exec.
 pub fn fetch_descriptor(path: &str) -> io::Result<OwnedFd> {
+    /// A control message with one descriptor.
     #[repr(C)]
-    struct Control {
-        head: libc::cmsghdr,
+    struct ControlMessage {
+        header: libc::cmsghdr,
         fd: RawFd,
     }
     let socket = UnixStream::connect(path)?;
-    socket.set_read_timeout(Some(std::time::Duration::from_secs(10)))?;
-    // SAFETY: all-zero values of these types are valid; the pointers and lengths are those of live ones; the descriptor is new.
+    socket.set_read_timeout(Some(Duration::from_secs(10)))?;
+    let mut byte = 0_u8;
+    let mut data = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
+    // SAFETY: all-zero values of these types are valid; the pointers and lengths are those of live values; the
+    // descriptor is new.
     unsafe {
-        let (mut byte, mut control, mut message): (u8, Control, libc::msghdr) = std::mem::zeroed();
-        let mut data = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
-        (message.msg_iov, message.msg_iovlen) = (&raw mut data, 1);
-        (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<Control>() as _);
+        let mut control: ControlMessage = std::mem::zeroed();
+        let mut message: libc::msghdr = std::mem::zeroed();
+        message.msg_iov = &raw mut data;
+        message.msg_iovlen = 1;
+        message.msg_control = (&raw mut control).cast();
+        message.msg_controllen = size_of::<ControlMessage>() as _;
         check(libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) as libc::c_int)?;
-        let has_one = control.head.cmsg_type == libc::SCM_RIGHTS;
-        has_one.then(|| OwnedFd::from_raw_fd(control.fd)).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        if control.header.cmsg_type != libc::SCM_RIGHTS {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(OwnedFd::from_raw_fd(control.fd))
     }
 }
 
 /// Sends one datagram to the socket at `path`. The kernel tells the receiver which process it came from.
 pub fn send_to(path: &CStr, bytes: &[u8]) -> io::Result<()> {
-    /// How long a full queue may hold the sender up, in seconds: process 1 has other work.
-    const WAIT_S: libc::time_t = 10;
     let address = socket_address(path)?;
+    let address_size = size_of_val(&address) as libc::socklen_t;
+    // A full queue must not block process 1 for ever, because it has other work.
+    let timeout = libc::timeval { tv_sec: 10, tv_usec: 0 };
+    let timeout_size = size_of_val(&timeout) as libc::socklen_t;
     // SAFETY: all pointers and lengths are those of live values; the descriptor is closed once.
     unsafe {
         let fd = check(libc::socket(libc::AF_UNIX, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0))?;
-        let wait = libc::timeval { tv_sec: WAIT_S, tv_usec: 0 };
-        let size = |bytes: usize| bytes as libc::socklen_t;
-        libc::setsockopt(
-            fd,
-            libc::SOL_SOCKET,
-            libc::SO_SNDTIMEO,
-            (&raw const wait).cast(),
-            size(std::mem::size_of_val(&wait)),
-        );
-        let to = (&raw const address).cast();
-        let sent = libc::sendto(fd, bytes.as_ptr().cast(), bytes.len(), 0, to, size(std::mem::size_of_val(&address)));
+        libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_SNDTIMEO, (&raw const timeout).cast(), timeout_size);
+        let sent = libc::sendto(fd, bytes.as_ptr().cast(), bytes.len(), 0, (&raw const address).cast(), address_size);
         let result = if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
         libc::close(fd);
         result
     }
 }
 
-/// Lowers or raises a soft limit as far as the hard one allows. One that the kernel refuses stays as it is.
-pub fn soft_limit(resource: u32, soft: u64) {
+/// Sets a soft limit, capped at the hard one. A limit that the kernel refuses stays as it is.
+pub fn set_soft_limit(resource: u32, soft: u64) {
     // SAFETY: limit is a valid place for the result and lives through both calls.
     unsafe {
         let mut limit: libc::rlimit = std::mem::zeroed();
@@ -296,9 +316,9 @@ pub fn soft_limit(resource: u32, soft: u64) {
     }
 }
 
-/// Starts `child` in a process of its own; it gives the exit code for the case that it comes back.
+/// Runs `child` in a new process and returns its pid. If `child` returns, its result is that process's exit code.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
-    // SAFETY: this process has one thread, so the child may go on as usual; it never returns from here.
+    // SAFETY: this process has one thread, so the child may call anything. It never returns from this function.
     unsafe {
         match libc::fork() {
             0 => {
@@ -310,38 +330,38 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
     }
 }
 
-/// In the child: a session of its own, no blocked and no ignored signals.
-pub fn fresh_session() {
-    // The kernel's own call, since glibc's refuses the two signals that it keeps for itself, and somebody above may have
-    // ignored those. All zero is the default action, no flags, an empty mask.
-    let default = [0u64; 4];
+/// Starts a new session in a forked child, with no signal blocked or ignored.
+pub fn start_clean_session() {
+    // This uses the raw system call, because glibc refuses the two signals that it reserves, and an ancestor may have
+    // ignored those. All zeros mean the default action, no flags and an empty mask.
+    let default_action = [0u64; 4];
     let set_size = 8;
-    // SAFETY: setsid takes nothing; rt_sigaction reads the 32 bytes of `default`; the empty set lives through
+    // SAFETY: setsid takes nothing; rt_sigaction reads the 32 bytes of `default_action`; the empty set lives through
     // sigprocmask.
     unsafe {
         libc::setsid();
         for number in 1..=64 {
-            libc::syscall(libc::SYS_rt_sigaction, number, default.as_ptr(), ptr::null_mut::<u64>(), set_size);
+            libc::syscall(libc::SYS_rt_sigaction, number, default_action.as_ptr(), ptr::null_mut::<u64>(), set_size);
         }
-        let mut none = std::mem::zeroed();
-        libc::sigemptyset(&mut none);
-        libc::sigprocmask(libc::SIG_SETMASK, &none, ptr::null_mut());
+        let mut no_signals = std::mem::zeroed();
+        libc::sigemptyset(&mut no_signals);
+        libc::sigprocmask(libc::SIG_SETMASK, &no_signals, ptr::null_mut());
     }
 }
 
-/// User and group of this process.
+/// Returns this process's effective uid and gid.
 pub fn own_ids() -> (u32, u32) {
     // SAFETY: these take nothing and always succeed.
     unsafe { (libc::geteuid(), libc::getegid()) }
 }
 
-/// Goes on in a new user namespace, in which nobody has a number yet.
-pub fn leave_user_namespace() -> io::Result<()> {
+/// Moves this process into a new user namespace, in which no id is mapped yet.
+pub fn enter_new_user_namespace() -> io::Result<()> {
     // SAFETY: it takes an integer; this process has one thread.
-    if unsafe { libc::unshare(libc::CLONE_NEWUSER) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    check(unsafe { libc::unshare(libc::CLONE_NEWUSER) }).map(drop)
 }
 
-/// Becomes another program, the first of `argv`; comes back only with the reason why not.
+/// Executes the program at `argv[0]`. Returns only if that fails.
 pub fn exec(argv: &[CString], env: &[CString]) -> io::Error {
     match argv.first() {
         Some(program) => exec_at(program, argv, env),
@@ -349,12 +369,10 @@ pub fn exec(argv: &[CString], env: &[CString]) -> io::Error {
     }
 }
 
-/// Becomes the program at `path`; comes back only with the reason why not.
+/// Executes the program at `path`. Returns only if that fails.
 pub fn exec_at(path: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
-    let pointers = |list: &[CString]| -> Vec<*const libc::c_char> {
-        list.iter().map(|s| s.as_ptr()).chain([ptr::null()]).collect()
-    };
-    let (argv, env) = (pointers(argv), pointers(env));
+    let argv = null_terminated(argv);
+    let env = null_terminated(env);
     // SAFETY: path ends in NUL, both arrays end in a null pointer, and the strings they point to outlive the call.
     unsafe {
         libc::execve(path.as_ptr(), argv.as_ptr(), env.as_ptr());
@@ -362,7 +380,11 @@ pub fn exec_at(path: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
     io::Error::last_os_error()
 }
 
-/// The number of the signal that carries orders.
+fn null_terminated(strings: &[CString]) -> Vec<*const libc::c_char> {
+    strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
+}
+
+/// Returns the number of the signal that carries orders.
 pub fn order_signal() -> i32 {
     libc::SIGRTMIN() + gpun_init::Order::RT_OFFSET
 }

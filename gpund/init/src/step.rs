@@ -1,193 +1,217 @@
-//! Tasks of steps: started by order, each in a session of its own, and told of through a datagram socket. The kernel tells
-//! who sends there, so the job's own processes cannot speak for process 1.
+//! Starts the tasks of steps, each in a session of its own, and reports on them.
 //!
-//! A message says what became of a task: `start N PID` once it was forked, `open N`, by the task itself, when its streams are
-//! open and it waits for its byte, `exit N CODE SIGNAL RSS_KIB USER_US SYSTEM_US` at its end.
+//! Reports go to a datagram socket. The kernel tells the receiver who sent each one, so the job's own processes cannot
+//! speak for process 1.
+//!
+//! | report | sender | sent when |
+//! | --- | --- | --- |
+//! | `start N PID` | process 1 | task N has been forked |
+//! | `open N` | the task | its streams are open, and it waits for the byte that lets it start |
+//! | `exit N CODE SIGNAL RSS_KIB USER_US SYSTEM_US` | process 1 | it has ended, or could not be forked |
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::OwnedFd;
 
 use gpun_init::{Order, RUN_DIR, STEP_TASKS, Task};
+use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
 
-use crate::raw::{self, Used};
-use crate::{c_string, complain, enter, exec_problem, interpreter, signal_group, temporary_folder};
+use crate::child::{self, ExecArguments, c_string, exit_code, report_error};
+use crate::raw::{self, ResourceUsage};
 
-/// Tasks that run.
+/// The running tasks of all steps.
 #[derive(Default)]
-pub struct Steps {
-    live: Vec<Live>,
-    /// All processes of the job have had SIGTERM.
-    is_ending: bool,
-    /// See [`Order::AwaitAll`].
-    pub awaits_all: bool,
+pub struct StepTasks {
+    running: Vec<RunningTask>,
 }
 
-struct Live {
+struct RunningTask {
     pid: i32,
+    /// Identifies the step and the task, see [`STEP_TASKS`].
     number: u32,
-    status: CString,
-    /// It was told to end. A second SIGTERM could interrupt it while it saves its work.
-    is_ending: bool,
-    /// The node's side of its terminal: CRIU saves a terminal only if both sides are in the job.
+    status_socket: CString,
+    /// True once the task has been told to end. A second SIGTERM could interrupt it while it saves its work.
+    is_terminated: bool,
+    /// The master side of the task's terminal. It is held because CRIU saves a terminal only if both sides are in the
+    /// job.
     _terminal: Option<OwnedFd>,
 }
 
-impl Steps {
-    /// Starts the task of that number. Where its file can't be used there is nobody to tell: who wrote it waits no longer than
-    /// its own time.
+impl StepTasks {
+    /// Starts the task with this number. An unusable task file cannot be reported, because the file names the socket.
+    /// Its writer then times out.
     pub fn start(&mut self, number: u32) {
         let Ok(bytes) = std::fs::read(format!("{RUN_DIR}/steps/{number}")) else { return };
         let Ok(task) = Task::decode(&bytes) else { return };
-        let Ok(status) = c_string(&task.status) else { return };
-        let offered = (!task.terminal.is_empty()).then(|| format!("{RUN_DIR}/steps/{number}.tty"));
-        let _terminal = offered.and_then(|path| raw::fetch_descriptor(&path).ok());
-        match raw::fork(|| become_task(&task, number, &status)) {
+        let Ok(status_socket) = c_string(&task.status) else { return };
+        let terminal = if task.terminal.is_empty() {
+            None
+        } else {
+            raw::fetch_descriptor(&format!("{RUN_DIR}/steps/{number}.tty")).ok()
+        };
+        match raw::fork(|| exec_task(&task, number, &status_socket)) {
             Ok(pid) => {
-                say(&status, &format!("start {number} {pid}"));
-                self.live.push(Live { pid, number, status, is_ending: false, _terminal });
+                send_report(&status_socket, &format!("start {number} {pid}"));
+                self.running.push(RunningTask {
+                    pid,
+                    number,
+                    status_socket,
+                    is_terminated: false,
+                    _terminal: terminal,
+                });
             }
-            Err(error) => say(&status, &format!("exit {number} {} 0 0 0 0", error.raw_os_error().unwrap_or(1))),
+            Err(error) => send_report(&status_socket, &format!("exit {number} {} 0 0 0 0", exit_code(&error))),
         }
     }
 
-    /// Signals the tasks of one step, or of all: a task leads a process group of its own.
+    /// Signals the process group of each task of one step, or of all steps with `None`. `signal` may be
+    /// [`Order::TERMINATE`].
     pub fn signal(&mut self, step: Option<u32>, signal: u8) {
-        for task in self.live.iter_mut().filter(|task| step.is_none_or(|step| task.number / STEP_TASKS == step)) {
+        for task in &mut self.running {
+            if step.is_some_and(|step| task.number / STEP_TASKS != step) {
+                continue;
+            }
             if signal != Order::TERMINATE {
-                signal_group(task.pid, signal);
-            } else if !std::mem::replace(&mut task.is_ending, true) {
-                [libc::SIGCONT, libc::SIGTERM].iter().for_each(|signal| signal_group(task.pid, *signal as u8));
+                raw::kill_group(task.pid, signal);
+            } else if !task.is_terminated {
+                task.is_terminated = true;
+                raw::kill_group(task.pid, libc::SIGCONT as u8);
+                raw::kill_group(task.pid, libc::SIGTERM as u8);
             }
         }
     }
 
-    /// Notes that all processes of the job have had SIGTERM.
-    pub fn note_ending(&mut self) {
-        self.is_ending = true;
-        self.live.iter_mut().for_each(|task| task.is_ending = true);
+    /// Records that every running task has been sent SIGTERM.
+    pub fn mark_all_terminated(&mut self) {
+        for task in &mut self.running {
+            task.is_terminated = true;
+        }
     }
 
-    /// See [`Steps::note_ending`].
-    pub fn is_ending(&self) -> bool {
-        self.is_ending
+    pub fn any_running(&self) -> bool {
+        !self.running.is_empty()
     }
 
-    /// True while a task runs.
-    pub fn run(&self) -> bool {
-        !self.live.is_empty()
-    }
-
-    /// A child ended; if it was a task, that is told.
-    pub fn ended(&mut self, pid: i32, status: i32, used: Used) {
-        let Some(at) = self.live.iter().position(|live| live.pid == pid) else { return };
-        let live = self.live.swap_remove(at);
+    /// Reports the exit of a reaped child, if it was a task.
+    pub fn report_exit(&mut self, pid: i32, status: i32, usage: ResourceUsage) {
+        let Some(index) = self.running.iter().position(|task| task.pid == pid) else { return };
+        let task = self.running.swap_remove(index);
         let (code, signal) = raw::split_status(status);
-        let Used { max_rss_kib, user_us, system_us } = used;
-        say(&live.status, &format!("exit {} {code} {signal} {max_rss_kib} {user_us} {system_us}", live.number));
+        let ResourceUsage { max_rss_kib, user_us, system_us } = usage;
+        let report = format!("exit {} {code} {signal} {max_rss_kib} {user_us} {system_us}", task.number);
+        send_report(&task.status_socket, &report);
     }
 }
 
-fn say(status: &CString, message: &str) {
-    // Whoever listened may be gone, and the step with it.
-    let _ = raw::send_to(status, message.as_bytes());
+fn send_report(status_socket: &CStr, report: &str) {
+    // The listener may have exited, and its step with it.
+    let _ = raw::send_to(status_socket, report.as_bytes());
 }
 
-/// In the child. Comes back, with the exit code, only when the program cannot be executed.
-fn become_task(task: &Task, number: u32, status: &CString) -> i32 {
-    raw::fresh_session();
+/// Executes a task in a forked child. Returns only if that fails, with the child's exit code.
+fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
+    raw::start_clean_session();
     raw::umask(task.umask);
-    let opened = if task.terminal.is_empty() { pipes(task) } else { terminal(&task.terminal) };
-    if let Err(error) = opened {
-        return error.raw_os_error().unwrap_or(1);
+    let attached = if task.terminal.is_empty() { attach_pipes(task) } else { attach_terminal(&task.terminal) };
+    if let Err(error) = attached {
+        return exit_code(&error);
     }
-    if let Some(problem) = enter(&task.work_dir) {
-        complain(2, task, &problem);
+    if let Some(problem) = child::enter_work_dir(&task.work_dir) {
+        report_error(STDERR_FILENO, task, &problem);
     }
-    let mut env = task.env.clone();
-    for problem in temporary_folder(&mut env) {
-        complain(2, task, &problem);
-    }
-    env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
+    let mut env = child::prepare_environment(task);
     if !task.pmi.is_empty() {
         match c_string(&task.pmi).and_then(|path| raw::connect(&path)) {
             Ok(fd) => env.push(format!("PMI_FD={fd}").into_bytes()),
-            Err(error) => complain(2, task, &format!("the node's MPI server can't be reached: {error}")),
+            Err(error) => report_error(STDERR_FILENO, task, &format!("cannot reach the node's MPI server: {error}")),
         }
     }
-    let strings = |list: &[Vec<u8>]| list.iter().map(|s| c_string(s)).collect::<io::Result<Vec<_>>>();
-    let (Ok(argv), Ok(variables)) = (strings(&task.argv), strings(&env)) else {
-        complain(2, task, "execve(): an argument or a variable holds a NUL byte");
-        return libc::EINVAL;
-    };
-    say(status, &format!("open {number}"));
-    if let Ok(go) = c_string(&task.go).and_then(|path| raw::open(&path, libc::O_RDONLY, 0)) {
-        raw::read_byte(go);
+    let Some(arguments) = child::exec_arguments(task, &env) else { return libc::EINVAL };
+
+    send_report(status_socket, &format!("open {number}"));
+    if let Ok(start_pipe) = c_string(&task.go).and_then(|path| raw::open(&path, libc::O_RDONLY, 0)) {
+        raw::read_byte(start_pipe);
     }
-    for &(resource, soft) in &task.rlimits {
-        raw::soft_limit(resource, soft);
-    }
+
+    child::apply_limits(task);
     if task.is_root
-        && let Err(error) = become_own_root()
+        && let Err(error) = become_namespace_root()
     {
-        complain(2, task, &format!("the task can't be root in a user namespace: {error}"));
-        return error.raw_os_error().unwrap_or(1);
+        report_error(STDERR_FILENO, task, &format!("cannot make the task root of a user namespace: {error}"));
+        return exit_code(&error);
     }
-    let mut problem = None;
-    for path in candidates(&task.argv[0], &env) {
-        let Ok(path) = c_string(&path) else { continue };
-        let error = raw::exec_at(&path, &argv, &variables);
-        // A file that may not be executed, or whose interpreter is missing, is more worth telling of than all the folders that lack it.
-        let is_there = error.raw_os_error() != Some(libc::ENOENT) || interpreter(path.as_bytes()).is_some();
-        if problem.is_none() || is_there {
-            problem = Some((path, error, is_there));
-        }
-    }
-    let (path, error, found) =
-        problem.unwrap_or_else(|| (c"".into(), io::Error::from_raw_os_error(libc::ENOENT), false));
-    let named = if found { path.as_bytes() } else { &task.argv[0] };
-    complain(2, task, &exec_problem(named, &error));
-    error.raw_os_error().unwrap_or(1)
+    let failure = exec_from_path(&task.argv[0], &env, &arguments);
+    report_error(STDERR_FILENO, task, &child::describe_exec_error(&failure.program, &failure.error));
+    exit_code(&failure.error)
 }
 
-/// Root in a user namespace of its own, as `unshare --map-root-user` makes it: the same user to everybody else.
-fn become_own_root() -> io::Result<()> {
+struct ExecFailure {
+    /// The path of the file that could not be executed, or the program's name if no file was found.
+    program: Vec<u8>,
+    error: io::Error,
+}
+
+/// Tries to execute each file that `program` may mean. Returns only if all attempts fail.
+fn exec_from_path(program: &[u8], env: &[Vec<u8>], arguments: &ExecArguments) -> ExecFailure {
+    let mut failure = ExecFailure { program: program.to_vec(), error: io::Error::from_raw_os_error(libc::ENOENT) };
+    for path in candidate_paths(program, env) {
+        let Ok(c_path) = c_string(&path) else { continue };
+        let error = raw::exec_at(&c_path, &arguments.argv, &arguments.env);
+        // A file that may not be executed, or whose interpreter is missing, says more than the folders that lack it.
+        let file_exists = error.raw_os_error() != Some(libc::ENOENT) || child::read_interpreter(&path).is_some();
+        if file_exists {
+            failure = ExecFailure { program: path, error };
+        }
+    }
+    failure
+}
+
+/// Returns the paths at which to look for a program. A name without a slash is searched in `PATH`.
+fn candidate_paths(program: &[u8], env: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    if program.contains(&b'/') {
+        return vec![program.to_vec()];
+    }
+    let search_path = env.iter().rev().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or(b"/usr/bin:/bin");
+    let mut paths = Vec::new();
+    for folder in search_path.split(|&byte| byte == b':') {
+        let folder = if folder.is_empty() { b"." } else { folder };
+        paths.push([folder, b"/", program].concat());
+    }
+    paths
+}
+
+/// Makes this process root of a new user namespace, like `unshare --map-root-user`. It stays the same user to everybody
+/// else.
+fn become_namespace_root() -> io::Result<()> {
     let (uid, gid) = raw::own_ids();
-    raw::leave_user_namespace()?;
-    // What process 1 keeps to itself would keep this one from saying who it is. It becomes the user's program in a moment.
-    raw::set_open(true);
-    // Else the kernel lets nobody map a group.
+    raw::enter_new_user_namespace()?;
+    // Like process 1, this process is not dumpable, and so could not write its own maps. It has nothing to protect,
+    // because it is about to become the user's program.
+    raw::set_dumpable(true);
+    // The kernel allows a map of groups only after this.
     std::fs::write("/proc/self/setgroups", "deny")?;
     std::fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
     std::fs::write("/proc/self/gid_map", format!("0 {gid} 1"))
 }
 
-/// A name without a slash is looked for along `PATH`.
-fn candidates(program: &[u8], env: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    if program.contains(&b'/') {
-        return vec![program.to_vec()];
-    }
-    let path = env.iter().rev().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or(b"/usr/bin:/bin");
-    path.split(|&b| b == b':')
-        .map(|folder| {
-            let folder = if folder.is_empty() { b"." } else { folder };
-            [folder, b"/", program].concat()
-        })
-        .collect()
-}
-
-fn pipes(task: &Task) -> io::Result<()> {
-    for (fd, path, flags) in
-        [(0, &task.stdin, libc::O_RDONLY), (1, &task.stdout, libc::O_WRONLY), (2, &task.stderr, libc::O_WRONLY)]
-    {
-        let from = raw::open(&c_string(path)?, flags, 0)?;
-        raw::dup_to(from, fd)?;
+fn attach_pipes(task: &Task) -> io::Result<()> {
+    let streams = [
+        (STDIN_FILENO, &task.stdin, libc::O_RDONLY),
+        (STDOUT_FILENO, &task.stdout, libc::O_WRONLY),
+        (STDERR_FILENO, &task.stderr, libc::O_WRONLY),
+    ];
+    for (fd, path, flags) in streams {
+        let pipe = raw::open(&c_string(path)?, flags, 0)?;
+        raw::dup_to(pipe, fd)?;
     }
     Ok(())
 }
 
-fn terminal(path: &[u8]) -> io::Result<()> {
-    let from = raw::open(&c_string(path)?, libc::O_RDWR, 0)?;
-    raw::take_terminal(from)?;
-    (0..3).try_for_each(|fd| raw::dup_to(from, fd))
+fn attach_terminal(path: &[u8]) -> io::Result<()> {
+    let terminal = raw::open(&c_string(path)?, libc::O_RDWR, 0)?;
+    raw::set_controlling_terminal(terminal)?;
+    for fd in [STDIN_FILENO, STDOUT_FILENO, STDERR_FILENO] {
+        raw::dup_to(terminal, fd)?;
+    }
+    Ok(())
 }

@@ -1,103 +1,106 @@
-//! What process 1 has to do.
+//! The task file, which tells process 1 how to start the batch script or one task of a step.
 
-/// The batch script and its surroundings. All paths are as seen inside the container.
+/// A program to start, with its surroundings. All paths are those inside the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Task {
-    /// How messages to the user begin.
+    /// The prefix of error messages for the user, such as `slurmstepd`.
     pub signature: Vec<u8>,
-    /// What is executed: argv, its first the program's path.
+    /// The program, followed by its arguments.
     pub argv: Vec<Vec<u8>>,
-    /// The whole environment, `NAME=value`.
+    /// The complete environment, as `NAME=value`.
     pub env: Vec<Vec<u8>>,
-    /// Where it starts.
     pub work_dir: Vec<u8>,
-    /// Standard input.
     pub stdin: Vec<u8>,
-    /// Standard output.
     pub stdout: Vec<u8>,
-    /// Standard error; equal to `stdout`: the same descriptor.
+    /// If this equals `stdout`, the script gets one open file for both.
     pub stderr: Vec<u8>,
-    /// Output files grow instead of being emptied.
+    /// Appends to the output files instead of truncating them.
     pub append: bool,
-    /// File mode creation mask.
     pub umask: u32,
-    /// `(resource number, soft limit)`.
+    /// Pairs of a resource's number and its soft limit.
     pub rlimits: Vec<(u32, u64)>,
-    /// There is no script: the container is held until it is ended, and steps are started in it.
+    /// There is no script. The container waits for steps until it is told to end.
     pub hold: bool,
-    /// How long tasks of steps may take to end after the script, in seconds.
+    /// The seconds that the tasks of steps may take to end after the script.
     pub kill_wait_s: u32,
-    /// The task of a step: a datagram socket for what becomes of it.
+    /// For a step's task: the datagram socket to which its start and its exit are reported.
     pub status: Vec<u8>,
-    /// The task of a step: a pipe from which it reads one byte before it begins.
+    /// For a step's task: a pipe from which it reads one byte before it starts.
     pub go: Vec<u8>,
-    /// The task of a step: its three streams are this terminal.
+    /// For a step's task: a terminal that replaces all three streams. Empty if it has none.
     pub terminal: Vec<u8>,
-    /// The task of an MPI program: the socket through which its library speaks with the node.
+    /// For an MPI task: the socket through which its library talks to the node. Otherwise empty.
     pub pmi: Vec<u8>,
-    /// The task of a step: it is root to itself.
+    /// For a step's task: it runs as root of a user namespace of its own.
     pub is_root: bool,
 }
 
-/// The task file is damaged at that byte.
+/// The task file is damaged at this offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadTask(pub usize);
 
 const MAGIC: &[u8] = b"gpun-task 1\n";
 
+fn put_field(out: &mut Vec<u8>, tag: u8, value: &[u8]) {
+    out.push(tag);
+    out.extend_from_slice(&(value.len() as u32).to_le_bytes());
+    out.extend_from_slice(value);
+}
+
 impl Task {
-    /// As bytes: the magic line, then fields of one tag byte, a 32-bit little-endian length, and the value.
+    /// Encodes the task as the magic line followed by fields. A field is a tag byte, a 32-bit little-endian length and
+    /// the value.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        let mut put = |tag: u8, value: &[u8]| {
-            out.push(tag);
-            out.extend_from_slice(&(value.len() as u32).to_le_bytes());
-            out.extend_from_slice(value);
-        };
-        put(b'n', &self.signature);
-        self.argv.iter().for_each(|a| put(b'a', a));
-        self.env.iter().for_each(|e| put(b'e', e));
-        put(b'w', &self.work_dir);
-        put(b'0', &self.stdin);
-        put(b'1', &self.stdout);
-        put(b'2', &self.stderr);
-        put(b'+', &[u8::from(self.append)]);
-        put(b'u', &self.umask.to_le_bytes());
-        put(b'k', &self.kill_wait_s.to_le_bytes());
+        put_field(&mut out, b'n', &self.signature);
+        for argument in &self.argv {
+            put_field(&mut out, b'a', argument);
+        }
+        for variable in &self.env {
+            put_field(&mut out, b'e', variable);
+        }
+        put_field(&mut out, b'w', &self.work_dir);
+        put_field(&mut out, b'0', &self.stdin);
+        put_field(&mut out, b'1', &self.stdout);
+        put_field(&mut out, b'2', &self.stderr);
+        put_field(&mut out, b'+', &[u8::from(self.append)]);
+        put_field(&mut out, b'u', &self.umask.to_le_bytes());
+        put_field(&mut out, b'k', &self.kill_wait_s.to_le_bytes());
         for (tag, value) in [(b's', &self.status), (b'g', &self.go), (b't', &self.terminal), (b'p', &self.pmi)] {
             if !value.is_empty() {
-                put(tag, value);
+                put_field(&mut out, tag, value);
             }
         }
         if self.hold {
-            put(b'h', &[1]);
+            put_field(&mut out, b'h', &[1]);
         }
         if self.is_root {
-            put(b'r', &[1]);
+            put_field(&mut out, b'r', &[1]);
         }
         for (resource, soft) in &self.rlimits {
             let mut value = resource.to_le_bytes().to_vec();
             value.extend_from_slice(&soft.to_le_bytes());
-            put(b'l', &value);
+            put_field(&mut out, b'l', &value);
         }
         out
     }
 
-    /// Reads what [`Task::encode`] wrote. Unknown tags are skipped.
+    /// Decodes the output of [`Task::encode`]. Unknown tags are skipped. `argv` may be empty only if `hold` is set.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadTask> {
         let mut rest = bytes.strip_prefix(MAGIC).ok_or(BadTask(0))?;
         let mut task = Self::default();
         while let Some((&tag, after)) = rest.split_first() {
-            let here = BadTask(bytes.len() - rest.len());
-            let (len, after) = after.split_first_chunk::<4>().ok_or(here)?;
-            let (value, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or(here)?;
-            task.set(tag, value).ok_or(here)?;
+            let damaged = BadTask(bytes.len() - rest.len());
+            let (length, after) = after.split_first_chunk::<4>().ok_or(damaged)?;
+            let (value, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(damaged)?;
+            task.set_field(tag, value).ok_or(damaged)?;
             rest = after;
         }
         if task.argv.is_empty() && !task.hold { Err(BadTask(bytes.len())) } else { Ok(task) }
     }
 
-    fn set(&mut self, tag: u8, value: &[u8]) -> Option<()> {
+    /// Returns `None` if the value has the wrong length for its tag.
+    fn set_field(&mut self, tag: u8, value: &[u8]) -> Option<()> {
         match tag {
             b'n' => self.signature = value.to_vec(),
             b'a' => self.argv.push(value.to_vec()),

@@ -1,0 +1,123 @@
+//! The preparations between fork and exec that the script and the tasks of steps have in common, and their error
+//! messages.
+
+use std::ffi::{CString, OsStr};
+use std::io;
+use std::os::fd::RawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use gpun_init::Task;
+use libc::STDERR_FILENO;
+
+use crate::raw;
+
+/// Changes to the working directory. If that fails, changes to `/tmp` as Slurm does, and returns a message for the
+/// user.
+pub fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
+    let Err(error) = c_string(work_dir).and_then(|dir| raw::chdir(&dir)) else { return None };
+    if raw::chdir(c"/tmp").is_err() {
+        let _ = raw::chdir(c"/");
+    }
+    let dir = String::from_utf8_lossy(work_dir);
+    Some(format!("couldn't chdir to `{dir}': {}: going to /tmp instead", describe(&error)))
+}
+
+/// Returns the task's environment with `SLURM_TASK_PID` added.
+///
+/// Makes the folder that `TMPDIR` names if it is missing, as Slurm does. If that fails, tells the user and sets
+/// `TMPDIR` to `/tmp`.
+pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
+    const TMPDIR: &[u8] = b"TMPDIR=";
+    let mut env = task.env.clone();
+    if let Some(entry) = env.iter_mut().find(|entry| entry.starts_with(TMPDIR))
+        && let Err(problem) = ensure_temporary_folder(&entry[TMPDIR.len()..])
+    {
+        *entry = b"TMPDIR=/tmp".to_vec();
+        report_error(STDERR_FILENO, task, &problem);
+        report_error(STDERR_FILENO, task, "Setting TMPDIR to /tmp");
+    }
+    env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
+    env
+}
+
+fn ensure_temporary_folder(folder: &[u8]) -> Result<(), String> {
+    let Err(error) = c_string(folder).and_then(|path| raw::mkdir(&path, 0o700)) else { return Ok(()) };
+    let name = String::from_utf8_lossy(folder);
+    if error.raw_os_error() != Some(libc::EEXIST) {
+        return Err(format!("Unable to create TMPDIR [{name}]: {}", describe(&error)));
+    }
+    if !Path::new(OsStr::from_bytes(folder)).is_dir() {
+        return Err(format!("TMPDIR [{name}] is not a directory"));
+    }
+    Ok(())
+}
+
+/// The arguments and the environment in the form that `execve` takes.
+pub struct ExecArguments {
+    pub argv: Vec<CString>,
+    pub env: Vec<CString>,
+}
+
+/// Converts the task's arguments and `env`. If one contains a NUL, tells the user and returns `None`.
+pub fn exec_arguments(task: &Task, env: &[Vec<u8>]) -> Option<ExecArguments> {
+    if let Ok(argv) = c_strings(&task.argv)
+        && let Ok(env) = c_strings(env)
+    {
+        return Some(ExecArguments { argv, env });
+    }
+    report_error(STDERR_FILENO, task, "execve(): an argument or a variable holds a NUL byte");
+    None
+}
+
+/// Sets the task's soft limits. Call it late, because a low `NOFILE` or `AS` would break the other preparations.
+pub fn apply_limits(task: &Task) {
+    for &(resource, soft) in &task.rlimits {
+        raw::set_soft_limit(resource, soft);
+    }
+}
+
+/// Returns the message for a failed `execve`. The kernel also reports `ENOENT` for a script whose interpreter is
+/// missing, and then the message names the interpreter.
+pub fn describe_exec_error(program: &[u8], error: &io::Error) -> String {
+    if error.raw_os_error() == Some(libc::ENOENT)
+        && let Some(interpreter) = read_interpreter(program)
+    {
+        return format!("execve(): bad interpreter({interpreter}): {}", describe(error));
+    }
+    format!("execve(): {}: {}", String::from_utf8_lossy(program), describe(error))
+}
+
+/// Returns the program in a script's `#!` line, or `None` if the file is missing or is not a script.
+pub fn read_interpreter(program: &[u8]) -> Option<String> {
+    let script = std::fs::read(OsStr::from_bytes(program)).ok()?;
+    let line = script.strip_prefix(b"#!")?.split(|&byte| byte == b'\n').next()?;
+    let interpreter = line.split(|&byte| byte == b' ' || byte == b'\t').find(|word| !word.is_empty())?;
+    Some(String::from_utf8_lossy(interpreter).into_owned())
+}
+
+/// Returns the exit code of a child that could not start its program, which is the error's number.
+pub fn exit_code(error: &io::Error) -> i32 {
+    error.raw_os_error().unwrap_or(1)
+}
+
+/// Writes an error line for the user to `fd`, in Slurm's format.
+pub fn report_error(fd: RawFd, task: &Task, message: &str) {
+    let signature = String::from_utf8_lossy(&task.signature);
+    let _ = raw::write_all(fd, format!("{signature}: error: {message}\n").as_bytes());
+}
+
+/// Returns the system's text for an error, without Rust's `(os error N)`.
+pub fn describe(error: &io::Error) -> String {
+    let full = error.to_string();
+    full.split(" (os error").next().unwrap_or_default().to_owned()
+}
+
+/// Fails with `EINVAL` if the bytes contain a NUL.
+pub fn c_string(bytes: &[u8]) -> io::Result<CString> {
+    CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
+}
+
+fn c_strings(list: &[Vec<u8>]) -> io::Result<Vec<CString>> {
+    list.iter().map(|bytes| c_string(bytes)).collect()
+}
