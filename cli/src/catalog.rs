@@ -1,13 +1,13 @@
-//! All commands of this program, for dispatch, help, links, completion and the manual.
+//! The list of this program's commands, from which dispatch, help, links, completion and the manual are derived.
 
 use gpun_compat::option::Flag;
 
-/// One of Slurm's commands.
+/// A command that imitates the Slurm command with the same name.
 pub struct SlurmCommand {
     pub name: &'static str,
-    /// Its option table.
+    /// Returns the command's option table.
     pub flags: fn() -> Vec<&'static Flag>,
-    /// Takes the arguments behind the name, and returns the exit status.
+    /// Runs the command with the arguments that follow its name, and returns the exit status.
     pub run: fn(&[String]) -> u8,
 }
 
@@ -23,22 +23,30 @@ impl Catalog {
         self.slurm.iter().map(|command| command.name).collect()
     }
 
-    /// The options of a Slurm command; `None` if there is no such command.
+    /// Returns the options of a Slurm command, or `None` if there is no such command.
     pub fn flags(&self, name: &str) -> Option<Vec<&'static Flag>> {
         self.slurm.iter().find(|command| command.name == name).map(|command| (command.flags)())
     }
 }
 
-const EXAMPLES: &str = "Examples:";
+const EXAMPLES_HEADING: &str = "Examples:";
 
-/// The end of a command's help: command lines, each below a comment that says what it is for.
+/// Formats the examples at the end of a command's help. Each row is a command line and its purpose, which is printed
+/// above it as a comment.
 pub fn examples(rows: &[(&str, &str)]) -> String {
-    rows.iter().fold(EXAMPLES.to_owned(), |text, (line, what)| format!("{text}\n  # {what}\n  {line}"))
+    let mut text = EXAMPLES_HEADING.to_owned();
+    for (line, purpose) in rows {
+        text.push_str(&format!("\n  # {purpose}\n  {line}"));
+    }
+    text
 }
 
-/// The rows that were given to [`examples`].
+/// Recovers from a command's help the rows that were passed to [`examples`].
 pub fn examples_of(command: &clap::Command) -> Vec<(String, String)> {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let rows = text.strip_prefix(EXAMPLES).unwrap_or_default().split("\n  # ").filter_map(|row| row.split_once("\n  "));
-    rows.map(|(what, line)| (line.to_owned(), what.to_owned())).collect()
+    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let Some(body) = help.strip_prefix(EXAMPLES_HEADING) else { return Vec::new() };
+    body.split("\n  # ")
+        .filter_map(|example| example.split_once("\n  "))
+        .map(|(purpose, line)| (line.to_owned(), purpose.to_owned()))
+        .collect()
 }

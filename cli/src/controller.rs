@@ -1,4 +1,4 @@
-//! Calls to the controller, and what is said when one fails.
+//! Calls the controller and decodes its replies, and words the messages for calls that fail.
 
 use std::{
     io,
@@ -10,64 +10,58 @@ use std::{
 
 use gpun_proto::{
     core::{
+        accounting::book::BookView,
         authz::ASK_ELSEWHERE,
         command::{Act, JobRef},
         history::Record,
         outcome::Outcome,
         priority::Weights,
-        view::{JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
+        view::{ClusterView, JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
     },
     decode, encode, pb,
     quick::{CallError, Code, Quick},
     step::AWAY,
 };
 
-use crate::cluster;
+use crate::{cluster, out};
 
 #[doc(hidden)]
 pub use crate::former::controller::*;
 
 /// How long a query waits for a controller that is being restarted.
 pub const QUERY_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Longest wait for an answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What Slurm says when nobody answers.
+/// Slurm's message for a controller that does not answer.
 pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
 
-/// Connects to the controller of the cluster that is meant.
-///
-/// # Errors
-/// Nobody answers within a few seconds.
+/// Connects to the controller of [`cluster::dir`]. Waits a few seconds for one that is restarting.
 pub fn connect() -> Result<Quick, CallError> {
-    // In a job that is being saved: a connection out of it could not be.
+    // This process may run in a job that is being saved, and a connection out of the job would prevent that.
     while Path::new(AWAY).exists() {
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_INTERVAL);
     }
-    let quick = connect_to(&cluster::dir(), QUERY_PATIENCE)?;
-    quick.set_timeout(Some(ANSWER_WAIT))?;
-    Ok(quick)
+    let client = connect_to(&cluster::dir(), QUERY_PATIENCE)?;
+    client.set_timeout(Some(REPLY_TIMEOUT))?;
+    Ok(client)
 }
 
-/// Connects to the controller of the cluster in `dir`; while the folder is there, tries again for some time.
-///
-/// # Errors
-/// Nobody answers in that time.
-pub fn connect_to(dir: &Path, patience: Duration) -> Result<Quick, CallError> {
+/// Connects to the controller of the cluster in `dir`. Retries for `timeout`, unless `dir` does not exist.
+pub fn connect_to(dir: &Path, timeout: Duration) -> Result<Quick, CallError> {
     let socket = cluster::socket(dir);
     let started = Instant::now();
     loop {
         match Quick::connect(&socket) {
-            Err(error) if may_come(&error) && started.elapsed() < patience && dir.exists() => thread::sleep(PAUSE),
+            Err(error) if may_be_restarting(&error) && started.elapsed() < timeout && dir.exists() => {
+                thread::sleep(RETRY_INTERVAL)
+            }
             result => return result,
         }
     }
 }
 
-/// True where the controller may only be restarting.
-fn may_come(error: &CallError) -> bool {
+fn may_be_restarting(error: &CallError) -> bool {
     match error {
         CallError::Connect { source, .. } => {
             matches!(source.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
@@ -76,7 +70,7 @@ fn may_come(error: &CallError) -> bool {
     }
 }
 
-/// A failed call in Slurm's words where it has some, else in the controller's.
+/// Returns Slurm's message for a failed call if Slurm has one, and the controller's otherwise.
 pub fn words(error: &CallError) -> String {
     match error {
         CallError::Connect { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
@@ -96,221 +90,204 @@ pub fn words(error: &CallError) -> String {
     }
 }
 
-/// What to do about a failed call, for a person on a terminal.
+/// Tells a user at a terminal what to do about a controller that does not answer.
 pub fn hint(error: &CallError) {
-    if let CallError::Connect { .. } | CallError::Io(_) = error {
-        let dir = cluster::dir();
-        let state = dir.join("state");
-        // Also for scripts: nothing else says it, since the controller's log may be on the same disk.
-        if is_read_only(&state) {
-            return crate::out::complain(&format!(
-                "hint: the controller cannot run, because the disk of {} is read-only: see `dmesg`, repair it, then `gpun up`",
-                state.display()
-            ));
-        }
-        crate::out::hint(&format!(
-            "no controller answers for {}: start one with `gpun up --dir {}`, or name another cluster with GPUN_DIR",
-            dir.display(),
-            dir.display()
-        ));
+    if !matches!(error, CallError::Connect { .. } | CallError::Io(_)) {
+        return;
     }
+    let dir = cluster::dir();
+    let state_dir = dir.join("state");
+    if is_on_read_only_disk(&state_dir) {
+        // This hint is printed for scripts too. The controller cannot report it, as its log may be on the same disk.
+        out::complain(&format!(
+            "hint: the controller cannot run, because the disk of {} is read-only: see `dmesg`, repair it, then `gpun up`",
+            state_dir.display()
+        ));
+        return;
+    }
+    let dir = dir.display();
+    out::hint(&format!(
+        "no controller answers for {dir}: start one with `gpun up --dir {dir}`, or name another cluster with GPUN_DIR"
+    ));
 }
 
-/// True if the file system itself takes no writes. Jobs see the cluster's folder through a read-only mount, which says nothing.
-fn is_read_only(path: &Path) -> bool {
-    let Ok(found) = std::fs::metadata(path) else { return false };
-    let device = format!("{}:{}", nix::sys::stat::major(found.dev()), nix::sys::stat::minor(found.dev()));
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut own = mounts.lines().filter(|line| line.split(' ').nth(2) == Some(&device));
-    // ext4 has the second word since Linux 6.15.
-    own.any(|line| {
-        line.rsplit(' ').next().unwrap_or_default().split(',').any(|word| matches!(word, "ro" | "emergency_ro"))
-    })
+/// Returns whether the file system of `path` is itself read-only. A read-only mount does not count, because jobs always
+/// see the cluster's folder through one.
+fn is_on_read_only_disk(path: &Path) -> bool {
+    let Ok(metadata) = std::fs::metadata(path) else { return false };
+    let device = format!("{}:{}", nix::sys::stat::major(metadata.dev()), nix::sys::stat::minor(metadata.dev()));
+    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    for line in mountinfo.lines() {
+        if line.split(' ').nth(2) != Some(&device) {
+            continue;
+        }
+        let superblock_options = line.rsplit(' ').next().unwrap_or_default();
+        // Since Linux 6.15, ext4 reports `emergency_ro` after an error.
+        if superblock_options.split(',').any(|option| matches!(option, "ro" | "emergency_ro")) {
+            return true;
+        }
+    }
+    false
 }
 
-fn unreadable(error: impl std::fmt::Display) -> CallError {
+fn undecodable(error: impl std::fmt::Display) -> CallError {
     CallError::Protocol(error.to_string())
 }
 
-/// Jobs, as the controller found them, with its time in milliseconds since 1970.
+/// The reply to a query for jobs, or one chunk of it.
 #[derive(Debug, Default)]
 pub struct Jobs {
-    /// By number.
+    /// The jobs, sorted by id.
     pub jobs: Vec<JobView>,
-    /// When they were looked at, in milliseconds since 1970.
+    /// The controller's time, in milliseconds since 1970.
     pub now_ms: u64,
-    /// Users that were named and that nobody knows.
+    /// The users in the request that do not exist.
     pub unknown_users: Vec<String>,
-    /// Instead of the jobs, where [`each_jobs`] was asked for them.
+    /// Formatted lines in place of `jobs`, if the request to [`each_jobs`] asked for them.
     pub lines: Option<pb::JobLines>,
-    /// The caller is a sealed job or on a lent machine, so jobs elsewhere are left out.
+    /// Whether jobs elsewhere were left out, because the caller is a sealed job or runs on a lent machine.
     pub(crate) is_confined: bool,
 }
 
-/// Asks for jobs.
-///
-/// # Errors
-/// [`CallError`].
-pub fn list_jobs(quick: &mut Quick, request: &pb::ListJobsRequest) -> Result<Jobs, CallError> {
-    let mut all = Jobs::default();
-    each_jobs(quick, request, |chunk| {
+/// Returns all jobs that match `request`.
+pub fn list_jobs(client: &mut Quick, request: &pb::ListJobsRequest) -> Result<Jobs, CallError> {
+    let mut listed = Jobs::default();
+    each_jobs(client, request, |chunk| {
         if chunk.now_ms > 0 {
-            all.now_ms = chunk.now_ms;
+            listed.now_ms = chunk.now_ms;
         }
-        all.unknown_users.extend(chunk.unknown_users);
-        all.is_confined |= chunk.is_confined;
-        all.jobs.extend(chunk.jobs);
+        listed.unknown_users.extend(chunk.unknown_users);
+        listed.is_confined |= chunk.is_confined;
+        listed.jobs.extend(chunk.jobs);
     })?;
-    Ok(all)
+    Ok(listed)
 }
 
-/// Asks for jobs and hands them on as they come, some at a time; the time and the users that nobody knows are in the first.
-///
-/// # Errors
-/// [`CallError`].
+/// Passes the jobs that match `request` to `on_chunk` as they arrive. Only the first chunk has the time and the unknown
+/// users.
 pub fn each_jobs(
-    quick: &mut Quick,
+    client: &mut Quick,
     request: &pb::ListJobsRequest,
-    mut each: impl FnMut(Jobs),
+    mut on_chunk: impl FnMut(Jobs),
 ) -> Result<(), CallError> {
-    let mut bad = None;
-    quick.list_jobs(request, |chunk| match chunk.jobs.iter().map(|job| decode(job)).collect() {
+    let mut failure = None;
+    client.list_jobs(request, |chunk| match chunk.jobs.iter().map(|job| decode(job)).collect() {
         Ok(_) if !chunk.denial.is_empty() => {
-            bad = Some(CallError::Status { code: Code::PermissionDenied as u32, message: chunk.denial });
+            failure = Some(CallError::Status { code: Code::PermissionDenied as u32, message: chunk.denial });
         }
-        Ok(jobs) => each(Jobs {
+        Ok(jobs) => on_chunk(Jobs {
             jobs,
             now_ms: chunk.now_ms,
             unknown_users: chunk.unknown_users,
             lines: chunk.lines,
             is_confined: chunk.is_confined,
         }),
-        Err(error) => bad = Some(unreadable(error)),
+        Err(error) => failure = Some(undecodable(error)),
     })?;
-    bad.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }
 
-/// Records, with what was named and nobody knows.
+/// One chunk of the reply to a query for accounting records.
 #[derive(Debug, Default)]
 pub struct Records {
-    /// By submission.
+    /// The records, in the order of submission.
     pub records: Vec<Record>,
-    /// Users that were named and that nobody knows.
+    /// The users in the request that do not exist.
     pub unknown_users: Vec<String>,
-    /// Groups that were named and that nobody knows.
+    /// The groups in the request that do not exist.
     pub unknown_groups: Vec<String>,
 }
 
 impl Records {
-    /// A message for each user and group that nobody knows.
+    /// Returns Slurm's message for each unknown user and group.
     pub(crate) fn unknown(&self) -> impl Iterator<Item = String> {
         let users = self.unknown_users.iter().map(|name| format!("Invalid user id: {name}"));
         users.chain(self.unknown_groups.iter().map(|name| format!("Invalid group id: {name}")))
     }
 }
 
-/// Asks for records and hands them on as they come, some at a time.
-///
-/// # Errors
-/// [`CallError`].
+/// Passes the records that match `request` to `on_chunk` as they arrive.
 pub fn each_records(
-    quick: &mut Quick,
+    client: &mut Quick,
     request: &pb::ListRecordsRequest,
-    mut each: impl FnMut(Records),
+    mut on_chunk: impl FnMut(Records),
 ) -> Result<(), CallError> {
-    let mut bad = None;
-    quick.list_records(request, |chunk| match chunk.records.iter().map(|record| decode(record)).collect() {
+    let mut failure = None;
+    client.list_records(request, |chunk| match chunk.records.iter().map(|record| decode(record)).collect() {
         Ok(records) => {
-            each(Records { records, unknown_users: chunk.unknown_users, unknown_groups: chunk.unknown_groups });
+            on_chunk(Records { records, unknown_users: chunk.unknown_users, unknown_groups: chunk.unknown_groups });
         }
-        Err(error) => bad = Some(unreadable(error)),
+        Err(error) => failure = Some(undecodable(error)),
     })?;
-    bad.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }
 
-/// A request for these jobs in any state.
+/// Returns a request for these jobs, whatever their state.
 pub fn request_jobs<'a>(jobs: impl IntoIterator<Item = &'a JobRef>) -> pb::ListJobsRequest {
     pb::ListJobsRequest { jobs: jobs.into_iter().map(encode).collect(), all_states: true, ..Default::default() }
 }
 
-/// Asks for nodes; all if none is named.
-///
-/// # Errors
-/// [`CallError`].
-pub fn list_nodes(quick: &mut Quick, names: Vec<String>) -> Result<(Vec<NodeView>, u64), CallError> {
-    let reply = quick.list_nodes(&pb::ListNodesRequest { names })?;
-    let nodes = reply.nodes.iter().map(|node| decode(node).map_err(unreadable)).collect::<Result<_, _>>()?;
+/// Returns the named nodes, or all if `names` is empty, and the controller's time in milliseconds since 1970.
+pub fn list_nodes(client: &mut Quick, names: Vec<String>) -> Result<(Vec<NodeView>, u64), CallError> {
+    let reply = client.list_nodes(&pb::ListNodesRequest { names })?;
+    let nodes = reply.nodes.iter().map(|node| decode(node).map_err(undecodable)).collect::<Result<_, _>>()?;
     Ok((nodes, reply.now_ms))
 }
 
-/// Asks for partitions; all if none is named.
-///
-/// # Errors
-/// [`CallError`].
-pub fn list_partitions(quick: &mut Quick, names: Vec<String>) -> Result<Vec<PartitionView>, CallError> {
-    let reply = quick.list_partitions(&pb::ListPartitionsRequest { names })?;
-    reply.partitions.iter().map(|partition| decode(partition).map_err(unreadable)).collect()
+/// Returns the named partitions, or all if `names` is empty.
+pub fn list_partitions(client: &mut Quick, names: Vec<String>) -> Result<Vec<PartitionView>, CallError> {
+    let reply = client.list_partitions(&pb::ListPartitionsRequest { names })?;
+    reply.partitions.iter().map(|partition| decode(partition).map_err(undecodable)).collect()
 }
 
-/// Asks for reservations, with the controller's time.
-///
-/// # Errors
-/// [`CallError`].
-pub fn list_reservations(quick: &mut Quick) -> Result<(Vec<ReservationView>, u64), CallError> {
-    let reply = quick.list_reservations(&pb::ListReservationsRequest {})?;
-    let all = reply.reservations.iter().map(|one| decode(one).map_err(unreadable)).collect::<Result<_, _>>()?;
-    Ok((all, reply.now_ms))
+/// Returns all reservations, and the controller's time in milliseconds since 1970.
+pub fn list_reservations(client: &mut Quick) -> Result<(Vec<ReservationView>, u64), CallError> {
+    let reply = client.list_reservations(&pb::ListReservationsRequest {})?;
+    let reservations =
+        reply.reservations.iter().map(|view| decode(view).map_err(undecodable)).collect::<Result<_, _>>()?;
+    Ok((reservations, reply.now_ms))
 }
 
-/// Asks for the priorities of waiting jobs, with the weights of their factors.
-pub(crate) fn list_priorities(quick: &mut Quick) -> Result<(Vec<PriorityView>, Weights), CallError> {
-    let (mut views, mut weights) = (Vec::new(), None);
-    quick.list_priorities(|chunk| {
-        views.extend(chunk.priorities.iter().map(|view| decode(view).map_err(unreadable)));
+/// Returns the priorities of the waiting jobs, and the weights of their factors.
+pub(crate) fn list_priorities(client: &mut Quick) -> Result<(Vec<PriorityView>, Weights), CallError> {
+    let mut views = Vec::new();
+    let mut weights = None;
+    client.list_priorities(|chunk| {
+        views.extend(chunk.priorities.iter().map(|view| decode(view).map_err(undecodable)));
         weights.get_or_insert(chunk.weights);
     })?;
-    Ok((views.into_iter().collect::<Result<_, _>>()?, decode(&weights.unwrap_or_default()).map_err(unreadable)?))
+    let views = views.into_iter().collect::<Result<_, _>>()?;
+    let weights = decode(&weights.unwrap_or_default()).map_err(undecodable)?;
+    Ok((views, weights))
 }
 
-/// Asks for the fair tree.
-pub(crate) fn list_shares(quick: &mut Quick) -> Result<Vec<ShareView>, CallError> {
+/// Returns the rows of the fair-share tree.
+pub(crate) fn list_shares(client: &mut Quick) -> Result<Vec<ShareView>, CallError> {
     let mut views = Vec::new();
-    quick.list_shares(|chunk| views.extend(chunk.shares.iter().map(|view| decode(view).map_err(unreadable))))?;
+    client.list_shares(|chunk| views.extend(chunk.shares.iter().map(|view| decode(view).map_err(undecodable))))?;
     views.into_iter().collect()
 }
 
-/// Asks for the cluster's settings.
-///
-/// # Errors
-/// [`CallError`].
-pub fn show_cluster(quick: &mut Quick) -> Result<gpun_proto::core::view::ClusterView, CallError> {
-    ask_cluster(quick, false)
+/// Returns the cluster's settings.
+pub fn show_cluster(client: &mut Quick) -> Result<ClusterView, CallError> {
+    fetch_cluster(client, false)
 }
 
-/// Asks for the cluster's settings, and how large its history is.
-///
-/// # Errors
-/// [`CallError`].
-pub fn show_cluster_and_history(quick: &mut Quick) -> Result<gpun_proto::core::view::ClusterView, CallError> {
-    ask_cluster(quick, true)
+/// Returns the cluster's settings and the extent of its history.
+pub fn show_cluster_and_history(client: &mut Quick) -> Result<ClusterView, CallError> {
+    fetch_cluster(client, true)
 }
 
-fn ask_cluster(quick: &mut Quick, history: bool) -> Result<gpun_proto::core::view::ClusterView, CallError> {
-    decode(&quick.show_cluster(&pb::ShowClusterRequest { history })?.cluster).map_err(unreadable)
+fn fetch_cluster(client: &mut Quick, history: bool) -> Result<ClusterView, CallError> {
+    decode(&client.show_cluster(&pb::ShowClusterRequest { history })?.cluster).map_err(undecodable)
 }
 
-/// Asks for accounts, users, associations and qualities of service.
-///
-/// # Errors
-/// [`CallError`].
-pub fn show_accounting(quick: &mut Quick) -> Result<gpun_proto::core::accounting::book::BookView, CallError> {
-    decode(&quick.show_accounting(&pb::ShowAccountingRequest {})?.book).map_err(unreadable)
+/// Returns the accounts, users, associations and qualities of service.
+pub fn show_accounting(client: &mut Quick) -> Result<BookView, CallError> {
+    decode(&client.show_accounting(&pb::ShowAccountingRequest {})?.book).map_err(undecodable)
 }
 
-/// Asks for a change.
-///
-/// # Errors
-/// [`CallError`]; that the controller refuses the change is an [`Outcome`].
-pub fn act(quick: &mut Quick, act: &Act) -> Result<Outcome, CallError> {
-    decode(&quick.act(&pb::ActRequest { act: encode(act) })?.outcome).map_err(unreadable)
+/// Asks the controller for a change. A refusal is an [`Outcome`], not an error.
+pub fn act(client: &mut Quick, act: &Act) -> Result<Outcome, CallError> {
+    decode(&client.act(&pb::ActRequest { act: encode(act) })?.outcome).map_err(undecodable)
 }

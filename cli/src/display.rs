@@ -1,4 +1,4 @@
-//! What the output depends on besides the records: the cluster, its time, the zone, names of users.
+//! Gathers what a listing needs besides its records: the cluster's settings, its time, the time zone and user names.
 
 use std::{cell::RefCell, collections::BTreeSet};
 
@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 
 use crate::{people::People, slurm};
 
-/// The surroundings of a listing.
+/// The context in which records are formatted.
 pub struct Display {
     cluster: String,
     now_s: i64,
@@ -18,7 +18,7 @@ pub struct Display {
 }
 
 impl Display {
-    /// Of this cluster, at its time in milliseconds since 1970, in this zone.
+    /// Creates the context for a cluster. `now_ms` is the controller's time in milliseconds since 1970.
     pub fn new(cluster: &ClusterView, now_ms: u64, zone: &TimeZone) -> Self {
         Self {
             cluster: cluster.settings.cluster_name.clone(),
@@ -27,7 +27,7 @@ impl Display {
         }
     }
 
-    /// At a time in milliseconds since 1970, for columns that need nothing of the cluster's settings.
+    /// Creates a context without the cluster's settings, for columns that do not need them.
     pub fn plain(now_ms: u64, zone: &TimeZone) -> Self {
         Self {
             cluster: String::new(),
@@ -38,29 +38,32 @@ impl Display {
         }
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name, which is empty after [`Display::plain`].
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Prints with these surroundings.
+    /// Calls `print` with this context in the form that the formatters take. `noconvert` is the value of `--noconvert`.
     pub fn with<T>(&self, noconvert: bool, print: impl FnOnce(&Shown<'_>) -> T) -> T {
-        let user_name =
-            |uid: u32| self.people.try_borrow_mut().ok().and_then(|mut p| p.find(uid).map(|p| p.name.clone()));
         print(&Shown {
             now_s: self.now_s,
             zone: &self.zone,
             style: Style::from_env(slurm::variable("SLURM_TIME_FORMAT").as_deref()),
             cluster: &self.cluster,
-            user_name: &user_name,
+            user_name: &|uid| self.user_name(uid),
             def_mem_per_cpu_mib: self.def_mem_per_cpu_mib,
             bitstr_len: slurm::variable("SLURM_BITSTR_LEN"),
             noconvert,
         })
     }
+
+    fn user_name(&self, uid: u32) -> Option<String> {
+        let mut people = self.people.try_borrow_mut().ok()?;
+        Some(people.find(uid)?.name.clone())
+    }
 }
 
-/// Names of the nodes that the last plan keeps for waiting jobs.
+/// Returns the names of the nodes that the last plan has reserved for waiting jobs.
 pub fn planned(nodes: &[NodeView]) -> BTreeSet<String> {
     nodes.iter().filter(|view| view.planned).map(|view| view.node.name.clone()).collect()
 }

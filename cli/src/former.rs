@@ -1,4 +1,5 @@
-//! Paths and names that released versions had, so that programs written against them still compile. New code does not use them.
+//! Paths and names of released versions, kept so that programs written against them still compile. New code does not
+//! use them.
 
 pub use crate::{
     job::{environment, login},

@@ -1,28 +1,31 @@
-//! The system's name service. A static program cannot load its modules (LDAP, SSSD, mDNS), so `getent` is asked.
+//! Looks up users and hosts by running `getent`. `gpun` is linked statically, so it cannot load the modules of the
+//! system's name service (LDAP, SSSD, mDNS) itself.
 
 use std::{
     net::{IpAddr, SocketAddr},
     process::{Command, Stdio},
 };
 
-/// What a database has under a key; empty if nothing.
+/// Returns the lines that `database` has for `key`. The text is empty if there are none or `getent` cannot be run.
 pub fn entries(database: &str, key: &str) -> String {
-    let asked = Command::new("getent").args(["--", database, key]).stdin(Stdio::null()).output();
-    asked.map(|asked| String::from_utf8_lossy(&asked.stdout).into_owned()).unwrap_or_default()
+    match Command::new("getent").args(["--", database, key]).stdin(Stdio::null()).output() {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+        Err(_) => String::new(),
+    }
 }
 
-/// The addresses of `HOST:PORT`, the preferred one first; empty if the host is unknown.
+/// Resolves `HOST:PORT`, and returns the preferred address first. The list is empty if the host is unknown.
 pub fn addresses(address: &str) -> Vec<SocketAddr> {
     if let Ok(numeric) = address.parse() {
         return vec![numeric];
     }
-    let named = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let Some((host, port)) = named else { return Vec::new() };
-    streams(&entries("ahosts", host)).map(|ip| SocketAddr::new(ip, port)).collect()
+    let Some((host, port)) = address.rsplit_once(':') else { return Vec::new() };
+    let Ok(port) = port.parse() else { return Vec::new() };
+    parse_ahosts(&entries("ahosts", host)).map(|ip| SocketAddr::new(ip, port)).collect()
 }
 
-/// `getent ahosts` lists each address once for each type of socket.
-fn streams(listed: &str) -> impl Iterator<Item = IpAddr> {
+/// Parses the output of `getent ahosts`, which lists each address once for each type of socket.
+fn parse_ahosts(listed: &str) -> impl Iterator<Item = IpAddr> {
     listed.lines().filter_map(|line| line.split_once(" STREAM")?.0.trim_end().parse().ok())
 }
 
@@ -33,7 +36,10 @@ mod tests {
     #[test]
     fn each_address_is_read_once() {
         let listed = "2001:db8:1:2:3:4:5:6 STREAM ctl.example\n2001:db8:1:2:3:4:5:6 DGRAM  \n10.0.0.7        STREAM \n10.0.0.7        RAW    \n";
-        assert_eq!(streams(listed).map(|ip| ip.to_string()).collect::<Vec<_>>(), ["2001:db8:1:2:3:4:5:6", "10.0.0.7"]);
+        assert_eq!(
+            parse_ahosts(listed).map(|ip| ip.to_string()).collect::<Vec<_>>(),
+            ["2001:db8:1:2:3:4:5:6", "10.0.0.7"]
+        );
     }
 
     #[test]

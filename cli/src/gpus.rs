@@ -1,4 +1,4 @@
-//! The GPUs of a cluster, as `gpun devices`, `top` and `up` show them.
+//! Describes a cluster's GPUs for `gpun devices`, `gpun top` and `gpun up`.
 
 use gpun_compat::text::printable::printable;
 use gpun_proto::core::{
@@ -8,116 +8,146 @@ use gpun_proto::core::{
 };
 use serde_json::{Value, json};
 
-/// A GPU of the cluster.
+/// One GPU of one node.
 pub struct Device<'a> {
-    /// Its node.
+    /// The GPU's node.
     pub view: &'a NodeView,
-    /// Its number there.
+    /// The GPU's index among those of its node.
     pub position: u32,
-    /// What it is.
     pub gpu: &'a Gpu,
-    /// How it is used.
+    /// The latest measurement. It is empty if the node has sent none.
     pub now: Reading,
     lot: Lot<'a>,
 }
 
 impl Device<'_> {
-    /// The type by which jobs ask for it.
+    /// Returns the type by which jobs request the GPU, or `-` if it has none.
     pub fn kind(&self) -> &str {
         self.lot.of.kind.as_deref().unwrap_or("-")
     }
 
-    /// One word for who has it.
+    /// Returns one word that says who has the GPU, or why nobody can have it.
     pub fn state(&self) -> &'static str {
-        let (node, taken) = (&self.view.node, &self.view.gres_taken);
-        let has = |name: &str| {
-            taken.iter().any(|one| {
-                one.name == name && node.inventory.gpus_used(std::slice::from_ref(one)).contains(self.position)
-            })
-        };
-        match () {
-            () if self.gpu.fault.is_some() => "fault",
-            () if has(GPU) => "used",
-            () if has(SHARD) => "shared",
-            () if node
-                .inventory
-                .taken_back
-                .as_ref()
-                .is_some_and(|own| own.gpus.is_empty() || own.gpus.contains(self.position)) =>
-            {
-                "owner"
-            }
-            () if node.takes_jobs() => "free",
-            () => "closed",
+        if self.gpu.fault.is_some() {
+            "fault"
+        } else if self.is_allocated_as(GPU) {
+            "used"
+        } else if self.is_allocated_as(SHARD) {
+            "shared"
+        } else if self.is_taken_back() {
+            "owner"
+        } else if self.view.node.takes_jobs() {
+            "free"
+        } else {
+            "closed"
         }
     }
 
-    /// For scripts.
+    /// Returns whether a job holds this GPU through the generic resource `gres_name`.
+    fn is_allocated_as(&self, gres_name: &str) -> bool {
+        let inventory = &self.view.node.inventory;
+        let mut allocated = self.view.gres_taken.iter().filter(|gres| gres.name == gres_name);
+        allocated.any(|gres| inventory.gpus_used(std::slice::from_ref(gres)).contains(self.position))
+    }
+
+    /// Returns whether the machine's owner has taken back this GPU, or the whole machine.
+    fn is_taken_back(&self) -> bool {
+        let Some(taken) = &self.view.node.inventory.taken_back else { return false };
+        taken.gpus.is_empty() || taken.gpus.contains(self.position)
+    }
+
+    /// Returns the GPU's entry in `--json` output.
     pub fn json(&self) -> Value {
         let Self { gpu, now, .. } = self;
-        let jobs = now
+        let jobs: Vec<Value> = now
             .jobs
             .iter()
-            .map(|(job, usage)| json!({ "job_id": job.0, "percent": usage.percent, "memory_mib": usage.memory.0 }));
+            .map(|(job, usage)| json!({ "job_id": job.0, "percent": usage.percent, "memory_mib": usage.memory.0 }))
+            .collect();
         json!({
-            "node": self.view.node.name, "gpu": self.position, "type": self.lot.of.kind, "state": self.state(), "uuid": gpu.uuid,
-            "name": gpu.model.name, "driver": gpu.model.driver, "pci": gpu.pci, "file": self.file(), "numa": gpu.numa, "link": gpu.link,
-            "memory_mib": gpu.memory.map(|memory| memory.0), "mig": gpu.is_mig, "fault": gpu.fault, "not_saved": gpu.unsaved,
-            "percent": now.percent, "memory_used_mib": now.memory.map(|memory| memory.0), "celsius": now.celsius, "watts": now.watts,
-            "jobs": jobs.collect::<Vec<_>>(),
+            "node": self.view.node.name,
+            "gpu": self.position,
+            "type": self.lot.of.kind,
+            "state": self.state(),
+            "uuid": gpu.uuid,
+            "name": gpu.model.name,
+            "driver": gpu.model.driver,
+            "pci": gpu.pci,
+            "file": self.device_file(),
+            "numa": gpu.numa,
+            "link": gpu.link,
+            "memory_mib": gpu.memory.map(|memory| memory.0),
+            "mig": gpu.is_mig,
+            "fault": gpu.fault,
+            "not_saved": gpu.unsaved,
+            "percent": now.percent,
+            "memory_used_mib": now.memory.map(|memory| memory.0),
+            "celsius": now.celsius,
+            "watts": now.watts,
+            "jobs": jobs,
         })
     }
 
-    fn file(&self) -> Option<&String> {
-        self.view
-            .node
-            .inventory
-            .gres
-            .iter()
-            .filter(|one| one.name == GPU)
-            .flat_map(|one| &one.files)
-            .nth(self.position as usize)
+    fn device_file(&self) -> Option<&String> {
+        let gpu_gres = self.view.node.inventory.gres.iter().filter(|gres| gres.name == GPU);
+        gpu_gres.flat_map(|gres| &gres.files).nth(self.position as usize)
     }
 }
 
-/// All GPUs that these nodes have found.
+/// Returns all GPUs that these nodes have detected.
 pub fn all(nodes: &[NodeView]) -> Vec<Device<'_>> {
-    let lots = nodes.iter().flat_map(|view| view.node.inventory.lots().into_iter().map(move |lot| (view, lot)));
-    let devices = lots.filter(|(_, lot)| lot.of.name == GPU).filter_map(|(view, lot)| {
-        let now = view.readings.iter().find(|reading| reading.position == lot.from).cloned().unwrap_or_default();
-        Some(Device { view, position: lot.from, gpu: view.node.inventory.gpu_of(&lot)?, now, lot })
-    });
-    devices.collect()
+    let mut devices = Vec::new();
+    for view in nodes {
+        for lot in view.node.inventory.lots() {
+            if lot.of.name != GPU {
+                continue;
+            }
+            let Some(gpu) = view.node.inventory.gpu_of(&lot) else { continue };
+            let now = view.readings.iter().find(|reading| reading.position == lot.from).cloned().unwrap_or_default();
+            devices.push(Device { view, position: lot.from, gpu, now, lot });
+        }
+    }
+    devices
 }
 
-/// A figure that a GPU may not tell.
+/// Formats a value that a GPU may not report, with `-` for a missing one.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Rows as lines, each column as wide as its longest entry.
-pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
-    let rows: Vec<_> = std::iter::once(head.map(str::to_owned))
-        .chain(rows.map(|row| row.map(|cell| printable(&cell).into_owned())))
-        .collect();
+/// Formats a header and rows as lines, in which each column is as wide as its longest cell.
+pub fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
+    let mut cells = vec![header.map(str::to_owned)];
+    for row in rows {
+        cells.push(row.map(|cell| printable(&cell).into_owned()));
+    }
     let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let line =
-        |row: &[String; N]| row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect::<String>();
-    rows.iter().map(|row| line(row).trim_end().to_owned()).collect()
+        std::array::from_fn(|column| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let mut lines = Vec::new();
+    for row in &cells {
+        let line: String = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
 }
 
-/// What `gpun up` and `gpun join` say of the GPUs of the nodes that they have started.
+/// Returns the lines that `gpun up` and `gpun join` print about the GPUs of the nodes that they have started.
 pub fn summary(nodes: &[NodeView]) -> Vec<String> {
-    let lines = nodes.iter().flat_map(|view| {
-        let (name, inventory) = (&view.node.name, &view.node.inventory);
-        let runs = inventory.gpus.chunk_by(|one, other| one.model == other.model);
-        let found = runs.map(move |run| {
-            let unsaved =
-                run[0].unsaved.as_ref().map(|why| format!(" Programs there are not saved: {why}.")).unwrap_or_default();
-            format!("{name} offers {} x {}.{unsaved}", run.len(), run[0].model.name)
-        });
-        found.chain(inventory.gpu_problem.iter().map(move |why| format!("{name}: {why}.")))
-    });
-    lines.map(|line| printable(&line).into_owned()).collect()
+    let mut lines = Vec::new();
+    for view in nodes {
+        let name = &view.node.name;
+        let inventory = &view.node.inventory;
+        for same_model in inventory.gpus.chunk_by(|a, b| a.model == b.model) {
+            let first = &same_model[0];
+            let mut line = format!("{name} offers {} x {}.", same_model.len(), first.model.name);
+            if let Some(reason) = &first.unsaved {
+                line.push_str(&format!(" Programs there are not saved: {reason}."));
+            }
+            lines.push(line);
+        }
+        if let Some(problem) = &inventory.gpu_problem {
+            lines.push(format!("{name}: {problem}."));
+        }
+    }
+    lines.iter().map(|line| printable(line).into_owned()).collect()
 }

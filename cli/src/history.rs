@@ -1,76 +1,91 @@
-//! What `gpun report` and `gpun sim` read of the cluster, and how they hand out a picture.
+//! Reads a period of the cluster's history and writes pictures, for `gpun report` and `gpun sim`.
 
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use gpun_compat::text::moment;
 use gpun_proto::{
-    core::{TimeMs, history::Record, node::Inventory},
+    core::{TimeMs, history::Record, node::Inventory, view::NodeView},
     pb,
     quick::Quick,
 };
 
 use crate::{controller, out::Out};
 
-/// Without a start, so many days are looked at.
-const DAYS: u64 = 30;
+/// The length of a period for which no start is given.
+const DEFAULT_PERIOD_MS: u64 = 30 * 86_400_000;
 
-/// The cluster's machines and a period of its history.
+/// A period of the cluster's history, together with the cluster's machines.
 pub struct Period {
-    quick: Quick,
+    client: Quick,
     pub machines: Vec<(String, Inventory)>,
     pub from: TimeMs,
     pub until: TimeMs,
 }
 
 impl Period {
-    /// Without `start`, the last month, or as much of it as the cluster has a history.
+    /// Resolves `--start` and `--end`. The period never reaches into the future.
+    ///
+    /// Without `start`, the period covers 30 days, or less if the cluster's history is shorter.
     pub fn new(start: Option<&str>, end: Option<&str>) -> anyhow::Result<Self> {
-        let mut quick = controller::connect()?;
-        let (nodes, now_ms) = controller::list_nodes(&mut quick, Vec::new())?;
-        let read = |option: &str, text: &str| {
-            let seconds = moment::parse_past(text, (now_ms / 1000) as i64, &crate::zone::local());
-            let seconds = seconds
-                .ok()
-                .with_context(|| format!("--{option} is `{text}`: write a moment such as 2026-01-31 or now-7days"))?;
-            anyhow::Ok(TimeMs(0).plus_s(seconds.max(0).unsigned_abs()))
+        let mut client = controller::connect()?;
+        let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
+        let until = match end {
+            Some(text) => parse_moment("end", text, now_ms)?.min(TimeMs(now_ms)),
+            None => TimeMs(now_ms),
         };
-        let until = end.map(|text| read("end", text)).transpose()?.unwrap_or(TimeMs(now_ms)).min(TimeMs(now_ms));
-        let month_ago = TimeMs(until.0.saturating_sub(DAYS * 86_400_000));
         let from = match start {
-            Some(text) => read("start", text)?,
-            None => {
-                let watched = nodes.iter().map(|view| view.node.watched_since).min().flatten();
-                let oldest = controller::show_cluster_and_history(&mut quick)?.history.oldest;
-                watched
-                    .map(|since| oldest.map_or(since, |oldest| oldest.min(since)))
-                    .filter(|first| *first < until)
-                    .map_or(month_ago, |first| first.max(month_ago))
-            }
+            Some(text) => parse_moment("start", text, now_ms)?,
+            None => default_start(&mut client, &nodes, until)?,
         };
         ensure!(from < until, "the period is empty: --start has to be before --end, and before now");
         let machines = nodes.into_iter().map(|view| (view.node.name, (*view.node.inventory).clone())).collect();
-        Ok(Self { quick, machines, from, until })
+        Ok(Self { client, machines, from, until })
     }
 
-    /// Every attempt since the beginning of the period. Later ones say what became of a job that moved within it.
-    pub fn each(&mut self, mut each: impl FnMut(&Record)) -> anyhow::Result<()> {
+    /// Calls `visit` for every attempt since the start of the period.
+    ///
+    /// Attempts after the period's end are included, because they show what became of a job that moved within it.
+    pub fn each(&mut self, mut visit: impl FnMut(&Record)) -> anyhow::Result<()> {
         let request =
             pb::ListRecordsRequest { from_ms: self.from.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
-        Ok(controller::each_records(&mut self.quick, &request, |chunk| chunk.records.iter().for_each(&mut each))?)
+        controller::each_records(&mut self.client, &request, |chunk| {
+            for record in &chunk.records {
+                visit(record);
+            }
+        })?;
+        Ok(())
     }
 }
 
-/// Writes a picture. True if it went to standard output, which then takes nothing else.
+fn parse_moment(option: &str, text: &str, now_ms: u64) -> anyhow::Result<TimeMs> {
+    let Ok(seconds) = moment::parse_past(text, (now_ms / 1000) as i64, &crate::zone::local()) else {
+        bail!("--{option} is `{text}`: write a moment such as 2026-01-31 or now-7days");
+    };
+    Ok(TimeMs(0).plus_s(seconds.max(0).unsigned_abs()))
+}
+
+/// Returns the time 30 days before `until`, or the start of the cluster's history if that lies between the two.
+fn default_start(client: &mut Quick, nodes: &[NodeView], until: TimeMs) -> anyhow::Result<TimeMs> {
+    let earliest = TimeMs(until.0.saturating_sub(DEFAULT_PERIOD_MS));
+    let oldest_record = controller::show_cluster_and_history(client)?.history.oldest;
+    // `None` sorts first, so one node without this time makes the start of the history unknown.
+    let Some(first_watched) = nodes.iter().map(|view| view.node.watched_since).min().flatten() else {
+        return Ok(earliest);
+    };
+    let history_start = oldest_record.map_or(first_watched, |oldest| oldest.min(first_watched));
+    Ok(if history_start < until { history_start.max(earliest) } else { earliest })
+}
+
+/// Writes the picture from `draw` to `path`, if there is one. The path `-` means standard output.
+///
+/// Returns whether the picture went to standard output. The caller must then print nothing else there.
 pub fn put_picture(path: Option<&Path>, out: &mut Out, draw: impl FnOnce() -> String) -> anyhow::Result<bool> {
-    match path {
-        None => Ok(false),
-        Some(path) if path == Path::new("-") => {
-            out.text(&draw());
-            Ok(true)
-        }
-        Some(path) => {
-            std::fs::write(path, draw()).map(|()| false).with_context(|| format!("cannot write {}", path.display()))
-        }
+    let Some(path) = path else { return Ok(false) };
+    if path == Path::new("-") {
+        out.text(&draw());
+        return Ok(true);
     }
+    std::fs::write(path, draw()).with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(false)
 }

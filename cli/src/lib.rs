@@ -1,8 +1,10 @@
-//! One binary, `gpun`, with Slurm's command names as links: one file for each command below [`command`]. What they share
-//! is in [`job`], `step` and [`machine`].
+//! The `gpun` program. It also acts as Slurm's commands when it is called through links with their names.
 //!
-//! `sbatch` is called in loops, so its start counts. There is no thread, no log set-up and no user directory on the way of
-//! a command; the controller is asked through [`gpun_proto::quick`].
+//! Each command has a file below [`command`]. The code that commands share is in [`job`], `step` and [`machine`].
+//!
+//! Scripts call `sbatch` in loops, so start-up time matters. A command starts no thread, sets up no logging and
+//! consults no user directory unless it needs to. It calls the controller through the blocking client in
+//! [`gpun_proto::quick`].
 
 mod catalog;
 pub mod cluster;

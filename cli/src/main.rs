@@ -1,4 +1,4 @@
-//! `gpun`, and Slurm's commands by the name that it is called by.
+//! The entry point of `gpun`. The name under which the program is called selects one of Slurm's commands.
 
 use std::process::ExitCode;
 

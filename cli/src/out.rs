@@ -1,45 +1,44 @@
-//! Standard output: gathered, written at once, and given up without a word when nobody reads it.
+//! Writes to standard output and standard error without panicking. Standard output is buffered, and is silently
+//! discarded once its reader has gone.
 
 use std::io::{self, IsTerminal, Write};
 
 use gpun_compat::text::printable::printable_lines;
 
-/// Exit status of a program whose reader is gone, as a shell shows it.
+/// The exit status after the reader of standard output has gone. A shell reports it for SIGPIPE.
 pub const GONE: u8 = 141;
-/// So much is gathered before it is written, in bytes.
-const GATHERED: usize = 64 << 10;
+/// The buffer is written once it holds this many bytes.
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// What a command prints.
+/// A command's buffered standard output. Dropping it does not flush it, so call [`Out::finish`].
 #[derive(Debug, Default)]
 pub struct Out {
-    text: Vec<u8>,
-    gone: bool,
+    buffer: Vec<u8>,
+    is_reader_gone: bool,
 }
 
 impl Out {
-    /// Adds text.
     pub fn text(&mut self, text: &str) {
         self.bytes(text.as_bytes());
     }
 
-    /// Adds text and ends the line.
+    /// Appends `text` and a newline.
     pub fn line(&mut self, text: &str) {
         self.text(text);
         self.text("\n");
     }
 
-    /// Adds bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        if !self.gone {
-            self.text.extend_from_slice(bytes);
-            if self.text.len() >= GATHERED {
+        if !self.is_reader_gone {
+            self.buffer.extend_from_slice(bytes);
+            if self.buffer.len() >= BUFFER_BYTES {
                 self.flush();
             }
         }
     }
 
-    /// Adds what users wrote as a whole, such as a script: to a file or a pipe as it is, to a terminal without control
-    /// characters.
+    /// Appends a whole document that a user wrote, such as a script. A file or a pipe gets it unchanged, and a terminal
+    /// gets it without control characters.
     pub fn document(&mut self, bytes: &[u8]) {
         if io::stdout().is_terminal() {
             self.text(&printable_lines(&String::from_utf8_lossy(bytes)));
@@ -48,33 +47,33 @@ impl Out {
         }
     }
 
-    /// Writes what is gathered.
     pub fn flush(&mut self) {
-        let text = std::mem::take(&mut self.text);
+        let buffer = std::mem::take(&mut self.buffer);
         let mut stdout = io::stdout().lock();
-        self.gone |= stdout.write_all(&text).and_then(|()| stdout.flush()).is_err();
+        self.is_reader_gone |= stdout.write_all(&buffer).and_then(|()| stdout.flush()).is_err();
     }
 
-    /// True once the reader is gone: there is nobody left to go on for.
+    /// Returns whether a write has failed, after which there is no point in producing more output.
     pub fn is_gone(&self) -> bool {
-        self.gone
+        self.is_reader_gone
     }
 
-    /// Writes the rest and gives the exit status.
+    /// Flushes the buffer. Returns `status`, or [`GONE`] if a write has failed.
     pub fn finish(mut self, status: u8) -> u8 {
-        if !self.text.is_empty() {
+        if !self.buffer.is_empty() {
             self.flush();
         }
-        if self.gone { GONE } else { status }
+        if self.is_reader_gone { GONE } else { status }
     }
 }
 
-/// A line on standard error, or several. There is nobody to tell if that fails.
+/// Prints `text` and a newline to standard error, without control characters. A failure to write is ignored.
 pub fn complain(text: &str) {
     let _ = io::stderr().write_all(format!("{}\n", printable_lines(text)).as_bytes());
 }
 
-/// A line that explains what Slurm's own words do not: for people, so only on a terminal.
+/// Prints a line that explains what Slurm's own message does not. It is meant for people, so it is only printed to a
+/// terminal.
 pub fn hint(text: &str) {
     if io::stderr().is_terminal() {
         complain(&format!("hint: {text}"));

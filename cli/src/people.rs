@@ -1,81 +1,92 @@
-//! Users and groups by name or number.
+//! Looks up users and groups, first in the files of `/etc` and then through `getent`.
 
 use std::{collections::BTreeMap, fs};
 
 use crate::getent;
 
-/// What is known of a user.
+/// A user's entry in passwd(5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Person {
-    /// User name.
     pub name: String,
-    /// Home folder.
     pub home: String,
-    /// Login shell.
     pub shell: String,
 }
 
-/// Users that were looked up.
+/// A cache of user look-ups, which also remembers those that failed.
 #[derive(Debug, Default)]
 pub struct People {
-    known: BTreeMap<u32, Option<Person>>,
+    by_uid: BTreeMap<u32, Option<Person>>,
 }
 
 impl People {
-    /// Looks a user up, in `/etc/passwd` first.
+    /// Returns the user with this uid.
     pub fn find(&mut self, uid: u32) -> Option<&Person> {
-        self.known.entry(uid).or_insert_with(|| look_up(uid)).as_ref()
+        self.by_uid.entry(uid).or_insert_with(|| look_up(uid)).as_ref()
     }
 
-    /// The user's name, or the number where nobody knows one.
+    /// Returns the user's name, or the uid as text if there is no such user.
     pub fn name(&mut self, uid: u32) -> String {
         self.find(uid).map_or_else(|| uid.to_string(), |person| person.name.clone())
     }
 }
 
+/// The position of the name in a line of passwd(5) or group(5).
+const NAME_FIELD: usize = 0;
+/// The position of the uid in passwd(5), and of the gid in group(5).
+const ID_FIELD: usize = 2;
+/// The position of the primary group's gid in passwd(5).
+const PRIMARY_GID_FIELD: usize = 3;
+
 fn look_up(uid: u32) -> Option<Person> {
-    let number = uid.to_string();
-    search("passwd", &number, |line| person(line, &number))
+    let uid = uid.to_string();
+    search("passwd", &uid, |line| parse_person(line, &uid))
 }
 
-/// Reads the lines of the table's file, and then what the system's directory has under the key.
-fn search<T>(table: &str, key: &str, read: impl Fn(&str) -> Option<T>) -> Option<T> {
-    let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
-    local.lines().find_map(&read).or_else(|| getent::entries(table, key).lines().find_map(&read))
+/// Returns the first result of `parse` for the lines of `/etc/<database>`, or else for those that `getent` has for
+/// `key`.
+fn search<T>(database: &str, key: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+    let local = fs::read_to_string(format!("/etc/{database}")).unwrap_or_default();
+    local.lines().find_map(&parse).or_else(|| getent::entries(database, key).lines().find_map(&parse))
 }
 
-/// The fields of a line of passwd(5) or group(5), if the one at this place has this value.
-fn entry(table: &str, place: usize, value: &str) -> Option<Vec<String>> {
-    let fields = |line: &str| line.split(':').map(str::to_owned).collect::<Vec<_>>();
-    search(table, value, |line| Some(fields(line)).filter(|all| all.get(place).is_some_and(|have| have == value)))
+/// Returns the fields of the first entry of `database` that has `value` at the position `field`.
+fn find_entry(database: &str, field: usize, value: &str) -> Option<Vec<String>> {
+    search(database, value, |line| {
+        let fields: Vec<String> = line.split(':').map(str::to_owned).collect();
+        if fields.get(field)? == value { Some(fields) } else { None }
+    })
 }
 
-/// The name of a user's primary group, if it is named after them and has no other members.
+/// Returns the name of a user's primary group, if it is named after the user and lists no members.
 pub(crate) fn own_group(user: &str) -> Option<String> {
-    let [name, _, _, members] = <[String; 4]>::try_from(entry("group", 2, entry("passwd", 0, user)?.get(3)?)?).ok()?;
+    let account = find_entry("passwd", NAME_FIELD, user)?;
+    let group = find_entry("group", ID_FIELD, account.get(PRIMARY_GID_FIELD)?)?;
+    let [name, _password, _gid, members] = <[String; 4]>::try_from(group).ok()?;
     (name == user && members.is_empty()).then_some(name)
 }
 
-/// The number of a user named by name or number.
+/// Returns the uid for a user's name. A number is returned as it is, even if no such user exists.
 pub fn uid_of(name: &str) -> Option<u32> {
-    number_of("passwd", name)
+    resolve_id("passwd", name)
 }
 
-/// The number of a group named by name or number.
+/// Returns the gid for a group's name. A number is returned as it is, even if no such group exists.
 pub fn gid_of(name: &str) -> Option<u32> {
-    number_of("group", name)
+    resolve_id("group", name)
 }
 
-/// The third field of the line with this name, of passwd(5) or group(5). A number stands for itself.
-fn number_of(table: &str, name: &str) -> Option<u32> {
-    name.parse().ok().or_else(|| entry(table, 0, name)?.get(2)?.parse().ok())
+fn resolve_id(database: &str, name: &str) -> Option<u32> {
+    if let Ok(id) = name.parse() {
+        return Some(id);
+    }
+    find_entry(database, NAME_FIELD, name)?.get(ID_FIELD)?.parse().ok()
 }
 
-/// Reads a line of passwd(5) if it is of this number.
-fn person(line: &str, number: &str) -> Option<Person> {
+/// Parses a line of passwd(5). Returns `None` unless it has the uid `wanted_uid`.
+fn parse_person(line: &str, wanted_uid: &str) -> Option<Person> {
     let fields: Vec<&str> = line.split(':').collect();
     match fields.as_slice() {
-        [name, _, uid, _, _, home, shell] if *uid == number => {
+        [name, _, uid, _, _, home, shell] if *uid == wanted_uid => {
             Some(Person { name: (*name).to_owned(), home: (*home).to_owned(), shell: (*shell).to_owned() })
         }
         _ => None,
@@ -95,8 +106,8 @@ mod tests {
             ("alice:x:7001", None),
             ("", None),
         ];
-        for (line, right) in rows {
-            assert_eq!(person(line, "7001"), right, "{line}");
+        for (line, expected) in rows {
+            assert_eq!(parse_person(line, "7001"), expected, "{line}");
         }
     }
 

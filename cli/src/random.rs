@@ -1,12 +1,12 @@
-//! Request ids and secrets.
+//! Generates request ids and secrets.
 
 use std::io;
 
 use rand::{TryRngCore, rngs::OsRng};
 
-/// Bytes from the kernel's generator.
+/// Returns bytes from the kernel's random number generator.
 pub fn bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    let filled = OsRng.try_fill_bytes(&mut bytes);
-    filled.map(|()| bytes).map_err(|error| io::Error::other(format!("the system gives no random bytes: {error}")))
+    OsRng.try_fill_bytes(&mut bytes).map_err(|error| io::Error::other(format!("cannot get random bytes: {error}")))?;
+    Ok(bytes)
 }

@@ -1,7 +1,9 @@
-//! What Slurm's commands share: reading their surroundings, showing help and versions, naming clusters.
+//! Helpers for the commands that imitate Slurm's: they read the environment, print help and errors, and check
+//! `--clusters`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+pub use gpun_compat::SLURM_SPOKEN;
 use gpun_compat::{
     format::json::Meta,
     option::{Command, Context, OptionError, Show, help},
@@ -11,28 +13,29 @@ use jiff::tz::TimeZone;
 
 use crate::{controller, out, people::People};
 
-/// A variable of the environment as text.
+/// Returns an environment variable. Bytes that are not UTF-8 are replaced.
 pub fn variable(name: &str) -> Option<String> {
     std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
 }
 
-/// Seconds since 1970.
+/// Returns the time in seconds since 1970.
 pub fn now_s() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).ok().and_then(|now| i64::try_from(now.as_secs()).ok()).unwrap_or(0)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_secs()).unwrap_or(0)
 }
 
-/// What option values may depend on.
+/// Returns the facts on which the parsing of options depends: the time, the zone, and whether the caller is root.
 pub fn context(zone: &TimeZone) -> Context<'_> {
     Context { now_s: now_s(), zone, is_root: nix::unistd::Uid::effective().is_root() }
 }
 
-/// Says what is wrong with an option; gives the exit status.
+/// Prints an error in the options, and returns its exit status.
 pub fn refuse(error: &OptionError) -> u8 {
     out::complain(error.text.strip_suffix('\n').unwrap_or(&error.text));
     u8::try_from(error.status & 0xff).unwrap_or(1)
 }
 
-/// Prints help, usage or the version instead of doing something.
+/// Prints the help, the usage or the version of a command, and returns the exit status.
 pub fn show<T>(show: Show, command: &Command<T>, synopsis: &str, operands: &str) -> u8 {
     let mut out = out::Out::default();
     match show {
@@ -43,17 +46,15 @@ pub fn show<T>(show: Show, command: &Command<T>, synopsis: &str, operands: &str)
     out.finish(0)
 }
 
-/// Checks `--clusters`: only the cluster's own name, or `all`, means anything here.
-///
-/// # Errors
-/// The lines for standard error, without the last line end; or nobody answers.
-pub fn check_clusters(quick: &mut Quick, program: &str, clusters: Option<&str>) -> Result<(), String> {
+/// Checks that `--clusters` names only this cluster or `all`. The error is the text for standard error, without a final
+/// newline.
+pub fn check_clusters(client: &mut Quick, program: &str, clusters: Option<&str>) -> Result<(), String> {
     let Some(clusters) = clusters else { return Ok(()) };
-    let own = match controller::show_cluster(quick) {
+    let own_name = match controller::show_cluster(client) {
         Ok(cluster) => cluster.settings.cluster_name,
         Err(error) => return Err(format!("{program}: error: {}", controller::words(&error))),
     };
-    match clusters.split(',').find(|name| *name != own && !name.eq_ignore_ascii_case("all")) {
+    match clusters.split(',').find(|name| *name != own_name && !name.eq_ignore_ascii_case("all")) {
         None => Ok(()),
         Some(other) => Err(format!(
             "{program}: error: No cluster '{other}' known by database.\n\
@@ -63,24 +64,25 @@ pub fn check_clusters(quick: &mut Quick, program: &str, clusters: Option<&str>) 
     }
 }
 
-/// Prints a text; gives the exit status.
+/// Prints `text` to standard output, and returns the exit status.
 pub(crate) fn print(text: &str) -> u8 {
     let mut out = out::Out::default();
     out.text(text);
     out.finish(0)
 }
 
-/// Connects, checks `--clusters`, and lets `answer` ask and print; gives the exit status.
+/// Runs a query command: connects to the controller, checks `--clusters`, and calls `answer` to query and print.
+/// Returns the exit status.
 pub(crate) fn ask(
     program: &str,
     clusters: Option<&str>,
     answer: impl FnOnce(&mut Quick, &mut out::Out) -> Result<u8, CallError>,
 ) -> u8 {
     let mut out = out::Out::default();
-    let status = controller::connect().and_then(|mut quick| match check_clusters(&mut quick, program, clusters) {
-        Ok(()) => answer(&mut quick, &mut out),
-        Err(wrong) => {
-            out::complain(&wrong);
+    let status = controller::connect().and_then(|mut client| match check_clusters(&mut client, program, clusters) {
+        Ok(()) => answer(&mut client, &mut out),
+        Err(text) => {
+            out::complain(&text);
             Ok(1)
         }
     });
@@ -90,19 +92,22 @@ pub(crate) fn ask(
     }
 }
 
-/// Says that a call failed: Slurm's line, and on a terminal what to do.
+/// Prints Slurm's line for a failed call after `prefix`, and a hint on a terminal. Returns the exit status.
 pub fn failed(prefix: &str, error: &CallError) -> u8 {
     out::complain(&format!("{prefix}{}", controller::words(error)));
     controller::hint(error);
     1
 }
 
-/// Who asks what, for a document.
+/// Returns the header of `--json` and `--yaml` output, which says who ran which command.
 pub fn meta(program: &str, cluster: &str) -> Meta {
-    let command = std::env::args().enumerate().map(|(at, word)| if at == 0 { program.to_owned() } else { word });
+    let mut command: Vec<String> = std::env::args().collect();
+    if let Some(first) = command.first_mut() {
+        *first = program.to_owned();
+    }
     let mut people = People::default();
     Meta {
-        command: command.collect(),
+        command,
         user: people.name(nix::unistd::Uid::effective().as_raw()),
         group: nix::unistd::Gid::effective().to_string(),
         cluster: cluster.to_owned(),
@@ -110,9 +115,7 @@ pub fn meta(program: &str, cluster: &str) -> Meta {
     }
 }
 
-pub use gpun_compat::SLURM_SPOKEN;
-
-/// The first line of Slurm's commands' `--version`; tools read its second word.
+/// Returns the first line of `--version` for Slurm's commands. Tools read its second word.
 pub fn slurm_version() -> String {
     format!("slurm {SLURM_SPOKEN} (gpunion {})", env!("CARGO_PKG_VERSION"))
 }

@@ -1,4 +1,4 @@
-//! Steps that run, asked of the controller.
+//! Fetches the steps of running jobs, for `squeue --steps` and `scontrol show step`.
 
 use gpun_compat::{scontrol::step, text::jobid::Selector};
 use gpun_proto::{
@@ -9,23 +9,23 @@ use gpun_proto::{
 
 use crate::{controller, slurm};
 
-/// Jobs that run now, with their steps and batch scripts; of these jobs, if any are named.
-///
-/// # Errors
-/// [`CallError`].
-pub fn of_running(quick: &mut Quick, named: &[Selector], users: &[String]) -> Result<Vec<Record>, CallError> {
+/// Returns the records of running jobs with their steps, including the batch step. `jobs` and `users` restrict the
+/// result unless they are empty.
+pub fn of_running(client: &mut Quick, jobs: &[Selector], users: &[String]) -> Result<Vec<Record>, CallError> {
     let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
     let request = pb::ListRecordsRequest {
-        jobs: named.iter().map(|job| encode(&job.reference())).collect(),
+        jobs: jobs.iter().map(|job| encode(&job.reference())).collect(),
         users: users.to_vec(),
         states: vec![JobState::Running.number()],
-        // What ended before is not looked for.
+        // This window keeps the controller from searching the history of jobs that have ended.
         from_ms: now_ms,
         until_ms: now_ms + 1000,
         ..pb::ListRecordsRequest::default()
     };
-    let mut all = Vec::new();
-    controller::each_records(quick, &request, |chunk| all.extend(chunk.records))?;
-    all.iter_mut().for_each(step::add_batch);
-    Ok(all)
+    let mut records = Vec::new();
+    controller::each_records(client, &request, |chunk| records.extend(chunk.records))?;
+    for record in &mut records {
+        step::add_batch(record);
+    }
+    Ok(records)
 }

@@ -2,8 +2,16 @@
 
 use jiff::tz::TimeZone;
 
-/// That of `TZ`, or else the machine's. [`TimeZone::system`] first lists all zones, which takes longer than the rest of a command.
+/// Returns the zone that `TZ` names, or else the machine's.
+///
+/// `/etc/localtime` is read directly, because [`TimeZone::system`] first lists all zones, which takes longer than the
+/// rest of a command.
 pub fn local() -> TimeZone {
-    let of_machine = || TimeZone::tzif("Local", &std::fs::read("/etc/localtime").ok()?).ok();
-    std::env::var_os("TZ").is_none().then(of_machine).flatten().unwrap_or_else(TimeZone::system)
+    if std::env::var_os("TZ").is_none()
+        && let Ok(data) = std::fs::read("/etc/localtime")
+        && let Ok(zone) = TimeZone::tzif("Local", &data)
+    {
+        return zone;
+    }
+    TimeZone::system()
 }

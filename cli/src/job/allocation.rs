@@ -1,133 +1,142 @@
-//! An allocation without a script, from the client's side: asked for, waited for, and held for as long as this process lives.
+//! The client's side of a job without a script, as `srun` and `salloc` request it: submits the job, waits for its
+//! nodes, and holds it for as long as this process lives.
 //!
-//! A thread keeps a call open on which the controller tells what becomes of the job. If the controller goes away, the thread
-//! calls again: the controller gives its clients a minute to come back.
+//! A thread keeps a call open on which the controller reports each change of the job. If the controller goes away, the
+//! thread calls again. The controller gives its clients a minute to come back before it ends their jobs.
 
 use std::{
     io::{Read, Write},
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::{ffi::OsStrExt, net::UnixStream},
+        unix::net::UnixStream,
     },
-    path::Path,
+    path::PathBuf,
     sync::mpsc::{Receiver, Sender, channel},
     thread,
     time::{Duration, Instant},
 };
 
-use gpun_compat::{names::error, option::OptionError, submit::components};
+use gpun_compat::{names::error, option::OptionError, submit::components, text::printable::printable};
 use gpun_proto::{
     core::{
         Refusal,
         bounds::check_submission,
-        command::{Act, JobRef},
+        command::Act,
         job::{ExitStatus, JobState, Reason},
         run::Part,
         spec::JobSpec,
         view::JobView,
     },
-    decode, encode, host_name,
-    pb::{self},
-    quick::CallError,
+    decode, encode, host_name, pb,
 };
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::signalfd::SignalFd,
 };
 
-use super::request::{self, Reply, lacking};
+use super::{
+    request::{self, Reply, lacking},
+    session::reference,
+};
 use crate::{cluster, controller, out::complain, random, slurm};
 
-/// Waiting for less than this is not worth a word.
-const SHORT: Duration = Duration::from_millis(600);
-/// As long as the controller waits for a client.
-const SILENT: Duration = Duration::from_secs(60);
-/// Longest silence on the call: the controller says something every twenty seconds.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
-/// Between two calls while nobody answers.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long to wait for the reason of an end.
-const WHY_WAIT: Duration = Duration::from_secs(5);
+/// The user is told that the job is queued once it has waited this long.
+const QUEUED_NOTICE_DELAY: Duration = Duration::from_millis(600);
+/// How long the thread tries to reach a controller. The controller waits equally long for its client.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest silence on the call. The controller sends an update at least every twenty seconds.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for the end of a job whose node has reported that it cannot be saved.
+const UNSAVED_END_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the controller may take to learn what a node has just done.
+const NODE_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the controller may take to hear of what a node has just done.
-const NEWS_WAIT: Duration = Duration::from_secs(2);
-
-/// What the thread hears.
-enum News {
-    Job(Box<JobView>, Vec<Vec<u8>>),
-    /// Nothing of the job is left, or nobody answers any more.
-    Over,
+/// A message from the thread that holds the call.
+enum Update {
+    /// The job's current state. `environment` is empty until the job has nodes.
+    Job { view: Box<JobView>, environment: Vec<Vec<u8>> },
+    /// The job has ended completely, or no controller answers any more.
+    Closed,
 }
 
-/// An allocation that this process holds.
+/// A job without a script that this process holds. Its methods report the state as of the last [`Allocation::look`].
 pub struct Allocation {
-    /// The job's number.
+    /// The job's id.
     pub job: u32,
     program: &'static str,
     quiet: bool,
-    news: Receiver<News>,
-    wake: UnixStream,
+    updates: Receiver<Update>,
+    /// Receives one byte for each update, because a channel cannot be polled.
+    wakeup: UnixStream,
     latest: Option<Box<JobView>>,
     environment: Vec<Vec<u8>>,
-    over: bool,
+    is_closed: bool,
 }
 
-/// What ended a wait.
+/// The reason why a wait for an allocation has ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Waited {
-    /// What was waited for.
+    /// The condition holds.
     There,
-    /// The job will not come to that.
+    /// The job has ended, so the condition will never hold.
     Over,
-    /// A signal for this process.
+    /// This process has received this signal.
     Signal(i32),
-    /// The time is over.
+    /// The deadline has passed.
     Late,
 }
 
-/// How a program asks for an allocation.
+/// The command that requests an allocation, and those of its options that are not part of the job.
 pub struct Asked<'a> {
     /// `srun` or `salloc`.
     pub program: &'static str,
-    /// What it says before the reason of a refusal.
+    /// The words that the command prints before the reason for a refusal.
     pub refused: &'static str,
-    /// Clusters that were named.
+    /// The value of `--clusters`.
     pub clusters: Option<&'a str>,
-    /// No messages but errors.
+    /// Whether messages other than errors are suppressed.
     pub quiet: bool,
 }
 
-/// Fills in what only this process knows of a request.
+impl Asked<'_> {
+    fn error_line(&self, reason: &str) -> String {
+        format!("{}: error: {}: {reason}", self.program, self.refused)
+    }
+
+    /// Returns Slurm's lines for a refusal, followed by a hint if no node has what the job requests.
+    fn refusal_text(&self, specs: &[JobSpec], refusal: &Refusal) -> String {
+        let mut text = String::new();
+        if *refusal == Refusal::UnknownPartition {
+            let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
+            text = format!("{}: error: invalid partition specified: {}\n", self.program, partitions.join(","));
+        }
+        text.push_str(error::allocation(self.program, self.refused, refusal).trim_end());
+        if let Some(hint) = lacking(specs, refusal) {
+            text.push_str(&format!("\nhint: {hint}"));
+        }
+        text
+    }
+}
+
+/// Calls [`request::describe`] with this process's current folder and host.
 pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<(), String> {
-    let dir = std::env::current_dir().map_err(|error| format!("getcwd failed: {error}: the present folder is gone"))?;
+    let dir = std::env::current_dir()
+        .map_err(|error| format!("getcwd failed: {error}: the current folder no longer exists"))?;
     request::describe(spec, program, args, &dir, &host_name());
     Ok(())
 }
 
-/// Asks for an allocation, of one component or of several; gives the job's number.
+/// Submits an allocation with one component for each of `specs`, and returns the job's id.
 ///
-/// # Errors
-/// Lines for standard error.
+/// With `test_only`, prints when the job would start and returns `None`. The error is the text for standard error.
 pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
-    let Asked { program, refused, clusters, .. } = asked;
-    let failed = |words: &str| format!("{program}: error: {refused}: {words}");
     components::share(specs.iter_mut().collect());
-    specs
-        .iter_mut()
-        .try_for_each(|spec| super::depot::pin_and_wait(program, spec))
-        .map_err(|error| failed(&error.to_string()))?;
-    let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
-    let refuse = |refusal: &Refusal| {
-        let mut text = String::new();
-        if *refusal == Refusal::UnknownPartition {
-            text = format!("{program}: error: invalid partition specified: {}\n", partitions.join(","));
-        }
-        text.push_str(error::allocation(program, refused, refusal).trim_end());
-        text.extend(lacking(&specs, refusal).map(|what| format!("\nhint: {what}")));
-        text
-    };
-    check_submission(&specs, &[], &[]).map_err(|refusal| refuse(&refusal))?;
-    let request_id = random::bytes::<16>().map_err(|error| failed(&error.to_string()))?.into();
+    for spec in &mut specs {
+        super::depot::pin_and_wait(asked.program, spec).map_err(|error| asked.error_line(&error.to_string()))?;
+    }
+    check_submission(&specs, &[], &[]).map_err(|refusal| asked.refusal_text(&specs, &refusal))?;
+    let request_id = random::bytes::<16>().map_err(|error| asked.error_line(&error.to_string()))?.into();
     let mut encoded = specs.iter().map(encode);
     let spec = encoded.next().unwrap_or_default();
     let request = pb::SubmitRequest {
@@ -137,111 +146,135 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
         test_only,
         ..pb::SubmitRequest::default()
     };
-    match request::submit(program, *clusters, &request, &cluster::dir()) {
-        Ok(Reply::Job(id)) => Ok(Some(id).filter(|_| !test_only)),
+    match request::submit(asked.program, asked.clusters, &request, &cluster::dir()) {
+        Ok(Reply::Job(_)) if test_only => Ok(None),
+        Ok(Reply::Job(id)) => Ok(Some(id)),
         Ok(Reply::Estimate(estimate)) => {
-            complain(&request::would_start(program, &estimate));
+            complain(&request::would_start(asked.program, &estimate));
             Ok(None)
         }
-        Ok(Reply::Refused(refusal)) => Err(refuse(&refusal)),
+        Ok(Reply::Refused(refusal)) => Err(asked.refusal_text(&specs, &refusal)),
         Err(request::Failure::Call(error)) => {
             controller::hint(&error);
-            Err(failed(&controller::words(&error)))
+            Err(asked.error_line(&controller::words(&error)))
         }
         Err(request::Failure::Text(text)) => Err(text),
     }
 }
 
 impl Allocation {
-    /// Holds a job of this process's own.
-    ///
-    /// # Errors
-    /// There are no more file descriptors.
+    /// Starts the thread that holds a job which this process has submitted.
     pub fn hold(asked: &Asked<'_>, job: u32) -> std::io::Result<Self> {
-        let (wake, ring) = UnixStream::pair()?;
-        wake.set_nonblocking(true)?;
-        let (told, news) = channel();
-        thread::spawn(move || listen(job, &told, &ring));
-        let (program, quiet) = (asked.program, asked.quiet);
-        Ok(Self { job, program, quiet, news, wake, latest: None, environment: Vec::new(), over: false })
+        let (wakeup, wakeup_writer) = UnixStream::pair()?;
+        wakeup.set_nonblocking(true)?;
+        let (sender, updates) = channel();
+        thread::spawn(move || hold_call(job, &UpdateSender { sender, wakeup_writer }));
+        Ok(Self {
+            job,
+            program: asked.program,
+            quiet: asked.quiet,
+            updates,
+            wakeup,
+            latest: None,
+            environment: Vec::new(),
+            is_closed: false,
+        })
     }
 
-    /// Readable when there are news.
+    /// Returns a descriptor that is readable when [`Allocation::look`] has updates to apply.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
-        self.wake.as_fd()
+        self.wakeup.as_fd()
     }
 
-    /// Takes in the news.
+    /// Applies the updates that have arrived, without blocking.
     pub fn look(&mut self) {
         let mut buffer = [0; 64];
-        while matches!((&self.wake).read(&mut buffer), Ok(1..)) {}
-        while let Ok(news) = self.news.try_recv() {
-            match news {
-                News::Job(job, environment) => {
-                    self.latest = Some(job);
+        while matches!((&self.wakeup).read(&mut buffer), Ok(1..)) {}
+        while let Ok(update) = self.updates.try_recv() {
+            match update {
+                Update::Job { view, environment } => {
+                    self.latest = Some(view);
                     if !environment.is_empty() {
                         self.environment = environment;
                     }
                 }
-                News::Over => self.over = true,
+                Update::Closed => self.is_closed = true,
             }
         }
     }
 
-    /// What is known of the job.
+    /// Returns the job's last known state, or `None` before the controller's first answer.
     pub fn latest(&self) -> Option<&JobView> {
         self.latest.as_deref()
     }
 
-    /// The job's own variables, once it has nodes.
+    /// Returns the job's variables as `NAME=value` entries. There are none until the job has nodes.
     pub fn environment(&self) -> &[Vec<u8>] {
         &self.environment
     }
 
-    /// True once the job has ended or is being ended.
+    /// Returns whether the job has ended or is being ended, or the controller has been unreachable for too long.
     pub fn is_over(&self) -> bool {
-        self.over || self.latest().is_some_and(|view| view.job.state.is_final())
+        self.is_closed || self.latest().is_some_and(|view| view.job.state.is_final())
     }
 
-    /// True if the job ended at its time limit.
+    /// Returns whether the job has ended at its time limit.
     pub fn is_timed_out(&self) -> bool {
         self.latest().is_some_and(|view| view.job.state == JobState::Timeout)
     }
 
-    /// Says so if a machine's owner or another job ended the job. Its tasks may end before the controller knows why.
+    /// Tells the user if a machine's owner or another job has ended the job.
+    ///
+    /// The tasks may end before the controller knows why, so this waits a few seconds for the job's final state.
     pub fn say_taken_back(&mut self) {
-        let begun = Instant::now();
-        // Its node says first that it can't be saved. Most tasks that are killed are killed for other reasons.
-        let patience = |own: &Self| match own.latest() {
-            _ if own.is_over() => Duration::ZERO,
-            Some(view) if view.job.unsaved.is_some() => WHY_WAIT,
-            _ => NEWS_WAIT,
-        };
+        let started = Instant::now();
         self.look();
-        while begun.elapsed() < patience(self) {
-            thread::sleep(PAUSE / 3);
+        while started.elapsed() < self.final_state_timeout() {
+            thread::sleep(RETRY_INTERVAL / 3);
             self.look();
         }
-        let Some(view) = self.latest().filter(|view| view.job.state == JobState::Preempted) else { return };
-        if let Some(preemption) = view.job.ended_by_preemption() {
-            return complain(&format!("{}: job {} was preempted by job {}", self.program, self.job, preemption.to));
+        let Some(view) = self.latest() else { return };
+        if view.job.state != JobState::Preempted {
+            return;
         }
-        let why = view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
-        complain(&format!("{}: the owner of {} took the machine back: {why}", self.program, view.nodes.join(",")));
+        if let Some(preemption) = view.job.ended_by_preemption() {
+            complain(&format!("{}: job {} was preempted by job {}", self.program, self.job, preemption.to));
+            return;
+        }
+        let reason =
+            view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
+        complain(&format!("{}: the owner of {} took the machine back: {reason}", self.program, view.nodes.join(",")));
     }
 
-    /// True if its node has said that it cannot be saved.
+    /// Returns how long it is worth waiting for the job to end after its tasks were killed.
+    fn final_state_timeout(&self) -> Duration {
+        if self.is_over() {
+            Duration::ZERO
+        } else if self.is_unsaved() {
+            // A node that is taken back reports this first, so the job's end is about to follow.
+            UNSAVED_END_TIMEOUT
+        } else {
+            // Most tasks are killed for other reasons, and their job continues.
+            NODE_REPORT_TIMEOUT
+        }
+    }
+
+    /// Returns whether the job's node has reported that the job cannot be saved.
     pub(crate) fn is_unsaved(&self) -> bool {
         self.latest().is_some_and(|view| view.job.unsaved.is_some())
     }
 
-    /// Says when the job has left its node, and when it is on another. `is_away` is what was last said.
+    /// Tells the user when the job has left its node, and when it runs on another. `is_away` remembers between calls
+    /// which of the two was reported last.
     pub(crate) fn say_moves(&self, is_away: &mut bool) {
         let Some(view) = self.latest() else { return };
-        if view.job.is_moving() && !std::mem::replace(is_away, true) {
-            let why = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
-            self.say(&format!("job {} waits for a node: {}", self.job, gpun_compat::text::printable::printable(&why)));
-        } else if self.is_ready() && !view.job.is_moving() && std::mem::take(is_away) {
+        let is_moving = view.job.is_moving();
+        if is_moving && !*is_away {
+            *is_away = true;
+            let cause = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
+            self.say(&format!("job {} waits for a node: {}", self.job, printable(&cause)));
+        } else if !is_moving && *is_away && self.is_ready() {
+            *is_away = false;
             self.say(&format!("job {} continues on {}", self.job, view.nodes.join(",")));
         }
     }
@@ -250,85 +283,79 @@ impl Allocation {
         self.latest().is_some_and(|view| view.job.state == JobState::Running)
     }
 
-    /// True if the containers run on all nodes.
+    /// Returns whether the job's containers run on all of its nodes.
     pub fn is_ready(&self) -> bool {
         let run = self.latest().and_then(|view| view.job.run.as_ref());
         self.has_nodes() && run.is_some_and(|run| run.parts.iter().all(|part| matches!(part, Part::Running { .. })))
     }
 
-    /// Waits until something is so. Without signals to watch, they do what they always do.
+    /// Waits until `condition` holds, the job ends, the deadline `until` passes, or one of `signals` arrives.
+    ///
+    /// SIGWINCH and SIGCONT do not end the wait. Without `signals`, every signal has its usual effect.
     pub fn wait(
         &mut self,
         signals: Option<&SignalFd>,
         until: Option<Instant>,
-        is_so: impl Fn(&Self) -> bool,
+        condition: impl Fn(&Self) -> bool,
     ) -> Waited {
         loop {
             self.look();
-            if is_so(self) {
+            if condition(self) {
                 return Waited::There;
             }
             if self.is_over() {
                 return Waited::Over;
             }
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            if left.is_some_and(|left| left.is_zero()) {
-                return Waited::Late;
+            let timeout = match until.map(|until| until.saturating_duration_since(Instant::now())) {
+                None => PollTimeout::NONE,
+                Some(Duration::ZERO) => return Waited::Late,
+                Some(left) => PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX),
+            };
+            let mut fds = vec![PollFd::new(self.wakeup.as_fd(), PollFlags::POLLIN)];
+            if let Some(signals) = signals {
+                fds.push(PollFd::new(signals.as_fd(), PollFlags::POLLIN));
             }
-            let mut fds = vec![PollFd::new(self.wake.as_fd(), PollFlags::POLLIN)];
-            fds.extend(signals.map(|signals| PollFd::new(signals.as_fd(), PollFlags::POLLIN)));
-            let wait = left.map_or(PollTimeout::NONE, |left| {
-                PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
-            });
-            let _ = poll(&mut fds, wait);
-            // A hang-up is none of our business here: whoever reads the terminal finds out.
-            while let Some(Ok(Some(info))) = signals.map(SignalFd::read_signal) {
-                let number = info.ssi_signo as i32;
-                if ![nix::libc::SIGWINCH, nix::libc::SIGCONT].contains(&number) {
-                    return Waited::Signal(number);
-                }
+            let _ = poll(&mut fds, timeout);
+            if let Some(number) = signals.and_then(read_interrupting_signal) {
+                return Waited::Signal(number);
             }
         }
     }
 
-    /// Waits until the job has nodes, and says so where that takes long.
+    /// Waits until the job has nodes, and tells the user if that takes long. `immediate_s` is the value of
+    /// `--immediate`.
     ///
-    /// # Errors
-    /// It will have none: what was said, and why is given.
+    /// The error is why the wait has ended without nodes. The job is not cancelled.
     pub fn wait_for_nodes(&mut self, signals: &SignalFd, immediate_s: Option<u64>) -> Result<(), Waited> {
-        let begun = Instant::now();
-        let limit = immediate_s.map(|s| begun + Duration::from_secs(s.max(1)));
-        let soon = begun + SHORT;
-        let waited = self.wait(Some(signals), Some(limit.map_or(soon, |limit| limit.min(soon))), Self::has_nodes);
-        let waited = match waited {
-            Waited::Late if limit.is_none_or(|limit| limit > soon) => {
-                self.say_why();
-                let waited = self.wait(Some(signals), limit, Self::has_nodes);
-                if waited == Waited::There {
-                    self.say(&format!("job {} has been allocated resources", self.job));
-                }
-                waited
+        let started = Instant::now();
+        let deadline = immediate_s.map(|seconds| started + Duration::from_secs(seconds.max(1)));
+        // This always comes before the deadline, which is at least a second away.
+        let notice_time = started + QUEUED_NOTICE_DELAY;
+        let mut outcome = self.wait(Some(signals), Some(notice_time), Self::has_nodes);
+        if outcome == Waited::Late {
+            self.say_queued();
+            outcome = self.wait(Some(signals), deadline, Self::has_nodes);
+            if outcome == Waited::There {
+                self.say(&format!("job {} has been allocated resources", self.job));
             }
-            waited => waited,
-        };
-        if waited == Waited::There { Ok(()) } else { Err(waited) }
+        }
+        if outcome == Waited::There { Ok(()) } else { Err(outcome) }
     }
 
-    fn say_why(&self) {
-        let why = self.latest().map_or(Reason::None, |view| view.reason);
-        let why = match why {
-            Reason::HeldUser | Reason::HeldAdmin => Some("Job is in held state, pending scheduler release"),
-            Reason::PartitionDown => Some("Partition in DOWN state"),
-            _ => None,
-        };
-        why.iter().for_each(|why| self.say(why));
+    /// Prints Slurm's lines for a job that has to wait.
+    fn say_queued(&self) {
+        match self.latest().map_or(Reason::None, |view| view.reason) {
+            Reason::HeldUser | Reason::HeldAdmin => self.say("Job is in held state, pending scheduler release"),
+            Reason::PartitionDown => self.say("Partition in DOWN state"),
+            _ => {}
+        }
         if self.program == "salloc" {
             self.say(&format!("Pending job allocation {}", self.job));
         }
         self.say(&format!("job {} queued and waiting for resources", self.job));
     }
 
-    /// Says something, unless nothing is to be said.
+    /// Prints a line to standard error in the command's name, unless `--quiet` was given.
     pub fn say(&self, text: &str) {
         if !self.quiet {
             complain(&format!("{}: {text}", self.program));
@@ -337,70 +364,82 @@ impl Allocation {
 
     /// Cancels the job.
     pub fn cancel(&self) {
-        self.act(&Act::Cancel(self.reference()));
+        self.request_change(&Act::Cancel(reference(self.job)));
     }
 
-    /// Ends the allocation: what it was made for has ended, with this status.
+    /// Ends the job, and records `exit` as the status of the command for which it was allocated.
     pub fn finish(&self, exit: ExitStatus) {
-        self.act(&Act::Finish { jobs: self.reference(), exit });
+        self.request_change(&Act::Finish { jobs: reference(self.job), exit });
     }
 
-    fn reference(&self) -> JobRef {
-        let job = gpun_proto::core::JobId(self.job);
-        JobRef { job, tasks: None, component: None }
-    }
-
-    fn act(&self, act: &Act) {
-        // A controller that can't be told finds out by itself: the call that holds the job ends with this process.
-        if let Err(error) = controller::connect().and_then(|mut quick| controller::act(&mut quick, act)) {
+    fn request_change(&self, act: &Act) {
+        // A failure is only reported. The controller ends the job anyway once the call ends with this process.
+        if let Err(error) = controller::connect().and_then(|mut client| controller::act(&mut client, act)) {
             complain(&format!("{}: error: job {}: {}", self.program, self.job, controller::words(&error)));
         }
     }
 }
 
-/// Keeps the call open until nothing of the job is left.
-fn listen(job: u32, told: &Sender<News>, mut ring: &UnixStream) {
+/// Reads pending signals up to the first that should end a wait, and returns its number.
+fn read_interrupting_signal(signals: &SignalFd) -> Option<i32> {
+    while let Ok(Some(info)) = signals.read_signal() {
+        let number = info.ssi_signo as i32;
+        if number != nix::libc::SIGWINCH && number != nix::libc::SIGCONT {
+            return Some(number);
+        }
+    }
+    None
+}
+
+/// The thread's end of the channel to an [`Allocation`].
+struct UpdateSender {
+    sender: Sender<Update>,
+    wakeup_writer: UnixStream,
+}
+
+impl UpdateSender {
+    fn send(&self, update: Update) {
+        // The receiver is only dropped when the process is about to exit.
+        let _ = self.sender.send(update);
+        let _ = (&self.wakeup_writer).write_all(&[1]);
+    }
+}
+
+/// Keeps the call that holds the job open, and forwards its updates, until the job has ended completely.
+fn hold_call(job: u32, updates: &UpdateSender) {
     let dir = cluster::dir();
-    let mut tell = |news| {
-        // The other end goes only with the whole process.
-        let _ = told.send(news);
-        let _ = ring.write_all(&[1]);
-    };
-    let mut heard = Instant::now();
+    let mut last_heard = Instant::now();
     loop {
-        let result = controller::connect_to(&dir, Duration::ZERO).and_then(|mut quick| {
-            quick.set_timeout(Some(ANSWER_WAIT))?;
-            quick.hold(&pb::HoldRequest { job_id: job }, |reply| {
-                heard = Instant::now();
+        let result = controller::connect_to(&dir, Duration::ZERO).and_then(|mut client| {
+            client.set_timeout(Some(UPDATE_TIMEOUT))?;
+            client.hold(&pb::HoldRequest { job_id: job }, |reply| {
+                last_heard = Instant::now();
                 if let Ok(view) = decode::<JobView>(&reply.job) {
-                    tell(News::Job(Box::new(view), reply.environment));
+                    updates.send(Update::Job { view: Box::new(view), environment: reply.environment });
                 }
             })
         });
         match result {
-            Err(error) if may_return(&error) && heard.elapsed() < SILENT => thread::sleep(PAUSE),
-            Ok(()) | Err(_) => return tell(News::Over),
+            Err(error) if !error.is_refusal() && last_heard.elapsed() < RECONNECT_TIMEOUT => {
+                thread::sleep(RETRY_INTERVAL)
+            }
+            Ok(()) | Err(_) => return updates.send(Update::Closed),
         }
     }
 }
 
-/// True where another call may be answered.
-fn may_return(error: &CallError) -> bool {
-    !error.is_refusal()
+/// Resolves the value of `--chdir` against the current folder. An empty value means the current folder itself.
+pub fn work_dir(requested: &str) -> PathBuf {
+    let current = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
+    if requested.is_empty() { current } else { current.join(requested) }
 }
 
-/// The working folder that was asked for, as a path of this machine.
-pub fn work_dir(wanted: &str) -> std::path::PathBuf {
-    let here = std::env::current_dir().unwrap_or_else(|_| Path::new("/").to_owned());
-    if wanted.is_empty() { here } else { here.join(std::ffi::OsStr::from_bytes(wanted.as_bytes())) }
-}
-
-/// The exit status for an error of the command's own, as `SLURM_EXIT_ERROR` says.
+/// Returns the exit status for a failure of the command itself: the value of `SLURM_EXIT_ERROR`, or 1.
 pub fn error_status() -> u8 {
     slurm::variable("SLURM_EXIT_ERROR").and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-/// An error of options in the words of the command that was called: some are worded for sbatch.
+/// Replaces sbatch's wording in an option error with `refused`, the wording of the command that was called.
 pub fn reworded(error: OptionError, refused: &str) -> OptionError {
     OptionError { text: error.text.replace("Batch job submission failed", refused), ..error }
 }

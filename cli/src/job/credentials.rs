@@ -1,80 +1,107 @@
-//! Logins to registries: enroot's `.credentials`, which `gpun login` writes, and Docker's `config.json`.
+//! Reads and stores logins to image registries. They are in enroot's `.credentials`, which `gpun login` writes, and in
+//! Docker's `config.json`.
 
 use std::{
     fs::{self, DirBuilder},
     io,
     os::unix::fs::DirBuilderExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use gpun_depot::name::{DOCKER_HUB, registry};
 use gpun_proto::pb::DepotPin;
 
-fn variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
-}
+use crate::cluster::path_variable;
 
-/// Where enroot looks.
+/// Some editors put this character at the start of a file.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// Returns the path at which enroot expects its credentials, or `None` if no variable says where that is.
 pub fn file() -> Option<PathBuf> {
-    let config = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    Some(variable("ENROOT_CONFIG_PATH").or_else(|| Some(config()?.join("enroot")))?.join(".credentials"))
+    let folder = if let Some(folder) = path_variable("ENROOT_CONFIG_PATH") {
+        folder
+    } else if let Some(config) = path_variable("XDG_CONFIG_HOME") {
+        config.join("enroot")
+    } else {
+        path_variable("HOME")?.join(".config/enroot")
+    };
+    Some(folder.join(".credentials"))
 }
 
-/// The logins of a netrc file, each with its registry as `name`.
-fn of_netrc(text: &str) -> Vec<DepotPin> {
-    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim_start().starts_with('#'));
-    let (mut words, mut all) = (lines.flat_map(str::split_whitespace), Vec::<DepotPin>::new());
-    while let Some((key, value)) = words.next().zip(words.next()) {
-        match (key, all.last_mut()) {
-            ("machine", _) => all.push(DepotPin { name: registry(value), ..DepotPin::default() }),
-            ("login", Some(last)) => last.user = value.to_owned(),
-            ("password", Some(last)) => last.password = value.to_owned(),
+fn docker_config_file() -> Option<PathBuf> {
+    let folder = match path_variable("DOCKER_CONFIG") {
+        Some(folder) => folder,
+        None => path_variable("HOME")?.join(".docker"),
+    };
+    Some(folder.join("config.json"))
+}
+
+/// Parses the logins in a netrc file. The `name` of each is its registry.
+fn parse_netrc(text: &str) -> Vec<DepotPin> {
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut words = lines.flat_map(str::split_whitespace);
+    let mut logins: Vec<DepotPin> = Vec::new();
+    while let (Some(key), Some(value)) = (words.next(), words.next()) {
+        match (key, logins.last_mut()) {
+            ("machine", _) => logins.push(DepotPin { name: registry(value), ..DepotPin::default() }),
+            ("login", Some(login)) => login.user = value.to_owned(),
+            ("password", Some(login)) => login.password = value.to_owned(),
             _ => {}
         }
     }
-    all
+    logins
 }
 
-fn of_docker(text: &str) -> Vec<DepotPin> {
-    let config: serde_json::Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-    let login = |(host, entry): (&String, &serde_json::Value)| {
-        let both = String::from_utf8(BASE64_STANDARD.decode(entry["auth"].as_str()?).ok()?).ok()?;
-        let (user, password) = both.split_once(':')?;
-        Some(DepotPin { name: registry(host), user: user.to_owned(), password: password.to_owned() })
-    };
-    config["auths"].as_object().into_iter().flatten().filter_map(login).collect()
+/// Parses the logins in Docker's `config.json`. Entries without a password of their own are skipped.
+fn parse_docker_config(text: &str) -> Vec<DepotPin> {
+    let config: serde_json::Value = serde_json::from_str(text.trim_start_matches(BYTE_ORDER_MARK)).unwrap_or_default();
+    let Some(entries) = config["auths"].as_object() else { return Vec::new() };
+    entries.iter().filter_map(|(host, entry)| parse_docker_entry(host, entry)).collect()
 }
 
-/// The first login to a registry, or that of this user there.
+fn parse_docker_entry(host: &str, entry: &serde_json::Value) -> Option<DepotPin> {
+    let decoded = BASE64_STANDARD.decode(entry["auth"].as_str()?).ok()?;
+    let decoded = String::from_utf8(decoded).ok()?;
+    let (user, password) = decoded.split_once(':')?;
+    Some(DepotPin { name: registry(host), user: user.to_owned(), password: password.to_owned() })
+}
+
+/// Returns the first login to `registry`, of `user` if one is given. Enroot's file is searched before Docker's.
 pub fn find(registry: &str, user: Option<&str>) -> Option<DepotPin> {
-    let docker = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
-    let read = |path: Option<PathBuf>| path.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-    let mut all =
-        of_netrc(&read(file())).into_iter().chain(of_docker(&read(docker.map(|folder| folder.join("config.json")))));
-    all.find(|one| one.name == registry && user.is_none_or(|user| one.user == user))
+    let mut logins = parse_netrc(&read_or_empty(file()));
+    logins.extend(parse_docker_config(&read_or_empty(docker_config_file())));
+    logins.into_iter().find(|login| login.name == registry && user.is_none_or(|user| login.user == user))
 }
 
-/// The text of a netrc file with this login first, and without the one that it replaces. Other lines stay.
-fn with(text: &str, new: &DepotPin) -> String {
-    let is_old = |line: &str| matches!(of_netrc(line).as_slice(), [old] if (&old.name, &old.user) == (&new.name, &new.user) && !old.password.is_empty());
-    let host = if new.name == DOCKER_HUB { "auth.docker.io" } else { &new.name };
-    let others: String =
-        text.trim_start_matches('\u{feff}').split_inclusive('\n').filter(|line| !is_old(line)).collect();
-    format!("machine {host} login {} password {}\n{others}", new.user, new.password)
+fn read_or_empty(path: Option<PathBuf>) -> String {
+    path.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default()
 }
 
-/// Keeps a login, for its user's eyes only.
-///
-/// # Errors
-/// The file cannot be read or written.
-pub fn keep(path: &std::path::Path, login: &DepotPin) -> io::Result<()> {
+/// Returns the text of a netrc file with `login` as its first line, and without the line that `login` replaces.
+fn prepend_login(text: &str, login: &DepotPin) -> String {
+    let host = if login.name == DOCKER_HUB { "auth.docker.io" } else { &login.name };
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).split_inclusive('\n');
+    let other_lines: String = lines.filter(|line| !is_replaced_by(line, login)).collect();
+    format!("machine {host} login {} password {}\n{other_lines}", login.user, login.password)
+}
+
+/// Returns whether `line` holds exactly one complete login, for the registry and the user of `login`.
+fn is_replaced_by(line: &str, login: &DepotPin) -> bool {
+    match parse_netrc(line).as_slice() {
+        [old] => old.name == login.name && old.user == login.user && !old.password.is_empty(),
+        _ => false,
+    }
+}
+
+/// Stores a login in the netrc file at `path`, which only its owner may read afterwards.
+pub fn keep(path: &Path, login: &DepotPin) -> io::Result<()> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text?,
     };
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
-    gpun_proto::file::replace(path, with(&text, login).as_bytes(), 0o600)
+    gpun_proto::file::replace(path, prepend_login(&text, login).as_bytes(), 0o600)
 }
 
 #[cfg(test)]
@@ -88,10 +115,10 @@ mod tests {
     #[test]
     fn both_files_are_read_as_people_save_them() {
         let netrc = "\u{feff}# machine x\r\n\r\nmachine NVCR.io login $oauthtoken password k#1\r\nmachine auth.docker.io\n login a\n password b";
-        assert_eq!(shown(&of_netrc(netrc)), ["nvcr.io $oauthtoken k#1", "docker.io a b"]);
+        assert_eq!(shown(&parse_netrc(netrc)), ["nvcr.io $oauthtoken k#1", "docker.io a b"]);
         let docker = r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpiOmM="}, "ghcr.io": {}}}"#;
-        assert_eq!(shown(&of_docker(docker)), ["docker.io a b:c"]);
-        assert_eq!(of_docker("[").len() + of_netrc("login a password").len(), 0);
+        assert_eq!(shown(&parse_docker_config(docker)), ["docker.io a b:c"]);
+        assert_eq!(parse_docker_config("[").len() + parse_netrc("login a password").len(), 0);
     }
 
     #[test]
@@ -99,6 +126,6 @@ mod tests {
         let new = DepotPin { name: "docker.io".into(), user: "a".into(), password: "new".into() };
         let before = "# mine\nmachine auth.docker.io login a password old\nmachine auth.docker.io login b password 1\n";
         let after = "machine auth.docker.io login a password new\n# mine\nmachine auth.docker.io login b password 1\n";
-        assert_eq!(with(before, &new), after);
+        assert_eq!(prepend_login(before, &new), after);
     }
 }

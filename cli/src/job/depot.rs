@@ -1,4 +1,7 @@
-//! What goes to the depot before a job is submitted: its image is pinned, and a sealed job's folder is copied.
+//! The work with the depot that precedes a submission: pins the job's image, and uploads the folder of a sealed job.
+//!
+//! A sealed job (`--workspace=sync`) does not see the submitter's file system. It runs on a copy of its working folder,
+//! its workspace.
 
 use std::{
     io::{self, IsTerminal},
@@ -27,128 +30,158 @@ use gpun_proto::{
     pb::{DepotPin, DepotProgress, FileList, depot_ask::Ask},
 };
 
-use super::{credentials, request::PATIENCE};
+use super::{credentials, request::CONTROLLER_WAIT};
 use crate::{cluster, out::complain};
 
-/// Between two looks at a download.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often the depot is asked about a download.
+const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Between two lines of progress.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+/// The least time before the first line of progress, and between two such lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The way to the depot from this machine.
+/// The most paths that one message lists.
+const LISTED_PATHS_MAX: usize = 5;
+
+/// The most links out of a workspace about which the user is warned.
+const LINK_WARNINGS_MAX: usize = 10;
+
+/// Returns the path of the socket through which this machine reaches the depot.
+///
+/// If several controllers share the cluster's folder, this is the socket of the first one that answers.
 pub fn socket() -> PathBuf {
     let dir = cluster::dir();
-    let others = gpun_proto::folders::other_controllers(&dir).into_iter().map(|(_, folder)| folder);
-    let answers = |path: &PathBuf| Depot::connect(path).is_ok();
+    let other_controllers = gpun_proto::folders::other_controllers(&dir);
     let first = dir.join(DEPOT_SOCKET);
-    // Where several controllers share the folder, the first may be down.
-    let mut others = others.map(|folder| folder.join(DEPOT_SOCKET)).peekable();
-    if others.peek().is_none() || answers(&first) { first } else { others.find(answers).unwrap_or(first) }
+    if other_controllers.is_empty() || Depot::connect(&first).is_ok() {
+        return first;
+    }
+    for (_, folder) in other_controllers {
+        let socket = folder.join(DEPOT_SOCKET);
+        if Depot::connect(&socket).is_ok() {
+            return socket;
+        }
+    }
+    first
 }
 
-/// Does something with the depot, which may be starting.
-pub fn with_depot<T>(mut act: impl FnMut(&mut Depot) -> io::Result<T>) -> io::Result<T> {
-    patiently(if cluster::dir().exists() { PATIENCE } else { Duration::ZERO }, || act(&mut Depot::connect(&socket())?))
+/// Runs `action` on a new connection to the depot, and repeats it for a while if the depot may still be starting.
+pub fn with_depot<T>(mut action: impl FnMut(&mut Depot) -> io::Result<T>) -> io::Result<T> {
+    let timeout = if cluster::dir().exists() { CONTROLLER_WAIT } else { Duration::ZERO };
+    patiently(timeout, || action(&mut Depot::connect(&socket())?))
 }
 
-/// Tells a person how long work goes on.
-struct Teller<'a> {
+/// Prints the progress of a long transfer, if standard error is a terminal.
+struct ProgressPrinter<'a> {
     program: &'a str,
-    last: Instant,
+    last_printed: Instant,
 }
 
-impl<'a> Teller<'a> {
+impl<'a> ProgressPrinter<'a> {
     fn new(program: &'a str) -> Self {
-        Self { program, last: Instant::now() }
+        Self { program, last_printed: Instant::now() }
     }
 
-    fn tell(&mut self, text: impl FnOnce() -> String) {
-        if self.last.elapsed() >= TELL_EVERY && io::stderr().is_terminal() {
+    fn print_if_due(&mut self, text: impl FnOnce() -> String) {
+        if self.last_printed.elapsed() >= PROGRESS_INTERVAL && io::stderr().is_terminal() {
             complain(&format!("{}: {}", self.program, text()));
-            self.last = Instant::now();
+            self.last_printed = Instant::now();
         }
     }
 }
 
-/// Makes the name of an image that is a file absolute. False: it is a registry's.
-fn is_path(image: &mut String) -> io::Result<bool> {
-    let is_path =
-        image.starts_with(['/', '.']) || Path::new(image).is_file() || Path::new(image).join("index.json").is_file();
-    if is_path && !image.starts_with('/') {
-        *image = std::path::absolute(&image)?.to_string_lossy().into_owned();
-    }
-    Ok(is_path)
+/// Returns whether an image is named by a path on this machine, rather than by its name in a registry.
+fn is_local_image(image: &str) -> bool {
+    image.starts_with(['/', '.']) || Path::new(image).is_file() || Path::new(image).join("index.json").is_file()
 }
 
-/// Fixes which image the job's name stands for. A path stays one, unless the job is sealed: then it is sent.
+/// Resolves the name of the job's image to a digest, so that the job gets the same image whenever it starts.
 ///
-/// # Errors
-/// There is no such image, or not for this user.
+/// A local image is only given an absolute path, unless the job is sealed: then it is uploaded.
 pub fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
+    if spec.image.is_some() {
+        return Ok(());
+    }
     let is_sealed = spec.is_sealed();
-    let Some(image) = spec.container_image.as_mut().filter(|_| spec.image.is_none()) else { return Ok(()) };
-    let pinned = match (is_path(image)?, is_sealed) {
-        (true, false) => return Ok(()),
-        (true, true) => walk::walk(Path::new(image), Way::Whole).and_then(|found| {
-            let (bytes, digest) = (list::bytes(&found), sent(program, Path::new(image), &found)?);
-            Ok(Pinned { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true })
-        }),
-        (false, _) => {
-            let name = Name::parse(image).map_err(io::Error::other)?;
-            let login = credentials::find(&name.registry, name.user.as_deref()).unwrap_or_default();
-            let answer = with_depot(|depot| depot.ask(Ask::Pin(DepotPin { name: name.to_string(), ..login.clone() })));
-            answer.and_then(|answer| decode(&answer.pinned).map_err(io::Error::other))
+    let Some(image) = &mut spec.container_image else { return Ok(()) };
+    let pinned = if is_local_image(image) {
+        if !image.starts_with('/') {
+            *image = std::path::absolute(&image)?.to_string_lossy().into_owned();
         }
+        if !is_sealed {
+            return Ok(());
+        }
+        upload_image(program, Path::new(image))
+    } else {
+        pin_registry_image(&Name::parse(image).map_err(io::Error::other)?)
     };
-    spec.image = Some(Box::new(pinned.map_err(|error| io::Error::other(format!("the image {image}: {error}")))?));
+    let pinned = pinned.map_err(|error| io::Error::other(format!("the image {image}: {error}")))?;
+    spec.image = Some(Box::new(pinned));
     Ok(())
 }
 
-fn sent(program: &str, root: &Path, found: &FileList) -> io::Result<Digest> {
-    let mut teller = Teller::new(program);
-    let mut tell = |gone, all| teller.tell(|| format!("sending {}: {} of {}", root.display(), size(gone), size(all)));
-    with_depot(|depot| send::for_user(depot, root, found.clone(), &mut tell))
+fn upload_image(program: &str, path: &Path) -> io::Result<Pinned> {
+    let files = walk::walk(path, Way::Whole)?;
+    let bytes = list::bytes(&files);
+    let digest = upload(program, path, &files)?;
+    Ok(Pinned { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true })
 }
 
-/// How far the depot is with an image.
-///
-/// # Errors
-/// It does not answer.
+/// Has the depot resolve `name`, with the user's login to the registry if there is one.
+fn pin_registry_image(name: &Name) -> io::Result<Pinned> {
+    let login = credentials::find(&name.registry, name.user.as_deref()).unwrap_or_default();
+    let answer = with_depot(|depot| depot.ask(Ask::Pin(DepotPin { name: name.to_string(), ..login.clone() })))?;
+    decode(&answer.pinned).map_err(io::Error::other)
+}
+
+/// Uploads `files`, whose paths are relative to `root`, and returns the digest of their list.
+fn upload(program: &str, root: &Path, files: &FileList) -> io::Result<Digest> {
+    let mut printer = ProgressPrinter::new(program);
+    with_depot(|depot| {
+        send::for_user(depot, root, files.clone(), &mut |sent, total| {
+            printer.print_if_due(|| format!("sending {}: {} of {}", root.display(), size(sent), size(total)));
+        })
+    })
+}
+
+/// Asks the depot how much of an image it has downloaded.
 pub fn progress(image: &Pinned) -> io::Result<DepotProgress> {
-    Ok(with_depot(|depot| depot.ask(Ask::Progress(image.digest.0.to_vec())))?.progress.unwrap_or_default())
+    let answer = with_depot(|depot| depot.ask(Ask::Progress(image.digest.0.to_vec())))?;
+    Ok(answer.progress.unwrap_or_default())
 }
 
-/// The same, in words.
+/// Describes the progress of a download, and the problem that delays it if there is one.
 pub fn progress_text(progress: &DepotProgress) -> String {
     let problem = if progress.problem.is_empty() { String::new() } else { format!("; {}", progress.problem) };
     format!("{} of {} are in the depot{problem}", size(progress.bytes), size(progress.of_bytes))
 }
 
-/// Pins the image of a command that waits for its job anyway, and waits until the depot has it.
-///
-/// # Errors
-/// As [`pin`], or it cannot be fetched.
+/// Calls [`pin`], and waits until the depot has the image. This is for commands that wait for their job anyway.
 pub fn pin_and_wait(program: &str, spec: &mut JobSpec) -> io::Result<()> {
     pin(program, spec)?;
-    let (mut teller, name) = (Teller::new(program), spec.container_image.as_deref().unwrap_or_default());
-    while let Some(image) = spec.image.as_mut().filter(|image| !image.is_there) {
+    let Some(image) = &mut spec.image else { return Ok(()) };
+    let name = spec.container_image.as_deref().unwrap_or_default();
+    let mut printer = ProgressPrinter::new(program);
+    while !image.is_there {
         let progress = progress(image)?;
         if progress.failed {
             return Err(io::Error::other(format!("the image {name}: {}", progress.problem)));
         }
-        teller.tell(|| format!("fetching {name}: {}", progress_text(&progress)));
+        printer.print_if_due(|| format!("fetching {name}: {}", progress_text(&progress)));
         image.is_there = progress.done;
-        thread::sleep(if progress.done { Duration::ZERO } else { LOOK_EVERY });
+        if !progress.done {
+            thread::sleep(DOWNLOAD_POLL_INTERVAL);
+        }
     }
     Ok(())
 }
 
-/// Lists what is sent of a workspace, and what stays behind. A home, or a folder above one, is refused.
+/// Lists which files of a workspace are sent and which stay behind. Refuses the user's home and any folder above it.
 pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
-    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let home = std::env::var_os("HOME").map_or_else(|| "/".into(), |home| real(home.as_ref()));
-    if home.starts_with(real(folder)) {
+    let home = match std::env::var_os("HOME") {
+        Some(home) => canonical_or_unchanged(home.as_ref()),
+        None => PathBuf::from("/"),
+    };
+    if home.starts_with(canonical_or_unchanged(folder)) {
         let folder = folder.display();
         return Err(io::Error::other(format!(
             "{folder} is your home or holds it, and is no workspace: use a folder of the job's own"
@@ -157,83 +190,111 @@ pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
     outgoing::scan(folder, &FileList::default())
 }
 
-/// Tells a person at a terminal what the job will lack, and what it gets although git ignores it.
-fn tell_what_stays(program: &str, found: &OutgoingFiles) {
+fn canonical_or_unchanged(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// Tells a user at a terminal which files the job will lack, and which it gets although git ignores them.
+fn report_surprising_files(program: &str, files: &OutgoingFiles) {
     if !io::stderr().is_terminal() {
         return;
     }
-    let mut missed = Vec::new();
-    for (path, reason) in &found.left_behind {
+    let mut not_sent = Vec::new();
+    for (path, reason) in &files.left_behind {
         let is_noise = path.ends_with("__pycache__") || matches!(reason, StayReason::Protected | StayReason::Generated);
         if !is_noise {
-            missed.push(path.as_path());
+            not_sent.push(path.as_path());
         }
     }
-    if !missed.is_empty() {
-        complain(&format!("{program}: not sent: {} (`gpun workspace show` says why)", first_paths(&missed)));
+    if !not_sent.is_empty() {
+        complain(&format!("{program}: not sent: {} (`gpun workspace show` says why)", list_first_paths(&not_sent)));
     }
-    let despite_git: Vec<&Path> = found.sent_despite_git.iter().map(PathBuf::as_path).collect();
+    let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
     if !despite_git.is_empty() {
-        complain(&format!("{program}: sent although git ignores it: {}", first_paths(&despite_git)));
+        complain(&format!("{program}: sent although git ignores it: {}", list_first_paths(&despite_git)));
     }
 }
 
-fn first_paths(paths: &[&Path]) -> String {
-    const NAMED_MAX: usize = 5;
-    let named: Vec<String> = paths.iter().take(NAMED_MAX).map(|path| path.display().to_string()).collect();
-    let named = printable(&named.join(", ")).to_string();
-    if paths.len() > NAMED_MAX { format!("{named} and {} more", paths.len() - NAMED_MAX) } else { named }
+fn list_first_paths(paths: &[&Path]) -> String {
+    let listed: Vec<String> = paths.iter().take(LISTED_PATHS_MAX).map(|path| path.display().to_string()).collect();
+    let listed = printable(&listed.join(", ")).to_string();
+    if paths.len() > LISTED_PATHS_MAX {
+        format!("{listed} and {} more", paths.len() - LISTED_PATHS_MAX)
+    } else {
+        listed
+    }
 }
 
-/// The node of this machine, which brings a job's files here.
-fn porter() -> io::Result<String> {
-    cluster::local_nodes(&cluster::dir()).unwrap_or_default().into_iter().next().ok_or_else(|| {
-        io::Error::other("no node daemon runs on this machine, and results could not come back: `gpun up` starts it")
-    })
-}
-
-/// Makes a request that of a sealed job, and sends its folder unless `is_test`.
-///
-/// # Errors
-/// What of it does not go with a workspace, or what the depot says.
-pub fn seal(program: &str, spec: &mut JobSpec, is_test: bool, quiet: bool) -> io::Result<()> {
-    let folder = PathBuf::from(&spec.work_dir)
-        .canonicalize()
-        .map_err(|error| io::Error::other(format!("{}: {error}", spec.work_dir)))?;
-    let mounts =
-        spec.container_mounts.iter().map(|text| ("--container-mounts", PathBuf::from(Mount::parse(text).source)));
-    let input = spec.std_in.iter().filter(|path| *path != "/dev/null").map(|path| ("--input", folder.join(path)));
-    if let Some((option, path)) =
-        mounts.chain(input).find(|(_, path)| !path.starts_with(&folder) || path.iter().any(|part| part == ".."))
-    {
-        let (path, folder) = (path.display(), folder.display());
-        return Err(io::Error::other(format!(
-            "{option} names {path}, and a job with --workspace=sync has only what is in {folder}"
-        )));
-    }
-    let scanned = scan(&folder)?;
-    let terms = with_depot(Depot::terms)?;
-    walk::check_size(&folder, &scanned.list, &terms)?;
-    if !quiet {
-        tell_what_stays(program, &scanned);
-    }
-    let found = scanned.list;
-    for link in list::leading_out(&found, &folder).filter(|_| !quiet).take(10) {
+fn warn_of_outward_links(program: &str, files: &FileList, folder: &Path) {
+    for link in list::leading_out(files, folder).take(LINK_WARNINGS_MAX) {
         complain(&format!(
             "{program}: warning: {} is a link out of the workspace: the job will not find what it leads to",
             link.display()
         ));
     }
-    (spec.work_dir, spec.nodes_max) = (folder.to_string_lossy().into_owned(), spec.nodes_max.or(Some(1)));
+}
+
+/// Returns the name of the node on this machine whose daemon will deliver the job's results.
+fn delivering_node() -> io::Result<String> {
+    let local_nodes = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
+    local_nodes.into_iter().next().ok_or_else(|| {
+        io::Error::other("no node daemon runs on this machine, and results could not come back: `gpun up` starts it")
+    })
+}
+
+/// Checks that the job's mounts and its input file are inside its workspace, because nothing else is sent.
+fn check_paths_in_workspace(spec: &JobSpec, folder: &Path) -> io::Result<()> {
+    for mount in &spec.container_mounts {
+        check_path_in_workspace("--container-mounts", &PathBuf::from(Mount::parse(mount).source), folder)?;
+    }
+    if let Some(input) = &spec.std_in
+        && input != "/dev/null"
+    {
+        check_path_in_workspace("--input", &folder.join(input), folder)?;
+    }
+    Ok(())
+}
+
+fn check_path_in_workspace(option: &str, path: &Path, folder: &Path) -> io::Result<()> {
+    if path.starts_with(folder) && !path.iter().any(|component| component == "..") {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "{option} names {}, and a job with --workspace=sync has only what is in {}",
+        path.display(),
+        folder.display()
+    )))
+}
+
+/// Turns `spec` into a sealed job: makes its working folder its workspace, pins its image, and uploads the folder.
+///
+/// The folder is not uploaded with `is_test`, or if the job has a dependency.
+pub fn seal(program: &str, spec: &mut JobSpec, is_test: bool, quiet: bool) -> io::Result<()> {
+    let folder = Path::new(&spec.work_dir)
+        .canonicalize()
+        .map_err(|error| io::Error::other(format!("{}: {error}", spec.work_dir)))?;
+    check_paths_in_workspace(spec, &folder)?;
+    let scanned = scan(&folder)?;
+    let terms = with_depot(Depot::terms)?;
+    walk::check_size(&folder, &scanned.list, &terms)?;
+    if !quiet {
+        report_surprising_files(program, &scanned);
+        warn_of_outward_links(program, &scanned.list, &folder);
+    }
+    spec.work_dir = folder.to_string_lossy().into_owned();
+    spec.nodes_max.get_or_insert(1);
     spec.container_image.get_or_insert(terms.default_image);
-    let mut workspace = Workspace { porter: porter()?, list: None, bytes: list::bytes(&found) };
+    let mut workspace = Workspace { porter: delivering_node()?, list: None, bytes: list::bytes(&scanned.list) };
+    // `pin` must see that the job is sealed.
     spec.workspace = Some(Box::new(workspace.clone()));
     pin(program, spec)?;
-    // A job that waits for others is to find what they bring home.
-    workspace.list = match () {
-        () if is_test => Some(Digest([0; 32])),
-        () if spec.dependency.is_some() => None,
-        () => Some(sent(program, &folder, &found)?),
+    workspace.list = if is_test {
+        Some(Digest([0; 32]))
+    } else if spec.dependency.is_some() {
+        // The folder is uploaded later, so that it includes the results of the jobs for which this one waits.
+        None
+    } else {
+        Some(upload(program, &folder, &scanned.list)?)
     };
     spec.workspace = Some(Box::new(workspace));
     Ok(())

@@ -1,21 +1,21 @@
-//! The environment that `sbatch` sends along: the caller's as `--export` says, and what Slurm's sbatch adds. What needs the
-//! allocation is added when the job starts.
+//! Builds the environment that `sbatch` sends with a job: the caller's variables as `--export` selects them, and those
+//! that Slurm's sbatch adds. Variables that depend on the allocation are added when the job starts.
 //!
 //! Source: sbatch(1), and `sacct --env-vars` of Slurm 24.11 for each option.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::Path};
 
 use gpun_compat::submit::submission::Submission;
-use gpun_proto::core::spec::JobSpec;
+use gpun_proto::core::spec::GresRequest;
 
 use super::login::Variables;
 use crate::people::Person;
 
-/// A login's search path, where the caller's own is not taken along.
+/// The `PATH` of a job that does not inherit the caller's.
 const LOGIN_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/games:/usr/games";
 
-/// Tells MPI launchers to start their daemons with srun.
-const LAUNCHERS: [(&str, &str); 6] = [
+/// These variables make MPI launchers start their daemons with srun.
+const MPI_LAUNCHER_VARIABLES: [(&str, &str); 6] = [
     ("OMPI_MCA_plm_slurm_args", "--external-launcher"),
     ("PRTE_MCA_plm_slurm_args", "--external-launcher"),
     ("HYDRA_BOOTSTRAP", "slurm"),
@@ -24,91 +24,125 @@ const LAUNCHERS: [(&str, &str); 6] = [
     ("I_MPI_HYDRA_BOOTSTRAP_EXEC_EXTRA_ARGS", "--external-launcher"),
 ];
 
-/// What the environment depends on besides the submission.
+/// The inputs of a job's environment that come from the calling process.
 pub struct Caller<'a> {
     /// The caller's own environment.
     pub variables: Vec<(OsString, OsString)>,
-    /// Where sbatch was called.
+    /// The folder in which sbatch was called.
     pub dir: &'a Path,
     /// This machine's name.
     pub host: &'a str,
-    /// The environment of a login, where it was asked for; what is set already goes before it.
+    /// The environment of a real login, or empty if none was requested. It only supplies variables that are not set
+    /// otherwise.
     pub user_env: Variables,
 }
 
-/// The environment as `NAME=value`, each ended by NUL. `login` is asked for the caller's user record where a login's
-/// environment is wanted.
-pub fn build(asked: &Submission, caller: Caller<'_>, login: impl FnOnce() -> Option<Person>) -> Vec<u8> {
-    let own = caller.variables;
-    let own = own.into_iter().map(|(name, value)| (name.into_vec(), value.into_vec()));
-    let is_sealed = asked.spec.is_sealed();
-    let says_all = asked.export_text.is_some() || asked.export_file.is_some();
-    let mut all = asked.export.apply(own.filter(|(name, _)| !is_sealed || says_all || may_travel(name)));
-    let only_nothing = asked.export_text.as_deref().is_some_and(|text| text.eq_ignore_ascii_case("NIL"));
-    if (asked.export.needs_login() || is_sealed)
-        && !only_nothing
-        && let Some(person) = login()
+/// The name and the value of a variable.
+type Variable = (Vec<u8>, Vec<u8>);
+
+/// Returns the job's environment as `NAME=value` entries, each ended by NUL.
+///
+/// `login` returns the caller's user record. It is only called if the job needs the variables of a login.
+pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -> Option<Person>) -> Vec<u8> {
+    let is_sealed = submission.spec.is_sealed();
+    let has_export_option = submission.export_text.is_some() || submission.export_file.is_some();
+    let may_send_all = !is_sealed || has_export_option;
+    let own = caller.variables.into_iter().map(|(name, value)| (name.into_vec(), value.into_vec()));
+    let mut variables = submission.export.apply(own.filter(|(name, _)| may_send_all || is_safe_for_sealed_job(name)));
+    if (submission.export.needs_login() || is_sealed)
+        && !exports_nil(submission)
+        && let Some(mut person) = login()
     {
-        // An image may not have the user's shell.
-        let person = if is_sealed { Person { shell: "/bin/sh".to_owned(), ..person } } else { person };
-        login_environment(&person, &mut all);
+        if is_sealed {
+            // The job's image may not have the user's shell.
+            person.shell = "/bin/sh".to_owned();
+        }
+        add_login_defaults(&person, &mut variables);
     }
     for (name, value) in caller.user_env {
-        if !all.iter().any(|(have, _)| *have == name.as_encoded_bytes()) {
-            all.push((name.into_vec(), value.into_vec()));
-        }
+        set_default(&mut variables, name.as_encoded_bytes(), value.into_vec());
     }
-    let mut ours: Vec<(&str, String)> = vec![
-        ("SLURM_PRIO_PROCESS", "0".to_owned()),
-        ("SLURM_SUBMIT_DIR", caller.dir.to_string_lossy().into_owned()),
-        ("SLURM_SUBMIT_HOST", caller.host.to_owned()),
-    ];
-    if let Some(text) = &asked.export_text {
-        ours.push(("SLURM_EXPORT_ENV", text.clone()));
-        if !only_nothing {
-            ours.push(("SLURM_GET_USER_ENV", "1".to_owned()));
-        }
-    }
-    if asked.user_env_s.is_some() && !ours.iter().any(|(name, _)| *name == "SLURM_GET_USER_ENV") {
-        ours.push(("SLURM_GET_USER_ENV", "1".to_owned()));
-    }
-    ours.extend(tres_per_task(&asked.spec).map(|text| ("SLURM_TRES_PER_TASK", text)));
-    ours.extend(asked.told.iter().cloned());
-    ours.extend(LAUNCHERS.map(|(name, value)| (name, value.to_owned())));
-    all.retain(|(name, _)| !ours.iter().any(|(own, _)| own.as_bytes() == name));
-    all.extend(ours.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes())));
-    let mut out = Vec::with_capacity(all.iter().map(|(name, value)| name.len() + value.len() + 2).sum());
-    // A NUL ends an entry, so what holds one is no variable.
-    for (name, value) in all.iter().filter(|(name, value)| !name.contains(&0) && !value.contains(&0)) {
-        out.extend_from_slice(name);
-        out.push(b'=');
-        out.extend_from_slice(value);
-        out.push(0);
-    }
-    out
+    let added = sbatch_variables(submission, caller.dir, caller.host);
+    variables.retain(|(name, _)| !added.iter().any(|(added_name, _)| added_name.as_bytes() == name));
+    variables.extend(added.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes())));
+    serialize(&variables)
 }
 
-/// What a sealed job gets without `--export`: other variables may hold secrets, and another lab's root can read them.
-fn may_travel(name: &[u8]) -> bool {
+/// Returns whether the job has `--export=NIL`, which leaves out even the variables of a login.
+fn exports_nil(submission: &Submission) -> bool {
+    submission.export_text.as_deref().is_some_and(|text| text.eq_ignore_ascii_case("NIL"))
+}
+
+/// Returns the variables that sbatch itself sets. They replace the caller's.
+fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'static str, String)> {
+    let mut variables = vec![
+        ("SLURM_PRIO_PROCESS", "0".to_owned()),
+        ("SLURM_SUBMIT_DIR", dir.to_string_lossy().into_owned()),
+        ("SLURM_SUBMIT_HOST", host.to_owned()),
+    ];
+    if let Some(text) = &submission.export_text {
+        variables.push(("SLURM_EXPORT_ENV", text.clone()));
+    }
+    if (submission.export_text.is_some() && !exports_nil(submission)) || submission.user_env_s.is_some() {
+        variables.push(("SLURM_GET_USER_ENV", "1".to_owned()));
+    }
+    if let Some(tres) = tres_per_task(submission.spec.cpus_per_task, &submission.spec.gres_per_task) {
+        variables.push(("SLURM_TRES_PER_TASK", tres));
+    }
+    variables.extend(submission.told.iter().cloned());
+    variables.extend(MPI_LAUNCHER_VARIABLES.map(|(name, value)| (name, value.to_owned())));
+    variables
+}
+
+/// Joins variables into NUL-terminated entries. A variable that contains a NUL itself is left out.
+fn serialize(variables: &[Variable]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(variables.iter().map(|(name, value)| name.len() + value.len() + 2).sum());
+    for (name, value) in variables {
+        if name.contains(&0) || value.contains(&0) {
+            continue;
+        }
+        bytes.extend_from_slice(name);
+        bytes.push(b'=');
+        bytes.extend_from_slice(value);
+        bytes.push(0);
+    }
+    bytes
+}
+
+/// Returns whether a sealed job gets a variable without `--export`. Other variables may hold secrets, which the root
+/// user of another lab's machine could read.
+fn is_safe_for_sealed_job(name: &[u8]) -> bool {
     (name.starts_with(b"SLURM_") && name != b"SLURM_JWT")
         || name.starts_with(b"LC_")
         || matches!(name, b"LANG" | b"LANGUAGE" | b"TERM" | b"TZ")
 }
 
-/// `cpu=2,gres/gpu:1`: what each task was said to need.
-fn tres_per_task(spec: &JobSpec) -> Option<String> {
-    let cpus = spec.cpus_per_task.map(|cpus| format!("cpu={cpus}"));
-    let gres = spec.gres_per_task.iter().map(|one| {
-        let kind = one.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
-        format!("gres/{}{kind}={}", one.name, one.count)
-    });
-    let parts: Vec<String> = cpus.into_iter().chain(gres).collect();
-    (!parts.is_empty()).then(|| parts.join(","))
+/// Returns the value of `SLURM_TRES_PER_TASK`, such as `cpu=2,gres/gpu:a100=1`, or `None` if nothing is requested for
+/// each task.
+pub(crate) fn tres_per_task(cpus_per_task: Option<u32>, gres_per_task: &[GresRequest]) -> Option<String> {
+    let mut parts = Vec::new();
+    if let Some(cpus) = cpus_per_task {
+        parts.push(format!("cpu={cpus}"));
+    }
+    for GresRequest { name, kind, count, .. } in gres_per_task {
+        parts.push(match kind {
+            Some(kind) => format!("gres/{name}:{kind}={count}"),
+            None => format!("gres/{name}={count}"),
+        });
+    }
+    if parts.is_empty() { None } else { Some(parts.join(",")) }
 }
 
-/// What a login would set, where nothing else did.
-fn login_environment(person: &Person, all: &mut Vec<(Vec<u8>, Vec<u8>)>) {
-    let of_login = [
+/// Adds a variable unless it is set already.
+fn set_default(variables: &mut Vec<Variable>, name: &[u8], value: Vec<u8>) {
+    if !variables.iter().any(|(existing, _)| existing == name) {
+        variables.push((name.to_vec(), value));
+    }
+}
+
+/// Adds those variables of a login that are not set yet.
+fn add_login_defaults(person: &Person, variables: &mut Vec<Variable>) {
+    let defaults = [
         ("HOME", person.home.clone()),
         ("LOGNAME", person.name.clone()),
         ("MAIL", format!("/var/mail/{}", person.name)),
@@ -117,10 +151,8 @@ fn login_environment(person: &Person, all: &mut Vec<(Vec<u8>, Vec<u8>)>) {
         ("SHLVL", "1".to_owned()),
         ("USER", person.name.clone()),
     ];
-    for (name, value) in of_login {
-        if !all.iter().any(|(have, _)| have == name.as_bytes()) {
-            all.push((name.as_bytes().to_vec(), value.into_bytes()));
-        }
+    for (name, value) in defaults {
+        set_default(variables, name.as_bytes(), value.into_bytes());
     }
 }
 
@@ -133,21 +165,22 @@ mod tests {
     const OWN: [(&str, &str); 5] =
         [("FOO", "1"), ("PATH", "/x"), ("SLURM_JOB_ID", "5"), ("SLURM_SUBMIT_DIR", "/old"), ("SBATCH_X", "1")];
 
-    fn built(export: Option<&str>, change: impl FnOnce(&mut Submission)) -> Vec<String> {
-        let mut asked = Submission::default();
+    fn build_entries(export: Option<&str>, change: impl FnOnce(&mut Submission)) -> Vec<String> {
+        let mut submission = Submission::default();
         if let Some(text) = export {
-            asked.export = Export::parse(text);
-            asked.export_text = (text != "ALL").then(|| text.to_owned());
+            submission.export = Export::parse(text);
+            submission.export_text = (text != "ALL").then(|| text.to_owned());
         }
-        change(&mut asked);
+        change(&mut submission);
         let variables = OWN.iter().map(|(name, value)| (name.into(), value.into())).collect();
         let person = Person { name: "alice".into(), home: "/home/alice".into(), shell: "/bin/sh".into() };
-        let bytes = build(&asked, Caller { variables, dir: Path::new("/w"), host: "vm", user_env: Vec::new() }, || {
-            Some(person)
-        });
+        let bytes =
+            build(&submission, Caller { variables, dir: Path::new("/w"), host: "vm", user_env: Vec::new() }, || {
+                Some(person)
+            });
         let text = String::from_utf8(bytes).unwrap();
         text.split_terminator('\0')
-            .filter(|v| !LAUNCHERS.iter().any(|(n, _)| v.starts_with(n)))
+            .filter(|v| !MPI_LAUNCHER_VARIABLES.iter().any(|(n, _)| v.starts_with(n)))
             .map(str::to_owned)
             .collect()
     }
@@ -180,19 +213,19 @@ mod tests {
                 .concat(),
             ),
         ];
-        for (export, mut right) in rows {
-            let mut got = built(export, |_| {});
+        for (export, mut expected) in rows {
+            let mut got = build_entries(export, |_| {});
             got.sort();
-            right.sort_unstable();
-            assert_eq!(got, right, "{export:?}");
+            expected.sort_unstable();
+            assert_eq!(got, expected, "{export:?}");
         }
     }
 
     #[test]
     fn options_are_told() {
-        let got = built(None, |asked| {
-            asked.spec.cpus_per_task = Some(2);
-            asked.told = vec![("SLURM_GPUS_PER_NODE", "a100:2".to_owned())];
+        let got = build_entries(None, |submission| {
+            submission.spec.cpus_per_task = Some(2);
+            submission.told = vec![("SLURM_GPUS_PER_NODE", "a100:2".to_owned())];
         });
         assert!(got.contains(&"SLURM_TRES_PER_TASK=cpu=2".to_owned()), "{got:?}");
         assert!(got.contains(&"SLURM_GPUS_PER_NODE=a100:2".to_owned()), "{got:?}");
@@ -200,9 +233,10 @@ mod tests {
 
     #[test]
     fn a_variable_that_is_not_utf8_passes_through() {
-        let asked = Submission::default();
+        let submission = Submission::default();
         let variables = vec![(OsString::from_vec(b"X".to_vec()), OsString::from_vec(vec![0xff, b'=', 0xfe]))];
-        let bytes = build(&asked, Caller { variables, dir: Path::new("/"), host: "h", user_env: Vec::new() }, || None);
+        let bytes =
+            build(&submission, Caller { variables, dir: Path::new("/"), host: "h", user_env: Vec::new() }, || None);
         assert!(bytes.starts_with(b"X=\xff=\xfe\0"));
     }
 }

@@ -1,4 +1,4 @@
-//! Environments from elsewhere: that of a login (`--get-user-env`), and that of a file (`--export-file`).
+//! Reads an environment from a login shell (`--get-user-env`) or from a file (`--export-file`).
 
 use std::{
     ffi::OsString,
@@ -14,29 +14,30 @@ use std::{
 
 use crate::people::Person;
 
-/// Variables, in the order in which they were found.
+/// The names and values of variables, in their original order.
 pub type Variables = Vec<(OsString, OsString)>;
 
-/// Most bytes of an environment that are read.
+/// The most bytes of an environment that are read.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Cuts `NAME=value` entries, each ended by NUL. Entries without a name or an equals sign are no variables.
+/// Parses NUL-terminated `NAME=value` entries. Entries without a name or an equals sign are skipped.
 pub fn split(bytes: &[u8]) -> Variables {
-    let entry = |entry: &[u8]| {
-        let at = entry.iter().position(|byte| *byte == b'=').filter(|at| *at > 0)?;
-        Some((OsString::from_vec(entry[..at].to_vec()), OsString::from_vec(entry[at + 1..].to_vec())))
-    };
-    bytes.split(|byte| *byte == 0).filter_map(entry).collect()
+    bytes.split(|byte| *byte == 0).filter_map(parse_entry).collect()
 }
 
-/// Reads a file of variables; a number from 3 on is an open file.
-///
-/// # Errors
-/// It can't be read, or is longer than an environment may be.
-pub fn from_file(named: &str) -> io::Result<Variables> {
-    let path = match named.parse::<u32>() {
+fn parse_entry(entry: &[u8]) -> Option<(OsString, OsString)> {
+    let name_length = entry.iter().position(|byte| *byte == b'=').filter(|length| *length > 0)?;
+    let name = OsString::from_vec(entry[..name_length].to_vec());
+    let value = OsString::from_vec(entry[name_length + 1..].to_vec());
+    Some((name, value))
+}
+
+/// Reads a file of variables in the format of [`split`]. If `file` is a number above 2, it names an open file
+/// descriptor.
+pub fn from_file(file: &str) -> io::Result<Variables> {
+    let path = match file.parse::<u32>() {
         Ok(number) if number > 2 => format!("/proc/self/fd/{number}"),
-        _ => named.to_owned(),
+        _ => file.to_owned(),
     };
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -46,14 +47,43 @@ pub fn from_file(named: &str) -> io::Result<Variables> {
     Ok(split(&bytes))
 }
 
-/// Starts the user's shell as a login does, and reads the environment that it makes.
+/// Starts the user's shell as a login shell, and returns the environment that its profiles produce.
 ///
-/// # Errors
-/// The shell can't be started, says nothing, or takes longer than `limit`; the message is for people.
+/// The shell is killed after `limit`. The error is a message for the user.
 pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     let shell = if person.shell.is_empty() { "/bin/sh" } else { &person.shell };
-    let name = Path::new(shell).file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let mut child = Command::new(shell)
+    let mut child =
+        login_command(shell, person).spawn().map_err(|error| format!("{shell} cannot be started: {error}"))?;
+    let Some(stdout) = child.stdout.take() else { return Err(format!("{shell} has no output")) };
+    // The output is read on a thread, because a read from a pipe has no timeout.
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || {
+        let mut bytes = Vec::new();
+        let result = stdout.take(BYTES_MAX).read_to_end(&mut bytes);
+        let _ = sender.send(result.map(|_| bytes));
+    });
+    let output = receiver.recv_timeout(limit);
+    // The shell has either printed everything or run out of time.
+    let _ = child.kill();
+    let _ = child.wait();
+    let bytes = match output {
+        Ok(Ok(bytes)) => bytes,
+        Ok(Err(error)) => return Err(format!("{shell} cannot be read: {error}")),
+        Err(_) => return Err(format!("a login of {} took longer than {} seconds", person.name, limit.as_secs())),
+    };
+    let variables = split(&bytes);
+    if variables.is_empty() {
+        return Err(format!("the login shell of {} printed no environment", person.name));
+    }
+    Ok(variables)
+}
+
+/// Returns a command that runs `shell` as a login shell and prints its environment.
+fn login_command(shell: &str, person: &Person) -> Command {
+    let name = Path::new(shell).file_name().unwrap_or_default().to_string_lossy();
+    let mut command = Command::new(shell);
+    // A leading dash in its name makes a shell read the login profiles.
+    command
         .arg0(format!("-{name}"))
         .args(["-c", "env -0"])
         .env_clear()
@@ -66,35 +96,16 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
         .current_dir(if Path::new(&person.home).is_dir() { &person.home } else { "/" })
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .map_err(|error| format!("{shell} cannot be started: {error}"))?;
-    let Some(stdout) = child.stdout.take() else { return Err(format!("{shell} has no output")) };
-    let (said, answer) = mpsc::channel();
-    thread::spawn(move || {
-        let mut bytes = Vec::new();
-        let read = stdout.take(BYTES_MAX).read_to_end(&mut bytes);
-        let _ = said.send(read.map(|_| bytes));
-    });
-    let answer = answer.recv_timeout(limit);
-    // It has said all that is wanted, or took too long.
-    let _ = child.kill();
-    let _ = child.wait();
-    let bytes = match answer {
-        Ok(Ok(bytes)) => bytes,
-        Ok(Err(error)) => return Err(format!("{shell} cannot be read: {error}")),
-        Err(_) => return Err(format!("a login of {} took longer than {} seconds", person.name, limit.as_secs())),
-    };
-    let found = split(&bytes);
-    if found.is_empty() { Err(format!("a login of {} tells no environment", person.name)) } else { Ok(found) }
+        .stderr(Stdio::null());
+    command
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Only ends a hang.
-    const HANG: Duration = Duration::from_secs(120);
+    /// This timeout is only reached if the test hangs.
+    const GENEROUS_TIMEOUT: Duration = Duration::from_secs(120);
 
     fn pairs(list: &[(&str, &str)]) -> Variables {
         list.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect()
@@ -121,9 +132,9 @@ mod tests {
             home: home.path().to_string_lossy().into_owned(),
             shell: shell.into(),
         };
-        let found = of_login(&person("/bin/sh"), HANG).unwrap();
+        let found = of_login(&person("/bin/sh"), GENEROUS_TIMEOUT).unwrap();
         assert!(found.contains(&("FROM_PROFILE".into(), "a b".into())), "{found:?}");
-        assert!(of_login(&person("/no/such/shell"), HANG).is_err());
+        assert!(of_login(&person("/no/such/shell"), GENEROUS_TIMEOUT).is_err());
         fs::write(home.path().join(".profile"), "exec sleep 600\n").unwrap();
         let error = of_login(&person("/bin/sh"), Duration::from_millis(200)).unwrap_err();
         assert!(error.contains("took longer"), "{error}");

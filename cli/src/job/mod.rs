@@ -1,4 +1,4 @@
-//! What the commands that make and change jobs share.
+//! Code that is shared by the commands that submit, change and enter jobs.
 
 pub mod allocation;
 pub(crate) mod credentials;

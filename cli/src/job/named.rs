@@ -1,4 +1,5 @@
-//! A single job that a command names: `17`, a task of an array such as `17_3`, or a component such as `17+1`.
+//! Resolves and changes the single job that a command names: `17`, an array task such as `17_3`, or a component such as
+//! `17+1`.
 
 use anyhow::{Context, anyhow, bail};
 use gpun_compat::{
@@ -13,35 +14,43 @@ use gpun_proto::core::{
 
 use crate::controller;
 
-/// The job's own number, and the reference for acts.
+/// Parses a job's name, and returns the id of its record and the reference by which requests name it.
 pub(crate) fn named(text: &str) -> anyhow::Result<(u32, JobRef)> {
-    let named = jobid::parse_one(text).filter(|named| named.step.is_none());
-    let named = named.with_context(|| format!("`{text}` is not the id of a job, such as 17 or 17_3"))?;
-    let job = named.part().as_ref().map_or(Ok(named.job), number).map_err(|words| anyhow!("job {text}: {words}"))?;
-    Ok((job, named.reference()))
+    let selector = jobid::parse_one(text)
+        .filter(|selector| selector.step.is_none())
+        .with_context(|| format!("`{text}` is not the id of a job, such as 17 or 17_3"))?;
+    let id = match selector.part() {
+        Some(part) => number(&part).map_err(|reason| anyhow!("job {text}: {reason}"))?,
+        None => selector.job,
+    };
+    Ok((id, selector.reference()))
 }
 
-/// Asks for the number of the record that a reference means.
-///
-/// # Errors
-/// Why there is none, in Slurm's words.
+/// Asks the controller for the job id of an array task or a component. The error is in Slurm's words.
 pub(crate) fn number(part: &JobRef) -> Result<u32, String> {
-    let asked = controller::request_jobs([part]);
-    let found = controller::connect().and_then(|mut quick| controller::list_jobs(&mut quick, &asked));
-    let found = found.map_err(|error| controller::words(&error))?;
-    found.jobs.first().map(|view| view.job.id.0).ok_or_else(|| error::of(&Refusal::UnknownJob, Doing::Other))
+    let request = controller::request_jobs([part]);
+    let listed = controller::connect()
+        .and_then(|mut client| controller::list_jobs(&mut client, &request))
+        .map_err(|error| controller::words(&error))?;
+    match listed.jobs.first() {
+        Some(view) => Ok(view.job.id.0),
+        None => Err(error::of(&Refusal::UnknownJob, Doing::Other)),
+    }
 }
 
+/// Asks the controller for a change, and turns a refusal into an error that names `job`.
 pub(crate) fn act(job: u32, act: &Act) -> anyhow::Result<()> {
-    let mut quick = controller::connect().inspect_err(controller::hint)?;
-    match controller::act(&mut quick, act)? {
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    match controller::act(&mut client, act)? {
         Outcome::Refused(refusal) => bail!("job {job}: {refusal}"),
         _ => Ok(()),
     }
 }
 
-pub(crate) fn look(job: u32, jobs: &JobRef) -> anyhow::Result<Shared<Job>> {
-    let mut quick = controller::connect().inspect_err(controller::hint)?;
-    let found = controller::list_jobs(&mut quick, &controller::request_jobs([jobs]))?;
-    Ok(found.jobs.into_iter().next().with_context(|| format!("there is no job {job}"))?.job)
+/// Returns the current record of the job that `reference` names. `job` is only used in the error message.
+pub(crate) fn look(job: u32, reference: &JobRef) -> anyhow::Result<Shared<Job>> {
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    let listed = controller::list_jobs(&mut client, &controller::request_jobs([reference]))?;
+    let view = listed.jobs.into_iter().next().with_context(|| format!("there is no job {job}"))?;
+    Ok(view.job)
 }

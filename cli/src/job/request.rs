@@ -1,7 +1,8 @@
-//! A submission: what this process adds to it, how it is sent, and what the reply means.
+//! Submits a job: completes its description, sends it at most once, and interprets the reply.
 
 use std::{
-    io::IsTerminal,
+    fs::File,
+    io::{IsTerminal, Read},
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -18,17 +19,16 @@ use nix::sys::resource::{Resource, getrlimit};
 
 use crate::{cluster, controller, slurm};
 
-/// A controller that is being restarted or elects a leader is waited for this long; the same request id goes along each time.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a submission waits for a controller that is restarting or electing a leader.
+pub(crate) const CONTROLLER_WAIT: Duration = Duration::from_secs(10);
 
-/// Between two tries.
-pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longest wait for the answer of one try.
-pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// The longest wait for the reply to one try.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Resource limits that are carried over, as Slurm does by default.
-pub(crate) const LIMITS: [Resource; 10] = [
+/// The resource limits that a job inherits from its submitter, as it does by default in Slurm.
+const PROPAGATED_LIMITS: [Resource; 10] = [
     Resource::RLIMIT_CPU,
     Resource::RLIMIT_FSIZE,
     Resource::RLIMIT_DATA,
@@ -41,65 +41,69 @@ pub(crate) const LIMITS: [Resource; 10] = [
     Resource::RLIMIT_AS,
 ];
 
-/// What any request says of the process that makes it.
+/// Records in `spec` where and how the job was submitted: the command line, host, session, umask and resource limits.
+/// Also resolves the working folder against `dir`.
 pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
     spec.work_dir = dir.join(&spec.work_dir).to_string_lossy().trim_end_matches('/').to_owned();
     if spec.work_dir.is_empty() {
         spec.work_dir.push('/');
     }
-    spec.submit_line =
-        Some(std::iter::once(program).chain(args.iter().map(String::as_str)).collect::<Vec<_>>().join(" "));
+    let words: Vec<&str> = std::iter::once(program).chain(args.iter().map(String::as_str)).collect();
+    spec.submit_line = Some(words.join(" "));
     spec.umask = Some(umask());
     spec.submit_host = Some(host.to_owned());
     spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
     spec.rlimits = own_limits().collect();
 }
 
-/// This process's umask. The system call could only tell it by changing it, also for other threads.
+/// Returns this process's umask. It is read from `/proc`, because the system call can only return it by changing it,
+/// which would affect other threads.
 pub(crate) fn umask() -> u32 {
-    // It is the second line.
+    // The umask is on the second line, so the start of the file is enough.
     let mut start = [0; 256];
-    let read = std::fs::File::open("/proc/self/status").and_then(|mut file| std::io::Read::read(&mut file, &mut start));
-    let status = String::from_utf8_lossy(&start[..read.unwrap_or(0)]);
+    let length = File::open("/proc/self/status").and_then(|mut file| file.read(&mut start)).unwrap_or(0);
+    let status = String::from_utf8_lossy(&start[..length]);
     let mask = status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
     mask.unwrap_or(0o022)
 }
 
-/// This process's soft limits, which hold for what it has started on a node: each one's number and value.
+/// Returns the resource number and the soft limit for each limit that jobs and tasks inherit from this process.
 pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
-    LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
+    PROPAGATED_LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
 }
 
-/// The line of `--test-only`.
+/// Returns the line that `--test-only` prints.
 pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
     let seconds = i64::try_from(estimate.start_ms / 1000).unwrap_or(i64::MAX);
     let start = moment::show(seconds, seconds, &crate::zone::local(), &moment::Style::Standard);
-    let place = match hostlist::compress(&estimate.nodes) {
-        none if none.is_empty() => String::new(),
-        nodes => format!(" on nodes {nodes}"),
-    };
+    let nodes = hostlist::compress(&estimate.nodes);
+    let on_nodes = if nodes.is_empty() { String::new() } else { format!(" on nodes {nodes}") };
     let pb::StartEstimate { job_id, cpus, partition, .. } = estimate;
-    format!("{program}: Job {job_id} to start at {start} using {cpus} processors{place} in partition {partition}")
+    format!("{program}: Job {job_id} to start at {start} using {cpus} processors{on_nodes} in partition {partition}")
 }
 
+/// Connects to the controller of the cluster in `dir`, without retrying.
 pub(crate) fn connect(dir: &Path) -> Result<Quick, CallError> {
-    let quick = Quick::connect(&cluster::socket(dir))?;
-    quick.set_timeout(Some(ANSWER_WAIT))?;
-    Ok(quick)
+    let client = Quick::connect(&cluster::socket(dir))?;
+    client.set_timeout(Some(REPLY_TIMEOUT))?;
+    Ok(client)
 }
 
-/// Why a submission got no answer.
+/// Why a submission got no reply.
 pub enum Failure {
-    /// The call failed.
+    /// The call failed, and no job was created.
     Call(CallError),
-    /// Lines for standard error.
+    /// The text for standard error.
     Text(String),
 }
 
-/// Sends a job; while nobody answers, again and again with the same request id, so that it becomes one job.
+/// Sends a submission, and returns the connection and the reply.
+///
+/// While no controller answers, the request is repeated with the same request id, so that it creates at most one job.
 ///
 /// # Errors
-/// [`Failure::Text`] if the job may exist all the same. After [`Failure::Call`] it does not.
+/// After [`Failure::Text`] the job may exist all the same, and the text then says so. After [`Failure::Call`] it does
+/// not.
 pub fn send(
     program: &str,
     clusters: Option<&str>,
@@ -110,35 +114,35 @@ pub fn send(
     let mut may_exist = false;
     loop {
         let error = match connect(dir) {
-            Ok(mut quick) => {
-                // After a try that may have made the job, the name has been checked.
+            Ok(mut client) => {
+                // An earlier try has passed this check, and a failure now would hide that the job may exist.
                 if !may_exist {
-                    slurm::check_clusters(&mut quick, program, clusters).map_err(Failure::Text)?;
+                    slurm::check_clusters(&mut client, program, clusters).map_err(Failure::Text)?;
                 }
-                match quick.submit(request) {
-                    Ok(reply) => return Ok((quick, reply)),
+                match client.submit(request) {
+                    Ok(reply) => return Ok((client, reply)),
                     Err(error) => {
-                        may_exist |= quick.is_in_doubt() && !request.test_only;
+                        may_exist |= client.is_in_doubt() && !request.test_only;
                         error
                     }
                 }
             }
             Err(error) => error,
         };
-        if error.is_unreachable() && started.elapsed() < PATIENCE && dir.exists() {
-            thread::sleep(PAUSE);
+        if error.is_unreachable() && started.elapsed() < CONTROLLER_WAIT && dir.exists() {
+            thread::sleep(RETRY_INTERVAL);
         } else if may_exist {
             controller::hint(&error);
-            return Err(Failure::Text(unconfirmed(program, request, &error)));
+            return Err(Failure::Text(unconfirmed_text(program, request, &error)));
         } else {
             return Err(Failure::Call(error));
         }
     }
 }
 
-/// Returns the lines for a submission that may have made a job. `error` is that of the last try.
-fn unconfirmed(program: &str, request: &pb::SubmitRequest, error: &CallError) -> String {
-    // The controller's own words for these advise another try, which could make a second job.
+/// Returns the error text for a submission that may have created a job. `error` is that of the last try.
+fn unconfirmed_text(program: &str, request: &pb::SubmitRequest, error: &CallError) -> String {
+    // The controller's messages for these errors advise another try, which could create a second job.
     let is_leaderless =
         matches!(error, CallError::Busy(_)) || matches!(error.code(), Some(Code::Aborted | Code::Unavailable));
     let cause = if is_leaderless { "No controller answered in time".to_owned() } else { controller::words(error) };
@@ -150,30 +154,39 @@ fn unconfirmed(program: &str, request: &pb::SubmitRequest, error: &CallError) ->
     )
 }
 
-/// Which part of a refused request no node has: for people, so only on a terminal.
+/// Returns a hint that says which part of a refused request no node can provide. The hint is meant for people, so there
+/// is none unless standard error is a terminal.
 pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
     use Refusal::{CpusPerNode, Feature, Gres, Layout, Memory, NodeConfigUnavailable};
-    let is_of_nodes = matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout | Feature | Gres);
-    if !is_of_nodes || !std::io::stderr().is_terminal() {
+    let is_about_nodes = matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout | Feature | Gres);
+    if !is_about_nodes || !std::io::stderr().is_terminal() {
         return None;
     }
-    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
-    let (nodes, _) = controller::list_nodes(&mut quick, Vec::new()).ok()?;
-    let partitions = controller::list_partitions(&mut quick, Vec::new()).ok()?;
-    specs.iter().find_map(|spec| {
-        let is_meant = |one: &Partition| match spec.partitions.as_slice() {
-            [] => one.is_default,
-            named => named.contains(&one.name),
-        };
-        let meant: Vec<&Partition> =
-            partitions.iter().map(|view| &view.partition).filter(|one| is_meant(one)).collect();
-        let nodes = nodes.iter().map(|view| &view.node);
-        let nodes: Vec<_> = nodes.filter(|node| meant.iter().any(|partition| partition.has_node(&node.name))).collect();
-        gpun_compat::submit::lacking::lacking(spec, &nodes)
-    })
+    let mut client = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
+    let (nodes, _) = controller::list_nodes(&mut client, Vec::new()).ok()?;
+    let partitions = controller::list_partitions(&mut client, Vec::new()).ok()?;
+    for spec in specs {
+        let requested: Vec<&Partition> =
+            partitions.iter().map(|view| &view.partition).filter(|partition| is_requested(partition, spec)).collect();
+        let mut candidates = Vec::new();
+        for view in &nodes {
+            if requested.iter().any(|partition| partition.has_node(&view.node.name)) {
+                candidates.push(&view.node);
+            }
+        }
+        if let Some(hint) = gpun_compat::submit::lacking::lacking(spec, &candidates) {
+            return Some(hint);
+        }
+    }
+    None
 }
 
-/// What came of a submission.
+/// Returns whether the job names the partition. A job that names none asks for the default partition.
+fn is_requested(partition: &Partition, spec: &JobSpec) -> bool {
+    if spec.partitions.is_empty() { partition.is_default } else { spec.partitions.contains(&partition.name) }
+}
+
+/// The controller's decoded reply to a submission.
 pub(crate) enum Reply {
     Job(u32),
     /// The answer to `--test-only`.
@@ -181,20 +194,24 @@ pub(crate) enum Reply {
     Refused(Refusal),
 }
 
-/// Sends a job by [`send`], and reads the reply.
+/// Calls [`send`] and decodes the reply.
 pub(crate) fn submit(
     program: &str,
     clusters: Option<&str>,
     request: &pb::SubmitRequest,
     dir: &Path,
 ) -> Result<Reply, Failure> {
-    let unreadable = |why: String| Failure::Call(CallError::Protocol(why));
-    match send(program, clusters, request, dir)?.1.result {
+    let (_, reply) = send(program, clusters, request, dir)?;
+    match reply.result {
         Some(submit_reply::Result::JobId(id)) => Ok(Reply::Job(id)),
         Some(submit_reply::Result::Estimate(estimate)) => Ok(Reply::Estimate(estimate)),
         Some(submit_reply::Result::Refusal(refusal)) => {
-            decode(&refusal).map(Reply::Refused).map_err(|error| unreadable(error.to_string()))
+            decode(&refusal).map(Reply::Refused).map_err(|error| unreadable_reply(error.to_string()))
         }
-        None => Err(unreadable("it is empty".to_owned())),
+        None => Err(unreadable_reply("it is empty".to_owned())),
     }
+}
+
+fn unreadable_reply(reason: String) -> Failure {
+    Failure::Call(CallError::Protocol(reason))
 }

@@ -1,4 +1,4 @@
-//! Jobs that people enter: finding them, waking them, and waiting until they run.
+//! Finds, wakes and waits for the jobs in which people work interactively, such as sessions.
 
 use std::{fmt, io, os::fd::AsFd, thread, time::Duration};
 
@@ -22,10 +22,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::named;
 use crate::{cluster, controller, machine::handover, out::complain};
 
-/// Between two looks at a job that waits: the first, and the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// The interval between two queries for a waiting job grows from the first of these to the second.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The job has ended, is not known, or is not the caller's.
+/// The error for a job that has ended, is unknown, or belongs to another user. It holds the message.
 #[derive(Debug)]
 pub struct NoSuchJob(pub String);
 
@@ -37,108 +38,133 @@ impl fmt::Display for NoSuchJob {
 
 impl std::error::Error for NoSuchJob {}
 
-/// The number of a job that is named as in `ssh gpun-7`, or as for other commands.
+/// Returns the id of a job that is named as for other commands, or by its SSH host name such as `gpun-7`.
 pub fn number(text: &str) -> anyhow::Result<u32> {
-    Ok(named::named(text.strip_prefix("gpun-").unwrap_or(text))?.0)
+    let (id, _) = named::named(text.strip_prefix("gpun-").unwrap_or(text))?;
+    Ok(id)
 }
 
+/// Returns the reference by which requests name the whole job `id`.
 pub fn reference(id: u32) -> JobRef {
     JobRef { job: JobId(id), tasks: None, component: None }
 }
 
-fn list(request: &pb::ListJobsRequest) -> anyhow::Result<Vec<JobView>> {
-    Ok(controller::list_jobs(&mut controller::connect().inspect_err(controller::hint)?, request)?.jobs)
+fn list_jobs(request: &pb::ListJobsRequest) -> anyhow::Result<Vec<JobView>> {
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    Ok(controller::list_jobs(&mut client, request)?.jobs)
 }
 
-/// A job that has not ended.
+/// Returns the current view of a job. Fails with [`NoSuchJob`] if the job is unknown or has ended.
 pub fn look(id: u32) -> anyhow::Result<JobView> {
-    match list(&controller::request_jobs([&reference(id)]))?.into_iter().find(|view| view.job.id.0 == id) {
+    let views = list_jobs(&controller::request_jobs([&reference(id)]))?;
+    match views.into_iter().find(|view| view.job.id.0 == id) {
         Some(view) if view.job.state.is_final() => Err(NoSuchJob(ended(&view.job)).into()),
         Some(view) => Ok(view),
         None => Err(NoSuchJob(format!("there is no job {id}; `gpun session list` shows yours")).into()),
     }
 }
 
-/// The same, for one that the caller may enter.
+/// Works like [`look`], and also fails with [`NoSuchJob`] unless the caller owns the job or is root.
 pub fn look_at_own(id: u32) -> anyhow::Result<JobView> {
-    let (view, uid) = (look(id)?, nix::unistd::getuid());
-    let is_own = uid.is_root() || view.job.owner.uid == uid.as_raw();
-    if is_own { Ok(view) } else { Err(NoSuchJob(format!("job {id} is another user's")).into()) }
+    let view = look(id)?;
+    let uid = nix::unistd::getuid();
+    if !uid.is_root() && view.job.owner.uid != uid.as_raw() {
+        return Err(NoSuchJob(format!("job {id} is another user's")).into());
+    }
+    Ok(view)
 }
 
-/// The caller's sessions.
+/// Returns the caller's sessions that have not ended.
 pub fn own() -> anyhow::Result<Vec<JobView>> {
-    let mut all = list(&pb::ListJobsRequest { mine: true, ..Default::default() })?;
-    all.retain(|view| view.job.spec.session && !view.job.state.is_final());
-    Ok(all)
+    let mut views = list_jobs(&pb::ListJobsRequest { mine: true, ..Default::default() })?;
+    views.retain(|view| view.job.spec.session && !view.job.state.is_final());
+    Ok(views)
 }
 
+/// Returns the message that a job has ended, with its final state.
 pub fn ended(job: &Job) -> String {
     format!("job {} has ended ({})", job.id, job_state::of(job).long)
 }
 
-/// Wakes a session that sleeps, and says why a job waits. Gives up when nobody reads this process's output any more.
+/// Waits until one of the caller's jobs runs, and wakes it if it is a sleeping session.
+///
+/// Prints a line whenever the reason for the wait changes. Fails once the reader of standard output has gone.
 pub fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
-    let (mut pause, mut said, mut view) = (PAUSE.0, String::new(), look_at_own(id)?);
+    let mut interval = FIRST_POLL_INTERVAL;
+    let mut last_status = String::new();
+    let mut view = look_at_own(id)?;
     loop {
         let job = &view.job;
-        let why = match job.state {
+        let status = match job.state {
             JobState::Running if job.end_order.is_none() && handover::has_started(job) => return Ok(view),
             JobState::Pending if job.is_asleep() && job.hold == Hold::User => {
                 named::act(id, &Act::Release(reference(id)))?;
-                "was asleep, and wakes up".to_owned()
+                Some("was asleep, and wakes up".to_owned())
             }
             JobState::Pending if view.reason != Reason::None => {
-                format!("waits ({}); `gpun why {id}` says more", reason::text(view.reason))
+                Some(format!("waits ({}); `gpun why {id}` says more", reason::text(view.reason)))
             }
-            JobState::Suspended => "is suspended".to_owned(),
-            _ => said.clone(),
+            JobState::Suspended => Some("is suspended".to_owned()),
+            _ => None,
         };
-        if std::mem::replace(&mut said, why) != said {
-            complain(&format!("gpun: job {id} {said}"));
+        if let Some(status) = status
+            && status != last_status
+        {
+            complain(&format!("gpun: job {id} {status}"));
+            last_status = status;
         }
-        let output = io::stdout();
-        anyhow::ensure!(
-            poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::ZERO)? == 0,
-            "nobody waits any more"
-        );
-        thread::sleep(pause);
-        pause = (pause * 5 / 4).min(PAUSE.1);
-        view = loop {
-            match look_at_own(id) {
-                // A restart of the controllers ends no wait; a cluster that was removed does.
-                Err(error)
-                    if error.downcast_ref().is_some_and(CallError::is_unreachable) && cluster::dir().exists() =>
-                {
-                    thread::sleep(PAUSE.1);
-                }
-                looked => break looked?,
-            }
-        };
+        anyhow::ensure!(!is_stdout_closed()?, "stopped waiting, because standard output was closed");
+        thread::sleep(interval);
+        interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
+        view = look_across_restarts(id)?;
     }
 }
 
-/// Such as `17:12`; with the day if that is not today.
-pub fn clock(at: TimeMs) -> String {
-    let local = |at: Timestamp| at.to_zoned_datetime(crate::zone::local());
-    let at = local(Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX));
-    at.strftime(if at.date() == local(Timestamp::now()).date() { "%H:%M" } else { "%a %d %b %H:%M" }).to_string()
+fn is_stdout_closed() -> nix::Result<bool> {
+    let stdout = io::stdout();
+    // `poll` reports errors and hang-ups even if no event is requested.
+    let ready = poll(&mut [PollFd::new(stdout.as_fd(), PollFlags::empty())], PollTimeout::ZERO)?;
+    Ok(ready != 0)
 }
 
-/// Such as `runs on n1 until 17:12`.
+/// Calls [`look_at_own`] until a controller answers. Gives up if the cluster's folder has been removed.
+fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
+    loop {
+        match look_at_own(id) {
+            Err(error) if error.downcast_ref().is_some_and(CallError::is_unreachable) && cluster::dir().exists() => {
+                thread::sleep(MAX_POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Formats a time in the local zone, such as `17:12`. The day is added unless it is today.
+pub fn clock(at: TimeMs) -> String {
+    let zone = crate::zone::local();
+    let timestamp = Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX);
+    let local = zone.to_datetime(timestamp);
+    let is_today = local.date() == zone.to_datetime(Timestamp::now()).date();
+    local.strftime(if is_today { "%H:%M" } else { "%a %d %b %H:%M" }).to_string()
+}
+
+/// Describes a job's state as the rest of a sentence, such as `runs on n1 until 17:12`.
 pub fn standing(view: &JobView) -> String {
     let job = &view.job;
-    let left = job.time_limit.seconds().map(|limit_s| {
-        let left_s = limit_s.saturating_sub(job.checkpoint.as_ref().map_or(0, |saved| saved.ran_s));
-        format!(", with {} left", gpun_compat::text::time::short(left_s))
-    });
-    let (left, nodes) = (left.unwrap_or_default(), view.nodes.join(","));
+    let nodes = view.nodes.join(",");
     let text = match (job.state, job.runs_until()) {
         (JobState::Running, Some(end)) => format!("runs on {nodes} until {}", clock(end)),
         (JobState::Running, None) => format!("runs on {nodes}, without a time limit"),
-        (JobState::Pending, _) if job.is_asleep() => format!("sleeps{left}"),
-        (JobState::Pending, _) => format!("waits ({}){left}", reason::text(view.reason)),
+        (JobState::Pending, _) if job.is_asleep() => format!("sleeps{}", time_left_clause(job)),
+        (JobState::Pending, _) => format!("waits ({}){}", reason::text(view.reason), time_left_clause(job)),
         _ => format!("is {}", job_state::of(job).long.to_lowercase()),
     };
     printable(&text).into_owned()
+}
+
+/// Returns a clause that says how much of its time limit a waiting job has left. It is empty without a limit.
+fn time_left_clause(job: &Job) -> String {
+    let Some(limit_s) = job.time_limit.seconds() else { return String::new() };
+    let used_s = job.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.ran_s);
+    format!(", with {} left", gpun_compat::text::time::short(limit_s.saturating_sub(used_s)))
 }

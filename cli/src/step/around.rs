@@ -1,4 +1,5 @@
-//! What runs before and after the tasks: programs here, programs beside each task, and a copy of the program itself.
+//! Work around the tasks: srun's prolog and epilog, each task's prolog and epilog, and the copy of the program that
+//! `--bcast` asks for.
 
 use std::{
     os::unix::process::CommandExt,
@@ -10,16 +11,20 @@ use gpun_compat::step::srun::Options;
 
 use crate::out::complain;
 
-/// Runs a program of the caller's on this machine; its end changes nothing.
-pub fn here(name: &str, program: Option<&str>) {
-    let Some(program) = program.filter(|program| *program != "none") else { return };
+/// Runs `--prolog` or `--epilog` on this machine and ignores its exit status. `label` names it in an error message.
+pub fn run_local_hook(label: &str, program: Option<&str>) {
+    let Some(program) = program else { return };
+    if program == "none" {
+        return;
+    }
     if let Err(error) = Command::new("/bin/sh").arg("-c").arg(program).status() {
-        complain(&format!("srun: error: {name} {program}: {error}"));
+        complain(&format!("srun: error: {label} {program}: {error}"));
     }
 }
 
-/// Runs a task between its prolog and its epilog. Lines of the prolog's output are orders, as Slurm has them.
-const AROUND: &str = r#"
+/// A shell script that runs a task between its prolog and its epilog. As in Slurm, the prolog can print lines that
+/// begin with `export`, `unset` or `print` to change the task's environment or to add to its output.
+const TASK_WRAPPER: &str = r#"
 prolog=$1 epilog=$2
 shift 2
 if [ -n "$prolog" ]; then
@@ -45,53 +50,47 @@ status=$?
 exit "$status"
 "#;
 
-/// The command of a task, with what runs around it.
-pub fn each_task(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
-    let (prolog, epilog) = (&options.task_prolog, &options.task_epilog);
-    let mut all = Vec::new();
-    if prolog.is_some() || epilog.is_some() {
-        let text = |program: &Option<String>| program.clone().unwrap_or_default();
-        all = vec![
-            "/bin/sh".to_owned(),
-            "-c".to_owned(),
-            AROUND.to_owned(),
-            "task".to_owned(),
-            text(prolog),
-            text(epilog),
-        ];
+/// Returns the argv of a task: `command`, wrapped in [`TASK_WRAPPER`] if there is a task prolog or epilog.
+pub fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
+    let mut argv = Vec::new();
+    if options.task_prolog.is_some() || options.task_epilog.is_some() {
+        let prolog = options.task_prolog.as_deref().unwrap_or_default();
+        let epilog = options.task_epilog.as_deref().unwrap_or_default();
+        argv.extend(["/bin/sh", "-c", TASK_WRAPPER, "task", prolog, epilog].map(Vec::from));
     }
-    all.into_iter().chain(command).map(String::into_bytes).collect()
+    argv.extend(command.into_iter().map(String::into_bytes));
+    argv
 }
 
-/// Copies a step's program to the nodes of its job; gives the copy's path.
+/// Copies the program of `command` to the job's nodes with `sbcast`, and returns the path of the copy.
 ///
-/// # Errors
-/// Lines for standard error.
-pub fn broadcast(job: u32, is_quiet: bool, command: &[String], to: &str) -> Result<String, String> {
+/// `destination` is the value of `--bcast`: a path, a folder that ends with `/`, or empty for the current folder. The
+/// error is the text for standard error.
+pub fn broadcast_program(job: u32, is_quiet: bool, command: &[String], destination: &str) -> Result<String, String> {
     let program = command.first().map_or("", String::as_str);
-    let failed = |said: &str| format!("{said}srun: fatal: Failed to broadcast '{program}'. Step launch aborted.");
-    let Some(found) = find(program) else { return Err(failed("")) };
-    let name = format!("slurm_bcast_{job}.0");
-    let copy = match to {
-        "" => std::env::current_dir().unwrap_or_default().join(name).to_string_lossy().into_owned(),
-        folder if folder.ends_with('/') => format!("{folder}{name}"),
+    let fatal_line = format!("srun: fatal: Failed to broadcast '{program}'. Step launch aborted.");
+    let Some(source) = find_in_path(program) else { return Err(fatal_line) };
+    let default_name = format!("slurm_bcast_{job}.0");
+    let copy = match destination {
+        "" => std::env::current_dir().unwrap_or_default().join(default_name).to_string_lossy().into_owned(),
+        folder if folder.ends_with('/') => format!("{folder}{default_name}"),
         path => path.to_owned(),
     };
     let mut sbcast = Command::new("/proc/self/exe");
-    sbcast.arg0("sbcast").arg("-f").arg(format!("--jobid={job}")).arg(found).arg(&copy);
-    let ran = sbcast.output().map_err(|error| failed(&format!("srun: error: sbcast: {error}\n")))?;
-    let said = String::from_utf8_lossy(&ran.stderr).replace("sbcast: ", "srun: ");
-    if !ran.status.success() {
-        return Err(failed(&said));
+    sbcast.arg0("sbcast").arg("-f").arg(format!("--jobid={job}")).arg(source).arg(&copy);
+    let output = sbcast.output().map_err(|error| format!("srun: error: sbcast: {error}\n{fatal_line}"))?;
+    let messages = String::from_utf8_lossy(&output.stderr).replace("sbcast: ", "srun: ");
+    if !output.status.success() {
+        return Err(format!("{messages}{fatal_line}"));
     }
-    if !said.is_empty() && !is_quiet {
-        complain(said.trim_end());
+    if !messages.is_empty() && !is_quiet {
+        complain(messages.trim_end());
     }
     Ok(copy)
 }
 
-/// A program's file, as a shell finds it.
-fn find(program: &str) -> Option<PathBuf> {
+/// Finds a program's file as a shell does: a name without a slash is looked up in `PATH`.
+fn find_in_path(program: &str) -> Option<PathBuf> {
     if program.contains('/') {
         return Some(PathBuf::from(program));
     }
@@ -120,11 +119,11 @@ mod tests {
         let task = "echo \"$A\" ${GONE-gone} $0 $1; exit 3";
         let command = ["sh", "-c", task, "zero", "one two"].map(str::to_owned).to_vec();
         let words: Vec<String> =
-            each_task(&options, command).into_iter().map(|word| String::from_utf8(word).unwrap()).collect();
+            task_argv(&options, command).into_iter().map(|word| String::from_utf8(word).unwrap()).collect();
         let ran = Command::new(&words[0]).args(&words[1..]).env("GONE", "there").output().unwrap();
         assert_eq!(String::from_utf8_lossy(&ran.stdout), "x  y\na=b\nb c=d gone zero one two\nafter b c=d\n");
         assert_eq!((ran.status.code(), String::from_utf8_lossy(&ran.stderr).into_owned()), (Some(3), String::new()));
         let plain = ["true".to_owned()].to_vec();
-        assert_eq!(each_task(&Options::default(), plain), [b"true".to_vec()]);
+        assert_eq!(task_argv(&Options::default(), plain), [b"true".to_vec()]);
     }
 }

@@ -1,4 +1,4 @@
-//! One program over several components of a heterogeneous job: each has a step of its own, and the tasks see one.
+//! Makes the steps in several components of a heterogeneous job look like a single step to their tasks.
 
 use std::collections::BTreeMap;
 
@@ -8,40 +8,54 @@ use gpun_compat::text::{
 };
 use gpun_proto::pb::StepMade;
 
-/// The steps as one, as its tasks are told. `leader` is the job's number; the nodes stand in the order of their names.
-pub fn joined(steps: &[StepMade], leader: u32) -> StepMade {
-    let value = |step: &StepMade, name: &str| {
-        let entry = step.environment.iter().find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
-        entry.map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default()
-    };
-    let mut cpus: BTreeMap<String, u32> = BTreeMap::new();
+/// Returns the first step, changed so that it describes the nodes and CPUs of all. The nodes are sorted by name.
+///
+/// `leader` is the id of the job's first component, which all tasks see as their job's id.
+pub fn merge_steps(steps: &[StepMade], leader: u32) -> StepMade {
+    let cpus_by_node = cpus_by_node(steps);
+    let node_list = hostlist::compress(cpus_by_node.keys().map(String::as_str));
+    let sorted_names = hostlist::expand(&node_list).unwrap_or_default();
+    let cpu_counts: Vec<u32> = sorted_names.iter().filter_map(|name| cpus_by_node.get(name).copied()).collect();
+    let overrides = [
+        ("SLURM_JOB_ID", leader.to_string()),
+        ("SLURM_JOBID", leader.to_string()),
+        ("SLURM_JOB_NODELIST", node_list.clone()),
+        ("SLURM_NODELIST", node_list),
+        ("SLURM_JOB_NUM_NODES", cpu_counts.len().to_string()),
+        ("SLURM_JOB_CPUS_PER_NODE", condensed(&cpu_counts)),
+    ];
+    let mut merged = steps.first().cloned().unwrap_or_default();
+    for (name, value) in overrides {
+        merged.environment.retain(|entry| value_if_named(entry, name).is_none());
+        merged.environment.push(format!("{name}={value}").into_bytes());
+    }
+    merged.nodes = steps.iter().flat_map(|step| &step.nodes).cloned().collect();
+    merged.nodes.sort_by_key(|node| sorted_names.iter().position(|name| *name == node.name));
+    merged
+}
+
+/// Returns how many CPUs the components together have on each node.
+fn cpus_by_node(steps: &[StepMade]) -> BTreeMap<String, u32> {
+    let mut cpus = BTreeMap::new();
     for step in steps {
-        let nodes = hostlist::expand(&value(step, "SLURM_JOB_NODELIST")).unwrap_or_default();
-        for (node, count) in nodes.into_iter().zip(uncondensed(&value(step, "SLURM_JOB_CPUS_PER_NODE"))) {
+        let nodes = hostlist::expand(&variable(step, "SLURM_JOB_NODELIST")).unwrap_or_default();
+        let counts = uncondensed(&variable(step, "SLURM_JOB_CPUS_PER_NODE"));
+        for (node, count) in nodes.into_iter().zip(counts) {
             *cpus.entry(node).or_default() += count;
         }
     }
-    let list = hostlist::compress(cpus.keys().map(String::as_str));
-    let names = hostlist::expand(&list).unwrap_or_default();
-    let counts: Vec<u32> = names.iter().filter_map(|name| cpus.get(name).copied()).collect();
-    let leader = leader.to_string();
-    let of_all = [
-        ("SLURM_JOB_ID", leader.clone()),
-        ("SLURM_JOBID", leader),
-        ("SLURM_JOB_NODELIST", list.clone()),
-        ("SLURM_NODELIST", list),
-        ("SLURM_JOB_NUM_NODES", counts.len().to_string()),
-        ("SLURM_JOB_CPUS_PER_NODE", condensed(&counts)),
-    ];
-    let mut whole = steps.first().cloned().unwrap_or_default();
-    let is_of_all = |entry: &[u8]| {
-        of_all.iter().any(|(name, _)| entry.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b"=")))
-    };
-    whole.environment.retain(|entry| !is_of_all(entry));
-    whole.environment.extend(of_all.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
-    whole.nodes = steps.iter().flat_map(|step| &step.nodes).cloned().collect();
-    whole.nodes.sort_by_key(|node| names.iter().position(|name| *name == node.name));
-    whole
+    cpus
+}
+
+/// Returns the value of a variable in the step's environment, or an empty string if it is not set.
+fn variable(step: &StepMade, name: &str) -> String {
+    let value = step.environment.iter().find_map(|entry| value_if_named(entry, name));
+    String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
+}
+
+/// Returns the value of a `NAME=value` entry if it has the given name.
+fn value_if_named<'a>(entry: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
 }
 
 #[cfg(test)]
@@ -65,11 +79,11 @@ mod tests {
             .into(),
             ..StepMade::default()
         };
-        let whole = joined(&[step(7, &["n6"], "n6", "1"), step(8, &["n5", "n10"], "n[5,10]", "2(x2)")], 7);
-        let names: Vec<&str> = whole.nodes.iter().map(|node| node.name.as_str()).collect();
+        let merged = merge_steps(&[step(7, &["n6"], "n6", "1"), step(8, &["n5", "n10"], "n[5,10]", "2(x2)")], 7);
+        let names: Vec<&str> = merged.nodes.iter().map(|node| node.name.as_str()).collect();
         assert_eq!(names, ["n5", "n6", "n10"]);
         let text: Vec<String> =
-            whole.environment.iter().map(|entry| String::from_utf8_lossy(entry).into_owned()).collect();
+            merged.environment.iter().map(|entry| String::from_utf8_lossy(entry).into_owned()).collect();
         assert_eq!(
             text,
             [

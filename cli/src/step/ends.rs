@@ -1,4 +1,4 @@
-//! How tasks ended, in Slurm's words.
+//! Collects how the tasks of a step have ended, and reports failures in Slurm's words.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,106 +6,107 @@ use gpun_compat::text::{hostlist, signal};
 
 /// How one task ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct End {
-    /// Exit code.
+pub struct TaskExit {
     pub code: u8,
-    /// Signal; 0: none.
+    /// The signal that ended the task, or 0 if it exited by itself.
     pub signal: u8,
-    /// The kernel killed it for want of memory.
-    pub oom: bool,
+    /// Whether the kernel killed the task because memory ran out.
+    pub out_of_memory: bool,
 }
 
-impl End {
-    /// What srun's own exit status becomes of it.
+impl TaskExit {
+    /// Returns the status as a shell reports it: the exit code, or 128 plus the signal.
     pub fn status(self) -> u8 {
         if self.signal > 0 { 128u8.saturating_add(self.signal) } else { self.code }
     }
 
-    fn words(self) -> String {
-        match (self.signal, self.oom) {
-            (_, true) => "Out Of Memory".to_owned(),
-            (0, _) => format!("Exited with exit code {}", self.code),
-            (number, _) => signal::description(number.into()),
+    /// Returns whether SIGKILL or SIGTERM ended the task. Other signals, such as SIGSEGV, count as its own fault.
+    fn was_killed(self) -> bool {
+        matches!(i32::from(self.signal), nix::libc::SIGKILL | nix::libc::SIGTERM)
+    }
+
+    fn describe(self) -> String {
+        if self.out_of_memory {
+            "Out Of Memory".to_owned()
+        } else if self.signal == 0 {
+            format!("Exited with exit code {}", self.code)
+        } else {
+            signal::description(self.signal.into())
         }
     }
 }
 
-/// The ends of a step's tasks, as they come in.
+/// The exits of those tasks of a step that have ended so far.
 #[derive(Debug, Default)]
-pub struct Ends {
-    ends: BTreeMap<u32, End>,
-    told: BTreeSet<u32>,
+pub struct TaskExits {
+    by_task: BTreeMap<u32, TaskExit>,
+    reported: BTreeSet<u32>,
 }
 
-impl Ends {
-    /// A task ended.
-    pub fn add(&mut self, task: u32, end: End) {
-        self.ends.entry(task).or_insert(end);
+impl TaskExits {
+    /// Records a task's exit. Only the first exit of a task counts.
+    pub fn add(&mut self, task: u32, exit: TaskExit) {
+        self.by_task.entry(task).or_insert(exit);
     }
 
-    /// How many tasks ended.
     pub fn count(&self) -> usize {
-        self.ends.len()
+        self.by_task.len()
     }
 
-    /// Whether this task ended.
-    pub fn has(&self, task: u32) -> bool {
-        self.ends.contains_key(&task)
+    pub fn contains(&self, task: u32) -> bool {
+        self.by_task.contains_key(&task)
     }
 
-    /// Whether a task ended with an error.
-    pub fn any_bad(&self) -> bool {
-        self.ends.values().any(|end| end.status() != 0)
+    pub fn any_failed(&self) -> bool {
+        self.by_task.values().any(|exit| exit.status() != 0)
     }
 
-    /// Whether a task was killed, or told to end; a fault of its own is another matter.
+    /// Returns whether SIGKILL or SIGTERM has ended a task.
     pub fn any_killed(&self) -> bool {
-        self.ends.values().any(|end| matches!(i32::from(end.signal), nix::libc::SIGKILL | nix::libc::SIGTERM))
+        self.by_task.values().any(|exit| exit.was_killed())
     }
 
-    /// Whether a signal has ended a task.
     pub fn any_signalled(&self) -> bool {
-        self.ends.values().any(|end| end.signal != 0)
+        self.by_task.values().any(|exit| exit.signal != 0)
     }
 
-    /// srun's exit status: the highest of the tasks'.
-    pub fn status(&self) -> u8 {
-        self.ends.values().map(|end| end.status()).max().unwrap_or(0)
+    /// Returns the highest status of all tasks, which is normally srun's own exit status.
+    pub fn highest_status(&self) -> u8 {
+        self.by_task.values().map(|exit| exit.status()).max().unwrap_or(0)
     }
 
-    /// The highest exit status of tasks that nobody ended.
-    pub fn own_fault(&self) -> u8 {
-        let ended = |end: &&End| matches!(i32::from(end.signal), nix::libc::SIGKILL | nix::libc::SIGTERM);
-        self.ends.values().filter(|end| !ended(end)).map(|end| end.status()).max().unwrap_or(0)
+    /// Returns the highest status of the tasks that neither SIGKILL nor SIGTERM has ended.
+    pub fn highest_status_of_unkilled(&self) -> u8 {
+        self.by_task.values().filter(|exit| !exit.was_killed()).map(|exit| exit.status()).max().unwrap_or(0)
     }
 
-    /// Lines for those of a node's tasks that ended badly and were not told of yet; alike ones together.
-    pub fn tell(&mut self, node: &str, tasks: &[u32]) -> Vec<String> {
-        let mut alike: BTreeMap<End, Vec<u32>> = BTreeMap::new();
-        for (task, end) in tasks.iter().filter_map(|task| Some((*task, self.ends.get(task)?))) {
-            if end.status() != 0 && self.told.insert(task) {
-                alike.entry(*end).or_default().push(task);
+    /// Returns the error lines for those of a node's `tasks` that have failed and were not reported before. Tasks that
+    /// ended in the same way share a line.
+    pub fn take_failure_lines(&mut self, node: &str, tasks: &[u32]) -> Vec<String> {
+        let mut tasks_by_exit: BTreeMap<TaskExit, Vec<u32>> = BTreeMap::new();
+        for &task in tasks {
+            let Some(&exit) = self.by_task.get(&task) else { continue };
+            if exit.status() != 0 && self.reported.insert(task) {
+                tasks_by_exit.entry(exit).or_default().push(task);
             }
         }
-        let mut groups: Vec<_> = alike.into_iter().collect();
+        let mut groups: Vec<_> = tasks_by_exit.into_iter().collect();
         groups.sort_by_key(|(_, tasks)| tasks.first().copied());
         groups
             .into_iter()
-            .map(|(end, tasks)| format!("srun: error: {node}: {}: {}", named(&tasks), end.words()))
+            .map(|(exit, tasks)| format!("srun: error: {node}: {}: {}", format_tasks(&tasks), exit.describe()))
             .collect()
     }
 }
 
-/// `task 0`, `tasks 0-3,7`.
-pub fn named(tasks: &[u32]) -> String {
-    let names: Vec<String> = tasks.iter().map(u32::to_string).collect();
-    match names.as_slice() {
-        [one] => format!("task {one}"),
-        many => {
-            let list = hostlist::compress(many.iter().map(String::as_str));
-            format!("tasks {}", list.trim_start_matches('[').trim_end_matches(']'))
-        }
+/// Formats ranks as `task 0` or `tasks 0-3,7`.
+pub fn format_tasks(tasks: &[u32]) -> String {
+    if let [task] = tasks {
+        return format!("task {task}");
     }
+    let ranks: Vec<String> = tasks.iter().map(u32::to_string).collect();
+    let list = hostlist::compress(ranks.iter().map(String::as_str));
+    format!("tasks {}", list.trim_start_matches('[').trim_end_matches(']'))
 }
 
 #[cfg(test)]
@@ -114,20 +115,20 @@ mod tests {
 
     #[test]
     fn ends_are_told_once_and_together() {
-        let mut ends = Ends::default();
-        let end = |code, signal| End { code, signal, oom: false };
+        let mut ends = TaskExits::default();
+        let end = |code, signal| TaskExit { code, signal, out_of_memory: false };
         for task in [0, 1, 2, 5] {
             ends.add(task, end(2, 0));
         }
         ends.add(3, end(0, 0));
         ends.add(4, end(0, 9));
         assert_eq!(
-            ends.tell("n5", &[0, 1, 2, 3, 4, 5]),
+            ends.take_failure_lines("n5", &[0, 1, 2, 3, 4, 5]),
             ["srun: error: n5: tasks 0-2,5: Exited with exit code 2", "srun: error: n5: task 4: Killed"]
         );
-        assert_eq!(ends.tell("n5", &[0, 1, 2, 3, 4, 5]), [""; 0]);
-        assert_eq!((ends.status(), ends.count(), ends.any_killed()), (137, 6, true));
-        ends.add(6, End { code: 0, signal: 9, oom: true });
-        assert_eq!(ends.tell("n5", &[6]), ["srun: error: n5: task 6: Out Of Memory"]);
+        assert_eq!(ends.take_failure_lines("n5", &[0, 1, 2, 3, 4, 5]), [""; 0]);
+        assert_eq!((ends.highest_status(), ends.count(), ends.any_killed()), (137, 6, true));
+        ends.add(6, TaskExit { code: 0, signal: 9, out_of_memory: true });
+        assert_eq!(ends.take_failure_lines("n5", &[6]), ["srun: error: n5: task 6: Out Of Memory"]);
     }
 }

@@ -1,4 +1,6 @@
-//! Finds a step again whose job is being saved, for an `srun` outside of that job: on the same node, or on the job's next one.
+//! Finds a step again after its job has been saved, on the same node or on the job's next one.
+//!
+//! This is for an `srun` that runs outside the job. One that runs inside is saved and restored along with the tasks.
 
 use std::path::Path;
 use std::sync::mpsc::Sender;
@@ -6,126 +8,149 @@ use std::thread;
 use std::time::Duration;
 
 use gpun_proto::core::session::{Whereabouts, whereabouts};
-use gpun_proto::core::{Attempt, JobId, Shared, job::Job, job_ref::JobRef};
+use gpun_proto::core::{Attempt, Shared, job::Job};
 use gpun_proto::pb::{FindStepRequest, StepHello, StepNode, create_step_reply};
+use gpun_proto::quick::CallError;
 use gpun_proto::step::AWAY;
 use nix::{libc::SIGWINCH, sys::signalfd::SignalFd};
 
-use super::link::{Found, Way};
-use crate::{cluster, controller, out::complain};
+use super::link::{Endpoint, SearchUpdate};
+use crate::{cluster, controller, job::session::reference, out::complain};
 
-/// Between two questions, at first and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// The interval between two queries to the controller grows from the first of these to the second.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Between two knocks at a node that saves the job.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// The pause between two connection attempts to a node that is saving the job.
+const SAVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the controller says of the step.
-enum Place {
+/// Where a step is, according to the controller.
+enum StepLocation {
     On(StepNode),
-    /// Its job waits for a node.
-    Waits,
-    Nowhere,
+    /// The step's job waits for a node.
+    JobWaits,
+    /// The step does not exist any more.
+    Gone,
 }
 
-/// The job as it is now. None inside: there is none.
-fn job(id: u32) -> Option<Option<Shared<Job>>> {
-    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
-    let asked = controller::request_jobs(&[JobRef { job: JobId(id), tasks: None, component: None }]);
-    let jobs = match controller::list_jobs(&mut quick, &asked) {
-        Ok(listed) => listed.jobs,
-        // The job has left this lent machine.
-        Err(error) if error.is_refusal() => Vec::new(),
-        Err(_) => return None,
+/// Returns the job's current record, or `None` if the controller does not list it. An error means that no controller
+/// has answered.
+fn fetch_job(id: u32) -> Result<Option<Shared<Job>>, CallError> {
+    let mut client = controller::connect_to(&cluster::dir(), Duration::ZERO)?;
+    let request = controller::request_jobs(&[reference(id)]);
+    match controller::list_jobs(&mut client, &request) {
+        Ok(listed) => Ok(listed.jobs.into_iter().find(|view| view.job.id.0 == id).map(|view| view.job)),
+        // A lent machine may not ask about a job that has left it.
+        Err(error) if error.is_refusal() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Asks the controller for the job, and then for the step if the job has a node.
+fn locate_step(hello: &StepHello) -> Result<StepLocation, CallError> {
+    let job = fetch_job(hello.job_id)?;
+    match whereabouts(job.as_deref(), hello.step) {
+        Whereabouts::Waits => Ok(StepLocation::JobWaits),
+        Whereabouts::Lost => Ok(StepLocation::Gone),
+        Whereabouts::AsListed => fetch_step_node(hello),
+    }
+}
+
+/// Asks the controller for the step's first node.
+fn fetch_step_node(hello: &StepHello) -> Result<StepLocation, CallError> {
+    let mut client = controller::connect_to(&cluster::dir(), Duration::ZERO)?;
+    let reply = client.find_step(&FindStepRequest { job_id: hello.job_id, step: hello.step })?;
+    let Some(create_step_reply::Result::Made(step)) = reply.found.and_then(|found| found.result) else {
+        return Ok(StepLocation::Gone);
     };
-    Some(jobs.into_iter().find(|view| view.job.id.0 == id).map(|view| view.job))
+    Ok(step.nodes.into_iter().next().map_or(StepLocation::Gone, StepLocation::On))
 }
 
-/// None: no controller answers.
-fn place(way: &Way) -> Option<Place> {
-    match whereabouts(job(way.hello.job_id)?.as_deref(), way.hello.step) {
-        Whereabouts::Waits => Some(Place::Waits),
-        Whereabouts::Lost => Some(Place::Nowhere),
-        Whereabouts::AsListed => find(&way.hello),
-    }
-}
-
-fn find(hello: &StepHello) -> Option<Place> {
-    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
-    let reply = quick.find_step(&FindStepRequest { job_id: hello.job_id, step: hello.step }).ok()?;
-    Some(match reply.found.and_then(|found| found.result) {
-        Some(create_step_reply::Result::Made(made)) => made.nodes.into_iter().next().map_or(Place::Nowhere, Place::On),
-        _ => Place::Nowhere,
-    })
-}
-
-/// For a step that its node has put off while the job is saved: waits a moment. False: the job has left without it.
-pub fn is_still_there(hello: &StepHello) -> bool {
-    // In that job no connection may be open meanwhile.
-    thread::sleep(ASK_AGAIN);
+/// Pauses after a node has put off a new step because it is saving the job. Returns whether the step should be tried
+/// again, which is `false` if the job has left the node without it.
+pub fn wait_during_save(hello: &StepHello) -> bool {
+    thread::sleep(SAVE_POLL_INTERVAL);
+    // If this process runs in that job, it must not open a connection until the save is over.
     while Path::new(AWAY).exists() {
-        thread::sleep(ASK_AGAIN);
+        thread::sleep(SAVE_POLL_INTERVAL);
     }
-    !matches!(find(hello), Some(Place::Nowhere))
+    !matches!(fetch_step_node(hello), Ok(StepLocation::Gone))
 }
 
-/// Looks for as long as the step may come back, and tells what it finds.
-pub(super) fn step(mut way: Way, news: &Sender<Found>) {
-    let (mut pause, mut was_nowhere, mut has_left) = (PAUSE.0, false, false);
+/// Looks for the step until it is connected or gone for good, and sends the progress to `updates`.
+pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>) {
+    let mut interval = FIRST_POLL_INTERVAL;
+    let mut seemed_gone = false;
+    let mut has_left_node = false;
     loop {
-        match place(&way) {
-            // The job may have left between the two questions.
-            Some(Place::Nowhere) if std::mem::replace(&mut was_nowhere, true) => return,
-            Some(Place::Nowhere) => {}
-            Some(Place::Waits) => {
-                (was_nowhere, has_left) = (false, true);
-                let _ = news.send(Found::Waits);
+        let should_connect = match locate_step(&endpoint.hello) {
+            Ok(StepLocation::Gone) if seemed_gone => return,
+            // The job may have left its node between the two queries, so this answer must be confirmed.
+            Ok(StepLocation::Gone) => {
+                seemed_gone = true;
+                false
             }
-            // The node that it has left would keep this waiting, while a controller may be back.
-            None if has_left => {}
-            known => {
-                if let Some(Place::On(node)) = known {
-                    (way.node, was_nowhere) = (node, false);
-                }
-                if let Ok(found) = way.enter() {
-                    return drop(news.send(found));
-                }
+            Ok(StepLocation::JobWaits) => {
+                seemed_gone = false;
+                has_left_node = true;
+                let _ = updates.send(SearchUpdate::JobWaits);
+                false
             }
+            Ok(StepLocation::On(node)) => {
+                seemed_gone = false;
+                endpoint.node = node;
+                true
+            }
+            // Without a controller, the last known node is tried. But a node that the job has left would keep this
+            // thread waiting, even after a controller is back.
+            Err(_) => !has_left_node,
+        };
+        if should_connect && let Ok(reconnection) = endpoint.connect() {
+            let _ = updates.send(SearchUpdate::Connected(reconnection));
+            return;
         }
-        thread::sleep(pause);
-        pause = (pause * 5 / 4).min(PAUSE.1);
+        thread::sleep(interval);
+        interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
     }
 }
 
-/// An srun whose step could not be started, perhaps because its job was moving.
-pub struct Waiting<'a> {
+/// Decides whether a step that could not be started is tried again, because its job may have been moving.
+pub struct StartRetry<'a> {
     job: u32,
+    /// Any of these signals, except for SIGWINCH, ends the wait.
     signals: &'a SignalFd,
-    quiet: bool,
-    /// The last attempt of the job for which it was tried again.
-    tried: Option<Attempt>,
+    /// Whether the user still has to be told that the job waits.
+    should_report_wait: bool,
+    /// The last attempt of the job in which the step was tried again.
+    retried_attempt: Option<Attempt>,
 }
 
-impl<'a> Waiting<'a> {
-    /// For a step of that job. Any of the signals ends the wait.
+impl<'a> StartRetry<'a> {
     pub fn new(job: u32, signals: &'a SignalFd, quiet: bool) -> Self {
-        Self { job, signals, quiet, tried: None }
+        Self { job, signals, should_report_wait: !quiet, retried_attempt: None }
     }
 
-    /// Waits while the job is between two nodes. True once for each node on which it continues.
-    pub fn is_worth_another_try(&mut self) -> bool {
-        while let Some(job) = job(self.job).flatten().filter(|job| job.continues() && !job.state.is_final()) {
-            if !job.is_moving() {
-                return self.tried.replace(job.attempt) != Some(job.attempt);
+    /// Waits while the job is between two nodes. Returns `true` once for each node on which the job continues.
+    pub fn wait_for_another_try(&mut self) -> bool {
+        loop {
+            let Ok(Some(job)) = fetch_job(self.job) else { return false };
+            if !job.continues() || job.state.is_final() {
+                return false;
             }
-            if !std::mem::replace(&mut self.quiet, true) {
+            if !job.is_moving() {
+                let previous = self.retried_attempt.replace(job.attempt);
+                return previous != Some(job.attempt);
+            }
+            if self.should_report_wait {
+                self.should_report_wait = false;
                 complain(&format!("srun: job {} had to leave its node, and waits for another", self.job));
             }
-            thread::sleep(PAUSE.1);
-            if self.signals.read_signal().is_ok_and(|got| got.is_some_and(|got| got.ssi_signo != SIGWINCH as u32)) {
-                break;
+            thread::sleep(MAX_POLL_INTERVAL);
+            if let Ok(Some(info)) = self.signals.read_signal()
+                && info.ssi_signo != SIGWINCH as u32
+            {
+                return false;
             }
         }
-        false
     }
 }

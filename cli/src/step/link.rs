@@ -1,4 +1,19 @@
-//! The conversation with one node of a step. Over a network it outlives its connections.
+//! The conversation with one node of a step, which outlives the connections that carry it.
+//!
+//! Both sides count the messages that they have handled, and acknowledge that count from time to time. Each side keeps
+//! what it has sent until it is acknowledged. A new connection begins with an exchange of the counts, and each side
+//! then resends what the other lacks.
+//!
+//! There are three reasons for a new connection:
+//!
+//! - A remote connection broke. The same node is tried for [`RECONNECT_TIMEOUT`]. A local connection does not break by
+//!   accident, so its end means that the node is lost.
+//! - The job is being saved, and this process runs inside it. The link stays closed until the save is over or the job
+//!   has been restored, and then connects to the node on which this process finds itself.
+//! - The job is being saved, and this process runs outside it. [`follow`] finds the job's next node, without a time
+//!   limit.
+//!
+//! Connecting can block, so it happens on a thread whose result [`Link::poll_reconnect`] collects.
 
 use std::fs;
 use std::io::{self, Write};
@@ -9,152 +24,147 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gpun_proto::outbox::{Inbox, Outbox};
-use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as Heard, to_step::Message as Say};
+use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode};
 use gpun_proto::step::{AWAY, HERE, frame};
 
 pub use super::wire::NoLink;
 use super::{follow, wire::Wire};
 use crate::out::complain;
 
-/// How long a node that can't be reached any more is looked for. It waits as long.
-const RETURN_WAIT: Duration = Duration::from_secs(60);
+/// How long an unreachable node is tried before it counts as lost. The node waits for its client equally long.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two tries.
-const TRY_EVERY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A break of this length is told.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+/// The user is told of an outage that lasts longer than this.
+const OUTAGE_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// The way to the tasks of one node.
+/// A reliable channel to the tasks on one node.
 pub struct Link {
-    /// The node's name.
+    /// The node's name, which changes when the job moves.
     pub node: String,
-    /// The step's tasks there.
+    /// The ranks of the step's tasks on the node.
     pub tasks: Vec<u32>,
-    /// A connection that breaks is not told of.
+    /// Whether outages are hidden from the user.
     pub is_silent: bool,
     wire: Wire,
     outbox: Outbox,
     inbox: Inbox,
-    /// The size of the message that was handed out last.
-    handed: Option<usize>,
-    way: Way,
-    state: State,
+    /// The payload size of the message that the caller is handling. It is counted when the next one is requested.
+    unacknowledged_bytes: Option<usize>,
+    endpoint: Endpoint,
+    state: LinkState,
 }
 
-/// How the node is reached again.
+/// Everything that is needed to connect to the step again.
 #[derive(Clone)]
-pub(super) struct Way {
-    cluster: PathBuf,
+pub(super) struct Endpoint {
+    cluster_dir: PathBuf,
     pub node: StepNode,
     pub hello: StepHello,
 }
 
-/// What the search for a node gives.
-pub(super) enum Found {
-    /// The job waits for a node.
-    Waits,
-    /// A connection, how many messages that node has dealt with, and the node.
-    Node(Box<(Wire, u64, StepNode)>),
+/// A new connection that a node has accepted.
+pub(super) struct Reconnection {
+    wire: Wire,
+    /// How many of the client's messages the node has handled.
+    acknowledged: u64,
+    node: StepNode,
 }
 
-/// What became of a connection that was not open.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Mended {
-    /// Nothing to tell.
-    Same,
-    /// The job has left its node and waits for another.
-    Waits,
-    /// The step is there again, after that or on another node.
+/// A message from the thread that looks for the step. The thread gives up by closing its channel.
+pub(super) enum SearchUpdate {
+    /// The job waits for a node.
+    JobWaits,
+    Connected(Box<Reconnection>),
+}
+
+/// The result of [`Link::poll_reconnect`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReconnectEvent {
+    /// Nothing has happened that the session must report.
+    Nothing,
+    /// The job has left its node and waits for another. This is returned once for each move.
+    JobWaits,
+    /// The link is open again, after the job has waited or on another node.
     Moved,
-    /// The node is gone for good.
+    /// The link cannot be restored.
     Lost,
 }
 
-enum State {
+enum LinkState {
     Open,
-    /// The connection broke; what had arrived is still dealt with.
+    /// The connection broke. The messages that had arrived are still handled.
     Broken,
-    /// The node had it closed, as the job is being saved.
-    Left {
-        /// This process is in that job.
-        is_inside: bool,
+    /// The connection was closed at the node's request, because the job is being saved.
+    ClosedForSave {
+        /// Whether this process runs in that job.
+        is_inside_job: bool,
     },
-    /// The step is looked for wherever its job goes.
+    /// A thread looks for the step on whichever node its job continues.
     Following {
         has_waited: bool,
-        back: Receiver<Found>,
+        updates: Receiver<SearchUpdate>,
     },
-    /// Another is being made.
-    Away {
+    /// A thread tries to connect to a known node.
+    Reconnecting {
+        /// The time from which [`OUTAGE_NOTICE_DELAY`] is counted.
         since: Instant,
-        told: bool,
-        back: Receiver<Found>,
+        is_reported: bool,
+        updates: Receiver<SearchUpdate>,
     },
-    /// The node has said its last word.
-    Over,
+    /// The node has sent its last message.
+    Finished,
 }
 
 impl Link {
-    /// How messages from the node begin.
-    pub fn signature(&self) -> &str {
-        &self.way.node.signature
-    }
-
-    /// Knocks at the node's door.
-    ///
-    /// # Errors
-    /// [`NoLink`].
-    pub fn knock(cluster: &Path, node: &StepNode, tasks: &[u32], hello: &StepHello) -> Result<Self, NoLink> {
+    /// Connects to a node and sends the greeting. Call [`Link::wait_until_accepted`] next.
+    pub fn connect(cluster_dir: &Path, node: &StepNode, tasks: &[u32], hello: &StepHello) -> Result<Self, NoLink> {
         Ok(Self {
             node: node.name.clone(),
             tasks: tasks.to_vec(),
             is_silent: false,
-            wire: Wire::knock(cluster, node, hello)?,
+            wire: Wire::connect(cluster_dir, node, hello)?,
             outbox: Outbox::default(),
             inbox: Inbox::default(),
-            handed: None,
-            way: Way { cluster: cluster.to_owned(), node: node.clone(), hello: hello.clone() },
-            state: State::Open,
+            unacknowledged_bytes: None,
+            endpoint: Endpoint { cluster_dir: cluster_dir.to_owned(), node: node.clone(), hello: hello.clone() },
+            state: LinkState::Open,
         })
     }
 
-    /// Goes in at a node's door, again and again while it puts off whoever knocks.
-    ///
-    /// # Errors
-    /// [`NoLink`].
+    /// Connects to a node and waits until it accepts. Retries for `timeout` while the node is busy or closes at once.
     pub fn knock_until(
-        patience: Duration,
-        cluster: &Path,
+        timeout: Duration,
+        cluster_dir: &Path,
         node: &StepNode,
         tasks: &[u32],
         hello: &StepHello,
     ) -> Result<Self, NoLink> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            match Self::knock(cluster, node, tasks, hello).and_then(Self::enter) {
-                Err(NoLink::Busy(_) | NoLink::Closed) if begun.elapsed() < patience => thread::sleep(TRY_EVERY),
-                other => return other,
+            match Self::connect(cluster_dir, node, tasks, hello).and_then(Self::wait_until_accepted) {
+                Err(NoLink::Busy(_) | NoLink::Closed) if started.elapsed() < timeout => thread::sleep(RETRY_INTERVAL),
+                result => return result,
             }
         }
     }
 
-    /// Waits until the node opens.
-    ///
-    /// # Errors
-    /// [`NoLink`].
-    pub fn enter(mut self) -> Result<Self, NoLink> {
-        self.wire.enter()?;
-        // Nothing was said yet.
-        let _ = self.outbox.begin(Vec::new(), 0, self.wire.seal());
+    /// Waits for the node's answer to the greeting.
+    pub fn wait_until_accepted(mut self) -> Result<Self, NoLink> {
+        self.wire.wait_until_accepted()?;
+        // This cannot fail, because nothing has been sent yet.
+        let _ = self.outbox.begin(Vec::new(), 0, self.wire.outgoing_seal());
         Ok(self)
     }
 
-    /// Says something; while the node can't be reached, it is kept.
-    ///
-    /// # Errors
-    /// The node is gone.
-    pub fn say(&mut self, message: Say) -> io::Result<()> {
+    /// Returns the prefix of the lines that are printed in the node's name.
+    pub fn signature(&self) -> &str {
+        &self.endpoint.node.signature
+    }
+
+    /// Sends a message, or queues it while the link is not open. Only a local connection can return an error.
+    pub fn send(&mut self, message: ToNode) -> io::Result<()> {
         self.outbox.say(frame(&ToStep { message: Some(message) }));
         self.flush()
     }
@@ -164,49 +174,46 @@ impl Link {
             match (&self.wire.stream).write(self.outbox.rest()) {
                 Ok(bytes) => self.outbox.wrote(bytes),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) if self.wire.is_afar => self.state = State::Broken,
+                Err(_) if self.wire.is_remote => self.state = LinkState::Broken,
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// A message that has come already. Who asks for the next has dealt with the last.
+    /// Returns the next message that has already been read from the socket.
     ///
-    /// # Errors
-    /// The node does not speak as it should.
-    pub fn waiting(&mut self) -> io::Result<Option<Heard>> {
-        let mut count = self.handed.take().and_then(|bytes| self.inbox.took(bytes));
+    /// The call also marks the previous message as handled, after which the node will not resend it.
+    pub fn next_received(&mut self) -> io::Result<Option<FromNode>> {
+        let mut count_to_acknowledge = self.unacknowledged_bytes.take().and_then(|bytes| self.inbox.took(bytes));
         let message = loop {
-            match self.wire.waiting()? {
-                Some(Heard::Heard(count)) => self.outbox.heard(count).map_err(io::Error::other)?,
+            match self.wire.next_received()? {
+                Some(FromNode::Heard(count)) => self.outbox.heard(count).map_err(io::Error::other)?,
                 other => break other,
             }
         };
         match &message {
-            // Nobody asks for a next one.
-            Some(Heard::Done(_) | Heard::Refused(_)) => {
+            // These are the last messages on a connection, so they are acknowledged at once.
+            Some(FromNode::Done(_) | FromNode::Refused(_) | FromNode::Leave(_)) => {
                 self.inbox.took(0);
-                count = Some(self.inbox.tell());
+                count_to_acknowledge = Some(self.inbox.tell());
             }
-            Some(Heard::Leave(_)) => {
-                self.inbox.took(0);
-                count = Some(self.inbox.tell());
+            Some(FromNode::Output(piece) | FromNode::Error(piece)) => {
+                self.unacknowledged_bytes = Some(piece.bytes.len())
             }
-            Some(Heard::Output(piece) | Heard::Error(piece)) => self.handed = Some(piece.bytes.len()),
-            Some(_) => self.handed = Some(0),
+            Some(_) => self.unacknowledged_bytes = Some(0),
             None => {}
         }
-        if let Some(count) = count {
-            self.outbox.say_aside(frame(&ToStep { message: Some(Say::Heard(count)) }));
-            // A node that is gone is noticed when it is read from.
+        if let Some(count) = count_to_acknowledge {
+            self.outbox.say_aside(frame(&ToStep { message: Some(ToNode::Heard(count)) }));
+            // A node that has gone is noticed when the link is read.
             let _ = self.flush();
         }
         match message {
-            Some(Heard::Done(_) | Heard::Refused(_)) => self.state = State::Over,
-            Some(Heard::Leave(_)) => {
-                // Before it is closed: then the job may be saved, with this process.
-                self.state = State::Left { is_inside: Path::new(AWAY).exists() };
+            Some(FromNode::Done(_) | FromNode::Refused(_)) => self.state = LinkState::Finished,
+            Some(FromNode::Leave(_)) => {
+                // The marker must be checked first: once the socket is closed, this process may be saved with the job.
+                self.state = LinkState::ClosedForSave { is_inside_job: Path::new(AWAY).exists() };
                 self.wire.close()?;
             }
             _ => {}
@@ -214,139 +221,170 @@ impl Link {
         Ok(message)
     }
 
-    /// Reads what is there; false: the node is gone for good.
-    ///
-    /// # Errors
-    /// The connection can't be read.
+    /// Reads from the socket once. Returns `false` if the node is lost for good.
     pub fn read(&mut self) -> io::Result<bool> {
         if !self.is_open() {
             return Ok(true);
         }
         match self.wire.read() {
             Ok(true) => Ok(true),
-            Ok(false) | Err(_) if self.wire.is_afar => {
-                self.state = State::Broken;
+            Ok(false) | Err(_) if self.wire.is_remote => {
+                self.state = LinkState::Broken;
                 Ok(true)
             }
             Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
-            _ => Ok(false),
+            Ok(false) | Err(_) => Ok(false),
         }
     }
 
-    /// Whether there is a connection to wait for.
+    /// Returns whether the link has a socket that can be polled.
     pub fn is_open(&self) -> bool {
-        matches!(self.state, State::Open | State::Over)
+        matches!(self.state, LinkState::Open | LinkState::Finished)
     }
 
-    /// Whether the step's job is being moved, and this process is outside of it.
+    /// Returns whether the step's job is being moved while this process is outside it.
     pub fn is_following(&self) -> bool {
-        matches!(self.state, State::Following { .. })
+        matches!(self.state, LinkState::Following { .. })
     }
 
-    /// Makes another connection in place of one that is broken or closed.
-    pub fn mend(&mut self) -> Mended {
+    /// Starts or continues the replacement of a broken or closed connection, without waiting for it.
+    pub fn poll_reconnect(&mut self) -> ReconnectEvent {
         match &mut self.state {
-            State::Open | State::Over => {}
-            State::Left { is_inside: true } if Path::new(AWAY).exists() => {}
-            State::Left { is_inside: true } => {
-                // It may be another one by now.
-                if let Ok(name) = fs::read_to_string(HERE) {
-                    (self.way.node.name, self.node) = (name.clone(), name);
+            LinkState::Open | LinkState::Finished => {}
+            LinkState::Broken => self.start_reconnecting(Instant::now()),
+            LinkState::ClosedForSave { is_inside_job: true } => self.reconnect_after_save(),
+            LinkState::ClosedForSave { is_inside_job: false } => self.start_following(),
+            LinkState::Following { has_waited, updates } => match updates.try_recv() {
+                Ok(SearchUpdate::JobWaits) if !*has_waited => {
+                    *has_waited = true;
+                    return ReconnectEvent::JobWaits;
                 }
-                self.look_for_it(Instant::now() + RETURN_WAIT);
-            }
-            State::Left { is_inside: false } => {
-                let ((found, back), way) = (channel(), self.way_back());
-                thread::spawn(move || follow::step(way, &found));
-                self.state = State::Following { has_waited: false, back };
-            }
-            State::Broken => self.look_for_it(Instant::now()),
-            State::Following { has_waited, back } => match back.try_recv() {
-                Ok(Found::Waits) if !std::mem::replace(has_waited, true) => return Mended::Waits,
-                Ok(Found::Node(found)) => {
-                    let has_moved = *has_waited || found.2.name != self.node;
-                    return self.resume(*found, if has_moved { Mended::Moved } else { Mended::Same });
+                Ok(SearchUpdate::Connected(reconnection)) => {
+                    let has_moved = *has_waited || reconnection.node.name != self.node;
+                    let event = if has_moved { ReconnectEvent::Moved } else { ReconnectEvent::Nothing };
+                    return self.resume(*reconnection, event);
                 }
-                Ok(Found::Waits) | Err(TryRecvError::Empty) => {}
-                Err(TryRecvError::Disconnected) => return Mended::Lost,
+                Ok(SearchUpdate::JobWaits) | Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return ReconnectEvent::Lost,
             },
-            State::Away { since, told, back } => match back.try_recv() {
-                Ok(Found::Node(found)) => {
-                    if *told {
+            LinkState::Reconnecting { since, is_reported, updates } => match updates.try_recv() {
+                Ok(SearchUpdate::Connected(reconnection)) => {
+                    if *is_reported {
                         complain(&format!("srun: {}: connected again", self.node));
                     }
-                    return self.resume(*found, Mended::Same);
+                    return self.resume(*reconnection, ReconnectEvent::Nothing);
                 }
-                Err(TryRecvError::Disconnected) => return Mended::Lost,
-                _ if !*told && !self.is_silent && since.elapsed() > TELL_AFTER => {
-                    *told = true;
-                    complain(&format!(
-                        "srun: {}: the connection broke; the tasks keep running while srun reconnects",
-                        self.node
-                    ));
+                Err(TryRecvError::Disconnected) => return ReconnectEvent::Lost,
+                Ok(SearchUpdate::JobWaits) | Err(TryRecvError::Empty) => {
+                    if !*is_reported && !self.is_silent && since.elapsed() > OUTAGE_NOTICE_DELAY {
+                        *is_reported = true;
+                        complain(&format!(
+                            "srun: {}: the connection broke; the tasks keep running while srun reconnects",
+                            self.node
+                        ));
+                    }
                 }
-                _ => {}
             },
         }
-        Mended::Same
+        ReconnectEvent::Nothing
     }
 
-    /// Says on a new connection what the node lacks.
-    fn resume(&mut self, (wire, heard, node): (Wire, u64, StepNode), mended: Mended) -> Mended {
-        (self.wire, self.state, self.node, self.way.node) = (wire, State::Open, node.name.clone(), node);
-        if self.way.hello.attach {
-            // For who looks on, each connection is a conversation of its own.
-            (self.outbox, self.inbox) = Default::default();
+    /// Starts to reconnect from inside a job, unless the job is still being saved.
+    fn reconnect_after_save(&mut self) {
+        if Path::new(AWAY).exists() {
+            return;
         }
-        let is_whole = self.outbox.begin(Vec::new(), heard, self.wire.seal()).is_ok() && self.flush().is_ok();
-        if is_whole { mended } else { Mended::Lost }
+        // The job, and this process with it, may have been restored on another node.
+        if let Ok(name) = fs::read_to_string(HERE) {
+            self.endpoint.node.name = name.clone();
+            self.node = name;
+        }
+        // This outage is expected. A start time in the future keeps it from being reported.
+        self.start_reconnecting(Instant::now() + RECONNECT_TIMEOUT);
     }
 
-    fn way_back(&mut self) -> Way {
-        Way { hello: StepHello { heard: self.inbox.tell(), ..self.way.hello.clone() }, ..self.way.clone() }
+    fn start_reconnecting(&mut self, since: Instant) {
+        let (sender, updates) = channel();
+        let endpoint = self.endpoint_for_resuming();
+        thread::spawn(move || {
+            if let Some(reconnection) = endpoint.connect_with_retries() {
+                let _ = sender.send(SearchUpdate::Connected(reconnection));
+            }
+        });
+        self.state = LinkState::Reconnecting { since, is_reported: false, updates };
     }
 
-    /// Makes another connection. The user is told after a while, from `since` on.
-    fn look_for_it(&mut self, since: Instant) {
-        let ((found, back), way) = (channel(), self.way_back());
-        thread::spawn(move || way.find().map(|it| drop(found.send(it))));
-        self.state = State::Away { since, told: false, back };
+    fn start_following(&mut self) {
+        let (sender, updates) = channel();
+        let endpoint = self.endpoint_for_resuming();
+        thread::spawn(move || follow::follow_step(endpoint, &sender));
+        self.state = LinkState::Following { has_waited: false, updates };
     }
 
-    /// Waits until the node closes, which it does once the step's end is recorded; but not for long.
-    pub fn wait_closed(&mut self, until: Instant) {
-        while let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| *left > Duration::ZERO) {
-            if self.wire.stream.set_read_timeout(Some(left)).is_err() || !matches!(self.wire.read(), Ok(true)) {
+    /// Returns the endpoint with a greeting that says how many of the node's messages have been handled.
+    fn endpoint_for_resuming(&mut self) -> Endpoint {
+        let mut endpoint = self.endpoint.clone();
+        endpoint.hello.heard = self.inbox.tell();
+        endpoint
+    }
+
+    /// Switches to a new connection and resends what the node lacks. Returns `event`, or `Lost` if that fails.
+    fn resume(&mut self, reconnection: Reconnection, event: ReconnectEvent) -> ReconnectEvent {
+        let Reconnection { wire, acknowledged, node } = reconnection;
+        self.wire = wire;
+        self.state = LinkState::Open;
+        self.node = node.name.clone();
+        self.endpoint.node = node;
+        if self.endpoint.hello.attach {
+            // For an attached client, each connection is a conversation of its own.
+            self.outbox = Outbox::default();
+            self.inbox = Inbox::default();
+        }
+        if self.outbox.begin(Vec::new(), acknowledged, self.wire.outgoing_seal()).is_err() || self.flush().is_err() {
+            return ReconnectEvent::Lost;
+        }
+        event
+    }
+
+    /// Waits, at most until `deadline`, for the node to close the connection. It does so once the step's end is
+    /// recorded.
+    pub fn wait_closed(&mut self, deadline: Instant) {
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || self.wire.stream.set_read_timeout(Some(remaining)).is_err() {
+                return;
+            }
+            if !matches!(self.wire.read(), Ok(true)) {
                 return;
             }
         }
     }
 }
 
-impl Way {
-    /// One try.
-    pub(super) fn enter(&self) -> Result<Found, NoLink> {
-        let mut wire = Wire::knock(&self.cluster, &self.node, &self.hello)?;
-        let heard = wire.enter()?;
-        Ok(Found::Node(Box::new((wire, heard, self.node.clone()))))
-    }
-
-    /// Looks for the node; none: it did not come back in time, or lets nobody in any more.
-    fn find(&self) -> Option<Found> {
-        let started = Instant::now();
-        while started.elapsed() < RETURN_WAIT {
-            match self.enter() {
-                Ok(found) => return Some(found),
-                Err(NoLink::Refused(_)) => return None,
-                Err(_) => thread::sleep(TRY_EVERY),
-            }
-        }
-        None
-    }
-}
-
 impl AsFd for Link {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.wire.stream.as_fd()
+    }
+}
+
+impl Endpoint {
+    /// Makes one attempt to connect.
+    pub(super) fn connect(&self) -> Result<Box<Reconnection>, NoLink> {
+        let mut wire = Wire::connect(&self.cluster_dir, &self.node, &self.hello)?;
+        let acknowledged = wire.wait_until_accepted()?;
+        Ok(Box::new(Reconnection { wire, acknowledged, node: self.node.clone() }))
+    }
+
+    /// Tries to connect for [`RECONNECT_TIMEOUT`]. Returns `None` after that time, or when the node refuses.
+    fn connect_with_retries(&self) -> Option<Box<Reconnection>> {
+        let started = Instant::now();
+        while started.elapsed() < RECONNECT_TIMEOUT {
+            match self.connect() {
+                Ok(reconnection) => return Some(reconnection),
+                Err(NoLink::Refused(_)) => return None,
+                Err(_) => thread::sleep(RETRY_INTERVAL),
+            }
+        }
+        None
     }
 }

@@ -1,4 +1,13 @@
-//! A step as srun sees it: its tasks at the other end of a socket, their streams, and how they end.
+//! The client's side of a job step, shared by `srun`, `sattach`, `sbcast` and `gpun ssh`.
+//!
+//! A step passes through these modules:
+//!
+//! 1. [`program`] parses the command line, allocates a job if there is none, and asks the controller for the step.
+//!    [`variables`], [`mpi`], [`components`] and [`around`] build the tasks' environments and commands.
+//! 2. [`wire`] connects to a node and authenticates. [`link`] keeps the conversation with that node alive when the
+//!    connection breaks, and uses [`follow`] when the job moves to another node.
+//! 3. [`session`] forwards input, output and signals until all tasks have ended. It writes the output through
+//!    [`streams`] and collects exit statuses in [`ends`].
 
 pub mod around;
 pub mod components;
@@ -9,7 +18,11 @@ pub mod link;
 pub mod mpi;
 pub mod program;
 pub mod session;
+pub mod signals;
 pub mod streams;
 pub mod terminal;
 pub mod variables;
 pub mod wire;
+
+/// A node's name and the ranks of the step's tasks on that node.
+pub type NodeTasks = (String, Vec<u32>);

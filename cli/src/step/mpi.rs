@@ -1,10 +1,15 @@
-//! What the tasks of an MPI program are told of each other when they begin.
+//! Describes an MPI program to its tasks: its name, its size, and which rank runs on which node.
 
 use gpun_compat::step::srun::Mpi;
 use gpun_proto::pb::{StepMpi, StepRanks};
 
-/// The program whose ranks these are, node by node. `secret` keeps others from joining it.
-pub fn program(kind: Mpi, step: &str, secret: &str, nodes: &[(String, Vec<u32>)]) -> StepMpi {
+use super::NodeTasks;
+
+/// Returns the description of the MPI program that runs as `step`, such as `7.0`.
+///
+/// `secret` becomes part of a PMIx namespace, which keeps others from joining the program. The caller must set `here`
+/// for each node.
+pub fn describe_program(kind: Mpi, step: &str, secret: &str, nodes: &[NodeTasks]) -> StepMpi {
     let size = nodes.iter().map(|(_, ranks)| ranks.len() as u32).sum();
     let (kind, name) = match kind {
         Mpi::Pmi2 => ("pmi2", step.to_owned()),
@@ -14,39 +19,57 @@ pub fn program(kind: Mpi, step: &str, secret: &str, nodes: &[(String, Vec<u32>)]
         kind: kind.to_owned(),
         name,
         size,
-        mapping: mapping(nodes, size),
+        mapping: process_mapping(nodes, size),
         nodes: nodes.iter().map(|(name, _)| name.clone()).collect(),
         ranks: nodes.iter().map(|(_, ranks)| StepRanks { ranks: ranks.clone() }).collect(),
         here: 0,
     }
 }
 
-/// Variables of one task.
-pub fn of_task(program: Option<&StepMpi>, task: u32) -> Vec<Vec<u8>> {
-    let Some(program) = program.filter(|program| program.kind == "pmi2") else { return Vec::new() };
-    let variables = [("PMI_RANK", task.to_string()), ("PMI_SIZE", program.size.to_string())];
-    let named = variables.into_iter().chain([("PMI_JOBID", program.name.clone())]);
-    named.map(|(name, value)| format!("{name}={value}").into_bytes()).collect()
+/// Returns the `PMI_*` variables of one task. Only a PMI-2 program has any.
+pub fn task_variables(program: Option<&StepMpi>, task: u32) -> Vec<Vec<u8>> {
+    match program {
+        Some(program) if program.kind == "pmi2" => vec![
+            format!("PMI_RANK={task}").into_bytes(),
+            format!("PMI_SIZE={}", program.size).into_bytes(),
+            format!("PMI_JOBID={}", program.name).into_bytes(),
+        ],
+        _ => Vec::new(),
+    }
 }
 
-/// Which rank is on which node, as MPICH writes it: blocks of ranks in their order, each as `(first node,nodes,ranks on each)`.
-fn mapping(nodes: &[(String, Vec<u32>)], size: u32) -> String {
-    let mut node_of = vec![0; size as usize];
+/// Consecutive ranks that are spread evenly over consecutive nodes.
+struct RankBlock {
+    first_node: usize,
+    node_count: usize,
+    ranks_per_node: usize,
+}
+
+/// Returns which rank is on which node, in MPICH's format: one `(first node,nodes,ranks on each)` for each
+/// [`RankBlock`], in the order of the ranks.
+fn process_mapping(nodes: &[NodeTasks], size: u32) -> String {
+    let mut node_of_rank = vec![0; size as usize];
     for (node, (_, ranks)) in nodes.iter().enumerate() {
         for rank in ranks {
-            if let Some(at) = node_of.get_mut(*rank as usize) {
-                *at = node;
+            if let Some(slot) = node_of_rank.get_mut(*rank as usize) {
+                *slot = node;
             }
         }
     }
-    let mut blocks: Vec<(usize, usize, usize)> = Vec::new();
-    for run in node_of.chunk_by(|a, b| a == b) {
+    let mut blocks: Vec<RankBlock> = Vec::new();
+    for run in node_of_rank.chunk_by(|a, b| a == b) {
+        let node = run[0];
         match blocks.last_mut() {
-            Some((first, nodes, each)) if *each == run.len() && *first + *nodes == run[0] => *nodes += 1,
-            _ => blocks.push((run[0], 1, run.len())),
+            Some(block) if block.ranks_per_node == run.len() && block.first_node + block.node_count == node => {
+                block.node_count += 1;
+            }
+            _ => blocks.push(RankBlock { first_node: node, node_count: 1, ranks_per_node: run.len() }),
         }
     }
-    let blocks: Vec<String> = blocks.iter().map(|(first, nodes, each)| format!("({first},{nodes},{each})")).collect();
+    let blocks: Vec<String> = blocks
+        .iter()
+        .map(|block| format!("({},{},{})", block.first_node, block.node_count, block.ranks_per_node))
+        .collect();
     format!("(vector,{})", blocks.join(","))
 }
 
@@ -56,14 +79,14 @@ mod tests {
 
     #[test]
     fn ranks_are_mapped_as_mpich_reads_it() {
-        for (ranks, right) in [
+        for (ranks, expected) in [
             (&[&[0, 1][..], &[2, 3]][..], "(vector,(0,2,2))"),
             (&[&[0, 1, 2], &[3]], "(vector,(0,1,3),(1,1,1))"),
             (&[&[0, 2], &[1, 3]], "(vector,(0,2,1),(0,2,1))"),
             (&[&[0]], "(vector,(0,1,1))"),
         ] {
             let nodes: Vec<_> = ranks.iter().map(|ranks| ("n".to_owned(), ranks.to_vec())).collect();
-            assert_eq!(program(Mpi::Pmi2, "7.0", "", &nodes).mapping, right);
+            assert_eq!(describe_program(Mpi::Pmi2, "7.0", "", &nodes).mapping, expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where the tasks' output goes: srun's own streams, files, or nowhere; with labels or as it is.
+//! Writes the tasks' output to srun's own streams or to files, with or without `--label`.
 
 use std::{
     collections::BTreeMap,
@@ -9,193 +9,195 @@ use std::{
 
 use gpun_compat::text::pattern;
 
-/// Which output.
+use super::NodeTasks;
+
+/// One of the two output streams of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Which {
-    /// Standard output.
     Output,
-    /// Standard error.
     Error,
 }
 
-/// What `--output`, `--error` or `--input` says.
+/// The value of `--output`, `--error` or `--input`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mode {
-    /// srun's own stream, for all tasks.
+    /// All tasks use srun's own stream.
     Ours,
-    /// srun's own stream, for one task; the others have none.
+    /// The task with this rank uses srun's own stream, and the others have none.
     OnlyOf(u32),
-    /// Nothing.
+    /// No task has the stream.
     None,
-    /// A file, or one each where the name says so.
+    /// The tasks use the file with this name pattern, which may expand to a different name for each task.
     File(String),
 }
 
 impl Mode {
-    /// Reads an option's value. A name with blanks around it is a name.
+    /// Parses an option's value. Blanks are not trimmed, so a keyword with blanks around it is a file name.
     pub fn parse(text: Option<&str>) -> Self {
         match text {
             None | Some("all") => Self::Ours,
             Some("none") => Self::None,
-            Some(text) => text.parse().map_or_else(|_| Self::File(text.to_owned()), Self::OnlyOf),
+            Some(text) => match text.parse() {
+                Ok(task) => Self::OnlyOf(task),
+                Err(_) => Self::File(text.to_owned()),
+            },
         }
     }
 }
 
-/// What file names are made of.
+/// The values that replace `%j`, `%t` and the other placeholders in a file name pattern.
 pub struct Names<'a> {
-    /// The job.
     pub job: u32,
-    /// The job's array and this task of it.
+    /// The id of the job's array, and the job's index in it.
     pub array: Option<(u32, u32)>,
-    /// The step.
     pub step: u32,
     /// The step's name.
     pub name: &'a str,
-    /// The user.
     pub user: &'a str,
-    /// The nodes, each with its tasks.
-    pub nodes: &'a [(String, Vec<u32>)],
+    pub nodes: &'a [NodeTasks],
 }
 
 impl Names<'_> {
-    /// The file of one task.
-    pub fn file(&self, pattern: &str, task: u32) -> String {
+    /// Returns the file name that `pattern` has for one task.
+    pub fn expand(&self, pattern: &str, task: u32) -> String {
         let step = self.step.to_string();
-        let at = self.nodes.iter().position(|(_, tasks)| tasks.contains(&task)).unwrap_or(0);
-        pattern::expand(
-            pattern,
-            &pattern::Values {
-                job: self.job,
-                array_job: self.array.map(|(job, _)| job),
-                array_task: self.array.map(|(_, task)| task),
-                name: self.name,
-                user: self.user,
-                host: self.nodes.get(at).map_or("", |(name, _)| name),
-                node: at as u32,
-                task,
-                step: &step,
-            },
-        )
+        let node_index = self.nodes.iter().position(|(_, tasks)| tasks.contains(&task)).unwrap_or(0);
+        let values = pattern::Values {
+            job: self.job,
+            array_job: self.array.map(|(job, _)| job),
+            array_task: self.array.map(|(_, task)| task),
+            name: self.name,
+            user: self.user,
+            host: self.nodes.get(node_index).map_or("", |(name, _)| name),
+            node: node_index as u32,
+            task,
+            step: &step,
+        };
+        pattern::expand(pattern, &values)
     }
 }
 
+/// The destination of one stream of one task.
 enum Sink {
-    Out,
-    Err,
+    Stdout,
+    Stderr,
+    /// An index into [`Streams::files`].
     File(usize),
-    Nowhere,
+    Discard,
 }
 
-/// All outputs of a step.
+/// The destinations of all output of a step.
 pub struct Streams {
     sinks: BTreeMap<(u32, Which), Sink>,
-    files: Vec<File>,
+    /// The open files and their paths. Streams that name the same path share one file.
+    files: Vec<(String, File)>,
+    /// The width of the rank that is put before each line. `None` means that lines have no labels.
     label_width: Option<usize>,
-    partial: BTreeMap<(u32, Which), Vec<u8>>,
+    /// Labelled output that is held back until its line is complete.
+    partial_lines: BTreeMap<(u32, Which), Vec<u8>>,
 }
 
 impl Streams {
-    /// Opens the files.
-    ///
-    /// # Errors
-    /// One can't be opened: its name, and why.
+    /// Opens the output files of all tasks. An error comes with the path that could not be opened.
     pub fn open(
         modes: [(Which, &Mode); 2],
-        tasks: u32,
+        task_count: u32,
         names: &Names<'_>,
         append: bool,
         label: bool,
     ) -> Result<Self, (String, io::Error)> {
-        let mut paths: Vec<String> = Vec::new();
-        let mut sinks = BTreeMap::new();
-        let mut files = Vec::new();
-        for (which, mode) in modes {
-            for task in 0..tasks {
-                let own = if which == Which::Output { Sink::Out } else { Sink::Err };
+        let rank_width = task_count.saturating_sub(1).to_string().len();
+        let mut streams = Self {
+            sinks: BTreeMap::new(),
+            files: Vec::new(),
+            label_width: label.then_some(rank_width),
+            partial_lines: BTreeMap::new(),
+        };
+        for (stream, mode) in modes {
+            for task in 0..task_count {
+                let own_stream = if stream == Which::Output { Sink::Stdout } else { Sink::Stderr };
                 let sink = match mode {
-                    Mode::Ours => own,
-                    Mode::OnlyOf(one) if *one == task => own,
-                    Mode::OnlyOf(_) | Mode::None => Sink::Nowhere,
-                    Mode::File(pattern) => {
-                        let path = names.file(pattern, task);
-                        let at = match paths.iter().position(|have| *have == path) {
-                            Some(at) => at,
-                            None => {
-                                files.push(create(&path, append).map_err(|error| (path.clone(), error))?);
-                                paths.push(path);
-                                files.len() - 1
-                            }
-                        };
-                        Sink::File(at)
-                    }
+                    Mode::Ours => own_stream,
+                    Mode::OnlyOf(chosen) if *chosen == task => own_stream,
+                    Mode::OnlyOf(_) | Mode::None => Sink::Discard,
+                    Mode::File(pattern) => streams.file_sink(names.expand(pattern, task), append)?,
                 };
-                sinks.insert((task, which), sink);
+                streams.sinks.insert((task, stream), sink);
             }
         }
-        let width = tasks.saturating_sub(1).to_string().len();
-        Ok(Self { sinks, files, label_width: label.then_some(width), partial: BTreeMap::new() })
+        Ok(streams)
     }
 
-    /// A task wrote something.
-    ///
-    /// # Errors
-    /// It can't be written on: nobody reads srun's output, or a disk is full.
-    pub fn write(&mut self, task: u32, which: Which, bytes: &[u8]) -> io::Result<()> {
-        let Some(width) = self.label_width else { return self.put(task, which, bytes) };
-        let mut held = self.partial.remove(&(task, which)).unwrap_or_default();
-        held.extend_from_slice(bytes);
-        let whole = held.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let mut text = Vec::with_capacity(whole + 16);
-        for line in held[..whole].split_inclusive(|byte| *byte == b'\n') {
-            let _ = write!(text, "{task:>width$}: ");
-            text.extend_from_slice(line);
+    /// Returns the sink for `path`, and opens the file unless another stream has done so.
+    fn file_sink(&mut self, path: String, append: bool) -> Result<Sink, (String, io::Error)> {
+        if let Some(index) = self.files.iter().position(|(open_path, _)| *open_path == path) {
+            return Ok(Sink::File(index));
         }
-        let rest = held.split_off(whole);
-        if !rest.is_empty() {
-            self.partial.insert((task, which), rest);
+        match create_output_file(&path, append) {
+            Ok(file) => self.files.push((path, file)),
+            Err(error) => return Err((path, error)),
         }
-        self.put(task, which, &text)
+        Ok(Sink::File(self.files.len() - 1))
     }
 
-    /// All has been written: what waits for the end of its line is shown.
-    ///
-    /// # Errors
-    /// As [`Streams::write`].
+    /// Writes a piece of a task's output. With labels, an incomplete last line is held back.
+    pub fn write(&mut self, task: u32, stream: Which, bytes: &[u8]) -> io::Result<()> {
+        let Some(width) = self.label_width else { return self.write_to_sink(task, stream, bytes) };
+        let mut pending = self.partial_lines.remove(&(task, stream)).unwrap_or_default();
+        pending.extend_from_slice(bytes);
+        let complete_length = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+        let mut labelled = Vec::with_capacity(complete_length + 16);
+        for line in pending[..complete_length].split_inclusive(|byte| *byte == b'\n') {
+            let _ = write!(labelled, "{task:>width$}: ");
+            labelled.extend_from_slice(line);
+        }
+        let partial_line = pending.split_off(complete_length);
+        if !partial_line.is_empty() {
+            self.partial_lines.insert((task, stream), partial_line);
+        }
+        self.write_to_sink(task, stream, &labelled)
+    }
+
+    /// Writes the lines that were held back, each with a label and a newline.
     pub fn finish(&mut self) -> io::Result<()> {
         let width = self.label_width.unwrap_or(0);
-        for ((task, which), rest) in std::mem::take(&mut self.partial) {
-            let mut text = format!("{task:>width$}: ").into_bytes();
-            text.extend_from_slice(&rest);
-            text.push(b'\n');
-            self.put(task, which, &text)?;
+        for ((task, stream), partial_line) in std::mem::take(&mut self.partial_lines) {
+            let mut line = format!("{task:>width$}: ").into_bytes();
+            line.extend_from_slice(&partial_line);
+            line.push(b'\n');
+            self.write_to_sink(task, stream, &line)?;
         }
         Ok(())
     }
 
-    fn put(&mut self, task: u32, which: Which, bytes: &[u8]) -> io::Result<()> {
-        match self.sinks.get(&(task, which)) {
-            Some(Sink::Out) => {
-                let mut out = io::stdout().lock();
-                out.write_all(bytes).and_then(|()| out.flush())
+    fn write_to_sink(&mut self, task: u32, stream: Which, bytes: &[u8]) -> io::Result<()> {
+        match self.sinks.get(&(task, stream)) {
+            Some(Sink::Stdout) => {
+                let mut stdout = io::stdout().lock();
+                stdout.write_all(bytes)?;
+                stdout.flush()
             }
-            Some(Sink::Err) => io::stderr().lock().write_all(bytes),
-            Some(Sink::File(at)) => self.files.get_mut(*at).map_or(Ok(()), |file| file.write_all(bytes)),
-            Some(Sink::Nowhere) | None => Ok(()),
+            Some(Sink::Stderr) => io::stderr().lock().write_all(bytes),
+            Some(Sink::File(index)) => {
+                let (_, file) = &mut self.files[*index];
+                file.write_all(bytes)
+            }
+            Some(Sink::Discard) | None => Ok(()),
         }
     }
 }
 
-/// Missing folders are made, as Slurm does.
-fn create(path: &str, append: bool) -> io::Result<File> {
+/// Opens a file for writing. Missing folders are created, as in Slurm.
+fn create_output_file(path: &str, append: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.create(true).write(true).append(append).truncate(!append);
-    options.open(path).or_else(|error| match Path::new(path).parent() {
-        Some(folder) if error.kind() == io::ErrorKind::NotFound => {
-            std::fs::create_dir_all(folder).and_then(|()| options.open(path))
+    match (options.open(path), Path::new(path).parent()) {
+        (Err(error), Some(folder)) if error.kind() == io::ErrorKind::NotFound => {
+            std::fs::create_dir_all(folder)?;
+            options.open(path)
         }
-        _ => Err(error),
-    })
+        (result, _) => result,
+    }
 }
 
 #[cfg(test)]
@@ -204,14 +206,14 @@ mod tests {
 
     #[test]
     fn modes_are_read() {
-        for (text, right) in [
+        for (text, expected) in [
             (None, Mode::Ours),
             (Some("all"), Mode::Ours),
             (Some("none"), Mode::None),
             (Some("3"), Mode::OnlyOf(3)),
             (Some("out-%t"), Mode::File("out-%t".into())),
         ] {
-            assert_eq!(Mode::parse(text), right);
+            assert_eq!(Mode::parse(text), expected);
         }
     }
 
@@ -229,6 +231,6 @@ mod tests {
         streams.write(0, Which::Output, b"c\n\nd").unwrap();
         streams.finish().unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), " 0: a\n10: x\n 0: bc\n 0: \n 0: d\n");
-        assert_eq!(names.file("%j-%s-%t-%N-%2n", 3), "7-1-3-n2-01");
+        assert_eq!(names.expand("%j-%s-%t-%N-%2n", 3), "7-1-3-n2-01");
     }
 }

@@ -1,38 +1,42 @@
-//! srun's own terminal, while a task has one of its own.
+//! Controls srun's own terminal while a task has a pseudo-terminal (`--pty`).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
+use gpun_proto::pb::WindowSize;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
-/// A terminal that hands on every key; back to what it was when dropped.
-pub struct Raw {
-    before: Termios,
+/// A guard that keeps the terminal in raw mode, in which every key is passed on. Dropping it restores the settings.
+pub struct RawMode {
+    original: Termios,
 }
 
-impl Raw {
-    /// Of standard input; none: it is no terminal.
+impl RawMode {
+    /// Puts standard input into raw mode. Returns `None` if it is not a terminal.
     pub fn enter() -> Option<Self> {
         let input = io::stdin();
-        let before = tcgetattr(input.as_fd()).ok()?;
-        let mut raw = before.clone();
+        let original = tcgetattr(input.as_fd()).ok()?;
+        let mut raw = original.clone();
         cfmakeraw(&mut raw);
         tcsetattr(input.as_fd(), SetArg::TCSANOW, &raw).ok()?;
-        Some(Self { before })
+        Some(Self { original })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
-        let _ = tcsetattr(io::stdin().as_fd(), SetArg::TCSADRAIN, &self.before);
+        let _ = tcsetattr(io::stdin().as_fd(), SetArg::TCSADRAIN, &self.original);
     }
 }
 
-/// Rows and columns of the window, as far as there is one.
+/// Returns the size of the terminal on standard input, or `None` if there is no terminal or it has no size.
 #[expect(unsafe_code, reason = "neither the standard library nor nix asks for a window's size safely")]
-pub fn window_size() -> Option<(u32, u32)> {
+pub fn window_size() -> Option<WindowSize> {
     let mut size = nix::libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the call writes one winsize, which lives through it.
-    let asked = unsafe { nix::libc::ioctl(io::stdin().as_raw_fd(), nix::libc::TIOCGWINSZ, &raw mut size) };
-    (asked == 0 && size.ws_row > 0).then(|| (size.ws_row.into(), size.ws_col.into()))
+    // SAFETY: the call writes one `winsize` to the pointer, and `size` outlives the call.
+    let result = unsafe { nix::libc::ioctl(io::stdin().as_raw_fd(), nix::libc::TIOCGWINSZ, &raw mut size) };
+    if result != 0 || size.ws_row == 0 {
+        return None;
+    }
+    Some(WindowSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
 }

@@ -1,4 +1,4 @@
-//! What the tasks of a step find in their environment.
+//! Builds the environment of a step's tasks.
 //!
 //! Source: srun(1), OUTPUT ENVIRONMENT VARIABLES, and what `srun env` of Slurm 24.11 prints.
 
@@ -9,168 +9,231 @@ use gpun_compat::{
     text::{count::condensed, masks},
 };
 use gpun_proto::{
-    core::{
-        layout::GPU,
-        spec::{GresRequest, MemoryRequest},
-        step::Distribution,
-    },
+    core::{layout::GPU, spec::MemoryRequest, step::Distribution},
     pb::{StepMade, StepNode},
 };
 
+use crate::job::environment::tres_per_task;
+
+/// The name and the value of an environment variable.
 type Variable = (Vec<u8>, Vec<u8>);
 
-/// The environment that all tasks have: srun's own as `--export` leaves it, the job's, the step's. `is_own`: the job was made for
-/// the step.
-pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32, is_own: bool) -> Vec<Vec<u8>> {
-    let has = |name: &[u8]| own.iter().any(|(have, _)| have == name);
-    let kept: Vec<&[u8]> = KEPT.iter().map(|name| name.as_bytes()).filter(|name| has(name)).collect();
-    let is_preserved =
-        |(name, _): &&Variable| options.preserve_env && PRESERVED.iter().any(|one| one.as_bytes() == name);
-    let preserved: Vec<Variable> = own.iter().filter(is_preserved).cloned().collect();
-    let asks_memory = !matches!(options.job.spec.memory, MemoryRequest::Default);
-    let mut all = own;
-    let mut put = |name: &[u8], value: &[u8]| {
-        all.retain(|(have, _)| have != name);
-        all.push((name.to_vec(), value.to_vec()));
-    };
-    for entry in &made.environment {
-        let Some(at) = entry.iter().position(|byte| *byte == b'=') else { continue };
-        let (name, value) = (&entry[..at], &entry[at + 1..]);
-        // What nobody asked for is not said to the tasks of srun's own job.
-        let silent = is_own && (name == b"SLURM_JOB_GPUS" || (name == b"SLURM_MEM_PER_CPU" && !asks_memory));
-        if !kept.contains(&name) && !silent {
-            put(name, value);
+/// For these variables, srun's own value takes precedence over the job's.
+const KEPT_FROM_CALLER: [&str; 7] =
+    ["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR", "SLURM_SUBMIT_HOST", "HOSTNAME"];
+
+/// With `--preserve-env`, srun's own value of these variables takes precedence over the step's.
+const KEPT_BY_PRESERVE_ENV: [&str; 4] = ["SLURM_NNODES", "SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
+
+/// The variables that describe a task's GPUs, in addition to [`masks::ALL`].
+const GPU_VARIABLES: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];
+
+/// An ordered list of variables.
+struct Environment(Vec<Variable>);
+
+impl Environment {
+    /// Appends a variable, and removes any earlier one with that name.
+    fn set(&mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        let name = name.as_ref();
+        self.0.retain(|(existing, _)| existing != name);
+        self.0.push((name.to_vec(), value.as_ref().to_vec()));
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|(existing, _)| existing == name.as_bytes())
+    }
+}
+
+/// Returns the `NAME=value` entries that all tasks of a step share.
+///
+/// `exported` is srun's own environment after `--export`. The job's variables override it, and the step's override
+/// both. `is_own_job` says whether the job was allocated for this step.
+pub fn for_all_tasks(
+    exported: Vec<Variable>,
+    step: &StepMade,
+    options: &Options,
+    umask: u32,
+    is_own_job: bool,
+) -> Vec<Vec<u8>> {
+    let mut preserved = Vec::new();
+    if options.preserve_env {
+        preserved.extend(exported.iter().filter(|(name, _)| is_listed(&KEPT_BY_PRESERVE_ENV, name)).cloned());
+    }
+    let mut environment = Environment(exported);
+    set_job_variables(&mut environment, step, options, is_own_job);
+    set_step_variables(&mut environment, step, umask);
+    set_option_variables(&mut environment, step, options);
+    for (name, value) in preserved {
+        environment.set(name, value);
+    }
+    for (name, value) in options.cpu_bind.variables() {
+        environment.set(name, value);
+    }
+    let inherited = environment.0.iter().filter(|(name, _)| !is_withheld(name));
+    inherited.map(|(name, value)| [name.as_slice(), b"=", value].concat()).collect()
+}
+
+/// Sets the variables that the controller has sent for the job.
+fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &Options, is_own_job: bool) {
+    let kept: Vec<&str> = KEPT_FROM_CALLER.into_iter().filter(|name| environment.contains(name)).collect();
+    let asks_for_memory = !matches!(options.job.spec.memory, MemoryRequest::Default);
+    for entry in &step.environment {
+        let Some((name, value)) = split_entry(entry) else { continue };
+        // In a job that srun has allocated itself, the tasks see neither the job's GPUs nor the default memory.
+        let is_hidden = is_own_job && (name == b"SLURM_JOB_GPUS" || (name == b"SLURM_MEM_PER_CPU" && !asks_for_memory));
+        if !is_listed(&kept, name) && !is_hidden {
+            environment.set(name, value);
         }
     }
-    let tasks: u32 = made.nodes.iter().map(|node| node.tasks).sum();
-    let per_node: Vec<u32> = made.nodes.iter().map(|node| node.tasks).collect();
-    let per_node = condensed(&per_node);
-    let nodes = gpun_compat::text::hostlist::compress(made.nodes.iter().map(|node| node.name.as_str()));
+}
+
+/// Sets the variables that every step has.
+fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32) {
+    let task_counts: Vec<u32> = step.nodes.iter().map(|node| node.tasks).collect();
+    let tasks_per_node = condensed(&task_counts);
+    let task_count = task_counts.iter().sum::<u32>().to_string();
+    let node_list = gpun_compat::text::hostlist::compress(step.nodes.iter().map(|node| node.name.as_str()));
+    let node_count = step.nodes.len().to_string();
+    let step_id = step.step.to_string();
     let umask = format!("{umask:04o}");
-    let cpus = options.cpus_per_task.map(|cpus| cpus.to_string());
-    let of_task = |one: &GresRequest| {
-        let kind = one.kind.as_ref().map_or_else(String::new, |kind| format!(":{kind}"));
-        format!("gres/{}{kind}={}", one.name, one.count)
-    };
-    let per_task: Vec<String> = options
-        .cpus_per_task
-        .map(|cpus| format!("cpu={cpus}"))
-        .into_iter()
-        .chain(options.job.spec.gres_per_task.iter().map(of_task))
-        .collect();
-    let (distribution, plane) = match options.distribution {
-        // So does Slurm where memory is asked for.
-        Distribution::Block if matches!(options.job.spec.memory, MemoryRequest::PerNode(_)) => {
-            (Some(if made.nodes.len() as u32 >= tasks { "cyclic" } else { "block" }.to_owned()), None)
-        }
-        Distribution::Block => (None, None),
-        Distribution::Cyclic => (Some("cyclic".to_owned()), None),
-        Distribution::Plane(size) => (Some("plane".to_owned()), Some(size.to_string())),
-    };
-    let (step, tasks, count) = (made.step.to_string(), tasks.to_string(), made.nodes.len().to_string());
-    let of_step: [(&str, &str); 18] = [
+    let variables: [(&str, &str); 18] = [
         ("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1"),
         ("SLURM_SRUN_COMM_HOST", "127.0.0.1"),
-        // Nobody can call back: srun keeps a connection to each node.
+        // srun listens on no port, because it keeps a connection to each node.
         ("SLURM_SRUN_COMM_PORT", "0"),
         ("SLURM_STEP_LAUNCHER_PORT", "0"),
         ("SLURMD_DEBUG", "2"),
-        ("SLURM_STEPID", &step),
-        ("SLURM_STEP_ID", &step),
-        ("SLURM_STEP_NODELIST", &nodes),
-        ("SLURM_STEP_NUM_NODES", &count),
-        ("SLURM_STEP_NUM_TASKS", &tasks),
-        ("SLURM_STEP_TASKS_PER_NODE", &per_node),
-        ("SLURM_NTASKS", &tasks),
-        ("SLURM_NPROCS", &tasks),
-        ("SLURM_NNODES", &count),
-        ("SLURM_TASKS_PER_NODE", &per_node),
+        ("SLURM_STEPID", &step_id),
+        ("SLURM_STEP_ID", &step_id),
+        ("SLURM_STEP_NODELIST", &node_list),
+        ("SLURM_STEP_NUM_NODES", &node_count),
+        ("SLURM_STEP_NUM_TASKS", &task_count),
+        ("SLURM_STEP_TASKS_PER_NODE", &tasks_per_node),
+        ("SLURM_NTASKS", &task_count),
+        ("SLURM_NPROCS", &task_count),
+        ("SLURM_NNODES", &node_count),
+        ("SLURM_TASKS_PER_NODE", &tasks_per_node),
         ("SLURM_UMASK", &umask),
         ("SRUN_DEBUG", "3"),
         ("SLURM_PRIO_PROCESS", "0"),
     ];
-    for (name, value) in of_step {
-        put(name.as_bytes(), value.as_bytes());
+    for (name, value) in variables {
+        environment.set(name, value);
     }
-    let more = [
-        ("SLURM_CPUS_PER_TASK", cpus),
-        ("SLURM_DISTRIBUTION", distribution),
-        ("SLURM_TRES_PER_TASK", Some(per_task.join(",")).filter(|list| !list.is_empty())),
-        ("SLURM_DIST_PLANESIZE", plane),
-        ("SLURM_LABELIO", options.label.then(|| "1".to_owned())),
-    ];
-    for (name, value) in more.iter().filter_map(|(name, value)| Some((name, value.as_ref()?))) {
-        put(name.as_bytes(), value.as_bytes());
-    }
-    preserved.iter().for_each(|(name, value)| put(name, value));
-    for (name, value) in options.cpu_bind.variables() {
-        put(name.as_bytes(), value.as_bytes());
-    }
-    // Of another program, when srun itself runs in one.
-    let of_mpi = |name: &[u8]| name.starts_with(b"PMI_") || name.starts_with(b"PMIX_");
-    // Each task has its own.
-    let of_gpus = |name: &[u8]| GPUS.iter().chain(&masks::ALL).any(|one| one.as_bytes() == name);
-    // `SLURM_CONF` names the cluster in jobs.
-    let is_ours = |name: &[u8]| name == b"ENVIRONMENT" || name == b"GPUN_DIR";
-    all.retain(|(name, _)| !is_ours(name) && !of_mpi(name) && !of_gpus(name));
-    all.iter().map(|(name, value)| [name.as_slice(), b"=", value].concat()).collect()
 }
 
-/// Of the job's variables, those that stay as srun has them, if it does.
-const KEPT: [&str; 7] = ["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR", "SLURM_SUBMIT_HOST", "HOSTNAME"];
+/// Sets the variables that only exist with certain options.
+fn set_option_variables(environment: &mut Environment, step: &StepMade, options: &Options) {
+    if let Some(cpus) = options.cpus_per_task {
+        environment.set("SLURM_CPUS_PER_TASK", cpus.to_string());
+    }
+    if let Some(distribution) = distribution_name(step, options) {
+        environment.set("SLURM_DISTRIBUTION", distribution);
+    }
+    if let Some(tres) = tres_per_task(options.cpus_per_task, &options.job.spec.gres_per_task) {
+        environment.set("SLURM_TRES_PER_TASK", tres);
+    }
+    if let Distribution::Plane(size) = options.distribution {
+        environment.set("SLURM_DIST_PLANESIZE", size.to_string());
+    }
+    if options.label {
+        environment.set("SLURM_LABELIO", "1");
+    }
+}
 
-/// What `--preserve-env` keeps.
-const PRESERVED: [&str; 4] = ["SLURM_NNODES", "SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
+/// Returns the value of `SLURM_DISTRIBUTION`, if Slurm sets that variable.
+fn distribution_name(step: &StepMade, options: &Options) -> Option<&'static str> {
+    match options.distribution {
+        // Slurm names the default distribution only if memory per node was requested.
+        Distribution::Block if matches!(options.job.spec.memory, MemoryRequest::PerNode(_)) => {
+            let task_count: u32 = step.nodes.iter().map(|node| node.tasks).sum();
+            Some(if step.nodes.len() as u32 >= task_count { "cyclic" } else { "block" })
+        }
+        Distribution::Block => None,
+        Distribution::Cyclic => Some("cyclic"),
+        Distribution::Plane(_) => Some("plane"),
+    }
+}
 
-/// Variables that say which GPUs there are, beside [`masks::ALL`].
-const GPUS: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];
+/// Returns whether a variable must not pass from srun or the job to the tasks.
+fn is_withheld(name: &[u8]) -> bool {
+    // Inside a job, `SLURM_CONF` names the cluster instead of `GPUN_DIR`.
+    let describes_caller = name == b"ENVIRONMENT" || name == b"GPUN_DIR";
+    // These belong to another MPI program, in which srun itself runs.
+    let describes_mpi = name.starts_with(b"PMI_") || name.starts_with(b"PMIX_");
+    // Each task gets its own values of these.
+    let describes_gpus = is_listed(&GPU_VARIABLES, name) || is_listed(&masks::ALL, name);
+    describes_caller || describes_mpi || describes_gpus
+}
 
-/// The GPUs that a task sees, on a node where the job has some. Programs count those of the job from 0, whatever the node's own
-/// numbers are.
-fn of_gpus(node: &StepNode, options: &Options, local: usize) -> Vec<String> {
+fn is_listed(names: &[&str], name: &[u8]) -> bool {
+    names.iter().any(|listed| listed.as_bytes() == name)
+}
+
+/// Splits a `NAME=value` entry at its first equals sign.
+fn split_entry(entry: &[u8]) -> Option<(&[u8], &[u8])> {
+    let index = entry.iter().position(|byte| *byte == b'=')?;
+    Some((&entry[..index], &entry[index + 1..]))
+}
+
+/// Returns the entries that tell a task which GPUs it has. There are none if the job has no GPU on the node.
+///
+/// Programs number the job's GPUs from 0, whatever their numbers on the node are.
+fn gpu_variables(node: &StepNode, options: &Options, local_id: usize) -> Vec<String> {
     if node.job_gpus == 0 {
         return Vec::new();
     }
     let spec = &options.job.spec;
-    let each = spec.gres_per_task.iter().filter(|one| one.name == GPU).map(|one| one.count).sum();
-    let join = |numbers: &[u32]| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let bound = gpus_of_task(&node.visible_gpus, spec.tres_bind.as_deref(), each, local);
-    let is_bound = |at: &u32| bound.contains(at);
-    let numbers = node.visible_gpus.iter().zip(&node.gpus).filter(|(at, _)| is_bound(at)).map(|(_, gpu)| *gpu);
-    let numbers: Vec<u32> = numbers.collect();
-    let told = node.masks.iter().map(|gpu| {
-        let entries = gpu.entries.iter().filter_map(|entry| entry.split_once('='));
-        entries.map(|(name, value)| (name, value.to_owned())).collect()
-    });
-    let of_job =
-        if node.masks.is_empty() { masks::of_job(&vec![None; node.job_gpus as usize]) } else { told.collect() };
-    let mut all: Vec<String> =
-        masks::variables(&of_job, &bound).iter().map(|(name, seen)| format!("{name}={seen}")).collect();
-    let [count, step] = GPUS;
-    // A step without any is told nothing more than that it sees none.
-    if !node.gpus.is_empty() {
-        all.extend([format!("{count}={}", node.gpus.len()), format!("{step}={}", join(&numbers))]);
+    let gpus_per_task = spec.gres_per_task.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).sum();
+    let bound = gpus_of_task(&node.visible_gpus, spec.tres_bind.as_deref(), gpus_per_task, local_id);
+    let job_masks = if node.masks.is_empty() {
+        masks::of_job(&vec![None; node.job_gpus as usize])
+    } else {
+        node.masks.iter().map(|gpu| parse_mask_entries(&gpu.entries)).collect()
+    };
+    let mut entries: Vec<String> =
+        masks::variables(&job_masks, &bound).iter().map(|(name, mask)| format!("{name}={mask}")).collect();
+    // A step without GPUs gets only the masks, which say that it sees none.
+    if node.gpus.is_empty() {
+        return entries;
     }
-    all
+    let mut numbers_on_node = Vec::new();
+    for (number_in_job, number_on_node) in node.visible_gpus.iter().zip(&node.gpus) {
+        if bound.contains(number_in_job) {
+            numbers_on_node.push(number_on_node.to_string());
+        }
+    }
+    let [count_variable, list_variable] = GPU_VARIABLES;
+    entries.push(format!("{count_variable}={}", node.gpus.len()));
+    entries.push(format!("{list_variable}={}", numbers_on_node.join(",")));
+    entries
 }
 
-/// What one task has besides: the `local`th of `all` on this node, which is the `at`th of the step.
-pub fn of_task(node: &StepNode, at: usize, all: &[u32], local: usize, options: &Options) -> Vec<Vec<u8>> {
-    let ids: Vec<String> = all.iter().map(u32::to_string).collect();
-    let own = [
-        format!("SLURM_PROCID={}", ids.get(local).map_or("0", String::as_str)),
-        format!("SLURM_LOCALID={local}"),
-        format!("SLURM_NODEID={at}"),
-        format!("SLURM_GTIDS={}", ids.join(",")),
+/// Splits the `NAME=value` entries that select one GPU.
+fn parse_mask_entries(entries: &[String]) -> Vec<(&str, String)> {
+    entries.iter().filter_map(|entry| entry.split_once('=')).map(|(name, value)| (name, value.to_owned())).collect()
+}
+
+/// Returns the entries that one task has in addition to [`for_all_tasks`].
+///
+/// `node_id` is the node's position in the step. `ranks` are the tasks on that node, and `local_id` is this task's
+/// position among them.
+pub fn for_task(node: &StepNode, node_id: usize, ranks: &[u32], local_id: usize, options: &Options) -> Vec<Vec<u8>> {
+    let ranks: Vec<String> = ranks.iter().map(u32::to_string).collect();
+    let entries = [
+        format!("SLURM_PROCID={}", ranks.get(local_id).map_or("0", String::as_str)),
+        format!("SLURM_LOCALID={local_id}"),
+        format!("SLURM_NODEID={node_id}"),
+        format!("SLURM_GTIDS={}", ranks.join(",")),
         format!("SLURMD_NODENAME={}", node.name),
         format!("SLURM_TOPOLOGY_ADDR={}", node.name),
         format!("SLURM_CPUS_ON_NODE={}", node.cpus),
     ];
-    own.into_iter().chain(of_gpus(node, options, local)).map(String::into_bytes).collect()
+    entries.into_iter().chain(gpu_variables(node, options, local_id)).map(String::into_bytes).collect()
 }
 
-/// Of a job's variables, those that are for its nodes only.
-const FOR_NODES: [&str; 18] = [
+/// These variables of a job are set only on the job's nodes.
+const ONLY_ON_NODES: [&str; 18] = [
     "SLURM_SHARDS_ON_NODE",
     "SLURM_CPUS_ON_NODE",
     "SLURM_GPUS_ON_NODE",
@@ -191,14 +254,13 @@ const FOR_NODES: [&str; 18] = [
     "SLURM_TOPOLOGY_ADDR_PATTERN",
 ];
 
-/// The variables of a job that salloc's command has: it runs on none of the job's nodes.
-pub fn of_allocation(job: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
-    let split = |entry: &'_ Vec<u8>| entry.iter().position(|byte| *byte == b'=');
-    let parts = job.iter().filter_map(move |entry| {
-        let (name, value) = entry.split_at_checked(split(entry)?)?;
-        Some((OsStr::from_bytes(name), OsStr::from_bytes(&value[1..])))
-    });
-    parts.filter(|(name, _)| name.as_bytes().starts_with(b"SLURM_") && !FOR_NODES.iter().any(|one| one == name))
+/// Returns those of a job's variables that the command of `salloc` gets. That command runs outside the job's nodes.
+pub fn of_allocation(job_environment: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
+    job_environment
+        .iter()
+        .filter_map(|entry| split_entry(entry))
+        .filter(|(name, _)| name.starts_with(b"SLURM_") && !is_listed(&ONLY_ON_NODES, name))
+        .map(|(name, value)| (OsStr::from_bytes(name), OsStr::from_bytes(value)))
 }
 
 #[cfg(test)]
@@ -220,7 +282,7 @@ mod tests {
         let own = own.map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()));
         let mut options = Options::default();
         options.cpus_per_task = Some(2);
-        let all = common(own.into(), &made, &options, 0o022, false);
+        let all = for_all_tasks(own.into(), &made, &options, 0o022, false);
         let text: Vec<String> = all.iter().map(|entry| String::from_utf8_lossy(entry).into_owned()).collect();
         for entry in [
             "HOME=/mine",
@@ -235,7 +297,7 @@ mod tests {
         }
         assert_eq!(text.iter().filter(|have| have.starts_with("SLURM_NTASKS=")).count(), 1);
         assert_eq!(
-            of_task(&made.nodes[0], 0, &[0, 1], 1, &options)[..4].concat(),
+            for_task(&made.nodes[0], 0, &[0, 1], 1, &options)[..4].concat(),
             b"SLURM_PROCID=1SLURM_LOCALID=1SLURM_NODEID=0SLURM_GTIDS=0,1"
         );
         let job = ["SLURM_JOB_ID=7", "SLURM_PROCID=0", "HOME=/x", "SLURM_JOB_NAME=a=b"]

@@ -1,4 +1,11 @@
-//! A connection to a node, from the knock at its door to the moment when it opens.
+//! A single connection to a node's step server: finds a route, authenticates, and reads frames.
+//!
+//! The routes are tried in this order: the node's Unix socket on this machine, TCP with a short timeout, a relay
+//! through a controller, and TCP with a longer timeout.
+//!
+//! On a Unix socket, the client sends the step's token. On the other routes, the node sends a challenge and the client
+//! answers with a proof that it knows the token. Both then derive a key that encrypts everything after the node's
+//! `Ready` message.
 
 use std::{
     fs::File,
@@ -12,7 +19,7 @@ use std::{
 use gpun_proto::{
     core::Digest,
     folders::other_controllers,
-    pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as Heard, to_step::Message as Say},
+    pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode},
     seal::{RANDOM_BYTES, Seal, Session, Side},
     step::{
         Frames, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, across, by_folder, frame, proof, socket_name, token_digest,
@@ -22,125 +29,111 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::random;
 
-/// How long another machine may take to answer. After the first time the controller is asked for a way.
-const CONNECT_WAITS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(2)];
+/// The timeout of the first TCP connection attempt, after which the relay is tried.
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A connection on which nothing arrives any more is given up after so many milliseconds.
-const SILENCE_MS: u32 = 20_000;
+/// The timeout of the last TCP connection attempt, when the relay has failed too.
+const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why there is no connection.
+/// A TCP connection is given up when the other machine has acknowledged nothing for this time.
+const TCP_USER_TIMEOUT_MS: u32 = 20_000;
+
+/// Why a connection to a node could not be established.
 #[derive(Debug)]
 pub enum NoLink {
-    /// The node can't be reached.
+    /// The node is unreachable.
     Connect(io::Error),
-    /// It closed without a word: it may be starting anew, and nothing was started.
+    /// The node closed the connection without an answer. Its daemon may be restarting, and no task was started.
     Closed,
-    /// It lets nobody in now; another try may succeed.
+    /// The node accepts no connection at the moment. Another try may succeed.
     Busy(String),
-    /// It let nobody in.
+    /// The node has refused the step for good.
     Refused(String),
 }
 
-/// The connection.
+/// A connection to a node.
 pub struct Wire {
-    /// Its socket.
+    /// The socket. A TCP socket is wrapped in this type too.
     pub stream: UnixStream,
-    /// It leads to another machine, and may break without an end of the step.
-    pub is_afar: bool,
+    /// Whether the connection crosses a network, where it can break while the step continues.
+    pub is_remote: bool,
     frames: Frames,
-    /// The key of the connection, over a network.
-    session: Option<Session>,
+    /// The key of a remote connection.
+    key: Option<Session>,
 }
 
 impl Wire {
-    /// Knocks at the node's door: that on this machine if there is one, else the one in the network.
-    ///
-    /// # Errors
-    /// [`NoLink`].
-    pub fn knock(cluster: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
-        let stream = match by_folder(&cluster.join(SOCKET_FOLDER).join(socket_name(&node.name)), UnixStream::connect) {
-            Ok(stream) => stream,
-            Err(_) => return Self::knock_afar(cluster, node, hello),
+    /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
+    pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
+        let socket = cluster_dir.join(SOCKET_FOLDER).join(socket_name(&node.name));
+        let Ok(stream) = by_folder(&socket, UnixStream::connect) else {
+            return Self::connect_remote(cluster_dir, node, hello);
         };
-        let mut wire = Self { stream, is_afar: false, frames: Frames::default(), session: None };
-        // A node that lets nobody in may have closed before it was greeted, and has said why.
-        match wire.greet(hello.clone()) {
-            Ok(()) => Ok(wire),
-            Err(error) => match wire.next() {
-                Ok(Some(Heard::Busy(why))) => Err(NoLink::Busy(why)),
-                _ => Err(NoLink::Connect(error)),
-            },
+        let mut wire = Self { stream, is_remote: false, frames: Frames::default(), key: None };
+        let Err(error) = wire.send_hello(hello.clone()) else { return Ok(wire) };
+        // A busy node may have sent its reason and closed the connection before the greeting was written.
+        match wire.wait_for_message() {
+            Ok(Some(FromNode::Busy(reason))) => Err(NoLink::Busy(reason)),
+            _ => Err(NoLink::Connect(error)),
         }
     }
 
-    /// Knocks at its door in the network.
-    ///
-    /// # Errors
-    /// [`NoLink`].
-    fn knock_afar(cluster: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
-        let [soon, at_last] = CONNECT_WAITS;
-        let stream = remote(&node.address, soon)
-            .or_else(|_| relayed(cluster, node, hello.job_id))
-            .or_else(|_| remote(&node.address, at_last))
+    /// Connects over the network and answers the node's challenge.
+    fn connect_remote(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
+        let stream = connect_tcp(&node.address, FIRST_CONNECT_TIMEOUT)
+            .or_else(|_| connect_through_relay(cluster_dir, node, hello.job_id))
+            .or_else(|_| connect_tcp(&node.address, LAST_CONNECT_TIMEOUT))
             .map_err(NoLink::Connect)?;
-        let mut wire = Self { stream, is_afar: true, frames: Frames::default(), session: None };
-        let challenge = match wire.next().map_err(NoLink::Connect)? {
-            Some(Heard::Challenge(challenge)) => challenge,
-            Some(Heard::Busy(why)) => return Err(NoLink::Busy(why)),
+        let mut wire = Self { stream, is_remote: true, frames: Frames::default(), key: None };
+        let challenge = match wire.wait_for_message().map_err(NoLink::Connect)? {
+            Some(FromNode::Challenge(challenge)) => challenge,
+            Some(FromNode::Busy(reason)) => return Err(NoLink::Busy(reason)),
             _ => return Err(NoLink::Closed),
         };
-        // Who looks on has only the digest.
-        let known = hello.token.as_slice().try_into().ok().filter(|_| hello.attach).map(Digest);
-        let digest = known.unwrap_or_else(|| token_digest(&hello.token));
+        let digest = digest_of_token(hello);
         let proof = proof(&digest, &challenge.nonce, &node.name, hello.job_id, hello.step).to_vec();
         let random = random::bytes::<RANDOM_BYTES>().map_err(NoLink::Connect)?.into();
-        // The token itself stays here: others may listen.
+        // The greeting is not encrypted, so it must not contain the token.
         let hello = StepHello { token: Vec::new(), proof, random, ..hello.clone() };
-        wire.session = Some(Session::new(&digest, &challenge.nonce, &hello));
-        wire.greet(hello).map_err(NoLink::Connect)?;
+        wire.key = Some(Session::new(&digest, &challenge.nonce, &hello));
+        wire.send_hello(hello).map_err(NoLink::Connect)?;
         Ok(wire)
     }
 
-    fn greet(&self, hello: StepHello) -> io::Result<()> {
-        (&self.stream).write_all(&frame(&ToStep { message: Some(Say::Hello(hello)) }))
+    fn send_hello(&self, hello: StepHello) -> io::Result<()> {
+        (&self.stream).write_all(&frame(&ToStep { message: Some(ToNode::Hello(hello)) }))
     }
 
-    /// Closes it, and leaves nothing in its place that leads anywhere.
-    ///
-    /// # Errors
-    /// `/dev/null` can't be opened.
+    /// Closes the socket and puts `/dev/null` in its place.
     pub fn close(&mut self) -> io::Result<()> {
         self.stream = UnixStream::from(OwnedFd::from(File::open("/dev/null")?));
         Ok(())
     }
 
-    /// Waits until the node opens; gives how many messages it has dealt with.
-    ///
-    /// # Errors
-    /// [`NoLink`].
-    pub fn enter(&mut self) -> Result<u64, NoLink> {
-        match self.next() {
-            Ok(Some(Heard::Ready(ready))) => {
-                self.frames.open_with(self.session.and_then(|key| key.seal(Side::Step)));
+    /// Waits for the node's answer to the greeting. Returns how many of the client's messages the node has handled on
+    /// earlier connections.
+    pub fn wait_until_accepted(&mut self) -> Result<u64, NoLink> {
+        match self.wait_for_message().map_err(NoLink::Connect)? {
+            Some(FromNode::Ready(ready)) => {
+                self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
                 Ok(ready.heard)
             }
-            Ok(Some(Heard::Busy(why))) => Err(NoLink::Busy(why)),
-            Ok(Some(Heard::Refused(why))) => Err(NoLink::Refused(why)),
-            Ok(None) => Err(NoLink::Closed),
-            Ok(Some(_)) => Err(NoLink::Refused("the node does not speak as it should".to_owned())),
-            Err(error) => Err(NoLink::Connect(error)),
+            Some(FromNode::Busy(reason)) => Err(NoLink::Busy(reason)),
+            Some(FromNode::Refused(reason)) => Err(NoLink::Refused(reason)),
+            Some(_) => Err(NoLink::Refused("the node sent an unexpected message".to_owned())),
+            None => Err(NoLink::Closed),
         }
     }
 
-    /// What is said after the node has opened is closed with this; none: it stays on this machine.
-    pub fn seal(&self) -> Option<Seal> {
-        self.session.and_then(|key| key.seal(Side::Client))
+    /// Returns the cipher for the frames that are sent after the handshake. A local connection has none.
+    pub fn outgoing_seal(&self) -> Option<Seal> {
+        self.key.and_then(|key| key.seal(Side::Client))
     }
 
-    /// The next message, waited for; none: the node closed.
-    fn next(&mut self) -> io::Result<Option<Heard>> {
+    /// Blocks until a message arrives. Returns `None` if the node closes the connection first.
+    fn wait_for_message(&mut self) -> io::Result<Option<FromNode>> {
         loop {
-            if let Some(message) = self.waiting()? {
+            if let Some(message) = self.next_received()? {
                 return Ok(Some(message));
             }
             if !self.read()? {
@@ -149,30 +142,24 @@ impl Wire {
         }
     }
 
-    /// A message that has come already.
-    ///
-    /// # Errors
-    /// The node does not speak as it should.
-    pub fn waiting(&mut self) -> io::Result<Option<Heard>> {
-        while let Some(message) = self.frames.next_message::<FromStep>().map_err(io::Error::other)? {
-            if message.message.is_some() {
-                return Ok(message.message);
+    /// Returns the next message that has already been read from the socket. Messages of unknown kinds are skipped.
+    pub fn next_received(&mut self) -> io::Result<Option<FromNode>> {
+        while let Some(envelope) = self.frames.next_message::<FromStep>().map_err(io::Error::other)? {
+            if envelope.message.is_some() {
+                return Ok(envelope.message);
             }
         }
         Ok(None)
     }
 
-    /// Reads what is there; false: the node closed.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Reads from the socket once, which may block. Returns `false` if the node has closed the connection.
     pub fn read(&mut self) -> io::Result<bool> {
         let mut buffer = vec![0; PIECE_BYTES * 2];
         loop {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Ok(false),
-                Ok(read) => {
-                    self.frames.push(&buffer[..read]);
+                Ok(length) => {
+                    self.frames.push(&buffer[..length]);
                     return Ok(true);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -182,22 +169,41 @@ impl Wire {
     }
 }
 
-/// The way through the controller, for a node that lets nobody in from outside.
-fn relayed(cluster: &Path, node: &StepNode, job_id: u32) -> io::Result<UnixStream> {
-    let first = by_folder(&cluster.join(RELAY_SOCKET), UnixStream::connect);
-    // Any controller will do.
-    let mut stream = first.or_else(|error| {
-        let others = other_controllers(cluster).into_iter().map(|(_, folder)| folder.join(RELAY_SOCKET));
-        others.into_iter().find_map(|socket| by_folder(&socket, UnixStream::connect).ok()).ok_or(error)
-    })?;
+/// Returns the digest of the step's token. A client that attaches has only the digest, in the place of the token.
+fn digest_of_token(hello: &StepHello) -> Digest {
+    if hello.attach
+        && let Ok(digest) = hello.token.as_slice().try_into()
+    {
+        return Digest(digest);
+    }
+    token_digest(&hello.token)
+}
+
+/// Asks a controller to relay a connection to a node that cannot be reached directly.
+fn connect_through_relay(cluster_dir: &Path, node: &StepNode, job_id: u32) -> io::Result<UnixStream> {
+    let mut stream = connect_to_any_relay(cluster_dir)?;
     stream.write_all(&frame(&RelayTo { job_id, node: node.name.clone() }))?;
     Ok(stream)
 }
 
-fn remote(address: &str, longest: Duration) -> io::Result<UnixStream> {
+/// Connects to the relay socket of any controller. If none answers, returns the error of the first.
+fn connect_to_any_relay(cluster_dir: &Path) -> io::Result<UnixStream> {
+    let first_error = match by_folder(&cluster_dir.join(RELAY_SOCKET), UnixStream::connect) {
+        Ok(stream) => return Ok(stream),
+        Err(error) => error,
+    };
+    for (_, folder) in other_controllers(cluster_dir) {
+        if let Ok(stream) = by_folder(&folder.join(RELAY_SOCKET), UnixStream::connect) {
+            return Ok(stream);
+        }
+    }
+    Err(first_error)
+}
+
+fn connect_tcp(address: &str, timeout: Duration) -> io::Result<UnixStream> {
     let address = address.parse().map_err(io::Error::other)?;
-    let stream = TcpStream::connect_timeout(&address, longest)?;
-    // Only on this side: a node that did so would cut off a reader that is slow.
-    setsockopt(&stream, sockopt::TcpUserTimeout, &SILENCE_MS)?;
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    // Only the client sets this timeout. On the node it would cut off a client that reads its output slowly.
+    setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_USER_TIMEOUT_MS)?;
     across(stream)
 }

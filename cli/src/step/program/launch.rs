@@ -1,0 +1,204 @@
+//! Prepares the launch of a step: opens its streams, and builds the request that tells each node what to start.
+
+use std::{
+    fs::File,
+    os::{fd::AsFd, unix::ffi::OsStringExt},
+};
+
+use gpun_compat::{step::srun::Container, text::mount::Mount};
+use gpun_proto::{
+    core::spec::OpenMode,
+    pb::{
+        StepBind, StepContainer, StepCpus, StepLaunch, StepLimit, StepMade, StepMount, StepMpi, StepTask, WindowSize,
+    },
+};
+
+use super::{CreatedStep, parse::ProgramPart};
+use crate::{
+    job::{allocation, request},
+    slurm,
+    step::{
+        NodeTasks, around, mpi,
+        session::Input,
+        streams::{Mode, Names, Streams, Which},
+        terminal, variables,
+    },
+};
+
+/// The size of a task's terminal if srun's own terminal reports none.
+const DEFAULT_WINDOW_SIZE: WindowSize = WindowSize { rows: 24, columns: 80 };
+
+/// The inputs of a launch that all parts of a program share.
+pub(super) struct LaunchContext<'a> {
+    /// The steps of all parts, merged into the one that the tasks see.
+    pub merged_step: &'a StepMade,
+    pub mpi: Option<&'a StepMpi>,
+    pub tasks_with_input: &'a [u32],
+    /// The path to which `--bcast` has copied the program.
+    pub program_copy: Option<&'a str>,
+}
+
+impl ProgramPart {
+    /// Opens the destinations of the tasks' output and the source of their input.
+    pub(super) fn open_streams(
+        &self,
+        job: u32,
+        step: u32,
+        layout: &[NodeTasks],
+        task_count: u32,
+    ) -> Result<(Streams, Input), String> {
+        let spec = &self.options.job.spec;
+        let user = slurm::variable("USER").unwrap_or_default();
+        let array = numeric_variable("SLURM_ARRAY_JOB_ID").zip(numeric_variable("SLURM_ARRAY_TASK_ID"));
+        let names = Names { job, array, step, name: &self.name, user: &user, nodes: layout };
+        let output_mode = Mode::parse(spec.std_out.as_deref());
+        let error_mode = match (&spec.std_err, &output_mode) {
+            // Without `--error`, standard error follows standard output into its file.
+            (None, Mode::File(_)) => output_mode.clone(),
+            (text, _) => Mode::parse(text.as_deref()),
+        };
+        let append = spec.open_mode == Some(OpenMode::Append);
+        let modes = [(Which::Output, &output_mode), (Which::Error, &error_mode)];
+        let streams = Streams::open(modes, task_count, &names, append, self.options.label)
+            .map_err(|(path, error)| format!("srun: error: Could not open stdout/stderr file {path}: {error}"))?;
+        Ok((streams, self.open_input(&names, task_count)?))
+    }
+
+    fn open_input(&self, names: &Names<'_>, task_count: u32) -> Result<Input, String> {
+        if self.options.pty {
+            return Ok(stdin_for(vec![0]));
+        }
+        let all_tasks = (0..task_count).collect();
+        match Mode::parse(self.options.job.spec.std_in.as_deref()) {
+            Mode::None => Ok(Input::None),
+            Mode::Ours => Ok(stdin_for(all_tasks)),
+            Mode::OnlyOf(task) => Ok(stdin_for(vec![task])),
+            Mode::File(pattern) => {
+                let path = names.expand(&pattern, 0);
+                match File::open(&path) {
+                    Ok(file) => Ok(Input::From(file, all_tasks)),
+                    Err(error) => Err(format!("srun: error: Could not open stdin file {path}: {error}")),
+                }
+            }
+        }
+    }
+
+    /// Returns the launch request for each node of this part's step.
+    ///
+    /// `first_node_id` is the position of the step's first node among the nodes of the whole program.
+    pub(super) fn launches(
+        &self,
+        context: &LaunchContext<'_>,
+        step: &CreatedStep,
+        first_node_id: usize,
+    ) -> Vec<StepLaunch> {
+        let template = self.launch_template(context);
+        let first_rank = step.layout.iter().flat_map(|(_, ranks)| ranks).min().copied().unwrap_or(0);
+        let mut launches = Vec::new();
+        for (index, (node, (_, ranks))) in step.reply.nodes.iter().zip(&step.layout).enumerate() {
+            let node_id = first_node_id + index;
+            let mut launch = template.clone();
+            if let Some(mpi) = &mut launch.mpi {
+                mpi.here = node_id as u32;
+            }
+            for (local_id, &rank) in ranks.iter().enumerate() {
+                let mut environment = variables::for_task(node, node_id, ranks, local_id, &self.options);
+                environment.extend(mpi::task_variables(context.mpi, rank));
+                launch.tasks.push(StepTask {
+                    task: rank,
+                    environment,
+                    argv: self.multi_prog_argv(rank - first_rank),
+                    input: context.tasks_with_input.contains(&rank),
+                });
+            }
+            launches.push(launch);
+        }
+        launches
+    }
+
+    /// Returns a launch without tasks, which has the fields that are the same on all nodes.
+    fn launch_template(&self, context: &LaunchContext<'_>) -> StepLaunch {
+        let options = &self.options;
+        let mut command = self.argv.clone();
+        if let Some(copy) = context.program_copy {
+            command[0] = copy.to_owned();
+        }
+        let own_environment = std::env::vars_os().map(|(name, value)| (name.into_vec(), value.into_vec()));
+        let exported = options.job.export.apply(own_environment);
+        let umask = request::umask();
+        let is_own_job = options.job_id.is_none();
+        let rlimits = if options.own_limits {
+            Vec::new()
+        } else {
+            request::own_limits().map(|(resource, soft)| StepLimit { resource, soft }).collect()
+        };
+        StepLaunch {
+            argv: around::task_argv(options, command),
+            environment: variables::for_all_tasks(exported, context.merged_step, options, umask, is_own_job),
+            work_dir: allocation::work_dir(&options.job.spec.work_dir).into_os_string().into_vec(),
+            umask,
+            tasks: Vec::new(),
+            terminal: options.pty.then(|| terminal::window_size().unwrap_or(DEFAULT_WINDOW_SIZE)),
+            rlimits,
+            bind: Some(StepBind {
+                kind: options.cpu_bind.kind.clone(),
+                cpus: options.cpu_bind.cpus.iter().map(|cpus| StepCpus { numbers: cpus.clone() }).collect(),
+                each: options.cpus_per_task.unwrap_or(0),
+                verbose: options.cpu_bind.verbose,
+            }),
+            container: self.own_container(),
+            mpi: context.mpi.cloned(),
+            ssh_key: Vec::new(),
+        }
+    }
+
+    /// Returns a task's own argv under `--multi-prog`. An empty one makes the node run the launch's argv.
+    fn multi_prog_argv(&self, rank_in_part: u32) -> Vec<Vec<u8>> {
+        let Some(commands) = &self.task_commands else { return Vec::new() };
+        match commands.get(rank_in_part as usize) {
+            Some(command) => around::task_argv(&self.options, command.clone()),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the container that the tasks need for themselves, or `None` if they run in the job's container.
+    ///
+    /// A job that was allocated for the step already has the step's image, so an image alone needs a new container only
+    /// in an existing job.
+    fn own_container(&self) -> Option<StepContainer> {
+        let spec = &self.options.job.spec;
+        let Container { name, environment, read_only, remap_root, mount_home } = &self.options.container;
+        let has_own_image = self.options.job_id.is_some() && spec.container_image.is_some();
+        if name.is_none() && !*remap_root && !has_own_image {
+            return None;
+        }
+        Some(StepContainer {
+            image: spec.container_image.clone().unwrap_or_default(),
+            pinned: spec.image.as_deref().map(gpun_proto::encode).unwrap_or_default(),
+            name: name.clone().unwrap_or_default(),
+            work_dir: spec.container_workdir.clone().unwrap_or_default(),
+            mounts: spec.container_mounts.iter().map(|text| parse_mount(text)).collect(),
+            read_only: *read_only,
+            remap_root: *remap_root,
+            mount_home: *mount_home,
+            environment: environment.clone(),
+        })
+    }
+}
+
+/// Directs this process's standard input to `tasks`. If it cannot be duplicated, the tasks get no input.
+fn stdin_for(tasks: Vec<u32>) -> Input {
+    match std::io::stdin().as_fd().try_clone_to_owned() {
+        Ok(stdin) => Input::From(File::from(stdin), tasks),
+        Err(_) => Input::None,
+    }
+}
+
+fn numeric_variable(name: &str) -> Option<u32> {
+    slurm::variable(name)?.parse().ok()
+}
+
+fn parse_mount(text: &str) -> StepMount {
+    let Mount { source, target, read_only } = Mount::parse(text);
+    StepMount { source: source.into(), target: target.into(), read_only }
+}

@@ -1,0 +1,417 @@
+//! Takes an `srun` command line to running tasks.
+//!
+//! 1. [`parse`] turns the line into a [`Program`], which has one part for each component of a heterogeneous job.
+//! 2. If the line names no job, this module allocates one and waits for its nodes.
+//! 3. [`create`] asks the controller for one step for each part.
+//! 4. [`connect`] opens a link to each node of those steps.
+//! 5. [`launch`] opens the streams and builds the request that tells each node what to start.
+//!
+//! A [`Session`] then sends the requests and runs the step. No task starts before all nodes have accepted their
+//! connections, so steps 3 to 5 can be repeated when they fail because the job is moving.
+
+mod connect;
+mod create;
+mod launch;
+mod parse;
+
+use std::{io, path::Path, time::Duration};
+
+use gpun_compat::step::srun::COMMAND;
+use gpun_proto::{
+    core::{TimeLimit, client::Client, job::ExitStatus, spec::JobSpec, step},
+    pb::{StepHello, StepLaunch, StepMade},
+};
+use nix::sys::signalfd::SignalFd;
+
+pub(super) use self::connect::{NodeFailure, connect_to_nodes};
+pub use self::parse::{Prepared, prepare};
+use self::{create::StepRequest, launch::LaunchContext, parse::ProgramPart};
+use super::{
+    NodeTasks, around, components,
+    follow::StartRetry,
+    link::Link,
+    mpi,
+    session::{Input, Rules, Session},
+    signals,
+    streams::Streams,
+};
+use crate::{
+    job::allocation::{self, Allocation, Asked, Waited},
+    out::complain,
+    random, slurm,
+};
+
+/// Slurm's srun prints this before the reason why a job was refused.
+const REFUSAL_PREFIX: &str = "Unable to allocate resources";
+
+const PTY_NEEDS_ONE_TASK: &str = "--pty works with one task only: use -n1";
+
+/// Runs `argv` once on each node of a job, on behalf of `command`, and returns the exit status.
+///
+/// `nodes` is a host list that limits the nodes. The tasks read this process's standard input. They must explain their
+/// own failures, because no line is printed for a task that fails.
+pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str]) -> u8 {
+    let job_option = format!("--jobid={job}");
+    let mut words = Vec::new();
+    if let Some(nodes) = nodes {
+        words.extend(["-w", nodes]);
+    }
+    words.extend([&job_option, "--overlap", "--ntasks-per-node=1", "--mpi=none", "--quiet", "-J", command]);
+    words.extend(argv);
+    let args: Vec<String> = words.into_iter().map(str::to_owned).collect();
+    // The environment is ignored, because the options in it are meant for the job's own steps.
+    let mut program = match prepare(&args, &|_| None) {
+        Ok(Prepared::Step(program)) => program,
+        Ok(Prepared::Show(status)) => return status,
+        Err(error) => return slurm::refuse(&error),
+    };
+    for part in &mut program.parts {
+        part.ends_job = Some(false);
+    }
+    let signals = match signals::watched() {
+        Ok(signals) => signals,
+        Err(error) => return fail(&format!("{command}: error: cannot watch signals: {error}"), 1),
+    };
+    match program.start(job, None, None, &signals) {
+        Ok(Some(mut step)) => {
+            step.rules.reports_failed_tasks = false;
+            step.run(None, &signals)
+        }
+        Ok(None) => 0,
+        Err(error) => fail(&error.text.replace("srun: ", &format!("{command}: ")), error.status),
+    }
+}
+
+/// The tasks that one `srun` starts together, in one component of a job or in several.
+pub struct Program {
+    /// There is always at least one part.
+    parts: Vec<ProgramPart>,
+}
+
+/// Why no step was started.
+struct StartError {
+    /// The lines for standard error.
+    text: String,
+    /// The exit status for this process.
+    status: u8,
+}
+
+impl From<String> for StartError {
+    fn from(text: String) -> Self {
+        Self { text, status: 1 }
+    }
+}
+
+/// The step that the controller has created for one part of a program.
+struct CreatedStep {
+    reply: StepMade,
+    /// The greeting for the step's nodes, which contains the step's token.
+    hello: StepHello,
+    /// The tasks on each of `reply.nodes`. The ranks continue those of the previous part.
+    layout: Vec<NodeTasks>,
+}
+
+/// A step whose nodes have all accepted a connection, and whose tasks have yet to be launched.
+struct ConnectedStep {
+    rules: Rules,
+    links: Vec<Link>,
+    launches: Vec<StepLaunch>,
+    streams: Streams,
+    input: Input,
+}
+
+impl ConnectedStep {
+    fn run(self, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
+        Session::new(self.links, self.rules, allocation).run(self.launches, signals, self.streams, self.input)
+    }
+}
+
+impl Program {
+    /// Returns the first part, whose options apply to the program as a whole.
+    fn first(&self) -> &ProgramPart {
+        &self.parts[0]
+    }
+
+    /// Runs the prolog, the tasks and the epilog, and returns the exit status.
+    pub fn run(&self) -> u8 {
+        let options = &self.first().options;
+        around::run_local_hook("prolog", options.prolog.as_deref());
+        let status = self.run_tasks();
+        around::run_local_hook("epilog", options.epilog.as_deref());
+        status
+    }
+
+    fn run_tasks(&self) -> u8 {
+        if let Some(job) = self.first().options.job_id {
+            return match signals::watched() {
+                Ok(signals) => self.run_in_job(job, None, &signals),
+                Err(error) => fail(&format!("srun: error: cannot watch signals: {error}"), 1),
+            };
+        }
+        let error_status = allocation::error_status();
+        match self.allocate() {
+            Ok(Some((allocation, signals))) => self.run_in_job(allocation.job, Some(allocation), &signals),
+            Ok(None) => 0,
+            Err(text) => fail(&text, error_status),
+        }
+    }
+
+    /// Starts and runs the step. `allocation` is present if the job was allocated for this step.
+    fn run_in_job(&self, job: u32, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
+        match self.start_with_retries(job, allocation.as_ref(), signals) {
+            Ok(Some(step)) => step.run(allocation, signals),
+            Ok(None) => 0,
+            Err(StartError { text, status }) => {
+                if let Some(allocation) = allocation
+                    && !allocation.is_over()
+                {
+                    allocation.finish(ExitStatus { code: status, signal: 0 });
+                }
+                fail(&text, status)
+            }
+        }
+    }
+
+    /// Submits a job for the step and waits until it has nodes. Returns `None` with `--test-only`.
+    fn allocate(&self) -> Result<Option<(Allocation, SignalFd)>, String> {
+        let ProgramPart { options, args, name, .. } = self.first();
+        let mut specs: Vec<JobSpec> = self.parts.iter().map(|part| part.options.job.spec.clone()).collect();
+        for spec in &mut specs {
+            spec.name.clone_from(name);
+            // The files belong to the step, not to the job.
+            spec.std_in = None;
+            spec.std_out = None;
+            spec.std_err = None;
+            spec.client = Some(Client::Srun);
+            allocation::describe(spec, COMMAND.program, args)?;
+        }
+        let requester = Asked {
+            program: COMMAND.program,
+            refused: REFUSAL_PREFIX,
+            clusters: options.job.clusters.as_deref(),
+            quiet: options.job.quiet,
+        };
+        let Some(job) = allocation::submit(&requester, specs, options.job.test_only)? else { return Ok(None) };
+        // The signals must be blocked before `hold` starts its thread, which inherits the mask.
+        let signals = signals::watched().map_err(|error| cannot_hold(job, &error.into()))?;
+        let mut allocation = Allocation::hold(&requester, job).map_err(|error| cannot_hold(job, &error))?;
+        match allocation.wait_for_nodes(&signals, options.immediate_s) {
+            Ok(()) => Ok(Some((allocation, signals))),
+            Err(outcome) => Err(abandon_allocation(&allocation, &outcome, options.immediate_s)),
+        }
+    }
+
+    /// Copies the program for `--bcast`, and calls [`Program::start`] once more for each node to which the job moves.
+    fn start_with_retries(
+        &self,
+        job: u32,
+        allocation: Option<&Allocation>,
+        signals: &SignalFd,
+    ) -> Result<Option<ConnectedStep>, StartError> {
+        let ProgramPart { options, argv, .. } = self.first();
+        let program_copy = match &options.bcast {
+            Some(destination) => Some(around::broadcast_program(job, options.job.quiet, argv, destination)?),
+            None => None,
+        };
+        let mut retry = StartRetry::new(job, signals, options.job.quiet);
+        loop {
+            let error = match self.start(job, allocation, program_copy.as_deref(), signals) {
+                Ok(step) => return Ok(step),
+                Err(error) => error,
+            };
+            let is_interrupted = signals::sleep_unless_ended(signals, Duration::ZERO).is_some();
+            if is_interrupted || !retry.wait_for_another_try() {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Creates the steps and connects to their nodes. Returns `None` with `--test-only`.
+    ///
+    /// `program_copy` is the path to which `--bcast` has copied the program.
+    fn start(
+        &self,
+        job: u32,
+        allocation: Option<&Allocation>,
+        program_copy: Option<&str>,
+        signals: &SignalFd,
+    ) -> Result<Option<ConnectedStep>, StartError> {
+        let is_own_job = allocation.is_some();
+        let component_count = self.component_count(is_own_job)?;
+        let Some(steps) = self.create_steps(job, is_own_job, signals)? else { return Ok(None) };
+        let merged = merge_steps(&steps, job, component_count);
+        let layout: Vec<NodeTasks> = steps.iter().flat_map(|step| &step.layout).cloned().collect();
+        let task_count = steps.iter().flat_map(|step| &step.reply.nodes).map(|node| node.tasks).sum();
+        let step_id = format!("{job}.{}", merged.step);
+
+        let options = &self.first().options;
+        if options.pty && task_count > 1 {
+            return Err(format!("srun: error: {PTY_NEEDS_ONE_TASK}").into());
+        }
+        let (streams, input) = self.first().open_streams(job, merged.step, &layout, task_count)?;
+        let rules = self.session_rules(job, &merged, task_count, is_own_job);
+
+        let mut links = Vec::new();
+        for step in &steps {
+            match connect_to_nodes(&step.reply.nodes, &step.layout, &step.hello) {
+                Ok(step_links) => links.extend(step_links),
+                Err(NodeFailure { node, reason }) => {
+                    return Err(
+                        format!("srun: error: Task launch for {step_id} failed on node {node}: {reason}").into()
+                    );
+                }
+            }
+        }
+
+        let mpi = options.mpi.map(|kind| {
+            let secret = format!("{:032x}", rand::random::<u128>());
+            mpi::describe_program(kind, &step_id, &secret, &layout)
+        });
+        let tasks_with_input: &[u32] = match &input {
+            Input::From(_, tasks) => tasks,
+            Input::None => &[],
+        };
+        let context = LaunchContext { merged_step: &merged, mpi: mpi.as_ref(), tasks_with_input, program_copy };
+        let mut launches = Vec::new();
+        for (part, step) in self.parts.iter().zip(&steps) {
+            // There is one launch for each node, so their number is the id of the next node.
+            let first_node_id = launches.len();
+            launches.extend(part.launches(&context, step, first_node_id));
+        }
+        Ok(Some(ConnectedStep { rules, links, launches, streams, input }))
+    }
+
+    /// Returns how many components the job has. Fails if a part names a component beyond them.
+    fn component_count(&self, is_own_job: bool) -> Result<u32, String> {
+        let count = if is_own_job {
+            self.parts.len() as u32
+        } else {
+            slurm::variable("SLURM_HET_SIZE").and_then(|text| text.parse().ok()).unwrap_or(1)
+        };
+        let count = count.max(1);
+        let highest = self.parts.iter().map(|part| part.component).max().unwrap_or(0);
+        if highest >= count {
+            let last = count - 1;
+            return Err(format!(
+                "srun: error: Requested het-group offset exceeds highest hetjob index ({highest} > {last})"
+            ));
+        }
+        Ok(count)
+    }
+
+    /// Creates one step for each part. Returns `None` with `--test-only`.
+    fn create_steps(&self, job: u32, is_own_job: bool, signals: &SignalFd) -> Result<Option<Vec<CreatedStep>>, String> {
+        let mut steps: Vec<CreatedStep> = Vec::new();
+        let mut first_rank = 0;
+        for part in &self.parts {
+            let request = StepRequest {
+                // The components of a heterogeneous job have consecutive ids.
+                job: job.saturating_add(part.component),
+                is_own_job,
+                is_only_part: self.parts.len() == 1,
+                first_step: steps.first().map(|step| step.reply.step),
+                id: random_bytes()?,
+                token: random_bytes()?,
+            };
+            let Some(reply) = part.create_step(&request, signals)? else { return Ok(None) };
+            let task_counts: Vec<u32> = reply.nodes.iter().map(|node| node.tasks).collect();
+            let mut layout = Vec::new();
+            for (node, ranks) in reply.nodes.iter().zip(step::ranks(&task_counts, part.options.distribution)) {
+                layout.push((node.name.clone(), ranks.into_iter().map(|rank| first_rank + rank).collect()));
+            }
+            first_rank += task_counts.iter().sum::<u32>();
+            let hello = StepHello {
+                job_id: request.job,
+                step: reply.step,
+                token: request.token.to_vec(),
+                ..StepHello::default()
+            };
+            steps.push(CreatedStep { reply, hello, layout });
+        }
+        Ok(Some(steps))
+    }
+
+    fn session_rules(&self, job: u32, step: &StepMade, task_count: u32, is_own_job: bool) -> Rules {
+        let options = &self.first().options;
+        let time_limit = match options.job.spec.time_limit {
+            // For a job that was allocated for the step, the controller enforces the limit.
+            Some(TimeLimit::Seconds(seconds)) if !is_own_job => Some(Duration::from_secs(seconds)),
+            _ => None,
+        };
+        Rules {
+            step: format!("StepId={job}.{}", step.step),
+            tasks: task_count,
+            kill_on_bad_exit: options.kill_on_bad_exit,
+            wait: (options.wait_s > 0).then(|| Duration::from_secs(options.wait_s)),
+            hand_on_interrupts: options.disable_status || options.pty,
+            quit_on_interrupt: options.quit_on_interrupt,
+            pty: options.pty,
+            quiet: options.job.quiet,
+            reports_failed_tasks: true,
+            carries_ssh: false,
+            is_in_its_job: runs_inside_job(job),
+            no_kill: options.job.spec.no_kill == Some(true),
+            releases_allocation: is_own_job && self.parts.len() > 1,
+            kill_wait: Duration::from_secs(step.kill_wait_s),
+            time_limit,
+        }
+    }
+}
+
+/// Returns the single step that the tasks of all parts see.
+fn merge_steps(steps: &[CreatedStep], job: u32, component_count: u32) -> StepMade {
+    if let [step] = steps
+        && component_count == 1
+    {
+        return step.reply.clone();
+    }
+    let replies: Vec<StepMade> = steps.iter().map(|step| step.reply.clone()).collect();
+    let mut merged = components::merge_steps(&replies, job);
+    merged.environment.push(format!("SLURM_HET_SIZE={component_count}").into_bytes());
+    merged
+}
+
+/// Cancels a job that got no nodes, unless it has ended already, and returns Slurm's message for the case.
+fn abandon_allocation(allocation: &Allocation, outcome: &Waited, immediate_s: Option<u64>) -> String {
+    let job = allocation.job;
+    match outcome {
+        Waited::There | Waited::Over => {
+            format!(
+                "srun: Job has been cancelled\nsrun: error: {REFUSAL_PREFIX}: Job/step already completing or completed"
+            )
+        }
+        Waited::Signal(_) => {
+            allocation.cancel();
+            format!("srun: Force Terminated JobId={job}\nsrun: Job allocation {job} has been revoked")
+        }
+        Waited::Late => {
+            allocation.cancel();
+            let reason = if immediate_s.is_some_and(|seconds| seconds <= 1) {
+                "Immediate execution impossible, insufficient priority"
+            } else {
+                "Requested nodes are busy"
+            };
+            format!("srun: error: {REFUSAL_PREFIX}: {reason}")
+        }
+    }
+}
+
+/// Returns whether this process runs in a container of the job. The variable alone does not tell, because the shell of
+/// `salloc` has it too and runs outside.
+fn runs_inside_job(job: u32) -> bool {
+    std::env::var("SLURM_JOB_ID").is_ok_and(|id| id == job.to_string()) && Path::new("/.gpun/task").exists()
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+    random::bytes().map_err(|error| format!("srun: error: {error}"))
+}
+
+fn cannot_hold(job: u32, error: &io::Error) -> String {
+    format!("srun: error: cannot hold the allocation of job {job}: {error}")
+}
+
+/// Prints `text` to standard error and returns `status`.
+fn fail(text: &str, status: u8) -> u8 {
+    complain(text.trim_end());
+    status
+}

@@ -1,0 +1,144 @@
+//! The state that a session's event loop keeps from round to round, and the deadlines that follow from it.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    time::{Duration, Instant},
+};
+
+use gpun_proto::step::INPUT_WINDOW;
+
+use super::{Input, Rules};
+use crate::step::ends::{TaskExit, TaskExits};
+
+/// Tasks that end within this time of each other are reported together.
+const EXIT_REPORT_DELAY: Duration = Duration::from_millis(300);
+
+/// How the conversation with a node ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LinkEnd {
+    /// The node has sent its last message.
+    Finished,
+    /// The connection ended before that, and was not restored.
+    Lost,
+}
+
+/// Everything that changes during a session, except for the links themselves.
+pub(super) struct SessionState {
+    pub exits: TaskExits,
+    /// How each link has ended, in the order of the links. `None` means that it has not.
+    pub link_ends: Vec<Option<LinkEnd>>,
+    /// The data that each node has sent for the current fence of an MPI program, in the order of the links.
+    pub fence_data: Vec<Option<Vec<u8>>>,
+
+    /// The source of the tasks' input, until its end has been read.
+    pub input: Option<File>,
+    /// How many more pieces of input may be sent to each running task that takes input.
+    pub input_credit: BTreeMap<u32, u32>,
+    /// Whether anything has been read for a task that has a terminal.
+    pub has_read_keys: bool,
+
+    started_at: Instant,
+    first_exit_at: Option<Instant>,
+    /// When the earliest task ended that may not have been reported yet.
+    pub unreported_exit_at: Option<Instant>,
+    /// When the tasks were asked to exit, or when they last got SIGKILL because they had not.
+    pub terminated_at: Option<Instant>,
+    /// When the tasks on other nodes must be told that the job ends.
+    pub job_end_notice_due: Option<Instant>,
+    /// When the user last pressed Ctrl-C.
+    pub interrupted_at: Option<Instant>,
+    /// Since when the job of an SSH connection has waited for a node. It is cleared once the user has been told.
+    pub unreported_wait_since: Option<Instant>,
+
+    /// Whether a signal to this process has ended the step. A double Ctrl-C does not count.
+    pub is_forced: bool,
+    /// Whether the end of the allocation has been handled.
+    pub is_revoked: bool,
+    /// Whether an MPI program was terminated because one of its tasks aborted or ended early.
+    pub is_mpi_aborted: bool,
+    /// Whether a task ended because the job had to leave its node.
+    pub is_evicted: bool,
+}
+
+impl SessionState {
+    pub fn new(input: Input, link_count: usize) -> Self {
+        let (input, input_tasks) = match input {
+            Input::None => (None, Vec::new()),
+            Input::From(file, tasks) => (Some(file), tasks),
+        };
+        Self {
+            exits: TaskExits::default(),
+            link_ends: vec![None; link_count],
+            fence_data: vec![None; link_count],
+            input,
+            input_credit: input_tasks.into_iter().map(|task| (task, INPUT_WINDOW)).collect(),
+            has_read_keys: false,
+            started_at: Instant::now(),
+            first_exit_at: None,
+            unreported_exit_at: None,
+            terminated_at: None,
+            job_end_notice_due: None,
+            interrupted_at: None,
+            unreported_wait_since: None,
+            is_forced: false,
+            is_revoked: false,
+            is_mpi_aborted: false,
+            is_evicted: false,
+        }
+    }
+
+    pub fn record_exit(&mut self, task: u32, exit: TaskExit) {
+        self.exits.add(task, exit);
+        self.input_credit.remove(&task);
+        self.unreported_exit_at.get_or_insert_with(Instant::now);
+        self.first_exit_at.get_or_insert_with(Instant::now);
+    }
+
+    pub fn has_lost_node(&self) -> bool {
+        self.link_ends.contains(&Some(LinkEnd::Lost))
+    }
+
+    /// Returns whether some task takes input, and all that do have room for another piece.
+    pub fn may_send_input(&self) -> bool {
+        !self.input_credit.is_empty() && self.input_credit.values().all(|credit| *credit > 0)
+    }
+
+    /// Returns when the tasks that have ended must be reported.
+    pub fn report_deadline(&self) -> Option<Instant> {
+        Some(self.unreported_exit_at? + EXIT_REPORT_DELAY)
+    }
+
+    /// Returns when `--wait` terminates the step, unless it is being terminated already.
+    pub fn wait_deadline(&self, rules: &Rules) -> Option<Instant> {
+        if self.terminated_at.is_some() {
+            return None;
+        }
+        Some(self.first_exit_at? + rules.wait?)
+    }
+
+    /// Returns when the time limit terminates the step, unless it is being terminated already.
+    pub fn time_limit_deadline(&self, rules: &Rules) -> Option<Instant> {
+        if self.terminated_at.is_some() {
+            return None;
+        }
+        Some(self.started_at + rules.time_limit?)
+    }
+
+    /// Returns when the tasks of a terminated step get SIGKILL.
+    pub fn kill_deadline(&self, rules: &Rules) -> Option<Instant> {
+        Some(self.terminated_at? + rules.kill_wait)
+    }
+
+    /// Returns the earliest deadline that has not passed.
+    pub fn next_deadline(&self, rules: &Rules, now: Instant) -> Option<Instant> {
+        let deadlines = [
+            self.report_deadline(),
+            self.wait_deadline(rules),
+            self.kill_deadline(rules),
+            self.time_limit_deadline(rules),
+            self.job_end_notice_due,
+        ];
+        deadlines.into_iter().flatten().filter(|deadline| *deadline >= now).min()
+    }
+}

@@ -1,0 +1,61 @@
+//! Receives signals through a file descriptor, so that an event loop can poll them along with its sockets.
+//!
+//! Signals are blocked for the calling thread and for the threads that it starts afterwards. A thread that was started
+//! earlier would still receive them, so call these functions first.
+
+use std::{os::fd::AsFd, time::Duration};
+
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sys::{
+        signal::{SigSet, Signal, raise},
+        signalfd::{SfdFlags, SignalFd},
+    },
+};
+
+/// The signals that `srun` handles or forwards to its tasks.
+const HANDLED: [Signal; 9] = [
+    Signal::SIGINT,
+    Signal::SIGTERM,
+    Signal::SIGQUIT,
+    Signal::SIGHUP,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGALRM,
+    Signal::SIGWINCH,
+    Signal::SIGCONT,
+];
+
+/// Blocks the [`HANDLED`] signals and returns a descriptor from which they can be read.
+pub fn watched() -> nix::Result<SignalFd> {
+    watched_only(&HANDLED)
+}
+
+/// Works like [`watched`], and also blocks `others`.
+pub fn watched_and(others: &[Signal]) -> nix::Result<SignalFd> {
+    watched_only(&[others, &HANDLED].concat())
+}
+
+/// Blocks exactly `signals` and returns a non-blocking descriptor from which they can be read.
+pub fn watched_only(signals: &[Signal]) -> nix::Result<SignalFd> {
+    let set: SigSet = signals.iter().copied().collect();
+    set.thread_block()?;
+    SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+}
+
+/// Sleeps until `duration` has passed or a signal arrives.
+///
+/// Returns the first signal that asks this process to end. That signal is raised again, so that it is still pending
+/// for the next reader. Other signals that arrived before it are discarded.
+pub fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32> {
+    let timeout = PollTimeout::try_from(duration).unwrap_or(PollTimeout::MAX);
+    let _ = poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], timeout);
+    while let Ok(Some(info)) = signals.read_signal() {
+        let signal = Signal::try_from(info.ssi_signo as i32).ok()?;
+        if matches!(signal, Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP | Signal::SIGQUIT) {
+            let _ = raise(signal);
+            return Some(signal as i32);
+        }
+    }
+    None
+}
