@@ -1,4 +1,7 @@
-//! `gpun controller backup` and `restore`: all that a cluster knows, in one file with a sum of each part.
+//! Implements `gpun controller backup` and `gpun controller restore`.
+//!
+//! A backup is a tar archive with the controller's database, the cluster's key and configuration, and a checksum for
+//! each file. The checksums come last, so a truncated archive is recognised too.
 
 use std::{
     collections::BTreeMap,
@@ -22,139 +25,141 @@ use crate::{
     out::{Out, complain},
 };
 
-/// The last entry: a line for each other one, its sum and its name.
-const SUMS: &str = "sums";
+/// The name of the archive's last entry, which has a line with the BLAKE3 sum and the name of each other entry.
+const CHECKSUMS_ENTRY: &str = "sums";
 
-/// What of the cluster's folder goes along, where it is there.
-const FILES: [&str; 3] = [cluster::CONFIG_FILE, "gpund.toml", CLUSTER_KEY_FILE];
+/// The files of the cluster's folder that are saved and restored, if they exist.
+const CLUSTER_FILES: [&str; 3] = [cluster::CONFIG_FILE, "gpund.toml", CLUSTER_KEY_FILE];
 
-/// A restored controller's number is the next after a multiple of this. Controllers that the backup does not know may still run, and
-/// must not take it for one of theirs.
-const NUMBERS_APART: u64 = 100;
+/// A restored controller gets the number that follows the next multiple of this. Controllers that were added after the
+/// backup may still be running, and must not mistake it for a member of their cluster.
+const RESTORED_NUMBER_STEP: u64 = 100;
 
-/// The database, below the cluster's folder.
-const STATE: &str = "state";
+/// The name of the controller's state folder in the cluster's folder.
+const STATE_FOLDER: &str = "state";
 
-/// Writes a backup of the running cluster.
-///
-/// # Errors
-/// The controller can't be reached or the file can't be written.
-pub fn save(to: &Path, out: &mut Out) -> anyhow::Result<u8> {
+/// The contents of an archive, without its checksums.
+struct ArchiveSize {
+    files: usize,
+    bytes: u64,
+}
+
+/// Writes a backup of the running cluster to the file `destination`, and returns the exit status.
+pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let mut quick = controller::connect().inspect_err(controller::hint)?;
-    let is_here = folders::peers(&dir).is_empty() && !dir.join(folders::JOINED_FILE).exists();
-    let (folder, copied) = if is_here {
-        (PathBuf::from(quick.backup(&pb::BackupRequest {})?.folder), Ok(()))
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    let is_leader_local = folders::peers(&dir).is_empty() && !dir.join(folders::JOINED_FILE).exists();
+    // An error in fetching is kept until the partial copy has been removed.
+    let (database_copy, copied) = if is_leader_local {
+        (PathBuf::from(client.backup(&pb::BackupRequest {})?.folder), Ok(()))
     } else {
         ensure!(
             dir.join(CLUSTER_KEY_FILE).exists(),
             "a backup needs the cluster's key: make it on a controller's machine"
         );
-        let folder = dir.join(format!("{STATE}/backup/fetched-{}", std::process::id()));
-        let fetched = fetch(&mut quick, &folder);
+        let folder = dir.join(format!("{STATE_FOLDER}/backup/fetched-{}", std::process::id()));
+        let fetched = fetch_database(&mut client, &folder);
         (folder, fetched)
     };
-    let written = copied.and_then(|()| pack(&dir, &folder, to));
-    let _ = fs::remove_dir_all(&folder);
-    let (parts, bytes) = written.with_context(|| format!("cannot write {}", to.display()))?;
-    out.line(&format!("{} has the cluster in {}: {parts} files, {} MiB.", to.display(), dir.display(), bytes >> 20));
+    let packed = copied.and_then(|()| pack(&dir, &database_copy, destination));
+    let _ = fs::remove_dir_all(&database_copy);
+    let destination = destination.display();
+    let ArchiveSize { files, bytes } = packed.with_context(|| format!("cannot write {destination}"))?;
+    out.line(&format!("{destination} has the cluster in {}: {files} files, {} MiB.", dir.display(), bytes >> 20));
     Ok(0)
 }
 
-/// Copies the state of a leader that may be on another machine into a folder.
-fn fetch(quick: &mut Quick, folder: &Path) -> anyhow::Result<()> {
+/// Copies the database of the leader, which may be on another machine, into `folder`.
+fn fetch_database(client: &mut Quick, folder: &Path) -> anyhow::Result<()> {
     let _ = fs::remove_dir_all(folder);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let keep = |part: pb::BackupPart| {
-        let name = Path::new(&part.name).file_name().context("the controller sends a file without a name")?;
-        Ok(fs::OpenOptions::new().create(true).append(true).open(folder.join(name))?.write_all(&part.bytes)?)
-    };
-    let mut kept = Ok(());
-    quick.fetch_backup(|part| {
-        if kept.is_ok() {
-            kept = keep(part);
+    let mut result = Ok(());
+    client.fetch_backup(|part| {
+        if result.is_ok() {
+            result = append_part(folder, &part);
         }
     })?;
-    kept
+    result
 }
 
-fn pack(dir: &Path, folder: &Path, to: &Path) -> anyhow::Result<(usize, u64)> {
-    let new = to.with_extension("part");
-    // One that is there may be open to others, and the key goes in.
-    let _ = fs::remove_file(&new);
-    let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&new)?;
+fn append_part(folder: &Path, part: &pb::BackupPart) -> anyhow::Result<()> {
+    let name = Path::new(&part.name).file_name().context("the controller sent a file without a name")?;
+    let mut file = fs::OpenOptions::new().create(true).append(true).open(folder.join(name))?;
+    Ok(file.write_all(&part.bytes)?)
+}
+
+/// Writes the archive. It only appears at `destination` once it is complete.
+fn pack(dir: &Path, database_copy: &Path, destination: &Path) -> anyhow::Result<ArchiveSize> {
+    let partial = destination.with_extension("part");
+    // An existing file may be readable by others, and the archive contains the cluster's key.
+    let _ = fs::remove_file(&partial);
+    let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&partial)?;
     let mut archive = tar::Builder::new(BufWriter::new(file));
-    let mut parts: Vec<(String, PathBuf)> = FILES
-        .iter()
-        .chain([&NUMBER_FILE])
-        .map(|name| ((*name).to_owned(), dir.join(name)))
-        .filter(|(_, path)| path.is_file())
-        .collect();
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        parts.push((format!("{STATE}/db/{}", entry.file_name().to_string_lossy()), entry.path()));
-    }
-    let (mut sums, mut bytes) = (String::new(), 0);
-    for (name, path) in &parts {
+    let entries = list_entries(dir, database_copy)?;
+    let mut checksums = String::new();
+    let mut bytes = 0;
+    for (name, path) in &entries {
         let mut file = File::open(path)?;
         let mut hasher = blake3::Hasher::new();
         std::io::copy(&mut file, &mut hasher)?;
-        sums.push_str(&format!("{} {name}\n", hasher.finalize().to_hex()));
+        checksums.push_str(&format!("{} {name}\n", hasher.finalize().to_hex()));
         bytes += file.metadata()?.len();
         archive.append_path_with_name(path, name)?;
     }
-    let mut head = tar::Header::new_gnu();
-    head.set_size(sums.len() as u64);
-    head.set_mode(0o600);
-    archive.append_data(&mut head, SUMS, sums.as_bytes())?;
+    let mut header = tar::Header::new_gnu();
+    header.set_size(checksums.len() as u64);
+    header.set_mode(0o600);
+    archive.append_data(&mut header, CHECKSUMS_ENTRY, checksums.as_bytes())?;
     let mut file = archive.into_inner()?;
     file.flush()?;
     file.get_ref().sync_all()?;
-    fs::rename(&new, to)?;
-    Ok((parts.len(), bytes))
+    fs::rename(&partial, destination)?;
+    Ok(ArchiveSize { files: entries.len(), bytes })
 }
 
-/// Puts a backup into the cluster's folder, which has no state yet.
+/// Returns the name in the archive and the path on disk of each file that is saved.
+fn list_entries(dir: &Path, database_copy: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
+    let mut entries = Vec::new();
+    for name in CLUSTER_FILES.into_iter().chain([NUMBER_FILE]) {
+        let path = dir.join(name);
+        if path.is_file() {
+            entries.push((name.to_owned(), path));
+        }
+    }
+    for entry in fs::read_dir(database_copy)? {
+        let entry = entry?;
+        entries.push((format!("{STATE_FOLDER}/db/{}", entry.file_name().to_string_lossy()), entry.path()));
+    }
+    Ok(entries)
+}
+
+/// Restores the backup in `archive` as a cluster with one controller, and returns the exit status.
 ///
-/// # Errors
-/// The file is damaged, or the folder has a state.
-pub fn restore(from: &Path, out: &mut Out) -> anyhow::Result<u8> {
+/// The cluster's folder must not have a controller's state.
+pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let state = dir.join(STATE);
-    ensure!(
-        !state.exists(),
-        "{} has a state already: `gpun down`, and move {} away first",
-        dir.display(),
-        state.display()
-    );
-    if let Some((_, other)) = other_controllers(&dir).first() {
-        bail!(
-            "{} is of another controller, which knows another state: `gpun down`, and move it away too",
-            other.display()
-        );
-    }
+    check_has_no_state(&dir)?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir)?;
-    let aside = dir.join("restoring");
-    let _ = fs::remove_dir_all(&aside);
-    fs::DirBuilder::new().mode(0o700).create(&aside)?;
-    let unpacked = unpack(from, &aside).with_context(|| format!("{} is not a complete backup", from.display()));
-    if let Err(error) = unpacked {
-        let _ = fs::remove_dir_all(&aside);
-        return Err(error);
+    let staging = dir.join("restoring");
+    let _ = fs::remove_dir_all(&staging);
+    fs::DirBuilder::new().mode(0o700).create(&staging)?;
+    if let Err(error) = unpack(archive, &staging) {
+        let _ = fs::remove_dir_all(&staging);
+        return Err(error.context(format!("{} is not a complete backup", archive.display())));
     }
-    put_files(&aside, &dir)?;
-    let highest = folders::first_controller(&aside).max(folders::first_controller(&dir)).unwrap_or(1);
-    let number = (highest / NUMBERS_APART + 1).saturating_mul(NUMBERS_APART).saturating_add(1);
+    install_cluster_files(&staging, &dir)?;
+    let highest = folders::first_controller(&staging).max(folders::first_controller(&dir)).unwrap_or(1);
+    let number = (highest / RESTORED_NUMBER_STEP + 1).saturating_mul(RESTORED_NUMBER_STEP).saturating_add(1);
     folders::set_first_controller(&dir, Some(number))?;
     folders::set_peers(&dir, &[])?;
-    for mark in [folders::JOINED_FILE, folders::JOINING_FILE] {
-        gone_is_fine(fs::remove_file(dir.join(mark)))?;
+    for marker in [folders::JOINED_FILE, folders::JOINING_FILE] {
+        gone_is_fine(fs::remove_file(dir.join(marker)))?;
     }
-    // The copy may be of any controller, and begins a cluster of one.
-    File::create(aside.join(STATE).join(RESTORED_FILE))?.sync_all()?;
-    // Last: with it the cluster is there.
-    fs::rename(aside.join(STATE), &state)?;
-    fs::remove_dir_all(&aside)?;
+    // The database may be that of any member. This marker makes the controller start a cluster of one from it.
+    File::create(staging.join(STATE_FOLDER).join(RESTORED_FILE))?.sync_all()?;
+    // The state is moved last, because the cluster exists as soon as it is in place.
+    fs::rename(staging.join(STATE_FOLDER), dir.join(STATE_FOLDER))?;
+    fs::remove_dir_all(&staging)?;
     File::open(&dir)?.sync_all()?;
     out.line(&format!("The cluster is in {} again; `gpun up` starts it.", dir.display()));
     out.line(&format!(
@@ -163,26 +168,51 @@ pub fn restore(from: &Path, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Puts the key and the settings of a backup in place. Those that are there stay if they are the same cluster's: they are newer.
-fn put_files(backup: &Path, dir: &Path) -> anyhow::Result<()> {
-    let key = |folder: &Path| Authority::read(&folder.join(CLUSTER_KEY_FILE)).ok();
-    let is_same = key(backup).is_none_or(|saved| {
-        key(dir).is_some_and(|here| here.public() == saved.public() || here.has_replaced(saved.public()))
-    });
-    let had_key = key(dir).is_some();
-    for name in FILES.iter().filter(|name| backup.join(name).exists()) {
+fn check_has_no_state(dir: &Path) -> anyhow::Result<()> {
+    let state = dir.join(STATE_FOLDER);
+    ensure!(
+        !state.exists(),
+        "{} has a state already: `gpun down`, and move {} away first",
+        dir.display(),
+        state.display()
+    );
+    if let Some((_, other)) = other_controllers(dir).first() {
+        bail!(
+            "{} is of another controller, which knows another state: `gpun down`, and move it away too",
+            other.display()
+        );
+    }
+    Ok(())
+}
+
+/// Moves the key and the settings of an unpacked backup into the cluster's folder.
+///
+/// Existing files of the same cluster are kept, because they are newer. Those of another cluster are renamed.
+fn install_cluster_files(backup: &Path, dir: &Path) -> anyhow::Result<()> {
+    let saved_key = Authority::read(&backup.join(CLUSTER_KEY_FILE)).ok();
+    let current_key = Authority::read(&dir.join(CLUSTER_KEY_FILE)).ok();
+    let is_same_cluster = match (&saved_key, &current_key) {
+        (None, _) => true,
+        (Some(_), None) => false,
+        (Some(saved), Some(current)) => current.public() == saved.public() || current.has_replaced(saved.public()),
+    };
+    for name in CLUSTER_FILES {
+        if !backup.join(name).exists() {
+            continue;
+        }
         let path = dir.join(name);
         if path.exists() {
-            // Without a cluster here, settings were written for this machine.
-            if is_same || (!had_key && *name != CLUSTER_KEY_FILE) {
+            // Settings in a folder without a cluster's key were written for this machine.
+            let is_local_setting = current_key.is_none() && name != CLUSTER_KEY_FILE;
+            if is_same_cluster || is_local_setting {
                 continue;
             }
-            let kept = path.with_added_extension("before-restore");
-            fs::rename(&path, &kept)?;
-            complain(&format!("gpun controller: {name} was another cluster's, and is {} now", kept.display()));
+            let renamed = path.with_added_extension("before-restore");
+            fs::rename(&path, &renamed)?;
+            complain(&format!("gpun controller: {name} was another cluster's, and is {} now", renamed.display()));
         }
-        if *name == cluster::CONFIG_FILE {
-            // The file in a backup may be older than the settings in its state.
+        if name == cluster::CONFIG_FILE {
+            // The file in a backup may be older than the settings in the backup's state.
             folders::forget_settings_base(dir)?;
         }
         fs::rename(backup.join(name), path)?;
@@ -190,42 +220,50 @@ fn put_files(backup: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unpacks an archive and compares all sums.
-fn unpack(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let (mut found, mut sums) = (BTreeMap::new(), String::new());
-    for entry in tar::Archive::new(File::open(from)?).entries()? {
+/// Unpacks `archive` into `folder`, and verifies every file that its checksums list.
+fn unpack(archive: &Path, folder: &Path) -> anyhow::Result<()> {
+    let mut actual_sums = BTreeMap::new();
+    let mut checksums = String::new();
+    for entry in tar::Archive::new(File::open(archive)?).entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();
-        if name == Path::new(SUMS) {
-            entry.read_to_string(&mut sums)?;
+        if name == Path::new(CHECKSUMS_ENTRY) {
+            entry.read_to_string(&mut checksums)?;
             continue;
         }
-        if !name.components().all(|part| matches!(part, Component::Normal(_))) {
+        if !name.components().all(|component| matches!(component, Component::Normal(_))) {
             bail!("{} leads out of it", name.display());
         }
-        let path = to.join(&name);
-        if let Some(parent) = path.parent() {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
-        }
-        let mut file =
-            fs::OpenOptions::new().create_new(true).write(true).mode(entry.header().mode()? & 0o777).open(&path)?;
-        let mut hasher = blake3::Hasher::new();
-        let mut buffer = vec![0; 1 << 16];
-        loop {
-            let count = entry.read(&mut buffer)?;
-            let Some(read) = buffer.get(..count).filter(|read| !read.is_empty()) else { break };
-            hasher.update(read);
-            file.write_all(read)?;
-        }
-        file.sync_all()?;
-        found.insert(name.to_string_lossy().into_owned(), hasher.finalize().to_hex().to_string());
+        let sum = extract(&mut entry, &folder.join(&name))?;
+        actual_sums.insert(name.to_string_lossy().into_owned(), sum);
     }
-    ensure!(!sums.is_empty(), "its end is missing");
-    for line in sums.lines() {
+    ensure!(!checksums.is_empty(), "its end is missing");
+    for line in checksums.lines() {
         let (sum, name) = line.split_once(' ').context("its list of sums is damaged")?;
-        ensure!(found.get(name).is_some_and(|found| found == sum), "{name} is missing or damaged");
+        ensure!(actual_sums.get(name).is_some_and(|actual| actual == sum), "{name} is missing or damaged");
     }
     Ok(())
+}
+
+/// Writes an entry to a new file at `path`, and returns its checksum in hexadecimal.
+fn extract(entry: &mut tar::Entry<'_, File>, path: &Path) -> anyhow::Result<String> {
+    if let Some(parent) = path.parent() {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+    }
+    let mode = entry.header().mode()? & 0o777;
+    let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(mode).open(path)?;
+    let mut hasher = blake3::Hasher::new();
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let length = entry.read(&mut buffer)?;
+        if length == 0 {
+            break;
+        }
+        hasher.update(&buffer[..length]);
+        file.write_all(&buffer[..length])?;
+    }
+    file.sync_all()?;
+    Ok(hasher.finalize().to_hex().to_string())
 }
 
 #[cfg(test)]
@@ -235,14 +273,16 @@ mod tests {
     #[test]
     fn a_backup_is_whole_or_refused() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, copy, file) = (temp.path().join("c"), temp.path().join("copy"), temp.path().join("backup"));
+        let dir = temp.path().join("c");
+        let copy = temp.path().join("copy");
+        let file = temp.path().join("backup");
         for folder in [&dir, &copy] {
             fs::create_dir(folder).unwrap();
         }
         fs::write(dir.join(cluster::CONFIG_FILE), "[cluster]\n").unwrap();
         fs::write(copy.join("CURRENT"), "MANIFEST-000001\n").unwrap();
         fs::write(copy.join("000007.sst"), vec![7; 200_000]).unwrap();
-        assert_eq!(pack(&dir, &copy, &file).unwrap().0, 3);
+        assert_eq!(pack(&dir, &copy, &file).unwrap().files, 3);
         let to = temp.path().join("to");
         fs::create_dir(&to).unwrap();
         unpack(&file, &to).unwrap();
@@ -266,8 +306,8 @@ mod tests {
     fn another_clusters_files_give_way_and_the_same_clusters_stay() {
         let temp = tempfile::tempdir().unwrap();
         let saved = Authority::open(&temp.path().join("saved")).unwrap();
-        let (other, [_, later]) =
-            (Authority::open(&temp.path().join("other")).unwrap(), saved.steps_to_new_key().unwrap());
+        let other = Authority::open(&temp.path().join("other")).unwrap();
+        let [_, later] = saved.steps_to_new_key().unwrap();
         let rows = [(Some(&other), &saved, "backup"), (Some(&later), &later, "here"), (None, &saved, "here")];
         for (row, (before, after, settings)) in rows.into_iter().enumerate() {
             let [backup, here] = [("backup", Some(&saved)), ("here", before)].map(|(name, key)| {
@@ -277,7 +317,7 @@ mod tests {
                 key.inspect(|key| key.write(&folder.join(CLUSTER_KEY_FILE)).unwrap());
                 folder
             });
-            put_files(&backup, &here).unwrap();
+            install_cluster_files(&backup, &here).unwrap();
             assert_eq!(Authority::read(&here.join(CLUSTER_KEY_FILE)).unwrap().public(), after.public(), "row {row}");
             assert_eq!(fs::read_to_string(here.join(cluster::CONFIG_FILE)).unwrap(), settings, "row {row}");
         }

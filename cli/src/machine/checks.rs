@@ -1,4 +1,4 @@
-//! Asks the node daemon's program whether this machine can save jobs.
+//! Runs `gpund doctor` to find out whether this machine can save jobs and run sealed ones.
 
 use std::path::Path;
 
@@ -9,51 +9,73 @@ use serde_json::Value;
 use super::{daemon, progress::Progress};
 use crate::out::complain;
 
-/// Tells the user of `command` if this machine cannot save jobs or run sealed ones, or lacks what `gpund.toml` names. The trial takes a second or two.
+/// Warns the user of `command` if this machine cannot save jobs, cannot run sealed jobs, or lacks something that
+/// `gpund.toml` names. With `trial`, a real test is run too, which takes a second or two.
 pub fn warn(command: &str, dir: &Path, trial: bool) {
-    match examine(dir, trial) {
-        Ok(findings) => {
-            let (names, findings): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_of_names);
-            names.iter().for_each(|name| complain(&format!("{command}: {}", found(name))));
-            let (of_sealing, of_saving): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_of_sealing);
-            warn_of_first(command, "cannot save jobs, so a drain starts them again from their beginning", &of_saving);
-            warn_of_first(command, "cannot run jobs with --workspace=sync", &of_sealing);
+    let findings = match examine(dir, trial) {
+        Ok(findings) => findings,
+        Err(error) => {
+            return complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}"));
         }
-        Err(error) => complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}")),
+    };
+    let mut about_saving = Vec::new();
+    let mut about_sealing = Vec::new();
+    for finding in findings {
+        if is_of_names(&finding) {
+            complain(&format!("{command}: {}", found(&finding)));
+        } else if is_of_sealing(&finding) {
+            about_sealing.push(finding);
+        } else {
+            about_saving.push(finding);
+        }
     }
+    warn_of_first_problem(
+        command,
+        "cannot save jobs, so a drain starts them again from their beginning",
+        &about_saving,
+    );
+    warn_of_first_problem(command, "cannot run jobs with --workspace=sync", &about_sealing);
 }
 
-fn warn_of_first(command: &str, consequence: &str, findings: &[Value]) {
-    if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
+/// Prints the first finding that is a problem, together with its `consequence` for the machine.
+fn warn_of_first_problem(command: &str, consequence: &str, findings: &[Value]) {
+    for finding in findings {
+        let Some(advice) = advice(finding) else { continue };
         let found = found(finding);
         complain(&format!(
             "{command}: this machine {consequence}.\n  {found}\n  What to do: {advice}. `gpun doctor` checks again."
         ));
+        return;
     }
 }
 
+/// Runs the checks, and returns one JSON object for each finding.
 pub(crate) fn examine(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
     let progress = Progress::begin();
     progress.say("checking whether jobs can be saved");
-    let said = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
-    serde_json::from_slice(&said).context("gpund is of another version than gpun")
+    let json = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
+    serde_json::from_slice(&json).context("gpund is of another version than gpun")
 }
 
+/// Returns a line with the name of a finding's check and its result.
 pub(crate) fn found(finding: &Value) -> String {
-    let text = |key: &str| finding[key].as_str().unwrap_or_default();
-    printable(&format!("{}: {}", text("check"), text("found"))).into_owned()
+    let check = finding["check"].as_str().unwrap_or_default();
+    let result = finding["found"].as_str().unwrap_or_default();
+    printable(&format!("{check}: {result}")).into_owned()
 }
 
+/// Returns what to do about a finding. Only a problem has advice.
 pub(crate) fn advice(finding: &Value) -> Option<&str> {
     finding["advice"].as_str()
 }
 
-/// True for a check of whether sealed jobs start. Other jobs are saved whatever its result.
+/// Returns whether a finding is about starting sealed jobs. Other jobs can be saved whatever its result.
 pub(crate) fn is_of_sealing(finding: &Value) -> bool {
     finding["check"] == "sealed jobs" || finding["check"] == "sealed start"
 }
 
-/// True for something that `gpund.toml` names and the machine lacks. It does not keep jobs from being saved.
+/// Returns whether a finding is about something that `gpund.toml` names and the machine lacks. That does not keep jobs
+/// from being saved.
 pub(crate) fn is_of_names(finding: &Value) -> bool {
     finding["check"] == "gpund.toml"
 }

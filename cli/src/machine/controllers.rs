@@ -1,4 +1,8 @@
-//! The controllers of this machine: started, added, replaced and removed.
+//! Starts, adds, replaces and removes the controllers on this machine.
+//!
+//! The first controller keeps its files in the cluster's folder itself, and each further one in a folder of its own. A
+//! new controller is marked as joining until the others have made it a member, so that `gpun up` can finish an addition
+//! that was interrupted.
 
 use std::{
     fs,
@@ -16,7 +20,7 @@ use gpun_proto::{
 };
 
 use super::{
-    daemon::{self, Daemon, PAUSE},
+    daemon::{self, Daemon, POLL_INTERVAL},
     progress::Progress,
 };
 use crate::{
@@ -24,17 +28,62 @@ use crate::{
     out::{Out, complain},
 };
 
-/// How long a controller may take to answer.
-const CONTROLLER_WAIT: Duration = Duration::from_secs(30);
-/// How long a new one may take to learn what the others know.
-const JOIN_WAIT: Duration = Duration::from_secs(600);
-/// How long one that was removed may take to end.
-const END_WAIT: Duration = Duration::from_secs(20);
+/// How long a controller may take to start, and then to answer.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a call about membership may take. A new controller has to copy the whole state during such a call.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a controller that was removed may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Reads how many controllers are wished for.
-///
-/// # Errors
-/// It is no such number.
+/// A controller on this machine that is running or has just been started.
+struct ControllerProcess {
+    daemon: Daemon,
+    /// The child process, or `None` if the controller was already running.
+    child: Option<Child>,
+}
+
+impl ControllerProcess {
+    /// Starts the controller `number` unless it is running.
+    fn start(dir: &Path, number: u64) -> anyhow::Result<Self> {
+        let daemon = Daemon::controller_of(dir, number);
+        daemon.wait_if_dying();
+        if daemon.pid().is_some() {
+            return Ok(Self { daemon, child: None });
+        }
+        let mut command = Command::new(daemon::program("gpunctld")?);
+        command.arg("--dir").arg(dir);
+        if controller_dir(dir, number) != dir {
+            command.args(["--number", &number.to_string()]);
+        }
+        let child = daemon.start(&mut command)?;
+        Ok(Self { daemon, child: Some(child) })
+    }
+
+    /// Waits until the controller can be dialled. It writes its pid file only after it has written its address.
+    fn wait_until_listening(&mut self) -> anyhow::Result<()> {
+        let started = Instant::now();
+        while self.daemon.pid().is_none() {
+            self.check_alive()?;
+            if started.elapsed() > START_TIMEOUT {
+                bail!("{} does not start; {}", self.daemon.title, self.daemon.last_words());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Fails if this command has started the controller and it has exited.
+    fn check_alive(&mut self) -> anyhow::Result<()> {
+        if let Some(child) = &mut self.child
+            && let Ok(Some(status)) = child.try_wait()
+        {
+            bail!("{} ended with {status}; {}", self.daemon.title, self.daemon.last_words());
+        }
+        Ok(())
+    }
+}
+
+/// Parses the value of `--controllers`.
 pub fn count(text: &str) -> anyhow::Result<u64> {
     let count = text.parse().ok().filter(|count| (1..=CONTROLLERS_MAX).contains(count));
     count.with_context(|| {
@@ -42,59 +91,63 @@ pub fn count(text: &str) -> anyhow::Result<u64> {
     })
 }
 
-/// Starts those that do not run, and as many new ones as are `wanted`; comes back when the cluster answers.
+/// Starts this machine's controllers, and returns a connection once the cluster answers.
 ///
-/// # Errors
-/// One can't be started, or does not answer.
+/// New controllers are added until the cluster has `wanted`. None is removed if it has more.
 pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<Quick> {
     progress.say("controller");
-    let known = folders::controllers(dir);
-    // All before the first answer is waited for: one alone may not be enough.
-    let started = known.iter().map(|number| run(dir, *number)).collect::<anyhow::Result<Vec<_>>>()?;
-    let (mut running, mut failed) = (Vec::new(), Vec::new());
-    for (number, mut one) in known.iter().copied().zip(started) {
-        match wait_for_start(&mut one) {
-            Ok(()) => running.push(one),
-            // Commands come in at the first. Any other is not needed as long as a majority runs.
-            Err(error) if controller_dir(dir, number) != dir && (failed.len() + 1) * 2 < known.len() => {
-                complain(&format!("gpun up: going on without controller {number}: {error:#}"));
-                failed.push(number);
-            }
-            Err(error) => return Err(error),
+    let numbers = folders::controllers(dir);
+    // All are started before any is awaited, because one alone may not be a majority.
+    let mut started = Vec::new();
+    for &number in &numbers {
+        started.push((number, ControllerProcess::start(dir, number)?));
+    }
+    let mut running = Vec::new();
+    let mut failed = Vec::new();
+    for (number, mut process) in started {
+        let Err(error) = process.wait_until_listening() else {
+            running.push(process);
+            continue;
+        };
+        // Commands connect to the first controller. Any other may be missing as long as a majority runs.
+        let is_first = controller_dir(dir, number) == dir;
+        let majority_remains = (failed.len() + 1) * 2 < numbers.len();
+        if is_first || !majority_remains {
+            return Err(error);
+        }
+        complain(&format!("gpun up: going on without controller {number}: {error:#}"));
+        failed.push(number);
+    }
+    for &number in &numbers {
+        if is_joining(dir, number) && !failed.contains(&number) {
+            progress.say(&format!("controller {number} learns what the others know"));
+            join(dir, number)?;
         }
     }
-    for number in known.iter().copied().filter(|number| is_joining(dir, *number) && !failed.contains(number)) {
-        progress.say(&format!("controller {number} learns what the others know"));
-        join(dir, number)?;
-    }
-    let quick = wait_for_answer(dir, &mut running)?;
-    if wanted.is_some_and(|wanted| wanted < known.len() as u64) {
+    let client = wait_for_answer(dir, &mut running)?;
+    let Some(wanted) = wanted else { return Ok(client) };
+    if wanted < numbers.len() as u64 {
         complain(&format!(
             "gpun up: there are {} controllers, and they stay: `gpun controller remove N` lets one leave",
-            known.len()
+            numbers.len()
         ));
     }
-    while wanted.is_some_and(|wanted| wanted > all(dir) as u64) {
-        progress.say(&format!("controllers: {}", all(dir)));
-        add_one(dir, None)?;
+    while wanted > member_count(dir) as u64 {
+        progress.say(&format!("controllers: {}", member_count(dir)));
+        create_controller(dir, None)?;
     }
-    Ok(quick)
+    Ok(client)
 }
 
-/// Where all controllers are dialled, this machine's first.
-///
-/// # Errors
-/// None has an address yet.
+/// Returns the addresses of all controllers, beginning with those on this machine. Fails if none has an address yet.
 pub fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
-    let here = folders::controllers(dir).into_iter().filter_map(|number| link_address(dir, number));
-    let links: Vec<_> = here.chain(folders::peers(dir)).collect();
-    if links.is_empty() { bail!("the controller's address is not known") } else { Ok(links) }
+    let local = folders::controllers(dir).into_iter().filter_map(|number| link_address(dir, number));
+    let addresses: Vec<_> = local.chain(folders::peers(dir)).collect();
+    ensure!(!addresses.is_empty(), "the controller's address is not known");
+    Ok(addresses)
 }
 
-/// `gpun controller add`.
-///
-/// # Errors
-/// It can't be started, or the others do not take it in.
+/// Runs `gpun controller add`.
 pub fn add(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let _lock = daemon::lock(&dir)?;
@@ -102,49 +155,49 @@ pub fn add(out: &mut Out) -> anyhow::Result<u8> {
         !dir.join(folders::JOINED_FILE).exists(),
         "this machine has no controller: run `gpun invite --controller` on one that has, and the command that it prints here"
     );
-    let number = add_one(&dir, None)?;
+    let number = create_controller(&dir, None)?;
     say_added(&dir, number, out);
     Ok(0)
 }
 
-/// Says that a controller was added, and what the cluster tolerates now.
+/// Prints that a controller was added, and warns if the number of controllers is even.
 pub(crate) fn say_added(dir: &Path, number: u64, out: &mut Out) {
-    let Ok(shown) = ask(dir, |quick| quick.show_members(&pb::ShowMembersRequest {})) else { return };
-    out.line(&format!("controller {number} runs; there are {} now", shown.members.len()));
-    if shown.members.len().is_multiple_of(2) {
+    let Ok(count) = fetch_member_count(dir) else { return };
+    out.line(&format!("controller {number} runs; there are {count} now"));
+    if count.is_multiple_of(2) {
         out.line("An even number of controllers tolerates no more failures than one fewer. Add another.");
     }
 }
 
-/// `gpun controller remove N`.
-///
-/// # Errors
-/// There is no such controller, or the others can't do without it.
+/// Runs `gpun controller remove N`.
 pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
-    let (dir, number) = (cluster::dir(), parse(number)?);
+    let dir = cluster::dir();
+    let number = parse_number(number)?;
     let _lock = daemon::lock(&dir)?;
-    let is_here = folders::controllers(&dir).contains(&number);
-    leave(&dir, number, is_here)?;
-    // It may have noticed, and put itself away.
+    if folders::controllers(&dir).contains(&number) {
+        remove_local_member(&dir, number)?;
+    } else {
+        remove_member(&dir, number)?;
+    }
+    // The controller may have noticed its removal, and retired its folder itself.
     if folders::controllers(&dir).contains(&number) {
         folders::retire_controller(&dir, number).with_context(|| format!("cannot change {}", dir.display()))?;
     }
-    let remain = ask(&dir, |quick| quick.show_members(&pb::ShowMembersRequest {}));
-    let remain = remain.map(|shown| format!("; {} remain", shown.members.len())).unwrap_or_default();
-    out.line(&format!("controller {number} has left{remain}"));
+    match fetch_member_count(&dir) {
+        Ok(count) => out.line(&format!("controller {number} has left; {count} remain")),
+        Err(_) => out.line(&format!("controller {number} has left")),
+    }
     Ok(0)
 }
 
-/// Lets a controller of this machine leave, and a new one take its place. Gives that one's number.
-///
-/// # Errors
-/// It is none of this machine, or a majority of the others does not answer.
+/// Replaces a controller on this machine with a new one, and returns the new one's number. A majority of the other
+/// controllers must answer.
 pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {
-    let number = parse(number)?;
+    let number = parse_number(number)?;
     let _lock = daemon::wait_for_lock(dir)?;
-    let here = folders::controllers(dir);
+    let local = folders::controllers(dir);
     ensure!(
-        here.contains(&number),
+        local.contains(&number),
         "controller {number} is not on this machine: replace it on its own. If that is gone, `gpun controller remove {number}` and \
          `gpun invite --controller`"
     );
@@ -152,124 +205,114 @@ pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {
         folders::has_several_controllers(dir),
         "there is no other controller to copy from: `gpun controller restore FILE` brings a backup back"
     );
-    for other in here.into_iter().filter(|other| *other != number) {
-        // The others may be enough.
-        let _ = run(dir, other).and_then(|mut started| wait_for_start(&mut started));
+    for other in local.into_iter().filter(|other| *other != number) {
+        // A failure is ignored, because the remaining controllers may be a majority.
+        let _ = ControllerProcess::start(dir, other).and_then(|mut process| process.wait_until_listening());
     }
-    leave(dir, number, true)?;
-    add_one(dir, Some(number))
+    remove_local_member(dir, number)?;
+    create_controller(dir, Some(number))
 }
 
-fn parse(number: &str) -> anyhow::Result<u64> {
-    number.parse().ok().with_context(|| format!("{number} is not the number of a controller"))
+fn parse_number(text: &str) -> anyhow::Result<u64> {
+    text.parse().ok().with_context(|| format!("{text} is not the number of a controller"))
 }
 
-/// Takes a controller out of the cluster, and ends it if it `is_here`.
-fn leave(dir: &Path, number: u64, is_here: bool) -> anyhow::Result<()> {
-    match ask(dir, |quick| quick.change_member(&pb::ChangeMemberRequest { id: number, address: String::new() })) {
-        // An earlier call got so far, or one on another machine.
-        Err(error) if is_here && error.code() == Some(Code::NotFound) => {}
-        left => drop(left?),
+/// Removes a controller from the cluster's members.
+fn remove_member(dir: &Path, number: u64) -> Result<(), CallError> {
+    let request = pb::ChangeMemberRequest { id: number, address: String::new() };
+    call_any_controller(dir, |client| client.change_member(&request))?;
+    Ok(())
+}
+
+/// Removes a controller on this machine from the cluster's members, and stops it.
+fn remove_local_member(dir: &Path, number: u64) -> anyhow::Result<()> {
+    match remove_member(dir, number) {
+        // An earlier command, here or on another machine, has already removed it.
+        Err(error) if error.code() == Some(Code::NotFound) => {}
+        result => result?,
     }
     let daemon = Daemon::controller_of(dir, number);
-    match is_here.then(|| daemon.ask_to_end()).flatten() {
-        Some(pid) => daemon.wait_end(pid, END_WAIT),
+    match daemon.ask_to_end() {
+        Some(pid) => daemon.wait_end(pid, EXIT_TIMEOUT),
         None => Ok(()),
     }
 }
 
-/// Makes a call that the controller of this machine may not be fit to pass on.
-fn ask<T>(dir: &Path, mut call: impl FnMut(&mut Quick) -> Result<T, CallError>) -> Result<T, CallError> {
-    let mut patiently = |quick: &mut Quick| {
-        quick.set_timeout(Some(JOIN_WAIT))?;
-        call(quick)
-    };
+/// Makes a call about membership.
+///
+/// The controller on this machine may be the one that is down or joining. So if there are controllers on other machines
+/// and this one has the cluster's key, the members are dialled directly instead of through the local socket.
+fn call_any_controller<T>(
+    dir: &Path,
+    mut call: impl FnMut(&mut Quick) -> Result<T, CallError>,
+) -> Result<T, CallError> {
     let mut addresses = folders::peers(dir);
     if addresses.is_empty() || !dir.join(CLUSTER_KEY_FILE).exists() {
-        return patiently(&mut controller::connect_to(dir, controller::QUERY_PATIENCE)?);
+        let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
+        client.set_timeout(Some(MEMBERSHIP_TIMEOUT))?;
+        return call(&mut client);
     }
-    let members = folders::controllers(dir).into_iter().filter(|number| !is_joining(dir, *number));
-    addresses.extend(members.filter_map(|number| link_address(dir, number)));
-    let numeric = addresses.iter().flat_map(|one| crate::getent::addresses(one)).map(|one| one.to_string());
-    peers::ask(dir, &numeric.collect::<Vec<_>>(), patiently)
+    let local_members = folders::controllers(dir).into_iter().filter(|number| !is_joining(dir, *number));
+    addresses.extend(local_members.filter_map(|number| link_address(dir, number)));
+    let resolved: Vec<String> = addresses
+        .iter()
+        .flat_map(|address| crate::getent::addresses(address))
+        .map(|address| address.to_string())
+        .collect();
+    peers::ask(dir, &resolved, |client: &mut Quick| {
+        client.set_timeout(Some(MEMBERSHIP_TIMEOUT))?;
+        call(client)
+    })
 }
 
-/// How many controllers the cluster has.
-fn all(dir: &Path) -> usize {
+/// Returns how many controllers the cluster has according to the files in its folder.
+fn member_count(dir: &Path) -> usize {
     folders::controllers(dir).len() + folders::peers(dir).len()
 }
 
-/// Starts a controller unless it runs.
-fn run(dir: &Path, number: u64) -> anyhow::Result<(Daemon, Option<Child>)> {
-    let daemon = Daemon::controller_of(dir, number);
-    daemon.wait_if_dying();
-    if daemon.pid().is_some() {
-        return Ok((daemon, None));
-    }
-    let mut command = Command::new(daemon::program("gpunctld")?);
-    command.arg("--dir").arg(dir);
-    if controller_dir(dir, number) != dir {
-        command.args(["--number", &number.to_string()]);
-    }
-    let child = daemon.start(&mut command)?;
-    Ok((daemon, Some(child)))
+/// Returns how many controllers the cluster has according to the controllers themselves.
+fn fetch_member_count(dir: &Path) -> Result<usize, CallError> {
+    let reply = call_any_controller(dir, |client| client.show_members(&pb::ShowMembersRequest {}))?;
+    Ok(reply.members.len())
 }
 
-fn wait_for_answer(dir: &Path, started: &mut [(Daemon, Option<Child>)]) -> anyhow::Result<Quick> {
-    let begun = Instant::now();
+/// Waits until a query through the cluster's socket succeeds, and returns that connection.
+fn wait_for_answer(dir: &Path, running: &mut [ControllerProcess]) -> anyhow::Result<Quick> {
+    let started = Instant::now();
     loop {
-        if let Ok(mut quick) = Quick::connect(&cluster::socket(dir))
-            && controller::show_cluster(&mut quick).is_ok()
+        if let Ok(mut client) = Quick::connect(&cluster::socket(dir))
+            && controller::show_cluster(&mut client).is_ok()
         {
-            return Ok(quick);
+            return Ok(client);
         }
-        check(started)?;
-        if begun.elapsed() > CONTROLLER_WAIT {
-            let words = started.first().map(|(daemon, _)| daemon.last_words()).unwrap_or_default();
+        for process in running.iter_mut() {
+            process.check_alive()?;
+        }
+        if started.elapsed() > START_TIMEOUT {
+            let log_tail = running.first().map(|process| process.daemon.last_words()).unwrap_or_default();
             let peers = folders::peers(dir).join(", ");
-            let needs = if peers.is_empty() { peers } else { format!(". It needs a majority with those at {peers}") };
-            bail!("gpunctld does not answer after {} s{needs}; {words}", CONTROLLER_WAIT.as_secs());
+            let needs =
+                if peers.is_empty() { String::new() } else { format!(". It needs a majority with those at {peers}") };
+            bail!("gpunctld does not answer after {} s{needs}; {log_tail}", START_TIMEOUT.as_secs());
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Waits until it can be dialled. It has written down its address before its process id.
-fn wait_for_start(one: &mut (Daemon, Option<Child>)) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while one.0.pid().is_none() {
-        check(std::slice::from_mut(one))?;
-        if begun.elapsed() > CONTROLLER_WAIT {
-            bail!("{} does not start; {}", one.0.title, one.0.last_words());
-        }
-        thread::sleep(PAUSE);
-    }
-    Ok(())
-}
-
-/// Fails if one of them has ended.
-fn check(started: &mut [(Daemon, Option<Child>)]) -> anyhow::Result<()> {
-    for (daemon, child) in started {
-        if let Some(status) = child.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
-            bail!("{} ended with {status}; {}", daemon.title, daemon.last_words());
-        }
-    }
-    Ok(())
-}
-
-fn add_one(dir: &Path, replaces: Option<u64>) -> anyhow::Result<u64> {
-    let number = ask(dir, |quick| quick.take_number(&pb::TakeNumberRequest {}))?.number;
+/// Creates a controller on this machine, starts it and makes it a member. Returns its number.
+fn create_controller(dir: &Path, replaces: Option<u64>) -> anyhow::Result<u64> {
+    let number = call_any_controller(dir, |client| client.take_number(&pb::TakeNumberRequest {}))?.number;
     folders::prepare_controller(dir, number, replaces).with_context(|| format!("cannot change {}", dir.display()))?;
-    wait_for_start(&mut run(dir, number)?)?;
+    ControllerProcess::start(dir, number)?.wait_until_listening()?;
     join(dir, number)?;
     Ok(number)
 }
 
-/// Has the others take a new controller in.
+/// Makes a running controller a member of the cluster, and then removes the file that marks it as joining.
 fn join(dir: &Path, number: u64) -> anyhow::Result<()> {
     let address = link_address(dir, number).with_context(|| format!("controller {number} has no address yet"))?;
     let request = pb::ChangeMemberRequest { id: number, address };
-    ask(dir, |quick| quick.change_member(&request))
+    call_any_controller(dir, |client| client.change_member(&request))
         .with_context(|| format!("the others do not take controller {number} in; `gpun up` tries again"))?;
     let folder = controller_dir(dir, number);
     fs::remove_file(folder.join(JOINING_FILE))?;

@@ -1,4 +1,6 @@
-//! The daemons of an embedded cluster: started as sessions of their own, found again by their pid files, stopped by SIGTERM.
+//! Starts, finds and stops the daemons that `gpun up` runs on this machine.
+//!
+//! Each daemon runs in a session of its own, is found again by its pid file, and is stopped with SIGTERM.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,22 +21,21 @@ use nix::{
 
 use crate::out::complain;
 
-/// The controller's pid file, which it writes itself.
+/// The name of a controller's pid file, which the controller writes itself.
 pub const CONTROLLER_PID: &str = "ctl.pid";
-/// Between two looks.
-pub const PAUSE: Duration = Duration::from_millis(20);
-/// How long the kernel may take to end a process.
-const DYING_WAIT: Duration = Duration::from_secs(60);
-/// How much of a log is shown when a daemon does not come up, in lines.
-const LOG_LINES: usize = 8;
+/// How often a daemon is checked while a command waits for it.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
+#[doc(hidden)]
+pub const PAUSE: Duration = POLL_INTERVAL;
+/// How long the kernel may take to remove a process that has been killed.
+const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many lines of a daemon's log an error message quotes.
+const LOG_TAIL_LINES: usize = 8;
 
-/// A program beside this one.
-///
-/// # Errors
-/// It is not there.
+/// Returns the path of a program that is installed in the same folder as this one. Fails if it is missing.
 pub fn program(name: &str) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find this program's own file")?;
-    let path = own.with_file_name(name);
+    let gpun = std::env::current_exe().context("cannot find this program's own file")?;
+    let path = gpun.with_file_name(name);
     if !path.is_file() {
         bail!(
             "{} does not exist: {name} has to be installed beside gpun (build it with `cargo xtask build`)",
@@ -44,64 +45,64 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Has the node daemon's program do one thing for the cluster in `dir`, and returns what it printed.
-///
-/// # Errors
-/// It is not there, or fails.
+/// Runs the subcommand `name` of `gpund` for the cluster in `dir`, and returns its standard output. If it fails, the
+/// error has its standard error.
 pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
-    let ran = run_chore(name, dir, argument, Stdio::piped())?;
-    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
-    Ok(ran.stdout)
+    let output = run_chore(name, dir, argument, Stdio::piped())?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(output.stdout)
 }
 
-/// The same for one that tells the user of its progress, and of why it fails.
+/// Works like [`chore`] for a subcommand that shows its progress and its errors to the user itself.
 pub(crate) fn long_chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
-    let ran = run_chore(name, dir, argument, Stdio::inherit())?;
-    ensure!(ran.status.success(), "it did not finish");
-    Ok(ran.stdout)
+    let output = run_chore(name, dir, argument, Stdio::inherit())?;
+    ensure!(output.status.success(), "it did not finish");
+    Ok(output.stdout)
 }
 
-fn run_chore(name: &str, dir: &Path, argument: Option<&str>, errors: Stdio) -> anyhow::Result<std::process::Output> {
+fn run_chore(name: &str, dir: &Path, argument: Option<&str>, stderr: Stdio) -> anyhow::Result<std::process::Output> {
     let mut command = Command::new(program("gpund")?);
-    command.arg(name).arg(dir).args(argument).stdin(Stdio::null()).stderr(errors).output().context("cannot start gpund")
+    command.arg(name).arg(dir).args(argument).stdin(Stdio::null()).stderr(stderr).output().context("cannot start gpund")
 }
 
-/// A daemon, by its pid file.
+/// A daemon of a cluster on this machine, which may or may not be running.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Daemon {
-    /// What it is called in messages.
+    /// The daemon's name in messages.
     pub title: String,
-    /// The file with its process id.
     pub pid_file: PathBuf,
-    /// The file with what it says.
+    /// The file that receives the daemon's output.
     pub log: PathBuf,
-    /// A word that its command line has: a process id may have gone to another program.
+    /// The file name of the daemon's program, followed by arguments that its command line must contain. They identify
+    /// the process, because the id in a stale pid file may belong to another program.
     pub mark: Vec<String>,
 }
 
 impl Daemon {
-    /// The first controller of the cluster in `dir`.
+    /// Returns the first controller of the cluster in `dir`.
     pub fn controller(dir: &Path) -> Self {
         Self::controller_of(dir, 1)
     }
 
-    /// A controller of the cluster in `dir`.
+    /// Returns the controller with this number.
     pub fn controller_of(dir: &Path, number: u64) -> Self {
         let mut mark = vec!["gpunctld".to_owned()];
         let folder = controller_dir(dir, number);
-        mark.extend((folder != dir).then(|| number.to_string()));
+        if folder != dir {
+            mark.push(number.to_string());
+        }
         let title = mark.join("-");
         let pid_file = folder.join(CONTROLLER_PID);
         Self { pid_file, log: dir.join(format!("log/{title}.log")), title, mark }
     }
 
-    /// All controllers of the cluster in `dir` on this machine.
+    /// Returns all controllers that the cluster in `dir` has on this machine.
     pub fn controllers(dir: &Path) -> Vec<Self> {
         let others = other_controllers(dir).into_iter().map(|(number, _)| Self::controller_of(dir, number));
         std::iter::once(Self::controller(dir)).chain(others).collect()
     }
 
-    /// The daemon of a node of the cluster in `dir`.
+    /// Returns the daemon of the node `name`.
     pub fn node(dir: &Path, name: &str) -> Self {
         Self {
             title: format!("gpund {name}"),
@@ -111,40 +112,38 @@ impl Daemon {
         }
     }
 
-    /// Its process id, if it runs.
+    /// Returns the daemon's process id, or `None` if it is not running.
     pub fn pid(&self) -> Option<Pid> {
         let pid: i32 = fs::read_to_string(&self.pid_file).ok()?.trim().parse().ok()?;
         self.runs_as(pid).then_some(Pid::from_raw(pid))
     }
 
-    /// Waits while it has been killed and is not gone. A large one takes seconds, in which it first seems to run and then still holds
-    /// its files.
+    /// Waits until a daemon that has been killed has exited completely. A large process takes seconds, during which it
+    /// first seems to run and then still holds its files.
     pub(crate) fn wait_if_dying(&self) {
         let Ok(pid) = fs::read_to_string(&self.pid_file) else { return };
-        let (status, begun) = (format!("/proc/{}/status", pid.trim()), Instant::now());
-        while fs::read_to_string(&status).is_ok_and(|status| is_dying(&status)) && begun.elapsed() < DYING_WAIT {
-            thread::sleep(PAUSE);
+        let status_file = format!("/proc/{}/status", pid.trim());
+        let started = Instant::now();
+        while fs::read_to_string(&status_file).is_ok_and(|status| is_dying(&status))
+            && started.elapsed() < KILLED_EXIT_TIMEOUT
+        {
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// True if the process of this id is this daemon.
+    /// Returns whether the process `pid` is alive and is this daemon.
     fn runs_as(&self, pid: i32) -> bool {
-        self.find_in_command_line(pid).unwrap_or(false)
+        let Ok(command_line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
+        let argv: Vec<String> =
+            command_line.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+        let Some((expected_program, expected_args)) = self.mark.split_first() else { return false };
+        let program = argv.first().and_then(|path| Path::new(path).file_name());
+        program.is_some_and(|program| program == expected_program.as_str())
+            && expected_args.iter().all(|arg| argv.contains(arg))
+            && !is_zombie(pid)
     }
 
-    fn find_in_command_line(&self, pid: i32) -> Option<bool> {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let words: Vec<String> = line.split(|b| *b == 0).map(|w| String::from_utf8_lossy(w).into_owned()).collect();
-        let program = words.first().and_then(|word| Path::new(word).file_name()).map(|name| name.to_string_lossy());
-        let (first, others) = self.mark.split_first()?;
-        let ours = program.is_some_and(|name| name == first.as_str()) && others.iter().all(|mark| words.contains(mark));
-        Some(ours && !is_zombie(pid))
-    }
-
-    /// Starts it, without a terminal, with its log as output.
-    ///
-    /// # Errors
-    /// It can't be started.
+    /// Starts `command` as this daemon: without a terminal, and with its output appended to the log.
     pub fn start(&self, command: &mut Command) -> anyhow::Result<Child> {
         for file in [&self.log, &self.pid_file] {
             let parent = file.parent().unwrap_or(Path::new("/"));
@@ -152,110 +151,114 @@ impl Daemon {
         }
         let log = OpenOptions::new().create(true).append(true).mode(0o640).open(&self.log);
         let log = log.with_context(|| format!("cannot write {}", self.log.display()))?;
-        let errors = log.try_clone()?;
-        own_session(command).stdin(Stdio::null()).stdout(log).stderr(errors).current_dir("/");
-        let child = command.spawn().with_context(|| format!("cannot start {}", self.title))?;
-        Ok(child)
+        let stderr = log.try_clone()?;
+        start_in_new_session(command).stdin(Stdio::null()).stdout(log).stderr(stderr).current_dir("/");
+        command.spawn().with_context(|| format!("cannot start {}", self.title))
     }
 
-    /// Writes its pid file.
-    ///
-    /// # Errors
-    /// The file can't be written.
+    /// Writes the pid file, for a daemon that does not do so itself.
     pub fn note_pid(&self, child: &Child) -> anyhow::Result<()> {
         fs::write(&self.pid_file, format!("{}\n", child.id()))
             .with_context(|| format!("cannot write {}", self.pid_file.display()))
     }
 
-    /// The end of its log, for an error message.
+    /// Returns the last lines of the daemon's log, for use in an error message.
     pub fn last_words(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
-        // A backtrace says nothing to those who read this; the words before it do.
-        let text = text.rsplit_once("Stack backtrace:").map_or(text.as_str(), |(words, _)| words);
+        // A backtrace would not help the user, and would push the error itself out of the last lines.
+        let text = text.rsplit_once("Stack backtrace:").map_or(text.as_str(), |(before, _)| before);
         let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
-        let from = lines.len().saturating_sub(LOG_LINES);
-        format!("the end of {}:\n{}", self.log.display(), lines[from..].join("\n"))
+        let first = lines.len().saturating_sub(LOG_TAIL_LINES);
+        format!("the end of {}:\n{}", self.log.display(), lines[first..].join("\n"))
     }
 
-    /// The error with which it ended, if it did with one and the caller may read its log.
+    /// Returns the error with which the daemon has exited. Returns `None` if it is running, if its log does not end
+    /// with an error, or if the caller may not read the log.
     pub fn why_it_ended(&self) -> Option<String> {
         if self.pid().is_some() {
             return None;
         }
         let text = fs::read_to_string(&self.log).ok()?;
         let last = text.lines().rfind(|line| !line.is_empty())?;
-        last.split_once(" ERROR ").map(|(_, why)| why.to_owned())
+        last.split_once(" ERROR ").map(|(_, message)| message.to_owned())
     }
 
-    /// Asks it to end; does not wait.
+    /// Sends SIGTERM without waiting. Returns the process id for [`Daemon::wait_end`], or `None` if the daemon is not
+    /// running.
     pub fn ask_to_end(&self) -> Option<Pid> {
         let pid = self.pid()?;
-        // Gone meanwhile is what is wished for.
+        // The call fails if the process has just exited, which is the goal anyway.
         let _ = kill(pid, Signal::SIGTERM);
         Some(pid)
     }
 
-    /// Waits until the process that was asked to end is gone. Its pid file may go before it does.
-    ///
-    /// # Errors
-    /// It does not end in that time.
-    pub fn wait_end(&self, pid: Pid, longest: Duration) -> anyhow::Result<()> {
+    /// Waits until the process `pid` has exited, and fails after `timeout`. The pid file is of no use here, because it
+    /// may be removed before the process exits.
+    pub fn wait_end(&self, pid: Pid, timeout: Duration) -> anyhow::Result<()> {
         let started = Instant::now();
         while self.runs_as(pid.as_raw()) {
-            if started.elapsed() > longest {
+            if started.elapsed() > timeout {
                 bail!(
                     "{} (process {pid}) does not end on SIGTERM after {} s: look at {}, or end it with `kill -9 {pid}`",
                     self.title,
-                    longest.as_secs(),
+                    timeout.as_secs(),
                     self.log.display()
                 );
             }
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 }
 
-/// True for the `status` of a process that has got SIGKILL or is ending, while a thread of it is left.
+/// Returns whether the text of `/proc/PID/status` shows a process that has got SIGKILL or is exiting, and still has a
+/// live thread.
 fn is_dying(status: &str) -> bool {
-    let field = |name: &str| status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
-    let has_kill = |name| {
-        let pending = field(name).and_then(|mask| u64::from_str_radix(mask, 16).ok());
-        pending.is_some_and(|mask| mask >> (Signal::SIGKILL as u8 - 1) & 1 == 1)
-    };
-    match field("State:").is_some_and(|state| state.starts_with(['Z', 'X'])) {
-        true => field("Threads:").is_some_and(|threads| threads != "1"),
-        false => has_kill("ShdPnd:") || has_kill("SigPnd:"),
+    let is_main_thread_dead = status_field(status, "State:").is_some_and(|state| state.starts_with(['Z', 'X']));
+    if is_main_thread_dead {
+        return status_field(status, "Threads:").is_some_and(|threads| threads != "1");
     }
+    has_pending_sigkill(status, "ShdPnd:") || has_pending_sigkill(status, "SigPnd:")
 }
 
-/// A child of ours that ended and was not waited for still has its number.
+fn status_field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+}
+
+/// Returns whether the hexadecimal signal mask in the field `name` contains SIGKILL.
+fn has_pending_sigkill(status: &str, name: &str) -> bool {
+    let sigkill_bit = 1 << (Signal::SIGKILL as u8 - 1);
+    let mask = status_field(status, name).and_then(|mask| u64::from_str_radix(mask, 16).ok());
+    mask.is_some_and(|mask| mask & sigkill_bit != 0)
+}
+
+/// Returns whether a process has exited. A child that has not been waited for keeps its id.
 fn is_zombie(pid: i32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The state follows the program's name, which is in parentheses and may contain any character.
+    stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }
 
 #[expect(unsafe_code, reason = "the standard library has no safe way to start a child in a session of its own")]
-fn own_session(command: &mut Command) -> &mut Command {
-    let new_session = || nix::unistd::setsid().map(|_| ()).map_err(io::Error::from);
+fn start_in_new_session(command: &mut Command) -> &mut Command {
     // SAFETY: between fork and exec only setsid(2) is called, which is async-signal-safe and touches no memory of ours.
-    unsafe { command.pre_exec(new_session) }
+    unsafe { command.pre_exec(enter_new_session) }
 }
 
-/// Keeps others from starting or stopping the same cluster meanwhile.
-///
-/// # Errors
-/// The folder can't be written, or another `gpun` is at it.
+fn enter_new_session() -> io::Result<()> {
+    nix::unistd::setsid()?;
+    Ok(())
+}
+
+/// Takes the lock that keeps other commands from starting or stopping the cluster, or fails if another `gpun` holds it.
+/// The lock is released when the file is dropped.
 pub fn lock(dir: &Path) -> anyhow::Result<File> {
-    lock_by(dir, File::try_lock)
+    lock_with(dir, File::try_lock)
 }
 
-/// As [`lock`], but says so and waits if another `gpun` is at it, such as the service's.
-///
-/// # Errors
-/// The folder can't be written.
+/// Works like [`lock`], but tells the user and waits if another `gpun`, such as the service's, holds the lock.
 pub fn wait_for_lock(dir: &Path) -> anyhow::Result<File> {
-    lock_by(dir, |file| {
+    lock_with(dir, |file| {
         file.try_lock().or_else(|_| {
             complain(&format!("gpun: waiting for another `gpun up` or `gpun down` at work on {}", dir.display()));
             file.lock().map_err(fs::TryLockError::Error)
@@ -263,11 +266,11 @@ pub fn wait_for_lock(dir: &Path) -> anyhow::Result<File> {
     })
 }
 
-fn lock_by(dir: &Path, take: impl Fn(&File) -> Result<(), fs::TryLockError>) -> anyhow::Result<File> {
+fn lock_with(dir: &Path, acquire: impl Fn(&File) -> Result<(), fs::TryLockError>) -> anyhow::Result<File> {
     let path = dir.join("up.lock");
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("cannot write {}", path.display()))?;
-    match take(&file) {
+    match acquire(&file) {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             bail!("another `gpun up` or `gpun down` is at work on {}: wait for it", dir.display())
@@ -280,10 +283,10 @@ fn lock_by(dir: &Path, take: impl Fn(&File) -> Result<(), fs::TryLockError>) -> 
 mod tests {
     use super::*;
 
-    /// Only ends a hang.
-    const HANG: Duration = Duration::from_secs(120);
+    /// This timeout is only reached if the test hangs.
+    const GENEROUS_TIMEOUT: Duration = Duration::from_secs(120);
 
-    /// A program of the daemon's name that sleeps as many seconds as the node's name says.
+    /// Returns a program that is named like the node daemon, and sleeps for as many seconds as the node's name says.
     fn sleeper(dir: &Path) -> PathBuf {
         let program = dir.join("gpund");
         std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
@@ -299,8 +302,8 @@ mod tests {
         daemon.note_pid(&child).unwrap();
         // The kernel shows the command line a moment after the start has returned.
         let started = Instant::now();
-        while daemon.pid().is_none() && started.elapsed() < HANG {
-            thread::sleep(PAUSE);
+        while daemon.pid().is_none() && started.elapsed() < GENEROUS_TIMEOUT {
+            thread::sleep(POLL_INTERVAL);
         }
         let pid = daemon.pid().unwrap();
         assert_eq!(pid.as_raw(), i32::try_from(child.id()).unwrap());
@@ -310,7 +313,7 @@ mod tests {
         fs::write(&other.pid_file, format!("{pid}\n")).unwrap();
         assert_eq!(other.pid(), None);
         assert_eq!(daemon.ask_to_end(), Some(pid));
-        daemon.wait_end(pid, HANG).unwrap();
+        daemon.wait_end(pid, GENEROUS_TIMEOUT).unwrap();
         assert_eq!(daemon.pid(), None);
         child.wait().unwrap();
     }

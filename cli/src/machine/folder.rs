@@ -1,6 +1,9 @@
 //! The cluster's folder on this machine, and the files that users and jobs find in it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
 
@@ -16,29 +19,27 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// The absolute path; the folder need not exist.
+    /// Returns the absolute path of the folder, which need not exist.
     pub fn path(&self) -> anyhow::Result<PathBuf> {
         let dir = self.dir.as_ref().map_or_else(cluster::dir, PathBuf::from);
         std::path::absolute(&dir).with_context(|| format!("cannot resolve {}", dir.display()))
     }
 }
 
-/// Writes a file that everybody may read, so that a power cut leaves the old one or the new one.
-///
-/// # Errors
-/// It can't be written.
+/// Atomically replaces a file with one that everybody may read. A power cut leaves either the old file or the new one.
 pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
     gpun_proto::file::replace(path, text.as_bytes(), 0o644)
 }
 
-/// Writes what people and jobs look for in the cluster's folder: commands, their manual, and a `slurm.conf`.
+/// Writes what users and jobs look for in the cluster's folder: the commands, their manual, and a `slurm.conf`.
 pub(crate) fn write_programs(dir: &Path, host: &str, catalog: &Catalog) -> anyhow::Result<()> {
     write_slurm_conf(dir, host)?;
     links::install_for_jobs(&dir.join("bin"), &catalog.slurm_names())?;
-    man::write(&dir.join("share/man"), catalog).map(drop)
+    man::write(&dir.join("share/man"), catalog)?;
+    Ok(())
 }
 
-/// A file for programs that look for Slurm's configuration: `SLURM_CONF` names it in jobs.
+/// Writes a minimal `slurm.conf` for programs that look for Slurm's configuration. `SLURM_CONF` names it in jobs.
 fn write_slurm_conf(dir: &Path, host: &str) -> anyhow::Result<()> {
     let path = dir.join("slurm.conf");
     let name = nodefile::cluster_name(dir).unwrap_or_else(|| "gpunion".to_owned());
@@ -50,28 +51,34 @@ fn write_slurm_conf(dir: &Path, host: &str) -> anyhow::Result<()> {
     write_whole(&path, &text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The node daemon's settings, in the cluster's folder.
+/// The name of the file in the cluster's folder that has the node daemon's settings.
 pub(crate) const MACHINE_FILE: &str = "gpund.toml";
 
-/// A key of this machine's own settings.
+/// Returns a top-level value from [`MACHINE_FILE`], or `None` if the key is missing or the file cannot be read.
 pub(crate) fn machine_key(dir: &Path, key: &str) -> Option<toml::Value> {
-    std::fs::read_to_string(dir.join(MACHINE_FILE)).ok()?.parse::<toml::Table>().ok()?.remove(key)
+    let text = std::fs::read_to_string(dir.join(MACHINE_FILE)).ok()?;
+    text.parse::<toml::Table>().ok()?.remove(key)
 }
 
-/// True if they say that it takes only sealed jobs.
+/// Returns whether this machine is configured to run sealed jobs only.
 pub(crate) fn is_apart(dir: &Path) -> bool {
     machine_key(dir, "apart") == Some(true.into())
 }
 
-/// Sets a key. What else they say stays.
+/// Sets a top-level key in [`MACHINE_FILE`]. The file's other lines and its permissions are kept.
 pub(crate) fn set_machine_key(dir: &Path, key: &str, value: &toml::Value) -> std::io::Result<()> {
-    use std::os::unix::fs::MetadataExt;
     let path = dir.join(MACHINE_FILE);
     let (text, mode) = match std::fs::metadata(&path) {
-        Ok(meta) => (std::fs::read_to_string(&path)?, meta.mode() & 0o777),
+        Ok(metadata) => (std::fs::read_to_string(&path)?, metadata.mode() & 0o777),
         Err(_) => (String::new(), 0o644),
     };
-    let is_other = |line: &&str| line.split('=').next().is_none_or(|name| name.trim() != key);
-    let others: String = text.trim_start_matches('\u{feff}').split_inclusive('\n').filter(is_other).collect();
-    gpun_proto::file::replace(&path, format!("{key} = {value}\n{others}").as_bytes(), mode)
+    // The key goes first, because after a table's header it would belong to that table.
+    let mut edited = format!("{key} = {value}\n");
+    for line in text.trim_start_matches('\u{feff}').split_inclusive('\n') {
+        let line_key = line.split('=').next().unwrap_or_default().trim();
+        if line_key != key {
+            edited.push_str(line);
+        }
+    }
+    gpun_proto::file::replace(&path, edited.as_bytes(), mode)
 }

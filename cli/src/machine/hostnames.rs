@@ -1,4 +1,5 @@
-//! The names of the nodes that `gpun up` makes on this machine lead to it: programs connect to the node that `squeue` names.
+//! Maps the names of this machine's virtual nodes to the loopback address in `/etc/hosts`, so that programs can connect
+//! to the node that `squeue` names.
 
 use std::{
     collections::BTreeSet,
@@ -9,41 +10,44 @@ use std::{
 
 use gpun_proto::HOSTS_MARK;
 
-const FILE: &str = "/etc/hosts";
+const HOSTS_FILE: &str = "/etc/hosts";
 
-/// Names on a line.
-const TOGETHER: usize = 16;
+const NAMES_PER_LINE: usize = 16;
 
-/// The names of the cluster in `dir`; none: those that it has are taken out.
-///
-/// # Errors
-/// The file can't be written.
+/// Replaces the names that the cluster in `dir` has in `/etc/hosts`. An empty list removes them all.
 pub fn set(dir: &Path, names: &[&str]) -> io::Result<()> {
-    let mut file = OpenOptions::new().read(true).write(true).open(FILE)?;
-    // In place: containers have this very file.
+    // The file is changed in place, because running containers have this very inode mounted.
+    let mut file = OpenOptions::new().read(true).write(true).open(HOSTS_FILE)?;
     file.lock()?;
-    let mut text = String::new();
-    file.read_to_string(&mut text)?;
-    let new = edited(&text, dir, names);
-    if new != text {
+    let mut old_text = String::new();
+    file.read_to_string(&mut old_text)?;
+    let new_text = replace_names(&old_text, dir, names);
+    if new_text != old_text {
         file.rewind()?;
-        file.write_all(new.as_bytes())?;
-        file.set_len(new.len() as u64)?;
+        file.write_all(new_text.as_bytes())?;
+        file.set_len(new_text.len() as u64)?;
     }
     Ok(())
 }
 
-fn edited(text: &str, dir: &Path, names: &[&str]) -> String {
-    let mark = format!("{HOSTS_MARK}{}", dir.display());
-    let mut out: String = text.split_inclusive('\n').filter(|line| !line.trim_end().ends_with(&mark)).collect();
-    let words = |line: &str| line.split('#').next().unwrap_or_default().split_whitespace().map(str::to_owned).collect();
-    let known: BTreeSet<String> = out.lines().flat_map(|line| -> Vec<String> { words(line) }).collect();
-    let new: Vec<&str> = names.iter().copied().filter(|name| !known.contains(*name)).collect();
-    if !new.is_empty() && !out.is_empty() && !out.ends_with('\n') {
-        out.push('\n');
+/// Returns the text of a hosts file with new lines for the cluster in `dir`, which are marked by a comment. A name that
+/// another line already has is left out.
+fn replace_names(hosts: &str, dir: &Path, names: &[&str]) -> String {
+    let marker = format!("{HOSTS_MARK}{}", dir.display());
+    let mut text: String = hosts.split_inclusive('\n').filter(|line| !line.trim_end().ends_with(&marker)).collect();
+    let taken: BTreeSet<&str> = text.lines().flat_map(|line| without_comment(line).split_whitespace()).collect();
+    let new_names: Vec<&str> = names.iter().copied().filter(|name| !taken.contains(name)).collect();
+    if !new_names.is_empty() && !text.is_empty() && !text.ends_with('\n') {
+        text.push('\n');
     }
-    out.extend(new.chunks(TOGETHER).map(|names| format!("127.0.0.1 {} {mark}\n", names.join(" "))));
-    out
+    for chunk in new_names.chunks(NAMES_PER_LINE) {
+        text.push_str(&format!("127.0.0.1 {} {marker}\n", chunk.join(" ")));
+    }
+    text
+}
+
+fn without_comment(line: &str) -> &str {
+    line.split('#').next().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -54,11 +58,11 @@ mod tests {
     fn names_come_and_go_and_nothing_else_changes() {
         let text = "127.0.0.1 localhost vm # n2\n10.0.0.3 n3";
         let dir = Path::new("/var/lib/gpunion");
-        let with = edited(text, dir, &["n1", "n2", "n3", "vm"]);
+        let with = replace_names(text, dir, &["n1", "n2", "n3", "vm"]);
         assert_eq!(with, format!("{text}\n127.0.0.1 n1 n2 # gpunion in /var/lib/gpunion\n"));
-        assert_eq!(edited(&with, dir, &["n1", "n2", "n3"]), with);
-        assert_eq!(edited(&with, Path::new("/other"), &["n1"]), with, "another cluster finds them there");
-        assert_eq!(edited(&with, dir, &[]), format!("{text}\n"));
-        assert_eq!(edited("", dir, &["a"]), "127.0.0.1 a # gpunion in /var/lib/gpunion\n");
+        assert_eq!(replace_names(&with, dir, &["n1", "n2", "n3"]), with);
+        assert_eq!(replace_names(&with, Path::new("/other"), &["n1"]), with, "another cluster finds them there");
+        assert_eq!(replace_names(&with, dir, &[]), format!("{text}\n"));
+        assert_eq!(replace_names("", dir, &["a"]), "127.0.0.1 a # gpunion in /var/lib/gpunion\n");
     }
 }

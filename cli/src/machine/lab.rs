@@ -9,17 +9,18 @@ use crate::out::complain;
 
 pub(crate) const NO_LAB: &str = "Lending earns nothing yet: name your lab's account as `lab` in `gpun policy edit`.";
 
-/// The cluster's knowledge of a lab.
+/// The state of a lab's account in the cluster.
 pub(crate) enum LabStanding {
     NoSuchAccount,
     Lent { gpu_seconds: u64 },
 }
 
 impl LabStanding {
-    /// Returns `None` if the controller does not say. It tells a lent machine only of the lab in its policy.
-    pub(crate) fn ask(quick: &mut Quick, lab: &str) -> Option<Self> {
+    /// Looks the lab up in the fair-share tree. Returns `None` if the controller does not answer or refuses. It tells a
+    /// lent machine only about the lab in that machine's policy.
+    pub(crate) fn ask(client: &mut Quick, lab: &str) -> Option<Self> {
         let mut standing = Self::NoSuchAccount;
-        let listed = quick.list_shares(|reply| {
+        let listed = client.list_shares(|reply| {
             for share in reply.shares.iter().filter_map(|bytes| decode::<ShareView>(bytes).ok()) {
                 if share.account == lab && share.user.is_none() {
                     standing = Self::Lent { gpu_seconds: share.lent_s };
@@ -42,10 +43,10 @@ impl LabStanding {
     }
 }
 
-/// Warns of a lab that is no account, if a controller of the cluster in that folder answers at once.
+/// Warns if the cluster in `dir` has no account `lab`. Prints nothing unless a controller answers promptly.
 pub(crate) fn warn_if_unknown(dir: &Path, lab: &str) {
-    let asked = lab.to_owned();
-    let standing = reach::ask_briefly(dir, move |quick| LabStanding::ask(quick, &asked)).flatten();
+    let owned_lab = lab.to_owned();
+    let standing = reach::ask_briefly(dir, move |client| LabStanding::ask(client, &owned_lab)).flatten();
     if let Some(unknown @ LabStanding::NoSuchAccount) = standing {
         complain(&unknown.sentence(lab));
     }

@@ -1,4 +1,4 @@
-//! Links with Slurm's command names to this program.
+//! Installs the links through which this program is called by the names of Slurm's commands.
 
 use std::{
     fs, io,
@@ -9,102 +9,126 @@ use std::{
 use anyhow::{Context, bail};
 use gpun_proto::folders::earlier_gpun;
 
-/// The daemons, which `gpun up` looks for beside the program that it is.
+/// The programs that `gpun up` looks for in the folder of its own program.
 const DAEMONS: [&str; 4] = ["gpunctld", "gpund", "gpund-shim", "gpun-gate"];
 
-/// Makes those of the links that are missing or point elsewhere at a gpun; tells which. `gpun` itself is among the names.
-/// A program that others cannot reach (built below a private home) is copied there first.
+/// The folders of the host that every job's container shows.
+const VISIBLE_IN_JOBS: [&str; 3] = ["/usr", "/bin", "/opt"];
+
+/// Creates links to this program in `dir`, one for each of `names` and one named `gpun`. Returns the names of the links
+/// that were missing or led to another `gpun`.
+///
+/// If other users cannot run this program, for example because it was built in a private home, it is copied to `dir`
+/// and the links lead to the copy.
 pub fn install(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    install_from(&program, dir, names, others_reach(&program))
+    install_from(&program, dir, names, is_runnable_by_all(&program))
 }
 
-/// As [`install`], for a cluster's own `bin`, which its jobs see too: a program that jobs cannot reach is copied as well.
+/// Works like [`install`] for a cluster's own `bin` folder, which its jobs see too. The program is also copied if jobs
+/// cannot see it.
 pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    keep_earlier(&program, dir)?;
-    install_from(&program, dir, names, others_reach(&program) && jobs_reach(&program))
+    archive_replaced_version(&program, dir)?;
+    install_from(&program, dir, names, is_runnable_by_all(&program) && is_visible_in_jobs(&program))
 }
 
-/// Keeps the copy of another version that is about to be replaced.
-fn keep_earlier(program: &Path, bin: &Path) -> anyhow::Result<()> {
-    let (old, size) = (bin.join("gpun"), fs::metadata(program)?.len());
-    let earlier = fs::symlink_metadata(&old).ok().filter(|old| old.is_file() && old.len() != size);
-    let Some((earlier, cluster)) = earlier.zip(bin.parent()) else { return Ok(()) };
-    let kept = earlier_gpun(cluster, earlier.len());
-    kept.parent().map_or(Ok(()), fs::create_dir_all).with_context(|| format!("cannot make {}", kept.display()))?;
-    copy(&old, &kept)
+/// Keeps the `gpun` in `bin` if it is a copy of another version, which is about to be replaced. Versions are told apart
+/// by their size.
+fn archive_replaced_version(program: &Path, bin: &Path) -> anyhow::Result<()> {
+    let installed = bin.join("gpun");
+    let new_size = fs::metadata(program)?.len();
+    let Ok(metadata) = fs::symlink_metadata(&installed) else { return Ok(()) };
+    if !metadata.is_file() || metadata.len() == new_size {
+        return Ok(());
+    }
+    let Some(cluster_dir) = bin.parent() else { return Ok(()) };
+    let archived = earlier_gpun(cluster_dir, metadata.len());
+    if let Some(folder) = archived.parent() {
+        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", archived.display()))?;
+    }
+    copy_program(&installed, &archived)
 }
 
+/// Installs `program` in `dir`: as a link if `is_reachable`, and as a copy otherwise.
 fn install_from(
     program: &Path,
     dir: &Path,
     names: &[&'static str],
     is_reachable: bool,
 ) -> anyhow::Result<Vec<&'static str>> {
-    let here = dir.join("gpun");
-    let at_home = program == here;
-    let mut made = Vec::new();
-    // Where it lies beside them the links hold wherever the folder is mounted.
-    let target = if is_reachable && !at_home { program } else { Path::new("gpun") };
-    if target == program {
-        let is_copy = fs::symlink_metadata(&here).is_ok_and(|meta| meta.is_file());
+    let installed = dir.join("gpun");
+    let mut created = Vec::new();
+    // Links to a program in the same folder are relative, so that they work wherever the folder is mounted.
+    let target = if program == installed {
+        Path::new("gpun")
+    } else if is_reachable {
+        let is_copy = fs::symlink_metadata(&installed).is_ok_and(|metadata| metadata.is_file());
         if is_copy {
-            fs::remove_file(&here).with_context(|| format!("cannot replace {}", here.display()))?;
+            fs::remove_file(&installed).with_context(|| format!("cannot replace {}", installed.display()))?;
         }
-        link("gpun", program, dir, &mut made)?;
-    } else if !at_home {
-        copy(program, &here)?;
+        if ensure_link(&installed, program)? {
+            created.push("gpun");
+        }
+        program
+    } else {
+        copy_program(program, &installed)?;
         for name in DAEMONS {
             let daemon = program.with_file_name(name);
             if daemon.is_file() {
-                link(name, &daemon, dir, &mut Vec::new())?;
+                ensure_link(&dir.join(name), &daemon)?;
             }
         }
+        Path::new("gpun")
+    };
+    for &name in names {
+        if ensure_link(&dir.join(name), target)? {
+            created.push(name);
+        }
     }
-    for name in names {
-        link(name, target, dir, &mut made)?;
-    }
-    Ok(made)
+    Ok(created)
 }
 
-/// One link, unless it is there.
-fn link(name: &'static str, program: &Path, dir: &Path, made: &mut Vec<&'static str>) -> anyhow::Result<()> {
-    let link = dir.join(name);
-    match fs::read_link(&link) {
-        Ok(to) if to == program => return Ok(()),
-        Ok(to) if to.file_name() != program.file_name() => {
-            bail!("{} links to {}, which is not gpun: move it away first", link.display(), to.display())
+/// Makes `link` lead to `target`, and returns whether that changed anything.
+///
+/// An existing link is only replaced if it leads to a file with the same name as `target`.
+fn ensure_link(link: &Path, target: &Path) -> anyhow::Result<bool> {
+    match fs::read_link(link) {
+        Ok(current) if current == target => return Ok(false),
+        Ok(current) if current.file_name() != target.file_name() => {
+            bail!("{} links to {}, which is not gpun: move it away first", link.display(), current.display())
         }
-        Ok(_) => fs::remove_file(&link).with_context(|| format!("cannot replace {}", link.display()))?,
+        Ok(_) => fs::remove_file(link).with_context(|| format!("cannot replace {}", link.display()))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(_) => bail!("{} exists and is not a link to gpun: move it away first", link.display()),
     }
-    symlink(program, &link).with_context(|| format!("cannot make {}", link.display()))?;
-    made.push(name);
-    Ok(())
+    symlink(target, link).with_context(|| format!("cannot make {}", link.display()))?;
+    Ok(true)
 }
 
-/// A copy that anyone may run; whoever runs the old one meanwhile is not disturbed.
-fn copy(program: &Path, to: &Path) -> anyhow::Result<()> {
-    let failed = || format!("cannot copy {} to {}", program.display(), to.display());
-    let aside = to.with_extension("new");
-    fs::copy(program, &aside).with_context(failed)?;
-    fs::set_permissions(&aside, fs::Permissions::from_mode(0o755)).with_context(failed)?;
-    fs::rename(&aside, to).with_context(failed)
+/// Copies a program so that anyone may run it. The copy is renamed into place, which does not disturb processes that
+/// are running the old file.
+fn copy_program(program: &Path, destination: &Path) -> anyhow::Result<()> {
+    let temporary = destination.with_extension("new");
+    fs::copy(program, &temporary)
+        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)))
+        .and_then(|()| fs::rename(&temporary, destination))
+        .with_context(|| format!("cannot copy {} to {}", program.display(), destination.display()))
 }
 
-/// Whether a program lies in what every container shows of the host.
-fn jobs_reach(program: &Path) -> bool {
-    ["/usr", "/bin", "/opt"].iter().any(|shown| program.starts_with(shown))
+fn is_visible_in_jobs(program: &Path) -> bool {
+    VISIBLE_IN_JOBS.iter().any(|folder| program.starts_with(folder))
 }
 
-/// Whether every user may enter the folders above a program, and run it.
-fn others_reach(program: &Path) -> bool {
-    let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.permissions().mode());
-    mode(program) & 0o005 == 0o005 && program.ancestors().skip(1).all(|folder| mode(folder) & 0o001 != 0)
+/// Returns whether every user may read and execute a program, and enter all folders above it.
+fn is_runnable_by_all(program: &Path) -> bool {
+    has_mode_bits(program, 0o005) && program.ancestors().skip(1).all(|folder| has_mode_bits(folder, 0o001))
+}
+
+fn has_mode_bits(path: &Path, bits: u32) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & bits == bits)
 }
 
 #[cfg(test)]
@@ -114,7 +138,7 @@ mod tests {
     use super::*;
     use crate::command::SLURM_NAMES;
 
-    /// A program and its daemons in a folder with this mode, and an empty folder for the links.
+    /// Creates a program and its daemons in a folder with this mode, and an empty folder for the links.
     fn built(mode: u32) -> (tempfile::TempDir, PathBuf, PathBuf) {
         let temp = tempfile::tempdir().unwrap();
         let target = temp.path().join("target");
@@ -133,7 +157,7 @@ mod tests {
     #[test]
     fn a_reachable_program_is_linked() {
         let (_temp, program, bin) = built(0o755);
-        assert!(others_reach(&program));
+        assert!(is_runnable_by_all(&program));
         assert_eq!(install_from(&program, &bin, &SLURM_NAMES, true).unwrap().len(), SLURM_NAMES.len() + 1);
         for name in ["gpun", "sbatch"] {
             assert_eq!(fs::read_link(bin.join(name)).unwrap(), program);
@@ -145,13 +169,13 @@ mod tests {
     #[test]
     fn a_hidden_program_is_copied_and_finds_its_daemons() {
         let (_temp, program, bin) = built(0o700);
-        assert!(!others_reach(&program));
+        assert!(!is_runnable_by_all(&program));
         install_from(&program, &bin, &SLURM_NAMES, false).unwrap();
         let copy = bin.join("gpun");
-        assert!(fs::symlink_metadata(&copy).unwrap().is_file() && others_reach(&copy));
+        assert!(fs::symlink_metadata(&copy).unwrap().is_file() && is_runnable_by_all(&copy));
         assert_eq!(fs::read_link(bin.join("sbatch")).unwrap(), Path::new("gpun"));
         assert_eq!(fs::read_to_string(bin.join("gpund")).unwrap(), "gpund");
-        // The copy itself may be the one that runs; a new build replaces it; and a place that all can reach ends the need.
+        // The copy may install itself. A new build replaces it, and a program that all can reach replaces it with a link.
         assert!(install_from(&copy, &bin, &SLURM_NAMES, true).unwrap().is_empty());
         fs::write(&program, "newer").unwrap();
         assert!(install_from(&program, &bin, &SLURM_NAMES, false).unwrap().is_empty());

@@ -1,4 +1,4 @@
-//! Invitations, and which cluster a machine belongs to.
+//! Parses invitations, changes which machines belong to a cluster, and finds the cluster that this machine has joined.
 
 use std::{fs, io::ErrorKind, path::Path};
 
@@ -12,64 +12,64 @@ use gpun_proto::{
 
 use crate::controller;
 
-/// How much of an invitation is secret, in bytes.
+/// The length of an invitation's secret.
 pub(crate) const SECRET_BYTES: usize = 16;
 
-/// What `gpun invite` prints and `gpun join` takes.
+/// An invitation to join a cluster, which `gpun invite` prints and `gpun join` takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invitation {
-    /// Where controllers are, as `HOST:PORT`.
+    /// The controllers' addresses, as `HOST:PORT`.
     pub controllers: Vec<String>,
-    /// By this key the cluster's controllers are known.
+    /// The key by which the joining machine recognises the cluster's controllers.
     pub cluster: PublicKey,
-    /// What has to be shown.
+    /// The secret with which the joining machine proves that it was invited.
     pub secret: [u8; SECRET_BYTES],
 }
 
 impl Invitation {
-    /// Reads what [`Invitation::to_text`] gives.
+    /// Parses the format of [`Invitation::to_text`].
     pub fn parse(text: &str) -> Option<Self> {
         let (controllers, code) = text.trim().rsplit_once('/')?;
         let (cluster, secret) = code.split_at_checked(64)?;
-        // As many digits as a digest has.
-        let secret = Digest::from_hex(&format!("{secret}{}", "0".repeat(64 - 2 * SECRET_BYTES)))?;
+        // The secret is padded to the length of a digest, so that the digest's parser can decode it.
+        let padded = Digest::from_hex(&format!("{secret}{}", "0".repeat(64 - 2 * SECRET_BYTES)))?;
         let controllers: Vec<String> = controllers.split(',').map(str::to_owned).collect();
-        let invitation =
-            Self { controllers, cluster: PublicKey::parse(cluster)?, secret: *secret.0.first_chunk::<SECRET_BYTES>()? };
-        invitation.controllers.iter().all(|one| one.contains(':')).then_some(invitation)
+        if !controllers.iter().all(|address| address.contains(':')) {
+            return None;
+        }
+        Some(Self {
+            controllers,
+            cluster: PublicKey::parse(cluster)?,
+            secret: *padded.0.first_chunk::<SECRET_BYTES>()?,
+        })
     }
 
-    /// One word.
+    /// Formats the invitation as a single word: the addresses, a slash, and then the key and the secret in hexadecimal.
     pub fn to_text(&self) -> String {
         let secret: String = self.secret.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{}/{}{secret}", self.controllers.join(","), self.cluster)
     }
 }
 
-/// Has the controller change who belongs to the cluster.
-///
-/// # Errors
-/// It refuses, in words, or does not answer.
-pub fn change(quick: &mut Quick, act: &Act) -> anyhow::Result<()> {
-    match controller::act(quick, act)? {
+/// Asks the controller to change which machines belong to the cluster, and turns a refusal into an error.
+pub fn change(client: &mut Quick, act: &Act) -> anyhow::Result<()> {
+    match controller::act(client, act)? {
         Outcome::Refused(gpun_proto::core::Refusal::AccessDenied) => {
             bail!("only root may change which machines there are")
         }
-        Outcome::Refused(why) => bail!("{why}"),
+        Outcome::Refused(refusal) => bail!("{refusal}"),
         _ => Ok(()),
     }
 }
 
-/// Stands before an invitation for a controller.
+/// The prefix of an invitation for a new controller.
 pub(crate) const FOR_CONTROLLER: &str = "controller@";
 
-/// Stands before an invitation for a machine that is apart.
+/// The prefix of an invitation for a machine that will run sealed jobs only.
 pub(crate) const FOR_APART: &str = "apart@";
 
-/// The controllers of the cluster that this machine has joined; none: it has its own.
-///
-/// # Errors
-/// The file can't be read.
+/// Returns the controllers' addresses for the cluster that this machine has joined, or `None` if the machine has a
+/// controller of its own.
 pub fn controllers(dir: &Path) -> anyhow::Result<Option<Vec<String>>> {
     let path = dir.join(JOINED_FILE);
     match fs::read_to_string(&path) {

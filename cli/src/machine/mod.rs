@@ -1,4 +1,4 @@
-//! This machine's part of a cluster: its folder, its daemons and its service.
+//! Manages this machine's part of a cluster: its folder, its daemons and its systemd service.
 
 pub(crate) mod backup;
 pub mod checks;

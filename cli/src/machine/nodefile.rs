@@ -1,4 +1,5 @@
-//! The nodes that `gpun up` starts on this machine: `[[node]]` in `gpunion.toml`.
+//! Reads and writes the `[[node]]` tables of `gpunion.toml`, which list the nodes that `gpun up` starts on this
+//! machine.
 
 use std::{fs, io, os::unix::fs::FileTypeExt, path::Path};
 
@@ -9,97 +10,112 @@ use toml::{Table, Value};
 
 use crate::cluster::CONFIG_FILE;
 
-/// The most nodes that one machine may pretend to be.
+/// The most nodes that can run on one machine.
 const NODES_MAX: usize = 4096;
 
-/// One node, with what is stated of it; the rest is found by its daemon.
+/// A node in the configuration. Its daemon detects whatever the configuration does not state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Its name.
     pub name: String,
-    /// Arguments for its daemon.
+    /// The arguments that pass the stated properties to the node's daemon.
     pub args: Vec<String>,
 }
 
-/// What `gpun up` was told of the nodes.
+/// The nodes that the options of `gpun up` or `gpun join` ask for. A size that is `None` is taken from the machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wish {
-    /// How many virtual nodes, n1, n2 and so on; this machine as it is without.
+pub struct NodeTemplate {
+    /// The number of virtual nodes, which are named n1, n2 and so on. `None` means one node with the machine's name.
     pub nodes: Option<u32>,
-    /// CPUs of each.
+    /// The CPUs of each node.
     pub cpus: Option<u32>,
-    /// Memory of each, in MiB.
+    /// The memory of each node.
     pub memory_mib: Option<u64>,
-    /// Generic resources of each: `NAME:TYPE:COUNT[:FILES]`.
+    /// The generic resources of each node, as `NAME:TYPE:COUNT[:FILES]`.
     pub gres: Vec<String>,
 }
 
-impl Wish {
-    /// True if something was said.
+impl NodeTemplate {
+    /// Returns whether any option was given.
     pub fn says_something(&self) -> bool {
         *self != Self::default()
     }
 
-    /// The configuration of a new cluster.
+    /// Returns the whole configuration of a new cluster.
     pub fn to_toml(&self, host: &str) -> String {
-        let text = "# The cluster's configuration, written by `gpun up`. gpunctld reads it at its start; `gpun up` starts the nodes\n\
+        let mut text = "# The cluster's configuration, written by `gpun up`. gpunctld reads it at its start; `gpun up` starts the nodes\n\
              # that it names on this machine.\n\n\
-             [cluster]\nname = \"gpunion\"\n";
-        let memory = self.memory_each().map_or_else(String::new, |mib| {
-            format!("# Of jobs that ask for none: as many as there are CPUs run side by side.\ndef_mem_per_cpu = {mib} # MiB\n")
-        });
-        format!("{text}{memory}\n[[partition]]\nname = \"main\"\ndefault = true\n\n{}", self.nodes_toml(host))
+             [cluster]\nname = \"gpunion\"\n"
+            .to_owned();
+        if let Some(mib) = self.memory_per_cpu_mib() {
+            text.push_str("# Memory per CPU for jobs that request none. With this value, one job fits on each CPU.\n");
+            text.push_str(&format!("def_mem_per_cpu = {mib} # MiB\n"));
+        }
+        text.push_str("\n[[partition]]\nname = \"main\"\ndefault = true\n\n");
+        text.push_str(&self.nodes_toml(host));
+        text
     }
 
-    /// Memory for each CPU, so that all CPUs of a node can be used.
-    fn memory_each(&self) -> Option<u64> {
-        let found = || {
-            let text = fs::read_to_string("/proc/meminfo").ok()?;
-            let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.trim().strip_suffix(" kB")?;
-            kib.parse::<u64>().ok().map(|kib| kib / 1024)
-        };
-        let cpus = self.cpus.or_else(|| u32::try_from(std::thread::available_parallelism().ok()?.get()).ok())?;
-        Some(self.memory_mib.or_else(found)? / u64::from(cpus.max(1))).filter(|mib| *mib > 0)
+    /// Returns a node's memory divided by its CPUs, which is the most that still lets jobs use all CPUs.
+    fn memory_per_cpu_mib(&self) -> Option<u64> {
+        let cpus = self.cpus.or_else(machine_cpus)?;
+        let memory_mib = self.memory_mib.or_else(machine_memory_mib)?;
+        let per_cpu = memory_mib / u64::from(cpus.max(1));
+        (per_cpu > 0).then_some(per_cpu)
     }
 
-    /// The part of a configuration that names the nodes.
+    /// Returns the `[[node]]` table of a configuration.
     pub fn nodes_toml(&self, host: &str) -> String {
         let name = match self.nodes {
             None => host.to_owned(),
             Some(1) => "n1".to_owned(),
             Some(count) => format!("n[1-{count}]"),
         };
-        let mut text = String::from("[[node]]\n");
-        let quoted = |text: &str| Value::from(text).to_string();
-        text.push_str(&format!("name = {}\n", quoted(&name)));
-        text.extend(self.cpus.map(|cpus| format!("cpus = {cpus}\n")));
-        text.extend(self.memory_mib.map(|mem| format!("mem = {mem} # MiB\n")));
+        let mut text = format!("[[node]]\nname = {}\n", toml_string(&name));
+        if let Some(cpus) = self.cpus {
+            text.push_str(&format!("cpus = {cpus}\n"));
+        }
+        if let Some(mib) = self.memory_mib {
+            text.push_str(&format!("mem = {mib} # MiB\n"));
+        }
         if !self.gres.is_empty() {
-            let list: Vec<String> = self.gres.iter().map(|gres| quoted(gres)).collect();
+            let list: Vec<String> = self.gres.iter().map(|gres| toml_string(gres)).collect();
             text.push_str(&format!("gres = [{}]\n", list.join(", ")));
         }
         text
     }
 }
 
-/// True if a configuration says which nodes run on this machine.
-///
-/// # Errors
-/// It can't be read; the message says where.
+#[doc(hidden)]
+pub use self::NodeTemplate as Wish;
+
+fn toml_string(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+fn machine_cpus() -> Option<u32> {
+    u32::try_from(std::thread::available_parallelism().ok()?.get()).ok()
+}
+
+fn machine_memory_mib() -> Option<u64> {
+    let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.trim().strip_suffix(" kB")?.parse().ok()?;
+    Some(kib / 1024)
+}
+
+/// Returns whether a configuration says which nodes run on this machine. Fails if `text` is not valid TOML.
 pub fn names_nodes(text: &str) -> anyhow::Result<bool> {
     Ok(text.parse::<Table>()?.contains_key("node"))
 }
 
-/// The cluster's name, if its configuration can be read and says one.
+/// Returns the cluster's name, or `None` if its configuration states none or cannot be read.
 pub fn cluster_name(dir: &Path) -> Option<String> {
-    let text = fs::read_to_string(dir.join(CONFIG_FILE)).ok()?.parse::<Table>().ok()?;
-    Some(text.get("cluster")?.get("name")?.as_str()?.to_owned())
+    let config: Table = fs::read_to_string(dir.join(CONFIG_FILE)).ok()?.parse().ok()?;
+    Some(config.get("cluster")?.get("name")?.as_str()?.to_owned())
 }
 
-/// Reads the nodes of the cluster in `dir`. Where its configuration names none, this machine is the one node.
-///
-/// # Errors
-/// The file can't be read, or a node in it is not right; the message says which.
+/// Reads the nodes of the cluster in `dir`, as [`parse`] does, and assigns the machine's GPUs to one of them. A missing
+/// file counts as empty.
 pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
     let path = dir.join(CONFIG_FILE);
     let text = match fs::read_to_string(&path) {
@@ -108,23 +124,22 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
     let mut nodes = parse(&text, host).with_context(|| format!("{} is invalid", path.display()))?;
-    // The machine's GPUs are those of the node that has its name, or else of the first.
-    let own = nodes.iter().position(|node| node.name == host).unwrap_or(0);
-    nodes
-        .iter_mut()
-        .enumerate()
-        .filter(|(at, _)| *at != own)
-        .for_each(|(_, node)| node.args.push("--no-gpus".to_owned()));
+    // The machine's GPUs belong to the node that has its name, or else to the first node.
+    let gpu_owner = nodes.iter().position(|node| node.name == host).unwrap_or(0);
+    for (index, node) in nodes.iter_mut().enumerate() {
+        if index != gpu_owner {
+            node.args.push("--no-gpus".to_owned());
+        }
+    }
     Ok(nodes)
 }
 
-/// Counts the device files in the FILES of a resource, such as `/dev/nvidia[0-3]`.
-///
-/// # Errors
-/// One is not a device on this machine.
+/// Counts the device files in the FILES part of a resource, such as `/dev/nvidia[0-3]`. Fails if one of them is not a
+/// device on this machine.
 pub fn devices(files: &str) -> anyhow::Result<u64> {
     let files = gres::file_list(files)?;
-    check_devices(&files).map(|()| files.len() as u64)
+    check_devices(&files)?;
+    Ok(files.len() as u64)
 }
 
 fn check_devices(files: &[String]) -> anyhow::Result<()> {
@@ -135,10 +150,7 @@ fn check_devices(files: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads the nodes of a configuration.
-///
-/// # Errors
-/// As [`read`].
+/// Parses the nodes of a configuration. If it lists none, the only node is the machine itself, named `host`.
 pub fn parse(text: &str, host: &str) -> anyhow::Result<Vec<Node>> {
     let file: Table = text.parse()?;
     let entries = match file.get("node") {
@@ -150,7 +162,7 @@ pub fn parse(text: &str, host: &str) -> anyhow::Result<Vec<Node>> {
     for entry in entries {
         let table = entry.as_table().context("`node` has to be written as [[node]]")?;
         let name = table.get("name").and_then(Value::as_str).context("a [[node]] has no name")?;
-        let args = arguments(table).with_context(|| format!("[[node]] {name}"))?;
+        let args = daemon_args(table).with_context(|| format!("[[node]] {name}"))?;
         let hosts = Hostlist::parse(name).with_context(|| format!("[[node]] {name}"))?;
         let total = nodes.len() as u64 + hosts.len();
         if total > NODES_MAX as u64 {
@@ -166,45 +178,55 @@ pub fn parse(text: &str, host: &str) -> anyhow::Result<Vec<Node>> {
     Ok(nodes)
 }
 
-/// The daemon's arguments for what a `[[node]]` states.
-fn arguments(table: &Table) -> anyhow::Result<Vec<String>> {
+/// Translates the keys of a `[[node]]` table into arguments for the node's daemon.
+fn daemon_args(table: &Table) -> anyhow::Result<Vec<String>> {
     let mut args = Vec::new();
     for (key, value) in table {
-        let option = match key.as_str() {
+        let (option, values) = match key.as_str() {
             "name" => continue,
-            "cpus" | "sockets" | "cores" | "threads" | "weight" => {
-                let number =
-                    value.as_integer().filter(|n| *n >= 0).with_context(|| format!("`{key}` has to be a number"))?;
-                args.extend([format!("--{key}"), number.to_string()]);
-                continue;
-            }
-            "mem" => "--mem",
-            "tmp_disk" => "--tmp-disk",
-            "gres" => "--gres",
-            "driver_root" => "--driver-root",
-            "features" => "--feature",
+            "cpus" | "sockets" | "cores" | "threads" | "weight" => (key.as_str(), vec![number_value(key, value)?]),
+            "mem" => ("mem", size_values(key, value)?),
+            "tmp_disk" => ("tmp-disk", size_values(key, value)?),
+            "gres" => ("gres", text_values(key, value)?),
+            "driver_root" => ("driver-root", text_values(key, value)?),
+            "features" => ("feature", text_values(key, value)?),
             _ => bail!(
                 "there is no key `{key}`: a node has name, cpus, sockets, cores, threads, mem, tmp_disk, gres, driver_root, features and weight"
             ),
         };
-        match value {
-            Value::Integer(mib) if option.starts_with("--mem") || option == "--tmp-disk" => {
-                args.extend([option.to_owned(), mib.to_string()]);
-            }
-            Value::String(size) if option == "--mem" || option == "--tmp-disk" => {
-                args.extend([option.to_owned(), memory::parse_mib(size)?.to_string()]);
-            }
-            Value::String(one) => args.extend([option.to_owned(), one.clone()]),
-            Value::Array(list) => {
-                for one in list {
-                    let one = one.as_str().with_context(|| format!("`{key}` has to hold texts"))?;
-                    args.extend([option.to_owned(), one.to_owned()]);
-                }
-            }
-            _ => bail!("`{key}` has to be a text or a list of texts"),
+        for value in values {
+            args.extend([format!("--{option}"), value]);
         }
     }
     Ok(args)
+}
+
+fn number_value(key: &str, value: &Value) -> anyhow::Result<String> {
+    match value {
+        Value::Integer(number) if *number >= 0 => Ok(number.to_string()),
+        _ => bail!("`{key}` has to be a number"),
+    }
+}
+
+/// Converts a number of MiB, or a text with a unit such as `64G`, to MiB.
+fn size_values(key: &str, value: &Value) -> anyhow::Result<Vec<String>> {
+    match value {
+        Value::Integer(mib) => Ok(vec![mib.to_string()]),
+        Value::String(size) => Ok(vec![memory::parse_mib(size)?.to_string()]),
+        _ => text_values(key, value),
+    }
+}
+
+/// Accepts a text or a list of texts.
+fn text_values(key: &str, value: &Value) -> anyhow::Result<Vec<String>> {
+    match value {
+        Value::String(text) => Ok(vec![text.clone()]),
+        Value::Array(items) => items
+            .iter()
+            .map(|item| item.as_str().map(str::to_owned).with_context(|| format!("`{key}` has to hold texts")))
+            .collect(),
+        _ => bail!("`{key}` has to be a text or a list of texts"),
+    }
 }
 
 /// The options that state the size of a node.
@@ -222,29 +244,34 @@ pub struct NodeSize {
 }
 
 impl NodeSize {
-    /// Checks the values, and that of `--nodes`.
-    pub fn wish(&self, nodes: Option<&str>) -> anyhow::Result<Wish> {
-        let positive = |name: &str, text: &str| {
-            text.parse().ok().filter(|n| *n > 0).with_context(|| format!("{name}: {text} is not a positive number"))
-        };
+    /// Validates these options together with `nodes`, the value of `--nodes`.
+    pub fn wish(&self, nodes: Option<&str>) -> anyhow::Result<NodeTemplate> {
         for text in &self.gres {
-            // Its daemon would refuse these too, but then they stand in the configuration already.
+            // The daemon would refuse these too, but only after they have been written to the configuration.
             let stated = gres::parse(text).with_context(|| format!("--gres {text}"))?;
             ensure!(stated.count > 0, "--gres {text}: the count is not a positive number");
             check_devices(&stated.files).with_context(|| format!("--gres {text}"))?;
         }
-        Ok(Wish {
-            nodes: nodes.map(|text| positive("--nodes", text)).transpose()?,
-            cpus: self.cpus.as_deref().map(|text| positive("--cpus", text)).transpose()?,
+        Ok(NodeTemplate {
+            nodes: nodes.map(|text| parse_positive("--nodes", text)).transpose()?,
+            cpus: self.cpus.as_deref().map(|text| parse_positive("--cpus", text)).transpose()?,
             memory_mib: self.mem.as_deref().map(memory::parse_mib).transpose().context("--mem")?,
             gres: self.gres.clone(),
         })
     }
 }
 
-/// `gpu:a100:2` and `/dev/nvidia[0-1]`.
+fn parse_positive(option: &str, text: &str) -> anyhow::Result<u32> {
+    match text.parse() {
+        Ok(number) if number > 0 => Ok(number),
+        _ => bail!("{option}: {text} is not a positive number"),
+    }
+}
+
+/// Splits a resource such as `gpu:a100:2:/dev/nvidia[0-1]` into `gpu:a100:2` and its files.
 pub(crate) fn split_files(gres: &str) -> Option<(&str, &str)> {
-    gres.match_indices(':').nth(2).map(|(at, _)| (&gres[..at], &gres[at + 1..]))
+    let (third_colon, _) = gres.match_indices(':').nth(2)?;
+    Some((&gres[..third_colon], &gres[third_colon + 1..]))
 }
 
 #[cfg(test)]
@@ -270,8 +297,8 @@ mod tests {
                 &["g --feature fast,ib --gres gpu:a100:2 --gres ib:1 --weight 2"],
             ),
         ];
-        for (text, right) in rows {
-            assert_eq!(lines(text).unwrap(), right, "{text}");
+        for (text, expected) in rows {
+            assert_eq!(lines(text).unwrap(), expected, "{text}");
         }
     }
 
@@ -303,9 +330,9 @@ mod tests {
             ("/dev", Err("/dev is not a device file")),
             ("/dev/nvidia[0", Err("expected NAME:TYPE:COUNT[:FILES]")),
         ];
-        for (files, right) in rows {
-            match (devices(files), right) {
-                (Ok(count), Ok(right)) => assert_eq!(count, right, "{files}"),
+        for (files, expected) in rows {
+            match (devices(files), expected) {
+                (Ok(count), Ok(expected)) => assert_eq!(count, expected, "{files}"),
                 (Err(error), Err(words)) => assert!(format!("{error:#}").contains(words), "{error:#}"),
                 (result, _) => panic!("{result:?} for {files}"),
             }
@@ -315,12 +342,12 @@ mod tests {
     #[test]
     fn a_written_configuration_reads_back() {
         let gres = vec!["gpu:a100:2:/dev/fakegpu/g[0-1]".to_owned()];
-        let wish = Wish { nodes: Some(3), cpus: Some(64), memory_mib: Some(64_000), gres };
-        let nodes = parse(&wish.to_toml("vm"), "vm").unwrap();
+        let template = NodeTemplate { nodes: Some(3), cpus: Some(64), memory_mib: Some(64_000), gres };
+        let nodes = parse(&template.to_toml("vm"), "vm").unwrap();
         assert_eq!(nodes.len(), 3);
         assert_eq!(nodes[2].name, "n3");
         assert_eq!(nodes[2].args.join(" "), "--cpus 64 --gres gpu:a100:2:/dev/fakegpu/g[0-1] --mem 64000");
-        let plain = parse(&Wish::default().to_toml("lab-7"), "vm").unwrap();
+        let plain = parse(&NodeTemplate::default().to_toml("lab-7"), "vm").unwrap();
         assert_eq!(plain, [Node { name: "lab-7".into(), args: vec![] }]);
     }
 }

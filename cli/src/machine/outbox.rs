@@ -1,4 +1,4 @@
-//! Whether a machine can leave or shut down without taking the only copy of a sealed job's files with it.
+//! Keeps a machine from leaving or shutting down while it has the only copy of a sealed job's files.
 
 use std::{
     fs,
@@ -10,36 +10,47 @@ use std::{
 use anyhow::ensure;
 use gpun_depot::attempt::{OUTBOX_FOLDER, WAITS_MARK};
 
-use super::eviction::PAUSE;
+use super::eviction::POLL_INTERVAL;
 use crate::out::Out;
 
-/// How long a node may take to send what it has not tried yet.
-const SENDING_WAIT: Duration = Duration::from_secs(600);
+/// How long a node may take for the uploads that it has not tried yet.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The user is told about a wait that lasts longer than this.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the folders of ended attempts that a node has not sent.
-fn unsent(cluster_dir: &Path, node: &str) -> Vec<PathBuf> {
-    let items = fs::read_dir(cluster_dir.join("nodes").join(node).join(OUTBOX_FOLDER));
-    items.into_iter().flatten().flatten().map(|item| item.path()).collect()
+fn unsent_folders(cluster_dir: &Path, node: &str) -> Vec<PathBuf> {
+    let outbox = cluster_dir.join("nodes").join(node).join(OUTBOX_FOLDER);
+    let Ok(entries) = fs::read_dir(outbox) else { return Vec::new() };
+    entries.flatten().map(|entry| entry.path()).collect()
+}
+
+/// Returns whether the node has yet to try an upload. It marks the folders that have to wait after a try.
+fn has_untried_uploads(cluster_dir: &Path, node: &str) -> bool {
+    unsent_folders(cluster_dir, node).iter().any(|folder| !folder.join(WAITS_MARK).exists())
 }
 
 /// Waits until a running node has tried to send the files of each ended job.
 pub(crate) fn wait(cluster_dir: &Path, node: &str, out: &mut Out) {
-    let begun = Instant::now();
-    let mut is_told = false;
-    while unsent(cluster_dir, node).iter().any(|one| !one.join(WAITS_MARK).exists()) && begun.elapsed() < SENDING_WAIT {
-        if !is_told && begun.elapsed() > Duration::from_secs(1) {
+    let started = Instant::now();
+    let mut is_wait_reported = false;
+    while has_untried_uploads(cluster_dir, node) && started.elapsed() < UPLOAD_TIMEOUT {
+        if !is_wait_reported && started.elapsed() > WAIT_NOTICE_DELAY {
             out.line("Waiting until the results of ended jobs are sent.");
             out.flush();
-            is_told = true;
+            is_wait_reported = true;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Fails if a node has files of ended jobs that are nowhere else.
+/// Fails if a node has files of ended jobs that exist nowhere else.
 pub(crate) fn check_empty(cluster_dir: &Path, node: &str) -> anyhow::Result<()> {
-    let unsent = unsent(cluster_dir, node);
-    let mut jobs: Vec<&str> = unsent.iter().filter_map(|one| one.file_name()?.to_str()?.split('.').next()).collect();
+    let unsent = unsent_folders(cluster_dir, node);
+    // A folder's name begins with the job's id and a dot.
+    let mut jobs: Vec<&str> =
+        unsent.iter().filter_map(|folder| folder.file_name()?.to_str()?.split('.').next()).collect();
     jobs.sort_unstable();
     jobs.dedup();
     ensure!(

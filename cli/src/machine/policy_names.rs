@@ -5,7 +5,7 @@ use gpun_proto::{core::lending::Policy, pb, quick::Quick};
 use super::{lab::LabStanding, reach};
 use crate::{cluster, controller};
 
-/// The controller tells a lent machine only of the lab in the policy that is in force.
+/// Whether the node has the policy yet. The controller tells a lent machine only about the lab of the policy in force.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PolicyStage {
     Draft,
@@ -14,29 +14,29 @@ pub(crate) enum PolicyStage {
 
 /// Returns a sentence for each name that the cluster does not know, and for names that could not be checked.
 pub(crate) fn warnings(policy: Policy, node: &str, stage: PolicyStage) -> Vec<String> {
-    if policy.lab.is_none() && policy.terms.accounts.is_empty() && users(&policy).is_empty() {
+    if policy.lab.is_none() && policy.terms.accounts.is_empty() && named_users(&policy).is_empty() {
         return Vec::new();
     }
     let node = node.to_owned();
-    let checked = reach::ask_briefly(&cluster::dir(), move |quick| {
-        let mut warnings = check_accounts(quick, &policy, stage);
-        warnings.extend(check_users(quick, users(&policy), node));
+    let checked = reach::ask_briefly(&cluster::dir(), move |client| {
+        let mut warnings = check_accounts(client, &policy, stage);
+        warnings.extend(check_users(client, named_users(&policy), node));
         warnings
     });
     checked.unwrap_or_else(|| vec!["Its names were not checked, because no controller can be reached.".to_owned()])
 }
 
-fn users(policy: &Policy) -> Vec<String> {
+fn named_users(policy: &Policy) -> Vec<String> {
     policy.terms.users.iter().chain(&policy.terms.not_users).cloned().collect()
 }
 
-fn check_users(quick: &mut Quick, users: Vec<String>, node: String) -> Vec<String> {
+fn check_users(client: &mut Quick, users: Vec<String>, node: String) -> Vec<String> {
     if users.is_empty() {
         return Vec::new();
     }
     // Only the unknown users of the answer matter. Naming the node keeps its list of jobs short.
     let request = pb::ListJobsRequest { users, nodes: vec![node], ..Default::default() };
-    match controller::list_jobs(quick, &request) {
+    match controller::list_jobs(client, &request) {
         Ok(listed) => {
             listed.unknown_users.iter().map(|user| format!("Warning: the cluster has no user {user}.")).collect()
         }
@@ -44,11 +44,11 @@ fn check_users(quick: &mut Quick, users: Vec<String>, node: String) -> Vec<Strin
     }
 }
 
-fn check_accounts(quick: &mut Quick, policy: &Policy, stage: PolicyStage) -> Vec<String> {
+fn check_accounts(client: &mut Quick, policy: &Policy, stage: PolicyStage) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut names = policy.terms.accounts.clone();
     if let Some(lab) = &policy.lab {
-        let standing = if stage == PolicyStage::InForce { LabStanding::ask(quick, lab) } else { None };
+        let standing = if stage == PolicyStage::InForce { LabStanding::ask(client, lab) } else { None };
         match standing {
             Some(LabStanding::Lent { .. }) => {}
             Some(unknown) => warnings.push(unknown.sentence(lab)),
@@ -58,15 +58,15 @@ fn check_accounts(quick: &mut Quick, policy: &Policy, stage: PolicyStage) -> Vec
     if names.is_empty() {
         return warnings;
     }
-    match controller::show_accounting(quick) {
+    match controller::show_accounting(client) {
         Ok(book) => {
             names.retain(|name| !book.accounts.iter().any(|account| account.name.eq_ignore_ascii_case(name)));
             warnings.extend(names.iter().map(|name| format!("Warning: the cluster has no account {name}.")));
         }
         Err(error) => {
-            let why =
+            let reason =
                 if error.is_refusal() { "a lent machine may not list them".to_owned() } else { error.to_string() };
-            warnings.push(format!("These accounts were not checked: {} ({why}).", names.join(", ")));
+            warnings.push(format!("These accounts were not checked: {} ({reason}).", names.join(", ")));
         }
     }
     warnings

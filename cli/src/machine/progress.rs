@@ -1,28 +1,28 @@
-//! A line of progress on standard error.
+//! Shows what a long command is doing, in a single line on standard error.
 
 use std::io::{IsTerminal, Write, stderr};
 
-/// A line that is written over, on a terminal only.
+/// A status line that each update overwrites. It is only shown on a terminal, and is cleared when dropped.
 pub struct Progress {
-    on: bool,
+    is_enabled: bool,
 }
 
 impl Progress {
-    /// Nothing yet.
+    /// Creates an empty status line.
     pub fn begin() -> Self {
-        Self { on: stderr().is_terminal() }
+        Self { is_enabled: stderr().is_terminal() }
     }
 
-    /// What is done now.
+    /// Replaces the line with `text`.
     pub fn say(&self, text: &str) {
-        if self.on {
+        if self.is_enabled {
             let _ = write!(stderr(), "\r\x1b[K{text}...");
         }
     }
 
     /// Clears the line.
     pub fn done(&self) {
-        if self.on {
+        if self.is_enabled {
             let _ = write!(stderr(), "\r\x1b[K");
         }
     }

@@ -1,6 +1,7 @@
-//! Asks a controller on behalf of an owner, who must not wait long for one.
+//! Calls a controller on behalf of a machine's owner, who must not be kept waiting.
 //!
-//! A call is repeated for up to 20 s where the network is down, whatever its timeout. So it runs on a thread that can be left behind.
+//! When the network is down, a call is repeated for up to 20 s, whatever its timeout. Calls therefore run on a thread
+//! that the command can abandon.
 
 use std::{
     path::Path,
@@ -13,11 +14,11 @@ use gpun_proto::quick::Quick;
 
 use crate::{cluster, controller};
 
-/// How long an owner waits for a controller.
-const ANSWER_WAIT: Duration = Duration::from_secs(4);
+/// The longest that an owner waits for a controller.
+const OWNER_WAIT: Duration = Duration::from_secs(4);
 
-/// Between two tries of a [`ReachProbe`].
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two tries of a [`ReachProbe`].
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) const NOT_HEARD: &str = "No controller can be reached, so the cluster has not heard of this.";
 
@@ -30,7 +31,7 @@ pub(crate) enum Reach {
 
 /// Tries to reach a controller while the command does something else.
 pub(crate) struct ReachProbe {
-    begun: Instant,
+    started: Instant,
     tries: Receiver<Reach>,
 }
 
@@ -43,30 +44,31 @@ impl ReachProbe {
                 if sender.send(reach).is_err() || reach == Reach::Answers {
                     return;
                 }
-                thread::sleep(RETRY_PAUSE);
+                thread::sleep(RETRY_INTERVAL);
             }
         });
-        Self { begun: Instant::now(), tries }
+        Self { started: Instant::now(), tries }
     }
 
-    /// Returns the result of the latest try. It waits for the first until [`ANSWER_WAIT`] after the start.
+    /// Returns the result of the latest try. If there is none yet, waits for it until [`OWNER_WAIT`] after the start.
     pub(crate) fn finish(self) -> Reach {
         if let Some(latest) = self.tries.try_iter().last() {
             return latest;
         }
-        self.tries.recv_timeout(ANSWER_WAIT.saturating_sub(self.begun.elapsed())).unwrap_or(Reach::Silent)
+        self.tries.recv_timeout(OWNER_WAIT.saturating_sub(self.started.elapsed())).unwrap_or(Reach::Silent)
     }
 }
 
 fn try_once() -> Reach {
     let connected = controller::connect_to(&cluster::dir(), Duration::ZERO);
-    match connected.and_then(|mut quick| controller::show_cluster(&mut quick)) {
+    match connected.and_then(|mut client| controller::show_cluster(&mut client)) {
         Err(error) if !error.is_refusal() => Reach::Silent,
         _ => Reach::Answers,
     }
 }
 
-/// Returns `None` if the controller of the cluster in `dir` is not there, or `ask` takes longer than [`ANSWER_WAIT`].
+/// Runs `ask` on a connection to the controller of the cluster in `dir`. Returns `None` if there is no connection, or
+/// if that takes longer than [`OWNER_WAIT`].
 pub(crate) fn ask_briefly<T: Send + 'static>(
     dir: &Path,
     ask: impl FnOnce(&mut Quick) -> T + Send + 'static,
@@ -74,10 +76,10 @@ pub(crate) fn ask_briefly<T: Send + 'static>(
     let (sender, answer) = mpsc::channel();
     let dir = dir.to_owned();
     thread::spawn(move || {
-        if let Ok(mut quick) = controller::connect_to(&dir, Duration::ZERO) {
+        if let Ok(mut client) = controller::connect_to(&dir, Duration::ZERO) {
             // The command may have stopped waiting.
-            let _ = sender.send(ask(&mut quick));
+            let _ = sender.send(ask(&mut client));
         }
     });
-    answer.recv_timeout(ANSWER_WAIT).ok()
+    answer.recv_timeout(OWNER_WAIT).ok()
 }

@@ -1,4 +1,5 @@
-//! The package's systemd service, which keeps the daemons up, starts them at boot and drains the machine at shutdown.
+//! Controls the package's systemd service, which starts the daemons at boot, keeps them up, and drains the machine at
+//! shutdown.
 
 use std::{
     fs,
@@ -13,68 +14,69 @@ use crate::cluster::DEFAULT_DIR;
 
 const UNIT: &str = "gpunion.service";
 
-/// True if systemd runs this machine and has a service for the cluster in `dir`.
+/// Returns whether systemd runs this machine and has a service for the cluster in `dir`.
 pub fn exists(dir: &Path) -> bool {
-    dir == Path::new(DEFAULT_DIR) && Path::new("/run/systemd/system").is_dir() && order(&["cat"]).is_ok()
+    dir == Path::new(DEFAULT_DIR) && Path::new("/run/systemd/system").is_dir() && control_unit(&["cat"]).is_ok()
 }
 
-/// Starts the service, now and at each boot.
-///
-/// # Errors
-/// systemd refuses.
+/// Starts the service, and has it start at each boot.
 pub fn enable() -> anyhow::Result<()> {
-    order(&["enable", "--now"])
+    control_unit(&["enable", "--now"])
 }
 
-/// Stops the service for good; jobs run on.
-///
-/// # Errors
-/// systemd refuses.
+/// Stops the service, and keeps it from starting at boot. Jobs keep running.
 pub fn disable() -> anyhow::Result<()> {
-    order(&["disable", "--now"])
+    control_unit(&["disable", "--now"])
 }
 
-/// Starts the service if it is enabled: it ends when `gpun down` has stopped the daemons.
-///
-/// # Errors
-/// systemd refuses.
+/// Starts the service if it is enabled. It ends by itself whenever `gpun down` stops the daemons.
 pub fn start_if_enabled() -> anyhow::Result<()> {
-    if order(&["is-enabled"]).is_ok() { order(&["start"]) } else { Ok(()) }
+    if control_unit(&["is-enabled"]).is_ok() { control_unit(&["start"]) } else { Ok(()) }
 }
 
-/// In `ExecStop`: false if the service has ended by itself. The daemons that run then are somebody's new ones.
+/// Returns, in `ExecStop`, whether systemd is stopping the service. If the service has ended by itself instead, any
+/// daemons that are running were started anew by somebody else.
 pub fn is_being_stopped() -> bool {
     std::env::var_os("MAINPID").is_some()
 }
 
-/// True while the machine shuts down or reboots.
+/// Returns whether the machine is shutting down or rebooting.
 pub fn machine_shuts_down() -> bool {
-    systemctl(&["is-system-running"]).is_ok_and(|ran| ran.stdout.trim_ascii() == b"stopping")
+    systemctl(&["is-system-running"]).is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
-/// Moves a daemon into the service of this process, if it has one. In the login session that started it, a shutdown would end it
-/// before it has saved the jobs.
+/// Moves a daemon into the service's cgroup, if this process runs in the service. If the daemon stayed in the login
+/// session that started it, a shutdown would kill it before it has saved the jobs.
 pub fn adopt(pid: Pid) {
-    let group_of = |process: &str| {
-        let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
-        groups.lines().find_map(|line| line.strip_prefix("0::")).map(str::to_owned)
-    };
-    let (own, pid) = (group_of("self"), pid.to_string());
-    if let Some(own) = own.filter(|own| own.ends_with(UNIT) && group_of(&pid).as_ref() != Some(own)) {
-        // Without cgroup v2 there is no such file.
-        let _ = fs::write(format!("/sys/fs/cgroup{own}/cgroup.procs"), pid);
+    let Some(own_cgroup) = cgroup_of("self") else { return };
+    let pid = pid.to_string();
+    if own_cgroup.ends_with(UNIT) && cgroup_of(&pid).as_ref() != Some(&own_cgroup) {
+        // The file does not exist without cgroup v2.
+        let _ = fs::write(format!("/sys/fs/cgroup{own_cgroup}/cgroup.procs"), pid);
     }
 }
 
-fn order(words: &[&str]) -> anyhow::Result<()> {
-    let words = [words, &[UNIT]].concat();
-    let ran = systemctl(&words)?;
-    ensure!(ran.status.success(), "`systemctl {}`: {}", words.join(" "), String::from_utf8_lossy(&ran.stderr).trim());
+/// Returns the cgroup v2 path of a process, which is named as in `/proc`.
+fn cgroup_of(process: &str) -> Option<String> {
+    let cgroups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
+    cgroups.lines().find_map(|line| line.strip_prefix("0::")).map(str::to_owned)
+}
+
+/// Runs `systemctl` with `args` on the service, and fails unless it succeeds.
+fn control_unit(args: &[&str]) -> anyhow::Result<()> {
+    let args = [args, &[UNIT]].concat();
+    let output = systemctl(&args)?;
+    ensure!(
+        output.status.success(),
+        "`systemctl {}`: {}",
+        args.join(" "),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(())
 }
 
-fn systemctl(words: &[&str]) -> anyhow::Result<Output> {
-    Command::new("systemctl").args(words).stdin(Stdio::null()).output().context("cannot run systemctl")
+fn systemctl(args: &[&str]) -> anyhow::Result<Output> {
+    Command::new("systemctl").args(args).stdin(Stdio::null()).output().context("cannot run systemctl")
 }
 
 #[cfg(test)]

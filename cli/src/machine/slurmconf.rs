@@ -8,36 +8,32 @@ use gpun_compat::{
     text::{hostlist, saved},
 };
 
-/// Reads a slurm.conf, what it includes, and its gres.conf.
-///
-/// # Errors
-/// A file can't be read; the message names file and line.
+/// Converts the slurm.conf at `conf`. Without `gres`, the gres.conf in the same folder is used if there is one. An
+/// error names the file and the line.
 pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
-    let lines = lines(conf)?.with_context(|| format!("{} does not exist", conf.display()))?;
-    let beside = conf.with_file_name("gres.conf");
-    let gres = match gres {
-        Some(named) => {
-            crate::machine::slurmconf::lines(named)?.with_context(|| format!("{} does not exist", named.display()))?
-        }
-        None => crate::machine::slurmconf::lines(&beside)?.unwrap_or_default(),
+    let conf_lines = required_lines(conf)?;
+    let gres_lines = match gres {
+        Some(path) => required_lines(path)?,
+        None => lines(&conf.with_file_name("gres.conf"))?.unwrap_or_default(),
     };
-    Ok(slurmconf::import(&lines, &gres))
+    Ok(slurmconf::import(&conf_lines, &gres_lines))
 }
 
-/// Keeps only the nodes of this host list.
-///
-/// # Errors
-/// One of them is not there.
-pub(crate) fn keep_nodes(made: &mut Imported, list: &str) -> anyhow::Result<()> {
+fn required_lines(path: &Path) -> anyhow::Result<Vec<Line>> {
+    lines(path)?.with_context(|| format!("{} does not exist", path.display()))
+}
+
+/// Removes the nodes that are not in the host list `list`. Fails if the list names a node that was not imported.
+pub(crate) fn keep_nodes(imported: &mut Imported, list: &str) -> anyhow::Result<()> {
     let mut wanted: BTreeSet<String> = hostlist::expand(list)?.into_iter().collect();
-    made.nodes.retain(|(name, _)| wanted.remove(name));
+    imported.nodes.retain(|(name, _)| wanted.remove(name));
     if !wanted.is_empty() {
         bail!("slurm.conf has no node {}: use the name that follows NodeName there", hostlist::compress(wanted));
     }
     Ok(())
 }
 
-/// The lines of a file; none: it is not there.
+/// Parses a configuration file and the files that it includes. Returns `None` if the file does not exist.
 pub(crate) fn lines(path: &Path) -> anyhow::Result<Option<Vec<Line>>> {
     let text = match fs::read(path) {
         Ok(bytes) => saved::decode(&bytes),
@@ -45,8 +41,11 @@ pub(crate) fn lines(path: &Path) -> anyhow::Result<Option<Vec<Line>>> {
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
     let folder = path.parent().unwrap_or(Path::new(""));
-    let mut load = |named: &str| {
-        fs::read(folder.join(named)).map(|bytes| saved::decode(&bytes)).map_err(|error| error.to_string())
-    };
-    Ok(Some(slurmconf::read(&path.to_string_lossy(), &text, &mut load)?))
+    let lines = slurmconf::read(&path.to_string_lossy(), &text, &mut |name: &str| read_include(&folder.join(name)))?;
+    Ok(Some(lines))
+}
+
+fn read_include(path: &Path) -> Result<String, String> {
+    let bytes = fs::read(path).map_err(|error| error.to_string())?;
+    Ok(saved::decode(&bytes))
 }

@@ -1,4 +1,4 @@
-//! Starts the daemons of a cluster's folder that do not run, and waits until its nodes are up.
+//! Starts those daemons of a cluster's folder that are not running, and waits until its nodes are up.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ use serde_json::json;
 
 use super::{
     controllers,
-    daemon::{self, Daemon, PAUSE},
+    daemon::{self, Daemon, POLL_INTERVAL},
     hostnames, membership,
     nodefile::{self, Node},
     progress::Progress,
@@ -36,17 +36,23 @@ use crate::{
     out::{Out, complain},
 };
 
-/// How long the nodes may take to register.
-pub(crate) const NODES_WAIT: Duration = Duration::from_secs(60);
+/// How long the nodes may take to register with the controller.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts the daemons of the cluster in `dir` that do not run, and says how to use it.
+/// A node daemon that this command has started.
+struct StartedNode {
+    daemon: Daemon,
+    child: Child,
+}
+
+/// Starts those daemons of the cluster in `dir` that are not running, and prints how to use the cluster.
 ///
-/// # Errors
-/// A daemon cannot be started; the message says what to do.
+/// `controllers` is the value of `--controllers`, and `host` is this machine's name. Returns the exit status.
 pub fn start(dir: &Path, controllers: Option<u64>, host: &str, json: bool, out: &mut Out) -> anyhow::Result<u8> {
     start_locked(dir, daemon::wait_for_lock(dir)?, controllers, host, json, out)
 }
 
+/// Works like [`start`] for a caller that already has the cluster's lock. The lock is released on return.
 pub(crate) fn start_locked(
     dir: &Path,
     _lock: fs::File,
@@ -57,85 +63,104 @@ pub(crate) fn start_locked(
 ) -> anyhow::Result<u8> {
     let progress = Progress::begin();
     let nodes = nodefile::read(dir, host)?;
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
-    let has_own = membership::controllers(dir)?.is_none();
-    let own = has_own.then(|| controllers::start(dir, controllers, &progress));
-    // Looked at once: others may die meanwhile.
-    let missing = missing(dir, &nodes);
-    // Its controller may have found just now that it was removed.
-    let elsewhere = membership::controllers(dir)?;
-    let is_guest = elsewhere.is_some();
-    let (mut quick, started) = match (elsewhere, own) {
-        (None, Some(own)) => {
-            let mut quick = own?;
-            give_certificates(dir, &missing, &mut quick)?;
-            let links = if missing.is_empty() { Vec::new() } else { controllers::addresses(dir)? };
-            (quick, start_nodes(dir, &missing, &links, &progress)?)
+    let started_at = TimeMs(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64));
+    let had_own_controller = membership::controllers(dir)?.is_none();
+    // An error is kept for later, because it is expected if the controller finds that it was removed from the cluster.
+    let own_controller = had_own_controller.then(|| controllers::start(dir, controllers, &progress));
+    // This list is made only once, so that the same nodes are admitted and started even if other daemons die meanwhile.
+    let stopped_nodes = missing(dir, &nodes);
+    // A controller that was removed has just turned the machine into a plain node, so the file is read again.
+    let remote_controllers = membership::controllers(dir)?;
+    let has_joined = remote_controllers.is_some();
+    let (mut client, started_nodes) = match (remote_controllers, own_controller) {
+        (None, Some(own_controller)) => {
+            let mut client = own_controller?;
+            admit_nodes(dir, &stopped_nodes, &mut client)?;
+            let addresses = if stopped_nodes.is_empty() { Vec::new() } else { controllers::addresses(dir)? };
+            (client, start_nodes(dir, &stopped_nodes, &addresses, &progress)?)
         }
-        (links, _) => {
-            if has_own {
+        (addresses, _) => {
+            if had_own_controller {
                 complain(
                     "gpun up: this machine's controller was removed from the cluster; the machine goes on as a node",
                 );
             }
-            let started = start_nodes(dir, &missing, &links.unwrap_or_default(), &progress)?;
-            // The node's daemon lets its users through to them.
-            (controller::connect_to(dir, NODES_WAIT)?, started)
+            let started_nodes = start_nodes(dir, &stopped_nodes, &addresses.unwrap_or_default(), &progress)?;
+            // On such a machine, the node daemon serves the controller's socket and forwards the calls.
+            (controller::connect_to(dir, REGISTRATION_TIMEOUT)?, started_nodes)
         }
     };
-    let total = nodes.len();
-    wait_for_nodes(&mut quick, dir, &nodes, started, TimeMs(since), &progress)?;
-    resume_drained_nodes(&mut quick, &nodes)?;
-    let made_up: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).filter(|name| *name != host).collect();
-    if let Err(error) = hostnames::set(dir, &made_up) {
+    wait_for_nodes(&mut client, dir, &nodes, started_nodes, started_at, &progress)?;
+    resume_drained_nodes(&mut client, &nodes)?;
+    let virtual_nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).filter(|name| *name != host).collect();
+    if let Err(error) = hostnames::set(dir, &virtual_nodes) {
         complain(&format!("gpun up: programs do not find the nodes by their names: /etc/hosts: {error}"));
     }
     progress.done();
-    if !is_guest {
-        settings::warn_if_outdated(dir, &mut quick);
+    if !has_joined {
+        settings::warn_if_outdated(dir, &mut client);
     }
     if json {
-        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        out.line(&json!({ "dir": dir, "nodes": names, "bin": dir.join("bin") }).to_string());
-    } else {
-        let (views, _) = controller::list_nodes(&mut quick, nodes.iter().map(|node| node.name.clone()).collect())?;
-        crate::gpus::summary(&views).iter().for_each(|line| out.line(line));
-        let s = if total == 1 { "" } else { "s" };
-        out.line(&format!("gpunion is up in {} with {total} node{s}. To use it:\n", dir.display()));
-        if dir != Path::new(cluster::DEFAULT_DIR) {
-            out.line(&format!("  export GPUN_DIR={}", dir.display()));
-        }
-        out.line(&format!("  export PATH={}:$PATH", dir.join("bin").display()));
-        out.text(if is_guest {
-            "  gpun status        # who is here\n  gpun drain --now   # the machine is yours again; the jobs continue elsewhere\n  \
-             gpun leave         # for good\n"
-        } else {
-            "  sbatch --wrap 'echo hello from $(hostname)'\n  squeue\n"
-        });
+        out.line(&json!({ "dir": dir, "nodes": names_of(&nodes), "bin": dir.join("bin") }).to_string());
+        return Ok(0);
     }
+    let (views, _) = controller::list_nodes(&mut client, names_of(&nodes))?;
+    for line in crate::gpus::summary(&views) {
+        out.line(&line);
+    }
+    print_setup(dir, nodes.len(), out);
+    out.text(if has_joined { FIRST_COMMANDS_FOR_OWNER } else { FIRST_COMMANDS_FOR_USER });
     Ok(0)
 }
 
-/// The nodes whose daemons do not run.
-pub(crate) fn missing<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> {
-    let is_missing = |daemon: Daemon| {
-        daemon.wait_if_dying();
-        daemon.pid().is_none()
-    };
-    nodes.iter().filter(|node| is_missing(Daemon::node(dir, &node.name))).collect()
+const FIRST_COMMANDS_FOR_OWNER: &str = "  gpun status        # who is here\n  \
+    gpun drain --now   # the machine is yours again; the jobs continue elsewhere\n  \
+    gpun leave         # for good\n";
+
+const FIRST_COMMANDS_FOR_USER: &str = "  sbatch --wrap 'echo hello from $(hostname)'\n  squeue\n";
+
+/// Prints that the cluster is up, and the variables that a shell needs to use it.
+fn print_setup(dir: &Path, node_count: usize, out: &mut Out) {
+    let plural = if node_count == 1 { "" } else { "s" };
+    out.line(&format!("gpunion is up in {} with {node_count} node{plural}. To use it:\n", dir.display()));
+    if dir != Path::new(cluster::DEFAULT_DIR) {
+        out.line(&format!("  export GPUN_DIR={}", dir.display()));
+    }
+    out.line(&format!("  export PATH={}:$PATH", dir.join("bin").display()));
 }
 
-/// Has the controller admit nodes of its own machine. Each gets a new key.
-fn give_certificates(dir: &Path, nodes: &[&Node], quick: &mut Quick) -> anyhow::Result<()> {
+fn names_of(nodes: &[Node]) -> Vec<String> {
+    nodes.iter().map(|node| node.name.clone()).collect()
+}
+
+/// Returns the nodes whose daemons are not running. Waits for a daemon that has just been killed.
+pub(crate) fn missing<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> {
+    let mut stopped = Vec::new();
+    for node in nodes {
+        let daemon = Daemon::node(dir, &node.name);
+        daemon.wait_if_dying();
+        if daemon.pid().is_none() {
+            stopped.push(node);
+        }
+    }
+    stopped
+}
+
+/// Gives each node a new key, and has the controller on this machine certify it.
+fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut Quick) -> anyhow::Result<()> {
     for node in nodes {
         let folder = dir.join("nodes").join(&node.name);
         fs::DirBuilder::new().recursive(true).mode(0o755).create(&folder)?;
-        let key = Key::new().context("the system gives no random numbers")?;
-        let (name, role) = (node.name.clone(), Role::Submit.name().to_owned());
-        let given = quick.admit(&pb::AdmitRequest { name, role, key: key.public()?.0.to_vec() });
-        let given = given.with_context(|| format!("the controller does not admit node {}", node.name))?;
-        let cluster = given.cluster.try_into().map(PublicKey).ok().context("the controller gives no key")?;
-        let badge = key.certified(cluster, given.certificate);
+        let key = Key::new().context("cannot get random bytes for a key")?;
+        let request = pb::AdmitRequest {
+            name: node.name.clone(),
+            role: Role::Submit.name().to_owned(),
+            key: key.public()?.0.to_vec(),
+        };
+        let reply =
+            client.admit(&request).with_context(|| format!("the controller does not admit node {}", node.name))?;
+        let Ok(cluster_key) = reply.cluster.try_into() else { bail!("the controller sent no valid cluster key") };
+        let badge = key.certified(PublicKey(cluster_key), reply.certificate);
         badge.write(&folder.join(BADGE_FILE)).with_context(|| format!("cannot write in {}", folder.display()))?;
     }
     Ok(())
@@ -143,82 +168,91 @@ fn give_certificates(dir: &Path, nodes: &[&Node], quick: &mut Quick) -> anyhow::
 
 fn start_nodes(
     dir: &Path,
-    missing: &[&Node],
-    links: &[String],
+    nodes: &[&Node],
+    controller_addresses: &[String],
     progress: &Progress,
-) -> anyhow::Result<Vec<(Daemon, Child)>> {
-    if missing.is_empty() {
+) -> anyhow::Result<Vec<StartedNode>> {
+    if nodes.is_empty() {
         return Ok(Vec::new());
     }
     let program = daemon::program("gpund")?;
+    // The daemon needs its shim only when a job starts. A missing one is better reported here.
     daemon::program("gpund-shim")?;
     let mut started = Vec::new();
-    for (nth, node) in missing.iter().enumerate() {
-        progress.say(&format!("nodes: {} of {} started", nth + 1, missing.len()));
+    for (index, node) in nodes.iter().enumerate() {
+        progress.say(&format!("nodes: {} of {} started", index + 1, nodes.len()));
         let daemon = Daemon::node(dir, &node.name);
         let mut command = Command::new(&program);
         command.arg("--dir").arg(dir).args(["--node", &node.name]).args(&node.args);
-        command.args(links.iter().flat_map(|link| ["--controller", link]));
+        for address in controller_addresses {
+            command.args(["--controller", address]);
+        }
         let child = daemon.start(&mut command)?;
         daemon.note_pid(&child)?;
-        started.push((daemon, child));
+        started.push(StartedNode { daemon, child });
     }
     Ok(started)
 }
 
+/// Waits until the controller lists all `nodes` as up. Fails as soon as a daemon that is awaited has exited.
+///
+/// `started_at` is a time before the start of the daemons in `started`.
 fn wait_for_nodes(
-    quick: &mut Quick,
+    client: &mut Quick,
     dir: &Path,
     nodes: &[Node],
-    mut started: Vec<(Daemon, Child)>,
-    since: TimeMs,
+    mut started: Vec<StartedNode>,
+    started_at: TimeMs,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let began = Instant::now();
+    let waiting_since = Instant::now();
     loop {
-        let names = nodes.iter().map(|node| node.name.clone()).collect();
-        let (views, _) = controller::list_nodes(quick, names)?;
-        // The controller takes a node for up for a while after its daemon has ended.
-        let is_started = |name: &str| started.iter().any(|(daemon, _)| *daemon == Daemon::node(dir, name));
-        let is_up = |name: &str| {
+        let (views, _) = controller::list_nodes(client, names_of(nodes))?;
+        let mut late = Vec::new();
+        for node in nodes {
+            let name = node.name.as_str();
             let view = views.iter().find(|view| view.node.name == name && view.node.liveness == Liveness::Up);
-            view.is_some_and(|view| view.node.inventory.daemon_start >= since || !is_started(name))
-        };
-        let late: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).filter(|name| !is_up(name)).collect();
-        if late.is_empty() {
-            return Ok(());
+            // A node still counts as up for a while after its daemon has exited, so the view may be of the old daemon.
+            let is_up = view.is_some_and(|view| {
+                view.node.inventory.daemon_start >= started_at || !was_started(&started, dir, name)
+            });
+            if !is_up {
+                late.push(name);
+            }
         }
+        let Some(first_late) = late.first() else { return Ok(()) };
         progress.say(&format!("nodes: {} of {} up", nodes.len() - late.len(), nodes.len()));
-        for (daemon, child) in &mut started {
+        for StartedNode { daemon, child } in &mut started {
             if let Ok(Some(status)) = child.try_wait() {
                 bail!("{} ended with {status}; {}", daemon.title, daemon.last_words());
             }
         }
-        let dead = |name: &&&str| Daemon::node(dir, name).pid().is_none();
-        if let Some(name) = late.iter().find(dead) {
-            bail!(
-                "the daemon of node {name} died meanwhile: `gpun up` again starts it; {}",
-                Daemon::node(dir, name).last_words()
-            );
+        for name in &late {
+            let daemon = Daemon::node(dir, name);
+            if daemon.pid().is_none() {
+                bail!("the daemon of node {name} died meanwhile: `gpun up` again starts it; {}", daemon.last_words());
+            }
         }
-        if began.elapsed() > NODES_WAIT {
-            let words = late.first().map(|name| Daemon::node(dir, name).last_words()).unwrap_or_default();
-            bail!("not up after {} s: {}; {words}", NODES_WAIT.as_secs(), late.join(", "));
+        if waiting_since.elapsed() > REGISTRATION_TIMEOUT {
+            let log_tail = Daemon::node(dir, first_late).last_words();
+            bail!("not up after {} s: {}; {log_tail}", REGISTRATION_TIMEOUT.as_secs(), late.join(", "));
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Takes back what `gpun down` did to keep jobs from starting while it stopped.
-fn resume_drained_nodes(quick: &mut Quick, nodes: &[Node]) -> anyhow::Result<()> {
-    let names = nodes.iter().map(|node| node.name.clone()).collect();
-    let (views, _) = controller::list_nodes(quick, names)?;
-    let ours = |view: &&gpun_proto::core::view::NodeView| {
-        view.node.drain.as_ref().is_some_and(|mark| mark.reason == stop::REASON)
-    };
-    for view in views.iter().filter(ours) {
-        let act = Act::UpdateNode { name: view.node.name.clone(), change: NodeChange::Resume };
-        controller::act(quick, &act)?;
+fn was_started(started: &[StartedNode], dir: &Path, name: &str) -> bool {
+    let daemon = Daemon::node(dir, name);
+    started.iter().any(|node| node.daemon == daemon)
+}
+
+/// Resumes the nodes that `gpun down` has drained to keep jobs from starting while it stopped the cluster.
+fn resume_drained_nodes(client: &mut Quick, nodes: &[Node]) -> anyhow::Result<()> {
+    let (views, _) = controller::list_nodes(client, names_of(nodes))?;
+    for view in views {
+        if view.node.drain.as_ref().is_some_and(|drain| drain.reason == stop::REASON) {
+            controller::act(client, &Act::UpdateNode { name: view.node.name, change: NodeChange::Resume })?;
+        }
     }
     Ok(())
 }

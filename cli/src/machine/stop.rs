@@ -1,43 +1,42 @@
-//! Ends the daemons of a cluster's folder.
+//! Stops the daemons of a cluster's folder.
 
 use std::{fs, path::Path, time::Duration};
 
 use super::{daemon::Daemon, hostnames};
 
-/// Why nodes are drained while the cluster stops; `gpun up` lends nodes with this reason again.
+/// The reason with which `gpun down` drains nodes. `gpun up` resumes the nodes that are drained with it.
 pub const REASON: &str = "gpun down";
 
-/// How long a daemon may take to end.
-pub(crate) const DAEMON_WAIT: Duration = Duration::from_secs(20);
+/// How long a daemon may take to exit after SIGTERM.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Ends the daemons of the cluster in `dir`, and tells how many there were.
-///
-/// # Errors
-/// One does not end in time.
+/// Stops the node daemons and then the controllers of the cluster in `dir`. Returns how many were running.
 pub fn stop(dir: &Path) -> anyhow::Result<usize> {
     let stopped = end_daemons(&node_daemons(dir))? + end_daemons(&Daemon::controllers(dir))?;
-    // Without root's rights there are none.
+    // Only root can write `/etc/hosts`, so a cluster of another user has no names there to remove.
     let _ = hostnames::set(dir, &[]);
     Ok(stopped)
 }
 
-/// Ends those that run, all at once, and tells how many there were.
+/// Signals all running daemons before it waits for any, and returns how many there were.
 fn end_daemons(daemons: &[Daemon]) -> anyhow::Result<usize> {
-    let asked: Vec<_> = daemons.iter().filter_map(|daemon| Some((daemon, daemon.ask_to_end()?))).collect();
-    for (daemon, pid) in &asked {
-        daemon.wait_end(*pid, DAEMON_WAIT)?;
+    let signalled: Vec<_> = daemons.iter().filter_map(|daemon| Some((daemon, daemon.ask_to_end()?))).collect();
+    for (daemon, pid) in &signalled {
+        daemon.wait_end(*pid, EXIT_TIMEOUT)?;
     }
-    Ok(asked.len())
+    Ok(signalled.len())
 }
 
-/// Daemons of nodes, running or not, by their pid files.
+/// Returns the node daemons that have a pid file, whether or not they are running.
 fn node_daemons(dir: &Path) -> Vec<Daemon> {
     let Ok(files) = fs::read_dir(dir.join("run")) else { return Vec::new() };
-    let mut names: Vec<String> = files
-        .flatten()
-        .filter_map(|file| file.file_name().into_string().ok())
-        .filter_map(|name| Some(name.strip_prefix("gpund-")?.strip_suffix(".pid")?.to_owned()))
-        .collect();
+    let mut names = Vec::new();
+    for file in files.flatten() {
+        let Ok(file_name) = file.file_name().into_string() else { continue };
+        if let Some(node) = file_name.strip_prefix("gpund-").and_then(|rest| rest.strip_suffix(".pid")) {
+            names.push(node.to_owned());
+        }
+    }
     names.sort();
     names.iter().map(|name| Daemon::node(dir, name)).collect()
 }

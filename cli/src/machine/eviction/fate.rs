@@ -1,0 +1,165 @@
+//! Tells a machine's owner what has become of each job that had to leave.
+//!
+//! A controller knows where a job has gone. Without one, the node can only say whether the job was saved.
+
+use std::{
+    collections::BTreeMap,
+    thread,
+    time::{Duration, Instant},
+};
+
+use gpun_compat::text::printable::printable;
+use gpun_proto::{
+    core::{
+        JobId,
+        job::{Job, JobState},
+        job_ref::JobRef,
+        moves::Course,
+        view::JobView,
+    },
+    folders::JOINED_FILE,
+    pb::{Guest, OwnerAnswer},
+    quick::Quick,
+};
+
+use super::{NodeSocket, POLL_INTERVAL};
+use crate::{
+    cluster, controller,
+    machine::{
+        handover,
+        reach::{NOT_HEARD, Reach},
+    },
+    out::Out,
+};
+
+/// A pending job for which a node is free gets that node within this time.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest that the command waits to see where the jobs go.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Prints one line for each of `guests` as soon as its fate is known, or when [`FOLLOW_TIMEOUT`] has passed.
+pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out: &mut Out) -> anyhow::Result<()> {
+    let mut unreported: Vec<&Guest> = guests.iter().collect();
+    let started = Instant::now();
+    let mut pending_since = BTreeMap::new();
+    let mut client = match reach {
+        Reach::Answers => controller::connect_to(&cluster::dir(), Duration::ZERO).ok(),
+        Reach::Silent => None,
+    };
+    // A lent machine that reaches no controller cannot reach the depot either, so there is no point in waiting.
+    let is_cut_off = reach == Reach::Silent && cluster::dir().join(JOINED_FILE).exists();
+    while !unreported.is_empty() && started.elapsed() < FOLLOW_TIMEOUT {
+        let views = fetch_jobs(&mut client, &unreported);
+        let node_state = node.look()?;
+        for guest in std::mem::take(&mut unreported) {
+            let fate = match views.iter().find(|view| view.job.id.0 == guest.job_id) {
+                Some(view) => fate_in_cluster(guest, view, &node_state, &mut pending_since),
+                None => fate_on_node(guest, &node_state),
+            };
+            match fate {
+                Some(fate) => print_fate(guest, &fate, out),
+                None => unreported.push(guest),
+            }
+        }
+        out.flush();
+        if is_cut_off {
+            break;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    let fate =
+        if is_cut_off { "has stopped here, but its work has not been passed on" } else { "is still being moved" };
+    for guest in unreported {
+        print_fate(guest, fate, out);
+    }
+    if reach == Reach::Silent {
+        out.line(NOT_HEARD);
+    }
+    Ok(())
+}
+
+/// Asks the controller for the guests' jobs. After a failure, `client` is cleared and no more calls are made.
+fn fetch_jobs(client: &mut Option<Quick>, guests: &[&Guest]) -> Vec<JobView> {
+    let Some(connection) = client else { return Vec::new() };
+    let jobs: Vec<JobRef> =
+        guests.iter().map(|guest| JobRef { job: JobId(guest.job_id), tasks: None, component: None }).collect();
+    match controller::list_jobs(connection, &controller::request_jobs(&jobs)) {
+        Ok(listed) => listed.jobs,
+        Err(_) => {
+            *client = None;
+            Vec::new()
+        }
+    }
+}
+
+fn print_fate(guest: &Guest, fate: &str, out: &mut Out) {
+    out.line(&printable(&format!("Job {} of {} {fate}.", guest.job_id, guest.user)));
+}
+
+/// Describes a guest's fate as the node knows it. Returns `None` while the guest's work is still being stored.
+fn fate_on_node(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
+    let key = (guest.job_id, guest.attempt);
+    if node_state.guests.iter().any(|other| (other.job_id, other.attempt) == key) {
+        return None;
+    }
+    Some(match node_state.former_guests.iter().find(|other| (other.job_id, other.attempt) == key) {
+        Some(former) if former.is_saved => "was saved, and can continue elsewhere".to_owned(),
+        Some(former) if former.reason.is_empty() => "was ended without being saved".to_owned(),
+        Some(former) => format!("was ended without being saved: {}", former.reason),
+        None => "is no longer here".to_owned(),
+    })
+}
+
+/// Describes a guest's fate as the controller knows it. Returns `None` while the guest is still on its way.
+///
+/// A job only becomes pending once its checkpoint is in the vault, which may take long. `pending_since` therefore
+/// records when each job was first seen pending.
+fn fate_in_cluster(
+    guest: &Guest,
+    view: &JobView,
+    node_state: &OwnerAnswer,
+    pending_since: &mut BTreeMap<u32, Instant>,
+) -> Option<String> {
+    let job = &view.job;
+    // A running job is still on its way out, unless it is in a later attempt or the machine is lent again.
+    let is_settled = node_state.taken_ms == 0 || job.attempt.0 > guest.attempt;
+    let moved = job.moved.as_deref().filter(|moved| moved.attempt.0 >= guest.attempt);
+    let setback = moved.filter(|moved| moved.course != Course::Continues);
+    let nodes = view.nodes.join(",");
+    let fate = match (job.state, setback) {
+        (JobState::Running, _) if !is_settled || !handover::has_started(job) => return None,
+        (JobState::Running, Some(moved)) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
+        // For example, the job has called `scontrol requeue`.
+        (JobState::Running, None) if has_restarted(job, guest) => format!("starts again on {nodes}"),
+        (JobState::Running, None) => format!("continues on {nodes}"),
+        (JobState::Suspended, _) => return None,
+        (JobState::Pending, _) => {
+            let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
+            // The planner has not considered the job yet, or may still place it in its next round.
+            if view.last_evaluated.is_none() || since.elapsed() < PLACEMENT_TIMEOUT {
+                return None;
+            }
+            let outlook = setback.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
+            format!("waits for another node{}", outlook.unwrap_or_default())
+        }
+        (JobState::Preempted, Some(moved)) => format!("has ended for good: {}", moved.cause()),
+        (JobState::Preempted, None) => "has ended for good".to_owned(),
+        _ if job.attempt.0 > guest.attempt && job.run.is_some() => {
+            format!("went on to {nodes}, and has already ended there")
+        }
+        _ => "has ended".to_owned(),
+    };
+    // The detail names what was ended so that the rest could be saved, unless it describes a failed restore.
+    match moved {
+        Some(moved) if setback.is_none() && moved.failed_on.is_empty() && !moved.detail.is_empty() => {
+            Some(format!("{fate}, but {}", moved.detail))
+        }
+        _ => Some(fate),
+    }
+}
+
+/// Returns whether the job runs in a later attempt than the guest's, and that attempt did not begin from a checkpoint.
+fn has_restarted(job: &Job, guest: &Guest) -> bool {
+    job.attempt.0 > guest.attempt && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none())
+}

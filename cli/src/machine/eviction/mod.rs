@@ -1,0 +1,136 @@
+//! Takes this machine back on behalf of its owner. The jobs that run on a lent machine are called its guests.
+//!
+//! The requests go straight to the node daemons on this machine, through [`NodeSocket`], so they work without a
+//! controller. This file drains a node and waits until nothing that its guests need is left on it. `fate` reports where
+//! the guests have gone, and `status` describes a node's current state.
+
+mod fate;
+mod socket;
+mod status;
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::bail;
+pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
+use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
+
+pub(crate) use self::{
+    fate::follow,
+    socket::{NodeSocket, local_nodes, look},
+    status::{in_force, policy_lines},
+};
+pub use self::{socket::WhichNode, status::guests};
+use super::{handover, outbox, reach::ReachProbe};
+use crate::{
+    cluster,
+    out::{Out, complain},
+};
+
+/// How often a node is checked while its guests leave.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a machine that leaves the cluster or shuts down waits for its jobs' checkpoints to be stored.
+pub(crate) const STORING_WAIT: Duration = Duration::from_secs(600);
+
+/// The user is told about a wait that lasts longer than this.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
+/// Saves the jobs of this machine's only node, and waits until other nodes have taken them over.
+///
+/// # Errors
+/// After an error, a job's only checkpoint may still be on this machine, so the machine must not be removed.
+pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
+    send_all_away_within(reason, STORING_WAIT, out)
+}
+
+/// Works like [`send_all_away`], but waits at most `timeout` for the jobs to be saved and stored.
+pub(crate) fn send_all_away_within(reason: &str, timeout: Duration, out: &mut Out) -> anyhow::Result<()> {
+    let mut node = NodeSocket::find(None)?;
+    let state = node.ask(Ask::Drain(saving_all(reason)))?;
+    wait_until_vacated(node, state, timeout, out)
+}
+
+/// Saves the jobs of all nodes on this machine before it shuts down, and prints any errors.
+///
+/// The machine is lent again when it is back, unless its owner had taken it back.
+pub fn for_shutdown(out: &mut Out) {
+    // All nodes are drained before any is awaited, so that no job moves to another node of this machine.
+    let names = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
+    let drains: Vec<_> = names.iter().map(|name| start_shutdown_drain(name)).collect();
+    for drain in drains {
+        if let Err(error) = drain.and_then(|(node, state)| wait_until_vacated(node, state, STORING_WAIT, out)) {
+            complain(&format!("gpun down: {error:#}"));
+        }
+    }
+}
+
+fn start_shutdown_drain(name: &str) -> anyhow::Result<(NodeSocket, OwnerAnswer)> {
+    let mut node = NodeSocket::open(name)?;
+    let state = node.ask(Ask::Shutdown(saving_all("the machine shuts down")))?;
+    Ok((node, state))
+}
+
+/// Returns the request that drains a whole node and saves its jobs within the usual grace time.
+pub(crate) fn saving_all(reason: &str) -> OwnerDrain {
+    OwnerDrain {
+        leave: OwnerLeave::Saved.into(),
+        within_s: GRACE_S,
+        reason: reason.to_owned(),
+        ..OwnerDrain::default()
+    }
+}
+
+/// Waits until the jobs of a drained node are in the vault, and then until other nodes have them. `timeout` only limits
+/// the first wait.
+fn wait_until_vacated(
+    mut node: NodeSocket,
+    mut state: OwnerAnswer,
+    timeout: Duration,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    let guests = state.guests.clone();
+    let seconds = timeout.as_secs();
+    let started = Instant::now();
+    let mut is_wait_reported = false;
+    while let Some(guest) = state.guests.first() {
+        if started.elapsed() > timeout {
+            bail!("job {} is not saved and stored after {seconds} s; the cluster may be out of reach", guest.job_id);
+        }
+        if !is_wait_reported && started.elapsed() > WAIT_NOTICE_DELAY {
+            out.line(&format!("Waiting for at most {seconds} s until the jobs are saved and stored."));
+            out.flush();
+            is_wait_reported = true;
+        }
+        state = poll_drained_node(&mut node)?;
+    }
+    if !guests.is_empty() {
+        follow(&guests, &mut node, ReachProbe::start().finish(), out)?;
+    }
+    outbox::wait(&cluster::dir(), &state.node, out);
+    handover::wait(&state.node, out)
+}
+
+/// Keeps updating `state` from a drained node for as long as `condition` holds for any of its guests.
+pub(crate) fn wait_while(
+    node: &mut NodeSocket,
+    state: &mut OwnerAnswer,
+    condition: fn(&Guest) -> bool,
+) -> anyhow::Result<()> {
+    while state.guests.iter().any(condition) {
+        *state = poll_drained_node(node)?;
+    }
+    Ok(())
+}
+
+/// Pauses, and returns the node's state. Fails if the node is no longer drained.
+fn poll_drained_node(node: &mut NodeSocket) -> anyhow::Result<OwnerAnswer> {
+    thread::sleep(POLL_INTERVAL);
+    let state = node.look()?;
+    if state.taken_ms == 0 {
+        bail!("somebody lent {} again meanwhile", state.node);
+    }
+    Ok(state)
+}

@@ -1,0 +1,139 @@
+//! Describes to a machine's owner which jobs are on it, and what its lending policy is doing.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use gpun_compat::text::{array, memory, printable::printable, time};
+use gpun_proto::{
+    core::lending::InForce,
+    folders::JOINED_FILE,
+    pb::{Guest, OwnerAnswer},
+};
+
+use super::socket::local_nodes;
+use crate::{cluster, machine::folder};
+
+const SHARED_MACHINE_NOTICE: &str = "This machine is shared: guests have its user numbers, and reach its files and services. To close them,\n\
+    `gpun leave`, and join by an invitation of `gpun invite --apart`.\n";
+
+/// Returns a table of the jobs on each node of this machine. The text is empty if the caller is not the owner, or if no
+/// node daemon runs.
+pub fn guests() -> String {
+    let mut text: String = local_nodes().iter().map(node_table).collect();
+    let dir = cluster::dir();
+    if !text.is_empty() && dir.join(JOINED_FILE).exists() && !folder::is_apart(&dir) {
+        text.push_str(SHARED_MACHINE_NOTICE);
+    }
+    text
+}
+
+/// Decodes the policy in a node's answer. One that cannot be decoded counts as the default policy.
+pub(crate) fn in_force(answer: &OwnerAnswer) -> InForce {
+    gpun_proto::decode(&answer.policy).unwrap_or_default()
+}
+
+/// Returns sentences that say what the node's policy is doing, and when that will change.
+pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !answer.withheld.is_empty() {
+        lines.push(format!("The policy keeps back {}.", answer.withheld));
+    }
+    lines.extend(drain_end_line(answer));
+    lines.extend(hours_line(answer));
+    for guest in &answer.guests {
+        if guest.sent_away {
+            lines.push(format!("The policy sends job {} of {} away.", guest.job_id, guest.user));
+        }
+    }
+    let broken = in_force(answer).promises_broken;
+    if broken > 0 {
+        lines.push(format!("Jobs that a drain has sent away within the promised time: {broken}."));
+    }
+    lines
+}
+
+/// Says when the owner's drain ends, if there is one.
+fn drain_end_line(answer: &OwnerAnswer) -> Option<String> {
+    if answer.taken_ms == 0 {
+        return None;
+    }
+    let lending = if answer.gpus.is_empty() { "Lending" } else { "Lending of the drained GPUs" };
+    let when = match local_time(answer.until_ms, "%A, %Y-%m-%d at %H:%M %Z") {
+        Some(at) => format!("on {at}"),
+        None => "with `gpun resume`".to_owned(),
+    };
+    let limit = if in_force(answer).policy.hours.is_empty() { "" } else { ", as far as the policy's hours allow" };
+    Some(format!("{lending} resumes {when}{limit}."))
+}
+
+/// Says when the policy's hours next begin or end. On a drained machine, that neither starts nor stops the lending.
+fn hours_line(answer: &OwnerAnswer) -> Option<String> {
+    let at = local_time(answer.hours_change_ms, "%A at %H:%M %Z")?;
+    let is_drained = answer.taken_ms > 0 && answer.gpus.is_empty();
+    let is_outside_hours = answer.withheld.ends_with("outside of its hours");
+    let change = match (is_drained, is_outside_hours) {
+        (false, true) => "Lending begins",
+        (false, false) => "Lending stops",
+        (true, true) => "The policy's hours begin",
+        (true, false) => "The policy's hours end",
+    };
+    Some(format!("{change} on {at}."))
+}
+
+/// Formats a time in the local zone. Returns `None` for 0, which means never, and for a time beyond the calendar.
+fn local_time(unix_ms: u64, format: &str) -> Option<String> {
+    let unix_ms = i64::try_from(unix_ms).ok().filter(|ms| *ms > 0)?;
+    let at = jiff::Timestamp::from_millisecond(unix_ms).ok()?.to_zoned_datetime(crate::zone::local());
+    Some(at.strftime(format).to_string())
+}
+
+fn node_table(answer: &OwnerAnswer) -> String {
+    let mut lines = vec![format!("{} on this machine, {}", answer.node, lending_state(answer))];
+    lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
+    if let Some(bytes) = answer.disk_bytes {
+        lines.push(format!(
+            "  The node's folder, with guests' files and images, took {} when it was last measured.",
+            gpun_depot::size(bytes)
+        ));
+    }
+    if answer.guests.is_empty() {
+        lines.push("  nobody is here".to_owned());
+    } else {
+        lines.push(format!(
+            "  {:<8} {:<12} {:>11} {:>5} {:>8}  {}",
+            "JOB", "USER", "HERE FOR", "CPUS", "MEMORY", "DEVICES"
+        ));
+    }
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    lines.extend(answer.guests.iter().map(|guest| guest_row(guest, now_ms)));
+    lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
+}
+
+/// Says whether the node is lent, or which part of it the owner has taken back and why.
+fn lending_state(answer: &OwnerAnswer) -> String {
+    if answer.taken_ms == 0 {
+        return "lent".to_owned();
+    }
+    let gpu_list = array::show(&answer.gpus.iter().copied().collect());
+    let mut state = match answer.gpus.len() {
+        0 => "taken back by its owner".to_owned(),
+        1 => format!("GPU {gpu_list} taken back by its owner"),
+        _ => format!("GPUs {gpu_list} taken back by its owner"),
+    };
+    if !answer.reason.is_empty() {
+        state.push_str(&format!(": {}", answer.reason));
+    }
+    state
+}
+
+fn guest_row(guest: &Guest, now_ms: u64) -> String {
+    let here_for = if guest.gone {
+        "gone".to_owned()
+    } else if guest.since_ms == 0 {
+        "starting".to_owned()
+    } else {
+        time::long(now_ms.saturating_sub(guest.since_ms) / 1000)
+    };
+    let memory = memory::exact(guest.memory_mib);
+    let devices = guest.devices.join(" ");
+    format!("  {:<8} {:<12} {here_for:>11} {:>5} {memory:>8}  {devices}", guest.job_id, guest.user, guest.cpus)
+}
