@@ -65,7 +65,7 @@ fn parent_of_own_bin() -> Option<PathBuf> {
         let folders = std::env::var_os("PATH")?;
         std::env::split_paths(&folders).map(|folder| folder.join(&called)).find(|path| path.exists())?
     };
-    // Only the folder is resolved. The command itself is a link that leads out of the cluster's folder.
+    // Only the folder is resolved. The command itself is a link, which may lead out of the cluster's folder.
     let folder = command.parent()?.canonicalize().ok()?;
     if !folder.ends_with("bin") {
         return None;

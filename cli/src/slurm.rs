@@ -1,12 +1,16 @@
 //! Helpers for the commands that imitate Slurm's: they read the environment, print help and errors, and check
 //! `--clusters`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    thread,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 pub use gpun_compat::SLURM_SPOKEN;
 use gpun_compat::{
-    format::json::Meta,
+    format::{Report, json::Meta},
     option::{Command, Context, OptionError, Show, help},
+    text::moment,
 };
 use gpun_proto::quick::{CallError, Quick};
 use jiff::tz::TimeZone;
@@ -22,6 +26,11 @@ pub fn variable(name: &str) -> Option<String> {
 pub fn now_s() -> i64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_secs()).unwrap_or(0)
+}
+
+/// Returns the time in milliseconds since 1970, rounded down to a whole second.
+pub(crate) fn now_ms() -> u64 {
+    u64::try_from(now_s()).unwrap_or(0).saturating_mul(1000)
 }
 
 /// Returns the facts on which the parsing of options depends: the time, the zone, and whether the caller is root.
@@ -69,6 +78,38 @@ pub(crate) fn print(text: &str) -> u8 {
     let mut out = out::Out::default();
     out.text(text);
     out.finish(0)
+}
+
+/// Prints both streams of a finished report, and returns its exit status.
+pub(crate) fn print_report(report: &Report, out: &mut out::Out) -> u8 {
+    if !report.stderr.is_empty() {
+        out::complain(report.stderr.trim_end_matches('\n'));
+    }
+    out.text(&report.stdout);
+    u8::try_from(report.status).unwrap_or(1)
+}
+
+/// Calls `print` once, or with `--iterate` every `interval_s` seconds below a line with the time. Returns the exit
+/// status when `print` fails or the reader of the output has gone.
+pub(crate) fn iterate(interval_s: Option<u32>, zone: &TimeZone, mut print: impl FnMut(&mut out::Out) -> u8) -> u8 {
+    let mut out = out::Out::default();
+    let Some(interval_s) = interval_s else {
+        let status = print(&mut out);
+        return out.finish(status);
+    };
+    loop {
+        out.line(&moment::headline(now_s(), zone));
+        let status = print(&mut out);
+        if status != 0 {
+            return out.finish(status);
+        }
+        out.line("");
+        out.flush();
+        if out.is_gone() {
+            return out.finish(status);
+        }
+        thread::sleep(Duration::from_secs(u64::from(interval_s)));
+    }
 }
 
 /// Runs a query command: connects to the controller, checks `--clusters`, and calls `answer` to query and print.

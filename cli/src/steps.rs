@@ -12,7 +12,7 @@ use crate::{controller, slurm};
 /// Returns the records of running jobs with their steps, including the batch step. `jobs` and `users` restrict the
 /// result unless they are empty.
 pub fn of_running(client: &mut Quick, jobs: &[Selector], users: &[String]) -> Result<Vec<Record>, CallError> {
-    let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
+    let now_ms = slurm::now_ms();
     let request = pb::ListRecordsRequest {
         jobs: jobs.iter().map(|job| encode(&job.reference())).collect(),
         users: users.to_vec(),

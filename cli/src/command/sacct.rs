@@ -1,7 +1,8 @@
-//! `sacct`: jobs and their steps, those that ended too.
+//! `sacct`: lists jobs and their steps from the history, including those that have ended.
 
 use gpun_compat::{
-    names::job_state::{self, Name},
+    format::job::JobRow,
+    names::job_state,
     option::Show,
     sacct::{
         json::Document,
@@ -24,111 +25,103 @@ use crate::{
     slurm,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
-    let asked = match parse(args, &slurm::variable, &slurm::context(&zone)) {
-        Ok(asked) => asked,
+    let options = match parse(args, &slurm::variable, &slurm::context(&zone)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    let mut out = Out::default();
-    if asked.show == Some(Show::Usage) {
-        out.text(USAGE);
-        return out.finish(0);
+    if options.show == Some(Show::Usage) {
+        return slurm::print(USAGE);
     }
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...]", "");
     }
-    if let Some(which) = asked.list {
-        out.text(&list(which).stdout);
-        return out.finish(0);
+    if let Some(topic) = options.list {
+        return slurm::print(&list(topic).stdout);
     }
-    if let Some(wrong) = refused(&asked) {
-        complain(wrong);
+    if let Some(message) = usage_error(&options) {
+        complain(message);
         return 1;
     }
-    let status = answer(&asked, &zone, &mut out);
+    let mut out = Out::default();
+    let status = run_query(&options, &zone, &mut out);
     out.finish(status)
 }
 
-fn refused(asked: &Options) -> Option<&'static str> {
-    let wants_blob = asked.batch_script || asked.env_vars;
-    if asked.completion {
-        return Some("Slurm job completion is disabled");
-    }
-    match (&asked.jobs, asked.batch_script) {
-        (None, true) => {
-            Some("sacct: fatal: When requesting job scripts you must also request specific jobs with the '-j' option.")
-        }
-        (None, false) if wants_blob => Some(
-            "sacct: fatal: When requesting job environment you must also request specific jobs with the '-j' option.",
-        ),
-        _ => None,
+/// Returns Slurm's message for options that cannot be served.
+fn usage_error(options: &Options) -> Option<&'static str> {
+    if options.completion {
+        Some("Slurm job completion is disabled")
+    } else if options.batch_script && options.jobs.is_none() {
+        Some("sacct: fatal: When requesting job scripts you must also request specific jobs with the '-j' option.")
+    } else if options.env_vars && options.jobs.is_none() {
+        Some("sacct: fatal: When requesting job environment you must also request specific jobs with the '-j' option.")
+    } else {
+        None
     }
 }
 
-fn answer(asked: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
+/// Checks the time window and the format, queries the controller, and returns the exit status.
+fn run_query(options: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
     let now_s = slurm::now_s();
     let midnight_s = moment::parse_past("today", now_s, zone).unwrap_or(now_s);
-    let window = match asked.window(now_s, midnight_s) {
+    let window = match options.window(now_s, midnight_s) {
         Ok(window) => window,
         Err(Window { from_s, until_s }) => {
-            let show = |at_s| moment::show(at_s, now_s, zone, &moment::Style::Standard);
-            let (from, until) = (show(from_s), show(until_s));
+            let from = moment::show(from_s, now_s, zone, &moment::Style::Standard);
+            let until = moment::show(until_s, now_s, zone, &moment::Style::Standard);
             complain(&format!("sacct: error: Start time ({from}) requested is after end time ({until})."));
             return 1;
         }
     };
-    let mut listing = match Listing::new(asked, window) {
+    let mut listing = match Listing::new(options, window) {
         Ok(listing) => listing,
-        Err(wrong) => {
-            complain(&format!("sacct: error: {wrong}"));
+        Err(message) => {
+            complain(&format!("sacct: error: {message}"));
             return 1;
         }
     };
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("sacct: error: ", &error),
     };
-    match show(&mut quick, asked, window, &mut listing, zone, out) {
+    match print_records(&mut client, options, window, &mut listing, zone, out) {
         Ok(status) => status,
         Err(error) => slurm::failed("sacct: error: ", &error),
     }
 }
 
-fn show(
-    quick: &mut Quick,
-    asked: &Options,
+fn print_records(
+    client: &mut Quick,
+    options: &Options,
     window: Option<Window>,
     listing: &mut Listing<'_>,
     zone: &TimeZone,
     out: &mut Out,
 ) -> Result<u8, CallError> {
-    let cluster = controller::show_cluster(quick)?;
+    let cluster = controller::show_cluster(client)?;
     let display = Display::new(&cluster, cluster.now.0, zone);
-    let own = &cluster.settings.cluster_name;
-    let is_own = |name: &str| name.eq_ignore_ascii_case("all") || name == own;
-    let elsewhere = asked.clusters.as_deref().is_some_and(|names| !names.split(',').any(is_own));
-    let mut document = asked.json.map(|syntax| (syntax, Document::default()));
-    let wants_blob = asked.batch_script || asked.env_vars;
-    let mut blobs: Vec<(u32, String)> = Vec::new();
-    let mut unknown = Vec::new();
-    let nothing = asked.jobs.as_ref().is_some_and(Vec::is_empty) && wants_blob;
-    if !elsewhere && !nothing {
-        // All is read before anything is printed: the controller does not wait for whoever looks at it in a pager.
-        controller::each_records(quick, &request(asked, window), |chunk| {
-            unknown.extend(chunk.unknown());
-            display.with(asked.noconvert, |shown| {
-                let has_all = |record: &&Record| {
-                    let spec = &record.view.job.spec;
-                    let asks = |one: &String| {
-                        spec.features.contains(one) || spec.feature_sets.iter().flatten().any(|has| has == one)
-                    };
-                    asked.constraints.iter().all(asks)
-                };
-                for record in chunk.records.iter().filter(has_all) {
-                    if wants_blob {
-                        blobs.push((record.view.job.id.0, id_of(record, shown)));
+    let cluster_name = &cluster.settings.cluster_name;
+    let names_other_clusters_only = options
+        .clusters
+        .as_deref()
+        .is_some_and(|names| !names.split(',').any(|name| name.eq_ignore_ascii_case("all") || name == cluster_name));
+    let mut document = options.json.map(|syntax| (syntax, Document::default()));
+    let wants_blobs = options.batch_script || options.env_vars;
+    let mut blob_owners = Vec::new();
+    let mut unknown_names = Vec::new();
+    let names_no_valid_job = wants_blobs && options.jobs.as_ref().is_some_and(Vec::is_empty);
+    if !names_other_clusters_only && !names_no_valid_job {
+        // Everything is read before anything is printed, so that a pager cannot hold up the controller.
+        controller::each_records(client, &list_request(options, window), |chunk| {
+            unknown_names.extend(chunk.unknown());
+            display.with(options.noconvert, |shown| {
+                for record in chunk.records.iter().filter(|record| requests_features(record, &options.constraints)) {
+                    if wants_blobs {
+                        blob_owners
+                            .push(BlobOwner { id: record.view.job.id.0, label: JobRow::new(&record.view).id(shown) });
                     } else if let Some((_, document)) = &mut document {
                         document.add(record, shown);
                     } else {
@@ -138,38 +131,49 @@ fn show(
             });
         })?;
     }
-    if let Some(wrong) = unknown.first() {
-        complain(&format!("sacct: error: {wrong}"));
+    if let Some(message) = unknown_names.first() {
+        complain(&format!("sacct: error: {message}"));
         return Ok(1);
     }
-    if wants_blob {
-        return print_blobs(quick, &blobs, asked.env_vars, out);
+    if wants_blobs {
+        print_blobs(client, &blob_owners, options.env_vars, out)?;
+        return Ok(0);
     }
     match document {
-        Some((syntax, document)) => out.text(&document.finish(&slurm::meta(COMMAND.program, own), syntax)),
+        Some((syntax, document)) => out.text(&document.finish(&slurm::meta(COMMAND.program, cluster_name), syntax)),
         None => out.text(&listing.take()),
     }
     Ok(0)
 }
 
-fn id_of(record: &Record, shown: &gpun_compat::format::Shown<'_>) -> String {
-    gpun_compat::format::job::JobRow::new(&record.view).id(shown)
+/// Returns whether a job's constraint mentions all of `features`.
+fn requests_features(record: &Record, features: &[String]) -> bool {
+    let spec = &record.view.job.spec;
+    features.iter().all(|feature| {
+        spec.features.contains(feature) || spec.feature_sets.iter().flatten().any(|other| other == feature)
+    })
 }
 
-/// Prints scripts or environments, one job after the other.
-fn print_blobs(quick: &mut Quick, jobs: &[(u32, String)], environment: bool, out: &mut Out) -> Result<u8, CallError> {
-    for (at, (job_id, shown)) in jobs.iter().enumerate() {
-        let reply = quick.show_script(&pb::ShowScriptRequest { job_id: *job_id, environment, ended: true })?;
-        if at > 0 {
+/// A job whose script or environment is printed.
+struct BlobOwner {
+    id: u32,
+    /// The id as it is shown, such as `17_3`.
+    label: String,
+}
+
+/// Prints the script of each job, or its environment if `environment` is set.
+fn print_blobs(client: &mut Quick, jobs: &[BlobOwner], environment: bool, out: &mut Out) -> Result<(), CallError> {
+    for (index, job) in jobs.iter().enumerate() {
+        let reply = client.show_script(&pb::ShowScriptRequest { job_id: job.id, environment, ended: true })?;
+        if index > 0 {
             out.line("");
         }
-        out.text(&blob_header(shown, environment));
+        out.text(&blob_header(&job.label, environment));
         if environment {
-            let variables = reply.script.split(|byte| *byte == 0).filter(|one| !one.is_empty());
-            variables.for_each(|one| {
-                out.document(one);
+            for entry in reply.script.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
+                out.document(entry);
                 out.bytes(b"\n");
-            });
+            }
         } else {
             out.document(&reply.script);
             if !reply.script.ends_with(b"\n") {
@@ -177,55 +181,57 @@ fn print_blobs(quick: &mut Quick, jobs: &[(u32, String)], environment: bool, out
             }
         }
     }
-    Ok(0)
+    Ok(())
 }
 
-fn request(asked: &Options, window: Option<Window>) -> pb::ListRecordsRequest {
-    let ms = |at_s: i64| u64::try_from(at_s).unwrap_or(0).saturating_mul(1000);
-    let jobs = asked.jobs.as_deref().unwrap_or_default();
-    let (states, requeued) = states(&asked.states);
-    let (nodes_min, nodes_max) = asked.nodes_range.unwrap_or_default();
-    let (cpus_min, cpus_max) = asked.cpus_range.unwrap_or_default();
-    let limit_min = asked.limit_min.unwrap_or(0);
-    // The greatest limit alone says nothing; the least alone means just that one.
-    let limit_max = if limit_min > 0 { asked.limit_max.unwrap_or(limit_min) } else { 0 };
+fn list_request(options: &Options, window: Option<Window>) -> pb::ListRecordsRequest {
+    let jobs = options.jobs.as_deref().unwrap_or_default();
+    let states = options.states.iter().filter_map(job_state::named).map(JobState::number).collect();
+    let requeued = options.states.iter().any(|name| name.compact == "RQ");
+    let (nodes_min, nodes_max) = options.nodes_range.unwrap_or_default();
+    let (cpus_min, cpus_max) = options.cpus_range.unwrap_or_default();
+    let limit_min = options.limit_min.unwrap_or(0);
+    // A maximum without a minimum is ignored, and a minimum alone selects exactly that limit.
+    let limit_max = if limit_min > 0 { options.limit_max.unwrap_or(limit_min) } else { 0 };
     pb::ListRecordsRequest {
         jobs: jobs.iter().map(|job| gpun_proto::encode(&job.reference())).collect(),
-        users: users(asked),
-        groups: asked.groups.clone(),
-        accounts: asked.accounts.clone(),
-        partitions: asked.partitions.clone(),
-        names: asked.names.clone(),
-        qos: asked.qos.clone(),
-        nodes: asked.nodes.clone(),
+        users: selected_users(options),
+        groups: options.groups.clone(),
+        accounts: options.accounts.clone(),
+        partitions: options.partitions.clone(),
+        names: options.names.clone(),
+        qos: options.qos.clone(),
+        nodes: options.nodes.clone(),
         states,
         requeued,
-        from_ms: window.map_or(0, |window| ms(window.from_s)),
-        until_ms: window.map_or(0, |window| ms(window.until_s)),
-        duplicates: asked.duplicates,
+        from_ms: window.map_or(0, |window| seconds_to_ms(window.from_s)),
+        until_ms: window.map_or(0, |window| seconds_to_ms(window.until_s)),
+        duplicates: options.duplicates,
         nodes_min,
         nodes_max,
         cpus_min,
         cpus_max,
         limit_min,
         limit_max,
-        // The usual columns have nothing of them.
-        long: asked.format.is_some() || asked.json.is_some(),
+        // The default columns need none of the long fields.
+        long: options.format.is_some() || options.json.is_some(),
     }
 }
 
-/// Whose jobs: the caller's own, where nobody and no job is named and the caller is not root.
-fn users(asked: &Options) -> Vec<String> {
-    let me = nix::unistd::Uid::effective();
-    if !asked.users.is_empty() {
-        return if asked.all_users { Vec::new() } else { asked.users.clone() };
-    }
-    let everyone = asked.all_users || asked.jobs.is_some() || me.is_root();
-    if everyone { Vec::new() } else { vec![me.to_string()] }
+fn seconds_to_ms(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
-/// Base states, and whether attempts that were put back are asked for.
-fn states(names: &[Name]) -> (Vec<u32>, bool) {
-    let numbers = names.iter().filter_map(job_state::named).map(JobState::number).collect();
-    (numbers, names.iter().any(|name| name.compact == "RQ"))
+/// Returns the users whose jobs are listed, or an empty list for all users.
+///
+/// By default, a caller other than root sees only their own jobs, unless jobs are named.
+fn selected_users(options: &Options) -> Vec<String> {
+    if options.all_users {
+        return Vec::new();
+    }
+    if !options.users.is_empty() {
+        return options.users.clone();
+    }
+    let caller = nix::unistd::Uid::effective();
+    if options.jobs.is_some() || caller.is_root() { Vec::new() } else { vec![caller.to_string()] }
 }

@@ -1,4 +1,4 @@
-//! `sacctmgr`: accounts, users, associations and qualities of service.
+//! `sacctmgr`: shows and changes accounts, users, associations and qualities of service.
 
 use std::{
     fs,
@@ -22,14 +22,14 @@ use gpun_compat::{
 };
 use gpun_proto::{
     core::{Outcome, Refusal, command::Act, preempt::PREEMPTION_LOOP},
-    quick::Quick,
+    quick::{CallError, Quick},
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::{
     controller,
     out::{Out, complain, hint},
-    slurm::slurm_version,
+    slurm::{self, slurm_version},
 };
 
 const fn flag(long: &'static str, short: Option<char>, help: &'static str) -> Flag {
@@ -44,7 +44,7 @@ const fn flag(long: &'static str, short: Option<char>, help: &'static str) -> Fl
     }
 }
 
-/// The options.
+/// The option table of `sacctmgr`.
 pub static FLAGS: [Flag; 11] = [
     flag("help", Some('h'), "show this help"),
     flag("usage", None, "show this help"),
@@ -59,7 +59,6 @@ pub static FLAGS: [Flag; 11] = [
     flag("version", Some('V'), "show the version"),
 ];
 
-/// The options of one call.
 #[derive(Default)]
 struct Options {
     look: Look,
@@ -68,7 +67,7 @@ struct Options {
     readonly: bool,
 }
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let flags: Vec<&Flag> = FLAGS.iter().collect();
     let parsed = match getopt::parse(&flags, args, true) {
@@ -93,10 +92,11 @@ pub fn run(args: &[String]) -> u8 {
             _ => {}
         }
     }
-    command(&parsed, &options)
+    run_verb(&parsed, &options)
 }
 
-fn command(parsed: &Parsed, options: &Options) -> u8 {
+/// Runs the command that the operands spell, and returns the exit status.
+fn run_verb(parsed: &Parsed, options: &Options) -> u8 {
     let mut words: Vec<String> = parsed.operands.clone();
     if words.is_empty() {
         return print(&usage(), 0);
@@ -123,68 +123,72 @@ fn command(parsed: &Parsed, options: &Options) -> u8 {
         }
         _ => {}
     }
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
-        Err(error) => return failed(&error),
+    let mut client = match controller::connect() {
+        Ok(client) => client,
+        Err(error) => return report_call_error(&error),
     };
-    let world = match controller::show_accounting(&mut quick).map(World::from) {
+    let world = match controller::show_accounting(&mut client).map(World::from) {
         Ok(world) => world,
-        Err(error) => return failed(&error),
+        Err(error) => return report_call_error(&error),
     };
     let proposal = match verb {
-        Verb::Show => {
-            return match controller_of(&mut quick)
-                .map_err(|error| Stop::err(format!("sacctmgr: error: {}\n", controller::words(&error))))
-                .and_then(|controller| show::show(&world, &words, options.look, &controller))
-            {
-                Ok(text) => print(&text, 0),
-                Err(stop) => stopped(&stop),
-            };
-        }
+        Verb::Show => return print_entities(&mut client, &world, &words, options.look),
         Verb::Ping => {
-            let host = controller_of(&mut quick).map(|controller| controller.host).unwrap_or_default();
+            let host = describe_controller(&mut client).map(|controller| controller.host).unwrap_or_default();
             return print(&format!("slurmdbd(primary) at {host} is UP\n"), 0);
         }
-        Verb::Dump => return dumped(&world, &words),
+        Verb::Dump => return dump_to_file(&world, &words),
         Verb::Add => add::add(&world, &words),
         Verb::Modify => modify::modify(&world, &words),
         Verb::Delete => delete::delete(&world, &words),
-        Verb::Load => match file_of(&words) {
-            Some(path) => match fs::read(&path) {
-                Ok(bytes) => load::load(&world, &saved::decode(&bytes)),
-                Err(error) => Err(Stop::err(format!("sacctmgr: error: Unable to read {path}: {}\n", reason(&error)))),
-            },
-            None => Err(Stop::err(" Need file to load\n")),
-        },
+        Verb::Load => load_from_file(&world, &words),
         _ => return 1,
     };
     match proposal {
-        Ok(proposal) => commit(&mut quick, &world, &proposal, options),
-        Err(stop) => stopped(&stop),
+        Ok(proposal) => commit(&mut client, &world, &proposal, options),
+        Err(stop) => print_stop(&stop),
     }
 }
 
+/// Runs `sacctmgr show`.
+fn print_entities(client: &mut Quick, world: &World, words: &[String], look: Look) -> u8 {
+    let result = match describe_controller(client) {
+        Ok(controller) => show::show(world, words, look, &controller),
+        Err(error) => Err(Stop::err(format!("sacctmgr: error: {}\n", controller::words(&error)))),
+    };
+    match result {
+        Ok(text) => print(&text, 0),
+        Err(stop) => print_stop(&stop),
+    }
+}
+
+/// Returns the changes that `sacctmgr load` proposes. Its file is named by `file=`, or by the first plain word.
+fn load_from_file(world: &World, words: &[String]) -> Result<Proposal, Stop> {
+    let plain_word = words.iter().map(String::as_str).find(|word| !word.contains('=') && *word != "clean");
+    let Some(path) = file_setting(words).or(plain_word) else { return Err(Stop::err(" Need file to load\n")) };
+    match fs::read(path) {
+        Ok(bytes) => load::load(world, &saved::decode(&bytes)),
+        Err(error) => Err(Stop::err(format!("sacctmgr: error: Unable to read {path}: {}\n", error_text(&error)))),
+    }
+}
+
+/// Prints `text` without control characters, and returns `status` unless the reader has gone.
 fn print(text: &str, status: u8) -> u8 {
     let mut out = Out::default();
     out.text(&printable_lines(text));
     out.finish(status)
 }
 
-fn complain_text(text: &str) {
-    if !text.is_empty() {
-        complain(text.strip_suffix('\n').unwrap_or(text));
+/// Prints the output of a command that has ended without a proposal, and returns its exit status.
+fn print_stop(stop: &Stop) -> u8 {
+    if !stop.err.is_empty() {
+        complain(stop.err.strip_suffix('\n').unwrap_or(&stop.err));
     }
-}
-
-fn stopped(stop: &Stop) -> u8 {
-    complain_text(&stop.err);
     print(&stop.out, stop.status)
 }
 
-fn failed(error: &gpun_proto::quick::CallError) -> u8 {
-    complain(&format!("sacctmgr: error: {}", controller::words(error)));
-    controller::hint(error);
-    1
+fn report_call_error(error: &CallError) -> u8 {
+    slurm::failed("sacctmgr: error: ", error)
 }
 
 fn usage() -> String {
@@ -198,26 +202,25 @@ fn usage() -> String {
     )
 }
 
-fn controller_of(quick: &mut Quick) -> Result<Controller, gpun_proto::quick::CallError> {
-    let cluster = controller::show_cluster(quick)?;
+fn describe_controller(client: &mut Quick) -> Result<Controller, CallError> {
+    let cluster = controller::show_cluster(client)?;
     Ok(Controller { host: cluster.host, port: 0 })
 }
 
-fn file_of(words: &[String]) -> Option<String> {
-    let named = words.iter().find_map(|word| {
-        let (key, value) = word.split_once('=')?;
-        key.eq_ignore_ascii_case("file").then(|| value.to_owned())
-    });
-    named.or_else(|| words.iter().find(|word| !word.contains('=') && *word != "clean").cloned())
+/// Returns the value of the first `file=` word.
+fn file_setting(words: &[String]) -> Option<&str> {
+    let mut settings = words.iter().filter_map(|word| word.split_once('='));
+    settings.find(|(key, _)| key.eq_ignore_ascii_case("file")).map(|(_, value)| value)
 }
 
-/// The words of an error of the system, without its number.
-fn reason(error: &io::Error) -> String {
+/// Returns the system's description of an error, without the error's number.
+fn error_text(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
-fn dumped(world: &World, words: &[String]) -> u8 {
+/// Runs `sacctmgr dump`. As in Slurm, the lines are also printed to standard error.
+fn dump_to_file(world: &World, words: &[String]) -> u8 {
     let cluster = words.iter().find_map(|word| match word.split_once('=') {
         None => Some(word.clone()),
         Some((key, value)) if key.eq_ignore_ascii_case("cluster") => Some(value.to_owned()),
@@ -231,26 +234,27 @@ fn dumped(world: &World, words: &[String]) -> u8 {
         complain(&format!(" No cluster named {cluster}"));
         return 1;
     }
-    let named = words.iter().filter_map(|word| word.split_once('='));
-    let file = named.filter(|(key, _)| key.eq_ignore_ascii_case("file")).map(|(_, value)| value.to_owned()).next();
-    let file = file.unwrap_or_else(|| format!("./{}.cfg", world.cluster));
+    let file = file_setting(words).map_or_else(|| format!("./{}.cfg", world.cluster), str::to_owned);
     let (head, lines) = dump::dump(&world.book, &world.cluster);
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
     if let Err(error) = fs::write(&file, format!("{head}{text}")) {
-        complain(&format!("sacctmgr: error: Can't open {file}: {}", reason(&error)));
+        complain(&format!("sacctmgr: error: Can't open {file}: {}", error_text(&error)));
         return 1;
     }
-    lines.iter().for_each(|line| complain(&format!("sacctmgr: {line}")));
+    for line in &lines {
+        complain(&format!("sacctmgr: {line}"));
+    }
     0
 }
 
-/// Asks, and makes the change.
-fn commit(quick: &mut Quick, world: &World, proposal: &Proposal, options: &Options) -> u8 {
+/// Shows a proposal, asks for confirmation unless `--immediate` was given, and makes the change. Returns the exit
+/// status.
+fn commit(client: &mut Quick, world: &World, proposal: &Proposal, options: &Options) -> u8 {
     if !options.immediate && !proposal.is_announced_first() {
-        // The question needs the text before the controller can be asked.
+        // The change is tried on a local copy, so that the user is not asked about one that would be refused.
         let user = if world.is_operator { None } else { Some(world.caller.as_str()) };
         if let Err(refusal) = world.book.rehearse(user, &proposal.changes) {
-            return refused(world, proposal, &refusal);
+            return report_refusal(world, proposal, &refusal);
         }
     }
     let text = printable_lines(if options.quiet { "" } else { &proposal.text });
@@ -260,23 +264,23 @@ fn commit(quick: &mut Quick, world: &World, proposal: &Proposal, options: &Optio
         out.text(&text);
         out.flush();
     }
-    if !options.immediate && !confirmed() {
+    if !options.immediate && !confirm() {
         return print(DISCARDED, 0);
     }
-    match controller::act(quick, &Act::Account(proposal.changes.clone())) {
-        Ok(Outcome::Refused(refusal)) => refused(world, proposal, &refusal),
+    match controller::act(client, &Act::Account(proposal.changes.clone())) {
+        Ok(Outcome::Refused(refusal)) => report_refusal(world, proposal, &refusal),
         Ok(_) => {
             if !prints_first {
                 out.text(&text);
             }
             out.finish(0)
         }
-        Err(error) => failed(&error),
+        Err(error) => report_call_error(&error),
     }
 }
 
 /// Reports a refusal, and returns the exit status.
-fn refused(world: &World, proposal: &Proposal, refusal: &Refusal) -> u8 {
+fn report_refusal(world: &World, proposal: &Proposal, refusal: &Refusal) -> u8 {
     let reason = match refusal {
         Refusal::AccessDenied => "Access/permission denied".to_owned(),
         Refusal::Invalid { what } if what == PREEMPTION_LOOP => "QOS Preemption loop detected".to_owned(),
@@ -289,8 +293,8 @@ fn refused(world: &World, proposal: &Proposal, refusal: &Refusal) -> u8 {
     1
 }
 
-/// Asks on standard output; no answer in time means no.
-fn confirmed() -> bool {
+/// Asks on standard output whether to commit. If no answer comes in time, the answer is no.
+fn confirm() -> bool {
     let mut stdout = io::stdout().lock();
     if stdout.write_all(COMMIT_QUESTION.as_bytes()).and_then(|()| stdout.flush()).is_err() {
         return false;
@@ -298,12 +302,14 @@ fn confirmed() -> bool {
     let stdin = io::stdin();
     let wait_ms = i32::try_from(COMMIT_WAIT_S * 1000).unwrap_or(i32::MAX);
     let mut fds = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
-    let ready = poll(&mut fds, PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)).is_ok_and(|ready| ready > 0);
+    let has_input =
+        poll(&mut fds, PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)).is_ok_and(|ready| ready > 0);
     let mut first = [0];
-    let yes = ready && stdin.lock().read(&mut first).is_ok_and(|read| read == 1) && matches!(first[0], b'y' | b'Y');
-    // On a terminal the answer ended the line.
+    let is_yes =
+        has_input && stdin.lock().read(&mut first).is_ok_and(|read| read == 1) && matches!(first[0], b'y' | b'Y');
+    // On a terminal, the user's Enter has already ended the line.
     if !stdin.is_terminal() {
         let _ = stdout.write_all(b"\n");
     }
-    yes
+    is_yes
 }

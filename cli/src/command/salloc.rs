@@ -1,7 +1,7 @@
-//! `salloc`: nodes for as long as a command runs here.
+//! `salloc`: holds an allocation for as long as a command runs on this machine.
 
 use std::{
-    io::{IsTerminal, Write},
+    io::{self, IsTerminal, Write},
     os::{
         fd::AsFd,
         unix::process::{CommandExt, ExitStatusExt},
@@ -31,19 +31,19 @@ use crate::{
     out::complain,
     people::People,
     slurm,
-    step::{session, variables},
+    step::{signals, variables},
 };
 
-/// After a wait of this length the terminal's bell rings.
-const LONG: Duration = Duration::from_secs(10);
-/// What Slurm says before the reason of a refusal.
-const REFUSED: &str = "Job submit/allocate failed";
+/// By default, the terminal's bell rings when the nodes arrive after a wait of more than this.
+const BELL_DELAY: Duration = Duration::from_secs(10);
+/// Slurm's salloc prints this before the reason why a job was refused.
+const REFUSAL_PREFIX: &str = "Job submit/allocate failed";
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     match prepare(args) {
         Ok(Prepared::Show(status)) => status,
-        Ok(Prepared::Command(wanted)) => match wanted.run() {
+        Ok(Prepared::Command(request)) => match request.run() {
             Ok(status) => status,
             Err(text) => {
                 complain(text.trim_end());
@@ -55,26 +55,29 @@ pub fn run(args: &[String]) -> u8 {
 }
 
 enum Prepared {
-    /// Something was printed instead.
+    /// Text such as `--help` has been printed, and this is the exit status.
     Show(u8),
-    Command(Box<Wanted>),
+    Command(Box<AllocationRequest>),
 }
 
-/// An allocation as it was asked for, and what runs in it.
-struct Wanted {
+/// A parsed command line of `salloc`.
+struct AllocationRequest {
     options: Options,
-    /// Further components of a heterogeneous job.
+    /// The components of a heterogeneous job after the first.
     components: Vec<JobSpec>,
+    /// The whole command line, without `salloc` itself.
     args: Vec<String>,
+    /// The command to run. If it is empty, the user's shell runs.
     argv: Vec<String>,
 }
 
 fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     let zone = crate::zone::local();
-    let (mut all, mut argv) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut argv = Vec::new();
     for part in COMMAND.components(args, false)? {
         let line = salloc::parse(&part, &slurm::variable, &slurm::context(&zone));
-        let line = line.map_err(|error| allocation::reworded(error, REFUSED))?;
+        let line = line.map_err(|error| allocation::reworded(error, REFUSAL_PREFIX))?;
         if let Some(show) = line.options.job.show {
             let synopsis = "[OPTIONS...] [: [OPTIONS...]]... [COMMAND [ARGS...]]";
             return Ok(Prepared::Show(slurm::show(show, &COMMAND, synopsis, "[command [args...]]")));
@@ -82,74 +85,72 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         if !line.warning.is_empty() && !line.options.job.quiet {
             complain(line.warning.trim_end());
         }
-        all.push(line.options);
+        parts.push(line.options);
         argv = line.operands;
     }
-    let no_shell = all.iter().any(|options| options.no_shell);
-    let named = all.iter().map(|options| &options.job.spec.name).find(|name| !name.is_empty()).cloned();
-    // Also with a command: it is not part of the job.
-    let name = named.unwrap_or_else(|| if no_shell { "no-shell" } else { "interactive" }.to_owned());
-    for options in &mut all {
+    let no_shell = parts.iter().any(|options| options.no_shell);
+    let given_name = parts.iter().map(|options| &options.job.spec.name).find(|name| !name.is_empty()).cloned();
+    // The job is not named after the command, because the command runs outside the job.
+    let name = given_name.unwrap_or_else(|| if no_shell { "no-shell" } else { "interactive" }.to_owned());
+    for options in &mut parts {
         options.no_shell = no_shell;
         options.job.spec.name.clone_from(&name);
         options.job.spec.client = Some(if no_shell { Client::Nobody } else { Client::Salloc });
     }
-    let options = all.remove(0);
-    let components = all.into_iter().map(|options| options.job.spec).collect();
-    Ok(Prepared::Command(Box::new(Wanted { options, components, args: args.to_vec(), argv })))
+    let options = parts.remove(0);
+    let components = parts.into_iter().map(|options| options.job.spec).collect();
+    Ok(Prepared::Command(Box::new(AllocationRequest { options, components, args: args.to_vec(), argv })))
 }
 
-impl Wanted {
+impl AllocationRequest {
+    /// Gets the allocation, runs the command in it, and returns the exit status. The error is the text for standard
+    /// error.
     fn run(&self) -> Result<u8, String> {
         let options = &self.options;
         let mut specs: Vec<JobSpec> = std::iter::once(&options.job.spec).chain(&self.components).cloned().collect();
-        specs.iter_mut().try_for_each(|spec| allocation::describe(spec, COMMAND.program, &self.args))?;
-        let asked = Asked {
+        for spec in &mut specs {
+            allocation::describe(spec, COMMAND.program, &self.args)?;
+        }
+        let requester = Asked {
             program: COMMAND.program,
-            refused: REFUSED,
+            refused: REFUSAL_PREFIX,
             clusters: options.job.clusters.as_deref(),
             quiet: options.job.quiet,
         };
-        let begun = Instant::now();
-        let Some(job) = allocation::submit(&asked, specs, options.job.test_only)? else { return Ok(0) };
-        let broken = |error: std::io::Error| format!("salloc: error: job {job} can't be held: {error}");
-        // Before the thread begins: it shall have none of these signals either.
-        let signals = session::watched_and(&[Signal::SIGCHLD]).map_err(|error| broken(error.into()))?;
-        let mut allocation = Allocation::hold(&asked, job).map_err(broken)?;
-        if let Err(waited) = allocation.wait_for_nodes(&signals, options.immediate_s) {
-            return Ok(self.without_nodes(&allocation, &waited));
+        let started = Instant::now();
+        let Some(job) = allocation::submit(&requester, specs, options.job.test_only)? else { return Ok(0) };
+        // The signals must be blocked before `hold` starts its thread, which inherits the mask.
+        let signals = signals::watch_with(&[Signal::SIGCHLD]).map_err(|error| cannot_hold(job, &error.into()))?;
+        let mut allocation = Allocation::hold(&requester, job).map_err(|error| cannot_hold(job, &error))?;
+        if let Err(outcome) = allocation.wait_for_nodes(&signals, options.immediate_s) {
+            return Ok(self.abandon(&allocation, &outcome));
         }
         allocation.say(&format!("Granted job allocation {job}"));
-        if options.bell.unwrap_or(begun.elapsed() > LONG) && std::io::stdout().is_terminal() {
-            let _ = std::io::stdout().write_all(b"\x07").and_then(|()| std::io::stdout().flush());
+        if options.bell.unwrap_or(started.elapsed() > BELL_DELAY) && io::stdout().is_terminal() {
+            let _ = io::stdout().write_all(b"\x07").and_then(|()| io::stdout().flush());
         }
         match allocation.wait(Some(&signals), None, Allocation::is_ready) {
             Waited::There | Waited::Late => {}
-            waited => return Ok(self.without_nodes(&allocation, &waited)),
+            outcome => return Ok(self.abandon(&allocation, &outcome)),
         }
         let nodes = allocation.latest().map(|view| hostlist::compress(view.nodes.iter().map(String::as_str)));
         allocation.say(&format!("Nodes {} are ready for job", nodes.unwrap_or_default()));
         if options.no_shell {
             return Ok(0);
         }
-        let mut command = self.command(&allocation);
-        // The command takes over which signals are blocked, and shall have none.
-        let spawn = || SigSet::all().thread_unblock().map_err(std::io::Error::from).and_then(|()| command.spawn());
-        let spawned = thread::scope(|scope| scope.spawn(spawn).join());
-        let child = match spawned.unwrap_or_else(|_| Err(std::io::Error::other("it could not be started"))) {
-            Ok(child) => child,
+        match spawn_with_signals_unblocked(&mut self.command(&allocation)) {
+            Ok(child) => Ok(self.supervise(&mut allocation, &signals, child)),
             Err(error) => {
                 let program = self.argv.first().map_or("the shell", String::as_str);
                 complain(&format!("salloc: error: Unable to exec command \"{program}\": {error}"));
-                return Ok(relinquish(&allocation, ExitStatus { code: 1, signal: 0 }, 1));
+                Ok(relinquish(&allocation, ExitStatus { code: 1, signal: 0 }))
             }
-        };
-        Ok(self.attend(&mut allocation, &signals, child))
+        }
     }
 
-    /// There will be no allocation: says so.
-    fn without_nodes(&self, allocation: &Allocation, waited: &Waited) -> u8 {
-        match waited {
+    /// Cancels a job that got no nodes, unless it has ended already. Prints why, and returns the exit status.
+    fn abandon(&self, allocation: &Allocation, outcome: &Waited) -> u8 {
+        match outcome {
             Waited::Signal(_) => {
                 allocation.cancel();
                 allocation.say(&format!("Job allocation {} has been revoked.", allocation.job));
@@ -157,10 +158,12 @@ impl Wanted {
             }
             Waited::Late => {
                 allocation.cancel();
-                let now = self.options.immediate_s.is_some_and(|s| s <= 1);
-                let why =
-                    if now { "Immediate execution impossible, insufficient priority" } else { "Connection timed out" };
-                complain(&format!("salloc: error: {REFUSED}: {why}"));
+                let reason = if self.options.immediate_s.is_some_and(|seconds| seconds <= 1) {
+                    "Immediate execution impossible, insufficient priority"
+                } else {
+                    "Connection timed out"
+                };
+                complain(&format!("salloc: error: {REFUSAL_PREFIX}: {reason}"));
             }
             Waited::Over | Waited::There => {
                 allocation.say(&format!("Job allocation {} has been revoked.", allocation.job));
@@ -169,7 +172,7 @@ impl Wanted {
         allocation::error_status()
     }
 
-    /// The command, or the user's shell, with the variables of the allocation.
+    /// Returns the command, or the user's shell if none was given, with the allocation's variables.
     fn command(&self, allocation: &Allocation) -> Command {
         let mut command = match self.argv.split_first() {
             Some((program, args)) => {
@@ -177,36 +180,37 @@ impl Wanted {
                 command.args(args);
                 command
             }
-            None => Command::new(shell()),
+            None => Command::new(user_shell()),
         };
-        command.envs(variables::of_allocation(allocation.environment()));
+        command.envs(variables::for_salloc_command(allocation.environment()));
         command.current_dir(allocation::work_dir(&self.options.job.spec.work_dir));
-        if self.options.kill_command.is_some() && !std::io::stdin().is_terminal() {
+        if self.options.kill_command.is_some() && !io::stdin().is_terminal() {
             command.process_group(0);
         }
         command
     }
 
-    /// Stays until the command has ended, whatever becomes of the allocation meanwhile.
-    fn attend(&self, allocation: &mut Allocation, signals: &SignalFd, mut child: Child) -> u8 {
-        let pid = Pid::from_raw(child.id() as i32);
-        let from_terminal = std::io::stdin().is_terminal();
-        let (mut revoked, mut killed, mut is_away) = (false, false, false);
+    /// Waits until the command has exited, even if the allocation ends first, and returns the exit status. Only SIGHUP
+    /// ends the wait early.
+    fn supervise(&self, allocation: &mut Allocation, signals: &SignalFd, mut child: Child) -> u8 {
+        let has_terminal = io::stdin().is_terminal();
+        let mut is_revoked = false;
+        let mut was_killed = false;
+        let mut is_away = false;
         loop {
-            // Reaped only here, so the number is the child's as long as it is used.
+            // The child is reaped only here, so its process id cannot be reused while it may still be signalled.
             if let Ok(Some(status)) = child.try_wait() {
                 let exit = ExitStatus {
                     code: status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(0),
                     signal: status.signal().and_then(|signal| u8::try_from(signal).ok()).unwrap_or(0),
                 };
-                return match (revoked, killed) {
-                    (_, true) => 1,
-                    (true, _) => exit.code,
-                    _ => relinquish(allocation, exit, exit.code),
-                };
+                if was_killed {
+                    return 1;
+                }
+                return if is_revoked { exit.code } else { relinquish(allocation, exit) };
             }
             let mut fds = vec![PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
-            if !revoked {
+            if !is_revoked {
                 fds.push(PollFd::new(allocation.as_fd(), PollFlags::POLLIN));
             }
             let _ = poll(&mut fds, PollTimeout::NONE);
@@ -216,41 +220,73 @@ impl Wanted {
                         allocation.cancel();
                         return 1;
                     }
-                    // What a terminal sends, the command has had too.
-                    Ok(Signal::SIGINT) if from_terminal => {}
-                    Ok(Signal::SIGINT | Signal::SIGTERM) if !revoked => allocation.cancel(),
+                    // The terminal has sent Ctrl-C to the command too, for which it was meant.
+                    Ok(Signal::SIGINT) if has_terminal => {}
+                    Ok(Signal::SIGINT | Signal::SIGTERM) if !is_revoked => allocation.cancel(),
                     _ => {}
                 }
             }
             allocation.look();
             allocation.say_moves(&mut is_away);
-            if revoked || !allocation.is_over() {
-                continue;
-            }
-            revoked = true;
-            let job = allocation.job;
-            allocation.say(&if allocation.is_timed_out() {
-                format!("Job {job} has exceeded its time limit and its allocation has been revoked.")
-            } else {
-                format!("Job allocation {job} has been revoked.")
-            });
-            allocation.say_taken_back();
-            if let Some(signal) = self.options.kill_command.and_then(|number| Signal::try_from(number).ok()) {
-                // In a group of its own, what the command started ends with it.
-                killed = if from_terminal { kill(pid, signal) } else { killpg(pid, signal) }.is_ok();
+            if !is_revoked && allocation.is_over() {
+                is_revoked = true;
+                report_revocation(allocation);
+                was_killed = self.kill_command(&child, has_terminal);
             }
         }
     }
+
+    /// Sends the signal of `--kill-command`, and returns whether it was sent.
+    fn kill_command(&self, child: &Child, has_terminal: bool) -> bool {
+        let Some(Ok(signal)) = self.options.kill_command.map(Signal::try_from) else { return false };
+        let pid = Pid::from_raw(child.id() as i32);
+        // Without a terminal the command has a process group of its own, so its children get the signal too.
+        let result = if has_terminal { kill(pid, signal) } else { killpg(pid, signal) };
+        result.is_ok()
+    }
 }
 
-fn relinquish(allocation: &Allocation, exit: ExitStatus, status: u8) -> u8 {
+/// Starts `command` with no signal blocked. A child inherits the mask of the thread that starts it, so this uses a
+/// thread of its own.
+fn spawn_with_signals_unblocked(command: &mut Command) -> io::Result<Child> {
+    let joined = thread::scope(|scope| {
+        let spawner = scope.spawn(|| {
+            SigSet::all().thread_unblock()?;
+            command.spawn()
+        });
+        spawner.join()
+    });
+    joined.unwrap_or_else(|_| Err(io::Error::other("it could not be started")))
+}
+
+fn report_revocation(allocation: &mut Allocation) {
+    let job = allocation.job;
+    if allocation.is_timed_out() {
+        allocation.say(&format!("Job {job} has exceeded its time limit and its allocation has been revoked."));
+    } else {
+        allocation.say(&format!("Job allocation {job} has been revoked."));
+    }
+    allocation.say_taken_back();
+}
+
+/// Ends the allocation with the command's status, and returns the exit code.
+fn relinquish(allocation: &Allocation, exit: ExitStatus) -> u8 {
     allocation.say(&format!("Relinquishing job allocation {}", allocation.job));
     allocation.finish(exit);
-    status
+    exit.code
 }
 
-/// The caller's shell.
-fn shell() -> String {
-    let of_login = || People::default().find(nix::unistd::Uid::current().as_raw()).map(|person| person.shell.clone());
-    slurm::variable("SHELL").or_else(of_login).filter(|shell| !shell.is_empty()).unwrap_or_else(|| "/bin/sh".to_owned())
+fn cannot_hold(job: u32, error: &io::Error) -> String {
+    format!("salloc: error: cannot hold the allocation of job {job}: {error}")
+}
+
+/// Returns the value of `SHELL`, or else the caller's login shell. If that is empty, returns `/bin/sh`.
+fn user_shell() -> String {
+    let shell = slurm::variable("SHELL").or_else(login_shell);
+    shell.filter(|shell| !shell.is_empty()).unwrap_or_else(|| "/bin/sh".to_owned())
+}
+
+fn login_shell() -> Option<String> {
+    let uid = nix::unistd::Uid::current().as_raw();
+    Some(People::default().find(uid)?.shell.clone())
 }

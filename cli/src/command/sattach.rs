@@ -1,4 +1,4 @@
-//! `sattach`: the output of a step that runs, here too; with `--pty` its terminal.
+//! `sattach`: shows the output of a running step, and with `--pty` connects to its terminal.
 
 use std::{fs::File, io::IsTerminal, os::fd::AsFd, time::Duration};
 
@@ -10,10 +10,9 @@ use gpun_compat::{
 use gpun_proto::{
     core::{Refusal, step},
     decode,
-    pb::{self, StepHello, create_step_reply},
+    pb::{self, StepHello, StepMade, StepNode, create_step_reply},
 };
 use jiff::tz::TimeZone;
-use nix::sys::signalfd::SignalFd;
 
 use crate::{
     cluster, controller,
@@ -21,26 +20,28 @@ use crate::{
     out::{Out, complain},
     slurm,
     step::{
-        link::{Link, NoLink},
-        session::{self, Input, Rules, Session},
-        streams::{Mode, Names, Streams, Which},
+        NodeTasks,
+        link::{ConnectError, Link},
+        session::{InputSource, Session, SessionOptions},
+        signals,
+        streams::{FileNameValues, OutputStream, StreamMode, Streams},
     },
 };
 
-/// A step that is just being started is waited for this long.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for a step that is still being started.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let asked = match sattach::parse(args, &slurm::context(&utc)) {
-        Ok(asked) => asked,
+    let options = match sattach::parse(args, &slurm::context(&utc)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] JOB.STEP", "JOB.STEP");
     }
-    match attach(&asked) {
+    match attach(&options) {
         Ok(status) => status,
         Err(text) => {
             complain(&format!("sattach: error: {text}"));
@@ -49,71 +50,94 @@ pub fn run(args: &[String]) -> u8 {
     }
 }
 
-fn attach(asked: &Options) -> Result<u8, String> {
-    let failed = |words: &str| format!("Could not get job step info: {words}");
-    let job = asked.job_part.as_ref().map_or(Ok(asked.job), named::number).map_err(|words| failed(&words))?;
-    let mut quick = controller::connect().map_err(|error| failed(&controller::words(&error)))?;
-    let request = pb::FindStepRequest { job_id: job, step: asked.step };
-    let reply = quick.find_step(&request).map_err(|error| failed(&controller::words(&error)))?;
-    let made = match reply.found.and_then(|found| found.result) {
-        Some(create_step_reply::Result::Made(made)) => made,
-        Some(create_step_reply::Result::Refusal(refusal)) => {
-            let refusal = decode::<Refusal>(&refusal).map_err(|error| failed(&error.to_string()))?;
-            return Err(failed(&error::of(&refusal, error::Doing::Other)));
-        }
-        None => return Err(failed("the controller gave no answer")),
-    };
-    let counts: Vec<u32> = made.nodes.iter().map(|node| node.tasks).collect();
-    let ranks = step::ranks(&counts, step::Distribution::Block);
-    let places: Vec<(String, Vec<u32>)> = made.nodes.iter().map(|node| node.name.clone()).zip(ranks).collect();
-    let tasks = counts.iter().sum();
-    if asked.layout {
-        return Ok(show_layout(&places, tasks));
+/// Attaches to the step and returns the exit status. The error is the message for standard error.
+fn attach(options: &Options) -> Result<u8, String> {
+    let FoundStep { job, step, key } =
+        find_step(options).map_err(|reason| format!("Could not get job step info: {reason}"))?;
+    let task_counts: Vec<u32> = step.nodes.iter().map(|node| node.tasks).collect();
+    let ranks = step::ranks(&task_counts, step::Distribution::Block);
+    let layout: Vec<NodeTasks> = step.nodes.iter().map(|node| node.name.clone()).zip(ranks).collect();
+    let task_count = task_counts.iter().sum();
+    if options.layout {
+        return Ok(print_layout(&layout, task_count));
     }
-    let hello = StepHello { job_id: job, step: asked.step, token: reply.key, attach: true, ..StepHello::default() };
-    let dir = cluster::dir();
-    let mut links = Vec::new();
-    for (node, (_, tasks)) in made.nodes.iter().zip(&places) {
-        let link = Link::knock_until(PATIENCE, &dir, node, tasks, &hello).map_err(|error| match error {
-            NoLink::Refused(why) | NoLink::Busy(why) => format!("{}: {why}", node.name),
-            NoLink::Connect(error) => format!("{} can't be reached: {error}", node.name),
-            NoLink::Closed => format!("{} closed the connection", node.name),
-        })?;
-        links.push(link);
-    }
-    let names = Names { job, array: None, step: asked.step, name: "", user: "", nodes: &places };
-    let (output, error) = (Mode::parse(asked.output.as_deref()), Mode::parse(asked.error.as_deref()));
-    let modes = [(Which::Output, &output), (Which::Error, &error)];
-    let streams =
-        Streams::open(modes, tasks, &names, false, asked.label).map_err(|(path, error)| format!("{path}: {error}"))?;
-    let has_terminal = asked.pty && std::io::stdin().is_terminal();
+    let hello = StepHello { job_id: job, step: options.step, token: key, attach: true, ..StepHello::default() };
+    let links = connect_to_nodes(&step.nodes, &layout, &hello)?;
+    let names = FileNameValues { job, array: None, step: options.step, name: "", user: "", nodes: &layout };
+    let output_mode = StreamMode::parse(options.output.as_deref());
+    let error_mode = StreamMode::parse(options.error.as_deref());
+    let modes = [(OutputStream::Output, &output_mode), (OutputStream::Error, &error_mode)];
+    let streams = Streams::open(modes, task_count, &names, false, options.label)
+        .map_err(|(path, error)| format!("{path}: {error}"))?;
+    let has_terminal = options.pty && std::io::stdin().is_terminal();
     let input = match std::io::stdin().as_fd().try_clone_to_owned() {
-        Ok(keys) if has_terminal => Input::From(File::from(keys), vec![0]),
-        _ => Input::None,
+        Ok(stdin) if has_terminal => InputSource::From(File::from(stdin), vec![0]),
+        _ => InputSource::None,
     };
-    // Without a terminal Ctrl-C ends this process, and the step goes on.
-    let signals = if has_terminal { session::watched() } else { session::watched_only(&[]) };
-    let signals: SignalFd = signals.map_err(|error| format!("signals can't be watched: {error}"))?;
-    let rules = Rules {
-        step: format!("StepId={}.{}", job, asked.step),
-        tasks,
-        hand_on_interrupts: true,
+    // Without a terminal no signal is caught, so Ctrl-C ends this process and the step continues.
+    let signals = if has_terminal { signals::watch() } else { signals::watch_only(&[]) };
+    let signals = signals.map_err(|error| format!("cannot watch signals: {error}"))?;
+    let session_options = SessionOptions {
+        step: format!("StepId={}.{}", job, options.step),
+        tasks: task_count,
+        forwards_interrupts: true,
         pty: has_terminal,
         no_kill: true,
-        kill_wait: Duration::from_secs(made.kill_wait_s),
-        ..Rules::default()
+        kill_wait: Duration::from_secs(step.kill_wait_s),
+        ..SessionOptions::default()
     };
-    Ok(Session::new(links, rules, None).run(Vec::new(), &signals, streams, input))
+    Ok(Session::new(links, session_options, None).run(Vec::new(), &signals, streams, input))
 }
 
-/// In Slurm's form.
-fn show_layout(places: &[(String, Vec<u32>)], tasks: u32) -> u8 {
+/// The controller's description of a running step.
+struct FoundStep {
+    job: u32,
+    step: StepMade,
+    /// The digest of the step's token, which is enough to attach to it.
+    key: Vec<u8>,
+}
+
+fn find_step(options: &Options) -> Result<FoundStep, String> {
+    let job = match &options.job_part {
+        Some(part) => named::number(part)?,
+        None => options.job,
+    };
+    let mut client = controller::connect().map_err(|error| controller::words(&error))?;
+    let request = pb::FindStepRequest { job_id: job, step: options.step };
+    let reply = client.find_step(&request).map_err(|error| controller::words(&error))?;
+    match reply.found.and_then(|found| found.result) {
+        Some(create_step_reply::Result::Made(step)) => Ok(FoundStep { job, step, key: reply.key }),
+        Some(create_step_reply::Result::Refusal(refusal)) => {
+            let refusal = decode::<Refusal>(&refusal).map_err(|error| error.to_string())?;
+            Err(error::of(&refusal, error::Doing::Other))
+        }
+        None => Err("the controller gave no answer".to_owned()),
+    }
+}
+
+fn connect_to_nodes(nodes: &[StepNode], layout: &[NodeTasks], hello: &StepHello) -> Result<Vec<Link>, String> {
+    let dir = cluster::dir();
+    let mut links = Vec::new();
+    for (node, (_, tasks)) in nodes.iter().zip(layout) {
+        let link =
+            Link::connect_with_retries(CONNECT_TIMEOUT, &dir, node, tasks, hello).map_err(|error| match error {
+                ConnectError::Refused(reason) | ConnectError::Busy(reason) => format!("{}: {reason}", node.name),
+                ConnectError::Unreachable(error) => format!("{} can't be reached: {error}", node.name),
+                ConnectError::Closed => format!("{} closed the connection", node.name),
+            })?;
+        links.push(link);
+    }
+    Ok(links)
+}
+
+/// Prints the output of `--layout` in Slurm's format, and returns the exit status.
+fn print_layout(layout: &[NodeTasks], task_count: u32) -> u8 {
     let mut out = Out::default();
-    let names = hostlist::compress(places.iter().map(|(name, _)| name.as_str()));
-    out.line(&format!("Job step layout:\n\t{tasks} tasks, {} nodes ({names})\n", places.len()));
-    for (at, (name, ranks)) in places.iter().enumerate() {
-        let ranks: String = ranks.iter().map(|rank| format!("{rank} ")).collect();
-        out.line(&format!("\tNode {at} ({name}), {} task(s): {ranks}", ranks.split_whitespace().count()));
+    let names = hostlist::compress(layout.iter().map(|(name, _)| name.as_str()));
+    out.line(&format!("Job step layout:\n\t{task_count} tasks, {} nodes ({names})\n", layout.len()));
+    for (index, (name, ranks)) in layout.iter().enumerate() {
+        let list: String = ranks.iter().map(|rank| format!("{rank} ")).collect();
+        out.line(&format!("\tNode {index} ({name}), {} task(s): {list}", ranks.len()));
     }
     out.finish(0)
 }

@@ -1,4 +1,4 @@
-//! `sbatch`: a script becomes a job.
+//! `sbatch`: submits a script as a batch job.
 
 use std::{
     fs,
@@ -19,9 +19,13 @@ use gpun_compat::{
     text::{hostlist, jobid},
 };
 use gpun_proto::{
-    core::{Refusal, bounds::check_submission, job::JobState, spec::JobSpec},
-    encode, host_name,
-    pb::{self},
+    core::{
+        Refusal,
+        bounds::check_submission,
+        job::{Job, JobState},
+        spec::JobSpec,
+    },
+    encode, host_name, pb,
 };
 use jiff::tz::TimeZone;
 
@@ -41,111 +45,130 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::sbatch::*;
 
-/// Between two looks of `--wait`: the first, and the longest.
-const WAIT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The interval between two queries of `--wait` grows from the first of these to the second.
+const FIRST_WAIT_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the command; gives the exit status.
+/// The script of a session. It does nothing, and works in any image that has a shell.
+const SESSION_SCRIPT: &str = "while :; do sleep 86400; done";
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     match prepare(args) {
         Ok(Prepared::Show(status)) => status,
-        Ok(Prepared::Job(mut job)) => submit(&mut job),
+        Ok(Prepared::Job(mut job)) => submit_and_report(&mut job),
         Err(error) => slurm::refuse(&error),
     }
 }
 
-/// What a session runs: nothing, in any image that has a shell.
-const STAY: &str = "while :; do sleep 86400; done";
-
-/// Submits a session with these options, and gives its number. Else the exit status: why was printed.
+/// Submits a session with these options of sbatch, and returns its id. The error is the exit status, after the reason
+/// has been printed.
 pub(super) fn session(options: &[String]) -> Result<u32, u8> {
-    let own = ["--job-name=session", "--output=session-%j.out", "--open-mode=append"].map(str::to_owned);
-    // A word that is no option would be taken for a script, and what follows for its arguments.
-    let args = [&own[..], &[format!("--wrap={STAY}")], options].concat();
+    let defaults = ["--job-name=session", "--output=session-%j.out", "--open-mode=append"].map(str::to_owned);
+    // `--wrap` comes before the user's words. One that is not an option would be taken for a script, and all that
+    // follows it for the script's arguments.
+    let args = [&defaults[..], &[format!("--wrap={SESSION_SCRIPT}")], options].concat();
     let mut job = match prepare(&args).map_err(|error| slurm::refuse(&error))? {
         Prepared::Show(status) => return Err(status),
         Prepared::Job(job) => job,
     };
-    job.asked.spec.session = true;
-    if !job.components.is_empty() || job.asked.spec.array.is_some() || job.asked.spec.nodes_min() > 1 {
+    let spec = &mut job.submission.spec;
+    spec.session = true;
+    if !job.components.is_empty() || spec.array.is_some() || spec.nodes_min() > 1 {
         complain("gpun session: a session is one job on one node; `gpun ssh` enters other jobs too");
         return Err(1);
     }
     // Several tasks could be spread over nodes, and such a job cannot be saved.
-    (job.asked.spec.nodes_min, job.asked.spec.nodes_max) = (Some(1), Some(1));
-    hand_in(&mut job)
+    spec.nodes_min = Some(1);
+    spec.nodes_max = Some(1);
+    submit(&mut job)
 }
 
-/// A job, ready to be sent.
-struct Ready {
-    asked: Submission,
-    /// Further components of a heterogeneous job.
+/// The result of parsing a command line.
+enum Prepared {
+    /// Text such as `--help` has been printed, and this is the exit status.
+    Show(u8),
+    Job(Box<BatchJob>),
+}
+
+/// A job whose options and script have been read.
+struct BatchJob {
+    submission: Submission,
+    /// The components of a heterogeneous job after the first.
     components: Vec<JobSpec>,
+    /// The request, which lacks the specs and the environment until [`BatchJob::complete_request`] is called.
     request: pb::SubmitRequest,
-    /// The caller's variables and those of a login.
-    variables: (Variables, Variables),
+    /// The caller's own variables, or those of `--export-file`.
+    variables: Variables,
+    /// The variables of a login, with `--get-user-env`.
+    login_variables: Variables,
 }
 
-impl Ready {
-    /// Sends to the depot what the job has there, and completes the request.
-    fn complete(&mut self) -> io::Result<()> {
-        let (asked, request) = (&mut self.asked, &mut self.request);
-        let who = nix::unistd::Uid::current().as_raw();
-        if asked.spec.is_sealed() {
-            if request.user.is_some_and(|user| user != who) {
+impl BatchJob {
+    /// Pins the job's images, uploads a sealed job's workspace, and fills in the rest of the request.
+    fn complete_request(&mut self) -> io::Result<()> {
+        let Self { submission, components, request, variables, login_variables } = self;
+        let own_uid = nix::unistd::Uid::current().as_raw();
+        let job_uid = request.user.unwrap_or(own_uid);
+        if submission.spec.is_sealed() {
+            if job_uid != own_uid {
                 return Err(io::Error::other("--workspace=sync copies your own files, and does not go with --uid"));
             }
-            depot::seal(COMMAND.program, &mut asked.spec, asked.test_only, asked.quiet)?;
+            depot::seal(COMMAND.program, &mut submission.spec, submission.test_only, submission.quiet)?;
         }
-        for spec in std::iter::once(&mut asked.spec).chain(&mut self.components) {
+        for spec in std::iter::once(&mut submission.spec).chain(components.iter_mut()) {
             depot::pin(COMMAND.program, spec)?;
-            // What is not there yet would hide when the job could start.
-            spec.image.iter_mut().for_each(|image| image.is_there |= asked.test_only);
+            // A job whose image is still being downloaded would get no estimate of its start.
+            if submission.test_only
+                && let Some(image) = &mut spec.image
+            {
+                image.is_there = true;
+            }
         }
-        let ((variables, user_env), dir) = (self.variables.clone(), std::env::current_dir()?);
-        let caller = Caller { variables, dir: &dir, host: &host_name(), user_env };
-        let login = || People::default().find(request.user.unwrap_or(who)).cloned();
-        request.environment = environment::build(asked, caller, login);
-        request.spec = encode(&asked.spec);
-        request.components = self.components.iter().map(encode).collect();
+        let dir = std::env::current_dir()?;
+        let caller =
+            Caller { variables: variables.clone(), dir: &dir, host: &host_name(), user_env: login_variables.clone() };
+        request.environment = environment::build(submission, caller, || find_user(job_uid));
+        request.spec = encode(&submission.spec);
+        request.components = components.iter().map(encode).collect();
         Ok(())
+    }
+
+    /// Returns the specs of all components.
+    fn specs(&self) -> impl Iterator<Item = &JobSpec> + Clone {
+        std::iter::once(&self.submission.spec).chain(&self.components)
     }
 }
 
-enum Prepared {
-    /// Something was printed instead.
-    Show(u8),
-    Job(Box<Ready>),
-}
-
-/// The batch script and what is known of its file.
+/// A batch script and its origin.
 struct Script {
     bytes: Vec<u8>,
-    /// For messages.
+    /// The script's name in messages.
     file: String,
-    /// The job's name where none is given.
-    name: String,
-    /// The path that is shown; none for standard input and `--wrap`.
+    /// The name of a job that has no `--job-name`.
+    default_job_name: String,
+    /// The path that `scontrol` and `squeue` show. It is `None` for standard input and `--wrap`.
     command: Option<String>,
 }
 
+/// Reads the command line, the script and its directives, and the files that the options name.
 fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
-    // Reading the time zone costs more than all the rest: it is only done for a job with a begin time.
+    // Reading the time zone costs more than all the rest, so UTC is used unless the job has a begin time or deadline.
     let utc = TimeZone::UTC;
     let context = slurm::context(&utc);
     let line = Line::parse(args)?;
-    let seen = line.peek(&context)?;
-    if let Some(show) = seen.show {
+    let early_options = line.peek(&context)?;
+    if let Some(show) = early_options.show {
         let synopsis = "[OPTIONS...] SCRIPT [ARGS...]";
         return Ok(Prepared::Show(slurm::show(show, &COMMAND, synopsis, "executable [args...]")));
     }
-    let dir = std::env::current_dir().map_err(|error| {
-        OptionError::new(COMMAND.program, &format!("getcwd failed: {error}: the present folder is gone"), 1)
-    })?;
-    let (script, directives) = match &seen.wrap {
-        Some(command) => (wrapped(command), Directives::default()),
+    let dir = std::env::current_dir()
+        .map_err(|error| general_error(&format!("getcwd failed: {error}: the current folder no longer exists")))?;
+    let (script, directives) = match &early_options.wrap {
+        Some(command) => (wrap_script(command), Directives::default()),
         None => {
             let script = read_script(line.script.as_deref(), &dir)?;
-            let directives = directive::extract(&script.bytes, &script.file, seen.ignore_pbs)?;
+            let directives = directive::extract(&script.bytes, &script.file, early_options.ignore_pbs)?;
             (script, directives)
         }
     };
@@ -155,172 +178,205 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         let zone = crate::zone::local();
         resolved = sbatch::resolve(&line, &directives, &slurm::variable, &slurm::context(&zone))?;
     }
-    let Resolved { submission: mut asked, mut components, warning } = resolved;
-    if !warning.is_empty() && !asked.quiet {
+    let Resolved { mut submission, mut components, warning } = resolved;
+    if !warning.is_empty() && !submission.quiet {
         complain(warning.trim_end());
     }
-    let host = host_name();
-    if let Some(file) = asked.nodefile.clone() {
-        asked.use_nodes(nodes_in(&file)?);
+    if let Some(file) = &submission.nodefile {
+        let nodes = read_node_file(file)?;
+        submission.use_nodes(nodes);
     }
-    let (user, group) = run_as(&asked)?;
-    let who = user.unwrap_or_else(|| nix::unistd::Uid::current().as_raw());
-    let login = || People::default().find(who).cloned();
-    let user_env = asked.user_env_s.map_or_else(Vec::new, |limit_s| user_env(login(), limit_s));
-    let variables = match &asked.export_file {
+    let user = resolve_id("--uid", submission.run_as.as_deref(), people::uid_of)?;
+    let group = resolve_id("--gid", submission.run_as_group.as_deref(), people::gid_of)?;
+    let login_variables = match submission.user_env_s {
+        Some(limit_s) => read_login_variables(user.unwrap_or_else(|| nix::unistd::Uid::current().as_raw()), limit_s),
+        None => Vec::new(),
+    };
+    let variables = match &submission.export_file {
         None => std::env::vars_os().collect(),
-        Some(file) => login::from_file(file).map_err(|error| {
-            OptionError::new(COMMAND.program, &format!("--export-file: {file} cannot be read: {error}"), 1)
-        })?,
+        Some(file) => login::from_file(file)
+            .map_err(|error| general_error(&format!("--export-file: {file} cannot be read: {error}")))?,
     };
-    for one in std::iter::once(&mut asked).chain(&mut components) {
-        fill(&mut one.spec, &script, &line, args, &dir, &host);
-    }
-    let request_id =
-        random::bytes::<16>().map_err(|error| OptionError::new(COMMAND.program, &error.to_string(), 1))?.into();
-    let components: Vec<JobSpec> = components.into_iter().map(|one| one.spec).collect();
-    let (script, test_only) = (script.bytes, asked.test_only);
-    let request = pb::SubmitRequest { request_id, script, test_only, user, group, ..pb::SubmitRequest::default() };
-    Ok(Prepared::Job(Box::new(Ready { asked, components, request, variables: (variables, user_env) })))
-}
-
-/// The nodes that a file names, separated by commas, blanks or line ends.
-fn nodes_in(file: &str) -> Result<Vec<String>, OptionError> {
-    let refuse = |text: &str| {
-        let text = format!("{text}\nInvalid --nodefile node file");
-        Err(OptionError::new(COMMAND.program, &text, COMMAND.bad_option_status))
-    };
-    let text = match fs::read_to_string(file) {
-        Ok(text) => text,
-        Err(error) => return refuse(&format!("Couldn't open node file {file}: {error}")),
-    };
-    let joined = text.split_whitespace().collect::<Vec<_>>().join(",");
-    match hostlist::expand(&joined) {
-        Ok(nodes) if !nodes.is_empty() => Ok(nodes),
-        _ => refuse("Hostlist is empty!"),
-    }
-}
-
-/// The user and group to run as, where the superuser named others.
-fn run_as(asked: &Submission) -> Result<(Option<u32>, Option<u32>), OptionError> {
-    let unknown = |option: &str| {
-        let text = format!("Invalid {option} specification");
-        OptionError::new(COMMAND.program, &text, COMMAND.bad_option_status)
-    };
-    let user = asked.run_as.as_deref().map(|name| people::uid_of(name).ok_or_else(|| unknown("--uid"))).transpose()?;
-    let group =
-        asked.run_as_group.as_deref().map(|name| people::gid_of(name).ok_or_else(|| unknown("--gid"))).transpose()?;
-    Ok((user, group))
-}
-
-/// The environment of a login. Without it the job is submitted all the same, as with Slurm.
-fn user_env(person: Option<Person>, limit_s: u64) -> Variables {
-    let read = person.ok_or_else(|| "the user is not known".to_owned());
-    match read.and_then(|person| login::of_login(&person, Duration::from_secs(limit_s))) {
-        Ok(variables) => variables,
-        Err(why) => {
-            complain(&format!("sbatch: error: Failed to load the user's environment: {why}"));
-            Vec::new()
+    let host = host_name();
+    for Submission { spec, .. } in std::iter::once(&mut submission).chain(&mut components) {
+        if spec.name.is_empty() {
+            spec.name.clone_from(&script.default_job_name);
         }
+        spec.command.clone_from(&script.command);
+        spec.args.clone_from(&line.args);
+        request::describe(spec, COMMAND.program, args, &dir, &host);
     }
-}
-
-fn wrapped(command: &str) -> Script {
-    let bytes = sbatch::wrapped(command).into_bytes();
-    Script { bytes, file: "wrap".to_owned(), name: "wrap".to_owned(), command: None }
-}
-
-/// What only this process knows.
-fn fill(spec: &mut JobSpec, script: &Script, line: &Line, args: &[String], dir: &Path, host: &str) {
-    if spec.name.is_empty() {
-        spec.name.clone_from(&script.name);
-    }
-    spec.command.clone_from(&script.command);
-    spec.args.clone_from(&line.args);
-    request::describe(spec, COMMAND.program, args, dir, host);
-}
-
-fn read_script(named: Option<&str>, dir: &Path) -> Result<Script, OptionError> {
-    let Some(named) = named else {
-        let mut bytes = Vec::new();
-        let read = io::stdin().lock().read_to_end(&mut bytes);
-        read.map_err(|error| OptionError::new(COMMAND.program, &format!("Unable to read the script: {error}"), 1))?;
-        return Ok(Script { bytes, file: "stdin".to_owned(), name: COMMAND.program.to_owned(), command: None });
+    let request = pb::SubmitRequest {
+        request_id: random::bytes::<16>().map_err(|error| general_error(&error.to_string()))?.into(),
+        script: script.bytes,
+        test_only: submission.test_only,
+        user,
+        group,
+        ..pb::SubmitRequest::default()
     };
-    let path = find(named, dir);
+    let components = components.into_iter().map(|component| component.spec).collect();
+    Ok(Prepared::Job(Box::new(BatchJob { submission, components, request, variables, login_variables })))
+}
+
+fn general_error(text: &str) -> OptionError {
+    OptionError::new(COMMAND.program, text, 1)
+}
+
+fn bad_option_error(text: &str) -> OptionError {
+    OptionError::new(COMMAND.program, text, COMMAND.bad_option_status)
+}
+
+/// Reads the nodes in the file of `--nodefile`, where commas, blanks or line ends separate them.
+fn read_node_file(file: &str) -> Result<Vec<String>, OptionError> {
+    let problem = match fs::read_to_string(file) {
+        Ok(text) => match hostlist::expand(&text.split_whitespace().collect::<Vec<_>>().join(",")) {
+            Ok(nodes) if !nodes.is_empty() => return Ok(nodes),
+            _ => "Hostlist is empty!".to_owned(),
+        },
+        Err(error) => format!("Couldn't open node file {file}: {error}"),
+    };
+    Err(bad_option_error(&format!("{problem}\nInvalid --nodefile node file")))
+}
+
+/// Resolves the value of `--uid` or `--gid`, with which root runs a job as another user or group.
+fn resolve_id(option: &str, name: Option<&str>, look_up: fn(&str) -> Option<u32>) -> Result<Option<u32>, OptionError> {
+    let Some(name) = name else { return Ok(None) };
+    match look_up(name) {
+        Some(id) => Ok(Some(id)),
+        None => Err(bad_option_error(&format!("Invalid {option} specification"))),
+    }
+}
+
+fn find_user(uid: u32) -> Option<Person> {
+    People::default().find(uid).cloned()
+}
+
+/// Returns the environment of a login. As in Slurm, a failure is reported and the job is submitted without it.
+fn read_login_variables(uid: u32, limit_s: u64) -> Variables {
+    let result = match find_user(uid) {
+        Some(person) => login::of_login(&person, Duration::from_secs(limit_s)),
+        None => Err("the user is not known".to_owned()),
+    };
+    result.unwrap_or_else(|reason| {
+        complain(&format!("sbatch: error: Failed to load the user's environment: {reason}"));
+        Vec::new()
+    })
+}
+
+fn wrap_script(command: &str) -> Script {
+    let bytes = sbatch::wrapped(command).into_bytes();
+    Script { bytes, file: "wrap".to_owned(), default_job_name: "wrap".to_owned(), command: None }
+}
+
+/// Reads the script from `file`, or from standard input if there is none.
+fn read_script(file: Option<&str>, dir: &Path) -> Result<Script, OptionError> {
+    let Some(file) = file else {
+        let mut bytes = Vec::new();
+        if let Err(error) = io::stdin().lock().read_to_end(&mut bytes) {
+            return Err(general_error(&format!("Unable to read the script: {error}")));
+        }
+        return Ok(Script {
+            bytes,
+            file: "stdin".to_owned(),
+            default_job_name: COMMAND.program.to_owned(),
+            command: None,
+        });
+    };
+    let path = find_script(file, dir);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
-        // As Slurm: a folder is a script without content.
+        // Slurm treats a folder as an empty script.
         Err(error) if error.kind() == io::ErrorKind::IsADirectory => Vec::new(),
         Err(error) => {
             out::hint(&format!("{}: {error}", path.display()));
-            return Err(OptionError::new(COMMAND.program, &format!("Unable to open file {}", path.display()), 1));
+            return Err(general_error(&format!("Unable to open file {}", path.display())));
         }
     };
-    let name =
-        Path::new(named).file_name().map_or_else(|| named.to_owned(), |name| name.to_string_lossy().into_owned());
-    Ok(Script { bytes, file: named.to_owned(), name, command: Some(path.to_string_lossy().into_owned()) })
+    let default_job_name =
+        Path::new(file).file_name().map_or_else(|| file.to_owned(), |name| name.to_string_lossy().into_owned());
+    Ok(Script { bytes, file: file.to_owned(), default_job_name, command: Some(path.to_string_lossy().into_owned()) })
 }
 
-/// The script's path: in the present folder, else, for a bare name, along `PATH`; as given where it is nowhere, so that the
-/// message names what was typed.
-fn find(named: &str, dir: &Path) -> PathBuf {
-    let here = dir.join(named.strip_prefix("./").unwrap_or(named));
-    if here.exists() || named.contains('/') {
-        return if here.exists() { here } else { PathBuf::from(named) };
+/// Looks for a script in `dir`, and then in `PATH` if its name has no slash.
+///
+/// If it is not found, `file` is returned unchanged, so that the error message shows what the user typed.
+fn find_script(file: &str, dir: &Path) -> PathBuf {
+    let in_dir = dir.join(file.strip_prefix("./").unwrap_or(file));
+    if in_dir.exists() {
+        return in_dir;
     }
-    let along = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&along).map(|folder| folder.join(named)).find(|path| path.is_file());
-    found.unwrap_or_else(|| PathBuf::from(named))
+    if file.contains('/') {
+        return PathBuf::from(file);
+    }
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&search_path).map(|folder| folder.join(file)).find(|path| path.is_file());
+    found.unwrap_or_else(|| PathBuf::from(file))
 }
 
-fn submit(job: &mut Ready) -> u8 {
-    let id = match hand_in(job) {
+/// Submits the job, prints its id, and waits for it with `--wait`. Returns the exit status.
+fn submit_and_report(job: &mut BatchJob) -> u8 {
+    let id = match submit(job) {
         Ok(id) => id,
         Err(status) => return status,
     };
-    let text = sbatch::submitted(id, &job.asked);
+    let submission = &job.submission;
+    let text = sbatch::submitted(id, submission);
     let mut stdout = io::stdout().lock();
     if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
         return out::GONE;
     }
-    if let Some(image) = job.asked.spec.image.as_ref().filter(|image| !image.is_there && !job.asked.quiet) {
+    if let Some(image) = &submission.spec.image
+        && !image.is_there
+        && !submission.quiet
+    {
         let size = gpun_depot::size(image.bytes);
         out::hint(&format!("it waits for its image, {size}: `gpun why {id}` shows how far that is"));
     }
-    if job.asked.wait { wait(&cluster::dir(), id) } else { 0 }
+    if submission.wait { wait_for_end(&cluster::dir(), id) } else { 0 }
 }
 
-/// Gives the job's number. If there is no job, that was said, and the error is the exit status.
-fn hand_in(job: &mut Ready) -> Result<u32, u8> {
-    let say = |text: &str, status: u8| {
-        complain(text);
-        status
-    };
-    job.complete().map_err(|error| say(&format!("sbatch: error: {error}"), 1))?;
-    let specs = std::iter::once(&job.asked.spec).chain(&job.components);
-    check_submission(specs, &job.request.script, &job.request.environment).map_err(|refusal| refused(job, &refusal))?;
-    Err(match request::submit(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &cluster::dir()) {
-        Ok(Reply::Estimate(estimate)) => say(&request::would_start(COMMAND.program, &estimate), 0),
-        Ok(Reply::Job(_)) if job.asked.test_only => {
-            say("sbatch: The job would be accepted; when it could start is not known", 0)
-        }
-        Ok(Reply::Job(id)) => return Ok(id),
-        Ok(Reply::Refused(Refusal::WorkspaceWanted)) if !job.asked.spec.is_sealed() => {
-            job.asked.spec.workspace = Some(Box::default());
-            return hand_in(job);
-        }
-        Ok(Reply::Refused(refusal)) => refused(job, &refusal),
-        Err(request::Failure::Call(error)) => slurm::failed("sbatch: error: Batch job submission failed: ", &error),
-        Err(request::Failure::Text(text)) => say(&text, 1),
-    })
-}
-
-fn refused(job: &Ready, refusal: &Refusal) -> u8 {
-    if *refusal == Refusal::UnknownPartition {
-        complain(&format!("sbatch: error: invalid partition specified: {}", job.asked.spec.partitions.join(",")));
+/// Submits the job and returns its id.
+///
+/// If no job is created, the reason is printed and the error is the exit status, which is 0 after `--test-only`.
+fn submit(job: &mut BatchJob) -> Result<u32, u8> {
+    if let Err(error) = job.complete_request() {
+        complain(&format!("sbatch: error: {error}"));
+        return Err(1);
     }
-    if job.asked.test_only {
+    check_submission(job.specs(), &job.request.script, &job.request.environment)
+        .map_err(|refusal| report_refusal(job, &refusal))?;
+    match request::submit(COMMAND.program, job.submission.clusters.as_deref(), &job.request, &cluster::dir()) {
+        Ok(Reply::Estimate(estimate)) => {
+            complain(&request::would_start(COMMAND.program, &estimate));
+            Err(0)
+        }
+        Ok(Reply::Job(_)) if job.submission.test_only => {
+            complain("sbatch: The job would be accepted; when it could start is not known");
+            Err(0)
+        }
+        Ok(Reply::Job(id)) => Ok(id),
+        // The partition seals its jobs by default, so the job is submitted again with a workspace.
+        Ok(Reply::Refused(Refusal::WorkspaceWanted)) if !job.submission.spec.is_sealed() => {
+            job.submission.spec.workspace = Some(Box::default());
+            submit(job)
+        }
+        Ok(Reply::Refused(refusal)) => Err(report_refusal(job, &refusal)),
+        Err(request::Failure::Call(error)) => {
+            Err(slurm::failed("sbatch: error: Batch job submission failed: ", &error))
+        }
+        Err(request::Failure::Text(text)) => {
+            complain(&text);
+            Err(1)
+        }
+    }
+}
+
+/// Prints Slurm's lines for a refusal, and hints on a terminal. Returns the exit status.
+fn report_refusal(job: &BatchJob, refusal: &Refusal) -> u8 {
+    if *refusal == Refusal::UnknownPartition {
+        complain(&format!("sbatch: error: invalid partition specified: {}", job.submission.spec.partitions.join(",")));
+    }
+    if job.submission.test_only {
         complain(&format!("allocation failure: {}", error::of(refusal, error::Doing::Submit)));
     } else {
         complain(error::submission(refusal).trim_end());
@@ -328,37 +384,42 @@ fn refused(job: &Ready, refusal: &Refusal) -> u8 {
     if let Refusal::TooLong { what } | Refusal::UserFull { what } = refusal {
         out::hint(what);
     }
-    let specs: Vec<JobSpec> = std::iter::once(&job.asked.spec).chain(&job.components).cloned().collect();
-    if let Some(what) = request::lacking(&specs, refusal) {
-        out::hint(&what);
+    let specs: Vec<JobSpec> = job.specs().cloned().collect();
+    if let Some(hint) = request::lacking(&specs, refusal) {
+        out::hint(&hint);
     }
     1
 }
 
-/// Waits for the job's end, and gives its exit code: the highest of an array's tasks, 1 for one that did not end by itself.
-fn wait(dir: &Path, id: u32) -> u8 {
+/// Waits for the job to end, and returns its exit code. For an array, that is the highest of its tasks.
+fn wait_for_end(dir: &Path, id: u32) -> u8 {
     let Some(job) = jobid::parse(&id.to_string()) else { return 1 };
     let request = controller::request_jobs([&job.reference()]);
-    let mut pause = WAIT_PAUSE.0;
+    let mut interval = FIRST_WAIT_INTERVAL;
     loop {
-        // No connection is held between two looks: a workflow may wait for hundreds of jobs at the same time.
-        let listed = connect(dir).and_then(|mut quick| controller::list_jobs(&mut quick, &request));
-        match listed {
-            Ok(found) if found.jobs.iter().all(|view| view.job.is_over()) => {
-                let code = |view: &gpun_proto::core::view::JobView| match (view.job.state, view.job.exit) {
-                    (JobState::Completed, _) => 0,
-                    (_, exit) if exit.signal == 0 && exit.code > 0 => exit.code,
-                    _ => 1,
-                };
-                // A job that is not known any more ended long ago, and nobody remembers how.
-                return found.jobs.iter().map(code).max().unwrap_or(0);
+        // No connection is held between two queries, because a workflow may wait for hundreds of jobs at once.
+        match connect(dir).and_then(|mut client| controller::list_jobs(&mut client, &request)) {
+            Ok(listed) if listed.jobs.iter().all(|view| view.job.is_over()) => {
+                // A job that is not listed has ended long ago, and its exit code is no longer known.
+                return listed.jobs.iter().map(|view| exit_code(&view.job)).max().unwrap_or(0);
             }
             Ok(_) => {}
-            // A restart of the controller ends no wait; a cluster that was removed does.
+            // The wait outlasts a restart of the controller, but not the removal of the cluster.
             Err(error) if error.is_unreachable() && dir.exists() => {}
             Err(error) => return slurm::failed("sbatch: error: ", &error),
         }
-        thread::sleep(pause);
-        pause = (pause * 3 / 2).min(WAIT_PAUSE.1);
+        thread::sleep(interval);
+        interval = (interval * 3 / 2).min(MAX_WAIT_INTERVAL);
+    }
+}
+
+/// Returns the exit code of a job that has ended, or 1 if it did not end by itself.
+fn exit_code(job: &Job) -> u8 {
+    if job.state == JobState::Completed {
+        0
+    } else if job.exit.signal == 0 && job.exit.code > 0 {
+        job.exit.code
+    } else {
+        1
     }
 }

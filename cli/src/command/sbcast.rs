@@ -1,6 +1,6 @@
 //! `sbcast`: copies a file to the nodes of a job.
 //!
-//! A task on each node writes the copy, inside of the job's container and with its user's rights.
+//! A task on each node writes the copy, inside the job's container and with the rights of the job's user.
 
 use std::{fs::File, io, os::unix::fs::MetadataExt};
 
@@ -10,11 +10,12 @@ use nix::errno::Errno;
 
 use crate::{job::named, out::complain, slurm, step::program};
 
-/// Slurm's exit status where the file can't be sent at all.
-const NOT_SENT: u8 = 255;
+/// Slurm's exit status when the source cannot be read.
+const NOT_SENT_STATUS: u8 = 255;
 
-/// Writes standard input to a file beside DEST, and renames it when it is whole. Its exit status is the error's number, as Slurm's.
-const WRITE: &str = r#"
+/// The script that each node runs. It writes its standard input to a file beside DEST, and renames that file once it is
+/// complete. As in Slurm, its exit status is the error's number.
+const RECEIVER_SCRIPT: &str = r#"
 dest=$1 force=$2 mode=$3 time=$4 size=$5
 fail() { echo "sbcast: error: REQUEST_FILE_BCAST($SLURMD_NODENAME): $2" >&2; exit "$1"; }
 case $dest in
@@ -32,61 +33,62 @@ why=$(cat 2>&1 >"$part") || { rm -f "$part"; fail 5 "${why##*: }"; }
 chmod "$mode" "$part" && mv -f "$part" "$dest" || { rm -f "$part"; fail 5 'Input/output error'; }
 "#;
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let asked = match sbcast::parse(args, &slurm::variable, &slurm::context(&utc)) {
-        Ok(asked) => asked,
+    let options = match sbcast::parse(args, &slurm::variable, &slurm::context(&utc)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] SOURCE DEST", "SOURCE DEST");
     }
-    let Some(job) = asked.job else {
+    let Some(job) = options.job else {
         complain(
             "sbcast: error: Need a job id to run this command.  Run from within a Slurm job or use the --jobid option.",
         );
         return 1;
     };
-    let job = match asked.job_part.as_ref().map_or(Ok(job), named::number) {
+    let job = match options.job_part.as_ref().map_or(Ok(job), named::number) {
         Ok(job) => job,
-        Err(words) => {
-            complain(&format!("sbcast: error: Slurm JobId={job} lookup error: {words}"));
+        Err(reason) => {
+            complain(&format!("sbcast: error: Slurm JobId={job} lookup error: {reason}"));
             return 1;
         }
     };
-    let opened = File::open(&asked.source).and_then(|file| Ok((file.metadata()?, file)));
-    let (about, file) = match opened {
+    let opened = File::open(&options.source).and_then(|file| Ok((file.metadata()?, file)));
+    let (metadata, file) = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            complain(&format!("sbcast: error: Can't open `{}`: {}", asked.source, words(&error)));
-            return NOT_SENT;
+            complain(&format!("sbcast: error: Can't open `{}`: {}", options.source, error_text(&error)));
+            return NOT_SENT_STATUS;
         }
     };
-    if !about.is_file() {
-        complain(&format!("sbcast: error: Can't mmap file `{}`, No such device.", asked.source));
-        return NOT_SENT;
+    if !metadata.is_file() {
+        complain(&format!("sbcast: error: Can't mmap file `{}`, No such device.", options.source));
+        return NOT_SENT_STATUS;
     }
-    if about.len() == 0 {
-        complain(&format!("sbcast: warning: file `{}` is empty.", asked.source));
+    if metadata.len() == 0 {
+        complain(&format!("sbcast: warning: file `{}` is empty.", options.source));
     }
+    // The tasks read this process's standard input, so the file takes its place.
     if let Err(error) = nix::unistd::dup2_stdin(&file) {
-        complain(&format!("sbcast: error: Can't read `{}`: {}", asked.source, error.desc()));
-        return NOT_SENT;
+        complain(&format!("sbcast: error: Can't read `{}`: {}", options.source, error.desc()));
+        return NOT_SENT_STATUS;
     }
-    let force = if asked.force { "1" } else { "" };
-    let mode = format!("{:o}", about.mode() & 0o777);
-    let time = if asked.preserve { about.mtime().to_string() } else { String::new() };
-    let size = about.len().to_string();
+    let force = if options.force { "1" } else { "" };
+    let mode = format!("{:o}", metadata.mode() & 0o777);
+    let mtime = if options.preserve { metadata.mtime().to_string() } else { String::new() };
+    let size = metadata.len().to_string();
     program::on_each_node(
         "sbcast",
         job,
-        asked.nodes.as_deref(),
-        &["/bin/sh", "-c", WRITE, "sbcast", &asked.dest, force, &mode, &time, &size],
+        options.nodes.as_deref(),
+        &["/bin/sh", "-c", RECEIVER_SCRIPT, "sbcast", &options.dest, force, &mode, &mtime, &size],
     )
 }
 
-/// What the system calls an error, without its number.
-fn words(error: &io::Error) -> String {
+/// Returns the system's description of an error, without the error's number.
+fn error_text(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), |number| Errno::from_raw(number).desc().to_owned())
 }

@@ -25,96 +25,128 @@ use nix::libc::SIGKILL;
 
 use crate::{controller, out::complain, slurm};
 
-/// Runs the command; gives the exit status.
+/// The exit status for "Access/permission denied". It is the low byte of Slurm's error number 2002.
+const ACCESS_STATUS: u8 = 210;
+/// The exit status for "Job can not be altered now". It is the low byte of Slurm's error number 2020.
+const TRY_AGAIN_STATUS: u8 = 228;
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let asked = match scancel::parse(args, &slurm::variable, &slurm::context(&utc)) {
-        Ok(asked) => asked,
+    let options = match scancel::parse(args, &slurm::variable, &slurm::context(&utc)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] [JOB_ID[_TASK]...]", "[job_id[_array_id][.step_id]]");
     }
-    // Only numbers that no job can have were named: there is nothing to end, whatever the filters let through.
-    let named = COMMAND.split(args).is_ok_and(|line| !line.operands.is_empty());
-    if named && asked.jobs.is_empty() {
+    // The parser drops numbers that no job can have. If it has dropped all, the filters must not select other jobs.
+    let has_operands = COMMAND.split(args).is_ok_and(|line| !line.operands.is_empty());
+    if has_operands && options.jobs.is_empty() {
         return 0;
     }
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => {
-            let first = asked.jobs.first().filter(|_| !asked.has_filter());
-            let prefix = match first {
-                Some(job) => format!("scancel: error: Kill job error on job id {job}: "),
-                None => "slurm_load_jobs error: ".to_owned(),
+            let prefix = match options.jobs.first() {
+                Some(job) if !options.has_filter() => format!("scancel: error: Kill job error on job id {job}: "),
+                _ => "slurm_load_jobs error: ".to_owned(),
             };
             return slurm::failed(&prefix, &error);
         }
     };
-    if let Err(text) = slurm::check_clusters(&mut quick, COMMAND.program, asked.clusters.as_deref()) {
+    if let Err(text) = slurm::check_clusters(&mut client, COMMAND.program, options.clusters.as_deref()) {
         complain(&text);
         return 1;
     }
-    let targets = match targets(&mut quick, &asked) {
+    let mut targets = match find_targets(&mut client, &options) {
         Ok(targets) => targets,
         Err(status) => return status,
     };
-    let targets: Vec<Target> = targets.into_iter().filter(|target| !asked.interactive || confirmed(target)).collect();
-    end(&mut quick, &asked, &targets)
+    if options.interactive {
+        targets.retain(confirm);
+    }
+    cancel_all(&mut client, &options, &targets)
 }
 
-/// A job to act on.
+/// A job or step that is cancelled or signalled.
 struct Target {
     jobs: JobRef,
-    /// As messages name it.
+    /// The target's id in messages.
     id: String,
-    /// Only this step of it.
+    /// The step, if only that step is meant.
     step: Option<u32>,
-    /// What is known of it, where it was looked up.
-    known: Option<(u32, String, String)>,
+    /// The job's name and partition, for the question of `--interactive`. They are empty unless the job was looked up.
+    name: String,
+    partition: String,
 }
 
-/// A job or step as it was named. The batch script goes with its job.
-fn named(job: &Selector) -> Result<Target, u8> {
-    let target = |step: Option<u32>, id: String| Target { jobs: job.reference(), id, step, known: None };
-    match job.step.as_deref() {
-        None | Some("batch") => Ok(target(None, job.to_string())),
-        Some(name) => {
-            let id = format!("{job}.{name}");
-            let number = name.parse().map_err(|_| {
-                complain(&format!("scancel: error: Kill job error on job step id {id}: Invalid job id specified"));
-                1
-            })?;
-            Ok(target(Some(number), id))
+impl Target {
+    /// Creates a target from the command line. The step `batch` means the whole job.
+    ///
+    /// The error is the exit status, after the reason has been printed.
+    fn from_selector(job: &Selector) -> Result<Self, u8> {
+        let (id, step) = match job.step.as_deref() {
+            None | Some("batch") => (job.to_string(), None),
+            Some(step) => {
+                let id = format!("{job}.{step}");
+                let Ok(number) = step.parse() else {
+                    complain(&format!("scancel: error: Kill job error on job step id {id}: Invalid job id specified"));
+                    return Err(1);
+                };
+                (id, Some(number))
+            }
+        };
+        Ok(Self { jobs: job.reference(), id, step, name: String::new(), partition: String::new() })
+    }
+
+    /// Creates a target from a listed job. `named` are the jobs on the command line, which may limit it to some tasks.
+    fn from_view(view: &JobView, named: &[JobRef]) -> Self {
+        Self {
+            jobs: scancel::meant(&view.job, named),
+            id: shown_id(&view.job),
+            step: None,
+            name: view.job.spec.name.clone(),
+            partition: view.partitions.first().cloned().unwrap_or_default(),
         }
     }
+
+    fn act(&self, options: &Options) -> Act {
+        options.act(self.jobs.clone(), self.step)
+    }
 }
 
-/// Jobs that are meant: those named, without a question to the controller; or those that the filters let through.
-fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
-    if !asked.has_filter() && !asked.interactive {
-        return asked.jobs.iter().map(named).collect();
+/// Returns the jobs that the command line means. The controller is only asked with filters or `--interactive`.
+///
+/// The error is the exit status, after the reason has been printed.
+fn find_targets(client: &mut Quick, options: &Options) -> Result<Vec<Target>, u8> {
+    if !options.has_filter() && !options.interactive {
+        return options.jobs.iter().map(Target::from_selector).collect();
     }
-    let refs: Vec<JobRef> = asked.jobs.iter().map(Selector::reference).collect();
+    let named: Vec<JobRef> = options.jobs.iter().map(Selector::reference).collect();
     let request = pb::ListJobsRequest {
-        jobs: refs.iter().map(gpun_proto::encode).collect(),
-        users: asked.user.iter().cloned().collect(),
-        names: asked.names.clone(),
-        accounts: asked.accounts.clone(),
-        states: asked.state_numbers(),
-        nodes: asked.nodes.clone(),
-        mine: asked.me,
+        jobs: named.iter().map(gpun_proto::encode).collect(),
+        users: options.user.iter().cloned().collect(),
+        names: options.names.clone(),
+        accounts: options.accounts.clone(),
+        states: options.state_numbers(),
+        nodes: options.nodes.clone(),
+        mine: options.me,
         ..Default::default()
     };
-    let found =
-        controller::list_jobs(quick, &request).map_err(|error| slurm::failed("slurm_load_jobs error: ", &error))?;
-    if let Some(user) = found.unknown_users.first() {
+    let listed =
+        controller::list_jobs(client, &request).map_err(|error| slurm::failed("slurm_load_jobs error: ", &error))?;
+    if let Some(user) = listed.unknown_users.first() {
         complain(&format!("scancel: error: Invalid user name: {user}"));
         return Err(1);
     }
-    let targets: Vec<Target> =
-        found.jobs.iter().filter(|view| asked.lets_through(view)).map(|view| target(view, &refs)).collect();
-    if found.is_confined {
+    let targets: Vec<Target> = listed
+        .jobs
+        .iter()
+        .filter(|view| options.lets_through(view))
+        .map(|view| Target::from_view(view, &named))
+        .collect();
+    if listed.is_confined {
         complain(&format!(
             "scancel: warning: jobs that run elsewhere or wait are not cancelled from here: {ASK_ELSEWHERE}"
         ));
@@ -122,50 +154,47 @@ fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
             return Err(1);
         }
     }
-    if targets.is_empty() && asked.verbose > 0 {
-        complain(&format!("scancel: error: No active jobs match ALL job filters, including: {}", filters(asked)));
+    if targets.is_empty() && options.verbose > 0 {
+        complain(&format!(
+            "scancel: error: No active jobs match ALL job filters, including: {}",
+            describe_filters(options)
+        ));
     }
     Ok(targets)
 }
 
-fn target(view: &JobView, refs: &[JobRef]) -> Target {
-    let job = &view.job;
-    let partition = view.partitions.first().cloned().unwrap_or_default();
-    Target {
-        jobs: scancel::meant(job, refs),
-        id: shown_id(job),
-        step: None,
-        known: Some((job.id.0, job.spec.name.clone(), partition)),
+/// Lists the filters as Slurm does: `name=value`, each followed by a blank.
+fn describe_filters(options: &Options) -> String {
+    let states: Vec<String> = options.states.iter().map(|state| state.long.to_owned()).collect();
+    let filters: [(&str, &[String]); 8] = [
+        ("account", &options.accounts),
+        ("job_name", &options.names),
+        ("partition", &options.partitions),
+        ("qos", &options.qos),
+        ("state", &states),
+        ("user_name", options.user.as_slice()),
+        ("wckey", options.wckey.as_slice()),
+        ("nodelist", &options.nodes),
+    ];
+    let mut text = String::new();
+    for (name, values) in filters {
+        for value in values {
+            text.push_str(&format!("{name}={value} "));
+        }
     }
+    text
 }
 
-fn filters(asked: &Options) -> String {
-    let mut out = String::new();
-    let mut add =
-        |name: &str, values: &[String]| values.iter().for_each(|value| out.push_str(&format!("{name}={value} ")));
-    add("account", &asked.accounts);
-    add("job_name", &asked.names);
-    add("partition", &asked.partitions);
-    add("qos", &asked.qos);
-    add("state", &asked.states.iter().map(|state| state.long.to_owned()).collect::<Vec<_>>());
-    add("user_name", &asked.user.iter().cloned().collect::<Vec<_>>());
-    add("wckey", &asked.wckey.iter().cloned().collect::<Vec<_>>());
-    add("nodelist", &asked.nodes);
-    out
-}
-
-/// Asks before a job, on standard output, as Slurm does.
-fn confirmed(target: &Target) -> bool {
-    let (_, name, partition) = target.known.clone().unwrap_or_default();
+/// Asks whether to cancel a job. As in Slurm, the question goes to standard output.
+fn confirm(target: &Target) -> bool {
+    let Target { id, name, partition, .. } = target;
+    let question = format!("Cancel job_id={id} name={name} partition={partition} [y/n]? ");
     let mut stdout = io::stdout().lock();
-    let mut answer = String::new();
     loop {
-        let question = format!("Cancel job_id={} name={name} partition={partition} [y/n]? ", target.id);
-        let asked = stdout.write_all(printable(&question).as_bytes());
-        if asked.and_then(|()| stdout.flush()).is_err() {
+        if stdout.write_all(printable(&question).as_bytes()).and_then(|()| stdout.flush()).is_err() {
             return false;
         }
-        answer.clear();
+        let mut answer = String::new();
         match io::stdin().lock().read_line(&mut answer) {
             Ok(0) | Err(_) => return false,
             Ok(_) if answer.starts_with(['y', 'Y']) => return true,
@@ -175,14 +204,13 @@ fn confirmed(target: &Target) -> bool {
     }
 }
 
-fn end(quick: &mut Quick, asked: &Options, targets: &[Target]) -> u8 {
-    let acts: Vec<pb::ActRequest> = targets
-        .iter()
-        .map(|target| pb::ActRequest { act: gpun_proto::encode(&asked.act(target.jobs.clone(), target.step)) })
-        .collect();
-    if asked.verbose > 0 {
+/// Sends the requests for all targets as one batch. Returns the exit status of the last problem that is printed.
+fn cancel_all(client: &mut Quick, options: &Options, targets: &[Target]) -> u8 {
+    let requests: Vec<pb::ActRequest> =
+        targets.iter().map(|target| pb::ActRequest { act: gpun_proto::encode(&target.act(options)) }).collect();
+    if options.verbose > 0 {
         for target in targets {
-            complain(&match (asked.batch, asked.signal) {
+            complain(&match (options.batch, options.signal) {
                 (true, signal) => format!("scancel: Signal {} to batch job {}", signal.unwrap_or(SIGKILL), target.id),
                 (false, Some(signal)) if signal != SIGKILL => format!("scancel: Signal {signal} to job {}", target.id),
                 _ => format!("scancel: Terminating job {}", target.id),
@@ -190,49 +218,48 @@ fn end(quick: &mut Quick, asked: &Options, targets: &[Target]) -> u8 {
         }
     }
     let mut status = 0;
-    let done = quick.acts(&acts, |nth, answer| {
-        let Some(target) = targets.get(nth) else { return };
-        if let Some((text, code)) = wrong(asked, target, answer) {
-            complain(&text);
-            status = code;
+    let result = client.acts(&requests, |index, reply| {
+        let Some(target) = targets.get(index) else { return };
+        if let Some(problem) = problem_in_reply(options, target, reply) {
+            let kind = if target.step.is_some() { "job step" } else { "job" };
+            complain(&format!("scancel: error: Kill job error on {kind} id {}: {}", target.id, problem.reason));
+            status = problem.status;
         }
     });
-    match done {
+    match result {
         Ok(()) => status,
         Err(error) => slurm::failed("scancel: error: ", &error),
     }
 }
 
-/// What is said of an answer, and the exit status for it. A job that is over already is what was wished for.
-fn wrong(asked: &Options, target: &Target, answer: Result<pb::ActReply, CallError>) -> Option<(String, u8)> {
-    let what = if target.step.is_some() { "job step" } else { "job" };
-    let prefix = format!("scancel: error: Kill job error on {what} id {}: ", target.id);
-    let outcome = answer
-        .and_then(|reply| gpun_proto::decode(&reply.outcome).map_err(|error| CallError::Protocol(error.to_string())));
-    match outcome {
-        Ok(Outcome::Refused(why)) => {
-            let ends = matches!(asked.act(target.jobs.clone(), target.step), Act::Cancel(_))
-                || (asked.batch && asked.signal.is_none());
-            let harmless = ends && matches!(why, Refusal::UnknownJob | Refusal::AlreadyDone);
-            if harmless && asked.verbose == 0 {
-                return None;
-            }
-            let (text, code) = match why {
-                _ if harmless => (error::of(&why, error::Doing::Other), 0),
-                Refusal::AccessDenied => (error::of(&why, error::Doing::Other), ACCESS_STATUS),
-                Refusal::JobPending => ("Job can not be altered now, try again later".to_owned(), TRY_AGAIN_STATUS),
-                // As Slurm, which looks for the job among those that run.
-                Refusal::AlreadyDone => (error::of(&Refusal::UnknownJob, error::Doing::Other), 1),
-                _ => (error::of(&why, error::Doing::Other), 1),
-            };
-            Some((format!("{prefix}{text}"), code))
-        }
-        Ok(_) => None,
-        Err(error) => Some((format!("{prefix}{}", controller::words(&error)), 1)),
-    }
+/// Why a target was not cancelled, and the exit status that this causes.
+struct Problem {
+    reason: String,
+    status: u8,
 }
 
-/// Exit status for "Access/permission denied": the last eight bits of Slurm's error number 2002.
-const ACCESS_STATUS: u8 = 210;
-/// Exit status for "Job can not be altered now": of 2020.
-const TRY_AGAIN_STATUS: u8 = 228;
+/// Returns the problem that must be printed for a reply, if there is one.
+fn problem_in_reply(options: &Options, target: &Target, reply: Result<pb::ActReply, CallError>) -> Option<Problem> {
+    let outcome = reply
+        .and_then(|reply| gpun_proto::decode(&reply.outcome).map_err(|error| CallError::Protocol(error.to_string())));
+    let refusal = match outcome {
+        Ok(Outcome::Refused(refusal)) => refusal,
+        Ok(_) => return None,
+        Err(error) => return Some(Problem { reason: controller::words(&error), status: 1 }),
+    };
+    // If the goal is to end the job, it is no failure that the job has ended already.
+    let ends_job = matches!(target.act(options), Act::Cancel(_)) || (options.batch && options.signal.is_none());
+    let is_harmless = ends_job && matches!(refusal, Refusal::UnknownJob | Refusal::AlreadyDone);
+    if is_harmless && options.verbose == 0 {
+        return None;
+    }
+    let (reason, status) = match refusal {
+        _ if is_harmless => (error::of(&refusal, error::Doing::Other), 0),
+        Refusal::AccessDenied => (error::of(&refusal, error::Doing::Other), ACCESS_STATUS),
+        Refusal::JobPending => ("Job can not be altered now, try again later".to_owned(), TRY_AGAIN_STATUS),
+        // Slurm only looks among the running jobs, so it calls a job that has ended unknown.
+        Refusal::AlreadyDone => (error::of(&Refusal::UnknownJob, error::Doing::Other), 1),
+        _ => (error::of(&refusal, error::Doing::Other), 1),
+    };
+    Some(Problem { reason, status })
+}

@@ -1,16 +1,13 @@
 //! `sinfo`: lists partitions and nodes.
 
-use std::{thread, time::Duration};
-
 use gpun_compat::{
-    format::json,
+    format::{Shown, json},
     scontrol::reservation,
     sinfo::{
         self,
         options::{COMMAND, Options, parse},
         report::{Cluster, list, report, shows_node, shows_partition},
     },
-    text::moment,
 };
 use gpun_proto::{
     core::view::{NodeView, PartitionView},
@@ -28,91 +25,88 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::sinfo::*;
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
-    let asked = match parse(args, &slurm::variable, &slurm::context(&zone)) {
-        Ok(asked) => asked,
+    let options = match parse(args, &slurm::variable, &slurm::context(&zone)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...]", "");
     }
-    let mut out = Out::default();
-    if let Some(what) = asked.list {
-        out.text(&list(what));
-        return out.finish(0);
+    if let Some(topic) = options.list {
+        return slurm::print(&list(topic));
     }
-    loop {
-        if asked.iterate_s.is_some() {
-            out.line(&moment::headline(slurm::now_s(), &zone));
-        }
-        let status = once(&asked, &zone, &mut out);
-        let Some(pause_s) = asked.iterate_s.filter(|_| status == 0) else { return out.finish(status) };
-        out.line("");
-        out.flush();
-        if out.is_gone() {
-            return out.finish(status);
-        }
-        thread::sleep(Duration::from_secs(u64::from(pause_s)));
-    }
+    slurm::iterate(options.iterate_s, &zone, |out| print_once(&options, &zone, out))
 }
 
-fn once(asked: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+/// Queries the controller, prints one listing, and returns the exit status.
+fn print_once(options: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("slurm_load_partitions: ", &error),
     };
-    if let Err(text) = slurm::check_clusters(&mut quick, COMMAND.program, asked.clusters.as_deref()) {
+    if let Err(text) = slurm::check_clusters(&mut client, COMMAND.program, options.clusters.as_deref()) {
         complain(&text);
         return 1;
     }
-    let (partitions, nodes, display) = match load(&mut quick, zone) {
-        Ok(loaded) => loaded,
+    let Snapshot { partitions, nodes, display } = match load_snapshot(&mut client, zone) {
+        Ok(snapshot) => snapshot,
         Err(error) => return slurm::failed("slurm_load_partitions: ", &error),
     };
-    if asked.clusters.is_some() {
+    if options.clusters.is_some() {
         out.line(&format!("CLUSTER: {}", display.cluster()));
     }
-    if asked.reservations {
-        return match controller::list_reservations(&mut quick) {
-            Ok((views, _)) if views.is_empty() => {
-                out.line("No reservations in the system");
-                0
-            }
-            Ok((views, _)) => {
-                display.with(asked.noconvert, |shown| out.text(&reservation::table(&views, asked.no_header, shown)));
-                0
-            }
-            Err(error) => slurm::failed("slurm_load_reservations: ", &error),
-        };
+    if options.reservations {
+        return print_reservations(&mut client, options, &display, out);
     }
     let planned = display::planned(&nodes);
     let cluster = Cluster { partitions: &partitions, nodes: &nodes, planned: &planned };
-    if let Some(syntax) = asked.document {
-        let text = display.with(asked.noconvert, |shown| {
-            let members = partitions.iter().filter(|view| shows_partition(view, asked)).flat_map(|partition| {
-                let here = nodes.iter().filter(|view| partition.nodes.contains(&view.node.name));
-                let here = here.filter(|view| shows_node(view, cluster, asked));
-                here.map(|view| sinfo::json::member(partition, view, &nodes, &planned, shown)).collect::<Vec<_>>()
-            });
-            let meta = slurm::meta(COMMAND.program, shown.cluster);
-            json::document("sinfo", members.collect(), shown.now(), &meta, syntax)
-        });
-        out.text(&text);
+    if let Some(syntax) = options.document {
+        out.text(&display.with(options.noconvert, |shown| document(cluster, options, shown, syntax)));
         return 0;
     }
-    let report = display.with(asked.noconvert, |shown| report(cluster, asked, shown));
-    if !report.stderr.is_empty() {
-        complain(report.stderr.trim_end_matches('\n'));
-    }
-    out.text(&report.stdout);
-    u8::try_from(report.status).unwrap_or(1)
+    slurm::print_report(&display.with(options.noconvert, |shown| report(cluster, options, shown)), out)
 }
 
-fn load(quick: &mut Quick, zone: &TimeZone) -> Result<(Vec<PartitionView>, Vec<NodeView>, Display), CallError> {
-    let cluster = controller::show_cluster(quick)?;
-    let partitions = controller::list_partitions(quick, Vec::new())?;
-    let (nodes, now_ms) = controller::list_nodes(quick, Vec::new())?;
-    Ok((partitions, nodes, Display::new(&cluster, now_ms, zone)))
+/// The state of the cluster that one listing shows.
+struct Snapshot {
+    partitions: Vec<PartitionView>,
+    nodes: Vec<NodeView>,
+    display: Display,
+}
+
+fn load_snapshot(client: &mut Quick, zone: &TimeZone) -> Result<Snapshot, CallError> {
+    let cluster = controller::show_cluster(client)?;
+    let partitions = controller::list_partitions(client, Vec::new())?;
+    let (nodes, now_ms) = controller::list_nodes(client, Vec::new())?;
+    Ok(Snapshot { partitions, nodes, display: Display::new(&cluster, now_ms, zone) })
+}
+
+fn print_reservations(client: &mut Quick, options: &Options, display: &Display, out: &mut Out) -> u8 {
+    let views = match controller::list_reservations(client) {
+        Ok((views, _)) => views,
+        Err(error) => return slurm::failed("slurm_load_reservations: ", &error),
+    };
+    if views.is_empty() {
+        out.line("No reservations in the system");
+    } else {
+        display.with(options.noconvert, |shown| out.text(&reservation::table(&views, options.no_header, shown)));
+    }
+    0
+}
+
+/// Returns the output of `--json` or `--yaml`, which has one entry for each node in each partition.
+fn document(cluster: Cluster<'_>, options: &Options, shown: &Shown<'_>, syntax: json::Syntax) -> String {
+    let mut members = Vec::new();
+    for partition in cluster.partitions.iter().filter(|partition| shows_partition(partition, options)) {
+        for view in cluster.nodes {
+            if partition.nodes.contains(&view.node.name) && shows_node(view, cluster, options) {
+                members.push(sinfo::json::member(partition, view, cluster.nodes, cluster.planned, shown));
+            }
+        }
+    }
+    let meta = slurm::meta(COMMAND.program, shown.cluster);
+    json::document("sinfo", members, shown.now(), &meta, syntax)
 }

@@ -1,4 +1,4 @@
-//! `sprio`: the factors of the priorities of waiting jobs.
+//! `sprio`: shows the factors that make up the priorities of waiting jobs.
 
 use gpun_compat::sprio::{
     options::{COMMAND, Options, parse},
@@ -13,31 +13,33 @@ use crate::{
     people, slurm,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
-    let asked = match parse(args, &slurm::variable, &slurm::context(&TimeZone::UTC)) {
-        Ok(asked) => asked,
+    let options = match parse(args, &slurm::variable, &slurm::context(&TimeZone::UTC)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...]", "");
     }
-    if asked.list {
+    if options.list {
         return slurm::print(&report::letters());
     }
-    slurm::ask("sprio", asked.clusters.as_deref(), |quick, out| show(quick, &asked, out))
+    slurm::ask("sprio", options.clusters.as_deref(), |client, out| print_priorities(client, &options, out))
 }
 
-fn show(quick: &mut Quick, asked: &Options, out: &mut Out) -> Result<u8, CallError> {
-    let cluster = controller::show_cluster(quick)?.settings.cluster_name;
-    let (views, weights) = controller::list_priorities(quick)?;
-    for user in &asked.users {
+fn print_priorities(client: &mut Quick, options: &Options, out: &mut Out) -> Result<u8, CallError> {
+    let cluster = controller::show_cluster(client)?.settings.cluster_name;
+    let (views, weights) = controller::list_priorities(client)?;
+    for user in &options.users {
         if !views.iter().any(|view| view.user == *user) && people::uid_of(user).is_none() {
             complain(&format!("sprio: error: Invalid user: {user}"));
         }
     }
-    let report = report::report(asked, &views, &weights, &cluster);
-    report.stderr.lines().for_each(complain);
+    let report = report::report(options, &views, &weights, &cluster);
+    for line in report.stderr.lines() {
+        complain(line);
+    }
     out.text(&report.stdout);
     Ok(0)
 }

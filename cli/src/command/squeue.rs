@@ -1,9 +1,7 @@
 //! `squeue`: lists jobs.
 
-use std::{thread, time::Duration};
-
 use gpun_compat::{
-    format::{Report, json},
+    format::json,
     names::job_state::{self, Filter},
     option::Show,
     scontrol::step,
@@ -12,10 +10,10 @@ use gpun_compat::{
         options::{COMMAND, Options, USAGE, parse},
         report::{Caller, Lines, Listing, list, matches},
     },
-    text::{jobid::Selector, moment},
+    text::jobid::Selector,
 };
 use gpun_proto::{
-    core::job::JobState,
+    core::{job::JobState, view::ClusterView},
     pb,
     quick::{CallError, Quick},
 };
@@ -28,214 +26,225 @@ use crate::{
     slurm, steps,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
-    let mut asked = match parse(args, &slurm::variable, &slurm::context(&zone)) {
-        Ok(asked) => asked,
+    let mut options = match parse(args, &slurm::variable, &slurm::context(&zone)) {
+        Ok(options) => options,
         Err(mut error) => {
-            // The usage behind a stray word goes to standard output.
+            // After a stray word, Slurm prints the usage to standard output and only the error to standard error.
             let mut out = Out::default();
-            if let Some(said) = error.text.strip_suffix(USAGE) {
-                error.text = said.to_owned();
+            if let Some(message) = error.text.strip_suffix(USAGE) {
+                error.text = message.to_owned();
                 out.text(USAGE);
             }
             return out.finish(slurm::refuse(&error));
         }
     };
-    let mut out = Out::default();
-    if asked.show == Some(Show::Usage) {
-        out.text(USAGE);
-        return out.finish(0);
+    if options.show == Some(Show::Usage) {
+        return slurm::print(USAGE);
     }
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...]", "");
     }
-    if let Some(what) = asked.list {
-        out.text(&asked.steps.as_ref().and_then(|_| squeue::steps::list(what)).unwrap_or_else(|| list(what)));
-        return out.finish(0);
+    if let Some(topic) = options.list {
+        let text_for_steps = if options.steps.is_some() { squeue::steps::list(topic) } else { None };
+        return slurm::print(&text_for_steps.unwrap_or_else(|| list(topic)));
     }
-    let users = std::mem::take(&mut asked.users);
-    loop {
-        if asked.iterate_s.is_some() {
-            out.line(&moment::headline(slurm::now_s(), &zone));
-        }
-        let status = once(&asked, &users, &zone, &mut out);
-        let Some(pause_s) = asked.iterate_s.filter(|_| status == 0) else { return out.finish(status) };
-        out.line("");
-        out.flush();
-        if out.is_gone() {
-            return out.finish(status);
-        }
-        thread::sleep(Duration::from_secs(u64::from(pause_s)));
-    }
+    // The controller filters by user, because only it can resolve their names.
+    let users = std::mem::take(&mut options.users);
+    slurm::iterate(options.iterate_s, &zone, |out| print_once(&options, &users, &zone, out))
 }
 
-fn once(asked: &Options, users: &[String], zone: &TimeZone, out: &mut Out) -> u8 {
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+/// Queries the controller, prints one listing, and returns the exit status.
+fn print_once(options: &Options, users: &[String], zone: &TimeZone, out: &mut Out) -> u8 {
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("slurm_load_jobs error: ", &error),
     };
-    if let Err(text) = slurm::check_clusters(&mut quick, COMMAND.program, asked.clusters.as_deref()) {
+    if let Err(text) = slurm::check_clusters(&mut client, COMMAND.program, options.clusters.as_deref()) {
         complain(&text);
         return 1;
     }
-    if let Some(named) = &asked.steps {
-        return match running_steps(&mut quick, asked, named, users, zone, out) {
+    if let Some(selectors) = &options.steps {
+        return match print_steps(&mut client, options, selectors, users, zone, out) {
             Ok(()) => 0,
             Err(error) => slurm::failed("slurm_load_job_steps error: ", &error),
         };
     }
-    if let Some(status) = unknown_node(&mut quick, asked) {
+    if let Err(status) = check_nodes(&mut client, &options.nodes) {
         return status;
     }
-    match show(&mut quick, asked, users, zone, out) {
+    match print_jobs(&mut client, options, users, zone, out) {
         Ok(status) => status,
         Err(error) => slurm::failed("slurm_load_jobs error: ", &error),
     }
 }
 
-fn running_steps(
-    quick: &mut Quick,
-    asked: &Options,
-    named: &[Selector],
+fn print_steps(
+    client: &mut Quick,
+    options: &Options,
+    selectors: &[Selector],
     users: &[String],
     zone: &TimeZone,
     out: &mut Out,
 ) -> Result<(), CallError> {
-    let of_jobs = asked.jobs.as_deref().filter(|_| named.is_empty()).unwrap_or(named);
-    let mut records = steps::of_running(quick, of_jobs, users)?;
-    let own = nix::unistd::Uid::effective().as_raw();
-    records.retain(|record| if record.view.job.owner.uid == own { !asked.not_me } else { !asked.me });
-    let cluster = controller::show_cluster(quick)?;
-    let display = Display::new(&cluster, u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000), zone);
-    let found = step::running(&records, named);
-    display.with(false, |shown| match asked.document {
+    let jobs = match &options.jobs {
+        Some(jobs) if selectors.is_empty() => jobs,
+        _ => selectors,
+    };
+    let mut records = steps::of_running(client, jobs, users)?;
+    let own_uid = nix::unistd::Uid::effective().as_raw();
+    records.retain(|record| if record.view.job.owner.uid == own_uid { !options.not_me } else { !options.me });
+    let cluster = controller::show_cluster(client)?;
+    let display = Display::new(&cluster, slurm::now_ms(), zone);
+    let running = step::running(&records, selectors);
+    display.with(false, |shown| match options.document {
         Some(syntax) => {
-            let (values, meta) =
-                (squeue::steps::values(found, asked, shown), slurm::meta(COMMAND.program, shown.cluster));
+            let values = squeue::steps::values(running, options, shown);
+            let meta = slurm::meta(COMMAND.program, shown.cluster);
             out.text(&json::document("steps", values, shown.now(), &meta, syntax));
         }
-        None => _ = print(&squeue::steps::report(found, asked, shown), out),
+        None => {
+            slurm::print_report(&squeue::steps::report(running, options, shown), out);
+        }
     });
     Ok(())
 }
 
-/// Gives the exit status.
-fn print(report: &Report, out: &mut Out) -> u8 {
-    if !report.stderr.is_empty() {
-        complain(report.stderr.trim_end_matches('\n'));
-    }
-    out.text(&report.stdout);
-    u8::try_from(report.status).unwrap_or(1)
-}
-
-/// Asks for what may be shown, and shows it. The controller leaves out what makes the answer long; the rest is chosen from
-/// its answer, record by record as they come.
-fn show(quick: &mut Quick, asked: &Options, users: &[String], zone: &TimeZone, out: &mut Out) -> Result<u8, CallError> {
-    // The usual columns need nothing of the cluster's settings, and to ask for them is a round trip.
-    let is_usual =
-        asked.format.is_none() && asked.long_format.is_none() && asked.clusters.is_none() && asked.document.is_none();
-    let cluster = if is_usual { None } else { Some(controller::show_cluster(quick)?) };
+/// Prints the jobs that the options select, and returns the exit status.
+///
+/// The controller applies the filters that shorten its reply the most. The others are applied here, as the jobs arrive.
+fn print_jobs(
+    client: &mut Quick,
+    options: &Options,
+    users: &[String],
+    zone: &TimeZone,
+    out: &mut Out,
+) -> Result<u8, CallError> {
+    // The default columns need none of the cluster's settings, which saves a round trip.
+    let has_default_columns = options.format.is_none()
+        && options.long_format.is_none()
+        && options.clusters.is_none()
+        && options.document.is_none();
+    let cluster = if has_default_columns { None } else { Some(controller::show_cluster(client)?) };
     let caller = Caller { uid: nix::unistd::Uid::effective().as_raw(), users: &[] };
-    let mut listing = Listing::new(asked, caller);
+    let mut listing = Listing::new(options, caller);
     let mut display = None;
-    let display_of = |now_ms| match &cluster {
-        Some(cluster) => Display::new(cluster, now_ms, zone),
-        None => Display::plain(now_ms, zone),
-    };
     let mut values = Vec::new();
-    let mut found = 0;
+    let mut job_count = 0;
     let mut unknown_users = Vec::new();
-    if asked.jobs.as_ref().is_none_or(|named| !named.is_empty()) {
-        controller::each_jobs(quick, &request(asked, users), |chunk| {
-            let display = display.get_or_insert_with(|| display_of(chunk.now_ms));
-            display.with(asked.noconvert, |shown| {
-                if asked.document.is_some() {
-                    let meant = chunk.jobs.iter().filter(|job| matches(job, asked, caller));
-                    values.extend(meant.map(|view| squeue::json::job(view, shown)));
+    if options.jobs.as_ref().is_none_or(|jobs| !jobs.is_empty()) {
+        controller::each_jobs(client, &list_request(options, users), |chunk| {
+            let display = display.get_or_insert_with(|| display_for(cluster.as_ref(), chunk.now_ms, zone));
+            display.with(options.noconvert, |shown| {
+                if options.document.is_some() {
+                    let selected = chunk.jobs.iter().filter(|job| matches(job, options, caller));
+                    values.extend(selected.map(|view| squeue::json::job(view, shown)));
                 } else {
-                    chunk.jobs.iter().for_each(|job| listing.add(job, shown));
+                    for job in &chunk.jobs {
+                        listing.add(job, shown);
+                    }
                 }
             });
             if let Some(pb::JobLines { text, keys, ends }) = chunk.lines {
                 listing.give(Lines { text, keys, ends });
             }
-            found += chunk.jobs.len();
+            job_count += chunk.jobs.len();
             unknown_users.extend(chunk.unknown_users);
         })?;
     }
     for name in &unknown_users {
         complain(&format!("squeue: error: Invalid user: {name}\n"));
     }
-    // One id that nobody knows is an error; among several, the others are what was asked for.
-    if found == 0 && asked.jobs.as_ref().is_some_and(|named| named.len() == 1) {
+    // An unknown id is only an error if it is the only one that was named.
+    if job_count == 0 && options.jobs.as_ref().is_some_and(|jobs| jobs.len() == 1) {
         complain("slurm_load_jobs error: Invalid job id specified");
         return Ok(1);
     }
-    let display = display.unwrap_or_else(|| display_of(cluster.as_ref().map_or(0, |cluster| cluster.now.0)));
-    if let Some(syntax) = asked.document {
+    let display = display
+        .unwrap_or_else(|| display_for(cluster.as_ref(), cluster.as_ref().map_or(0, |cluster| cluster.now.0), zone));
+    if let Some(syntax) = options.document {
         let meta = slurm::meta(COMMAND.program, display.cluster());
         out.text(&display.with(false, |shown| json::document("jobs", values, shown.now(), &meta, syntax)));
         return Ok(0);
     }
-    if asked.clusters.is_some() {
+    if options.clusters.is_some() {
         out.line(&format!("CLUSTER: {}", display.cluster()));
     }
-    Ok(print(&display.with(asked.noconvert, |shown| listing.finish(shown)), out))
+    Ok(slurm::print_report(&display.with(options.noconvert, |shown| listing.finish(shown)), out))
 }
 
-fn request(asked: &Options, users: &[String]) -> pb::ListJobsRequest {
-    let named = asked.jobs.as_deref().unwrap_or_default();
-    let (states, completing, all) = match &asked.states {
-        Filter::Active => (Vec::new(), false, false),
-        Filter::All => (Vec::new(), false, true),
-        Filter::Only(names) => states(names),
-    };
-    // Whether a single job exists decides between an error and an empty list: it is looked for in every state.
-    let single = named.len() == 1;
+fn display_for(cluster: Option<&ClusterView>, now_ms: u64, zone: &TimeZone) -> Display {
+    match cluster {
+        Some(cluster) => Display::new(cluster, now_ms, zone),
+        None => Display::plain(now_ms, zone),
+    }
+}
+
+fn list_request(options: &Options, users: &[String]) -> pb::ListJobsRequest {
+    let jobs = options.jobs.as_deref().unwrap_or_default();
+    let states = StateQuery::new(&options.states);
+    // Whether a single job exists decides between an error and an empty list, so it is requested without these filters.
+    let is_single_job = jobs.len() == 1;
     pb::ListJobsRequest {
-        jobs: named.iter().map(|job| gpun_proto::encode(&job.reference())).collect(),
+        jobs: jobs.iter().map(|job| gpun_proto::encode(&job.reference())).collect(),
         users: users.to_vec(),
-        names: if single { Vec::new() } else { asked.names.clone() },
-        accounts: if single { Vec::new() } else { asked.accounts.clone() },
-        states,
-        completing,
-        all_states: all || single,
-        mine: asked.me,
-        // A partition or a job that is named is shown.
-        no_hidden: !asked.all && asked.partitions.is_empty() && named.is_empty(),
-        // The usual columns have nothing of them.
-        long: asked.format.is_some() || asked.long_format.is_some(),
-        // The controller adds the caller to the users, where the options mean both at once.
-        lines: asked.has_plain_lines()
-            && (users.is_empty() || !asked.me)
+        names: if is_single_job { Vec::new() } else { options.names.clone() },
+        accounts: if is_single_job { Vec::new() } else { options.accounts.clone() },
+        states: states.base_states,
+        completing: states.completing,
+        all_states: states.all || is_single_job,
+        mine: options.me,
+        // A hidden partition is shown if it, or a job in it, is named.
+        no_hidden: !options.all && options.partitions.is_empty() && jobs.is_empty(),
+        // The default columns need none of the long fields.
+        long: options.format.is_some() || options.long_format.is_some(),
+        // The controller cannot format the lines for `--me` with `--user`: it adds the caller to the users, whereas the
+        // options require both at once.
+        lines: options.has_plain_lines()
+            && (users.is_empty() || !options.me)
             && slurm::variable("SLURM_BITSTR_LEN").is_none(),
         ..Default::default()
     }
 }
 
-/// Base states, completing, and whether other names make it necessary to look at all.
-fn states(names: &[job_state::Name]) -> (Vec<u32>, bool, bool) {
-    let numbers: Vec<u32> = names.iter().filter_map(job_state::named).map(JobState::number).collect();
-    let others = names.iter().any(|name| job_state::named(name).is_none() && name.compact != "CG");
-    // A job that is put back and still cleaned up is both pending and completing.
-    let completing = names.iter().any(|name| name.compact == "CG");
-    (numbers, completing, others || completing)
+/// The value of `--states` in the terms of the controller, which knows only base states and COMPLETING.
+#[derive(Default)]
+struct StateQuery {
+    base_states: Vec<u32>,
+    completing: bool,
+    /// Whether jobs in every state must be fetched, because the controller cannot select those that are meant.
+    all: bool,
 }
 
-/// A node that does not exist is an error.
-fn unknown_node(quick: &mut Quick, asked: &Options) -> Option<u8> {
-    if asked.nodes.is_empty() {
-        return None;
+impl StateQuery {
+    fn new(filter: &Filter) -> Self {
+        let names = match filter {
+            Filter::Active => return Self::default(),
+            Filter::All => return Self { all: true, ..Self::default() },
+            Filter::Only(names) => names,
+        };
+        let base_states = names.iter().filter_map(job_state::named).map(JobState::number).collect();
+        let has_other_states = names.iter().any(|name| job_state::named(name).is_none() && name.compact != "CG");
+        // A job that has been requeued and is still being cleaned up is both pending and completing.
+        let completing = names.iter().any(|name| name.compact == "CG");
+        Self { base_states, completing, all: has_other_states || completing }
     }
-    let (known, _) = match controller::list_nodes(quick, asked.nodes.clone()) {
-        Ok(known) => known,
-        Err(error) => return Some(slurm::failed("slurm_load_node error: ", &error)),
-    };
-    let missing = asked.nodes.iter().find(|name| !known.iter().any(|view| view.node.name == **name))?;
-    complain(&format!("squeue: error: Invalid node name {missing}"));
-    Some(1)
+}
+
+/// Checks that the nodes of `--nodelist` exist. The error is the exit status, after the reason has been printed.
+fn check_nodes(client: &mut Quick, names: &[String]) -> Result<(), u8> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let (known, _) = controller::list_nodes(client, names.to_vec())
+        .map_err(|error| slurm::failed("slurm_load_node error: ", &error))?;
+    if let Some(missing) = names.iter().find(|name| !known.iter().any(|view| view.node.name == **name)) {
+        complain(&format!("squeue: error: Invalid node name {missing}"));
+        return Err(1);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -246,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_controller_is_asked_for_little() {
-        let active = request(&Options::default(), &[]);
+        let active = list_request(&Options::default(), &[]);
         assert_eq!((active.all_states, active.states.len(), active.completing), (false, 0, false));
         let parse = |text: &str| Options { states: Filter::parse(text).unwrap(), ..Options::default() };
         let rows = [
@@ -255,11 +264,11 @@ mod tests {
             ("CG", (true, 0, true)),
             ("REQUEUE_HOLD", (true, 0, false)),
         ];
-        for (text, right) in rows {
-            let got = request(&parse(text), &[]);
-            assert_eq!((got.all_states, got.states.len(), got.completing), right, "{text}");
+        for (text, expected) in rows {
+            let got = list_request(&parse(text), &[]);
+            assert_eq!((got.all_states, got.states.len(), got.completing), expected, "{text}");
         }
         let jobs = |text: &str| Options { jobs: jobid::split(text).map(jobid::parse).collect(), ..parse("R") };
-        assert!(request(&jobs("17"), &[]).all_states && !request(&jobs("17,18"), &[]).all_states);
+        assert!(list_request(&jobs("17"), &[]).all_states && !list_request(&jobs("17,18"), &[]).all_states);
     }
 }

@@ -1,4 +1,4 @@
-//! `sreport`: usage over a period, added up from the records of jobs.
+//! `sreport`: reports the usage over a period, which it adds up from the jobs' records.
 
 use gpun_compat::sreport::{
     options::{COMMAND, Options, parse},
@@ -19,38 +19,48 @@ use crate::{
     slurm,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = crate::zone::local();
     let context = slurm::context(&zone);
-    let asked = match parse(args, &slurm::variable, &context) {
-        Ok(asked) => asked,
+    let options = match parse(args, &slurm::variable, &context) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         let operands = "TYPE REPORT [KEY=VALUE...]";
         let synopsis = format!("[OPTIONS...] {operands}\n\nReports:\n  {}", reports().replace(", ", "\n  "));
         return slurm::show(show, &COMMAND, &synopsis, operands);
     }
-    match Query::read(&asked, &context) {
-        Ok(query) => {
-            slurm::ask("sreport", query.clusters.as_deref(), |quick, out| show(quick, &asked, &query, &zone, out))
-        }
-        Err(wrong) => refuse(&wrong),
+    match Query::read(&options, &context) {
+        Ok(query) => slurm::ask("sreport", query.clusters.as_deref(), |client, out| {
+            print_report(client, &options, &query, &zone, out)
+        }),
+        Err(message) => refuse(&message),
     }
 }
 
-fn refuse(wrong: &str) -> u8 {
-    complain(wrong);
+/// Prints an error, and returns the exit status.
+fn refuse(message: &str) -> u8 {
+    complain(message);
     1
 }
 
-fn show(quick: &mut Quick, asked: &Options, query: &Query, zone: &TimeZone, out: &mut Out) -> Result<u8, CallError> {
-    let accounting = controller::show_accounting(quick)?;
-    let (nodes, now_ms) = controller::list_nodes(quick, Vec::new())?;
-    let reservations: Vec<_> = controller::list_reservations(quick)?.0.into_iter().map(|one| one.reservation).collect();
-    let mut usage = Usage::new(asked, query, &accounting, TimeMs(now_ms));
-    nodes.iter().for_each(|view| usage.add_node(&view.node, &reservations));
+fn print_report(
+    client: &mut Quick,
+    options: &Options,
+    query: &Query,
+    zone: &TimeZone,
+    out: &mut Out,
+) -> Result<u8, CallError> {
+    let accounting = controller::show_accounting(client)?;
+    let (nodes, now_ms) = controller::list_nodes(client, Vec::new())?;
+    let (reservation_views, _) = controller::list_reservations(client)?;
+    let reservations: Vec<_> = reservation_views.into_iter().map(|view| view.reservation).collect();
+    let mut usage = Usage::new(options, query, &accounting, TimeMs(now_ms));
+    for view in &nodes {
+        usage.add_node(&view.node, &reservations);
+    }
     let request = pb::ListRecordsRequest {
         users: query.users.clone(),
         groups: query.groups.clone(),
@@ -61,16 +71,18 @@ fn show(quick: &mut Quick, asked: &Options, query: &Query, zone: &TimeZone, out:
         ..Default::default()
     };
     let mut unknown = Vec::new();
-    controller::each_records(quick, &request, |chunk| {
+    controller::each_records(client, &request, |chunk| {
         unknown.extend(chunk.unknown());
-        chunk.records.iter().for_each(|record| usage.add(record));
+        for record in &chunk.records {
+            usage.add(record);
+        }
     })?;
-    if let Some(wrong) = unknown.first() {
-        return Ok(refuse(&format!("sreport: error: {wrong}")));
+    if let Some(message) = unknown.first() {
+        return Ok(refuse(&format!("sreport: error: {message}")));
     }
-    match report::text(asked, &usage, zone) {
+    match report::text(options, &usage, zone) {
         Ok(text) => out.text(&text),
-        Err(wrong) => return Ok(refuse(&wrong)),
+        Err(message) => return Ok(refuse(&message)),
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `srun`: tasks run inside a job, their streams here. Outside of a job it makes one first.
+//! `srun`: runs tasks in a job and connects them to this terminal. Outside a job, it allocates one first.
 
 use crate::{
     slurm,
@@ -8,7 +8,7 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::srun::*;
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     match prepare(args, &slurm::variable) {
         Ok(Prepared::Show(status)) => status,

@@ -1,4 +1,4 @@
-//! `sshare`: the shares and the usage of accounts and users.
+//! `sshare`: shows the shares and the usage of accounts and users.
 
 use gpun_compat::{
     format::json,
@@ -16,31 +16,31 @@ use crate::{
     slurm,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
-    let asked = match parse(args, &slurm::context(&TimeZone::UTC)) {
-        Ok(asked) => asked,
+    let options = match parse(args, &slurm::context(&TimeZone::UTC)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    match asked.show {
+    match options.show {
         Some(show) => slurm::show(show, &COMMAND, "[OPTIONS...]", ""),
-        None if asked.list => slurm::print(&report::fields()),
-        None => slurm::ask("sshare", asked.clusters.as_deref(), |quick, out| show(quick, &asked, out)),
+        None if options.list => slurm::print(&report::fields()),
+        None => slurm::ask("sshare", options.clusters.as_deref(), |client, out| print_shares(client, &options, out)),
     }
 }
 
-fn show(quick: &mut Quick, asked: &Options, out: &mut Out) -> Result<u8, CallError> {
-    let accounting = controller::show_accounting(quick)?;
-    let views = controller::list_shares(quick)?;
-    if let Some(syntax) = asked.document {
+fn print_shares(client: &mut Quick, options: &Options, out: &mut Out) -> Result<u8, CallError> {
+    let accounting = controller::show_accounting(client)?;
+    let views = controller::list_shares(client)?;
+    if let Some(syntax) = options.document {
         let meta = slurm::meta("sshare", &accounting.cluster);
-        out.text(&json::wrapped("shares", report::value(asked, &views, &accounting), &meta, syntax));
+        out.text(&json::wrapped("shares", report::value(options, &views, &accounting), &meta, syntax));
         return Ok(0);
     }
-    match report::text(asked, &views, &accounting) {
+    match report::text(options, &views, &accounting) {
         Ok(text) => out.text(&text),
-        Err(wrong) => {
-            complain(&format!("sshare: error: {wrong}"));
+        Err(message) => {
+            complain(&format!("sshare: error: {message}"));
             return Ok(1);
         }
     }

@@ -1,4 +1,6 @@
-//! `sstat`: what the tasks of running steps use at this moment.
+//! `sstat`: shows the resources that the tasks of running steps are using.
+
+use std::collections::BTreeMap;
 
 use gpun_compat::{
     names::error,
@@ -21,55 +23,58 @@ use crate::{
     slurm,
 };
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let asked = match options::parse(args, &slurm::context(&utc)) {
-        Ok(asked) => asked,
+    let options = match options::parse(args, &slurm::context(&utc)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] JOB[.STEP]", "JOB[.STEP]");
     }
     let mut out = Out::default();
-    if asked.list {
+    if options.list {
         out.text(&fields());
         return out.finish(0);
     }
-    let mut listing = match Listing::new(&asked) {
+    let mut listing = match Listing::new(&options) {
         Ok(listing) => listing,
-        Err(wrong) => {
-            complain(&format!("sstat: error: {wrong}"));
+        Err(message) => {
+            complain(&format!("sstat: error: {message}"));
             return 1;
         }
     };
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("sstat: error: ", &error),
     };
-    for wanted in &asked.jobs {
-        let steps = match measure(&mut quick, wanted, &asked) {
+    for selector in &options.jobs {
+        let steps = match measure(&mut client, selector, &options) {
             Ok(steps) => steps,
             Err(error) => return slurm::failed("sstat: error: ", &error),
         };
-        steps.iter().for_each(|step| listing.add(step));
+        for step in &steps {
+            listing.add(step);
+        }
         out.text(&listing.take());
         out.flush();
     }
-    // The header, where no job was asked about with success.
+    // This prints the header if the loop has printed nothing.
     out.text(&listing.take());
     out.finish(0)
 }
 
-/// Asks about one job or step; what is wrong with it is said, and the next one follows, as with Slurm.
-fn measure(quick: &mut Quick, wanted: &Selector, asked: &Options) -> Result<Vec<Step>, CallError> {
-    let reply = quick.measure_jobs(&pb::MeasureJobsRequest { job: encode(&wanted.reference()) })?;
-    let job = wanted.job;
+/// Returns the usage of the steps that `selector` names. As in Slurm, a problem with the job is printed and does not
+/// stop the command.
+fn measure(client: &mut Quick, selector: &Selector, options: &Options) -> Result<Vec<Step>, CallError> {
+    let reply = client.measure_jobs(&pb::MeasureJobsRequest { job: encode(&selector.reference()) })?;
+    let job = selector.job;
     if !reply.refusal.is_empty() {
         match decode::<Refusal>(&reply.refusal) {
             Ok(Refusal::UnknownJob) => complain(&format!("sstat: error: couldn't get steps for job {job}")),
             Ok(refusal) => complain(&format!("sstat: error: job {job}: {}", error::of(&refusal, error::Doing::Other))),
-            Err(error) => complain(&format!("sstat: error: the controller's answer can't be read: {error}")),
+            Err(error) => complain(&format!("sstat: error: cannot decode the controller's answer: {error}")),
         }
         return Ok(Vec::new());
     }
@@ -78,20 +83,21 @@ fn measure(quick: &mut Quick, wanted: &Selector, asked: &Options) -> Result<Vec<
     }
     let mut steps: Vec<Step> = Vec::new();
     for job in reply.jobs {
-        let mut of_job = steps_of(job);
-        match &wanted.step {
-            Some(step) => of_job.retain(|(number, _)| number.as_deref().unwrap_or("batch") == step),
-            None if asked.all_steps => {}
+        let mut job_steps = merge_nodes(job);
+        match &selector.step {
+            Some(step) => job_steps.retain(|(number, _)| number.as_deref().unwrap_or("batch") == step),
+            None if options.all_steps => {}
+            // By default only the first numbered step is shown.
             None => {
-                of_job.retain(|(number, _)| number.is_some());
-                of_job.truncate(1);
+                job_steps.retain(|(number, _)| number.is_some());
+                job_steps.truncate(1);
             }
         }
-        steps.extend(of_job.into_iter().map(|(_, step)| step));
+        steps.extend(job_steps.into_iter().map(|(_, step)| step));
     }
-    match &wanted.step {
+    match &selector.step {
         Some(step) if steps.is_empty() => complain(&format!("sstat: error: StepId={job}.{step} not found running.")),
-        None if steps.is_empty() && asked.all_steps => {
+        None if steps.is_empty() && options.all_steps => {
             complain(&format!("sstat: error: No steps running for job {job}"));
         }
         _ => {}
@@ -99,9 +105,10 @@ fn measure(quick: &mut Quick, wanted: &Selector, asked: &Options) -> Result<Vec<
     Ok(steps)
 }
 
-/// The steps of a job over all its nodes, the batch script first.
-fn steps_of(job: pb::JobUse) -> Vec<(Option<String>, Step)> {
-    let mut steps: std::collections::BTreeMap<Option<u32>, Step> = std::collections::BTreeMap::new();
+/// Merges the nodes' measurements into one entry for each step, paired with the step's number. The batch script has no
+/// number and comes first.
+fn merge_nodes(job: pb::JobUse) -> Vec<(Option<String>, Step)> {
+    let mut steps: BTreeMap<Option<u32>, Step> = BTreeMap::new();
     for node in job.nodes {
         for part in node.steps {
             let step = steps.entry(part.step).or_default();
@@ -122,11 +129,12 @@ fn steps_of(job: pb::JobUse) -> Vec<(Option<String>, Step)> {
             step.nodes.push((node.name.clone(), part.pids));
         }
     }
-    let named = steps.into_iter().map(|(number, mut step)| {
-        let name = number.map(|number| number.to_string());
-        step.id = format!("{}.{}", job.job_id, name.as_deref().unwrap_or("batch"));
+    let mut merged = Vec::new();
+    for (number, mut step) in steps {
+        let number = number.map(|number| number.to_string());
+        step.id = format!("{}.{}", job.job_id, number.as_deref().unwrap_or("batch"));
         step.tasks.sort_by_key(|task| task.number);
-        (name, step)
-    });
-    named.collect()
+        merged.push((number, step));
+    }
+    merged
 }

@@ -175,7 +175,7 @@ mod tests {
         assert!(fs::symlink_metadata(&copy).unwrap().is_file() && is_runnable_by_all(&copy));
         assert_eq!(fs::read_link(bin.join("sbatch")).unwrap(), Path::new("gpun"));
         assert_eq!(fs::read_to_string(bin.join("gpund")).unwrap(), "gpund");
-        // The copy may install itself. A new build replaces it, and a program that all can reach replaces it with a link.
+        // The copy may install itself. A new build replaces it, and a reachable program replaces it with a link.
         assert!(install_from(&copy, &bin, &SLURM_NAMES, true).unwrap().is_empty());
         fs::write(&program, "newer").unwrap();
         assert!(install_from(&program, &bin, &SLURM_NAMES, false).unwrap().is_empty());

@@ -47,7 +47,7 @@ impl NodeTemplate {
              [cluster]\nname = \"gpunion\"\n"
             .to_owned();
         if let Some(mib) = self.memory_per_cpu_mib() {
-            text.push_str("# Memory per CPU for jobs that request none. With this value, one job fits on each CPU.\n");
+            text.push_str("# Of jobs that ask for none: as many as there are CPUs run side by side.\n");
             text.push_str(&format!("def_mem_per_cpu = {mib} # MiB\n"));
         }
         text.push_str("\n[[partition]]\nname = \"main\"\ndefault = true\n\n");

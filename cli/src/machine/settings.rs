@@ -26,7 +26,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Warns if the controller refuses the file because it is outdated.
 pub(crate) fn warn_if_outdated(dir: &Path, client: &mut Quick) {
-    // The base must be read before the cluster's settings, because the controller updates it once it has recorded the file.
+    // The base must be read before the cluster's settings, because the controller updates it once it has recorded
+    // the file.
     let base = folders::settings_base(dir);
     let Ok(file) = file_keys(dir) else { return };
     let Ok(source) = cluster_source(client) else { return };

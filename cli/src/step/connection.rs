@@ -24,9 +24,9 @@ use nix::sys::signal::Signal;
 use super::{
     link::Link,
     program::{NodeFailure, connect_to_nodes},
-    session::{Input, Rules, Session},
+    session::{InputSource, Session, SessionOptions},
     signals,
-    streams::{Mode, Names, Streams, Which},
+    streams::{FileNameValues, OutputStream, StreamMode, Streams},
 };
 use crate::{
     controller,
@@ -47,11 +47,11 @@ pub fn carry(id: u32) -> anyhow::Result<u8> {
     let first_attempt = named::look(id, &job::reference(id)).ok().map(|job| job.attempt.0);
     link.is_silent = true;
     let layout = [(link.node.clone(), vec![0])];
-    let names = Names { job: id, array: None, step: step.step, name: "", user: "", nodes: &layout };
-    let modes = [(Which::Output, &Mode::Ours), (Which::Error, &Mode::Ours)];
+    let names = FileNameValues { job: id, array: None, step: step.step, name: "", user: "", nodes: &layout };
+    let modes = [(OutputStream::Output, &StreamMode::Ours), (OutputStream::Error, &StreamMode::Ours)];
     let streams = Streams::open(modes, 1, &names, false, false).map_err(|(_, error)| error)?;
-    let input = Input::From(File::from(io::stdin().as_fd().try_clone_to_owned()?), vec![0]);
-    let signals = signals::watched_only(&[Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM])?;
+    let input = InputSource::From(File::from(io::stdin().as_fd().try_clone_to_owned()?), vec![0]);
+    let signals = signals::watch_only(&[Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM])?;
     let launch = StepLaunch {
         // Only a node that is too old for SSH runs this command. Newer nodes start the SSH server instead.
         argv: ["/bin/sh", "-c", "echo 'gpun ssh: the node has to be upgraded for this' >&2"].map(Vec::from).into(),
@@ -60,8 +60,14 @@ pub fn carry(id: u32) -> anyhow::Result<u8> {
         ssh_key: step.ssh_key,
         ..StepLaunch::default()
     };
-    let rules = Rules { step: format!("job {id}"), tasks: 1, quiet: true, carries_ssh: true, ..Rules::default() };
-    let status = Session::new(vec![link], rules, None).run(vec![launch], &signals, streams, input);
+    let session_options = SessionOptions {
+        step: format!("job {id}"),
+        tasks: 1,
+        quiet: true,
+        carries_ssh: true,
+        ..SessionOptions::default()
+    };
+    let status = Session::new(vec![link], session_options, None).run(vec![launch], &signals, streams, input);
     if status != 0 && status != crate::out::GONE {
         eprint!("\r\ngpun: {}\r\n", printable(&explain_disconnect(id, first_attempt)));
     }

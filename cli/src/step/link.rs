@@ -27,7 +27,7 @@ use gpun_proto::outbox::{Inbox, Outbox};
 use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode};
 use gpun_proto::step::{AWAY, HERE, frame};
 
-pub use super::wire::NoLink;
+pub use super::wire::ConnectError;
 use super::{follow, wire::Wire};
 use crate::out::complain;
 
@@ -119,7 +119,12 @@ enum LinkState {
 
 impl Link {
     /// Connects to a node and sends the greeting. Call [`Link::wait_until_accepted`] next.
-    pub fn connect(cluster_dir: &Path, node: &StepNode, tasks: &[u32], hello: &StepHello) -> Result<Self, NoLink> {
+    pub fn connect(
+        cluster_dir: &Path,
+        node: &StepNode,
+        tasks: &[u32],
+        hello: &StepHello,
+    ) -> Result<Self, ConnectError> {
         Ok(Self {
             node: node.name.clone(),
             tasks: tasks.to_vec(),
@@ -134,24 +139,26 @@ impl Link {
     }
 
     /// Connects to a node and waits until it accepts. Retries for `timeout` while the node is busy or closes at once.
-    pub fn knock_until(
+    pub fn connect_with_retries(
         timeout: Duration,
         cluster_dir: &Path,
         node: &StepNode,
         tasks: &[u32],
         hello: &StepHello,
-    ) -> Result<Self, NoLink> {
+    ) -> Result<Self, ConnectError> {
         let started = Instant::now();
         loop {
             match Self::connect(cluster_dir, node, tasks, hello).and_then(Self::wait_until_accepted) {
-                Err(NoLink::Busy(_) | NoLink::Closed) if started.elapsed() < timeout => thread::sleep(RETRY_INTERVAL),
+                Err(ConnectError::Busy(_) | ConnectError::Closed) if started.elapsed() < timeout => {
+                    thread::sleep(RETRY_INTERVAL)
+                }
                 result => return result,
             }
         }
     }
 
     /// Waits for the node's answer to the greeting.
-    pub fn wait_until_accepted(mut self) -> Result<Self, NoLink> {
+    pub fn wait_until_accepted(mut self) -> Result<Self, ConnectError> {
         self.wire.wait_until_accepted()?;
         // This cannot fail, because nothing has been sent yet.
         let _ = self.outbox.begin(Vec::new(), 0, self.wire.outgoing_seal());
@@ -369,7 +376,7 @@ impl AsFd for Link {
 
 impl Endpoint {
     /// Makes one attempt to connect.
-    pub(super) fn connect(&self) -> Result<Box<Reconnection>, NoLink> {
+    pub(super) fn connect(&self) -> Result<Box<Reconnection>, ConnectError> {
         let mut wire = Wire::connect(&self.cluster_dir, &self.node, &self.hello)?;
         let acknowledged = wire.wait_until_accepted()?;
         Ok(Box::new(Reconnection { wire, acknowledged, node: self.node.clone() }))
@@ -381,7 +388,7 @@ impl Endpoint {
         while started.elapsed() < RECONNECT_TIMEOUT {
             match self.connect() {
                 Ok(reconnection) => return Some(reconnection),
-                Err(NoLink::Refused(_)) => return None,
+                Err(ConnectError::Refused(_)) => return None,
                 Err(_) => thread::sleep(RETRY_INTERVAL),
             }
         }

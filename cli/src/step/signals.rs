@@ -27,17 +27,17 @@ const HANDLED: [Signal; 9] = [
 ];
 
 /// Blocks the [`HANDLED`] signals and returns a descriptor from which they can be read.
-pub fn watched() -> nix::Result<SignalFd> {
-    watched_only(&HANDLED)
+pub fn watch() -> nix::Result<SignalFd> {
+    watch_only(&HANDLED)
 }
 
-/// Works like [`watched`], and also blocks `others`.
-pub fn watched_and(others: &[Signal]) -> nix::Result<SignalFd> {
-    watched_only(&[others, &HANDLED].concat())
+/// Works like [`watch`], and also blocks `others`.
+pub fn watch_with(others: &[Signal]) -> nix::Result<SignalFd> {
+    watch_only(&[others, &HANDLED].concat())
 }
 
 /// Blocks exactly `signals` and returns a non-blocking descriptor from which they can be read.
-pub fn watched_only(signals: &[Signal]) -> nix::Result<SignalFd> {
+pub fn watch_only(signals: &[Signal]) -> nix::Result<SignalFd> {
     let set: SigSet = signals.iter().copied().collect();
     set.thread_block()?;
     SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)

@@ -13,14 +13,14 @@ use super::NodeTasks;
 
 /// One of the two output streams of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Which {
+pub enum OutputStream {
     Output,
     Error,
 }
 
 /// The value of `--output`, `--error` or `--input`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mode {
+pub enum StreamMode {
     /// All tasks use srun's own stream.
     Ours,
     /// The task with this rank uses srun's own stream, and the others have none.
@@ -31,7 +31,7 @@ pub enum Mode {
     File(String),
 }
 
-impl Mode {
+impl StreamMode {
     /// Parses an option's value. Blanks are not trimmed, so a keyword with blanks around it is a file name.
     pub fn parse(text: Option<&str>) -> Self {
         match text {
@@ -46,7 +46,7 @@ impl Mode {
 }
 
 /// The values that replace `%j`, `%t` and the other placeholders in a file name pattern.
-pub struct Names<'a> {
+pub struct FileNameValues<'a> {
     pub job: u32,
     /// The id of the job's array, and the job's index in it.
     pub array: Option<(u32, u32)>,
@@ -57,7 +57,7 @@ pub struct Names<'a> {
     pub nodes: &'a [NodeTasks],
 }
 
-impl Names<'_> {
+impl FileNameValues<'_> {
     /// Returns the file name that `pattern` has for one task.
     pub fn expand(&self, pattern: &str, task: u32) -> String {
         let step = self.step.to_string();
@@ -88,21 +88,21 @@ enum Sink {
 
 /// The destinations of all output of a step.
 pub struct Streams {
-    sinks: BTreeMap<(u32, Which), Sink>,
+    sinks: BTreeMap<(u32, OutputStream), Sink>,
     /// The open files and their paths. Streams that name the same path share one file.
     files: Vec<(String, File)>,
     /// The width of the rank that is put before each line. `None` means that lines have no labels.
     label_width: Option<usize>,
     /// Labelled output that is held back until its line is complete.
-    partial_lines: BTreeMap<(u32, Which), Vec<u8>>,
+    partial_lines: BTreeMap<(u32, OutputStream), Vec<u8>>,
 }
 
 impl Streams {
     /// Opens the output files of all tasks. An error comes with the path that could not be opened.
     pub fn open(
-        modes: [(Which, &Mode); 2],
+        modes: [(OutputStream, &StreamMode); 2],
         task_count: u32,
-        names: &Names<'_>,
+        names: &FileNameValues<'_>,
         append: bool,
         label: bool,
     ) -> Result<Self, (String, io::Error)> {
@@ -115,12 +115,12 @@ impl Streams {
         };
         for (stream, mode) in modes {
             for task in 0..task_count {
-                let own_stream = if stream == Which::Output { Sink::Stdout } else { Sink::Stderr };
+                let own_stream = if stream == OutputStream::Output { Sink::Stdout } else { Sink::Stderr };
                 let sink = match mode {
-                    Mode::Ours => own_stream,
-                    Mode::OnlyOf(chosen) if *chosen == task => own_stream,
-                    Mode::OnlyOf(_) | Mode::None => Sink::Discard,
-                    Mode::File(pattern) => streams.file_sink(names.expand(pattern, task), append)?,
+                    StreamMode::Ours => own_stream,
+                    StreamMode::OnlyOf(chosen) if *chosen == task => own_stream,
+                    StreamMode::OnlyOf(_) | StreamMode::None => Sink::Discard,
+                    StreamMode::File(pattern) => streams.file_sink(names.expand(pattern, task), append)?,
                 };
                 streams.sinks.insert((task, stream), sink);
             }
@@ -141,7 +141,7 @@ impl Streams {
     }
 
     /// Writes a piece of a task's output. With labels, an incomplete last line is held back.
-    pub fn write(&mut self, task: u32, stream: Which, bytes: &[u8]) -> io::Result<()> {
+    pub fn write(&mut self, task: u32, stream: OutputStream, bytes: &[u8]) -> io::Result<()> {
         let Some(width) = self.label_width else { return self.write_to_sink(task, stream, bytes) };
         let mut pending = self.partial_lines.remove(&(task, stream)).unwrap_or_default();
         pending.extend_from_slice(bytes);
@@ -170,7 +170,7 @@ impl Streams {
         Ok(())
     }
 
-    fn write_to_sink(&mut self, task: u32, stream: Which, bytes: &[u8]) -> io::Result<()> {
+    fn write_to_sink(&mut self, task: u32, stream: OutputStream, bytes: &[u8]) -> io::Result<()> {
         match self.sinks.get(&(task, stream)) {
             Some(Sink::Stdout) => {
                 let mut stdout = io::stdout().lock();
@@ -207,13 +207,13 @@ mod tests {
     #[test]
     fn modes_are_read() {
         for (text, expected) in [
-            (None, Mode::Ours),
-            (Some("all"), Mode::Ours),
-            (Some("none"), Mode::None),
-            (Some("3"), Mode::OnlyOf(3)),
-            (Some("out-%t"), Mode::File("out-%t".into())),
+            (None, StreamMode::Ours),
+            (Some("all"), StreamMode::Ours),
+            (Some("none"), StreamMode::None),
+            (Some("3"), StreamMode::OnlyOf(3)),
+            (Some("out-%t"), StreamMode::File("out-%t".into())),
         ] {
-            assert_eq!(Mode::parse(text), expected);
+            assert_eq!(StreamMode::parse(text), expected);
         }
     }
 
@@ -222,13 +222,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("o").to_string_lossy().into_owned();
         let nodes = [("n1".to_owned(), vec![0, 1, 2]), ("n2".to_owned(), (3..11).collect())];
-        let names = Names { job: 7, array: None, step: 1, name: "x", user: "u", nodes: &nodes };
-        let mode = Mode::File(path.clone());
+        let names = FileNameValues { job: 7, array: None, step: 1, name: "x", user: "u", nodes: &nodes };
+        let mode = StreamMode::File(path.clone());
         let mut streams =
-            Streams::open([(Which::Output, &mode), (Which::Error, &mode)], 11, &names, false, true).unwrap();
-        streams.write(0, Which::Output, b"a\nb").unwrap();
-        streams.write(10, Which::Error, b"x\n").unwrap();
-        streams.write(0, Which::Output, b"c\n\nd").unwrap();
+            Streams::open([(OutputStream::Output, &mode), (OutputStream::Error, &mode)], 11, &names, false, true)
+                .unwrap();
+        streams.write(0, OutputStream::Output, b"a\nb").unwrap();
+        streams.write(10, OutputStream::Error, b"x\n").unwrap();
+        streams.write(0, OutputStream::Output, b"c\n\nd").unwrap();
         streams.finish().unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), " 0: a\n10: x\n 0: bc\n 0: \n 0: d\n");
         assert_eq!(names.expand("%j-%s-%t-%N-%2n", 3), "7-1-3-n2-01");

@@ -255,7 +255,7 @@ const ONLY_ON_NODES: [&str; 18] = [
 ];
 
 /// Returns those of a job's variables that the command of `salloc` gets. That command runs outside the job's nodes.
-pub fn of_allocation(job_environment: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
+pub fn for_salloc_command(job_environment: &[Vec<u8>]) -> impl Iterator<Item = (&OsStr, &OsStr)> {
     job_environment
         .iter()
         .filter_map(|entry| split_entry(entry))
@@ -302,7 +302,7 @@ mod tests {
         );
         let job = ["SLURM_JOB_ID=7", "SLURM_PROCID=0", "HOME=/x", "SLURM_JOB_NAME=a=b"]
             .map(|entry| entry.as_bytes().to_vec());
-        let shown: Vec<_> = of_allocation(&job).map(|(name, value)| format!("{name:?} {value:?}")).collect();
+        let shown: Vec<_> = for_salloc_command(&job).map(|(name, value)| format!("{name:?} {value:?}")).collect();
         assert_eq!(shown, ["\"SLURM_JOB_ID\" \"7\"", "\"SLURM_JOB_NAME\" \"a=b\""]);
     }
 }

@@ -40,9 +40,8 @@ const TCP_USER_TIMEOUT_MS: u32 = 20_000;
 
 /// Why a connection to a node could not be established.
 #[derive(Debug)]
-pub enum NoLink {
-    /// The node is unreachable.
-    Connect(io::Error),
+pub enum ConnectError {
+    Unreachable(io::Error),
     /// The node closed the connection without an answer. Its daemon may be restarting, and no task was started.
     Closed,
     /// The node accepts no connection at the moment. Another try may succeed.
@@ -64,7 +63,7 @@ pub struct Wire {
 
 impl Wire {
     /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
-    pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
+    pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
         let socket = cluster_dir.join(SOCKET_FOLDER).join(socket_name(&node.name));
         let Ok(stream) = by_folder(&socket, UnixStream::connect) else {
             return Self::connect_remote(cluster_dir, node, hello);
@@ -73,30 +72,30 @@ impl Wire {
         let Err(error) = wire.send_hello(hello.clone()) else { return Ok(wire) };
         // A busy node may have sent its reason and closed the connection before the greeting was written.
         match wire.wait_for_message() {
-            Ok(Some(FromNode::Busy(reason))) => Err(NoLink::Busy(reason)),
-            _ => Err(NoLink::Connect(error)),
+            Ok(Some(FromNode::Busy(reason))) => Err(ConnectError::Busy(reason)),
+            _ => Err(ConnectError::Unreachable(error)),
         }
     }
 
     /// Connects over the network and answers the node's challenge.
-    fn connect_remote(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, NoLink> {
+    fn connect_remote(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
         let stream = connect_tcp(&node.address, FIRST_CONNECT_TIMEOUT)
             .or_else(|_| connect_through_relay(cluster_dir, node, hello.job_id))
             .or_else(|_| connect_tcp(&node.address, LAST_CONNECT_TIMEOUT))
-            .map_err(NoLink::Connect)?;
+            .map_err(ConnectError::Unreachable)?;
         let mut wire = Self { stream, is_remote: true, frames: Frames::default(), key: None };
-        let challenge = match wire.wait_for_message().map_err(NoLink::Connect)? {
+        let challenge = match wire.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Challenge(challenge)) => challenge,
-            Some(FromNode::Busy(reason)) => return Err(NoLink::Busy(reason)),
-            _ => return Err(NoLink::Closed),
+            Some(FromNode::Busy(reason)) => return Err(ConnectError::Busy(reason)),
+            _ => return Err(ConnectError::Closed),
         };
         let digest = digest_of_token(hello);
         let proof = proof(&digest, &challenge.nonce, &node.name, hello.job_id, hello.step).to_vec();
-        let random = random::bytes::<RANDOM_BYTES>().map_err(NoLink::Connect)?.into();
+        let random = random::bytes::<RANDOM_BYTES>().map_err(ConnectError::Unreachable)?.into();
         // The greeting is not encrypted, so it must not contain the token.
         let hello = StepHello { token: Vec::new(), proof, random, ..hello.clone() };
         wire.key = Some(Session::new(&digest, &challenge.nonce, &hello));
-        wire.send_hello(hello).map_err(NoLink::Connect)?;
+        wire.send_hello(hello).map_err(ConnectError::Unreachable)?;
         Ok(wire)
     }
 
@@ -112,16 +111,16 @@ impl Wire {
 
     /// Waits for the node's answer to the greeting. Returns how many of the client's messages the node has handled on
     /// earlier connections.
-    pub fn wait_until_accepted(&mut self) -> Result<u64, NoLink> {
-        match self.wait_for_message().map_err(NoLink::Connect)? {
+    pub fn wait_until_accepted(&mut self) -> Result<u64, ConnectError> {
+        match self.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Ready(ready)) => {
                 self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
                 Ok(ready.heard)
             }
-            Some(FromNode::Busy(reason)) => Err(NoLink::Busy(reason)),
-            Some(FromNode::Refused(reason)) => Err(NoLink::Refused(reason)),
-            Some(_) => Err(NoLink::Refused("the node sent an unexpected message".to_owned())),
-            None => Err(NoLink::Closed),
+            Some(FromNode::Busy(reason)) => Err(ConnectError::Busy(reason)),
+            Some(FromNode::Refused(reason)) => Err(ConnectError::Refused(reason)),
+            Some(_) => Err(ConnectError::Refused("the node sent an unexpected message".to_owned())),
+            None => Err(ConnectError::Closed),
         }
     }
 

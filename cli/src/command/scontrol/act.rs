@@ -1,4 +1,5 @@
-//! What `scontrol` changes.
+//! The commands of `scontrol` that change jobs, nodes and partitions: `hold`, `release`, `requeue`, `update` and their
+//! like.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use gpun_proto::{
         job::ArrayRole,
     },
     pb,
-    quick::Quick,
+    quick::{CallError, Quick},
 };
 
 use crate::{
@@ -23,32 +24,27 @@ use crate::{
     slurm,
 };
 
-/// What is to be done to jobs.
+/// A command that applies to a list of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// Keep from starting.
+pub enum JobAction {
     Hold {
-        /// As the job's user would.
+        /// Whether the hold counts as the user's own, so that the user may release it.
         as_user: bool,
     },
-    /// Let start.
     Release,
-    /// Stop.
     Suspend,
-    /// Let go on.
     Resume,
-    /// Put back.
     Requeue {
-        /// And hold.
+        /// Whether the jobs are held once they are back in the queue.
         hold: bool,
-        /// Only those that run.
+        /// Whether only running jobs are requeued.
         incomplete: bool,
-        /// In the state `SPECIAL_EXIT`.
+        /// Whether the jobs get the state `SPECIAL_EXIT`.
         special_exit: bool,
     },
 }
 
-impl Kind {
+impl JobAction {
     fn act(self, jobs: JobRef) -> Act {
         match self {
             Self::Hold { as_user } => Act::Hold { jobs, as_user },
@@ -62,25 +58,35 @@ impl Kind {
         }
     }
 
-    /// Slurm sums up hold and release in a line of their own.
-    fn sums_up(self) -> bool {
+    /// Returns whether Slurm repeats the last error of this command in a line of its own.
+    fn has_summary_line(self) -> bool {
         matches!(self, Self::Hold { .. } | Self::Release)
     }
 
     fn doing(self) -> Doing {
-        if self.sums_up() { Doing::Change } else { Doing::Other }
+        if self.has_summary_line() { Doing::Change } else { Doing::Other }
     }
 }
 
-/// A job as it was named, and what it means.
-struct Named {
+/// A job or array that the user has named.
+struct NamedJob {
+    /// The job's id in messages.
     text: String,
     jobs: JobRef,
 }
 
-/// `requeue` and `requeuehold`, with the words that may stand before the jobs; gives the exit status.
+/// Why a word names no jobs. The error has already been printed.
+enum ResolveError {
+    /// The word is not a valid id. Slurm repeats this reason in its summary line.
+    InvalidId(String),
+    /// No job was found by the name.
+    NameLookup,
+}
+
+/// Runs `requeue` or `requeuehold`. `words` are the jobs, optionally after `Incomplete` and `State=SpecialExit`.
 pub fn requeue(hold: bool, mut words: &[String]) -> u8 {
-    let (mut incomplete, mut special_exit) = (false, false);
+    let mut incomplete = false;
+    let mut special_exit = false;
     while let [word, rest @ ..] = words {
         match word.to_ascii_lowercase().as_str() {
             "incomplete" => incomplete = true,
@@ -89,97 +95,116 @@ pub fn requeue(hold: bool, mut words: &[String]) -> u8 {
         }
         words = rest;
     }
-    each(Kind::Requeue { hold, incomplete, special_exit }, words)
+    apply(JobAction::Requeue { hold, incomplete, special_exit }, words)
 }
 
-/// Does it to every job that the words name, or to none if one of them is no id; gives the exit status.
-pub fn each(kind: Kind, words: &[String]) -> u8 {
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+/// Applies `action` to every job that `words` name. If one word names no job, no job is changed.
+pub fn apply(action: JobAction, words: &[String]) -> u8 {
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("slurm_suspend error: ", &error),
     };
-    let named: Result<Vec<_>, _> = words.iter().map(|word| meant(&mut quick, word)).collect();
-    let last = match named {
-        Ok(named) => {
-            let refused = |job| change(&mut quick, job, |jobs| kind.act(jobs), kind.doing());
-            named.iter().flatten().filter_map(refused).last()
+    let mut jobs = Vec::new();
+    for word in words {
+        match resolve_word(&mut client, word) {
+            Ok(named) => jobs.extend(named),
+            Err(ResolveError::InvalidId(reason)) => return fail_with_summary(action, &reason),
+            Err(ResolveError::NameLookup) => return 1,
         }
-        Err(words) if words.is_none() => return 1,
-        Err(words) => words,
-    };
-    let Some(text) = last else { return 0 };
-    if kind.sums_up() {
-        complain(&format!("slurm_suspend error: {text}"));
+    }
+    let mut last_error = None;
+    for job in &jobs {
+        if let Err(reason) = change_job(&mut client, job, &action.act(job.jobs.clone()), action.doing()) {
+            last_error = Some(reason);
+        }
+    }
+    match last_error {
+        Some(reason) => fail_with_summary(action, &reason),
+        None => 0,
+    }
+}
+
+fn fail_with_summary(action: JobAction, reason: &str) -> u8 {
+    if action.has_summary_line() {
+        complain(&format!("slurm_suspend error: {reason}"));
     }
     1
 }
 
-/// Why a word names no jobs. It has been reported; this is the text for Slurm's summary, where there is one.
-type Unnamed = Option<String>;
-
-/// The jobs that a word means: `17`, `17,18_3`, `jobid=17`, `name=x`.
-fn meant(quick: &mut Quick, word: &str) -> Result<Vec<Named>, Unnamed> {
-    let ids = match word.split_once('=') {
-        Some((key, name)) if key.to_ascii_lowercase().contains("name") => return by_name(quick, name),
-        Some((key, ids)) if key.to_ascii_lowercase().starts_with("job") => ids,
-        _ => word,
-    };
-    let one = |text: &str| Some(Named { text: text.to_owned(), jobs: jobid::parse(text)?.reference() });
-    jobid::split(ids).map(one).collect::<Option<_>>().ok_or_else(|| {
-        let text = error::of(&Refusal::UnknownJob, Doing::Other);
-        complain(&format!("{text} for job {ids}"));
-        Some(text)
-    })
+/// Returns the jobs that a word names, such as `17`, `17,18_3`, `jobid=17` or `name=x`.
+fn resolve_word(client: &mut Quick, word: &str) -> Result<Vec<NamedJob>, ResolveError> {
+    match word.split_once('=') {
+        Some((key, name)) if key.to_ascii_lowercase().contains("name") => resolve_name(client, name),
+        Some((key, ids)) if key.to_ascii_lowercase().starts_with("job") => parse_ids(ids),
+        _ => parse_ids(word),
+    }
 }
 
-fn by_name(quick: &mut Quick, name: &str) -> Result<Vec<Named>, Unnamed> {
+fn parse_ids(ids: &str) -> Result<Vec<NamedJob>, ResolveError> {
+    let mut jobs = Vec::new();
+    for text in jobid::split(ids) {
+        let Some(selector) = jobid::parse(text) else {
+            let reason = error::of(&Refusal::UnknownJob, Doing::Other);
+            complain(&format!("{reason} for job {ids}"));
+            return Err(ResolveError::InvalidId(reason));
+        };
+        jobs.push(NamedJob { text: text.to_owned(), jobs: selector.reference() });
+    }
+    Ok(jobs)
+}
+
+/// Returns the jobs that have this name. An array counts as one job.
+fn resolve_name(client: &mut Quick, name: &str) -> Result<Vec<NamedJob>, ResolveError> {
     let request = pb::ListJobsRequest { names: vec![name.to_owned()], ..Default::default() };
-    let found = controller::list_jobs(quick, &request).map_err(|error| {
-        slurm::failed("slurm_load_jobs error: ", &error);
-        None
-    })?;
-    let mut named: Vec<Named> = Vec::new();
-    for view in &found.jobs {
+    let listed = match controller::list_jobs(client, &request) {
+        Ok(listed) => listed,
+        Err(error) => {
+            slurm::failed("slurm_load_jobs error: ", &error);
+            return Err(ResolveError::NameLookup);
+        }
+    };
+    let mut jobs: Vec<NamedJob> = Vec::new();
+    for view in &listed.jobs {
         let id = view.job.array_id().unwrap_or(view.job.id);
         let text = id.to_string();
-        if named.iter().all(|one| one.text != text) {
-            named.push(Named { text, jobs: JobRef { job: id, tasks: None, component: None } });
+        if jobs.iter().all(|job| job.text != text) {
+            jobs.push(NamedJob { text, jobs: JobRef { job: id, tasks: None, component: None } });
         }
     }
-    if named.is_empty() {
+    if jobs.is_empty() {
         complain(&format!("Job name {name} not found"));
-        return Err(None);
+        return Err(ResolveError::NameLookup);
     }
-    Ok(named)
+    Ok(jobs)
 }
 
-/// Changes one job; what was refused is said and given back.
-fn change(quick: &mut Quick, job: &Named, act: impl FnOnce(JobRef) -> Act, doing: Doing) -> Option<String> {
-    let jobs = job.jobs.clone();
-    let text = match controller::act(quick, &act(jobs.clone())) {
-        // To change what is not one's own is "Invalid user id"; to change more than a user may is "Access denied".
-        Ok(Outcome::Refused(Refusal::AccessDenied)) if owns(quick, &jobs) => {
+/// Requests a change of one job. A failure is printed, and its reason is returned as the error.
+fn change_job(client: &mut Quick, job: &NamedJob, act: &Act, doing: Doing) -> Result<(), String> {
+    let reason = match controller::act(client, act) {
+        // Slurm says "Invalid user id" for another user's job, and "Access denied" for a change that only an
+        // operator may make.
+        Ok(Outcome::Refused(Refusal::AccessDenied)) if caller_owns(client, &job.jobs) => {
             error::of(&Refusal::AccessDenied, Doing::Other)
         }
-        Ok(Outcome::Refused(why)) => error::of(&why, doing),
-        Ok(_) => return None,
+        Ok(Outcome::Refused(refusal)) => error::of(&refusal, doing),
+        Ok(_) => return Ok(()),
         Err(error) => controller::words(&error),
     };
-    match tasks_of(quick, &jobs) {
-        Some(tasks) => complain(&format!("{}_{tasks}: {text}", jobs.job)),
-        None => complain(&format!("{text} for job {}", job.text)),
+    match array_tasks(client, &job.jobs) {
+        Some(tasks) => complain(&format!("{}_{tasks}: {reason}", job.jobs.job)),
+        None => complain(&format!("{reason} for job {}", job.text)),
     }
-    Some(text)
+    Err(reason)
 }
 
-/// The tasks of an array, as messages about a whole array name them.
-fn tasks_of(quick: &mut Quick, jobs: &JobRef) -> Option<String> {
+/// Returns the task list by which messages name a whole array, or `None` if `jobs` is not a whole array.
+fn array_tasks(client: &mut Quick, jobs: &JobRef) -> Option<String> {
     if jobs.tasks.is_some() {
         return None;
     }
-    let found = controller::list_jobs(quick, &controller::request_jobs([jobs])).ok()?;
+    let listed = controller::list_jobs(client, &controller::request_jobs([jobs])).ok()?;
     let mut tasks = gpun_proto::core::IndexSet::new();
-    for view in &found.jobs {
+    for view in &listed.jobs {
         match &view.job.array {
             Some(ArrayRole::Waiting { tasks: waiting }) => tasks.insert_all(waiting),
             Some(ArrayRole::Task { task, .. }) => tasks.insert(*task),
@@ -189,7 +214,7 @@ fn tasks_of(quick: &mut Quick, jobs: &JobRef) -> Option<String> {
     (!tasks.is_empty()).then(|| array::show_short(&tasks, array::DEFAULT_SHOWN_LEN))
 }
 
-/// `scontrol update`; gives the exit status.
+/// Runs `scontrol update`.
 pub fn update(words: &[String], out: &mut Out) -> u8 {
     let zone = crate::zone::local();
     let update = match update::parse(words, &slurm::context(&zone)) {
@@ -199,95 +224,112 @@ pub fn update(words: &[String], out: &mut Out) -> u8 {
             return 1;
         }
     };
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("slurm_update error: ", &error),
     };
     match update {
-        Update::Jobs { jobs, change, time_limit_by_s } => update_jobs(&mut quick, &jobs, &change, time_limit_by_s, out),
-        Update::Nodes { names, changes } => update_nodes(&mut quick, &names, &changes),
-        Update::Reservation(change) => super::reservation::update(&mut quick, *change, out),
+        Update::Jobs { jobs, change, time_limit_by_s } => {
+            update_jobs(&mut client, &jobs, &change, time_limit_by_s, out)
+        }
+        Update::Nodes { names, changes } => update_nodes(&mut client, &names, &changes),
+        Update::Reservation(change) => super::reservation::update(&mut client, *change, out),
         Update::Partition { name, change } => {
             let act = Act::UpdatePartition { name, change };
-            one(&mut quick, &act)
+            request_update(&mut client, &act)
         }
     }
 }
 
-/// A change without a job; what is refused is said in a line.
-fn one(quick: &mut Quick, act: &Act) -> u8 {
-    let text = match controller::act(quick, act) {
-        Ok(Outcome::Refused(why)) => error::of(&why, Doing::Change),
+/// Requests a change of a node or a partition.
+fn request_update(client: &mut Quick, act: &Act) -> u8 {
+    let reason = match controller::act(client, act) {
+        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Doing::Change),
         Ok(_) => return 0,
         Err(error) => controller::words(&error),
     };
-    complain(&format!("slurm_update error: {text}"));
+    complain(&format!("slurm_update error: {reason}"));
     1
 }
 
-fn update_jobs(quick: &mut Quick, jobs: &JobsMeant, change: &JobChange, by_s: Option<i64>, out: &mut Out) -> u8 {
-    let named = match jobs {
-        JobsMeant::Ids(ids) => meant(quick, &format!("jobid={ids}")),
-        JobsMeant::Named(name) => by_name(quick, name),
+/// Applies `change` to each job. `limit_delta_s` is added to each job's own time limit, for `TimeLimit+=` and `-=`.
+fn update_jobs(
+    client: &mut Quick,
+    jobs: &JobsMeant,
+    change: &JobChange,
+    limit_delta_s: Option<i64>,
+    out: &mut Out,
+) -> u8 {
+    let resolved = match jobs {
+        JobsMeant::Ids(ids) => parse_ids(ids),
+        JobsMeant::Named(name) => resolve_name(client, name),
     };
-    let Ok(named) = named else { return 1 };
+    let Ok(jobs) = resolved else { return 1 };
     let mut status = 0;
-    for job in &named {
-        let mut how = change.clone();
-        if let Some(by_s) = by_s {
-            match moved_limit(quick, job, by_s) {
-                Some(limit) => how.time_limit = Some(limit),
-                None => {
-                    complain("Invalid job id specified or no time limit to change");
-                    status = 1;
-                    continue;
-                }
-            }
+    for job in &jobs {
+        let mut job_change = Box::new(change.clone());
+        if let Some(delta_s) = limit_delta_s {
+            let Some(limit) = shifted_time_limit(client, job, delta_s) else {
+                complain("Invalid job id specified or no time limit to change");
+                status = 1;
+                continue;
+            };
+            job_change.time_limit = Some(limit);
         }
-        let act = |jobs| Act::UpdateJob { jobs, change: Box::new(how) };
-        if self::change(quick, job, act, Doing::Change).is_some() {
+        let act = Act::UpdateJob { jobs: job.jobs.clone(), change: job_change };
+        if change_job(client, job, &act, Doing::Change).is_err() {
             status = 1;
         } else if change.nodes_min.is_some() || change.node_list.is_some() {
-            status = status.max(super::resize::write_scripts(quick, &job.jobs, out));
+            status = status.max(super::resize::write_scripts(client, &job.jobs, out));
         }
     }
     status
 }
 
-/// True if the jobs are the caller's own.
-fn owns(quick: &mut Quick, jobs: &JobRef) -> bool {
-    let own = nix::unistd::Uid::effective().as_raw();
-    let found = controller::list_jobs(quick, &controller::request_jobs([jobs]));
-    found.is_ok_and(|found| found.jobs.iter().all(|view| view.job.owner.uid == own))
+fn caller_owns(client: &mut Quick, jobs: &JobRef) -> bool {
+    let own_uid = nix::unistd::Uid::effective().as_raw();
+    let listed = controller::list_jobs(client, &controller::request_jobs([jobs]));
+    listed.is_ok_and(|listed| listed.jobs.iter().all(|view| view.job.owner.uid == own_uid))
 }
 
-fn moved_limit(quick: &mut Quick, job: &Named, by_s: i64) -> Option<TimeLimit> {
-    let found = controller::list_jobs(quick, &controller::request_jobs([&job.jobs])).ok()?;
-    let now = found.jobs.first()?.job.time_limit.seconds()?;
-    now.checked_add_signed(by_s).map(TimeLimit::Seconds)
+/// Returns the job's time limit plus `delta_s`, or `None` if the job is unknown, has no limit, or would get a negative
+/// one.
+fn shifted_time_limit(client: &mut Quick, job: &NamedJob, delta_s: i64) -> Option<TimeLimit> {
+    let listed = controller::list_jobs(client, &controller::request_jobs([&job.jobs])).ok()?;
+    let limit_s = listed.jobs.first()?.job.time_limit.seconds()?;
+    limit_s.checked_add_signed(delta_s).map(TimeLimit::Seconds)
 }
 
-fn update_nodes(quick: &mut Quick, names: &str, changes: &[NodeChange]) -> u8 {
-    let is_all = names.eq_ignore_ascii_case("ALL");
-    let named = if is_all { Some(Vec::new()) } else { hostlist::expand(names).ok().filter(|named| !named.is_empty()) };
-    let known = match named.clone().map(|named| controller::list_nodes(quick, named)).transpose() {
-        Ok(known) => known.into_iter().flat_map(|(nodes, _)| nodes).map(|view| view.node.name),
+/// Applies `changes` to each node in `host_list`. After a failure, the remaining changes of that node are skipped.
+fn update_nodes(client: &mut Quick, host_list: &str, changes: &[NodeChange]) -> u8 {
+    let names = match resolve_nodes(client, host_list) {
+        Ok(Some(names)) => names,
+        Ok(None) => return super::fail("slurm_update error: Invalid node name specified"),
         Err(error) => return slurm::failed("slurm_update error: ", &error),
     };
-    let names: BTreeSet<String> = known.collect();
-    if !named.is_some_and(|named| named.iter().all(|name| names.contains(name))) {
-        complain("slurm_update error: Invalid node name specified");
-        return 1;
-    }
     let mut status = 0;
     for name in names {
         for change in changes {
-            let failed = one(quick, &Act::UpdateNode { name: name.clone(), change: change.clone() });
-            status = status.max(failed);
-            if failed != 0 {
+            if request_update(client, &Act::UpdateNode { name: name.clone(), change: change.clone() }) != 0 {
+                status = 1;
                 break;
             }
         }
     }
     status
+}
+
+/// Returns the nodes that a host list or `ALL` names, or `None` if the list is invalid or has an unknown node.
+fn resolve_nodes(client: &mut Quick, host_list: &str) -> Result<Option<BTreeSet<String>>, CallError> {
+    let requested = if host_list.eq_ignore_ascii_case("ALL") {
+        Vec::new()
+    } else {
+        match hostlist::expand(host_list) {
+            Ok(names) if !names.is_empty() => names,
+            _ => return Ok(None),
+        }
+    };
+    let (views, _) = controller::list_nodes(client, requested.clone())?;
+    let known: BTreeSet<String> = views.into_iter().map(|view| view.node.name).collect();
+    Ok(requested.iter().all(|name| known.contains(name)).then_some(known))
 }

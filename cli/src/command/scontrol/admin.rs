@@ -1,19 +1,20 @@
-//! What administrators of Slurm tell its daemons: here the answer, in Slurm's words where there are some.
+//! Answers the commands with which administrators control Slurm's daemons. gpunion carries out none of them, and
+//! refuses in Slurm's words where there are any.
 
-/// A verb that the controller does not take: what Slurm says to users, and what is said to root.
-struct Verb {
+/// A command that gpunion does not carry out, with the error messages for it.
+struct UnsupportedVerb {
     keyword: &'static str,
-    /// To those who may not.
-    users: &'static str,
-    /// Why, and what to do instead.
-    root: &'static str,
+    /// Slurm's message for a caller who lacks the right.
+    for_users: &'static str,
+    /// The message for root, which says why, and what to do instead.
+    for_root: &'static str,
 }
 
-const fn verb(keyword: &'static str, users: &'static str, root: &'static str) -> Verb {
-    Verb { keyword, users, root }
+const fn verb(keyword: &'static str, for_users: &'static str, for_root: &'static str) -> UnsupportedVerb {
+    UnsupportedVerb { keyword, for_users, for_root }
 }
 
-const VERBS: &[Verb] = &[
+const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
     verb("cancel_reboot", "slurm_update error: Invalid user id", "slurm_update error: Invalid node state specified"),
     verb(
         "fsdampeningfactor",
@@ -63,23 +64,24 @@ const VERBS: &[Verb] = &[
 ];
 
 /// The levels that `setdebug` takes, besides their numbers.
-const LEVELS: &[&str] =
+const DEBUG_LEVELS: &[&str] =
     &["quiet", "fatal", "error", "info", "verbose", "debug", "debug2", "debug3", "debug4", "debug5"];
 
-/// What is said on standard error to such a verb; none for other words. The exit status is 1.
+/// Returns the error message for an unsupported command, or `None` if `keyword` is not one of them.
 pub fn answer(keyword: &str, words: &[String], is_root: bool) -> Option<String> {
-    let verb = VERBS.iter().find(|verb| verb.keyword == keyword)?;
-    let needs_word = matches!(keyword, "setdebug" | "setdebugflags" | "schedloglevel" | "fsdampeningfactor" | "power");
+    let verb = UNSUPPORTED_VERBS.iter().find(|verb| verb.keyword == keyword)?;
+    let needs_argument =
+        matches!(keyword, "setdebug" | "setdebugflags" | "schedloglevel" | "fsdampeningfactor" | "power");
     match (keyword, words) {
-        (_, []) if needs_word => return Some(format!("too few arguments for keyword:{keyword}")),
+        (_, []) if needs_argument => return Some(format!("too few arguments for keyword:{keyword}")),
         ("setdebug", [level, ..]) if !is_level(level) => return Some(format!("invalid debug level: {level}")),
         _ => {}
     }
-    Some(if is_root { verb.root } else { verb.users }.to_owned())
+    Some(if is_root { verb.for_root } else { verb.for_users }.to_owned())
 }
 
 fn is_level(level: &str) -> bool {
-    LEVELS.contains(&level.to_ascii_lowercase().as_str()) || level.parse::<u32>().is_ok_and(|number| number < 10)
+    DEBUG_LEVELS.contains(&level.to_ascii_lowercase().as_str()) || level.parse::<u32>().is_ok_and(|number| number < 10)
 }
 
 #[cfg(test)]
@@ -99,9 +101,9 @@ mod tests {
             ("power", &["up", "n1"], false, Some("scontrol_power_nodes error: Invalid user id")),
             ("takeover", &[], true, Some("slurm_takeover error: there is no backup controller")),
         ];
-        for (keyword, words, is_root, right) in rows {
+        for (keyword, words, is_root, expected) in rows {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-            assert_eq!(answer(keyword, &words, is_root).as_deref(), right, "{keyword} {words:?}");
+            assert_eq!(answer(keyword, &words, is_root).as_deref(), expected, "{keyword} {words:?}");
         }
         assert!(answer("reconfigure", &[], true).is_some_and(|text| text.contains("gpunion.toml")));
     }

@@ -1,40 +1,33 @@
-//! `scontrol show hostnames|hostlist|hostlistsorted`: no controller is asked.
+//! `scontrol show hostnames`, `hostlist` and `hostlistsorted`, which work without a controller.
 
 use std::fs;
 
 use gpun_compat::text::hostlist::{self, Form};
 
+use super::fail;
 use crate::{
     out::{Out, complain},
     slurm,
 };
 
-/// Expands or compresses a list; without one, the job's own.
+/// Expands or compresses a host list. `hostnames` defaults to the current job's nodes, and the other two forms also
+/// take the absolute path of a file with names.
 pub fn show(form: Form, list: Option<&str>, out: &mut Out) -> u8 {
-    let of_job = || slurm::variable("SLURM_JOB_NODELIST").or_else(|| slurm::variable("SLURM_NODELIST"));
-    let text = match (list.map(str::to_owned), form) {
-        (Some(list), _) => list,
-        (None, Form::Names) => match of_job().filter(|list| !list.is_empty()) {
-            Some(list) => list,
-            None => {
+    let text = match (list, form) {
+        (Some(path), Form::List | Form::Sorted) if path.starts_with('/') => match fs::read_to_string(path) {
+            Ok(names) => names.split_whitespace().collect::<Vec<_>>().join(","),
+            Err(_) => return fail(&format!("Can not open {path}")),
+        },
+        (Some(list), _) => list.to_owned(),
+        (None, Form::Names) => {
+            let job_nodes = slurm::variable("SLURM_JOB_NODELIST").or_else(|| slurm::variable("SLURM_NODELIST"));
+            let Some(list) = job_nodes.filter(|list| !list.is_empty()) else {
                 complain("scontrol: error: host list is empty");
                 return 0;
-            }
-        },
-        (None, _) => {
-            complain("invalid encode argument");
-            return 1;
+            };
+            list
         }
-    };
-    let text = match (form, text.starts_with('/')) {
-        (Form::List | Form::Sorted, true) => match fs::read_to_string(&text) {
-            Ok(names) => names.split_whitespace().collect::<Vec<_>>().join(","),
-            Err(_) => {
-                complain(&format!("Can not open {text}"));
-                return 1;
-            }
-        },
-        _ => text,
+        (None, _) => return fail("invalid encode argument"),
     };
     match hostlist::show(form, &text) {
         Ok(shown) => {

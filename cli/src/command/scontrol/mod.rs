@@ -1,4 +1,7 @@
-//! `scontrol`: shows and changes jobs, nodes and partitions.
+//! `scontrol`: shows and changes jobs, nodes, partitions and reservations.
+//!
+//! Throughout this module, a function that returns `u8` has printed its result or its error, and returns the exit
+//! status.
 
 mod act;
 mod admin;
@@ -33,39 +36,40 @@ use crate::{
     slurm::{self, slurm_version},
 };
 
-/// Between two looks of `wait_job`.
-const WAIT_PAUSE: Duration = Duration::from_millis(100);
+/// How often `wait_job` queries the controller.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs the command; gives the exit status.
+/// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = TimeZone::UTC;
-    let asked = match options::parse(args, &slurm::variable, &slurm::context(&zone)) {
-        Ok(asked) => asked,
+    let options = match options::parse(args, &slurm::variable, &slurm::context(&zone)) {
+        Ok(options) => options,
         Err(error) => return slurm::refuse(&error),
     };
-    if let Some(show) = asked.show {
+    if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, words::SYNOPSIS, "<command>");
     }
     let mut out = Out::default();
-    let status = match asked.words.as_slice() {
-        [] => converse(&asked, &mut out),
-        words => one(&asked, words, &mut out),
+    let status = match options.words.as_slice() {
+        [] => run_interactively(&options, &mut out),
+        words => run_command(&options, words, &mut out),
     };
     out.finish(status)
 }
 
-/// Says what is wrong; the status of every mistake is 1.
-fn wrong(text: &str) -> u8 {
+/// Prints an error and returns 1, the exit status of every error in `scontrol`.
+fn fail(text: &str) -> u8 {
     complain(text.strip_suffix('\n').unwrap_or(text));
     1
 }
 
-/// Reads commands from standard input, as `scontrol` without a command does.
-fn converse(asked: &Options, out: &mut Out) -> u8 {
-    let (mut status, mut last) = (0, String::new());
-    let prompts = io::stdin().is_terminal();
+/// Runs the commands on standard input, and returns the highest exit status. `!!` repeats the previous line.
+fn run_interactively(options: &Options, out: &mut Out) -> u8 {
+    let mut status = 0;
+    let mut previous_line = String::new();
+    let is_terminal = io::stdin().is_terminal();
     loop {
-        if prompts {
+        if is_terminal {
             out.text("scontrol: ");
             out.flush();
         }
@@ -74,18 +78,19 @@ fn converse(asked: &Options, out: &mut Out) -> u8 {
             Ok(0) | Err(_) => return status,
             Ok(_) => {}
         }
-        if !prompts {
-            out.text(&format!("scontrol: {}", if line.ends_with('\n') { line.clone() } else { format!("{line}\n") }));
+        if !is_terminal {
+            // Without a terminal nothing echoes the command, so it is printed behind the prompt.
+            out.line(&format!("scontrol: {}", line.strip_suffix('\n').unwrap_or(&line)));
         }
         if line.trim() == "!!" {
-            line.clone_from(&last);
+            line.clone_from(&previous_line);
         }
-        last.clone_from(&line);
+        previous_line.clone_from(&line);
         let words = words::split(&line);
         match words.first().and_then(|word| options::keyword(word)) {
             Some("exit" | "quit") => return status,
             _ if words.is_empty() => {}
-            _ => status = status.max(one(asked, &words, out)),
+            _ => status = status.max(run_command(options, &words, out)),
         }
         out.flush();
         if out.is_gone() {
@@ -94,10 +99,10 @@ fn converse(asked: &Options, out: &mut Out) -> u8 {
     }
 }
 
-/// One command.
-fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
+/// Runs one command, whose first word is its keyword.
+fn run_command(options: &Options, words: &[String], out: &mut Out) -> u8 {
     let Some((first, rest)) = words.split_first() else { return 0 };
-    let Some(keyword) = options::keyword(first) else { return wrong(&message::invalid_keyword(first)) };
+    let Some(keyword) = options::keyword(first) else { return fail(&message::invalid_keyword(first)) };
     match (keyword, rest) {
         ("exit" | "quit" | "all" | "details" | "hide" | "oneliner" | "quiet" | "verbose" | "cluster", _) => 0,
         ("help", _) => {
@@ -113,16 +118,16 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
             "hold" | "holdu" | "uhold" | "release" | "requeue" | "requeuehold" | "suspend" | "resume" | "top"
             | "wait_job" | "write" | "update" | "errnumstr",
             [],
-        ) => wrong(&message::too_few(keyword)),
-        ("show", [entity, names @ ..]) => show::run(asked, entity, names, out),
+        ) => fail(&message::too_few(keyword)),
+        ("show", [entity, names @ ..]) => show::run(options, entity, names, out),
         ("ping", []) => ping(out),
-        ("ping", _) => wrong(&message::too_many("ping")),
-        ("hold", jobs) => act::each(act::Kind::Hold { as_user: false }, jobs),
-        ("holdu" | "uhold", jobs) => act::each(act::Kind::Hold { as_user: true }, jobs),
-        ("release", jobs) => act::each(act::Kind::Release, jobs),
+        ("ping", _) => fail(&message::too_many("ping")),
+        ("hold", jobs) => act::apply(act::JobAction::Hold { as_user: false }, jobs),
+        ("holdu" | "uhold", jobs) => act::apply(act::JobAction::Hold { as_user: true }, jobs),
+        ("release", jobs) => act::apply(act::JobAction::Release, jobs),
         ("requeue" | "requeuehold", words) => act::requeue(keyword == "requeuehold", words),
-        ("suspend", jobs) => act::each(act::Kind::Suspend, jobs),
-        ("resume", jobs) => act::each(act::Kind::Resume, jobs),
+        ("suspend", jobs) => act::apply(act::JobAction::Suspend, jobs),
+        ("resume", jobs) => act::apply(act::JobAction::Resume, jobs),
         ("token", words) => super::token::scontrol(words, out),
         ("top", jobs) => top::run(jobs),
         ("update", changes) => act::update(changes, out),
@@ -131,18 +136,23 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
         }
         ("write", [what, rest @ ..]) => write_script(what, rest, out),
         ("wait_job", [job]) => wait_job(job),
-        ("wait_job", _) => wrong(&message::too_many("wait_job")),
-        ("errnumstr", [number]) => match number.parse().map(error::by_number) {
-            Ok(Some(text)) => {
-                out.line(text);
-                0
-            }
-            Ok(None) => wrong(&format!("{number} is not a known error number")),
-            Err(_) => wrong("numeric arguments required for keyword:errnumstr"),
-        },
+        ("wait_job", _) => fail(&message::too_many("wait_job")),
+        ("errnumstr", [number]) => print_error_text(number, out),
         ("completing", []) => show::completing(out),
-        (other, words) if let Some(text) = admin::answer(other, words, is_root()) => wrong(&text),
-        (other, _) => wrong(&format!("scontrol: error: `scontrol {other}` comes with a later version of gpunion")),
+        (other, words) if let Some(text) = admin::answer(other, words, is_root()) => fail(&text),
+        (other, _) => fail(&format!("scontrol: error: `scontrol {other}` comes with a later version of gpunion")),
+    }
+}
+
+/// Runs `scontrol errnumstr`.
+fn print_error_text(number: &str, out: &mut Out) -> u8 {
+    match number.parse().map(error::by_number) {
+        Ok(Some(text)) => {
+            out.line(text);
+            0
+        }
+        Ok(None) => fail(&format!("{number} is not a known error number")),
+        Err(_) => fail("numeric arguments required for keyword:errnumstr"),
     }
 }
 
@@ -151,8 +161,8 @@ fn is_root() -> bool {
 }
 
 fn ping(out: &mut Out) -> u8 {
-    let answered = controller::connect().and_then(|mut quick| controller::show_cluster(&mut quick));
-    match answered {
+    let result = controller::connect().and_then(|mut client| controller::show_cluster(&mut client));
+    match result {
         Ok(cluster) => {
             out.line(&format!("Slurmctld(primary) at {} is UP", cluster.host));
             0
@@ -169,31 +179,30 @@ fn ping(out: &mut Out) -> u8 {
     }
 }
 
-/// `scontrol write batch_script JOB [FILE]`; `-` is standard output.
+/// Runs `scontrol write batch_script JOB [FILE]`. The file `-` means standard output.
 fn write_script(what: &str, rest: &[String], out: &mut Out) -> u8 {
     let is_script = what.len() >= 2 && "batch_script".starts_with(&what.to_ascii_lowercase());
     let (job, file) = match rest {
-        _ if !is_script => return wrong(&format!("invalid write argument:{what}")),
-        [] => return wrong(&message::too_few("write")),
+        _ if !is_script => return fail(&format!("invalid write argument:{what}")),
+        [] => return fail(&message::too_few("write")),
         [job] => (job, None),
         [job, file] => (job, Some(file.as_str())),
-        _ => return wrong(&message::too_many("write")),
+        _ => return fail(&message::too_many("write")),
     };
-    let failed = |text: &str| {
-        complain(&format!("job script retrieval failed: {text}"));
-        1
+    let Some(selector) = jobid::parse(job) else {
+        return fail("job script retrieval failed: Invalid job id specified");
     };
-    let Some(selector) = jobid::parse(job) else { return failed("Invalid job id specified") };
-    // Tasks of an array share their script, and it is kept for longer than they are in the queue.
+    // A task that has left the queue cannot be resolved. The array's id is used then, because its tasks share
+    // one script.
     let job_id = selector.part().and_then(|part| named::number(&part).ok()).unwrap_or(selector.job);
     let script = controller::connect()
-        .and_then(|mut quick| quick.show_script(&pb::ShowScriptRequest { job_id, ..Default::default() }))
+        .and_then(|mut client| client.show_script(&pb::ShowScriptRequest { job_id, ..Default::default() }))
         .map(|reply| reply.script);
     let script = match script {
         Ok(script) => script,
         Err(error) => {
             controller::hint(&error);
-            return failed(&controller::words(&error));
+            return fail(&format!("job script retrieval failed: {}", controller::words(&error)));
         }
     };
     let path = file.map_or_else(|| format!("slurm-{}.sh", selector.job), str::to_owned);
@@ -201,38 +210,38 @@ fn write_script(what: &str, rest: &[String], out: &mut Out) -> u8 {
         out.document(&script);
         return 0;
     }
-    // Created anew and for the caller alone: a script may hold what others shall not read.
-    let written = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path);
-    match written.and_then(|mut file| file.write_all(&script)) {
+    // A new file is readable by the caller only, because a script may contain secrets.
+    let opened = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path);
+    match opened.and_then(|mut file| file.write_all(&script)) {
         Ok(()) => {
             out.line(&format!("batch script for job {} written to {path}", selector.job));
             0
         }
-        Err(error) => wrong(&format!("failed to open file `{path}`: {error}")),
+        Err(error) => fail(&format!("failed to open file `{path}`: {error}")),
     }
 }
 
-/// Waits until a job's nodes are its own.
+/// Waits until a job has its nodes.
 fn wait_job(job: &str) -> u8 {
-    let Some(selector) = jobid::parse(job) else { return wrong(&format!("scontrol: error: Invalid job id {job}")) };
+    let Some(selector) = jobid::parse(job) else { return fail(&format!("scontrol: error: Invalid job id {job}")) };
     let request = controller::request_jobs([&selector.reference()]);
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("scontrol: error: ", &error),
     };
     loop {
-        let found = match controller::list_jobs(&mut quick, &request) {
-            Ok(found) => found,
+        let listed = match controller::list_jobs(&mut client, &request) {
+            Ok(listed) => listed,
             Err(error) => return slurm::failed("scontrol: error: ", &error),
         };
-        match found.jobs.first().map(|view| view.job.state) {
+        match listed.jobs.first().map(|view| view.job.state) {
             Some(JobState::Running | JobState::Suspended) => {
                 complain(&format!("scontrol: Nodes are ready for job {}", selector.job));
                 return 0;
             }
-            Some(JobState::Pending) => thread::sleep(WAIT_PAUSE),
-            Some(_) => return wrong(&format!("scontrol: Job {} no longer running", selector.job)),
-            None => return wrong("scontrol: error: Invalid job id specified"),
+            Some(JobState::Pending) => thread::sleep(WAIT_POLL_INTERVAL),
+            Some(_) => return fail(&format!("scontrol: Job {} no longer running", selector.job)),
+            None => return fail("scontrol: error: Invalid job id specified"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `scontrol create` and `delete` of partitions.
+//! Creates and deletes partitions for `scontrol`.
 
 use gpun_compat::{
     names::error::{self, Doing},
@@ -6,38 +6,38 @@ use gpun_compat::{
 };
 use gpun_proto::core::{Outcome, Refusal, command::Act};
 
-use super::wrong;
+use super::fail;
 use crate::{controller, slurm};
 
-/// Gives the exit status; none if the words are not about a partition.
+/// Runs `scontrol create` or `scontrol delete`. Returns `None` if the words are not about a partition.
 pub fn run(keyword: &str, words: &[String]) -> Option<u8> {
     if keyword == "create" {
         return Some(match create_partition(words)? {
-            Ok(act) => carry_out(&act, "Error creating the partition: "),
-            Err(error) => wrong(&error.0),
+            Ok(act) => request_change(&act, "Error creating the partition: "),
+            Err(error) => fail(&error.0),
         });
     }
-    let written = words.join("=");
-    let (entity, name) = written.split_once('=').unwrap_or((&written, ""));
+    let joined = words.join("=");
+    let (entity, name) = joined.split_once('=').unwrap_or((&joined, ""));
     if entity.len() < 3 || !"partitionname".starts_with(&entity.to_ascii_lowercase()) {
         return None;
     }
     if name.is_empty() {
-        return Some(wrong("scontrol: error: Proper format is 'delete <ENTITY>=<ID>' or 'delete <ENTITY> <ID>'"));
+        return Some(fail("scontrol: error: Proper format is 'delete <ENTITY>=<ID>' or 'delete <ENTITY> <ID>'"));
     }
-    Some(carry_out(&Act::DeletePartition { name: name.to_owned() }, &format!("delete_partition {}: ", words[0])))
+    Some(request_change(&Act::DeletePartition { name: name.to_owned() }, &format!("delete_partition {}: ", words[0])))
 }
 
-fn carry_out(act: &Act, failed: &str) -> u8 {
-    let why = match controller::connect().and_then(|mut quick| controller::act(&mut quick, act)) {
+fn request_change(act: &Act, error_prefix: &str) -> u8 {
+    let reason = match controller::connect().and_then(|mut client| controller::act(&mut client, act)) {
         Ok(Outcome::Refused(Refusal::RecordInUse { .. })) => "Partition is in use".to_owned(),
         Ok(Outcome::Refused(Refusal::AccessDenied)) => "Invalid user id".to_owned(),
         Ok(Outcome::Refused(Refusal::RecordExists { .. } | Refusal::Invalid { .. })) => {
             error::of(&Refusal::UnknownPartition, Doing::Change)
         }
-        Ok(Outcome::Refused(why)) => error::of(&why, Doing::Change),
+        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Doing::Change),
         Ok(_) => return 0,
-        Err(error) => return slurm::failed(failed, &error),
+        Err(error) => return slurm::failed(error_prefix, &error),
     };
-    wrong(&format!("{failed}{why}"))
+    fail(&format!("{error_prefix}{reason}"))
 }

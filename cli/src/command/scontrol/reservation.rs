@@ -1,4 +1,4 @@
-//! `scontrol create`, `update` and `delete` of reservations.
+//! Creates, updates and deletes reservations for `scontrol`.
 
 use gpun_compat::{
     names::error::{self, Doing},
@@ -9,85 +9,86 @@ use gpun_proto::{
     quick::Quick,
 };
 
-use super::wrong;
+use super::fail;
 use crate::{controller, out::Out, slurm};
 
-/// What Slurm says behind a refusal that may come from the partition.
+/// Slurm prints this after a refusal that the reservation's partition may have caused.
 const PARTITION_NOTE: &str = "Note, unless nodes are directly requested a reservation must exist in a single partition.\n\
                               If no partition is requested the default partition is assumed.";
 
-/// `create` and `delete`; gives the exit status.
+/// Runs `scontrol create` or `scontrol delete`, as `keyword` says.
 pub fn run(keyword: &str, words: &[String], out: &mut Out) -> u8 {
     let Some((first, rest)) = words.split_first() else {
-        return wrong(&format!("too few arguments for {keyword} keyword"));
+        return fail(&format!("too few arguments for {keyword} keyword"));
     };
     let (entity, value) = first.split_once('=').map_or((first.as_str(), None), |(key, value)| (key, Some(value)));
     let is_reservation = entity.len() >= 3
         && "reservationname".get(..entity.len()).is_some_and(|front| front.eq_ignore_ascii_case(entity));
     match (keyword, is_reservation, value) {
         ("create", true, None) => create(rest, out),
-        // `create reservation=NAME ...`, and a name or any other key first.
+        // The word `reservation` may be left out if the command begins with any `KEY=VALUE`.
         ("create", _, Some(_)) if is_reservation || !rest.is_empty() => create(words, out),
-        ("create", ..) => wrong(&format!("scontrol: error: Invalid creation entity: {first}")),
+        ("create", ..) => fail(&format!("scontrol: error: Invalid creation entity: {first}")),
         (_, true, Some(name)) => delete(first, name),
         (_, true, None) => match rest {
             [name] => delete(&format!("{entity} {name}"), name),
-            _ => wrong("too few arguments for delete keyword"),
+            _ => fail("too few arguments for delete keyword"),
         },
-        _ => wrong(&format!("Invalid deletion entity: {first}")),
+        _ => fail(&format!("Invalid deletion entity: {first}")),
     }
 }
 
 fn create(words: &[String], out: &mut Out) -> u8 {
     let zone = crate::zone::local();
-    let wanted = match reservation_keys::create(words, &slurm::context(&zone)) {
-        Ok(wanted) => wanted,
-        Err(text) => return wrong(&text),
+    let reservation = match reservation_keys::create(words, &slurm::context(&zone)) {
+        Ok(reservation) => reservation,
+        Err(text) => return fail(&text),
     };
-    let by_count = wanted.nodes.is_empty();
-    let act = Act::CreateReservation(Box::new(wanted));
-    match controller::connect().and_then(|mut quick| controller::act(&mut quick, &act)) {
+    let names_no_nodes = reservation.nodes.is_empty();
+    let act = Act::CreateReservation(Box::new(reservation));
+    match controller::connect().and_then(|mut client| controller::act(&mut client, &act)) {
         Ok(Outcome::Reserved { name }) => {
             out.line(&format!("Reservation created: {name}"));
             0
         }
-        Ok(Outcome::Refused(why)) => {
-            let text = format!("Error creating the reservation: {}", error::of(&why, Doing::Change));
-            let note = by_count && why == Refusal::ReservationBusy;
-            wrong(&if note { format!("{text}\n{PARTITION_NOTE}") } else { text })
+        Ok(Outcome::Refused(refusal)) => {
+            let text = format!("Error creating the reservation: {}", error::of(&refusal, Doing::Change));
+            let needs_note = names_no_nodes && refusal == Refusal::ReservationBusy;
+            fail(&if needs_note { format!("{text}\n{PARTITION_NOTE}") } else { text })
         }
         Ok(_) => 0,
         Err(error) => slurm::failed("Error creating the reservation: ", &error),
     }
 }
 
-fn delete(written: &str, name: &str) -> u8 {
+/// Deletes the reservation `name`. An error message repeats `as_typed`, the user's own words for it.
+fn delete(as_typed: &str, name: &str) -> u8 {
     let act = Act::DeleteReservation { name: name.to_owned() };
-    match controller::connect().and_then(|mut quick| controller::act(&mut quick, &act)) {
-        Ok(Outcome::Refused(why)) => {
-            let text = match why {
+    match controller::connect().and_then(|mut client| controller::act(&mut client, &act)) {
+        Ok(Outcome::Refused(refusal)) => {
+            let text = match refusal {
                 Refusal::ReservationBusy => "Requested reservation is in use".to_owned(),
                 other => error::of(&other, Doing::Change),
             };
-            wrong(&format!("delete_reservation {written}: {text}"))
+            fail(&format!("delete_reservation {as_typed}: {text}"))
         }
         Ok(_) => 0,
         Err(error) => slurm::failed("delete_reservation error: ", &error),
     }
 }
 
-/// `update reservation=NAME ...`; gives the exit status.
-pub fn update(quick: &mut Quick, change: Change, out: &mut Out) -> u8 {
+/// Runs `scontrol update reservation=NAME ...`.
+pub fn update(client: &mut Quick, change: Change, out: &mut Out) -> u8 {
     let views = if change.users.is_some() || change.accounts.is_some() {
-        match controller::list_reservations(quick) {
+        match controller::list_reservations(client) {
             Ok((views, _)) => views,
             Err(error) => return slurm::failed("slurm_update error: ", &error),
         }
     } else {
         Vec::new()
     };
-    match controller::act(quick, &change.act(&views)) {
-        Ok(Outcome::Refused(why)) => wrong(&format!("slurm_update error: {}", error::of(&why, Doing::Change))),
+    match controller::act(client, &change.act(&views)) {
+        Ok(Outcome::Refused(refusal)) => fail(&format!("slurm_update error: {}", error::of(&refusal, Doing::Change))),
         Ok(_) => {
             out.line("Reservation updated.");
             0

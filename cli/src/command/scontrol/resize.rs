@@ -1,4 +1,4 @@
-//! The scripts with which a job that has given up nodes corrects its variables.
+//! Writes the scripts with which a job that has given up nodes corrects its environment.
 
 use std::fs;
 
@@ -14,23 +14,43 @@ use crate::{
     slurm,
 };
 
-/// These were counted for the nodes that the job had.
-const OUTDATED: [&str; 3] = ["SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
+/// The scripts unset these variables, because they were computed for the job's former nodes.
+const OUTDATED_VARIABLES: [&str; 3] = ["SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
 
-/// Writes them to the present folder if the caller runs in one of these jobs; gives the exit status.
-pub fn write_scripts(quick: &mut Quick, jobs: &JobRef, out: &mut Out) -> u8 {
-    let Some(own) = slurm::variable("SLURM_JOB_ID") else { return 0 };
-    let found = match controller::list_jobs(quick, &controller::request_jobs([jobs])) {
-        Ok(found) => found,
+/// The syntax with which a family of shells changes variables.
+struct Shell {
+    extension: &'static str,
+    set: &'static str,
+    separator: char,
+    unset: &'static str,
+}
+
+const SHELLS: [Shell; 2] = [
+    Shell { extension: "sh", set: "export", separator: '=', unset: "unset" },
+    Shell { extension: "csh", set: "setenv", separator: ' ', unset: "unsetenv" },
+];
+
+/// Writes the scripts to the current folder, if the caller runs in one of `jobs`.
+pub fn write_scripts(client: &mut Quick, jobs: &JobRef, out: &mut Out) -> u8 {
+    let Some(own_job) = slurm::variable("SLURM_JOB_ID") else { return 0 };
+    let listed = match controller::list_jobs(client, &controller::request_jobs([jobs])) {
+        Ok(listed) => listed,
         Err(error) => return slurm::failed("slurm_load_jobs error: ", &error),
     };
-    let Some(view) = found.jobs.iter().find(|view| view.job.id.to_string() == own) else { return 0 };
-    let name = format!("slurm_job_{own}_resize");
-    for (shell, set, sign, unset) in [("sh", "export", '=', "unset"), ("csh", "setenv", ' ', "unsetenv")] {
-        let set = variables(view).map(|(name, value)| format!("{set} {name}{sign}\"{value}\"\n"));
-        let text = set.concat() + &OUTDATED.map(|name| format!("{unset} {name}\n")).concat();
-        if let Err(error) = fs::write(format!("{name}.{shell}"), text) {
-            complain(&format!("scontrol: error: the job has shrunk, but {name}.{shell} cannot be written: {error}"));
+    let Some(view) = listed.jobs.iter().find(|view| view.job.id.to_string() == own_job) else { return 0 };
+    let name = format!("slurm_job_{own_job}_resize");
+    for Shell { extension, set, separator, unset } in SHELLS {
+        let mut text = String::new();
+        for (variable, value) in updated_variables(view) {
+            text.push_str(&format!("{set} {variable}{separator}\"{value}\"\n"));
+        }
+        for variable in OUTDATED_VARIABLES {
+            text.push_str(&format!("{unset} {variable}\n"));
+        }
+        if let Err(error) = fs::write(format!("{name}.{extension}"), text) {
+            complain(&format!(
+                "scontrol: error: the job has shrunk, but {name}.{extension} cannot be written: {error}"
+            ));
             return 1;
         }
     }
@@ -39,9 +59,10 @@ pub fn write_scripts(quick: &mut Quick, jobs: &JobRef, out: &mut Out) -> u8 {
     0
 }
 
-fn variables(view: &JobView) -> [(&'static str, String); 5] {
+fn updated_variables(view: &JobView) -> [(&'static str, String); 5] {
     let cpus: Vec<u32> = view.job.run.iter().flat_map(|run| &run.allocs).map(|alloc| alloc.cpus.len() as u32).collect();
-    let (nodes, count) = (hostlist::compress(&view.nodes), view.nodes.len().to_string());
+    let nodes = hostlist::compress(&view.nodes);
+    let count = view.nodes.len().to_string();
     [
         ("SLURM_NODELIST", nodes.clone()),
         ("SLURM_JOB_NODELIST", nodes),

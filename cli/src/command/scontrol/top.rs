@@ -1,4 +1,4 @@
-//! `scontrol top`: jobs before the others of the same user, account, quality of service and partition.
+//! `scontrol top`: moves jobs ahead of the others with the same user, account, quality of service and partition.
 
 use gpun_compat::{
     names::error::{self, Doing},
@@ -8,7 +8,7 @@ use gpun_proto::{
     core::{
         Outcome, Refusal,
         command::{Act, JobChange, JobRef},
-        job::{Job, JobState},
+        job::JobState,
         view::JobView,
     },
     pb,
@@ -17,62 +17,65 @@ use gpun_proto::{
 
 use crate::{controller, out::complain, slurm};
 
-/// Moves the jobs that the words name, the first of them foremost; gives the exit status.
+/// Moves the jobs that `words` name to the front, in the order in which they are named.
 pub fn run(words: &[String]) -> u8 {
-    let mut quick = match controller::connect() {
-        Ok(quick) => quick,
+    let mut client = match controller::connect() {
+        Ok(client) => client,
         Err(error) => return slurm::failed("slurm_top_job error: ", &error),
     };
-    let named: Vec<&str> = words.iter().flat_map(|word| jobid::split(word)).collect();
-    if let Some(text) = named.iter().find(|text| jobid::parse(text).is_none()) {
-        complain(&format!("{} for job {text}", error::of(&Refusal::UnknownJob, Doing::Other)));
-        return 1;
-    }
-    // The last one named is moved first, so that each goes before those that were named behind it.
-    let mut status = 0;
-    for (text, selector) in named.into_iter().rev().filter_map(|text| Some((text, jobid::parse(text)?))) {
-        let refused = match move_up(&mut quick, &selector.reference()) {
-            Ok(refusal) => refusal.map(|why| error::of(&why, Doing::Other)),
-            Err(error) => Some(controller::words(&error)),
+    let mut jobs = Vec::new();
+    for text in words.iter().flat_map(|word| jobid::split(word)) {
+        let Some(selector) = jobid::parse(text) else {
+            complain(&format!("{} for job {text}", error::of(&Refusal::UnknownJob, Doing::Other)));
+            return 1;
         };
-        if let Some(why) = refused {
-            complain(&format!("{why} for job {text}"));
-            status = 1;
-        }
+        jobs.push((text, selector));
+    }
+    // The jobs are moved in reverse order, so that the first one ends up in front.
+    let mut status = 0;
+    for (text, selector) in jobs.into_iter().rev() {
+        let reason = match move_to_front(&mut client, &selector.reference()) {
+            Ok(None) => continue,
+            Ok(Some(refusal)) => error::of(&refusal, Doing::Other),
+            Err(error) => controller::words(&error),
+        };
+        complain(&format!("{reason} for job {text}"));
+        status = 1;
     }
     status
 }
 
-/// True for jobs that stand in the same line.
-fn beside(one: &JobView, other: &JobView) -> bool {
-    let line = |job: &Job| (job.owner.uid, job.spec.account.clone(), job.spec.qos.clone());
-    line(&one.job) == line(&other.job) && one.partitions == other.partitions
+/// Returns whether two jobs have the same user, account, quality of service and partitions.
+fn share_queue(a: &JobView, b: &JobView) -> bool {
+    a.job.owner.uid == b.job.owner.uid
+        && a.job.spec.account == b.job.spec.account
+        && a.job.spec.qos == b.job.spec.qos
+        && a.partitions == b.partitions
 }
 
-fn move_up(quick: &mut Quick, jobs: &JobRef) -> Result<Option<Refusal>, CallError> {
-    let found = controller::list_jobs(quick, &controller::request_jobs([jobs]))?;
-    let Some(first) = found.jobs.first() else { return Ok(Some(Refusal::UnknownJob)) };
-    // As Slurm does where `enable_user_top` is not set.
+/// Raises a job's priority above that of the jobs in its queue. Returns the refusal if that is not allowed.
+fn move_to_front(client: &mut Quick, jobs: &JobRef) -> Result<Option<Refusal>, CallError> {
+    let listed = controller::list_jobs(client, &controller::request_jobs([jobs]))?;
+    let Some(target) = listed.jobs.first() else { return Ok(Some(Refusal::UnknownJob)) };
+    // Only root may do this, as in Slurm without `enable_user_top`.
     if nix::unistd::Uid::current().as_raw() != 0 {
         return Ok(Some(Refusal::AccessDenied));
     }
-    if first.job.state != JobState::Pending {
+    if target.job.state != JobState::Pending {
         return Ok(Some(Refusal::NotPending));
     }
-    let all = pb::ListJobsRequest { users: vec![first.job.owner.uid.to_string()], ..Default::default() };
-    let queue = controller::list_jobs(quick, &all)?;
-    let waiting = queue.jobs.iter().filter(|view| view.job.state == JobState::Pending && beside(view, first));
-    let highest = waiting.filter(|view| view.job.id != first.job.id).map(|view| view.job.priority).max().unwrap_or(0);
-    let Some(behind) = highest.checked_sub(first.job.priority) else { return Ok(None) };
-    // By its nice value, so that it keeps its lead when the user's fair share changes.
-    let change = Box::new(match first.job.fixed_priority() {
-        None => {
-            JobChange { nice: Some(first.job.spec.nice.saturating_sub_unsigned(behind + 1)), ..JobChange::default() }
-        }
+    let request = pb::ListJobsRequest { users: vec![target.job.owner.uid.to_string()], ..Default::default() };
+    let queue = controller::list_jobs(client, &request)?;
+    let waiting = queue.jobs.iter().filter(|view| view.job.state == JobState::Pending && share_queue(view, target));
+    let highest = waiting.filter(|view| view.job.id != target.job.id).map(|view| view.job.priority).max().unwrap_or(0);
+    let Some(gap) = highest.checked_sub(target.job.priority) else { return Ok(None) };
+    // The nice value is changed if possible, so that the job keeps its lead when the user's fair share changes.
+    let change = Box::new(match target.job.fixed_priority() {
+        None => JobChange { nice: Some(target.job.spec.nice.saturating_sub_unsigned(gap + 1)), ..JobChange::default() },
         Some(_) => JobChange { priority: Some(highest.saturating_add(1).min(u32::MAX - 2)), ..JobChange::default() },
     });
-    match controller::act(quick, &Act::UpdateJob { jobs: jobs.clone(), change })? {
-        Outcome::Refused(why) => Ok(Some(why)),
+    match controller::act(client, &Act::UpdateJob { jobs: jobs.clone(), change })? {
+        Outcome::Refused(refusal) => Ok(Some(refusal)),
         _ => Ok(None),
     }
 }

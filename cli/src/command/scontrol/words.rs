@@ -1,12 +1,12 @@
-//! `scontrol` as a conversation: cutting lines into words, and its help.
+//! The help text of `scontrol`, and the splitting of the lines that it reads in interactive mode.
 
 use gpun_compat::{option::help, scontrol::options::COMMAND};
 
-/// What stands behind the program's name.
+/// The part of the usage line that follows the program's name.
 pub const SYNOPSIS: &str = "[OPTIONS...] [COMMAND [ARGS...]]";
 
-/// The commands that are offered, with a line each.
-const OFFERED: &[(&str, &str)] = &[
+/// The syntax and a summary of each command that the help lists.
+const COMMAND_SUMMARIES: &[(&str, &str)] = &[
     ("hold JOBS", "keep pending jobs from starting; jobname=NAME means all jobs of that name"),
     ("uhold JOBS", "the same, as the job's user would"),
     ("release JOBS", "let held jobs start"),
@@ -36,39 +36,35 @@ const OFFERED: &[(&str, &str)] = &[
     ("version, help, quit", ""),
 ];
 
-/// The help text.
+/// Returns the text of `scontrol help`.
 pub fn help() -> String {
     let mut out = help::help(COMMAND.program, SYNOPSIS, &COMMAND.flags());
     out.push_str("\nCommands; without one they are read from standard input:\n");
-    for (command, what) in OFFERED {
-        out.push_str(format!("  {command:46} {what}").trim_end());
+    for (command, summary) in COMMAND_SUMMARIES {
+        out.push_str(format!("  {command:46} {summary}").trim_end());
         out.push('\n');
     }
     out
 }
 
-/// Cuts a line at blanks outside quotes; the quotes go away.
+/// Splits a line at white space outside quotes, and removes the quotes.
 pub fn split(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote, mut any) = (Vec::new(), String::new(), None, false);
-    for c in line.chars() {
-        match (c, quote) {
-            ('"' | '\'', None) => (quote, any) = (Some(c), true),
-            (c, Some(q)) if c == q => quote = None,
-            (c, None) if c.is_whitespace() => {
-                if any {
-                    words.push(std::mem::take(&mut word));
-                }
-                any = false;
+    let mut words = Vec::new();
+    // An empty word can exist too, if it is written as a pair of quotes.
+    let mut current: Option<String> = None;
+    let mut open_quote = None;
+    for character in line.chars() {
+        match open_quote {
+            Some(quote) if character == quote => open_quote = None,
+            None if matches!(character, '"' | '\'') => {
+                open_quote = Some(character);
+                current.get_or_insert_default();
             }
-            (c, _) => {
-                word.push(c);
-                any = true;
-            }
+            None if character.is_whitespace() => words.extend(current.take()),
+            _ => current.get_or_insert_default().push(character),
         }
     }
-    if any {
-        words.push(word);
-    }
+    words.extend(current);
     words
 }
 
@@ -85,8 +81,8 @@ mod tests {
             ("a ''", &["a", ""]),
             ("a 'b", &["a", "b"]),
         ];
-        for (line, right) in rows {
-            assert_eq!(split(line), right, "{line}");
+        for (line, expected) in rows {
+            assert_eq!(split(line), expected, "{line}");
         }
     }
 }

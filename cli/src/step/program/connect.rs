@@ -15,7 +15,7 @@ use crate::{
     cluster,
     step::{
         NodeTasks, follow,
-        link::{Link, NoLink},
+        link::{ConnectError, Link},
     },
 };
 
@@ -50,7 +50,7 @@ pub fn connect_to_nodes(nodes: &[StepNode], layout: &[NodeTasks], hello: &StepHe
 
 /// Waits for the answer to `first_try`, and connects again until the node accepts, refuses or runs out of time.
 fn retry_until_accepted(
-    first_try: Result<Link, NoLink>,
+    first_try: Result<Link, ConnectError>,
     cluster_dir: &Path,
     node: &StepNode,
     tasks: &[u32],
@@ -61,8 +61,8 @@ fn retry_until_accepted(
     loop {
         match attempt.and_then(Link::wait_until_accepted) {
             Ok(link) => return Ok(link),
-            Err(NoLink::Refused(reason)) => return Err(reason),
-            Err(NoLink::Busy(reason)) if reason == BEING_SAVED => {
+            Err(ConnectError::Refused(reason)) => return Err(reason),
+            Err(ConnectError::Busy(reason)) if reason == BEING_SAVED => {
                 if !follow::wait_during_save(hello) {
                     return Err("its job has left the node".to_owned());
                 }
@@ -76,10 +76,10 @@ fn retry_until_accepted(
     }
 }
 
-fn describe(error: NoLink) -> String {
+fn describe(error: ConnectError) -> String {
     match error {
-        NoLink::Connect(error) => format!("it can't be reached: {error}"),
-        NoLink::Closed => "it closed the connection".to_owned(),
-        NoLink::Busy(reason) | NoLink::Refused(reason) => reason,
+        ConnectError::Unreachable(error) => format!("it can't be reached: {error}"),
+        ConnectError::Closed => "it closed the connection".to_owned(),
+        ConnectError::Busy(reason) | ConnectError::Refused(reason) => reason,
     }
 }

@@ -19,8 +19,8 @@ use crate::{
     slurm,
     step::{
         NodeTasks, around, mpi,
-        session::Input,
-        streams::{Mode, Names, Streams, Which},
+        session::InputSource,
+        streams::{FileNameValues, OutputStream, StreamMode, Streams},
         terminal, variables,
     },
 };
@@ -46,37 +46,37 @@ impl ProgramPart {
         step: u32,
         layout: &[NodeTasks],
         task_count: u32,
-    ) -> Result<(Streams, Input), String> {
+    ) -> Result<(Streams, InputSource), String> {
         let spec = &self.options.job.spec;
         let user = slurm::variable("USER").unwrap_or_default();
         let array = numeric_variable("SLURM_ARRAY_JOB_ID").zip(numeric_variable("SLURM_ARRAY_TASK_ID"));
-        let names = Names { job, array, step, name: &self.name, user: &user, nodes: layout };
-        let output_mode = Mode::parse(spec.std_out.as_deref());
+        let names = FileNameValues { job, array, step, name: &self.name, user: &user, nodes: layout };
+        let output_mode = StreamMode::parse(spec.std_out.as_deref());
         let error_mode = match (&spec.std_err, &output_mode) {
             // Without `--error`, standard error follows standard output into its file.
-            (None, Mode::File(_)) => output_mode.clone(),
-            (text, _) => Mode::parse(text.as_deref()),
+            (None, StreamMode::File(_)) => output_mode.clone(),
+            (text, _) => StreamMode::parse(text.as_deref()),
         };
         let append = spec.open_mode == Some(OpenMode::Append);
-        let modes = [(Which::Output, &output_mode), (Which::Error, &error_mode)];
+        let modes = [(OutputStream::Output, &output_mode), (OutputStream::Error, &error_mode)];
         let streams = Streams::open(modes, task_count, &names, append, self.options.label)
             .map_err(|(path, error)| format!("srun: error: Could not open stdout/stderr file {path}: {error}"))?;
         Ok((streams, self.open_input(&names, task_count)?))
     }
 
-    fn open_input(&self, names: &Names<'_>, task_count: u32) -> Result<Input, String> {
+    fn open_input(&self, names: &FileNameValues<'_>, task_count: u32) -> Result<InputSource, String> {
         if self.options.pty {
             return Ok(stdin_for(vec![0]));
         }
         let all_tasks = (0..task_count).collect();
-        match Mode::parse(self.options.job.spec.std_in.as_deref()) {
-            Mode::None => Ok(Input::None),
-            Mode::Ours => Ok(stdin_for(all_tasks)),
-            Mode::OnlyOf(task) => Ok(stdin_for(vec![task])),
-            Mode::File(pattern) => {
+        match StreamMode::parse(self.options.job.spec.std_in.as_deref()) {
+            StreamMode::None => Ok(InputSource::None),
+            StreamMode::Ours => Ok(stdin_for(all_tasks)),
+            StreamMode::OnlyOf(task) => Ok(stdin_for(vec![task])),
+            StreamMode::File(pattern) => {
                 let path = names.expand(&pattern, 0);
                 match File::open(&path) {
-                    Ok(file) => Ok(Input::From(file, all_tasks)),
+                    Ok(file) => Ok(InputSource::From(file, all_tasks)),
                     Err(error) => Err(format!("srun: error: Could not open stdin file {path}: {error}")),
                 }
             }
@@ -187,10 +187,10 @@ impl ProgramPart {
 }
 
 /// Directs this process's standard input to `tasks`. If it cannot be duplicated, the tasks get no input.
-fn stdin_for(tasks: Vec<u32>) -> Input {
+fn stdin_for(tasks: Vec<u32>) -> InputSource {
     match std::io::stdin().as_fd().try_clone_to_owned() {
-        Ok(stdin) => Input::From(File::from(stdin), tasks),
-        Err(_) => Input::None,
+        Ok(stdin) => InputSource::From(File::from(stdin), tasks),
+        Err(_) => InputSource::None,
     }
 }
 

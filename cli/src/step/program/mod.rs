@@ -31,7 +31,7 @@ use super::{
     follow::StartRetry,
     link::Link,
     mpi,
-    session::{Input, Rules, Session},
+    session::{InputSource, Session, SessionOptions},
     signals,
     streams::Streams,
 };
@@ -68,13 +68,13 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
     for part in &mut program.parts {
         part.ends_job = Some(false);
     }
-    let signals = match signals::watched() {
+    let signals = match signals::watch() {
         Ok(signals) => signals,
         Err(error) => return fail(&format!("{command}: error: cannot watch signals: {error}"), 1),
     };
     match program.start(job, None, None, &signals) {
         Ok(Some(mut step)) => {
-            step.rules.reports_failed_tasks = false;
+            step.session_options.reports_failed_tasks = false;
             step.run(None, &signals)
         }
         Ok(None) => 0,
@@ -113,16 +113,16 @@ struct CreatedStep {
 
 /// A step whose nodes have all accepted a connection, and whose tasks have yet to be launched.
 struct ConnectedStep {
-    rules: Rules,
+    session_options: SessionOptions,
     links: Vec<Link>,
     launches: Vec<StepLaunch>,
     streams: Streams,
-    input: Input,
+    input: InputSource,
 }
 
 impl ConnectedStep {
     fn run(self, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
-        Session::new(self.links, self.rules, allocation).run(self.launches, signals, self.streams, self.input)
+        Session::new(self.links, self.session_options, allocation).run(self.launches, signals, self.streams, self.input)
     }
 }
 
@@ -143,7 +143,7 @@ impl Program {
 
     fn run_tasks(&self) -> u8 {
         if let Some(job) = self.first().options.job_id {
-            return match signals::watched() {
+            return match signals::watch() {
                 Ok(signals) => self.run_in_job(job, None, &signals),
                 Err(error) => fail(&format!("srun: error: cannot watch signals: {error}"), 1),
             };
@@ -193,7 +193,7 @@ impl Program {
         };
         let Some(job) = allocation::submit(&requester, specs, options.job.test_only)? else { return Ok(None) };
         // The signals must be blocked before `hold` starts its thread, which inherits the mask.
-        let signals = signals::watched().map_err(|error| cannot_hold(job, &error.into()))?;
+        let signals = signals::watch().map_err(|error| cannot_hold(job, &error.into()))?;
         let mut allocation = Allocation::hold(&requester, job).map_err(|error| cannot_hold(job, &error))?;
         match allocation.wait_for_nodes(&signals, options.immediate_s) {
             Ok(()) => Ok(Some((allocation, signals))),
@@ -249,7 +249,7 @@ impl Program {
             return Err(format!("srun: error: {PTY_NEEDS_ONE_TASK}").into());
         }
         let (streams, input) = self.first().open_streams(job, merged.step, &layout, task_count)?;
-        let rules = self.session_rules(job, &merged, task_count, is_own_job);
+        let session_options = self.session_options(job, &merged, task_count, is_own_job);
 
         let mut links = Vec::new();
         for step in &steps {
@@ -268,8 +268,8 @@ impl Program {
             mpi::describe_program(kind, &step_id, &secret, &layout)
         });
         let tasks_with_input: &[u32] = match &input {
-            Input::From(_, tasks) => tasks,
-            Input::None => &[],
+            InputSource::From(_, tasks) => tasks,
+            InputSource::None => &[],
         };
         let context = LaunchContext { merged_step: &merged, mpi: mpi.as_ref(), tasks_with_input, program_copy };
         let mut launches = Vec::new();
@@ -278,7 +278,7 @@ impl Program {
             let first_node_id = launches.len();
             launches.extend(part.launches(&context, step, first_node_id));
         }
-        Ok(Some(ConnectedStep { rules, links, launches, streams, input }))
+        Ok(Some(ConnectedStep { session_options, links, launches, streams, input }))
     }
 
     /// Returns how many components the job has. Fails if a part names a component beyond them.
@@ -331,19 +331,19 @@ impl Program {
         Ok(Some(steps))
     }
 
-    fn session_rules(&self, job: u32, step: &StepMade, task_count: u32, is_own_job: bool) -> Rules {
+    fn session_options(&self, job: u32, step: &StepMade, task_count: u32, is_own_job: bool) -> SessionOptions {
         let options = &self.first().options;
         let time_limit = match options.job.spec.time_limit {
             // For a job that was allocated for the step, the controller enforces the limit.
             Some(TimeLimit::Seconds(seconds)) if !is_own_job => Some(Duration::from_secs(seconds)),
             _ => None,
         };
-        Rules {
+        SessionOptions {
             step: format!("StepId={job}.{}", step.step),
             tasks: task_count,
             kill_on_bad_exit: options.kill_on_bad_exit,
             wait: (options.wait_s > 0).then(|| Duration::from_secs(options.wait_s)),
-            hand_on_interrupts: options.disable_status || options.pty,
+            forwards_interrupts: options.disable_status || options.pty,
             quit_on_interrupt: options.quit_on_interrupt,
             pty: options.pty,
             quiet: options.job.quiet,

@@ -51,12 +51,11 @@ use nix::{
 };
 
 use self::state::{LinkEnd, SessionState};
-pub use super::signals::{watched, watched_and, watched_only};
 use super::{
     ends::TaskExit,
     link::{Link, ReconnectEvent},
     signals::sleep_unless_ended,
-    streams::{Streams, Which},
+    streams::{OutputStream, Streams},
     terminal::RawMode,
 };
 use crate::{job::allocation::Allocation, out::complain};
@@ -76,7 +75,7 @@ const TERMINATED_STATUS: u8 = 143;
 
 /// The settings of a session. Most come from srun's options.
 #[derive(Debug, Clone, Default)]
-pub struct Rules {
+pub struct SessionOptions {
     /// The step's name in messages, such as `StepId=7.0`.
     pub step: String,
     /// The number of tasks on all nodes together.
@@ -86,7 +85,7 @@ pub struct Rules {
     /// How long the other tasks may run after the first has ended. `None` means unlimited.
     pub wait: Option<Duration>,
     /// Whether the first Ctrl-C is forwarded to the tasks, instead of printing their states.
-    pub hand_on_interrupts: bool,
+    pub forwards_interrupts: bool,
     /// Whether the first Ctrl-C kills the step.
     pub quit_on_interrupt: bool,
     /// Whether the first task has a terminal.
@@ -111,7 +110,7 @@ pub struct Rules {
 }
 
 /// The source of the tasks' standard input.
-pub enum Input {
+pub enum InputSource {
     None,
     /// Each of the tasks with these ranks receives a copy of what is read from the file.
     From(File, Vec<u32>),
@@ -120,7 +119,7 @@ pub enum Input {
 /// The conversation with all nodes of a step.
 pub struct Session {
     links: Vec<Link>,
-    rules: Rules,
+    options: SessionOptions,
     /// The allocation that was made for the step. It is `None` for a step in an existing job.
     allocation: Option<Allocation>,
     /// Present while this process's terminal passes every key to the task's terminal.
@@ -138,14 +137,20 @@ struct Readable {
 }
 
 impl Session {
-    pub fn new(links: Vec<Link>, rules: Rules, allocation: Option<Allocation>) -> Self {
-        Self { links, rules, allocation, raw_mode: None }
+    pub fn new(links: Vec<Link>, options: SessionOptions, allocation: Option<Allocation>) -> Self {
+        Self { links, options, allocation, raw_mode: None }
     }
 
     /// Starts the tasks, waits until all have ended, and returns the exit status for this process.
     ///
     /// `launches` has one entry for each link, or is empty if the session attaches to tasks that already run.
-    pub fn run(mut self, launches: Vec<StepLaunch>, signals: &SignalFd, mut streams: Streams, input: Input) -> u8 {
+    pub fn run(
+        mut self,
+        launches: Vec<StepLaunch>,
+        signals: &SignalFd,
+        mut streams: Streams,
+        input: InputSource,
+    ) -> u8 {
         for (link, launch) in self.links.iter_mut().zip(launches) {
             if let Err(error) = link.send(ToNode::Launch(Box::new(launch))) {
                 complain(&format!("srun: error: {}: {error}", link.node));
@@ -161,15 +166,15 @@ impl Session {
         self.raw_mode = None;
         let flushed = streams.finish();
         self.report_failed_tasks(&mut state);
-        if !self.rules.quiet && !state.is_forced {
+        if !self.options.quiet && !state.is_forced {
             self.explain_early_end(&state);
         }
-        if state.is_evicted && !state.is_forced && self.rules.is_in_its_job {
+        if state.is_evicted && !state.is_forced && self.options.is_in_its_job {
             wait_for_job_end(signals);
         }
         let status = self.exit_status(&state, result.and(flushed));
         if let Some(allocation) = self.allocation
-            && self.rules.releases_allocation
+            && self.options.releases_allocation
             && !allocation.is_over()
         {
             allocation.finish(ExitStatus { code: status, signal: 0 });
@@ -178,7 +183,7 @@ impl Session {
     }
 
     fn enter_raw_mode(&mut self) {
-        if self.rules.pty {
+        if self.options.pty {
             self.raw_mode = RawMode::enter();
         }
     }
@@ -197,7 +202,7 @@ impl Session {
     fn explain_early_end(&mut self, state: &SessionState) {
         let has_lost_node = state.has_lost_node();
         if state.exits.any_killed() && !has_lost_node {
-            complain(&format!("srun: Force Terminated {}", self.rules.step));
+            complain(&format!("srun: Force Terminated {}", self.options.step));
         }
         if let Some(allocation) = &mut self.allocation
             && (state.exits.any_signalled() || state.is_evicted || has_lost_node || allocation.is_unsaved())
@@ -209,7 +214,7 @@ impl Session {
     /// Returns this process's exit status, and prints the error in `result` unless it is a closed pipe.
     fn exit_status(&self, state: &SessionState, result: io::Result<()>) -> u8 {
         // A signal is how the SSH client normally ends its connection.
-        if self.rules.carries_ssh && state.is_forced {
+        if self.options.carries_ssh && state.is_forced {
             return 0;
         }
         if let Err(error) = result {
@@ -224,7 +229,7 @@ impl Session {
             state.exits.highest_status_of_unkilled().max(1)
         } else if state.has_lost_node() {
             status.max(1)
-        } else if state.is_evicted && status == 0 && !self.rules.carries_ssh {
+        } else if state.is_evicted && status == 0 && !self.options.carries_ssh {
             TERMINATED_STATUS
         } else {
             status
@@ -297,7 +302,7 @@ impl Session {
             _ => None,
         };
 
-        let deadline = [state.next_deadline(&self.rules, now), reconnect_check].into_iter().flatten().min();
+        let deadline = [state.next_deadline(&self.options, now), reconnect_check].into_iter().flatten().min();
         match poll(&mut fds, poll_timeout(deadline, now)) {
             Err(Errno::EINTR) | Ok(0) => return Ok(Readable::default()),
             Err(error) => return Err(error.into()),
@@ -325,11 +330,11 @@ impl Session {
             return;
         }
         let event = link.poll_reconnect();
-        if self.rules.carries_ssh && event != ReconnectEvent::Lost {
+        if self.options.carries_ssh && event != ReconnectEvent::Lost {
             self.report_wait_to_ssh_user(index, event, state);
             return;
         }
-        let step = &self.rules.step;
+        let step = &self.options.step;
         let node = &link.node;
         let notice = match event {
             ReconnectEvent::Nothing => return,
@@ -341,7 +346,7 @@ impl Session {
         };
         // Raw mode ends while the job waits, so that Ctrl-C reaches this process.
         let line_end = if self.raw_mode.take().is_some() { "\n" } else { "" };
-        if !self.rules.quiet {
+        if !self.options.quiet {
             complain(&format!("{line_end}srun: {notice}"));
         }
         if event == ReconnectEvent::Moved {
@@ -358,7 +363,7 @@ impl Session {
         }
         if state.unreported_wait_since.is_some_and(|since| since.elapsed() > SSH_WAIT_NOTICE_DELAY) {
             state.unreported_wait_since = None;
-            let step = &self.rules.step;
+            let step = &self.options.step;
             eprint!("\r\ngpun: {step} had to leave its node, and waits for another. This connection will resume.\r\n");
         }
     }
@@ -366,7 +371,7 @@ impl Session {
     /// Gives up a node whose connection has ended for good before its tasks did.
     fn handle_lost_node(&mut self, index: usize, state: &mut SessionState) {
         state.link_ends[index] = Some(LinkEnd::Lost);
-        if !self.rules.carries_ssh {
+        if !self.options.carries_ssh {
             complain(&format!("srun: error: {}: the connection ended before the step did", self.links[index].node));
         }
         for task in &self.links[index].tasks {
@@ -374,7 +379,7 @@ impl Session {
         }
         // The tasks on the other nodes would wait for the lost ones.
         let has_other_nodes = state.link_ends.contains(&None);
-        if !self.rules.no_kill && state.terminated_at.is_none() && has_other_nodes {
+        if !self.options.no_kill && state.terminated_at.is_none() && has_other_nodes {
             self.print_aborted();
             self.ask_tasks_to_exit();
             state.terminated_at = Some(Instant::now());
@@ -408,8 +413,8 @@ impl Session {
                 // The tasks on the other nodes would wait for ever for those that never started.
                 self.signal_tasks(SIGKILL);
             }
-            FromNode::Output(piece) => streams.write(piece.task, Which::Output, &piece.bytes)?,
-            FromNode::Error(piece) => streams.write(piece.task, Which::Error, &piece.bytes)?,
+            FromNode::Output(piece) => streams.write(piece.task, OutputStream::Output, &piece.bytes)?,
+            FromNode::Error(piece) => streams.write(piece.task, OutputStream::Error, &piece.bytes)?,
             FromNode::InputTaken(task) => {
                 if let Some(credit) = state.input_credit.get_mut(&task) {
                     *credit += 1;
@@ -458,7 +463,7 @@ impl Session {
 
     /// Prints the failures of tasks that have not been reported yet.
     fn report_failed_tasks(&self, state: &mut SessionState) {
-        if !self.rules.reports_failed_tasks {
+        if !self.options.reports_failed_tasks {
             return;
         }
         for link in &self.links {
@@ -493,7 +498,7 @@ impl Session {
         let is_end = length == 0;
         if is_end {
             state.input = None;
-        } else if self.rules.pty && !state.has_read_keys {
+        } else if self.options.pty && !state.has_read_keys {
             state.has_read_keys = true;
             // A Ctrl-D that was typed before the terminal entered raw mode arrives as a NUL byte.
             buffer.retain(|byte| *byte != 0);

@@ -8,7 +8,7 @@ use std::{
 
 use gpun_proto::step::INPUT_WINDOW;
 
-use super::{Input, Rules};
+use super::{InputSource, SessionOptions};
 use crate::step::ends::{TaskExit, TaskExits};
 
 /// Tasks that end within this time of each other are reported together.
@@ -62,10 +62,10 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
-    pub fn new(input: Input, link_count: usize) -> Self {
+    pub fn new(input: InputSource, link_count: usize) -> Self {
         let (input, input_tasks) = match input {
-            Input::None => (None, Vec::new()),
-            Input::From(file, tasks) => (Some(file), tasks),
+            InputSource::None => (None, Vec::new()),
+            InputSource::From(file, tasks) => (Some(file), tasks),
         };
         Self {
             exits: TaskExits::default(),
@@ -110,33 +110,33 @@ impl SessionState {
     }
 
     /// Returns when `--wait` terminates the step, unless it is being terminated already.
-    pub fn wait_deadline(&self, rules: &Rules) -> Option<Instant> {
+    pub fn wait_deadline(&self, options: &SessionOptions) -> Option<Instant> {
         if self.terminated_at.is_some() {
             return None;
         }
-        Some(self.first_exit_at? + rules.wait?)
+        Some(self.first_exit_at? + options.wait?)
     }
 
     /// Returns when the time limit terminates the step, unless it is being terminated already.
-    pub fn time_limit_deadline(&self, rules: &Rules) -> Option<Instant> {
+    pub fn time_limit_deadline(&self, options: &SessionOptions) -> Option<Instant> {
         if self.terminated_at.is_some() {
             return None;
         }
-        Some(self.started_at + rules.time_limit?)
+        Some(self.started_at + options.time_limit?)
     }
 
     /// Returns when the tasks of a terminated step get SIGKILL.
-    pub fn kill_deadline(&self, rules: &Rules) -> Option<Instant> {
-        Some(self.terminated_at? + rules.kill_wait)
+    pub fn kill_deadline(&self, options: &SessionOptions) -> Option<Instant> {
+        Some(self.terminated_at? + options.kill_wait)
     }
 
     /// Returns the earliest deadline that has not passed.
-    pub fn next_deadline(&self, rules: &Rules, now: Instant) -> Option<Instant> {
+    pub fn next_deadline(&self, options: &SessionOptions, now: Instant) -> Option<Instant> {
         let deadlines = [
             self.report_deadline(),
-            self.wait_deadline(rules),
-            self.kill_deadline(rules),
-            self.time_limit_deadline(rules),
+            self.wait_deadline(options),
+            self.kill_deadline(options),
+            self.time_limit_deadline(options),
             self.job_end_notice_due,
         ];
         deadlines.into_iter().flatten().filter(|deadline| *deadline >= now).min()

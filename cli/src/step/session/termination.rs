@@ -33,25 +33,28 @@ const DUE_TO_TIME_LIMIT: &str = " DUE TO TIME LIMIT";
 impl Session {
     /// Acts on the deadlines that have passed, and on `--kill-on-bad-exit`.
     pub(super) fn handle_deadlines(&mut self, state: &mut SessionState, now: Instant) {
-        let has_running_tasks = state.exits.count() < self.rules.tasks as usize;
+        let has_running_tasks = state.exits.count() < self.options.tasks as usize;
         if has_running_tasks && has_passed(state.report_deadline(), now) {
             state.unreported_exit_at = None;
             self.report_failed_tasks(state);
         }
-        if self.rules.kill_on_bad_exit && has_running_tasks && state.exits.any_failed() && state.terminated_at.is_none()
+        if self.options.kill_on_bad_exit
+            && has_running_tasks
+            && state.exits.any_failed()
+            && state.terminated_at.is_none()
         {
             self.report_failed_tasks(state);
             self.terminate(state, now);
         }
-        if let Some(wait) = self.rules.wait
+        if let Some(wait) = self.options.wait
             && has_running_tasks
-            && has_passed(state.wait_deadline(&self.rules), now)
+            && has_passed(state.wait_deadline(&self.options), now)
         {
             complain(&format!("srun: First task exited {}s ago", wait.as_secs()));
             self.print_task_states(state);
             self.terminate(state, now);
         }
-        if has_passed(state.time_limit_deadline(&self.rules), now) {
+        if has_passed(state.time_limit_deadline(&self.options), now) {
             state.terminated_at = Some(now);
             self.print_aborted();
             self.print_cancelled(DUE_TO_TIME_LIMIT);
@@ -62,7 +65,7 @@ impl Session {
             state.job_end_notice_due = None;
             self.send_to_all(&ToNode::Signal(StepSignal { signal: SIGTERM, timed_out: false, job_ends: true }));
         }
-        if has_passed(state.kill_deadline(&self.rules), now) {
+        if has_passed(state.kill_deadline(&self.options), now) {
             state.terminated_at = Some(now);
             self.signal_tasks(SIGKILL);
         }
@@ -70,7 +73,7 @@ impl Session {
 
     /// Handles a signal that this process has received. Signals without a special meaning are forwarded to the tasks.
     pub(super) fn handle_signal(&mut self, state: &mut SessionState, number: i32, sender_pid: u32) {
-        if self.rules.carries_ssh {
+        if self.options.carries_ssh {
             state.is_forced = true;
             self.signal_tasks(SIGKILL);
             return;
@@ -78,16 +81,16 @@ impl Session {
         let Ok(signal) = Signal::try_from(number) else { return };
         match signal {
             Signal::SIGWINCH => {
-                if self.rules.pty
+                if self.options.pty
                     && let Some(size) = terminal::window_size()
                 {
                     self.send_to_all(&ToNode::Resize(size));
                 }
             }
             Signal::SIGCONT => complain("srun: got SIGCONT"),
-            Signal::SIGINT if self.rules.quit_on_interrupt => self.kill_step(state),
+            Signal::SIGINT if self.options.quit_on_interrupt => self.kill_step(state),
             // While the job is between two nodes, there is no task to which Ctrl-C could be forwarded.
-            Signal::SIGINT if !self.rules.hand_on_interrupts || self.links.iter().any(Link::is_following) => {
+            Signal::SIGINT if !self.options.forwards_interrupts || self.links.iter().any(Link::is_following) => {
                 self.handle_ctrl_c(state);
             }
             // Process 1 of the container announces the end of the job. The tasks get their time to save their work.
@@ -111,7 +114,7 @@ impl Session {
             self.print_task_states(state);
             return;
         }
-        complain(&format!("srun: sending Ctrl-C to {}", self.rules.step));
+        complain(&format!("srun: sending Ctrl-C to {}", self.options.step));
         complain("srun: forcing job termination");
         self.print_aborted();
         self.signal_tasks(SIGINT);
@@ -139,7 +142,7 @@ impl Session {
     /// Terminates an MPI program, which cannot continue without one of its tasks.
     pub(super) fn abort_mpi_program(&mut self, state: &mut SessionState, reason: &str) {
         if state.terminated_at.is_none() {
-            complain(&format!("srun: error: {}: {reason}", self.rules.step));
+            complain(&format!("srun: error: {}: {reason}", self.options.step));
             state.is_mpi_aborted = true;
             self.terminate(state, Instant::now());
         }
@@ -148,7 +151,7 @@ impl Session {
     /// Sends SIGTERM to the tasks. SIGKILL follows after `kill_wait`.
     fn terminate(&mut self, state: &mut SessionState, now: Instant) {
         state.terminated_at = Some(now);
-        complain(&format!("srun: Terminating {}", self.rules.step));
+        complain(&format!("srun: Terminating {}", self.options.step));
         self.print_cancelled("");
         self.ask_tasks_to_exit();
     }
@@ -173,16 +176,16 @@ impl Session {
 
     fn print_task_states(&self, state: &SessionState) {
         let (exited, running): (Vec<u32>, Vec<u32>) =
-            (0..self.rules.tasks).partition(|task| state.exits.contains(*task));
+            (0..self.options.tasks).partition(|task| state.exits.contains(*task));
         for (tasks, label) in [(running, "running"), (exited, "exited")] {
             if !tasks.is_empty() {
-                complain(&format!("srun: {} {}: {label}", self.rules.step, format_tasks(&tasks)));
+                complain(&format!("srun: {} {}: {label}", self.options.step, format_tasks(&tasks)));
             }
         }
     }
 
     pub(super) fn print_aborted(&self) {
-        let seconds = self.rules.kill_wait.as_secs() + 2;
+        let seconds = self.options.kill_wait.as_secs() + 2;
         complain(&format!("srun: Job step aborted: Waiting up to {seconds} seconds for job step to finish."));
     }
 
@@ -190,7 +193,7 @@ impl Session {
     fn print_cancelled(&self, cause: &str) {
         let now = slurm::now_s();
         let time = moment::show(now, now, &crate::zone::local(), &moment::Style::Standard);
-        let step = self.rules.step.trim_start_matches("StepId=");
+        let step = self.options.step.trim_start_matches("StepId=");
         for link in &self.links {
             let signature = link.signature();
             let node = &link.node;
