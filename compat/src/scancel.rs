@@ -185,7 +185,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("partition", Some('p'), Value("name"), &["SCANCEL_PARTITION"], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs in this partition"),
     row("qos", Some('q'), Value("name"), &["SCANCEL_QOS"], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of this quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, |o, _| { o.quiet = true; Ok(()) }, "no warnings"),
-    row("reservation", Some('R'), Value("name"), &[], Refused("reservations come in a later release"), ignore, "only jobs of this reservation"),
+    row("reservation", Some('R'), Value("name"), &[], Refused("list the jobs with `squeue -R NAME -h -o %i` and pass their ids"), ignore, "only jobs of this reservation"),
     row("sibling", None, Value("cluster"), &[], Refused("there is one cluster"), ignore, "end a sibling job on that cluster"),
     row("signal", Some('s'), Value("signal"), &[], Done, signal_number, "send this signal instead of ending the job"),
     row("state", Some('t'), Value("name"), &["SCANCEL_STATE"], Done, state, "only PENDING, RUNNING or SUSPENDED jobs"),

@@ -90,6 +90,19 @@ impl Job {
 }
 
 impl State {
+    /// Returns the time limit with which [`Job::runs_until`] would be `end`, or `None` unless the job is running or
+    /// suspended.
+    pub(crate) fn limit_to_end_at(&self, job: &Job, end: TimeMs) -> Option<TimeLimit> {
+        let since_start = job.limit_to_end_at(end)?;
+        let TimeLimit::Seconds(since_start_s) = since_start else { return Some(since_start) };
+        if self.entry_version() < version::EXACT_TIMES {
+            return Some(since_start);
+        }
+        let suspended_s = job.suspension.map_or(0, |suspension| suspension.total_ms / 1000);
+        let before_restore_s = job.run.as_ref()?.resumed_s.unwrap_or(0);
+        Some(TimeLimit::Seconds(since_start_s.saturating_sub(suspended_s).saturating_add(before_restore_s)))
+    }
+
     /// Returns the idle time after which a job is put to sleep, or `None` if it never is.
     pub fn idle_s(&self, job: &Job) -> Option<u64> {
         let is_running_session = job.spec.session && job.state == JobState::Running && job.end_order.is_none();

@@ -85,6 +85,10 @@ pub const CALLERS: u16 = 23;
 /// Settings have the text that they were read from, and replace only the revision before theirs.
 pub const SETTINGS_SOURCE: u16 = CALLERS;
 
+/// A new end time of a job allows for the time that it was suspended or ran before a restore. A new reservation is
+/// compared with every reservation that it overlaps, not only with the first.
+pub(crate) const EXACT_TIMES: u16 = CALLERS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const UNSAID: u16 = HET_CONTAINERS;

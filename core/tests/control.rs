@@ -107,6 +107,20 @@ fn the_end_of_a_running_job_can_be_moved() {
     assert_eq!(world.job(job).time_limit, TimeLimit::Seconds(90));
 }
 
+#[test]
+fn a_new_end_allows_for_the_time_that_the_job_was_suspended() {
+    let mut world = world();
+    let job = world.submit(tasks(1));
+    world.place(job, &["n1"]);
+    world.launch("n1", job, 1);
+    assert_eq!(world.act(&OPERATOR, Act::Suspend(one(job))), Ok(1));
+    world.pass(30);
+    assert_eq!(world.act(&OPERATOR, Act::Resume(one(job))), Ok(1));
+    let end = world.job(job).run.as_ref().unwrap().placed.plus_s(100);
+    assert_eq!(world.act(&OPERATOR, update(job, JobChange { end_time: Some(end), ..none() })), Ok(1));
+    assert_eq!(world.job(job).runs_until().map(|until| until.as_s()), Some(end.as_s()));
+}
+
 fn node(world: &mut World, change: NodeChange) -> Result<u32, Refusal> {
     world.act(&ROOT, Act::UpdateNode { name: "n1".into(), change })
 }

@@ -62,6 +62,8 @@ fn what_is_wrong_is_refused() {
     assert_eq!(make(&mut world, &ROOT, second.clone()), Err(Refusal::ReservationOverlap));
     let maintenance = Reservation { flags: vec![Flag::Maint], ..second.clone() };
     assert_eq!(make(&mut world, &ROOT, maintenance), Ok("alice_1".into()));
+    // The maintenance is first by name, and must not hide the conflict with "r".
+    assert_eq!(make(&mut world, &ROOT, second.clone()), Err(Refusal::ReservationOverlap));
     let later = Reservation { start: one.end, end: one.end.plus_s(10), ..second };
     assert_eq!(make(&mut world, &ROOT, later), Ok("alice_2".into()));
 }

@@ -231,7 +231,7 @@ fn steps_are_seen_and_ended_one_by_one() {
     assert!(shown.contains("Tasks=1 Name=one") && shown.contains("TRES=cpu=1"), "{shown}");
     let denied = cluster.run(User::Guest(61002), "scancel", &[&one]);
     assert!(denied.err.contains(&format!("job step id {one}: Access/permission denied")), "{denied:?}");
-    assert_eq!(cluster.run(ALICE, "scancel", &[&one]).code, 0);
+    assert_eq!(cluster.run(ALICE, "scancel", &["--me", &one]).code, 0, "a filter must not widen it to the job");
     cluster.wait("one step is left", || (seen(&["-hs"]).lines().count() == 1).then_some(()));
     assert!(seen(&["-hs", &two]).contains("two"));
     assert_eq!(cluster.run(ALICE, "scancel", &["-s", "TERM", &two]).code, 0);

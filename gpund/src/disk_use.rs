@@ -39,12 +39,16 @@ impl DiskUse {
         let result = self.latest.insert(Arc::default()).clone();
         let node_dir = node_dir.to_owned();
         // This is a plain thread, because the daemon would wait for a blocking task of tokio before it exits.
-        let _ = std::thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
+        let spawned = std::thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
             let begun = Instant::now();
             let amount = tree::measure(&node_dir, Amount { bytes: u64::MAX, files: u64::MAX }).ok().flatten();
             let rest = REST_MIN.max(begun.elapsed() * REST_FACTOR);
             let _ =
                 result.set(Measurement { bytes: amount.map(|amount| amount.bytes), next_due: Instant::now() + rest });
         });
+        if spawned.is_err() {
+            // The next call tries again.
+            self.latest = None;
+        }
     }
 }

@@ -48,6 +48,8 @@ impl Context {
         if self.ci {
             // A fresh clone in another folder cannot use the incremental cache, and writing it takes time and gigabytes.
             command.env("CARGO_INCREMENTAL", "0");
+            // Line tables slow down compiling and linking. A panic still names its line.
+            command.env("CARGO_PROFILE_DEV_DEBUG", "false");
         }
         if let Some(folder) = &self.rocksdb {
             command.env("ROCKSDB_LIB_DIR", folder).env("ROCKSDB_STATIC", "1");

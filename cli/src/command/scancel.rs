@@ -140,12 +140,10 @@ fn find_targets(client: &mut Quick, options: &Options) -> Result<Vec<Target>, u8
         complain(&format!("scancel: error: Invalid user name: {user}"));
         return Err(1);
     }
-    let targets: Vec<Target> = listed
-        .jobs
-        .iter()
-        .filter(|view| options.lets_through(view))
-        .map(|view| Target::from_view(view, &named))
-        .collect();
+    let mut targets = Vec::new();
+    for view in listed.jobs.iter().filter(|view| options.lets_through(view)) {
+        targets.extend(targets_in_job(view, &options.jobs, &named)?);
+    }
     if listed.is_confined {
         complain(&format!(
             "scancel: warning: jobs that run elsewhere or wait are not cancelled from here: {ASK_ELSEWHERE}"
@@ -161,6 +159,22 @@ fn find_targets(client: &mut Quick, options: &Options) -> Result<Vec<Target>, u8
         ));
     }
     Ok(targets)
+}
+
+/// Returns the targets within one listed job: the steps of it that the command line names, or else the whole job.
+fn targets_in_job(view: &JobView, selectors: &[Selector], named: &[JobRef]) -> Result<Vec<Target>, u8> {
+    let mut steps = Vec::new();
+    for selector in selectors.iter().filter(|selector| selector.reference().means(&view.job)) {
+        let whole_job = Target::from_view(view, named);
+        match Target::from_selector(selector)?.step {
+            Some(step) => steps.push(Target { id: format!("{}.{step}", whole_job.id), step: Some(step), ..whole_job }),
+            None => return Ok(vec![whole_job]),
+        }
+    }
+    if steps.is_empty() {
+        return Ok(vec![Target::from_view(view, named)]);
+    }
+    Ok(steps)
 }
 
 /// Lists the filters as Slurm does: `name=value`, each followed by a blank.

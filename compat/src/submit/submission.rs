@@ -597,7 +597,7 @@ pub(crate) mod set {
             }
             Err(_) => return Err(ValueError::Value),
         };
-        if nice.abs() > NICE_MAX {
+        if nice.saturating_abs() > NICE_MAX {
             return Err(nice_out_of_range());
         }
         if nice < 0 && !given.context.is_root {

@@ -8,6 +8,7 @@ use crate::{
     command::{Act, Identity},
     job::Job,
     reservation::{Flag, Reservation, ReservationChange},
+    version,
 };
 
 const DAY_S: u64 = 86_400;
@@ -177,12 +178,13 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
     if let Some(name) = wanted.nodes.iter().find(|name| state.node_named(name).is_none()) {
         return Err(Refusal::UnknownNodeName { name: name.clone() });
     }
-    let first_overlapping = state.reservations().find(|other| {
+    let overlapping = state.reservations().filter(|other| {
         other.name != wanted.name
             && other.overlaps(wanted.start, Some(wanted.end))
             && other.nodes.iter().any(|name| wanted.nodes.contains(name))
     });
-    if !allows_overlap(wanted) && first_overlapping.is_some_and(|other| !allows_overlap(other)) {
+    let compared = if state.entry_version() >= version::EXACT_TIMES { usize::MAX } else { 1 };
+    if !allows_overlap(wanted) && overlapping.take(compared).any(|other| !allows_overlap(other)) {
         return Err(Refusal::ReservationOverlap);
     }
     if wanted.has(Flag::Maint) || wanted.has(Flag::IgnoreJobs) {

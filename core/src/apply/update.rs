@@ -49,7 +49,8 @@ impl Applier<'_> {
             check_spec(&changed.spec)?;
         }
         if let Some(end) = change.end_time {
-            changed.make_mut().time_limit = job.limit_to_end_at(end.max(self.now)).ok_or(Refusal::NotRunning)?;
+            changed.make_mut().time_limit =
+                self.state.limit_to_end_at(job, end.max(self.now)).ok_or(Refusal::NotRunning)?;
         }
         if change.time_min.is_some() && changed.spec.time_min.is_some_and(|time_min| time_min > changed.time_limit) {
             return Err(Refusal::TimeMin);

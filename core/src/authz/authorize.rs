@@ -213,7 +213,8 @@ fn is_change_for_own_node(state: &State, job: &Job, change: &JobChange) -> bool 
         allowed.nodes_max = change.nodes_max;
     }
     allowed.time_limit = change.time_limit.filter(|limit| *limit <= job.time_limit);
-    allowed.end_time = change.end_time.filter(|end| job.limit_to_end_at(*end).is_some_and(|new| new <= job.time_limit));
+    allowed.end_time =
+        change.end_time.filter(|end| state.limit_to_end_at(job, *end).is_some_and(|new| new <= job.time_limit));
     allowed.nice = change.nice.filter(|nice| *nice >= job.spec.nice);
     allowed.priority = change.priority.filter(|priority| *priority <= job.priority);
     allowed == *change

@@ -69,7 +69,7 @@ fn raises_rank(job: &Job, change: &JobChange) -> bool {
 
 /// Returns whether a change gives a job more time than its user may give it.
 fn extends_time(state: &State, job: &Job, change: &JobChange) -> bool {
-    let limit_by_end_time = change.end_time.and_then(|end| job.limit_to_end_at(end));
+    let limit_by_end_time = change.end_time.and_then(|end| state.limit_to_end_at(job, end));
     limit_by_end_time.is_some_and(|limit| limit > job.time_limit)
         || change.time_limit.is_some_and(|limit| limit > job.time_limit && !may_grow_to(state, job, limit))
 }

@@ -187,7 +187,8 @@ fn host_name() -> String {
 
 /// Logs a failure, and queues the message again after a delay if the error may pass and retries are left.
 fn retry_or_drop(mail: Mail, error: &anyhow::Error, retries: &mpsc::WeakSender<Mail>) {
-    let is_transient = error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
+    let is_transient = error.is::<tokio::time::error::Elapsed>()
+        || error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
     let again_after_s = if is_transient { RETRY_DELAYS_S.get(mail.tries).copied() } else { None };
     let error = format!("{error:#}");
     tracing::warn!(to = mail.to, subject = mail.subject, error, again_after_s, "mail not sent");

@@ -79,10 +79,7 @@ fn with_nodes(node_file: &str, spec: &LaunchSpec) -> String {
         if admin_lines.iter().any(|line| has_name(line, name)) {
             continue;
         }
-        if !text.is_empty() && !text.ends_with('\n') {
-            text.push('\n');
-        }
-        text.push_str(&format!("{address}\t{name}\n"));
+        append_line(&mut text, &format!("{address}\t{name}"));
     }
 
     let mut listed: BTreeSet<&str> = spec.hosts.iter().map(|(name, _)| name.as_str()).collect();
@@ -92,10 +89,19 @@ fn with_nodes(node_file: &str, spec: &LaunchSpec) -> String {
         let address = fields.next().unwrap_or_default();
         let new_names: Vec<&str> = fields.filter(|name| listed.insert(name)).collect();
         if !new_names.is_empty() {
-            text.push_str(&format!("{address}\t{}\n", new_names.join(" ")));
+            append_line(&mut text, &format!("{address}\t{}", new_names.join(" ")));
         }
     }
     text
+}
+
+/// Appends a line to a file's text, whose last line may lack its line feed.
+fn append_line(text: &mut String, line: &str) {
+    if !text.is_empty() && !text.ends_with('\n') {
+        text.push('\n');
+    }
+    text.push_str(line);
+    text.push('\n');
 }
 
 /// Returns the address and then the names of a line, without its comment.
@@ -132,6 +138,7 @@ mod tests {
                 "127.0.0.1 n1 n2 n3 # gpunion in /x\n::1 ip6\n127.0.0.1 n1 n3 # gpunion in /y\n",
                 "::1 ip6\n10.0.0.1\tn1\n::1\tn2\n127.0.0.1\tn3\n",
             ),
+            ("127.0.0.1 n3 # gpunion in /x\n10.9.9.9 n1 n2", "10.9.9.9 n1 n2\n127.0.0.1\tn3\n"),
             ("10.9.9.9 gpu n1 # n2\n", "10.9.9.9 gpu n1 # n2\n::1\tn2\n"),
         ] {
             assert_eq!(with_nodes(have, &spec), right);
