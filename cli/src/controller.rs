@@ -71,7 +71,7 @@ fn may_be_restarting(error: &CallError) -> bool {
 }
 
 /// Returns Slurm's message for a failed call if Slurm has one, and the controller's otherwise.
-pub fn words(error: &CallError) -> String {
+pub fn error_message(error: &CallError) -> String {
     match error {
         CallError::Connect { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
             "Access/permission denied".to_owned()
@@ -89,6 +89,9 @@ pub fn words(error: &CallError) -> String {
         CallError::Busy(_) | CallError::Protocol(_) => error.to_string(),
     }
 }
+
+#[doc(hidden)]
+pub use self::error_message as words;
 
 /// Tells a user at a terminal what to do about a controller that does not answer.
 pub fn hint(error: &CallError) {

@@ -46,7 +46,7 @@ impl Period {
     /// Calls `visit` for every attempt since the start of the period.
     ///
     /// Attempts after the period's end are included, because they show what became of a job that moved within it.
-    pub fn each(&mut self, mut visit: impl FnMut(&Record)) -> anyhow::Result<()> {
+    pub fn for_each_record(&mut self, mut visit: impl FnMut(&Record)) -> anyhow::Result<()> {
         let request =
             pb::ListRecordsRequest { from_ms: self.from.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
         controller::each_records(&mut self.client, &request, |chunk| {
@@ -80,7 +80,7 @@ fn default_start(client: &mut Quick, nodes: &[NodeView], until: TimeMs) -> anyho
 /// Writes the picture from `draw` to `path`, if there is one. The path `-` means standard output.
 ///
 /// Returns whether the picture went to standard output. The caller must then print nothing else there.
-pub fn put_picture(path: Option<&Path>, out: &mut Out, draw: impl FnOnce() -> String) -> anyhow::Result<bool> {
+pub fn write_picture(path: Option<&Path>, out: &mut Out, draw: impl FnOnce() -> String) -> anyhow::Result<bool> {
     let Some(path) = path else { return Ok(false) };
     if path == Path::new("-") {
         out.text(&draw());

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use gpun_compat::text::printable::printable_lines;
 
 /// The exit status after the reader of standard output has gone. A shell reports it for SIGPIPE.
-pub const GONE: u8 = 141;
+pub const BROKEN_PIPE_STATUS: u8 = 141;
 /// The buffer is written once it holds this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -58,12 +58,12 @@ impl Out {
         self.is_reader_gone
     }
 
-    /// Flushes the buffer. Returns `status`, or [`GONE`] if a write has failed.
+    /// Flushes the buffer. Returns `status`, or [`BROKEN_PIPE_STATUS`] if a write has failed.
     pub fn finish(mut self, status: u8) -> u8 {
         if !self.buffer.is_empty() {
             self.flush();
         }
-        if self.is_reader_gone { GONE } else { status }
+        if self.is_reader_gone { BROKEN_PIPE_STATUS } else { status }
     }
 }
 

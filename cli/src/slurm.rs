@@ -61,7 +61,7 @@ pub fn check_clusters(client: &mut Quick, program: &str, clusters: Option<&str>)
     let Some(clusters) = clusters else { return Ok(()) };
     let own_name = match controller::show_cluster(client) {
         Ok(cluster) => cluster.settings.cluster_name,
-        Err(error) => return Err(format!("{program}: error: {}", controller::words(&error))),
+        Err(error) => return Err(format!("{program}: error: {}", controller::error_message(&error))),
     };
     match clusters.split(',').find(|name| *name != own_name && !name.eq_ignore_ascii_case("all")) {
         None => Ok(()),
@@ -135,7 +135,7 @@ pub(crate) fn ask(
 
 /// Prints Slurm's line for a failed call after `prefix`, and a hint on a terminal. Returns the exit status.
 pub fn failed(prefix: &str, error: &CallError) -> u8 {
-    out::complain(&format!("{prefix}{}", controller::words(error)));
+    out::complain(&format!("{prefix}{}", controller::error_message(error)));
     controller::hint(error);
     1
 }

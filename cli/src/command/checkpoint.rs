@@ -1,4 +1,4 @@
-//! `gpun checkpoint`: saves a running job.
+//! `gpun checkpoint` saves a running job.
 
 use std::{
     thread,
@@ -9,15 +9,11 @@ use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::printable::printable;
 use gpun_proto::core::{
-    command::Act,
+    command::{Act, JobRef},
     job::{Job, JobState},
 };
 
-use crate::{
-    catalog::examples,
-    job::named::{act, look, named},
-    out::Out,
-};
+use crate::{catalog::examples, job::named, out::Out};
 
 /// Save a running job.
 ///
@@ -35,43 +31,61 @@ pub struct Options {
     wait: bool,
 }
 
-/// How long `--wait` waits, and between two looks.
-const SAVE_WAIT: Duration = Duration::from_secs(900);
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long `--wait` waits for the checkpoint.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Saves a job.
-///
-/// # Errors
-/// The job does not run, or is somebody else's.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let (job, jobs) = named(&args.job)?;
-    let before = args.wait.then(|| look(job, &jobs)).transpose()?;
-    act(job, &Act::Save(jobs.clone()))?;
-    let Some(before) = before else {
-        out.line(&format!("A checkpoint of job {job} is asked for. If it cannot be taken, `gpun why {job}` says why."));
-        return Ok(0);
-    };
-    let begun = Instant::now();
-    loop {
-        let now = look(job, &jobs)?;
-        // By its time: listings hide a checkpoint's manifest.
-        let taken = |job: &Job| job.checkpoint.as_ref().map(|saved| saved.at);
-        if taken(&now).is_some() && taken(&now) != taken(&before) {
-            out.line(&format!("Job {job} is saved."));
-            return Ok(0);
+    let (id, reference) = named::resolve(&args.job)?;
+    let before = if args.wait { Some(named::fetch_job(id, &reference)?) } else { None };
+    named::request_change(id, &Act::Save(reference.clone()))?;
+    match before {
+        Some(before) => {
+            wait_until_saved(id, &reference, &before)?;
+            out.line(&format!("Job {id} is saved."));
         }
-        let why = match &now.unsaved {
-            Some(why) => why,
-            None if now.spec.checkpoint.is_some_and(|wanted| wanted.by_itself) => "checkpoints are turned off for it",
-            None if now.state != JobState::Running || now.attempt != before.attempt => "it does not run any more",
-            None if begun.elapsed() > SAVE_WAIT => {
-                "its node has not answered; `gpun checkpoints` shows if it still does"
-            }
-            None => {
-                thread::sleep(PAUSE);
-                continue;
-            }
-        };
-        bail!("job {job} was not saved: {}", printable(why));
+        None => {
+            out.line(&format!(
+                "A checkpoint of job {id} is asked for. If it cannot be taken, `gpun why {id}` says why."
+            ));
+        }
+    }
+    Ok(0)
+}
+
+/// Waits until the job has a newer checkpoint than it had in `before`. The error says why none was taken.
+fn wait_until_saved(id: u32, reference: &JobRef, before: &Job) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        let job = named::fetch_job(id, reference)?;
+        if has_new_checkpoint(&job, before) {
+            return Ok(());
+        }
+        if let Some(reason) = failure_reason(&job, before, started.elapsed()) {
+            bail!("job {id} was not saved: {}", printable(reason));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Compares the checkpoints by their times, because a listed job does not include its checkpoint's manifest.
+fn has_new_checkpoint(job: &Job, before: &Job) -> bool {
+    let Some(latest) = &job.checkpoint else { return false };
+    before.checkpoint.as_ref().is_none_or(|previous| previous.at != latest.at)
+}
+
+/// Returns why the requested checkpoint will not come, or `None` if it is worth waiting longer.
+fn failure_reason<'a>(job: &'a Job, before: &Job, waited: Duration) -> Option<&'a str> {
+    if let Some(reason) = &job.unsaved {
+        Some(reason)
+    } else if job.spec.checkpoint.is_some_and(|wanted| wanted.by_itself) {
+        Some("checkpoints are turned off for it")
+    } else if job.state != JobState::Running || job.attempt != before.attempt {
+        Some("it is no longer running")
+    } else if waited > SAVE_TIMEOUT {
+        Some("its node has not answered; `gpun checkpoints` shows whether the checkpoint arrives later")
+    } else {
+        None
     }
 }

@@ -1,16 +1,11 @@
-//! `gpun checkpoints`: the checkpoints of a job.
+//! `gpun checkpoints` lists the checkpoints of a job, newest first.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use gpun_compat::text::{memory, time};
-use gpun_proto::core::MemoryMib;
 
-use crate::{
-    catalog::examples,
-    job::named::{look, named},
-    out::Out,
-};
+use crate::{catalog::examples, job::named, out::Out};
 
 /// List the checkpoints of a job.
 ///
@@ -24,24 +19,23 @@ pub struct Options {
     job: String,
 }
 
-/// Shows a job's checkpoints.
-///
-/// # Errors
-/// There is no such job.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let (job, jobs) = named(&args.job)?;
-    let found = look(job, &jobs)?;
-    let all: Vec<_> = (0..).map_while(|back| found.checkpoint.as_ref()?.back(back)).collect();
-    if all.is_empty() {
-        out.line(&format!("Job {job} has no checkpoint. `gpun checkpoint {job}` takes one."));
+    let (id, reference) = named::resolve(&args.job)?;
+    let job = named::fetch_job(id, &reference)?;
+    let checkpoints: Vec<_> = (0..).map_while(|back| job.checkpoint.as_ref()?.back(back)).collect();
+    if checkpoints.is_empty() {
+        out.line(&format!("Job {id} has no checkpoint. `gpun checkpoint {id}` takes one."));
         return Ok(0);
     }
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     out.line(&format!("{:>2} {:>11} {:>11} {:>8} {:>5}", "N", "AGE", "HAD RUN", "SIZE", "STEPS"));
-    for (number, saved) in (1..).zip(all) {
-        let (age, ran) = (time::long(now_ms.saturating_sub(saved.at.0) / 1000), time::long(saved.ran_s));
-        let size = memory::exact(MemoryMib(saved.bytes.div_ceil(1 << 20)).0);
-        out.line(&format!("{number:>2} {age:>11} {ran:>11} {size:>8} {:>5}", saved.steps.len()));
+    for (number, checkpoint) in (1..).zip(checkpoints) {
+        let age = time::long(now_ms.saturating_sub(checkpoint.at.0) / 1000);
+        let run_time = time::long(checkpoint.ran_s);
+        let size_mib = checkpoint.bytes.div_ceil(1 << 20);
+        let size = memory::exact(size_mib);
+        out.line(&format!("{number:>2} {age:>11} {run_time:>11} {size:>8} {:>5}", checkpoint.steps.len()));
     }
     Ok(0)
 }

@@ -1,10 +1,10 @@
-//! `gpun completion`: what a shell offers behind Tab, made from the option tables.
+//! `gpun completion` generates a shell completion script from the option tables.
 
 use anyhow::bail;
 use clap::{Arg, ArgAction, Args, Command, ValueHint};
 use clap_complete::Shell;
 use gpun_compat::{
-    option::{Support, Takes},
+    option::{Flag, Support, Takes},
     scontrol::options,
 };
 use serde_json::json;
@@ -29,57 +29,61 @@ pub struct Options {
     json: bool,
 }
 
-/// Prints the script.
-///
-/// # Errors
-/// There is none for this shell.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let shell = args.shell.as_str();
-    let script = script(match shell {
+    let shell = match args.shell.as_str() {
         "bash" => Shell::Bash,
         "zsh" => Shell::Zsh,
         "fish" => Shell::Fish,
         other => bail!("there is no completion for `{other}`: choose bash, zsh or fish"),
-    });
+    };
+    let script = generate_script(shell);
     if args.json {
-        out.line(&json!({ "shell": shell, "script": script }).to_string());
+        out.line(&json!({ "shell": args.shell, "script": script }).to_string());
     } else {
         out.text(&script);
     }
     Ok(0)
 }
 
-/// One script for `gpun` and for each of Slurm's names.
-fn script(shell: Shell) -> String {
+/// Returns a single script that completes `gpun` and each of Slurm's commands.
+fn generate_script(shell: Shell) -> String {
     let catalog = super::catalog();
-    let slurm: Vec<Command> = catalog.slurm.iter().map(describe).collect();
-    let gpun = catalog.gpun.version(env!("CARGO_PKG_VERSION")).subcommands(slurm.clone());
+    let slurm_commands: Vec<Command> = catalog.slurm.iter().map(to_clap_command).collect();
+    let gpun = catalog.gpun.version(env!("CARGO_PKG_VERSION")).subcommands(slurm_commands.clone());
     let mut script = Vec::new();
-    for mut command in std::iter::once(gpun).chain(slurm) {
+    for mut command in std::iter::once(gpun).chain(slurm_commands) {
         let name = command.get_name().to_owned();
         clap_complete::generate(shell, &mut command, name, &mut script);
     }
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// A Slurm command's table in clap's terms, without the options that are refused. Nothing is parsed with it.
-fn describe(command: &SlurmCommand) -> Command {
+/// Converts a Slurm command's option table, without its refused options. The result is never used for parsing.
+fn to_clap_command(command: &SlurmCommand) -> Command {
     let flags = (command.flags)();
-    let options = flags.into_iter().filter(|flag| !matches!(flag.support, Support::Refused(_))).map(|flag| {
-        let action = if flag.takes == Takes::Nothing { ArgAction::SetTrue } else { ArgAction::Set };
-        let values = match flag.takes {
-            Takes::Nothing => 0..=0,
-            Takes::Value(_) => 1..=1,
-            Takes::Optional(_) | Takes::Perhaps(_) => 0..=1,
-        };
-        Arg::new(flag.long).long(flag.long).short(flag.short).help(flag.help).action(action).num_args(values)
-    });
+    let accepted = flags.into_iter().filter(|flag| !matches!(flag.support, Support::Refused(_)));
     let operands = Arg::new("OPERAND").num_args(0..);
-    let operands = match command.name {
-        "scontrol" => operands.value_parser(options::KEYWORDS.iter().map(|(word, _)| *word).collect::<Vec<_>>()),
-        _ => operands.value_hint(ValueHint::AnyPath),
+    let operands = if command.name == "scontrol" {
+        let keywords: Vec<_> = options::KEYWORDS.iter().map(|(word, _)| *word).collect();
+        operands.value_parser(keywords)
+    } else {
+        operands.value_hint(ValueHint::AnyPath)
     };
-    Command::new(command.name).about("As in Slurm").disable_help_flag(true).args(options).arg(operands)
+    Command::new(command.name)
+        .about("As in Slurm")
+        .disable_help_flag(true)
+        .args(accepted.map(to_clap_arg))
+        .arg(operands)
+}
+
+fn to_clap_arg(flag: &Flag) -> Arg {
+    let (action, value_count) = match flag.takes {
+        Takes::Nothing => (ArgAction::SetTrue, 0..=0),
+        Takes::Value(_) => (ArgAction::Set, 1..=1),
+        Takes::Optional(_) | Takes::Perhaps(_) => (ArgAction::Set, 0..=1),
+    };
+    Arg::new(flag.long).long(flag.long).short(flag.short).help(flag.help).action(action).num_args(value_count)
 }
 
 #[cfg(test)]
@@ -88,10 +92,10 @@ mod tests {
 
     use super::*;
 
-    /// What bash offers behind a line whose last word is being typed.
+    /// Returns the completions that bash offers for the last word of `line`.
     fn offered(line: &[&str]) -> String {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        file.write_all(script(Shell::Bash).as_bytes()).unwrap();
+        file.write_all(generate_script(Shell::Bash).as_bytes()).unwrap();
         let driver = r#"source "$0"; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1))
             function=$(complete -p "${1##*/}" | sed 's/.*-F \([^ ]*\).*/\1/')
             "$function" "$1" "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[*]}""#;
@@ -103,7 +107,7 @@ mod tests {
 
     #[test]
     fn bash_offers_what_the_tables_say() {
-        for (line, right) in [
+        for (line, expected) in [
             (&["sbatch", "--cpus-per-t"][..], "--cpus-per-task"),
             (&["sacct", "--starttim"], "--starttime"),
             (&["sacctmgr", "--readon"], "--readonly"),
@@ -114,14 +118,14 @@ mod tests {
             (&["/opt/bin/scontrol", "requeueh"], "requeuehold"),
             (&["sbatch", "--resv-po"], ""),
         ] {
-            assert_eq!(offered(line), right, "{line:?}");
+            assert_eq!(offered(line), expected, "{line:?}");
         }
     }
 
     #[test]
     fn every_shell_offers_every_command_and_option() {
         let catalog = crate::command::catalog();
-        for script in [Shell::Bash, Shell::Zsh, Shell::Fish].map(script) {
+        for script in [Shell::Bash, Shell::Zsh, Shell::Fish].map(generate_script) {
             for command in catalog.gpun.get_subcommands() {
                 let options = command.get_arguments().filter_map(Arg::get_long);
                 for word in options.chain([command.get_name()]) {

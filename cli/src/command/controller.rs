@@ -1,4 +1,4 @@
-//! `gpun controller`: the members of the consensus group, and copies of what they know.
+//! `gpun controller` manages the members of the consensus group, and backups of the cluster's state.
 
 use std::{
     path::Path,
@@ -9,7 +9,7 @@ use std::{
 use anyhow::{bail, ensure};
 use clap::Args;
 use gpun_proto::{folders, pb};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
@@ -22,8 +22,8 @@ use crate::{
     out::Out,
 };
 
-/// How long nodes may take to get a new key: two of their beats.
-const KEY_WAIT: Duration = Duration::from_secs(12);
+/// How long nodes may take to receive a new key. This covers two of their heartbeats.
+const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// List, add, replace and remove controllers; back up and restore the cluster; change its key.
 ///
@@ -59,10 +59,7 @@ pub struct Options {
     json: bool,
 }
 
-/// Lists the members.
-///
-/// # Errors
-/// Nobody answers, or there is no such action.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let action = &args.action;
     ensure!(!args.force || action == "settings", "--force is only for `gpun controller settings`");
@@ -71,86 +68,120 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         "`gpun controller settings` has no --json; it exits with 1 if the file differs"
     );
     match (action.as_str(), &args.operand) {
-        ("list", None) => {}
-        ("add", None) => return controllers::add(out),
-        ("remove", Some(number)) => return controllers::remove(number, out),
-        ("replace", Some(number)) => return replace(number, out),
-        ("rekey", None) => return rekey(out),
-        ("settings", None) if args.force => return settings::force(out),
-        ("settings", None) => return settings::compare(out),
-        ("backup", Some(file)) => return backup::save(Path::new(file), out),
-        ("restore", Some(file)) => return backup::restore(Path::new(file), out),
+        ("list", None) => list(args, out),
+        ("add", None) => controllers::add(out),
+        ("remove", Some(number)) => controllers::remove(number, out),
+        ("replace", Some(number)) => replace(number, out),
+        ("rekey", None) => rekey(out),
+        ("settings", None) if args.force => settings::force(out),
+        ("settings", None) => settings::compare(out),
+        ("backup", Some(file)) => backup::save(Path::new(file), out),
+        ("restore", Some(file)) => backup::restore(Path::new(file), out),
         ("backup" | "restore", None) => bail!("`gpun controller {action}` needs a file's name"),
         ("remove" | "replace", None) => {
-            bail!("`gpun controller {action}` needs a controller's number, as `gpun controller list` has it")
+            bail!("`gpun controller {action}` needs a controller's number, as `gpun controller list` shows it")
         }
         _ => bail!(
             "there is no action `{action}`: write list, add, remove N, replace N, backup FILE, restore FILE, rekey or settings"
         ),
     }
-    let mut quick = controller::connect()?;
-    let mut members = quick.show_members(&pb::ShowMembersRequest {})?.members;
-    // A leader of an earlier version does not say.
-    let contact = quick.show_contact(&pb::ShowContactRequest {}).ok().map(|contact| contact.controllers);
-    let heard = |m: &pb::Member| contact.as_ref().map(|all| all.get(&m.id).copied().unwrap_or_default());
-    let version = |m: &pb::Member| heard(m).map(|heard| heard.version).filter(|version| *version > 0);
-    // The leader knows its own process only.
-    let here = folders::controllers(&cluster::dir());
-    for member in members.iter_mut().filter(|member| member.pid == 0 && here.contains(&member.id)) {
-        let pid = Daemon::controller_of(&cluster::dir(), member.id).pid();
-        member.pid = pid.and_then(|pid| u32::try_from(pid.as_raw()).ok()).unwrap_or(0);
+}
+
+/// One line of `gpun controller list`.
+struct ControllerRow {
+    member: pb::Member,
+    /// The number of log entries that the member has yet to apply.
+    lag: u64,
+    /// The leader's view of the member. `None` if the leader is of an earlier version, which does not report it.
+    contact: Option<pb::ControllerContact>,
+}
+
+impl ControllerRow {
+    /// Returns the latest version of log entries that the member reads, if it is known.
+    fn version(&self) -> Option<u32> {
+        self.contact.map(|contact| contact.version).filter(|version| *version > 0)
     }
-    let newest = members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
-    let lag = |member: &pb::Member| newest.saturating_sub(member.applied_index);
+
+    fn role(&self) -> &'static str {
+        if self.member.leader {
+            "leader"
+        } else if self.contact.is_some_and(|contact| !contact.answers) {
+            "silent"
+        } else {
+            "follower"
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        let member = &self.member;
+        let mut fields = json!({
+            "id": member.id, "addr": member.address, "pid": member.pid, "leader": member.leader, "term": member.term,
+            "applied": member.applied_index, "lag": self.lag,
+        });
+        if let Some(contact) = self.contact {
+            fields["answers"] = json!(contact.answers);
+            fields["version"] = json!(self.version());
+        }
+        fields
+    }
+
+    fn to_line(&self) -> String {
+        let pb::Member { id, address, pid, term, applied_index, .. } = &self.member;
+        let pid = if *pid == 0 { "-".to_owned() } else { pid.to_string() };
+        let role = self.role();
+        let version = self.version().map_or("-".to_owned(), |version| version.to_string());
+        format!("{id:>4} {address:<22} {pid:>8} {role:<8} {term:>6} {applied_index:>10} {:>6} {version:>7}", self.lag)
+    }
+}
+
+fn list(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let rows = fetch_rows()?;
     if args.json {
-        let list: Vec<_> = members
-            .iter()
-            .map(|m| {
-                let mut fields = json!({
-                    "id": m.id, "addr": m.address, "pid": m.pid, "leader": m.leader, "term": m.term,
-                    "applied": m.applied_index, "lag": lag(m),
-                });
-                if let Some(heard) = heard(m) {
-                    (fields["answers"], fields["version"]) = (json!(heard.answers), json!(version(m)));
-                }
-                fields
-            })
-            .collect();
-        out.line(&json!({ "controllers": list }).to_string());
+        let controllers: Vec<Value> = rows.iter().map(ControllerRow::to_json).collect();
+        out.line(&json!({ "controllers": controllers }).to_string());
         return Ok(0);
     }
     out.line(&format!(
         "{:>4} {:<22} {:>8} {:<8} {:>6} {:>10} {:>6} VERSION",
         "ID", "ADDRESS", "PID", "ROLE", "TERM", "APPLIED", "LAG"
     ));
-    for m in &members {
-        let role = match heard(m) {
-            _ if m.leader => "leader",
-            Some(heard) if !heard.answers => "silent",
-            _ => "follower",
-        };
-        let row = format!(
-            "{:>4} {:<22} {:>8} {role:<8} {:>6} {:>10} {:>6} {:>7}",
-            m.id,
-            m.address,
-            if m.pid == 0 { "-".to_owned() } else { m.pid.to_string() },
-            m.term,
-            m.applied_index,
-            lag(m),
-            version(m).map_or("-".to_owned(), |version| version.to_string())
-        );
-        out.line(&row);
+    for row in &rows {
+        out.line(&row.to_line());
     }
     Ok(0)
 }
 
+fn fetch_rows() -> anyhow::Result<Vec<ControllerRow>> {
+    let mut client = controller::connect()?;
+    let members = client.show_members(&pb::ShowMembersRequest {})?.members;
+    let contacts = client.show_contact(&pb::ShowContactRequest {}).ok().map(|reply| reply.controllers);
+    let dir = cluster::dir();
+    let local_ids = folders::controllers(&dir);
+    let last_log_index = members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
+
+    let mut rows = Vec::new();
+    for mut member in members {
+        // The leader knows only its own pid. Those of the other controllers on this machine are in their pid files.
+        if member.pid == 0
+            && local_ids.contains(&member.id)
+            && let Some(pid) = Daemon::controller_of(&dir, member.id).pid()
+        {
+            member.pid = u32::try_from(pid.as_raw()).unwrap_or(0);
+        }
+        let lag = last_log_index.saturating_sub(member.applied_index);
+        let contact = contacts.as_ref().map(|contacts| contacts.get(&member.id).copied().unwrap_or_default());
+        rows.push(ControllerRow { member, lag, contact });
+    }
+    Ok(rows)
+}
+
 fn replace(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let new = controllers::replace(&dir, number)?;
-    // `gpun up` has stopped at the old one.
+    let new_number = controllers::replace(&dir, number)?;
+    // An earlier `gpun up` has failed at the old controller, so the remaining daemons still have to be started.
     start::start(&dir, None, &gpun_proto::host_name(), true, &mut Out::default())?;
     out.line(&format!("controller {number} has left"));
-    controllers::say_added(&dir, new, out);
+    controllers::say_added(&dir, new_number, out);
     Ok(0)
 }
 
@@ -158,21 +189,27 @@ fn rekey(out: &mut Out) -> anyhow::Result<u8> {
     controller::connect()?.rekey(&pb::RekeyRequest {})?;
     out.line("The controllers have a new key. Make a new backup: one with the old key would lock the machines out.");
     out.flush();
-    let begun = Instant::now();
-    let late = loop {
-        let mut quick = controller::connect()?;
-        let nodes = quick.show_contact(&pb::ShowContactRequest {})?.nodes;
-        let names = quick.show_members(&pb::ShowMembersRequest {})?.machines.into_iter().map(|one| one.name);
-        let late: Vec<_> = names.filter(|name| nodes.get(name).is_none_or(|node| !node.has_key)).collect();
-        if late.is_empty() || begun.elapsed() > KEY_WAIT {
-            break late;
-        }
-        thread::sleep(daemon::PAUSE * 10);
-    };
-    out.line(&if late.is_empty() {
-        "All machines trust the new key only.".to_owned()
+    let late = wait_for_new_key()?;
+    if late.is_empty() {
+        out.line("All machines trust the new key only.");
     } else {
-        format!("These machines trust the old key until they are back, or upgraded: {}", late.join(", "))
-    });
+        out.line(&format!("These machines trust the old key until they are back, or upgraded: {}", late.join(", ")));
+    }
     Ok(0)
+}
+
+/// Waits until all machines have the new key, and returns the names of those that still lack it at the timeout.
+fn wait_for_new_key() -> anyhow::Result<Vec<String>> {
+    let started = Instant::now();
+    loop {
+        let mut client = controller::connect()?;
+        let contacts = client.show_contact(&pb::ShowContactRequest {})?.nodes;
+        let machines = client.show_members(&pb::ShowMembersRequest {})?.machines;
+        let mut late: Vec<String> = machines.into_iter().map(|machine| machine.name).collect();
+        late.retain(|name| contacts.get(name).is_none_or(|contact| !contact.has_key));
+        if late.is_empty() || started.elapsed() > NEW_KEY_TIMEOUT {
+            return Ok(late);
+        }
+        thread::sleep(daemon::POLL_INTERVAL * 10);
+    }
 }

@@ -1,16 +1,16 @@
-//! `gpun devices`: the GPUs that nodes have found, and which nodes can take each other's jobs.
+//! `gpun devices` lists the GPUs that the nodes have detected, and says which nodes can take each other's jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use gpun_compat::text::{hostlist, printable::printable};
-use gpun_proto::core::gpu::Model;
+use gpun_proto::core::{gpu::Model, view::NodeView};
 use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
     controller,
-    gpus::{Device, all, or_dash, table},
+    gpus::{self, Device, or_dash},
     out::Out,
 };
 
@@ -32,53 +32,83 @@ pub struct Options {
     json: bool,
 }
 
-/// Asks and prints.
-///
-/// # Errors
-/// Nobody answers, or there is no such node.
+const HEADER: [&str; 9] = ["NODE", "GPU", "TYPE", "STATE", "MEMORY", "LINK", "ADDRESS", "NAME", "UUID"];
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, _) = controller::list_nodes(&mut controller::connect()?, args.nodes.clone())?;
-    if let Some(name) = args.nodes.iter().find(|name| nodes.iter().all(|view| view.node.name != **name)) {
-        anyhow::bail!("there is no node {name}; `sinfo -N` lists them");
+    for name in &args.nodes {
+        let exists = nodes.iter().any(|view| view.node.name == *name);
+        anyhow::ensure!(exists, "there is no node {name}; `sinfo -N` lists them");
     }
-    let devices = all(&nodes);
-    let problems =
-        nodes.iter().filter_map(|view| Some((view.node.name.as_str(), view.node.inventory.gpu_problem.as_deref()?)));
+    let devices = gpus::all(&nodes);
     if args.json {
         let gpus: Vec<Value> = devices.iter().map(Device::json).collect();
-        out.line(&json!({ "gpus": gpus, "problems": problems.collect::<BTreeMap<_, _>>() }).to_string());
+        let problems: BTreeMap<_, _> = gpu_problems(&nodes).collect();
+        out.line(&json!({ "gpus": gpus, "problems": problems }).to_string());
         return Ok(0);
     }
-    let rows = devices.iter().map(|one| {
-        let (gpu, memory) = (one.gpu, or_dash(one.gpu.memory.map(|memory| format!("{}M", memory.0))));
-        let (node, link) = (one.view.node.name.as_str(), or_dash(gpu.link));
-        [node, &one.position.to_string(), one.kind(), one.state(), &memory, &link, &gpu.pci, &gpu.model.name, &gpu.uuid]
-            .map(str::to_owned)
-    });
-    let lines = table(["NODE", "GPU", "TYPE", "STATE", "MEMORY", "LINK", "ADDRESS", "NAME", "UUID"], rows);
-    out.line(&if devices.is_empty() { "No node has found a GPU.".to_owned() } else { lines.join("\n") + "\n" });
-    let faults = devices.iter().filter_map(|one| {
-        Some(format!("{}: no job gets GPU {}: {}.", one.view.node.name, one.position, one.gpu.fault.as_ref()?))
-    });
-    for line in moves(&devices).into_iter().chain(faults).chain(problems.map(|(node, why)| format!("{node}: {why}."))) {
+
+    if devices.is_empty() {
+        out.line("No node has found a GPU.");
+    } else {
+        let lines = gpus::table(HEADER, devices.iter().map(table_row));
+        out.line(&(lines.join("\n") + "\n"));
+    }
+    for line in migration_lines(&devices) {
         out.line(&printable(&line));
+    }
+    for device in &devices {
+        if let Some(fault) = &device.gpu.fault {
+            out.line(&printable(&format!("{}: no job gets GPU {}: {fault}.", device.view.node.name, device.position)));
+        }
+    }
+    for (node, problem) in gpu_problems(&nodes) {
+        out.line(&printable(&format!("{node}: {problem}.")));
     }
     Ok(0)
 }
 
-/// For each model, where a saved program can continue, and where none is saved.
-fn moves(devices: &[Device<'_>]) -> Vec<String> {
+/// Returns the name of each node that reports a problem with its GPUs, together with that problem.
+fn gpu_problems(nodes: &[NodeView]) -> impl Iterator<Item = (&str, &str)> {
+    nodes.iter().filter_map(|view| {
+        let problem = view.node.inventory.gpu_problem.as_deref()?;
+        Some((view.node.name.as_str(), problem))
+    })
+}
+
+fn table_row(device: &Device<'_>) -> [String; HEADER.len()] {
+    let gpu = device.gpu;
+    [
+        device.view.node.name.clone(),
+        device.position.to_string(),
+        device.kind().to_owned(),
+        device.state().to_owned(),
+        or_dash(gpu.memory.map(|memory| format!("{}M", memory.0))),
+        or_dash(gpu.link),
+        gpu.pci.clone(),
+        gpu.model.name.clone(),
+        gpu.uuid.clone(),
+    ]
+}
+
+/// Returns, for each GPU model, a line on the nodes among which a saved program can move, and a line for each reason
+/// why other nodes do not save programs.
+fn migration_lines(devices: &[Device<'_>]) -> Vec<String> {
     let mut groups: BTreeMap<(&Model, Option<&str>), BTreeSet<&str>> = BTreeMap::new();
-    for one in devices {
-        groups.entry((&one.gpu.model, one.gpu.unsaved.as_deref())).or_default().insert(&one.view.node.name);
+    for device in devices {
+        let key = (&device.gpu.model, device.gpu.unsaved.as_deref());
+        groups.entry(key).or_default().insert(&device.view.node.name);
     }
-    let line = |((model, unsaved), nodes): ((&Model, Option<&str>), BTreeSet<&str>)| {
-        let (among, nodes) = (if nodes.len() > 1 { "between" } else { "within" }, hostlist::compress(nodes));
-        let how = unsaved.map_or_else(
-            || format!("programs move {among} {nodes}"),
-            |why| format!("programs on {nodes} are not saved: {why}"),
-        );
-        format!("{}, driver {}: {how}.", model.name, model.driver)
-    };
-    groups.into_iter().map(line).collect()
+    let mut lines = Vec::new();
+    for ((model, unsaved_reason), nodes) in groups {
+        let preposition = if nodes.len() > 1 { "between" } else { "within" };
+        let nodes = hostlist::compress(nodes);
+        let ability = match unsaved_reason {
+            None => format!("programs move {preposition} {nodes}"),
+            Some(reason) => format!("programs on {nodes} are not saved: {reason}"),
+        };
+        lines.push(format!("{}, driver {}: {ability}.", model.name, model.driver));
+    }
+    lines
 }

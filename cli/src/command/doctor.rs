@@ -1,4 +1,5 @@
-//! `gpun doctor`: whether this machine can run and save jobs. The node daemon's program knows what that takes, and is asked.
+//! `gpun doctor` checks whether this machine can run and save jobs. The checks themselves are run by `gpund`, which
+//! knows what a job needs.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -12,11 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
-    machine::{
-        checks::{advice, examine, found, is_of_names, is_of_sealing},
-        daemon,
-        folder::Folder,
-    },
+    machine::{checks, daemon, folder::Folder},
     out::{Out, complain},
 };
 
@@ -48,52 +45,81 @@ pub struct Options {
     json: bool,
 }
 
-/// Runs all checks.
-///
-/// # Errors
-/// The daemon's program is missing, or `gpund.toml` is invalid.
+/// The warning that is shown before the first trial of a machine's GPUs.
+const GPU_TRIAL_RISK: &str = "This saves, restores and kills a CUDA program. One machine with driver 595 is known to hang at \
+                              that until it is reset (issue 53 of NVIDIA/cuda-checkpoint).";
+
+/// Runs the checks. The exit status is 1 if any of them fails.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let (dir, of_gpus) = (args.dir.path()?, args.gpu);
-    let mut report = if of_gpus { try_gpus(&dir, args)? } else { json!({ "checks": examine(&dir, true)? }) };
+    let dir = args.dir.path()?;
+    let mut report =
+        if args.gpu { try_gpus(&dir, args)? } else { json!({ "checks": checks::run_checks(&dir, true)? }) };
     let findings = report["checks"].as_array().cloned().unwrap_or_default();
-    let faults: Vec<&Value> = findings.iter().filter(|finding| advice(finding).is_some()).collect();
-    let is_well = faults.is_empty();
-    let can_save = faults.iter().all(|fault| is_of_names(fault) || is_of_sealing(fault));
+    let failures: Vec<&Value> = findings.iter().filter(|finding| checks::advice(finding).is_some()).collect();
     if args.json {
-        report["ok"] = is_well.into();
+        report["ok"] = failures.is_empty().into();
         out.line(&report.to_string());
-        return Ok(u8::from(!is_well));
+    } else {
+        for finding in &findings {
+            print_finding(finding, out);
+        }
+        print_verdict(args, &failures, out);
     }
-    for finding in &findings {
-        let verdict = if advice(finding).is_none() { "ok" } else { "FAILED" };
-        out.line(&format!("{verdict:7}{}", found(finding)));
-        advice(finding).into_iter().for_each(|advice| out.line(&format!("{:7}What to do: {advice}.", "")));
+    Ok(if failures.is_empty() { 0 } else { 1 })
+}
+
+fn print_finding(finding: &Value, out: &mut Out) {
+    let description = checks::describe_finding(finding);
+    match checks::advice(finding) {
+        None => out.line(&format!("ok     {description}")),
+        Some(advice) => {
+            out.line(&format!("FAILED {description}"));
+            out.line(&format!("       What to do: {advice}."));
+        }
     }
-    if faults.iter().any(|fault| is_of_sealing(fault)) {
+}
+
+fn print_verdict(args: &Options, failures: &[&Value], out: &mut Out) {
+    if failures.iter().any(|failure| checks::is_about_sealing(failure)) {
         out.line("This machine cannot run jobs with --workspace=sync.");
     }
-    out.line(match (of_gpus, can_save) {
+    let can_save = failures.iter().all(|failure| checks::is_about_config(failure) || checks::is_about_sealing(failure));
+    out.line(match (args.gpu, can_save) {
         (false, true) => "This machine can save jobs.",
         (false, false) => "This machine cannot save jobs.",
         (true, true) => "This machine can save programs on its GPUs.",
-        (true, false) => "Not every program on this machine's GPUs can be saved; `gpun devices` shows what holds now.",
+        (true, false) => "Not every program on this machine's GPUs can be saved; `gpun devices` shows which can.",
     });
-    Ok(u8::from(!is_well))
 }
 
+/// Has `gpund` run, save and move a CUDA job on each GPU model, and returns its report.
 fn try_gpus(dir: &Path, args: &Options) -> anyhow::Result<Value> {
-    const RISK: &str = "This saves, restores and kills a CUDA program. One machine with driver 595 is known to hang at that until it \
-                        is reset (issue 53 of NVIDIA/cuda-checkpoint).";
-    let settle: Option<u64> =
-        args.settle.as_deref().map(str::parse).transpose().context("--settle takes a number of seconds")?;
-    let mut nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten();
-    if !args.yes && !nodes.any(|node| node.path().join(GPU_PROOF_FILE).exists()) {
-        ensure!(stdin().is_terminal(), "{RISK} Add --yes to try it");
-        complain(&format!("{RISK}\nTry it now? [y/N]"));
-        let mut answer = String::new();
-        stdin().read_line(&mut answer)?;
-        ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "nothing was tried");
+    let settle_option = match &args.settle {
+        Some(text) => {
+            let seconds: u64 = text.parse().context("--settle takes a number of seconds")?;
+            Some(format!("--settle={seconds}"))
+        }
+        None => None,
+    };
+    if !args.yes && !has_tried_gpus(dir) {
+        confirm_gpu_trial()?;
     }
-    let said = daemon::long_chore("try-gpus", dir, settle.map(|seconds| format!("--settle={seconds}")).as_deref())?;
-    serde_json::from_slice(&said).context("gpund is of another version than gpun")
+    let output = daemon::long_chore("try-gpus", dir, settle_option.as_deref())?;
+    serde_json::from_slice(&output).context("gpund is of another version than gpun")
+}
+
+/// Returns whether any node of this machine has the record of an earlier trial.
+fn has_tried_gpus(dir: &Path) -> bool {
+    let Ok(nodes) = std::fs::read_dir(dir.join("nodes")) else { return false };
+    nodes.flatten().any(|node| node.path().join(GPU_PROOF_FILE).exists())
+}
+
+/// Fails unless the user accepts the risk at a terminal.
+fn confirm_gpu_trial() -> anyhow::Result<()> {
+    ensure!(stdin().is_terminal(), "{GPU_TRIAL_RISK} Add --yes to try it");
+    complain(&format!("{GPU_TRIAL_RISK}\nTry it now? [y/N]"));
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "nothing was tried");
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! `gpun down`: stops an embedded cluster. What was accepted stays in the queue.
+//! `gpun down` stops the daemons on this machine. Jobs that were accepted stay in the queue.
 
 use std::{
     path::Path,
@@ -59,129 +59,157 @@ pub struct Options {
     json: bool,
 }
 
-/// How long running jobs may take to end: KillWait and more.
-const JOBS_WAIT: Duration = Duration::from_secs(90);
-/// How long is waited for a controller that is there but does not answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// Between two looks.
-const PAUSE: Duration = Duration::from_millis(50);
+/// How long running jobs may take to end. This is longer than the usual KillWait.
+const JOB_END_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long to wait for a controller that is running but does not answer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Stops the cluster.
-///
-/// # Errors
-/// Jobs or daemons do not end in time; the message says what to do.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = args.dir.path()?;
     if !dir.exists() {
         bail!("there is no cluster in {}", dir.display());
     }
-    let for_service = args.service;
-    if for_service && !service::is_being_stopped() {
-        return Ok(0);
+    if args.service {
+        if !service::is_being_stopped() {
+            return Ok(0);
+        }
+        if service::machine_shuts_down() {
+            eviction::for_shutdown(out);
+        }
     }
-    if for_service && service::machine_shuts_down() {
-        eviction::for_shutdown(out);
-    }
+
     let _lock = daemon::wait_for_lock(&dir)?;
-    let controllers = Daemon::controllers(&dir);
-    let running = controllers.iter().any(|daemon| daemon.pid().is_some());
+    let has_running_controller = Daemon::controllers(&dir).iter().any(|daemon| daemon.pid().is_some());
     let mut requeued = 0;
-    if running && !args.keep_jobs && !for_service {
-        requeued = match clear(&dir) {
-            // The last of several controllers has no majority.
+    if has_running_controller && !args.keep_jobs && !args.service {
+        requeued = match vacate_nodes(&dir) {
+            // The last of several controllers has no majority, and so cannot answer.
             Err(error) if error.downcast_ref().is_some_and(CallError::is_unreachable) && has_no_jobs(&dir) => 0,
-            cleared => cleared.context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?,
+            result => result.context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?,
         };
     }
     let stopped = stop::stop(&dir)?;
+
     if args.json {
         out.line(&json!({ "dir": dir, "stopped": stopped, "requeued": requeued }).to_string());
     } else if stopped == 0 {
         out.line(&format!("nothing was running in {}", dir.display()));
     } else {
-        let jobs = if requeued == 1 { "1 running job".to_owned() } else { format!("{requeued} running jobs") };
-        let back = if requeued > 0 { format!("; {jobs} put back into the queue") } else { String::new() };
-        out.line(&format!("gpunion in {} is down{back}", dir.display()));
+        let note = match requeued {
+            0 => String::new(),
+            1 => "; 1 running job put back into the queue".to_owned(),
+            count => format!("; {count} running jobs put back into the queue"),
+        };
+        out.line(&format!("gpunion in {} is down{note}", dir.display()));
     }
     Ok(0)
 }
 
-/// Drains the nodes, puts running jobs back, and waits until nothing is left on the nodes; tells how many jobs.
-fn clear(dir: &Path) -> anyhow::Result<usize> {
-    let mut quick = Quick::connect(&cluster::socket(dir))?;
-    quick.set_timeout(Some(ANSWER_WAIT))?;
-    let (mut nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
-    // The cluster works on where other machines have controllers.
-    let own = match folders::peers(dir).is_empty() {
-        true => None,
-        false => Some(nodefile::read(dir, &gpun_proto::host_name())?),
-    };
-    let stops = |name: &String| own.as_ref().is_none_or(|own| own.iter().any(|node| node.name == *name));
-    nodes.retain(|view| stops(&view.node.name));
-    for view in nodes.iter().filter(|view| view.node.drain.is_none()) {
-        let change = NodeChange::Drain { reason: stop::REASON.to_owned() };
-        let drained = controller::act(&mut quick, &Act::UpdateNode { name: view.node.name.clone(), change })?;
-        if let Outcome::Refused(why) = drained {
-            bail!("node {} can't be drained: {why}", view.node.name);
+/// The nodes whose jobs have to leave before the daemons stop.
+enum StoppingNodes {
+    /// All controllers are on this machine, so the whole cluster stops.
+    All,
+    /// Other machines have controllers and keep the cluster running, so only this machine's nodes stop.
+    Local(Vec<nodefile::Node>),
+}
+
+impl StoppingNodes {
+    fn read(dir: &Path) -> anyhow::Result<Self> {
+        if folders::peers(dir).is_empty() {
+            return Ok(Self::All);
         }
+        Ok(Self::Local(nodefile::read(dir, &gpun_proto::host_name())?))
     }
-    // After the drain: nothing new starts any more.
-    let placed = holding(&mut quick, stops)?;
-    for view in &placed {
-        end(&mut quick, view)?;
-    }
-    let started = Instant::now();
-    loop {
-        let left = holding(&mut quick, stops)?;
-        if left.is_empty() {
-            return Ok(placed.iter().filter(|view| is_running(view) && view.job.may_requeue()).count());
+
+    fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Local(nodes) => nodes.iter().any(|node| node.name == name),
         }
-        if started.elapsed() > JOBS_WAIT {
-            let ids: Vec<String> = left.iter().map(|view| view.job.id.to_string()).collect();
-            bail!("jobs {} do not end", ids.join(", "));
-        }
-        thread::sleep(PAUSE);
     }
 }
 
-/// True if each node of this machine says that it has no job. One whose daemon does not answer may have some.
+/// Drains the nodes that stop, ends their jobs, and waits until the nodes are empty. Returns the number of jobs that
+/// were requeued.
+fn vacate_nodes(dir: &Path) -> anyhow::Result<usize> {
+    let mut client = Quick::connect(&cluster::socket(dir))?;
+    client.set_timeout(Some(REPLY_TIMEOUT))?;
+    let (nodes, _) = controller::list_nodes(&mut client, Vec::new())?;
+    let stopping = StoppingNodes::read(dir)?;
+    for view in &nodes {
+        if stopping.contains(&view.node.name) && view.node.drain.is_none() {
+            drain_node(&mut client, &view.node.name)?;
+        }
+    }
+    // The jobs are listed after the drain, when no new one can start.
+    let jobs = list_jobs_on(&mut client, &stopping)?;
+    for view in &jobs {
+        if is_running(view) {
+            requeue_or_cancel(&mut client, view)?;
+        }
+    }
+    wait_until_empty(&mut client, &stopping)?;
+    Ok(jobs.iter().filter(|view| is_running(view) && view.job.may_requeue()).count())
+}
+
+fn drain_node(client: &mut Quick, name: &str) -> anyhow::Result<()> {
+    let change = NodeChange::Drain { reason: stop::REASON.to_owned() };
+    match controller::act(client, &Act::UpdateNode { name: name.to_owned(), change })? {
+        Outcome::Refused(refusal) => bail!("cannot drain node {name}: {refusal}"),
+        _ => Ok(()),
+    }
+}
+
+fn wait_until_empty(client: &mut Quick, nodes: &StoppingNodes) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        let remaining = list_jobs_on(client, nodes)?;
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        if started.elapsed() > JOB_END_TIMEOUT {
+            let ids: Vec<String> = remaining.iter().map(|view| view.job.id.to_string()).collect();
+            bail!("jobs {} do not end", ids.join(", "));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns whether every node of this machine reports that it has no job. A node that does not answer may have some.
 fn has_no_jobs(dir: &Path) -> bool {
     let Ok(nodes) = nodefile::read(dir, &gpun_proto::host_name()) else { return false };
-    nodes.iter().all(|node| eviction::look(dir, &node.name).is_ok_and(|answer| answer.guests.is_empty()))
+    nodes.iter().all(|node| eviction::look(dir, &node.name).is_ok_and(|state| state.guests.is_empty()))
 }
 
 fn is_running(view: &JobView) -> bool {
     matches!(view.job.state, JobState::Running | JobState::Suspended)
 }
 
-/// Jobs that hold something on a node that stops.
-fn holding(quick: &mut Quick, stops: impl Fn(&String) -> bool) -> anyhow::Result<Vec<JobView>> {
+/// Lists the jobs that hold resources on any of `nodes`, including those that are completing.
+fn list_jobs_on(client: &mut Quick, nodes: &StoppingNodes) -> anyhow::Result<Vec<JobView>> {
     let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let request = pb::ListJobsRequest { states, completing: true, ..Default::default() };
-    let mut jobs = controller::list_jobs(quick, &request)?.jobs;
-    jobs.retain(|view| view.nodes.iter().any(&stops));
+    let mut jobs = controller::list_jobs(client, &request)?.jobs;
+    jobs.retain(|view| view.nodes.iter().any(|name| nodes.contains(name)));
     Ok(jobs)
 }
 
-fn end(quick: &mut Quick, view: &JobView) -> anyhow::Result<()> {
-    if !is_running(view) {
-        return Ok(());
-    }
-    let jobs = JobRef {
-        job: view.job.id,
-        tasks: view.job.array_task().map(|task| [task].into_iter().collect()),
+/// Requeues a running job, or cancels it if it may not be requeued. A refusal is ignored: it means that the job has
+/// ended by itself meanwhile.
+fn requeue_or_cancel(client: &mut Quick, view: &JobView) -> anyhow::Result<()> {
+    let job = &view.job;
+    let reference = JobRef {
+        job: job.array_id().unwrap_or(job.id),
+        tasks: job.array_task().map(|task| [task].into_iter().collect()),
         component: None,
     };
-    let jobs = match view.job.array_id() {
-        Some(array) => JobRef { job: array, ..jobs },
-        None => jobs,
-    };
-    if !view.job.may_requeue() {
-        complain(&format!("gpun down: job {} may not be requeued and is cancelled", view.job.id));
-        controller::act(quick, &Act::Cancel(jobs))?;
-        return Ok(());
+    if job.may_requeue() {
+        controller::act(client, &Act::Requeue { jobs: reference, hold: false })?;
+    } else {
+        complain(&format!("gpun down: job {} may not be requeued and is cancelled", job.id));
+        controller::act(client, &Act::Cancel(reference))?;
     }
-    // A refusal means that the job ended by itself meanwhile.
-    controller::act(quick, &Act::Requeue { jobs, hold: false })?;
     Ok(())
 }

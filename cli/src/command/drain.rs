@@ -1,6 +1,6 @@
-//! `gpun drain`: the owner of this machine takes it back.
+//! `gpun drain` takes this machine back for its owner.
 //!
-//! It speaks with the node daemon on this machine alone: the controller may be out of reach.
+//! The request goes to the node daemon on this machine, so that it works while no controller can be reached.
 
 use std::time::Instant;
 
@@ -56,12 +56,10 @@ pub struct Options {
     node: WhichNode,
 }
 
-/// GPUs that one machine may have.
+/// The most GPUs that are taken from the list of `--gpu`. No machine has more.
 const GPUS_MAX: usize = 1024;
-/// Takes the machine back.
-///
-/// # Errors
-/// The node daemon cannot be reached, or refuses.
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let leave = match (args.now, args.kill) {
         (true, true) => bail!("--now saves the jobs and --kill does not: choose one"),
@@ -69,69 +67,77 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         (false, true) => OwnerLeave::Killed,
         (false, false) => OwnerLeave::Stay,
     };
-    let span = |name, text: &Option<String>, usual| {
-        text.as_deref().map_or(Ok(usual), |text| {
-            time::span(text)
-                .with_context(|| format!("{name}={text}: a time is a number with s, m, h or d, such as 30s"))
-        })
-    };
-    let drain = OwnerDrain {
+    let request = OwnerDrain {
         leave: leave.into(),
-        within_s: span("--grace", &args.grace, GRACE_S)?,
-        for_s: span("--for", &args.span, 0)?,
-        reason: args.reason.as_deref().unwrap_or_default().to_owned(),
-        gpus: args.gpu.as_deref().map(gpus).transpose()?.unwrap_or_default(),
+        within_s: parse_seconds("--grace", args.grace.as_deref())?.unwrap_or(GRACE_S),
+        for_s: parse_seconds("--for", args.span.as_deref())?.unwrap_or(0),
+        reason: args.reason.clone().unwrap_or_default(),
+        gpus: parse_gpu_list(args.gpu.as_deref())?,
     };
     let started = Instant::now();
     let mut node = args.node.connect()?;
-    // The probe begins before checkpoints can fill a slow network.
+    // The probe starts first, before checkpoints can fill a slow network.
     let probe = ReachProbe::start();
-    let mut now = node.ask(Ask::Drain(drain))?;
-    let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
-    let what = what(&now);
+    let mut state = node.ask(Ask::Drain(request))?;
+    let affected: Vec<Guest> = state.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
+    let subject = describe_taken(&state);
+
     if leave == OwnerLeave::Stay {
-        out.line(&format!(
-            "{what} {} no more jobs.{}",
-            if now.gpus.len() > 1 { "take" } else { "takes" },
-            match guests.len() {
-                0 => " No job runs there.".to_owned(),
-                1 => " One still runs there; with --now it is sent elsewhere.".to_owned(),
-                many => format!(" {many} still run there; with --now they are sent elsewhere."),
-            }
-        ));
+        let verb = if state.gpus.len() > 1 { "take" } else { "takes" };
+        out.line(&format!("{subject} {verb} no more jobs. {}", describe_remaining_jobs(affected.len())));
         out.flush();
         if node.wait_until_heard(probe)? == Reach::Silent {
             out.line(NOT_HEARD);
         }
         return Ok(0);
     }
-    wait_while(&mut node, &mut now, |guest| guest.in_the_way && !guest.gone)?;
-    let jobs = if guests.len() == 1 { "1 job".to_owned() } else { format!("{} jobs", guests.len()) };
-    let is = if now.gpus.len() > 1 { "are" } else { "is" };
-    if guests.is_empty() {
-        out.line(&format!("{what} {is} yours; no job was running."));
-    } else {
-        out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
-    }
+
+    wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
+    let verb = if state.gpus.len() > 1 { "are" } else { "is" };
+    let elapsed_s = started.elapsed().as_secs_f32();
+    out.line(&match affected.len() {
+        0 => format!("{subject} {verb} yours; no job was running."),
+        1 => format!("{subject} {verb} yours: free of 1 job after {elapsed_s:.1} s."),
+        count => format!("{subject} {verb} yours: free of {count} jobs after {elapsed_s:.1} s."),
+    });
     out.flush();
     let reach = node.wait_until_heard(probe)?;
-    follow(&guests, &mut node, reach, out)?;
+    follow(&affected, &mut node, reach, out)?;
     Ok(0)
 }
 
-/// Positions of GPUs, such as `0,2-3`.
-pub(super) fn gpus(text: &str) -> anyhow::Result<Vec<u32>> {
-    let list = array::parse(text).ok().filter(|list| list.max_running.is_none());
-    let list = list.with_context(|| format!("--gpu={text}: GPUs are numbers from 0, such as 0,2-3"))?;
-    Ok(list.tasks.iter().take(GPUS_MAX).collect())
+/// Parses the value of `option`, if it was given, as a time such as `30s`.
+fn parse_seconds(option: &str, value: Option<&str>) -> anyhow::Result<Option<u64>> {
+    let Some(text) = value else { return Ok(None) };
+    let seconds = time::span(text)
+        .with_context(|| format!("{option}={text}: a time is a number with s, m, h or d, such as 30s"))?;
+    Ok(Some(seconds))
 }
 
-/// What the owner has: `n1`, or `GPUs 0,2 of n1`.
-fn what(answer: &OwnerAnswer) -> String {
-    let list = array::show(&answer.gpus.iter().copied().collect());
-    match answer.gpus.len() {
-        0 => answer.node.clone(),
-        1 => format!("GPU {list} of {}", answer.node),
-        _ => format!("GPUs {list} of {}", answer.node),
+/// Parses the value of `--gpu`, such as `0,2-3`, into positions. Without the option the list is empty, which means the
+/// whole machine.
+pub(super) fn parse_gpu_list(value: Option<&str>) -> anyhow::Result<Vec<u32>> {
+    let Some(text) = value else { return Ok(Vec::new()) };
+    match array::parse(text) {
+        Ok(list) if list.max_running.is_none() => Ok(list.tasks.iter().take(GPUS_MAX).collect()),
+        _ => bail!("--gpu={text}: GPUs are numbers from 0, such as 0,2-3"),
+    }
+}
+
+/// Names what the owner has taken back, such as `n1` or `GPUs 0,2 of n1`.
+fn describe_taken(state: &OwnerAnswer) -> String {
+    let list = array::show(&state.gpus.iter().copied().collect());
+    match state.gpus.len() {
+        0 => state.node.clone(),
+        1 => format!("GPU {list} of {}", state.node),
+        _ => format!("GPUs {list} of {}", state.node),
+    }
+}
+
+fn describe_remaining_jobs(count: usize) -> String {
+    match count {
+        0 => "No job runs there.".to_owned(),
+        1 => "One still runs there; with --now it is sent elsewhere.".to_owned(),
+        _ => format!("{count} still run there; with --now they are sent elsewhere."),
     }
 }

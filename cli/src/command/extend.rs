@@ -1,4 +1,4 @@
-//! `gpun extend`: more time for a job.
+//! `gpun extend` raises the time limit of a job.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -25,35 +25,42 @@ pub struct Options {
     time: String,
 }
 
-/// Asks, and says what came of it.
-///
-/// # Errors
-/// The job has ended, or is somebody else's.
+/// Runs the command. The exit status is 1 if the job gets less time than was requested.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    // A bare number would be seconds here, and minutes to who knows Slurm.
-    let more_s = time::span(&args.time.to_lowercase()).filter(|_| args.time.ends_with(char::is_alphabetic));
-    let more_s =
-        more_s.with_context(|| format!("`{}`: a time is a number with s, m, h or d, such as 2h", args.time))?;
-    let id = session::number(&args.job)?;
-    let Some(had_s) = session::look(id)?.job.time_limit.seconds() else {
+    let requested_s = parse_time_with_unit(&args.time)
+        .with_context(|| format!("`{}`: a time is a number with s, m, h or d, such as 2h", args.time))?;
+    let id = session::parse_job_name(&args.job)?;
+    let Some(old_limit_s) = session::fetch_live_job(id)?.job.time_limit.seconds() else {
         out.line(&format!("Job {id} has no time limit."));
         return Ok(0);
     };
-    let request = pb::ExtendRequest { job_id: id, limit_s: had_s.saturating_add(more_s) };
+    let request = pb::ExtendRequest { job_id: id, limit_s: old_limit_s.saturating_add(requested_s) };
     let reply = controller::connect().inspect_err(controller::hint)?.extend(&request)?;
     if !reply.refusal.is_empty() {
         bail!("job {id}: {}", decode::<Refusal>(&reply.refusal)?);
     }
-    let view = session::look(id)?;
-    let standing = session::standing(&view);
+
+    let view = session::fetch_live_job(id)?;
+    let state = session::describe_state(&view);
     if reply.obstacle.is_empty() {
-        out.line(&format!("Job {id} now {standing}."));
+        out.line(&format!("Job {id} now {state}."));
         return Ok(0);
     }
-    let got = match view.job.time_limit.seconds().unwrap_or(had_s).saturating_sub(had_s) {
+    let new_limit_s = view.job.time_limit.seconds().unwrap_or(old_limit_s);
+    let outcome = match new_limit_s.saturating_sub(old_limit_s) {
         0 => "gets no more time".to_owned(),
-        got_s => format!("gets only {} more", time::long(got_s)),
+        granted_s => format!("gets only {} more", time::long(granted_s)),
     };
-    out.line(&printable(&format!("Job {id} {got}, and {standing}: {}.", why::obstacle(&decode(&reply.obstacle)?))));
+    let obstacle = why::obstacle(&decode(&reply.obstacle)?);
+    out.line(&printable(&format!("Job {id} {outcome}, and {state}: {obstacle}.")));
     Ok(1)
+}
+
+/// Parses a time such as `2h` into seconds. A bare number is refused: it would mean seconds here, but minutes to a user
+/// of Slurm.
+fn parse_time_with_unit(text: &str) -> Option<u64> {
+    if !text.ends_with(char::is_alphabetic) {
+        return None;
+    }
+    time::span(&text.to_lowercase())
 }

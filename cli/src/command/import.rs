@@ -1,15 +1,15 @@
-//! `gpun import`: a `gpunion.toml` from Slurm's configuration.
+//! `gpun import` converts Slurm's configuration into a `gpunion.toml`.
 
 use std::{
     fs,
-    io::ErrorKind,
+    io::{ErrorKind, Write as _},
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, bail};
 use clap::Args;
-use gpun_compat::slurmconf::Fate;
-use serde_json::json;
+use gpun_compat::slurmconf::{Fate, Imported};
+use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
@@ -48,44 +48,50 @@ pub struct Options {
     json: bool,
 }
 
-/// Prints or writes the result, and the report.
-///
-/// # Errors
-/// A file can't be read or written; the message names file and line.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let conf = PathBuf::from(&args.conf);
-    let mut made = slurmconf::import(&conf, args.gres.as_deref().map(Path::new))?;
-    let report = made.report();
+    let mut imported = slurmconf::import(&conf, args.gres.as_deref().map(Path::new))?;
+    // The report covers the whole configuration, so it is made before `--nodes` removes any nodes.
+    let report = imported.report();
     if let Some(list) = args.nodes.as_deref() {
-        slurmconf::keep_nodes(&mut made, if list == "none" { "" } else { list })?;
+        slurmconf::keep_nodes(&mut imported, if list == "none" { "" } else { list })?;
     }
-    let toml = made.to_toml(&conf.to_string_lossy());
-    if let Some(file) = args.output.as_deref() {
+    let toml = imported.to_toml(&conf.to_string_lossy());
+    if let Some(file) = &args.output {
         write_new(Path::new(file), &toml)?;
     }
     if args.json {
-        let notes = made.notes.iter().map(|note| {
-            let fate = match note.fate {
-                Fate::Carried => "carried",
-                Fate::NotNeeded => "not needed",
-                Fate::NotCarried => "not carried",
-                Fate::Wrong => "not understood",
-            };
-            json!({ "file": note.file, "line": note.line, "setting": note.setting, "fate": fate, "text": note.text })
-        });
-        let notes: Vec<_> = notes.collect();
-        out.line(&json!({ "toml": toml, "notes": notes }).to_string());
+        out.line(&json!({ "toml": toml, "notes": notes_json(&imported) }).to_string());
         return Ok(0);
     }
-    if args.output.as_deref().is_none() {
+    if args.output.is_none() {
         out.text(&toml);
     }
-    report.lines().for_each(complain);
+    for line in report.lines() {
+        complain(line);
+    }
     Ok(0)
 }
 
+fn notes_json(imported: &Imported) -> Vec<Value> {
+    let mut notes = Vec::new();
+    for note in &imported.notes {
+        let fate = match note.fate {
+            Fate::Carried => "carried",
+            Fate::NotNeeded => "not needed",
+            Fate::NotCarried => "not carried",
+            Fate::Wrong => "not understood",
+        };
+        notes.push(json!({
+            "file": note.file, "line": note.line, "setting": note.setting, "fate": fate, "text": note.text,
+        }));
+    }
+    notes
+}
+
+/// Creates a file and its folder. Fails if the file exists.
 fn write_new(path: &Path, text: &str) -> anyhow::Result<()> {
-    use std::io::Write as _;
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
     }
@@ -111,15 +117,15 @@ mod tests {
         write("gres.conf", "Name=gpu Type=x File=/dev/x0\n");
         let toml = slurmconf::import(&dir.path().join("slurm.conf"), None).unwrap().to_toml("f");
         assert!(toml.contains("name = \"n[1-2]\"\ncpus = 2\ngres = [\"gpu:x:1:/dev/x0\"]\n"), "{toml}");
-        // What comes out is understood by whoever starts the nodes.
+        // `gpun up` must be able to read the nodes from the result.
         assert_eq!(crate::machine::nodefile::parse(&toml, "vm").unwrap().len(), 2);
         let error = slurmconf::import(&dir.path().join("none.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("none.conf does not exist"), "{error}");
         write("bad.conf", "A=1\nhello\n");
         let error = slurmconf::import(&dir.path().join("bad.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("bad.conf:2: `hello` is not KEY=VALUE"), "{error}");
-        let there = dir.path().join("gpunion.toml");
-        write_new(&there, "x").unwrap();
-        assert!(write_new(&there, "y").unwrap_err().to_string().contains("exists already"));
+        let output = dir.path().join("gpunion.toml");
+        write_new(&output, "x").unwrap();
+        assert!(write_new(&output, "y").unwrap_err().to_string().contains("exists already"));
     }
 }

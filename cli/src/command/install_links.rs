@@ -1,4 +1,4 @@
-//! `gpun install-links`: Slurm's names for this program.
+//! `gpun install-links` creates links to this program under the names of Slurm's commands.
 
 use std::path::PathBuf;
 
@@ -24,17 +24,16 @@ pub struct Options {
     json: bool,
 }
 
-/// Makes the links.
-///
-/// # Errors
-/// The folder can't be written, or a name is taken by something else.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = PathBuf::from(&args.dir);
-    let made = install(&dir, &SLURM_NAMES)?;
+    let created = install(&dir, &SLURM_NAMES)?;
     if args.json {
-        out.line(&json!({ "dir": dir, "made": made, "names": SLURM_NAMES }).to_string());
+        out.line(&json!({ "dir": dir, "made": created, "names": SLURM_NAMES }).to_string());
     } else {
-        out.line(&format!("{} of {} links made in {}", made.len(), SLURM_NAMES.len() + 1, dir.display()));
+        // One more link is named `gpun`.
+        let total = SLURM_NAMES.len() + 1;
+        out.line(&format!("{} of {total} links made in {}", created.len(), dir.display()));
     }
     Ok(0)
 }

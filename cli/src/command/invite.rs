@@ -1,4 +1,7 @@
-//! `gpun invite`: lets another machine join.
+//! `gpun invite` creates an invitation with which one other machine can join the cluster.
+//!
+//! The invitation holds the controllers' addresses, the cluster's public key and a random secret. The controller stores
+//! only a digest of the secret.
 
 use std::net::SocketAddr;
 
@@ -9,13 +12,14 @@ use gpun_proto::{
     core::{Digest, command::Act, machine::Role},
     folders::CLUSTER_PUBLIC_FILE,
     pb,
+    quick::Quick,
     trust::PublicKey,
 };
 
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::membership::{FOR_APART, FOR_CONTROLLER, Invitation, change},
+    machine::membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
     out::{Out, complain},
     random,
 };
@@ -52,71 +56,96 @@ pub struct Options {
     span: Option<String>,
 }
 
-/// How long an invitation holds, in seconds.
-pub(crate) const VALID_S: u64 = 3600;
+impl Options {
+    fn role(&self) -> Role {
+        if self.controller {
+            Role::Controller
+        } else if self.submit {
+            Role::Submit
+        } else if self.apart {
+            Role::Apart
+        } else {
+            Role::Provider
+        }
+    }
 
-/// Makes an invitation.
-///
-/// # Errors
-/// The caller is not root, or no controller answers.
+    /// Returns how long the invitation is valid, or `None` if `--for` is malformed, zero or too large.
+    fn validity_s(&self) -> Option<u32> {
+        let Some(text) = &self.span else { return Some(DEFAULT_VALIDITY_S) };
+        u32::try_from(time::span(text)?).ok().filter(|seconds| *seconds > 0)
+    }
+}
+
+const DEFAULT_VALIDITY_S: u32 = 3600;
+
+const LOOPBACK_WARNING: &str = "gpun invite: the controller listens for machines only on this one. For others, write its \
+    address in the network into gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:6817\"\n\nthen \
+    `gpun down --keep-jobs` and `gpun up`, and invite again.";
+
+const PROVIDER_NOTE: &str = "That machine needs the cluster's users and homes, and guests reach its files and services. \
+    For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n";
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let valid = args.span.as_deref().map_or(Some(VALID_S), time::span).and_then(|span| u32::try_from(span).ok());
-    let valid_s = valid.filter(|span| *span > 0).context("--for: a time is a number with s, m, h or d, such as 2h")?;
-    let role = match (args.controller, args.submit) {
-        (true, _) => Role::Controller,
-        (_, true) => Role::Submit,
-        _ if args.apart => Role::Apart,
-        _ => Role::Provider,
-    };
-    let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
-    let cluster = PublicKey::read(&public)
-        .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;
+    let valid_s = args.validity_s().context("--for: a time is a number with s, m, h or d, such as 2h")?;
+    let role = args.role();
+    let key_file = cluster::dir().join(CLUSTER_PUBLIC_FILE);
+    let cluster_key = PublicKey::read(&key_file)
+        .with_context(|| format!("cannot read {}: invite from a machine with a controller", key_file.display()))?;
     let secret = random::bytes()?;
-    let mut quick = controller::connect()?;
+
+    let mut client = controller::connect()?;
     let mut lab_option = String::new();
-    if let Some(lab) = args.lab.as_deref().map(str::to_lowercase) {
-        let accounts = controller::show_accounting(&mut quick)?.accounts;
-        ensure!(
-            accounts.iter().any(|account| account.name == lab),
-            "--lab: there is no account {lab}; `sacctmgr add account {lab}` makes it"
-        );
+    if let Some(lab) = &args.lab {
+        let lab = lab.to_lowercase();
+        check_lab_exists(&mut client, &lab)?;
         lab_option = format!(" --lab {lab}");
     }
-    let members = quick.show_members(&pb::ShowMembersRequest {})?.members;
-    let controllers: Vec<String> = members.into_iter().map(|one| one.address).collect();
+    let members = client.show_members(&pb::ShowMembersRequest {})?.members;
+    let controllers: Vec<String> = members.into_iter().map(|member| member.address).collect();
     let secret_digest = Digest(*blake3::hash(&secret).as_bytes());
-    change(&mut quick, &Act::Invite { secret: secret_digest, role, valid_s })?;
-    if controllers.iter().filter_map(|one| one.parse::<SocketAddr>().ok()).all(|one| one.ip().is_loopback()) {
-        complain(
-            "gpun invite: the controller listens for machines only on this one. For others, write its address in the network into \
-             gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:6817\"\n\nthen `gpun down --keep-jobs` and `gpun up`, \
-             and invite again.",
-        );
+    membership::change(&mut client, &Act::Invite { secret: secret_digest, role, valid_s })?;
+
+    if are_all_loopback(&controllers) {
+        complain(LOOPBACK_WARNING);
     }
-    let text = Invitation { controllers, cluster, secret }.to_text();
-    let kind = match role {
+    if role == Role::Provider {
+        out.line(PROVIDER_NOTE);
+    }
+    let prefix = match role {
         Role::Controller => FOR_CONTROLLER,
         Role::Apart => FOR_APART,
         Role::Provider | Role::Submit => "",
     };
-    if role == Role::Provider {
-        out.line("That machine needs the cluster's users and homes, and guests reach its files and services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n");
-    }
-    out.line(&format!(
-        "On the machine, as root, within {}:\n\n  gpun join {kind}{text}{lab_option}",
-        span_text(valid_s)
-    ));
+    let invitation = Invitation { controllers, cluster: cluster_key, secret }.to_text();
+    let validity = format_duration(valid_s);
+    out.line(&format!("On the machine, as root, within {validity}:\n\n  gpun join {prefix}{invitation}{lab_option}"));
     Ok(0)
 }
 
-pub(crate) fn span_text(seconds: u32) -> String {
-    let (count, unit) = match seconds {
-        s if s % 86_400 == 0 => (s / 86_400, "day"),
-        s if s % 3600 == 0 => (s / 3600, "hour"),
-        s if s % 60 == 0 => (s / 60, "minute"),
-        s => (s, "second"),
-    };
-    if count == 1 { format!("one {unit}") } else { format!("{count} {unit}s") }
+fn check_lab_exists(client: &mut Quick, lab: &str) -> anyhow::Result<()> {
+    let accounts = controller::show_accounting(client)?.accounts;
+    ensure!(
+        accounts.iter().any(|account| account.name == lab),
+        "--lab: there is no account {lab}; `sacctmgr add account {lab}` makes it"
+    );
+    Ok(())
+}
+
+/// Returns whether all numeric addresses are on the loopback. Host names are ignored.
+fn are_all_loopback(addresses: &[String]) -> bool {
+    let mut numeric = addresses.iter().filter_map(|address| address.parse::<SocketAddr>().ok());
+    numeric.all(|address| address.ip().is_loopback())
+}
+
+/// Formats a duration in the largest unit that divides it, such as `one hour` or `90 seconds`.
+fn format_duration(seconds: u32) -> String {
+    let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
+    let (unit_s, unit) = units.into_iter().find(|(unit_s, _)| seconds.is_multiple_of(*unit_s)).unwrap_or((1, "second"));
+    match seconds / unit_s {
+        1 => format!("one {unit}"),
+        count => format!("{count} {unit}s"),
+    }
 }
 
 #[cfg(test)]
@@ -126,6 +155,8 @@ mod tests {
     #[test]
     fn spans_are_said_shortly() {
         let rows = [(3600, "one hour"), (172_800, "2 days"), (90, "90 seconds"), (120, "2 minutes")];
-        rows.iter().for_each(|(seconds, text)| assert_eq!(span_text(*seconds), *text));
+        for (seconds, text) in rows {
+            assert_eq!(format_duration(seconds), text);
+        }
     }
 }

@@ -1,4 +1,10 @@
-//! `gpun join`: this machine becomes a node of a cluster whose controllers are elsewhere.
+//! `gpun join` makes this machine a node of a cluster whose controllers are elsewhere.
+//!
+//! The machine presents the invitation's secret and a new public key to the leading controller. A node receives a
+//! certificate in return. A new controller receives the cluster's key, its settings and a number. The command writes
+//! these into the cluster's folder, and then starts the daemons as `gpun up` does.
+//!
+//! An invitation works only once, so everything that can be checked on this machine is checked before it is presented.
 
 use std::{
     fs,
@@ -12,7 +18,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_proto::{
     client::own_address,
-    core::machine::is_name,
+    core::{lending::Policy, machine::is_name},
     file,
     folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, JOINED_FILE},
     pb,
@@ -29,11 +35,11 @@ use crate::{
         folder::{self, Folder},
         lab,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
-        nodefile::{self, split_files},
-        nodefile::{NodeSize, Wish},
+        nodefile::{self, NodeSize, NodeTemplate, split_files},
         service, slurmconf, start, stop,
     },
     out::{Out, complain},
+    people,
 };
 
 #[doc(hidden)]
@@ -78,8 +84,8 @@ pub struct Options {
     json: bool,
 }
 
-/// What an owner has to know of a machine that has joined.
-const OPENED: &str = "
+/// Tells the owner of a machine that has joined what the cluster's jobs can reach there.
+const SHARED_MACHINE_NOTE: &str = "
 What this opens to the cluster:
   Guests read what their user and group numbers may read here, and write so in /home, /scratch and /data
   (`writable` in gpund.toml). A guest whose user number has another name here is refused.
@@ -87,8 +93,8 @@ What this opens to the cluster:
   Jobs of the cluster's root are root here: they read every file.
 ";
 
-/// The same for one that is apart.
-const APART: &str = "
+/// Replaces [`SHARED_MACHINE_NOTE`] on a machine that takes only sealed jobs.
+const APART_MACHINE_NOTE: &str = "
 This machine is apart: it takes only sealed jobs, whatever the cluster says.
   Guests run under user numbers that nobody has here, and see no file of this machine.
   They reach the internet, but neither this machine nor its subnets or private addresses.
@@ -96,107 +102,135 @@ This machine is apart: it takes only sealed jobs, whatever the cluster says.
 `gpun policy edit` sets hours, caps and who may come.
 ";
 
-/// How long a controller may take to be reached.
-const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// How long it may take to answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// This node's table, from Slurm's files. It is checked before the invitation is used up.
-fn imported(conf: &Path, name: &str) -> anyhow::Result<String> {
-    let mut made = slurmconf::import(conf, None)?;
-    slurmconf::keep_nodes(&mut made, name)?;
-    for gres in made.nodes.iter().flat_map(|(_, node)| &node.gres) {
-        split_files(gres)
-            .map(|(_, files)| nodefile::devices(files))
-            .transpose()
-            .context("gres.conf does not fit this machine")?;
-    }
-    Ok(made.nodes_toml())
+/// The part that an invitation offers to the machine, according to its prefix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InvitationKind {
+    /// The machine becomes a node that shares the cluster's users and homes.
+    Node,
+    /// The machine becomes a node that takes only sealed jobs.
+    Apart,
+    /// The machine also runs a controller.
+    Controller,
 }
 
-/// Joins a cluster, and starts the node.
-///
-/// # Errors
-/// The invitation does not hold, or the node does not start.
+/// A node that this machine adds to the cluster.
+struct NewNode<'a> {
+    name: &'a str,
+    /// The node's `[[node]]` table for `gpunion.toml`.
+    table: String,
+}
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let wish = args.size.wish(None)?;
-    let for_controller = args.invitation.trim().strip_prefix(FOR_CONTROLLER);
-    let for_apart = args.invitation.trim().strip_prefix(FOR_APART);
-    let invitation = Invitation::parse(for_controller.or(for_apart).unwrap_or(&args.invitation))
-        .context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
-    ensure!(for_controller.is_some() || args.address.is_none(), "--address needs `gpun invite --controller`");
+    let template = args.size.wish(None)?;
+    let (kind, invitation) = parse_invitation(&args.invitation)?;
+    ensure!(kind == InvitationKind::Controller || args.address.is_none(), "--address needs `gpun invite --controller`");
     let dir = args.dir.path()?;
-    let name = args.name.as_deref().map_or_else(gpun_proto::host_name, str::to_owned);
+    let name = args.name.clone().unwrap_or_else(gpun_proto::host_name);
     ensure!(is_name(&name), "{name} is not a valid name for a node: use letters, digits, '-', '_' and '.'");
     let has_joined = membership::controllers(&dir)?.is_some();
+    if has_joined {
+        check_repeated_join(&dir, kind)?;
+    } else {
+        check_first_join(&dir, kind)?;
+    }
+    let becomes_plain_node = !has_joined && kind != InvitationKind::Controller;
     ensure!(
-        has_joined || (!dir.join(CLUSTER_KEY_FILE).exists() && !dir.join(cluster::CONFIG_FILE).exists()),
-        "{} has a cluster of its own: name another folder with --dir",
-        dir.display()
-    );
-    let is_apart = folder::is_apart(&dir);
-    ensure!(
-        !has_joined || for_apart.is_some() == is_apart,
-        "this machine has joined already, and is {}: `gpun leave` first",
-        if is_apart { "apart" } else { "not apart" }
-    );
-    ensure!(
-        has_joined || for_apart.is_some() || !is_apart,
-        "{} says `apart = true`: ask for `gpun invite --apart`",
-        folder::MACHINE_FILE
-    );
-    ensure!(
-        args.lab.is_none() || (!has_joined && for_controller.is_none()),
+        args.lab.is_none() || becomes_plain_node,
         "--lab is for a machine that joins as a node: set `lab` with `gpun policy edit` instead"
     );
     ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
-    let first_policy = first_policy(args.lab.as_deref())?;
-    let node = match args.import.as_deref() {
-        _ if has_joined => None,
-        Some(conf) => Some(imported(Path::new(conf), &name)?),
-        None => Some(Wish { nodes: None, ..wish }.nodes_toml(&name)),
-    };
-    let mut number = None;
-    match (for_controller, node) {
-        (Some(_), node) => number = Some(join_as_controller(&invitation, args.address, (&name, node), &dir)?),
-        (None, Some(node)) => join_as_node(&invitation, (&name, &node), &dir, for_apart.is_some())?,
-        (None, None) => {
-            complain(&format!(
-                "gpun join: this machine has joined already, with {}; its node is started",
-                dir.display()
-            ));
-        }
+    let policy = initial_policy(args.lab.as_deref())?;
+    let new_node = if has_joined { None } else { Some(describe_node(args, template, &name)?) };
+
+    let mut controller_number = None;
+    if kind == InvitationKind::Controller {
+        controller_number = Some(join_as_controller(&invitation, args.address, new_node, &dir)?);
+    } else if let Some(node) = &new_node {
+        join_as_node(&invitation, kind, node, &dir)?;
+    } else {
+        complain(&format!("gpun join: this machine has joined already, with {}; its node is started", dir.display()));
     }
+
     folder::write_programs(&dir, &name, &super::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
-    if !has_joined && number.is_none() {
-        if let Err(error) = NodeSocket::open(&name).and_then(|mut node| node.set_policy(&first_policy, false)) {
-            complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
-        } else if let Some(lab) = &first_policy.lab {
-            lab::warn_if_unknown(&dir, lab);
-        } else if !args.json {
-            out.line(lab::NO_LAB);
-        }
+    if becomes_plain_node {
+        apply_initial_policy(args, &dir, &name, &policy, out);
     }
-    match number {
-        _ if args.json => {}
-        Some(number) => controllers::say_added(&dir, number, out),
-        None => out.text(if for_apart.is_some() { APART } else { OPENED }),
+    if !args.json {
+        match controller_number {
+            Some(number) => controllers::say_added(&dir, number, out),
+            None if kind == InvitationKind::Apart => out.text(APART_MACHINE_NOTE),
+            None => out.text(SHARED_MACHINE_NOTE),
+        }
     }
     out.flush();
     checks::warn("gpun join", &dir, true);
-    if service::exists(&dir) {
-        service::enable().context("the node runs, but will not come back after a reboot")?;
-    } else {
-        let dir = dir.display();
-        complain(&format!(
-            "gpun join: there is no service for {dir}: after a reboot `gpun up --dir {dir}` starts the node"
-        ));
-    }
+    enable_service(&dir)?;
     Ok(status)
 }
 
-fn first_policy(lab: Option<&str>) -> anyhow::Result<gpun_proto::core::lending::Policy> {
+fn parse_invitation(text: &str) -> anyhow::Result<(InvitationKind, Invitation)> {
+    let (kind, text) = if let Some(rest) = text.trim().strip_prefix(FOR_CONTROLLER) {
+        (InvitationKind::Controller, rest)
+    } else if let Some(rest) = text.trim().strip_prefix(FOR_APART) {
+        (InvitationKind::Apart, rest)
+    } else {
+        (InvitationKind::Node, text)
+    };
+    let invitation =
+        Invitation::parse(text).context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
+    Ok((kind, invitation))
+}
+
+/// Checks that `dir` has no cluster of its own, and that a machine that is configured to be apart stays so.
+fn check_first_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
+    if dir.join(CLUSTER_KEY_FILE).exists() || dir.join(cluster::CONFIG_FILE).exists() {
+        bail!("{} has a cluster of its own: name another folder with --dir", dir.display());
+    }
+    if folder::is_apart(dir) && kind != InvitationKind::Apart {
+        bail!("{} says `apart = true`: ask for `gpun invite --apart`", folder::MACHINE_FILE);
+    }
+    Ok(())
+}
+
+/// Checks that the invitation would not change whether a machine that has already joined is apart.
+fn check_repeated_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
+    let is_apart = folder::is_apart(dir);
+    ensure!(
+        is_apart == (kind == InvitationKind::Apart),
+        "this machine has joined already, and is {}: `gpun leave` first",
+        if is_apart { "apart" } else { "not apart" }
+    );
+    Ok(())
+}
+
+/// Describes this machine's node, from `--import` or else from the options that state its size.
+fn describe_node<'a>(args: &Options, template: NodeTemplate, name: &'a str) -> anyhow::Result<NewNode<'a>> {
+    let table = match &args.import {
+        Some(conf) => import_node_table(Path::new(conf), name)?,
+        None => NodeTemplate { nodes: None, ..template }.nodes_toml(name),
+    };
+    Ok(NewNode { name, table })
+}
+
+/// Returns the table of the node `name` from Slurm's configuration. Fails if this machine lacks its device files.
+fn import_node_table(conf: &Path, name: &str) -> anyhow::Result<String> {
+    let mut imported = slurmconf::import(conf, None)?;
+    slurmconf::keep_nodes(&mut imported, name)?;
+    for gres in imported.nodes.iter().flat_map(|(_, node)| &node.gres) {
+        if let Some((_, files)) = split_files(gres) {
+            nodefile::devices(files).context("gres.conf does not fit this machine")?;
+        }
+    }
+    Ok(imported.nodes_toml())
+}
+
+/// Returns the policy with which a new node starts: the template, with `lab` filled in.
+fn initial_policy(lab: Option<&str>) -> anyhow::Result<Policy> {
     let mut text = gpun_compat::policy::TEMPLATE.to_owned();
     if let Some(lab) = lab {
         ensure!(is_name(lab), "--lab: {lab:?} is not a valid name for an account");
@@ -205,49 +239,88 @@ fn first_policy(lab: Option<&str>) -> anyhow::Result<gpun_proto::core::lending::
     Ok(gpun_compat::policy::parse(text.as_bytes())?)
 }
 
-/// The group that the caller of `sudo` has alone.
-fn callers_group() -> Option<String> {
-    let user = std::env::var("SUDO_USER").ok()?;
-    crate::people::own_group(&user).filter(|_| crate::people::uid_of(&user) != Some(0))
+/// Puts `policy` in force on the running node `name`. A failure is only a warning, because the machine has joined.
+fn apply_initial_policy(args: &Options, dir: &Path, name: &str, policy: &Policy, out: &mut Out) {
+    if let Err(error) = NodeSocket::open(name).and_then(|mut node| node.set_policy(policy, false)) {
+        complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
+    } else if let Some(lab) = &policy.lab {
+        lab::warn_if_unknown(dir, lab);
+    } else if !args.json {
+        out.line(lab::NO_LAB);
+    }
 }
 
-fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path, apart: bool) -> anyhow::Result<()> {
-    let key = Key::new().context("the system gives no random numbers")?;
-    let joined = ask(invitation, name, key.public()?, apart)?;
+/// Has the node start at each boot, or says how to start it by hand if there is no service for `dir`.
+fn enable_service(dir: &Path) -> anyhow::Result<()> {
+    if service::exists(dir) {
+        return service::enable().context("the node runs, but will not come back after a reboot");
+    }
+    let dir = dir.display();
+    complain(&format!(
+        "gpun join: there is no service for {dir}: after a reboot `gpun up --dir {dir}` starts the node"
+    ));
+    Ok(())
+}
+
+/// Redeems the invitation, and writes the node's certificate and configuration into `dir`.
+fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_>, dir: &Path) -> anyhow::Result<()> {
+    let key = Key::new().context("cannot get random numbers for the node's key")?;
+    let joined = redeem(invitation, kind, node.name, key.public()?)?;
     ensure!(
         !joined.certificate.is_empty(),
         "that was an invitation for a controller, which begins with {FOR_CONTROLLER}"
     );
-    let folder = dir.join("nodes").join(name);
-    fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    let owners = callers_group().filter(|_| folder::machine_key(dir, "owners").is_none());
-    for (key, value) in
-        apart.then(|| ("apart", true.into())).into_iter().chain(owners.map(|group| ("owners", group.into())))
-    {
-        folder::set_machine_key(dir, key, &value).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
-    }
+    let node_dir = dir.join("nodes").join(node.name);
+    fs::create_dir_all(&node_dir).with_context(|| format!("cannot make {}", node_dir.display()))?;
+    write_machine_settings(dir, kind).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
     let badge = key.certified(invitation.cluster, joined.certificate.clone());
-    badge.write(&folder.join(BADGE_FILE)).context("cannot write the node's certificate")?;
+    badge.write(&node_dir.join(BADGE_FILE)).context("cannot write the node's certificate")?;
     invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
-    let shape = format!(
+    let config = format!(
         "# A machine that has joined a cluster, written by `gpun join`. `gpun up` starts its node.\n\n[cluster]\nname = {}\n\n{}",
         toml::Value::from(joined.cluster_name.as_str()),
-        node.trim_start()
+        node.table.trim_start()
     );
-    let config = dir.join(cluster::CONFIG_FILE);
-    folder::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
-    // Last: with it the machine has joined.
-    Ok(folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?)
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    folder::write_whole(&config_file, &config).with_context(|| format!("cannot write {}", config_file.display()))?;
+    // This file comes last, because its presence means that the machine has joined.
+    folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?;
+    Ok(())
 }
 
-/// Makes the folder that of a new controller, and gives its number. Without `node` the machine is one of the cluster already.
+/// Records in `gpund.toml` that the machine is apart, if it is. Unless the file names owners already, the user who ran
+/// `sudo` becomes the owner.
+fn write_machine_settings(dir: &Path, kind: InvitationKind) -> std::io::Result<()> {
+    let new_owners = if folder::machine_key(dir, "owners").is_none() { sudo_users_group() } else { None };
+    if kind == InvitationKind::Apart {
+        folder::set_machine_key(dir, "apart", &true.into())?;
+    }
+    if let Some(group) = new_owners {
+        folder::set_machine_key(dir, "owners", &group.into())?;
+    }
+    Ok(())
+}
+
+/// Returns the personal group of the user who ran `sudo`, unless that user is root.
+fn sudo_users_group() -> Option<String> {
+    let user = std::env::var("SUDO_USER").ok()?;
+    let group = people::own_group(&user)?;
+    if people::uid_of(&user) == Some(0) { None } else { Some(group) }
+}
+
+/// Redeems the invitation, prepares `dir` for a new controller, and returns the controller's number.
+///
+/// `new_node` is `None` if the machine is already a node of the cluster.
 fn join_as_controller(
     invitation: &Invitation,
     address: Option<SocketAddr>,
-    (name, node): (&str, Option<String>),
+    new_node: Option<NewNode<'_>>,
     dir: &Path,
 ) -> anyhow::Result<u64> {
-    let address = address.map_or_else(|| usual_address(invitation), Ok)?;
+    let address = match address {
+        Some(address) => address,
+        None => default_listen_address(invitation)?,
+    };
     ensure!(
         !address.ip().is_unspecified() && address.port() > 0,
         "--address {address} is not one that others can dial"
@@ -255,32 +328,29 @@ fn join_as_controller(
     TcpListener::bind(address).with_context(|| format!("cannot listen on {address}: name another with --address"))?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let _lock = daemon::wait_for_lock(dir)?;
-    let config = dir.join(cluster::CONFIG_FILE);
-    let (name, node) = match node {
-        Some(node) => (name, node),
-        None => {
-            let own = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE))?;
-            ensure!(own == invitation.cluster, "this machine has joined another cluster: `gpun leave` first");
-            let mut nodes: toml::Table = fs::read_to_string(&config)?.parse()?;
-            nodes.retain(|key, _| key == "node");
-            // Its own name is taken, by itself.
-            ("", nodes.to_string())
-        }
+    let (name, node_tables) = match new_node {
+        Some(node) => (node.name, node.table),
+        // A machine that has joined sends no name, because its name is already taken by its own node.
+        None => ("", existing_node_tables(invitation, dir)?),
     };
-    let joined = ask(invitation, name, Key::new()?.public()?, false)?;
-    let authority = Authority::parse(&joined.keys).context("that was no invitation for a controller")?;
-    // Its node has the sockets that the controller needs. Jobs run on.
+    let joined = redeem(invitation, InvitationKind::Controller, name, Key::new()?.public()?)?;
+    let authority = Authority::parse(&joined.keys).context("that was not an invitation for a controller")?;
+
+    // The node daemon holds the sockets that the controller needs. Its jobs keep running while it is stopped.
     stop::stop(dir)?;
-    let shape = format!(
+    let config = format!(
         "# A controller's machine, written by `gpun join`. [controller] and [[node]] are its own; keep the rest as on the others.\n\n\
          {}\n[controller]\nlink_address = \"{address}\"\n\n{}",
         joined.settings,
-        node.trim_start()
+        node_tables.trim_start()
     );
     // A mail server's address may hold a password.
     let mode = if joined.settings.contains("smtp") { 0o600 } else { 0o644 };
-    file::replace(&config, shape.as_bytes(), mode).with_context(|| format!("cannot write {}", config.display()))?;
-    // In this order, no start finds a controller that would begin a cluster of its own.
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    file::replace(&config_file, config.as_bytes(), mode)
+        .with_context(|| format!("cannot write {}", config_file.display()))?;
+    // The order matters: wherever this is interrupted, the next start must not find a controller that would found a
+    // cluster of its own.
     folders::set_peers(dir, &joined.addresses)?;
     folders::set_first_controller(dir, None)?;
     authority.write(&dir.join(CLUSTER_KEY_FILE))?;
@@ -288,43 +358,71 @@ fn join_as_controller(
     Ok(joined.number)
 }
 
-/// This machine's address towards the controllers, and their port.
-fn usual_address(invitation: &Invitation) -> anyhow::Result<SocketAddr> {
-    let mut others = invitation.controllers.iter().flat_map(|one| getent::addresses(one));
-    let own = others.find_map(|other| Some(SocketAddr::new(own_address(other).ok()?, other.port())));
-    own.context("this machine has no route to the cluster's controllers")
+/// Returns the `[[node]]` tables of a machine that has already joined. Fails if the invitation is for another cluster.
+fn existing_node_tables(invitation: &Invitation, dir: &Path) -> anyhow::Result<String> {
+    let cluster_key = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE))?;
+    ensure!(cluster_key == invitation.cluster, "this machine has joined another cluster: `gpun leave` first");
+    let mut config: toml::Table = fs::read_to_string(dir.join(cluster::CONFIG_FILE))?.parse()?;
+    config.retain(|key, _| key == "node");
+    Ok(config.to_string())
 }
 
-/// Shows the invitation to the controller that leads.
-fn ask(invitation: &Invitation, name: &str, key: PublicKey, apart: bool) -> anyhow::Result<pb::Joined> {
-    let join = pb::Join { secret: invitation.secret.to_vec(), name: name.to_owned(), key: key.0.to_vec(), apart };
-    let mut problem = None;
+/// Returns the address from which this machine reaches the other controllers, with the port on which they listen.
+fn default_listen_address(invitation: &Invitation) -> anyhow::Result<SocketAddr> {
+    for controller in &invitation.controllers {
+        for remote in getent::addresses(controller) {
+            if let Ok(local_ip) = own_address(remote) {
+                return Ok(SocketAddr::new(local_ip, remote.port()));
+            }
+        }
+    }
+    bail!("this machine has no route to the cluster's controllers")
+}
+
+/// Presents the invitation to each controller in turn, and returns the answer of the one that leads.
+fn redeem(invitation: &Invitation, kind: InvitationKind, name: &str, key: PublicKey) -> anyhow::Result<pb::Joined> {
+    let request = pb::Join {
+        secret: invitation.secret.to_vec(),
+        name: name.to_owned(),
+        key: key.0.to_vec(),
+        apart: kind == InvitationKind::Apart,
+    };
+    let mut last_error = None;
     for address in &invitation.controllers {
-        match ask_one(invitation, address, &join) {
+        match send_request(invitation, address, &request) {
             Ok(joined) if joined.elsewhere => {}
             Ok(joined) if !joined.refusal.is_empty() => bail!("{}", joined.refusal),
             Ok(joined) => return Ok(joined),
-            Err(error) => problem = Some(error.context(format!("the controller at {address}"))),
+            Err(error) => last_error = Some(error.context(format!("the controller at {address}"))),
         }
     }
-    Err(problem.unwrap_or_else(|| anyhow::anyhow!("none of the cluster's controllers leads now: try again")))
+    match last_error {
+        Some(error) => Err(error),
+        None => bail!("none of the cluster's controllers leads now: try again"),
+    }
 }
 
-fn ask_one(invitation: &Invitation, address: &str, join: &pb::Join) -> anyhow::Result<pb::Joined> {
-    let mut reached = Err(std::io::Error::other("this machine finds no address for that name"));
-    for one in getent::addresses(address) {
-        reached = reached.or_else(|_| reach(invitation.cluster, &one.to_string(), CONNECT_WAIT));
+/// Sends the request to one controller, and returns its answer.
+fn send_request(invitation: &Invitation, address: &str, request: &pb::Join) -> anyhow::Result<pb::Joined> {
+    let mut connection = Err(std::io::Error::other("this machine finds no address for that name"));
+    for resolved in getent::addresses(address) {
+        connection = reach(invitation.cluster, &resolved.to_string(), CONNECT_TIMEOUT);
+        if connection.is_ok() {
+            break;
+        }
     }
-    let mut stream = reached.context("is not reached")?;
-    stream.set_read_timeout(Some(ANSWER_WAIT))?;
-    stream.write_all(&frame(join))?;
-    let (mut frames, mut buffer) = (Frames::default(), [0; 4096]);
+    let mut stream = connection.context("is not reached")?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.write_all(&frame(request))?;
+
+    let mut frames = Frames::default();
+    let mut buffer = [0; 4096];
     loop {
         if let Some(joined) = frames.next_message()? {
             return Ok(joined);
         }
-        let read = stream.read(&mut buffer).context("does not answer")?;
-        ensure!(read > 0, "closed without an answer");
-        frames.push(&buffer[..read]);
+        let length = stream.read(&mut buffer).context("does not answer")?;
+        ensure!(length > 0, "closed without an answer");
+        frames.push(&buffer[..length]);
     }
 }

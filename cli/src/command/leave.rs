@@ -1,24 +1,19 @@
-//! `gpun leave`: this machine leaves the cluster that it has joined.
+//! `gpun leave` takes this machine out of the cluster that it has joined, and removes the cluster's folder.
 
-use std::{
-    fs,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use gpun_proto::core::command::Act;
+use gpun_proto::{core::command::Act, folders};
 
 use crate::{
     catalog::examples,
     cluster, controller,
     machine::{
         daemon::{self, Daemon},
-        eviction,
-        membership::{self, controllers},
-        nodefile, outbox, service, stop,
+        eviction, membership,
+        nodefile::{self, Node},
+        outbox, service, stop,
     },
     out::{Out, complain},
 };
@@ -36,55 +31,38 @@ pub struct Options {
     force: bool,
 }
 
-/// How long the jobs have with `--force`: the grace period, and half a minute to store their checkpoints.
-const FORCED_WAIT: Duration = Duration::from_secs(eviction::GRACE_S + 30);
+impl Options {
+    /// Passes on the result of a step. With `--force`, an error is only printed. `failure` says what went wrong.
+    fn unless_forced(&self, failure: &str, result: anyhow::Result<()>) -> anyhow::Result<()> {
+        match result {
+            Err(error) if self.force => {
+                complain(&format!("gpun leave: {failure}: {error:#}"));
+                Ok(())
+            }
+            result => result.with_context(|| format!("{failure} (`gpun leave --force` continues without that)")),
+        }
+    }
+}
 
-/// Leaves the cluster.
-///
-/// # Errors
-/// Jobs can't be saved, or no controller answers.
+/// How long `--force` waits for the jobs: the grace period, and half a minute to store their checkpoints.
+const FORCED_TIMEOUT: Duration = Duration::from_secs(eviction::GRACE_S + 30);
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    if let Some(number) = gpun_proto::folders::controllers(&dir).first()
-        && !gpun_proto::folders::peers(&dir).is_empty()
-    {
-        bail!("this machine runs a controller of the cluster: `gpun controller remove {number}` first");
-    }
-    ensure!(
-        controllers(&dir)?.is_some(),
-        "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
-        dir.display()
-    );
-    ensure!(nix::unistd::geteuid().is_root(), "only root can remove the cluster's files: run `sudo gpun leave`");
-    let force = args.force;
-    let forgive = |what: &str, done: anyhow::Result<()>| match done {
-        Err(error) if force => {
-            complain(&format!("gpun leave: {what}: {error:#}"));
-            Ok(())
-        }
-        done => done.with_context(|| format!("{what} (`gpun leave --force` continues without that)")),
-    };
+    check_may_leave(&dir)?;
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
-    if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
-        let patience = if force { FORCED_WAIT } else { eviction::STORING_WAIT };
-        let sent = eviction::send_all_away_within("the machine leaves the cluster", patience, out);
-        forgive("cannot send the jobs elsewhere", sent)?;
-    }
+    send_jobs_away(args, &dir, &nodes, out)?;
     for node in &nodes {
-        let loss = if force { "results of jobs are lost" } else { "results of jobs would be lost" };
-        forgive(loss, outbox::check_empty(&dir, &node.name))?;
-    }
-    for node in &nodes {
-        let dismiss = || {
-            let mut quick = controller::connect_to(&dir, controller::QUERY_PATIENCE)?;
-            membership::change(&mut quick, &Act::Dismiss { name: node.name.clone() })
+        let failure = if args.force {
+            format!("cannot notify the controller, so an operator must run `gpun machines remove {}`", node.name)
+        } else {
+            "cannot notify the controller".to_owned()
         };
-        let advice =
-            format!("cannot notify the controller, so an operator must run `gpun machines remove {}`", node.name);
-        forgive(if force { &advice } else { "cannot notify the controller" }, dismiss())?;
+        args.unless_forced(&failure, dismiss_node(&dir, &node.name))?;
     }
     if service::exists(&dir) {
-        forgive("the service can't be disabled", service::disable())?;
+        args.unless_forced("cannot disable the service", service::disable())?;
     }
     {
         let _lock = daemon::wait_for_lock(&dir)?;
@@ -93,21 +71,59 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     for node in &nodes {
         daemon::chore("clean", &dir, Some(&node.name))?;
     }
-    remove(&dir)?;
+    remove_folder(&dir)?;
     out.line("This machine has left the cluster; nothing of it remains here.");
     Ok(0)
 }
 
-/// Removes the folder, but nothing that is mounted into it. A folder that is a mount point stays, empty.
-fn remove(dir: &Path) -> anyhow::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mounted = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    if let Some(inside) = mounted.into_iter().find(|path| path != dir && path.starts_with(dir)) {
+fn check_may_leave(dir: &Path) -> anyhow::Result<()> {
+    if let Some(number) = folders::controllers(dir).first()
+        && !folders::peers(dir).is_empty()
+    {
+        bail!("this machine runs a controller of the cluster: `gpun controller remove {number}` first");
+    }
+    ensure!(
+        membership::controllers(dir)?.is_some(),
+        "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
+        dir.display()
+    );
+    ensure!(nix::unistd::geteuid().is_root(), "only root can remove the cluster's files: run `sudo gpun leave`");
+    Ok(())
+}
+
+/// Saves the running jobs so that they continue elsewhere, and checks that no job's results remain unsent.
+fn send_jobs_away(args: &Options, dir: &Path, nodes: &[Node], out: &mut Out) -> anyhow::Result<()> {
+    if nodes.iter().any(|node| Daemon::node(dir, &node.name).pid().is_some()) {
+        let timeout = if args.force { FORCED_TIMEOUT } else { eviction::STORE_TIMEOUT };
+        let result = eviction::send_all_away_within("the machine leaves the cluster", timeout, out);
+        args.unless_forced("cannot send the jobs elsewhere", result)?;
+    }
+    let failure = if args.force { "results of jobs are lost" } else { "results of jobs would be lost" };
+    for node in nodes {
+        args.unless_forced(failure, outbox::check_empty(dir, &node.name))?;
+    }
+    Ok(())
+}
+
+/// Asks the controller to remove a node from the cluster's machines.
+fn dismiss_node(dir: &Path, name: &str) -> anyhow::Result<()> {
+    let mut client = controller::connect_to(dir, controller::QUERY_PATIENCE)?;
+    membership::change(&mut client, &Act::Dismiss { name: name.to_owned() })
+}
+
+/// Removes `dir`, unless something is mounted below it. If `dir` is a mount point itself, it is only emptied.
+fn remove_folder(dir: &Path) -> anyhow::Result<()> {
+    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mut mount_points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+    if let Some(inside) = mount_points.find(|path| *path != dir && path.starts_with(dir)) {
         bail!("{} is still mounted: end what uses it, then remove {}", inside.display(), dir.display());
     }
-    let is_empty = || fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty() => Ok(()),
-        removed => removed.with_context(|| format!("cannot remove {}", dir.display())),
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty_folder(dir) => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", dir.display())),
     }
+}
+
+fn is_empty_folder(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
 }

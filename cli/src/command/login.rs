@@ -1,4 +1,4 @@
-//! `gpun login`: a login to a registry of images.
+//! `gpun login` checks and stores a user's login to an image registry.
 
 use std::io::{self, IsTerminal};
 
@@ -32,38 +32,50 @@ pub struct Options {
     user: Option<String>,
 }
 
-/// Reads a line, and asks for it on a terminal.
-fn ask(question: &str, is_secret: bool) -> anyhow::Result<String> {
-    let (input, mut line) = (io::stdin(), String::new());
-    let before = tcgetattr(&input).ok().filter(|_| is_secret);
-    if let Some(mut quiet) = before.clone() {
-        quiet.local_flags = quiet.local_flags & !LocalFlags::ECHO | LocalFlags::ECHONL;
-        tcsetattr(&input, SetArg::TCSANOW, &quiet)?;
-    }
-    if input.is_terminal() {
-        eprint!("{question}: ");
-    }
-    let read = input.read_line(&mut line);
-    before.map_or(Ok(()), |before| tcsetattr(&input, SetArg::TCSANOW, &before))?;
-    read.with_context(|| format!("{question} cannot be read"))?;
-    Ok(line.trim_start_matches('\u{feff}').trim().to_owned())
-}
-
-/// Logs in.
-///
-/// # Errors
-/// The registry refuses, or the file cannot be written.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let file = credentials::file().context("HOME is not set, so the login could not be kept")?;
-    let user = args.user.clone().map_or_else(|| ask("User", false), Ok)?;
-    let login = DepotPin { name: name::registry(&args.registry), user, password: ask("Password or token", true)? };
-    let is_word = |text: &str| !text.is_empty() && !text.contains(char::is_whitespace);
+    let file = credentials::enroot_file().context("HOME is not set, so the login could not be kept")?;
+    let user = match &args.user {
+        Some(user) => user.clone(),
+        None => prompt("User")?,
+    };
+    let password = prompt_without_echo("Password or token")?;
+    let login = DepotPin { name: name::registry(&args.registry), user, password };
     ensure!(
-        is_word(&login.user) && is_word(&login.password),
+        is_single_word(&login.user) && is_single_word(&login.password),
         "name and password are one word each: use a token of the registry"
     );
     with_depot(|depot| depot.ask(Ask::Login(login.clone())))?;
-    credentials::keep(&file, &login).with_context(|| format!("cannot write {}", file.display()))?;
+    credentials::store(&file, &login).with_context(|| format!("cannot write {}", file.display()))?;
     out.line(&format!("Logged in to {}; kept in {}.", login.name, file.display()));
     Ok(0)
+}
+
+fn is_single_word(text: &str) -> bool {
+    !text.is_empty() && !text.contains(char::is_whitespace)
+}
+
+/// Reads a line from standard input, without a byte order mark or surrounding white space. Shows `label` first if the
+/// input is a terminal.
+fn prompt(label: &str) -> anyhow::Result<String> {
+    let input = io::stdin();
+    if input.is_terminal() {
+        eprint!("{label}: ");
+    }
+    let mut line = String::new();
+    input.read_line(&mut line).with_context(|| format!("{label} cannot be read"))?;
+    Ok(line.trim_start_matches('\u{feff}').trim().to_owned())
+}
+
+/// Works like [`prompt`], but a terminal does not show what is typed.
+fn prompt_without_echo(label: &str) -> anyhow::Result<String> {
+    let input = io::stdin();
+    let Ok(original) = tcgetattr(&input) else { return prompt(label) };
+    let mut silent = original.clone();
+    silent.local_flags.remove(LocalFlags::ECHO);
+    silent.local_flags.insert(LocalFlags::ECHONL);
+    tcsetattr(&input, SetArg::TCSANOW, &silent)?;
+    let answer = prompt(label);
+    tcsetattr(&input, SetArg::TCSANOW, &original)?;
+    answer
 }

@@ -1,9 +1,9 @@
-//! `gpun machines`: the machines of the cluster, and the removal of one.
+//! `gpun machines` lists the machines of the cluster, or removes one.
 
 use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::moment;
-use gpun_proto::{core::command::Act, pb};
+use gpun_proto::{core::command::Act, pb, quick::Quick};
 
 use crate::{catalog::examples, controller, machine::membership, out::Out};
 
@@ -25,32 +25,32 @@ pub struct Options {
     name: Option<String>,
 }
 
-/// Lists the machines, or removes one.
-///
-/// # Errors
-/// No controller answers, or the caller may not.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let mut quick = controller::connect()?;
+    let mut client = controller::connect()?;
     match (args.action.as_deref(), &args.name) {
-        (None, _) => {
-            let machines = quick.show_members(&pb::ShowMembersRequest {})?.machines;
-            let widest = machines.iter().map(|one| one.name.len()).max().unwrap_or(0).max(4);
-            out.line(&format!("{:<widest$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));
-            // A leader of an earlier version does not say.
-            let nodes = quick.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().nodes;
-            let zone = crate::zone::local();
-            for one in machines {
-                let since = moment::show((one.since_ms / 1000) as i64, 0, &zone, &moment::Style::Standard);
-                let version = nodes.get(&one.name).map_or("-".to_owned(), |node| node.version.to_string());
-                out.line(&format!("{:<widest$} {:<10} {since} {version}", one.name, one.role));
-            }
-        }
+        (None, _) => list(&mut client, out)?,
         (Some("remove"), Some(name)) => {
-            membership::change(&mut quick, &Act::Dismiss { name: name.clone() })?;
+            membership::change(&mut client, &Act::Dismiss { name: name.clone() })?;
             out.line(&format!("{name} does not belong to the cluster any more"));
         }
-        (Some("remove"), None) => bail!("`gpun machines remove` needs a name, as `gpun machines` has it"),
+        (Some("remove"), None) => bail!("`gpun machines remove` needs a name, as `gpun machines` shows it"),
         (Some(other), _) => bail!("there is no action `{other}`: write nothing, or remove NAME"),
     }
     Ok(0)
+}
+
+fn list(client: &mut Quick, out: &mut Out) -> anyhow::Result<()> {
+    let machines = client.show_members(&pb::ShowMembersRequest {})?.machines;
+    let name_width = machines.iter().map(|machine| machine.name.len()).max().unwrap_or(0).max("NAME".len());
+    out.line(&format!("{:<name_width$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));
+    // A leader of an earlier version does not know this request. The versions are then left out.
+    let contacts = client.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().nodes;
+    let zone = crate::zone::local();
+    for machine in machines {
+        let since = moment::show((machine.since_ms / 1000) as i64, 0, &zone, &moment::Style::Standard);
+        let version = contacts.get(&machine.name).map_or("-".to_owned(), |contact| contact.version.to_string());
+        out.line(&format!("{:<name_width$} {:<10} {since} {version}", machine.name, machine.role));
+    }
+    Ok(())
 }

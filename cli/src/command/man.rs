@@ -1,4 +1,4 @@
-//! `gpun man`: the manual pages.
+//! `gpun man` writes the manual pages into a folder.
 
 use std::{fs, path::PathBuf};
 
@@ -30,10 +30,7 @@ pub struct Options {
     json: bool,
 }
 
-/// Writes the pages.
-///
-/// # Errors
-/// A file can't be written.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = PathBuf::from(&args.dir);
     let catalog = super::catalog();

@@ -1,4 +1,4 @@
-//! `gpun notebook`: JupyterLab in a job, in the browser.
+//! `gpun notebook` starts JupyterLab in a job, and prints a link that opens it in a browser.
 
 use std::{io::Write, process::Stdio};
 
@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::Args;
 use gpun_proto::pb::Publish;
 
-use super::session::{named_or_only, start};
+use super::session::{self as session_command, StartOutcome};
 use crate::{
     catalog::examples,
     job::{session, ssh, web},
@@ -27,34 +27,40 @@ pub struct Options {
     /// The job's number (default: your only session)
     job: Option<String>,
     #[command(flatten)]
-    way: web::Way,
+    publishing: web::PublishOptions,
 }
 
-/// Starts JupyterLab, and prints the path of its socket.
-const SCRIPT: &str = include_str!("notebook.sh");
+/// A shell script that starts JupyterLab unless it is running, and prints the path of its socket.
+const START_SCRIPT: &str = include_str!("notebook.sh");
 
-/// Starts it and prints the link.
-///
-/// # Errors
-/// The job cannot be entered, or the proxy refuses.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let job_id = match named_or_only(args.job.as_deref())? {
+    let job_id = match session_command::select_job(args.job.as_deref())? {
         Some(id) => session::wait_until_it_runs(id)?.job.id.0,
-        None => match start(&[])? {
-            Ok(view) => view.job.id.0,
-            Err(status) => return Ok(status),
+        None => match session_command::start(&[])? {
+            StartOutcome::Running(view) => view.job.id.0,
+            StartOutcome::NotSubmitted { status } => return Ok(status),
         },
     };
-    let mut ssh = ssh::command(job_id, &["-T"])?;
-    let mut ssh = ssh.arg("/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context(ssh::MISSING)?;
-    // If ssh has ended, it has said why.
-    let _ = ssh.stdin.take().map(|mut input| input.write_all(SCRIPT.as_bytes()));
-    let ran = ssh.wait_with_output()?;
-    // The shell's own files may have printed before.
-    let said = String::from_utf8_lossy(&ran.stdout);
-    let Some(socket) = said.lines().last().filter(|_| ran.status.success()) else { return Ok(1) };
-    args.way.publish(
-        &Publish { name: gpun_proto::gate::notebook_name(job_id), job_id, target: socket.to_owned(), again: None },
-        out,
-    )
+    let Some(socket) = start_jupyter(job_id)? else { return Ok(1) };
+    let request = Publish { name: gpun_proto::gate::notebook_name(job_id), job_id, target: socket, again: None };
+    args.publishing.publish(&request, out)
+}
+
+/// Runs [`START_SCRIPT`] in the job, and returns the path of JupyterLab's socket. Returns `None` if the script or ssh
+/// has failed; they print their own errors.
+fn start_jupyter(job_id: u32) -> anyhow::Result<Option<String>> {
+    let mut command = ssh::command(job_id, &["-T"])?;
+    command.arg("/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().context(ssh::MISSING_SSH_MESSAGE)?;
+    if let Some(mut input) = child.stdin.take() {
+        // The write fails only if ssh has exited, and then ssh has printed the reason.
+        let _ = input.write_all(START_SCRIPT.as_bytes());
+    }
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        return Ok(None);
+    }
+    // The shell's start-up files may have printed other lines first.
+    Ok(String::from_utf8_lossy(&output.stdout).lines().last().map(str::to_owned))
 }

@@ -1,4 +1,7 @@
-//! `gpun policy`: the terms on which this machine is lent. It needs only the node daemon.
+//! `gpun policy` shows, changes and tests the terms on which this machine is lent.
+//!
+//! The requests go to the node daemon on this machine, so that they work while no controller can be reached. Every line
+//! of output other than the policy itself is a TOML comment.
 
 use std::{
     fs,
@@ -9,14 +12,13 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
-use gpun_compat::policy;
-use gpun_compat::text::printable::printable;
+use gpun_compat::{policy, text::printable::printable};
 use gpun_proto::pb::{OwnerAnswer, OwnerLook, owner_ask::Ask};
 
 use crate::{
     catalog::examples,
     machine::{
-        eviction::{NodeSocket, WhichNode, in_force, policy_lines},
+        eviction::{WhichNode, in_force, policy_lines},
         policy_names::{self, PolicyStage},
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
@@ -58,80 +60,125 @@ enum Verb {
     },
 }
 
-/// Shows, changes or tries.
-///
-/// # Errors
-/// The policy has a mistake, or the node daemon cannot be reached or refuses.
+/// The most bytes that are read of a policy file.
+const POLICY_MAX_BYTES: u64 = 1 << 20;
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let send = |file: &Path, is_test| {
-        let mut bytes = Vec::new();
-        let input: io::Result<Box<dyn Read>> = if file == Path::new("-") {
-            Ok(Box::new(io::stdin()))
-        } else {
-            fs::File::open(file).map(|file| Box::new(file) as _)
-        };
-        input
-            .and_then(|input| input.take(1 << 20).read_to_end(&mut bytes))
-            .with_context(|| file.display().to_string())?;
-        let answer = policy::parse(&bytes)
-            .map_err(anyhow::Error::from)
-            .and_then(|policy| args.node.connect()?.send_policy(&policy, is_test));
-        answer.with_context(|| format!("{} is refused, and the old policy stays", file.display()))
-    };
-    let (answer, head) = match &args.verb {
-        Verb::Show => {
-            let answer = args.node.connect()?.ask(Ask::Look(OwnerLook {}))?;
-            let text = in_force(&answer).policy.text;
-            text.lines().for_each(|line| out.line(&printable(line)));
-            (answer, if text.is_empty() { "# No policy is set." } else { "\n# This policy is in force." })
-        }
-        Verb::Edit { file: Some(file) } => (send(file, false)?, "# The policy is in force."),
-        Verb::Edit { file: None } => {
-            (edit(&mut args.node.connect()?, |file| send(file, false))?, "# The policy is in force.")
-        }
-        Verb::Test { file } => (send(file, true)?, "# The policy is valid, and nothing was changed. With it:"),
-    };
-    out.line(head);
-    let lines = policy_lines(&answer);
-    let lines = if lines.is_empty() { vec!["Nothing is kept back now.".to_owned()] } else { lines };
-    lines.iter().for_each(|line| out.line(&printable(&format!("# {line}"))));
-    out.flush();
-    let policy = in_force(&answer).policy;
-    let notes = match args.verb {
-        Verb::Show => Vec::new(),
-        Verb::Test { .. } => policy_names::warnings(policy, &answer.node, PolicyStage::Draft),
-        Verb::Edit { .. } => match args.node.connect()?.wait_until_heard(ReachProbe::start())? {
-            Reach::Answers => policy_names::warnings(policy, &answer.node, PolicyStage::InForce),
-            Reach::Silent => vec![NOT_HEARD.to_owned()],
-        },
-    };
-    for note in notes {
-        out.line(&printable(&format!("# {note}")));
+    match &args.verb {
+        Verb::Show => show(&args.node, out)?,
+        Verb::Edit { file } => edit(&args.node, file.as_deref(), out)?,
+        Verb::Test { file } => test(&args.node, file, out)?,
     }
     Ok(0)
 }
 
-/// Has the policy edited until `send` takes it, or its owner gives up.
-fn edit(node: &mut NodeSocket, send: impl Fn(&Path) -> anyhow::Result<OwnerAnswer>) -> anyhow::Result<OwnerAnswer> {
-    let text = in_force(&node.ask(Ask::Look(OwnerLook {}))?).policy.text;
+fn show(node: &WhichNode, out: &mut Out) -> anyhow::Result<()> {
+    let state = node.connect()?.ask(Ask::Look(OwnerLook {}))?;
+    let text = in_force(&state).policy.text;
+    for line in text.lines() {
+        out.line(&printable(line));
+    }
+    out.line(if text.is_empty() { "# No policy is set." } else { "\n# This policy is in force." });
+    print_effects(&state, out);
+    Ok(())
+}
+
+fn edit(node: &WhichNode, file: Option<&Path>, out: &mut Out) -> anyhow::Result<()> {
+    let state = match file {
+        Some(file) => send_file(node, file, PolicyStage::InForce)?,
+        None => edit_interactively(node)?,
+    };
+    out.line("# The policy is in force.");
+    print_effects(&state, out);
+    let warnings = match node.connect()?.wait_until_heard(ReachProbe::start())? {
+        Reach::Answers => policy_names::warnings(in_force(&state).policy, &state.node, PolicyStage::InForce),
+        Reach::Silent => vec![NOT_HEARD.to_owned()],
+    };
+    print_comments(&warnings, out);
+    Ok(())
+}
+
+fn test(node: &WhichNode, file: &Path, out: &mut Out) -> anyhow::Result<()> {
+    let state = send_file(node, file, PolicyStage::Draft)?;
+    out.line("# The policy is valid, and nothing was changed. With it:");
+    print_effects(&state, out);
+    print_comments(&policy_names::warnings(in_force(&state).policy, &state.node, PolicyStage::Draft), out);
+    Ok(())
+}
+
+/// Prints what the policy keeps back at present. The output is flushed, because the caller may then wait for a
+/// controller.
+fn print_effects(state: &OwnerAnswer, out: &mut Out) {
+    let lines = policy_lines(state);
+    if lines.is_empty() {
+        out.line("# Nothing is kept back now.");
+    }
+    print_comments(&lines, out);
+    out.flush();
+}
+
+fn print_comments(lines: &[String], out: &mut Out) {
+    for line in lines {
+        out.line(&printable(&format!("# {line}")));
+    }
+}
+
+/// Sends the policy in `file` to the node, and returns the node's state under it. A draft changes nothing.
+fn send_file(node: &WhichNode, file: &Path, stage: PolicyStage) -> anyhow::Result<OwnerAnswer> {
+    let bytes = read_file(file).with_context(|| file.display().to_string())?;
+    parse_and_send(node, &bytes, stage)
+        .with_context(|| format!("{} is refused, and the old policy stays", file.display()))
+}
+
+fn parse_and_send(node: &WhichNode, bytes: &[u8], stage: PolicyStage) -> anyhow::Result<OwnerAnswer> {
+    let policy = policy::parse(bytes)?;
+    node.connect()?.send_policy(&policy, matches!(stage, PolicyStage::Draft))
+}
+
+/// Reads at most [`POLICY_MAX_BYTES`] of a file. The path `-` means standard input.
+fn read_file(file: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file == Path::new("-") {
+        io::stdin().take(POLICY_MAX_BYTES).read_to_end(&mut bytes)?;
+    } else {
+        fs::File::open(file)?.take(POLICY_MAX_BYTES).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
+}
+
+/// Opens the policy in the user's editor until the node accepts it. If the user gives up, the draft is kept.
+fn edit_interactively(node: &WhichNode) -> anyhow::Result<OwnerAnswer> {
+    let mut socket = node.connect()?;
+    let text = in_force(&socket.ask(Ask::Look(OwnerLook {}))?).policy.text;
     let draft = tempfile::Builder::new().prefix("gpun-policy-").suffix(".toml").tempfile()?.into_temp_path();
     fs::write(&draft, if text.is_empty() { policy::TEMPLATE } else { &text })?;
     loop {
-        let mut editor = Command::new("/bin/sh");
-        let status = editor.args(["-c", "${VISUAL:-${EDITOR:-editor}} \"$0\""]).arg(&draft).status()?;
-        ensure!(status.success(), "the editor has failed, and the old policy stays: set EDITOR, or name a file");
-        let error = match send(&draft) {
+        run_editor(&draft)?;
+        let error = match send_file(node, &draft, PolicyStage::InForce) {
+            Ok(state) => return Ok(state),
             Err(error) => error,
-            done => return done,
         };
-        let mut answer = String::new();
-        if io::stdin().is_terminal() {
-            complain(&format!("gpun policy: {error:#}\nEdit it again? [Y/n]"));
-            io::stdin().read_line(&mut answer)?;
-        }
-        if answer.is_empty() || answer.trim().starts_with(['n', 'N']) {
+        if !wants_to_retry(&error)? {
             draft.keep()?;
             bail!("{error:#}\nWhat you wrote is kept in that file.");
         }
     }
+}
+
+fn run_editor(file: &Path) -> anyhow::Result<()> {
+    let status = Command::new("/bin/sh").args(["-c", "${VISUAL:-${EDITOR:-editor}} \"$0\""]).arg(file).status()?;
+    ensure!(status.success(), "the editor has failed, and the old policy stays: set EDITOR, or name a file");
+    Ok(())
+}
+
+/// Shows `error` and asks whether to edit again. The answer is no without a terminal, and at the end of the input.
+fn wants_to_retry(error: &anyhow::Error) -> io::Result<bool> {
+    if !io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    complain(&format!("gpun policy: {error:#}\nEdit it again? [Y/n]"));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(!answer.is_empty() && !answer.trim().starts_with(['n', 'N']))
 }

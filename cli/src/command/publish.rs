@@ -1,4 +1,4 @@
-//! `gpun publish`: an address for a web app in a job.
+//! `gpun publish` gives a web app in a job an address, or withdraws that address.
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -33,27 +33,32 @@ pub struct Options {
     #[arg(long, conflicts_with = "local")]
     stop: bool,
     #[command(flatten)]
-    way: web::Way,
+    publishing: web::PublishOptions,
 }
 
-/// Publishes it, or withdraws it.
-///
-/// # Errors
-/// The job is not the caller's, or the proxy refuses.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let (job_id, port) = (session::number(&args.job)?, args.port.parse::<u16>().ok().filter(|port| *port > 0));
+    let job_id = session::parse_job_name(&args.job)?;
+    let port = args.port.parse::<u16>().ok().filter(|port| *port > 0);
     ensure!(
         port.is_some() || args.port.starts_with('/'),
         "`{}` is neither a port nor the absolute path of a socket",
         args.port
     );
-    let by_default = || port.map_or(format!("job{job_id}"), |port| format!("job{job_id}port{port}"));
-    let name = args.name.as_deref().map_or_else(by_default, str::to_lowercase);
+    let name = match (&args.name, port) {
+        (Some(name), _) => name.to_lowercase(),
+        (None, Some(port)) => format!("job{job_id}port{port}"),
+        (None, None) => format!("job{job_id}"),
+    };
     if args.stop {
-        let withdrawn = gpun_proto::gate::ask(&cluster::dir(), &Publish { name, job_id, ..Publish::default() })?;
-        out.line(&format!("{} is withdrawn.", withdrawn.context("no web proxy runs on this machine")?.address));
+        // A request without a target withdraws the address.
+        let request = Publish { name, job_id, ..Publish::default() };
+        let withdrawn =
+            gpun_proto::gate::ask(&cluster::dir(), &request)?.context("no web proxy runs on this machine")?;
+        out.line(&format!("{} is withdrawn.", withdrawn.address));
         return Ok(0);
     }
-    session::look_at_own(job_id)?;
-    args.way.publish(&Publish { name, job_id, target: args.port.clone(), again: None }, out)
+    // This fails unless the job is the caller's and has not ended.
+    session::fetch_own_job(job_id)?;
+    args.publishing.publish(&Publish { name, job_id, target: args.port.clone(), again: None }, out)
 }

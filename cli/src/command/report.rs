@@ -1,4 +1,4 @@
-//! `gpun report`: what the labs have lent and borrowed.
+//! `gpun report` shows how much each lab has lent and borrowed in a period.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use gpun_study::{figures::Sum, json, svg, text};
 
 use crate::{
     catalog::examples,
-    history::{Period, put_picture},
+    history::{Period, write_picture},
     out::Out,
 };
 
@@ -37,14 +37,15 @@ pub struct Options {
     json: bool,
 }
 
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut period = Period::new(args.start.as_deref(), args.end.as_deref())?;
     let mut sum = Sum::new(&period.machines, period.from, period.until);
-    period.each(|record| sum.add(record))?;
+    period.for_each_record(|record| sum.add(record))?;
     let figures = sum.finish();
-    let clock = |at: TimeMs| moment::show(at.as_s() as i64, 0, &crate::zone::local(), &moment::Style::Standard);
-    let title = format!("From {} to {}", clock(figures.from), clock(figures.until));
-    if put_picture(args.svg.as_deref(), out, || svg::draw(&title, &[("", &figures)]))? {
+    let title = format!("From {} to {}", format_local_time(figures.from), format_local_time(figures.until));
+    let picture_is_on_stdout = write_picture(args.svg.as_deref(), out, || svg::draw(&title, &[("", &figures)]))?;
+    if picture_is_on_stdout {
         return Ok(0);
     }
     if args.json {
@@ -53,4 +54,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.text(&format!("{title}\n\n{}", text::labs(&figures)));
     }
     Ok(0)
+}
+
+fn format_local_time(time: TimeMs) -> String {
+    moment::show(time.as_s() as i64, 0, &crate::zone::local(), &moment::Style::Standard)
 }

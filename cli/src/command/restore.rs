@@ -1,14 +1,10 @@
-//! `gpun restore`: a job goes back to a checkpoint.
+//! `gpun restore` sends a job back to one of its checkpoints.
 
-use anyhow::Context;
+use anyhow::bail;
 use clap::Args;
 use gpun_proto::core::command::Act;
 
-use crate::{
-    catalog::examples,
-    job::named::{act, named},
-    out::Out,
-};
+use crate::{catalog::examples, job::named, out::Out};
 
 /// Continue a job from one of its checkpoints.
 ///
@@ -26,18 +22,14 @@ pub struct Options {
     at: Option<String>,
 }
 
-/// Lets a job go back.
-///
-/// # Errors
-/// It has no such checkpoint, or is somebody else's.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let (job, jobs) = named(&args.job)?;
-    let at = args.at.as_deref().unwrap_or("1");
-    let number: u32 =
-        at.parse().ok().filter(|n| *n > 0).with_context(|| format!("`{at}` is not the number of a checkpoint"))?;
-    act(job, &Act::Restore { jobs, back: number - 1 })?;
+    let (id, reference) = named::resolve(&args.job)?;
+    let text = args.at.as_deref().unwrap_or("1");
+    let Ok(number @ 1..) = text.parse::<u32>() else { bail!("`{text}` is not the number of a checkpoint") };
+    named::request_change(id, &Act::Restore { jobs: reference, back: number - 1 })?;
     out.line(&format!(
-        "Job {job} is sent back to checkpoint {number}. `gpun why {job}` says whether its files allowed that."
+        "Job {id} is sent back to checkpoint {number}. `gpun why {id}` says whether its files allowed that."
     ));
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `gpun resume`: the owner lends this machine again.
+//! `gpun resume` lends this machine to the cluster again after its owner has taken it back.
 
 use clap::Args;
 use gpun_compat::text::printable::printable;
@@ -25,15 +25,14 @@ pub struct Options {
     node: WhichNode,
 }
 
-/// Lends the machine again.
-///
-/// # Errors
-/// The node daemon cannot be reached, or refuses.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut node = args.node.connect()?;
-    let now = node.ask(Ask::Resume(OwnerResume {}))?;
-    out.line(&format!("{} is lent again.", now.node));
-    policy_lines(&now).iter().for_each(|line| out.line(&printable(line)));
+    let state = node.ask(Ask::Resume(OwnerResume {}))?;
+    out.line(&format!("{} is lent again.", state.node));
+    for line in policy_lines(&state) {
+        out.line(&printable(&line));
+    }
     out.flush();
     if node.wait_until_heard(ReachProbe::start())? == Reach::Silent {
         out.line(NOT_HEARD);

@@ -154,7 +154,7 @@ fn run_verb(parsed: &Parsed, options: &Options) -> u8 {
 fn print_entities(client: &mut Quick, world: &World, words: &[String], look: Look) -> u8 {
     let result = match describe_controller(client) {
         Ok(controller) => show::show(world, words, look, &controller),
-        Err(error) => Err(Stop::err(format!("sacctmgr: error: {}\n", controller::words(&error)))),
+        Err(error) => Err(Stop::err(format!("sacctmgr: error: {}\n", controller::error_message(&error)))),
     };
     match result {
         Ok(text) => print(&text, 0),

@@ -27,7 +27,7 @@ use nix::{
 };
 
 use crate::{
-    job::allocation::{self, Allocation, Asked, Waited},
+    job::allocation::{self, Allocation, Requester, WaitOutcome},
     out::complain,
     people::People,
     slurm,
@@ -111,7 +111,7 @@ impl AllocationRequest {
         for spec in &mut specs {
             allocation::describe(spec, COMMAND.program, &self.args)?;
         }
-        let requester = Asked {
+        let requester = Requester {
             program: COMMAND.program,
             refused: REFUSAL_PREFIX,
             clusters: options.job.clusters.as_deref(),
@@ -130,7 +130,7 @@ impl AllocationRequest {
             let _ = io::stdout().write_all(b"\x07").and_then(|()| io::stdout().flush());
         }
         match allocation.wait(Some(&signals), None, Allocation::is_ready) {
-            Waited::There | Waited::Late => {}
+            WaitOutcome::There | WaitOutcome::Late => {}
             outcome => return Ok(self.abandon(&allocation, &outcome)),
         }
         let nodes = allocation.latest().map(|view| hostlist::compress(view.nodes.iter().map(String::as_str)));
@@ -149,14 +149,14 @@ impl AllocationRequest {
     }
 
     /// Cancels a job that got no nodes, unless it has ended already. Prints why, and returns the exit status.
-    fn abandon(&self, allocation: &Allocation, outcome: &Waited) -> u8 {
+    fn abandon(&self, allocation: &Allocation, outcome: &WaitOutcome) -> u8 {
         match outcome {
-            Waited::Signal(_) => {
+            WaitOutcome::Signal(_) => {
                 allocation.cancel();
                 allocation.say(&format!("Job allocation {} has been revoked.", allocation.job));
                 allocation.say("Job aborted due to signal");
             }
-            Waited::Late => {
+            WaitOutcome::Late => {
                 allocation.cancel();
                 let reason = if self.options.immediate_s.is_some_and(|seconds| seconds <= 1) {
                     "Immediate execution impossible, insufficient priority"
@@ -165,7 +165,7 @@ impl AllocationRequest {
                 };
                 complain(&format!("salloc: error: {REFUSAL_PREFIX}: {reason}"));
             }
-            Waited::Over | Waited::There => {
+            WaitOutcome::Over | WaitOutcome::There => {
                 allocation.say(&format!("Job allocation {} has been revoked.", allocation.job));
             }
         }
@@ -226,7 +226,7 @@ impl AllocationRequest {
                     _ => {}
                 }
             }
-            allocation.look();
+            allocation.apply_updates();
             allocation.say_moves(&mut is_away);
             if !is_revoked && allocation.is_over() {
                 is_revoked = true;

@@ -99,12 +99,12 @@ struct FoundStep {
 
 fn find_step(options: &Options) -> Result<FoundStep, String> {
     let job = match &options.job_part {
-        Some(part) => named::number(part)?,
+        Some(part) => named::id_of_part(part)?,
         None => options.job,
     };
-    let mut client = controller::connect().map_err(|error| controller::words(&error))?;
+    let mut client = controller::connect().map_err(|error| controller::error_message(&error))?;
     let request = pb::FindStepRequest { job_id: job, step: options.step };
-    let reply = client.find_step(&request).map_err(|error| controller::words(&error))?;
+    let reply = client.find_step(&request).map_err(|error| controller::error_message(&error))?;
     match reply.found.and_then(|found| found.result) {
         Some(create_step_reply::Result::Made(step)) => Ok(FoundStep { job, step, key: reply.key }),
         Some(create_step_reply::Result::Refusal(refusal)) => {

@@ -323,7 +323,7 @@ fn submit_and_report(job: &mut BatchJob) -> u8 {
     let text = sbatch::submitted(id, submission);
     let mut stdout = io::stdout().lock();
     if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
-        return out::GONE;
+        return out::BROKEN_PIPE_STATUS;
     }
     if let Some(image) = &submission.spec.image
         && !image.is_there

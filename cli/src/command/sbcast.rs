@@ -49,7 +49,7 @@ pub fn run(args: &[String]) -> u8 {
         );
         return 1;
     };
-    let job = match options.job_part.as_ref().map_or(Ok(job), named::number) {
+    let job = match options.job_part.as_ref().map_or(Ok(job), named::id_of_part) {
         Ok(job) => job,
         Err(reason) => {
             complain(&format!("sbcast: error: Slurm JobId={job} lookup error: {reason}"));

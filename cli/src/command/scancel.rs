@@ -245,7 +245,7 @@ fn problem_in_reply(options: &Options, target: &Target, reply: Result<pb::ActRep
     let refusal = match outcome {
         Ok(Outcome::Refused(refusal)) => refusal,
         Ok(_) => return None,
-        Err(error) => return Some(Problem { reason: controller::words(&error), status: 1 }),
+        Err(error) => return Some(Problem { reason: controller::error_message(&error), status: 1 }),
     };
     // If the goal is to end the job, it is no failure that the job has ended already.
     let ends_job = matches!(target.act(options), Act::Cancel(_)) || (options.batch && options.signal.is_none());

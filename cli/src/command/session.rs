@@ -1,10 +1,10 @@
-//! `gpun session`: jobs to work in.
+//! `gpun session` starts, lists and stops sessions, which are jobs for interactive work.
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use gpun_compat::text::printable::printable;
+use gpun_compat::{names::job_state, text::printable::printable};
 use gpun_proto::core::{command::Act, view::JobView};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::sbatch;
 use crate::{
@@ -50,84 +50,116 @@ enum Verb {
     },
 }
 
-/// Does what the verb says.
-///
-/// # Errors
-/// No controller answers, or there is no such session.
+const NO_SESSION_MESSAGE: &str = "You have no session. `gpun session start` starts one.";
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
-        Verb::Start { options } => {
-            let view = match start(options)? {
-                Ok(view) => view,
-                Err(status) => return Ok(status),
-            };
-            let (job, id) = (&view.job, view.job.id);
-            let folder = in_url(&job.spec.work_dir);
-            out.line(&format!("Session {id} {}.", session::standing(&view)));
-            out.line(&format!("  shell     gpun ssh {id}      or, after `gpun ssh-config`: ssh gpun-{id}"));
-            out.line(&format!("  notebook  gpun notebook {id}"));
-            out.line(&format!("  VS Code   vscode://vscode-remote/ssh-remote+gpun-{id}{folder}"));
-            out.line(&format!("  Cursor    cursor://vscode-remote/ssh-remote+gpun-{id}{folder}"));
-            out.line(&format!("  more time: gpun extend {id} 2h      end it: gpun session stop {id}"));
-        }
+        Verb::Start { options } => match start(options)? {
+            StartOutcome::Running(view) => print_instructions(&view, out),
+            StartOutcome::NotSubmitted { status } => return Ok(status),
+        },
         Verb::List { json: true } => {
-            let described = session::own()?.into_iter().map(|JobView { job, nodes, .. }| {
-                let (state, ends_ms) = (gpun_compat::names::job_state::of(&job).long, job.runs_until().map(|end| end.0));
-                json!({ "job": job.id.0, "name": job.spec.name, "state": state, "asleep": job.is_asleep(), "nodes": nodes, "ends_ms": ends_ms })
-            });
-            out.line(&json!({ "sessions": described.collect::<Vec<_>>() }).to_string());
+            let sessions: Vec<Value> = session::own_sessions()?.iter().map(session_json).collect();
+            out.line(&json!({ "sessions": sessions }).to_string());
         }
-        Verb::List { json: false } => {
-            let all = session::own()?;
-            for view in &all {
-                out.line(&format!(
-                    "gpun-{}  {}  {}",
-                    view.job.id,
-                    printable(&view.job.spec.name),
-                    session::standing(view)
-                ));
-            }
-            if all.is_empty() {
-                out.line(NONE);
-            }
-        }
-        Verb::Stop { job } => {
-            let Some(id) = named_or_only(job.as_deref())? else { bail!(NONE) };
-            if !session::look(id)?.job.spec.session {
-                bail!("job {id} is no session; `scancel {id}` ends it");
-            }
-            named::act(id, &Act::Cancel(session::reference(id)))?;
-            out.line(&format!("Session {id} is stopped."));
-        }
+        Verb::List { json: false } => list(out)?,
+        Verb::Stop { job } => stop(job.as_deref(), out)?,
     }
     Ok(0)
 }
 
-const NONE: &str = "You have no session. `gpun session start` starts one.";
+/// The result of [`start`].
+pub(super) enum StartOutcome {
+    Running(Box<JobView>),
+    /// sbatch has submitted nothing, and has printed the reason. The command should exit with `status`.
+    NotSubmitted {
+        status: u8,
+    },
+}
 
-/// Submits a session and waits until it runs. Instead there may be an exit status: sbatch has said why.
-pub(super) fn start(options: &[String]) -> anyhow::Result<Result<JobView, u8>> {
+/// Submits a session with sbatch's `options`, and waits until it runs.
+pub(super) fn start(options: &[String]) -> anyhow::Result<StartOutcome> {
     let id = match sbatch::session(options) {
         Ok(id) => id,
-        Err(status) => return Ok(Err(status)),
+        Err(status) => return Ok(StartOutcome::NotSubmitted { status }),
     };
     complain(&format!("gpun: session {id} is submitted; it stays after Ctrl-C, until `gpun session stop {id}`"));
-    session::wait_until_it_runs(id).map(Ok).map_err(|error| error.context(format!("see `gpun why {id}`")))
+    let view = session::wait_until_it_runs(id).with_context(|| format!("see `gpun why {id}`"))?;
+    Ok(StartOutcome::Running(Box::new(view)))
 }
 
-/// The job that is named, or else the caller's session; none: there is none.
-pub(super) fn named_or_only(job: Option<&str>) -> anyhow::Result<Option<u32>> {
-    if let Some(text) = job {
-        return session::number(text).map(Some);
-    }
-    let all: Vec<u32> = session::own()?.iter().map(|view| view.job.id.0).collect();
-    if let [first, _, ..] = all[..] {
-        bail!("you have {} sessions: name one, such as {first}; `gpun session list` shows them", all.len());
-    }
-    Ok(all.first().copied())
+/// Prints the ways to enter a session that has started.
+fn print_instructions(view: &JobView, out: &mut Out) {
+    let id = view.job.id;
+    let folder = percent_encode(&view.job.spec.work_dir);
+    out.line(&format!("Session {id} {}.", session::describe_state(view)));
+    out.line(&format!("  shell     gpun ssh {id}      or, after `gpun ssh-config`: ssh gpun-{id}"));
+    out.line(&format!("  notebook  gpun notebook {id}"));
+    out.line(&format!("  VS Code   vscode://vscode-remote/ssh-remote+gpun-{id}{folder}"));
+    out.line(&format!("  Cursor    cursor://vscode-remote/ssh-remote+gpun-{id}{folder}"));
+    out.line(&format!("  more time: gpun extend {id} 2h      end it: gpun session stop {id}"));
 }
 
-fn in_url(path: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte);
-    path.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
+fn session_json(view: &JobView) -> Value {
+    let job = &view.job;
+    json!({
+        "job": job.id.0,
+        "name": job.spec.name,
+        "state": job_state::of(job).long,
+        "asleep": job.is_asleep(),
+        "nodes": view.nodes,
+        "ends_ms": job.runs_until().map(|end| end.0),
+    })
+}
+
+fn list(out: &mut Out) -> anyhow::Result<()> {
+    let sessions = session::own_sessions()?;
+    if sessions.is_empty() {
+        out.line(NO_SESSION_MESSAGE);
+    }
+    for view in &sessions {
+        let name = printable(&view.job.spec.name);
+        out.line(&format!("gpun-{}  {name}  {}", view.job.id, session::describe_state(view)));
+    }
+    Ok(())
+}
+
+fn stop(job: Option<&str>, out: &mut Out) -> anyhow::Result<()> {
+    let Some(id) = select_job(job)? else { bail!(NO_SESSION_MESSAGE) };
+    if !session::fetch_live_job(id)?.job.spec.session {
+        bail!("job {id} is not a session; `scancel {id}` ends it");
+    }
+    named::request_change(id, &Act::Cancel(session::reference(id)))?;
+    out.line(&format!("Session {id} is stopped."));
+    Ok(())
+}
+
+/// Returns the id of the job that `name` names, or else that of the caller's only session. Returns `None` if the caller
+/// has no session, and fails if there are several.
+pub(super) fn select_job(name: Option<&str>) -> anyhow::Result<Option<u32>> {
+    if let Some(name) = name {
+        return session::parse_job_name(name).map(Some);
+    }
+    let ids: Vec<u32> = session::own_sessions()?.iter().map(|view| view.job.id.0).collect();
+    match ids[..] {
+        [] => Ok(None),
+        [only] => Ok(Some(only)),
+        [first, ..] => {
+            bail!("you have {} sessions: name one, such as {first}; `gpun session list` shows them", ids.len())
+        }
+    }
+}
+
+/// Escapes a path for use in a URL.
+fn percent_encode(path: &str) -> String {
+    let mut encoded = String::new();
+    for byte in path.bytes() {
+        if byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte) {
+            encoded.push(char::from(byte));
+        } else {
+            encoded.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    encoded
 }

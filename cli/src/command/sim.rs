@@ -1,4 +1,4 @@
-//! `gpun sim`: a load on a described campus, in virtual time.
+//! `gpun sim` runs a workload on a described campus in virtual time. The simulation itself is in [`gpun_study`].
 
 use std::{
     io::{IsTerminal, Read, Write},
@@ -16,12 +16,14 @@ use gpun_study::{
 
 use crate::{
     catalog::examples,
-    history::{Period, put_picture},
+    history::{Period, write_picture},
     out::Out,
 };
 
 /// The largest file that is read, in MiB.
 const FILE_MAX_MIB: u64 = 256;
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+const MS_PER_DAY: f64 = 86_400_000.0;
 
 /// Simulate a campus, and show what sharing its machines would gain.
 ///
@@ -73,81 +75,131 @@ pub struct Options {
     json: bool,
 }
 
-/// Reads a file, and names it in what is wrong with it.
-fn read<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, String>) -> anyhow::Result<T> {
-    let (name, mut bytes) = (path.display(), Vec::new());
-    let file = std::fs::File::open(if path == Path::new("-") { Path::new("/dev/stdin") } else { path });
-    file.and_then(|file| file.take((FILE_MAX_MIB << 20) + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read {name}"))?;
-    ensure!(bytes.len() as u64 <= FILE_MAX_MIB << 20, "{name} is larger than {FILE_MAX_MIB} MiB");
-    ensure!(!bytes.starts_with(&[0x1f, 0x8b]), "{name} is compressed: use `zcat {name} | gpun sim -`");
-    parse(&saved::decode(&bytes)).map_err(|why| anyhow!("{name}: {why}"))
-}
-
-fn number<T: std::str::FromStr>(option: &str, text: Option<&str>) -> anyhow::Result<Option<T>> {
-    text.map(|text| text.parse().map_err(|_| anyhow!("--{option} is `{text}`: it has to be a number"))).transpose()
-}
-
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.example {
         out.text(EXAMPLE);
         return Ok(0);
     }
-    let arms: Vec<_> = ARMS
-        .into_iter()
-        .filter(|(name, _)| args.arm.as_ref().is_none_or(|arm| arm.eq_ignore_ascii_case(name)))
-        .collect();
+    let mut arms = ARMS.to_vec();
+    if let Some(wanted) = &args.arm {
+        arms.retain(|(name, _)| wanted.eq_ignore_ascii_case(name));
+    }
     ensure!(!arms.is_empty(), "--arm has to be alone, requeue or gpunion");
-    let mut described = args.campus.as_deref().map(|path| read(path, Description::parse)).transpose()?;
-    let mut jobs = args.trace.as_deref().map(|path| read(path, |text| trace::read(text, args.swf_gpus))).transpose()?;
+
+    let mut description = None;
+    if let Some(path) = &args.campus {
+        description = Some(parse_file(path, Description::parse)?);
+    }
+    let mut jobs = None;
+    if let Some(path) = &args.trace {
+        jobs = Some(parse_file(path, |text| trace::read(text, args.swf_gpus))?);
+    }
     if args.history {
-        let (mut period, mut history) = (Period::new(args.start.as_deref(), None)?, trace::History::default());
-        period.each(|record| history.add(record))?;
-        described = described.or_else(|| Some(Description::of_nodes(&period.machines)));
+        let mut period = Period::new(args.start.as_deref(), None)?;
+        let mut history = trace::History::default();
+        period.for_each_record(|record| history.add(record))?;
+        if description.is_none() {
+            description = Some(Description::of_nodes(&period.machines));
+        }
         jobs = Some(history.finish());
     }
     ensure!(jobs.as_ref().is_none_or(|jobs| !jobs.is_empty()), "there is no job that ran to its end");
-    let mut described = described.map_or_else(|| Description::parse(EXAMPLE), Ok).map_err(anyhow::Error::msg)?;
-    described.days = number("days", args.days.as_deref())?.or(described.days.filter(|_| jobs.is_none()));
-    described.seed = number("seed", args.seed.as_deref())?.unwrap_or(described.seed);
-    let campus = described.campus(jobs).map_err(anyhow::Error::msg)?;
+
+    let mut description = match description {
+        Some(description) => description,
+        None => Description::parse(EXAMPLE).map_err(anyhow::Error::msg)?,
+    };
+    if jobs.is_some() {
+        // A trace is simulated to its end, whatever length the description states. Only `--days` overrides that.
+        description.days = None;
+    }
+    apply_overrides(args, &mut description)?;
+    let campus = description.campus(jobs).map_err(anyhow::Error::msg)?;
 
     let mut runs = Vec::new();
-    for arm in arms {
-        let mut shown = String::new();
-        let run = Run::new(&campus, arm, &mut |part| {
-            let line = format!("\rsimulating the arm {}: {:.0} %", arm.0, part * 100.0);
-            if line != shown {
-                show_progress(&line);
-                shown = line;
-            }
-        });
-        show_progress("\r\x1b[K");
-        runs.push(run.map_err(anyhow::Error::msg)?);
+    for (name, arm) in arms {
+        let mut progress = ProgressLine::default();
+        let result = Run::new(&campus, (name, arm), &mut |fraction| progress.update(name, fraction));
+        progress.erase();
+        runs.push(result.map_err(anyhow::Error::msg)?);
     }
 
-    let days = campus.length as f64 / 86_400_000.0;
+    let days = campus.length as f64 / MS_PER_DAY;
     let title = format!("Simulation: {} jobs on {} machines, {days:.1} days", campus.work.len(), campus.machines.len());
-    let series: Vec<_> = runs.iter().map(|run| (run.name, &run.figures)).collect();
-    if put_picture(args.svg.as_deref(), out, || svg::draw(&title, &series))? {
-        return Ok(0);
-    }
-    match runs.last() {
-        Some(last) if !args.json => {
-            out.text(&format!(
-                "{title}\n\n{}\nThe labs in the arm {}:\n{}",
-                text::arms(&runs),
-                last.name,
-                text::labs(&last.figures)
-            ));
-        }
-        _ => out.line(&json::arms(&runs).to_string()),
-    }
+    print_results(args, &title, &runs, out)?;
     Ok(0)
 }
 
-fn show_progress(text: &str) {
+/// Applies `--days` and `--seed` to the description of the campus.
+fn apply_overrides(args: &Options, description: &mut Description) -> anyhow::Result<()> {
+    if let Some(text) = &args.days {
+        description.days = Some(parse_number("--days", text)?);
+    }
+    if let Some(text) = &args.seed {
+        description.seed = parse_number("--seed", text)?;
+    }
+    Ok(())
+}
+
+/// Reads and parses a file, and names the file in any error. The path `-` means standard input.
+fn parse_file<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, String>) -> anyhow::Result<T> {
+    let name = path.display();
+    let max_bytes = FILE_MAX_MIB << 20;
+    let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
+    let mut bytes = Vec::new();
+    std::fs::File::open(source)
+        .and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read {name}"))?;
+    ensure!(bytes.len() as u64 <= max_bytes, "{name} is larger than {FILE_MAX_MIB} MiB");
+    ensure!(!bytes.starts_with(&GZIP_MAGIC), "{name} is compressed: use `zcat {name} | gpun sim -`");
+    parse(&saved::decode(&bytes)).map_err(|reason| anyhow!("{name}: {reason}"))
+}
+
+fn parse_number<T: std::str::FromStr>(option: &str, text: &str) -> anyhow::Result<T> {
+    text.parse().map_err(|_| anyhow!("{option} is `{text}`: it has to be a number"))
+}
+
+/// The line on the terminal that shows how far the simulation of an arm has come.
+#[derive(Default)]
+struct ProgressLine {
+    shown: String,
+}
+
+impl ProgressLine {
+    fn update(&mut self, arm: &str, fraction: f64) {
+        let line = format!("\rsimulating the arm {arm}: {:.0} %", fraction * 100.0);
+        if line != self.shown {
+            write_to_terminal(&line);
+            self.shown = line;
+        }
+    }
+
+    fn erase(self) {
+        write_to_terminal("\r\x1b[K");
+    }
+}
+
+/// Writes to standard error if that is a terminal.
+fn write_to_terminal(text: &str) {
     if std::io::stderr().is_terminal() {
         let _ = std::io::stderr().write_all(text.as_bytes());
     }
+}
+
+fn print_results(args: &Options, title: &str, runs: &[Run], out: &mut Out) -> anyhow::Result<()> {
+    let series: Vec<_> = runs.iter().map(|run| (run.name, &run.figures)).collect();
+    let picture_is_on_stdout = write_picture(args.svg.as_deref(), out, || svg::draw(title, &series))?;
+    if picture_is_on_stdout {
+        return Ok(());
+    }
+    match runs.last() {
+        Some(last) if !args.json => {
+            let arms = text::arms(runs);
+            let labs = text::labs(&last.figures);
+            out.text(&format!("{title}\n\n{arms}\nThe labs in the arm {}:\n{labs}", last.name));
+        }
+        _ => out.line(&json::arms(runs).to_string()),
+    }
+    Ok(())
 }

@@ -1,4 +1,6 @@
-//! `gpun ssh`: a shell or a command in a running job.
+//! `gpun ssh` opens a shell or runs a command in a job.
+//!
+//! The command replaces itself with OpenSSH's client, which in turn runs `gpun ssh --stdio` to reach the job.
 
 use std::{ffi::OsString, os::unix::process::CommandExt};
 
@@ -38,20 +40,27 @@ pub struct Options {
     command: Vec<OsString>,
 }
 
-/// Becomes `ssh`, or carries its connection.
-///
-/// # Errors
-/// The job cannot be entered.
+/// Runs the command. Without `--stdio`, this returns only on an error.
 pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
-    let id = session::number(&args.job)?;
+    let id = session::parse_job_name(&args.job)?;
     if args.stdio {
-        return connection::carry(id).or_else(|error| {
-            complain(&format!("gpun ssh: {}", error.downcast::<session::NoSuchJob>()?));
-            Ok(NO_SUCH_JOB)
-        });
+        return run_as_proxy(id);
     }
-    // Before ssh can add its own words to ours.
+    // Waiting here reports a job that cannot be entered before ssh can add its own errors to the message.
     session::wait_until_it_runs(id)?;
     let options: &[&str] = if args.tty { &["-t", "--"] } else { &["--"] };
-    Err(ssh::command(id, options)?.args(&args.command).exec()).context(ssh::MISSING)
+    let exec_error = ssh::command(id, options)?.args(&args.command).exec();
+    Err(exec_error).context(ssh::MISSING_SSH_MESSAGE)
+}
+
+/// Carries an SSH connection on the standard streams. A job that cannot be entered has an exit status of its own.
+fn run_as_proxy(id: u32) -> anyhow::Result<u8> {
+    match connection::connect_stdio(id) {
+        Ok(status) => Ok(status),
+        Err(error) => {
+            let no_such_job = error.downcast::<session::NoSuchJob>()?;
+            complain(&format!("gpun ssh: {no_such_job}"));
+            Ok(NO_SUCH_JOB)
+        }
+    }
 }

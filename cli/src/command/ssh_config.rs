@@ -1,6 +1,6 @@
-//! `gpun ssh-config`: the lines by which OpenSSH, and so every editor, finds jobs.
+//! `gpun ssh-config` prints the configuration with which OpenSSH, and so every editor that uses it, reaches jobs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -25,48 +25,82 @@ pub struct Options {
     here: bool,
 }
 
-/// Prints them.
-///
-/// # Errors
-/// No controller answers, or a name cannot stand in such a file.
-pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let name =
-        controller::show_cluster(&mut controller::connect().inspect_err(controller::hint)?)?.settings.cluster_name;
-    let user = People::default().name(nix::unistd::getuid().as_raw());
-    let came_by = std::env::var("SSH_CONNECTION").ok().filter(|_| !args.here);
-    let login = match (&args.login, came_by.as_deref().map(|text| text.split(' ').collect::<Vec<_>>()).as_deref()) {
-        (Some(host), _) => Some((host.clone(), None)),
-        (None, Some([_, _, address, port])) => {
-            Some(((*address).to_owned(), (*port != "22").then(|| (*port).to_owned())))
+/// The machine of the cluster through which a user's own computer reaches jobs.
+struct LoginNode {
+    /// A name or an address, which may begin with `USER@`.
+    host: String,
+    /// `None` means ssh's default port.
+    port: Option<String>,
+}
+
+impl LoginNode {
+    /// Returns the address to which the current SSH connection was made, if there is one.
+    fn from_current_connection() -> Option<Self> {
+        let connection = std::env::var("SSH_CONNECTION").ok()?;
+        let fields: Vec<&str> = connection.split(' ').collect();
+        let [_client_address, _client_port, address, port] = fields[..] else { return None };
+        let port = if port == "22" { None } else { Some(port.to_owned()) };
+        Some(Self { host: address.to_owned(), port })
+    }
+
+    /// Returns the words that run a command on this node, with a space at the end.
+    fn command_prefix(&self, user: &str) -> anyhow::Result<String> {
+        check_word(&self.host)?;
+        let mut prefix = "ssh -T ".to_owned();
+        if !self.host.contains('@') {
+            prefix.push_str(&format!("-l {user} "));
         }
-        _ => None,
+        if let Some(port) = &self.port {
+            check_word(port)?;
+            prefix.push_str(&format!("-p {port} "));
+        }
+        Ok(format!("{prefix}{} ", self.host))
+    }
+}
+
+/// Runs the command and returns its exit status.
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let cluster = controller::show_cluster(&mut controller::connect().inspect_err(controller::hint)?)?;
+    let user = People::default().name(nix::unistd::getuid().as_raw());
+    let login = match &args.login {
+        Some(host) => Some(LoginNode { host: host.clone(), port: None }),
+        None if args.here => None,
+        None => LoginNode::from_current_connection(),
     };
-    // In a cluster's `bin` it finds that cluster, whatever the variables of a login are.
-    let in_cluster = cluster::dir().join("bin/gpun");
-    let gpun = if in_cluster.exists() { std::path::absolute(in_cluster)? } else { std::env::current_exe()? };
-    out.text(&lines(&name, &user, login, &gpun)?);
+    out.text(&format_config(&cluster.settings.cluster_name, &user, login.as_ref(), &gpun_path()?)?);
     Ok(0)
 }
 
-/// Free of shell syntax: some editors split the command themselves.
-fn lines(cluster: &str, user: &str, login: Option<(String, Option<String>)>, gpun: &Path) -> anyhow::Result<String> {
+/// Returns the path by which the configuration runs `gpun`. The link in the cluster's `bin` is preferred, because a
+/// `gpun` that is started there finds its cluster whatever variables a login has.
+fn gpun_path() -> std::io::Result<PathBuf> {
+    let in_cluster = cluster::dir().join("bin/gpun");
+    if in_cluster.exists() { std::path::absolute(in_cluster) } else { std::env::current_exe() }
+}
+
+fn format_config(cluster: &str, user: &str, login: Option<&LoginNode>, gpun: &Path) -> anyhow::Result<String> {
     let gpun = gpun.to_str().context("the path of gpun is not UTF-8")?;
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "@._-/:+".contains(c);
-    let login_words = login.iter().flat_map(|(host, port)| [Some(host), port.as_ref()]).flatten().map(String::as_str);
-    for word in login_words.chain([user, gpun]) {
-        ensure!(word.chars().all(is_plain) && !word.starts_with('-'), "`{word}` cannot stand in ssh's ProxyCommand");
-    }
-    let through = login.map(|(host, port)| {
-        let user = if host.contains('@') { String::new() } else { format!("-l {user} ") };
-        format!("ssh -T {user}{}{host} ", port.map(|port| format!("-p {port} ")).unwrap_or_default())
-    });
-    let (through, cluster) = (through.unwrap_or_default(), cluster.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
-    // The empty line: the file may not end with a line feed.
+    let prefix = match login {
+        Some(login) => login.command_prefix(user)?,
+        None => String::new(),
+    };
+    check_word(user)?;
+    check_word(gpun)?;
+    let cluster = cluster.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    // The text begins with a line feed, because the file to which it is appended may not end with one.
     Ok(format!(
-        "\nHost gpun-*\n  User {user}\n  ProxyCommand {through}{gpun} ssh --stdio %n\n  HostKeyAlias gpun-{cluster}-{user}\n  \
+        "\nHost gpun-*\n  User {user}\n  ProxyCommand {prefix}{gpun} ssh --stdio %n\n  HostKeyAlias gpun-{cluster}-{user}\n  \
          StrictHostKeyChecking accept-new\n  ServerAliveInterval 0\n  {}\n",
         ssh::CIPHERS.replace('=', " ")
     ))
+}
+
+/// Refuses a word of the ProxyCommand that would need quoting or that looks like an option. The command has to be free
+/// of shell syntax, because some editors split it themselves.
+fn check_word(word: &str) -> anyhow::Result<()> {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "@._-/:+".contains(c));
+    ensure!(is_plain && !word.starts_with('-'), "`{word}` cannot stand in ssh's ProxyCommand");
+    Ok(())
 }
 
 #[cfg(test)]
@@ -84,12 +118,15 @@ mod tests {
             (Some(("-oX", None)), "/c/gpun", None),
             (None, "/my cluster/gpun", None),
         ];
-        for (login, gpun, right) in rows {
-            let login = login.map(|(host, port): (&str, Option<&str>)| (host.to_owned(), port.map(str::to_owned)));
-            let text = lines("a\nb", "alice", login, Path::new(gpun)).ok();
+        for (login, gpun, expected) in rows {
+            let login = login.map(|(host, port): (&str, Option<&str>)| LoginNode {
+                host: host.to_owned(),
+                port: port.map(str::to_owned),
+            });
+            let text = format_config("a\nb", "alice", login.as_ref(), Path::new(gpun)).ok();
             let command =
                 text.as_deref().and_then(|text| text.split_once("ProxyCommand ")?.1.split_once(" ssh --stdio %n\n"));
-            assert_eq!(command.map(|(command, _)| command), right);
+            assert_eq!(command.map(|(command, _)| command), expected);
             assert!(text.is_none_or(|text| text.contains("HostKeyAlias gpun-a-b-alice\n")));
         }
     }

@@ -1,18 +1,17 @@
-//! `gpun status`: the cluster at a glance.
+//! `gpun status` shows the controller, the nodes and the number of jobs.
 
 use anyhow::ensure;
 use clap::Args;
-use gpun_compat::text::{gres, memory, printable::printable};
+use gpun_compat::text::{gres, memory, printable::printable, time};
 use gpun_proto::{
     core::{
-        MemoryMib,
-        job::JobState,
+        job::{ArrayRole, JobState},
         node::Liveness,
-        view::{ClusterView, NodeView},
+        view::{ClusterView, JobView, NodeView},
     },
     folders::JOINED_FILE,
     pb,
-    quick::Quick,
+    quick::{CallError, Quick},
 };
 use serde_json::{Value, json};
 
@@ -41,162 +40,193 @@ pub struct Options {
     json: bool,
 }
 
-/// Asks and prints.
-///
-/// # Errors
-/// Nobody answers.
+/// The numbers of jobs that have not ended. Each task of an array counts as a job.
+#[derive(Default)]
+struct JobCounts {
+    /// This includes suspended jobs.
+    running: u64,
+    pending: u64,
+    held: u64,
+}
+
+impl JobCounts {
+    fn of(jobs: &[JobView]) -> Self {
+        let mut counts = Self::default();
+        for JobView { job, .. } in jobs {
+            let tasks = match &job.array {
+                Some(ArrayRole::Waiting { tasks }) => tasks.len(),
+                _ => 1,
+            };
+            match job.state {
+                JobState::Pending if job.priority == 0 => counts.held += tasks,
+                JobState::Pending => counts.pending += tasks,
+                JobState::Running | JobState::Suspended => counts.running += tasks,
+                _ => {}
+            }
+        }
+        counts
+    }
+}
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    // Whose machine this is wants to know who is here, also when the controller is out of reach.
-    let guests = if args.json { String::new() } else { eviction::guests() };
-    if !guests.is_empty() {
-        out.text(&format!("{guests}\n"));
-        out.flush();
-        if cluster::dir().join(JOINED_FILE).exists() {
-            let reach = ReachProbe::start().finish();
-            ensure!(reach == Reach::Answers, "no controller can be reached, so only this machine is shown");
-        }
+    if !args.json {
+        print_guests(out)?;
     }
-    let mut quick = controller::connect().inspect_err(|error| {
-        controller::hint(error);
-        if let Some(why) = Daemon::controller(&cluster::dir()).why_it_ended() {
-            crate::out::hint(&format!("the last one ended: {why}"));
-        }
-    })?;
-    let cluster = controller::show_cluster_and_history(&mut quick)?;
-    let (nodes, now_ms) = controller::list_nodes(&mut quick, Vec::new())?;
-    let jobs = controller::list_jobs(&mut quick, &pb::ListJobsRequest::default())?.jobs;
-    let (mut running, mut pending, mut held) = (0u64, 0u64, 0u64);
-    for view in &jobs {
-        let job = &view.job;
-        let count = match &job.array {
-            Some(gpun_proto::core::job::ArrayRole::Waiting { tasks }) => tasks.len(),
-            _ => 1,
-        };
-        match job.state {
-            JobState::Pending if job.priority == 0 => held += count,
-            JobState::Pending => pending += count,
-            JobState::Running | JobState::Suspended => running += count,
-            _ => {}
-        }
-    }
+    let mut client = controller::connect().inspect_err(explain_connection_error)?;
+    let cluster = controller::show_cluster_and_history(&mut client)?;
+    let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
+    let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
+    let counts = JobCounts::of(&jobs);
     if args.json {
-        let list: Vec<Value> = nodes.iter().map(node_json).collect();
-        let jobs = json!({ "running": running, "pending": pending, "held": held });
-        let dir = cluster::dir();
-        out.line(
-            &json!({
-                "dir": dir, "cluster": cluster.settings.cluster_name, "version": cluster.version, "host": cluster.host,
-                "started_ms": cluster.started.0, "now_ms": now_ms, "jobs": jobs, "nodes": list,
-                "history": { "bytes": cluster.history.bytes, "oldest_ms": cluster.history.oldest.map(|at| at.0) },
-            })
-            .to_string(),
-        );
+        out.line(&status_json(&cluster, &nodes, &counts, now_ms).to_string());
         return Ok(0);
     }
-    out.text(&text(&cluster, &nodes, now_ms));
-    if sees_all_jobs(&mut quick) {
-        out.line(&format!("Jobs: {running} running, {pending} waiting, {held} held"));
+
+    out.text(&format_overview(&cluster, &nodes, now_ms));
+    if sees_all_jobs(&mut client) {
+        out.line(&format!("Jobs: {} running, {} waiting, {} held", counts.running, counts.pending, counts.held));
     }
-    if let Some(history) = history_text(&cluster) {
+    if let Some(history) = format_history(&cluster) {
         out.line(&history);
     }
+    print_lab_standings(&mut client, out);
+    Ok(0)
+}
+
+/// Shows this machine's owner whose jobs run here. This comes first, so that it works while no controller can be
+/// reached; on a machine that has joined, the command then fails.
+fn print_guests(out: &mut Out) -> anyhow::Result<()> {
+    let guests = eviction::guests();
+    if guests.is_empty() {
+        return Ok(());
+    }
+    out.text(&format!("{guests}\n"));
+    out.flush();
+    if has_joined() {
+        let reach = ReachProbe::start().finish();
+        ensure!(reach == Reach::Answers, "no controller can be reached, so only this machine is shown");
+    }
+    Ok(())
+}
+
+fn has_joined() -> bool {
+    cluster::dir().join(JOINED_FILE).exists()
+}
+
+fn explain_connection_error(error: &CallError) {
+    controller::hint(error);
+    if let Some(reason) = Daemon::controller(&cluster::dir()).why_it_ended() {
+        crate::out::hint(&format!("the last one ended: {reason}"));
+    }
+}
+
+/// Prints what lending has earned the lab of each local node, or a reminder if the node's policy names no lab.
+fn print_lab_standings(client: &mut Quick, out: &mut Out) {
     for node in eviction::local_nodes() {
         let policy = eviction::in_force(&node).policy;
         if let Some(lab) = &policy.lab {
-            if let Some(standing) = LabStanding::ask(&mut quick, lab) {
+            if let Some(standing) = LabStanding::ask(client, lab) {
                 out.line(&standing.sentence(lab));
             }
         } else if !policy.text.is_empty() {
             out.line(NO_LAB);
         }
     }
-    Ok(0)
 }
 
-/// False on a lent machine. That sees only some jobs, and is known by being refused the accounts.
-fn sees_all_jobs(quick: &mut Quick) -> bool {
-    !cluster::dir().join(JOINED_FILE).exists() || controller::show_accounting(quick).is_ok()
+/// Returns false on a lent machine, which sees only some of the jobs. Such a machine is recognised by the controller's
+/// refusal to show it the accounts.
+fn sees_all_jobs(client: &mut Quick) -> bool {
+    !has_joined() || controller::show_accounting(client).is_ok()
 }
 
-/// How much is kept of ended jobs, and for how long.
-fn history_text(cluster: &ClusterView) -> Option<String> {
-    let age_s = cluster.now.0.saturating_sub(cluster.history.oldest?.0) / 1000;
-    let kept = cluster
-        .settings
-        .history_days
-        .map_or_else(|| "kept for ever".to_owned(), |days| format!("kept for {days} days"));
+/// Says how large the history of ended jobs is, and how long it is kept. Returns `None` if it is empty.
+fn format_history(cluster: &ClusterView) -> Option<String> {
+    let oldest = cluster.history.oldest?;
+    let age = time::long(cluster.now.0.saturating_sub(oldest.0) / 1000);
+    let retention = match cluster.settings.history_days {
+        Some(days) => format!("kept for {days} days"),
+        None => "kept for ever".to_owned(),
+    };
     let size = match cluster.history.bytes >> 20 {
         0 => "less than 1 MiB".to_owned(),
         mib => format!("{mib} MiB"),
     };
-    Some(format!("History: {size} of ended jobs, the oldest {} ago, {kept}", gpun_compat::text::time::long(age_s)))
+    Some(format!("History: {size} of ended jobs, the oldest {age} ago, {retention}"))
 }
 
-/// One word for how a node is.
-fn condition(view: &NodeView) -> &'static str {
-    match (view.node.liveness, view.node.is_drained(), view.jobs) {
-        (Liveness::Down, ..) => "down",
-        (Liveness::Unknown, ..) => "unknown",
-        (_, true, 0) => "drained",
-        (_, true, _) => "draining",
-        (_, false, 0) => "idle",
-        _ => "busy",
+fn node_state(view: &NodeView) -> &'static str {
+    let has_jobs = view.jobs > 0;
+    match view.node.liveness {
+        Liveness::Down => "down",
+        Liveness::Unknown => "unknown",
+        _ if view.node.is_drained() && has_jobs => "draining",
+        _ if view.node.is_drained() => "drained",
+        _ if has_jobs => "busy",
+        _ => "idle",
     }
 }
 
-fn text(cluster: &ClusterView, nodes: &[NodeView], now_ms: u64) -> String {
-    let up_s = now_ms.saturating_sub(cluster.started.0) / 1000;
-    let up = gpun_compat::text::time::long(up_s);
-    let mut out = format!(
-        "Cluster {}: controller {} on {}, up {up}\n\n{:<16} {:<9} {:>5} {:>11} {:>17}  {:<20} {}\n",
-        cluster.settings.cluster_name,
-        cluster.version,
-        cluster.host,
-        "NODE",
-        "STATE",
-        "JOBS",
-        "CPUS",
-        "MEMORY",
-        "GRES",
-        "REASON"
-    );
+/// Formats the line about the controller and the table of nodes.
+fn format_overview(cluster: &ClusterView, nodes: &[NodeView], now_ms: u64) -> String {
+    let uptime = time::long(now_ms.saturating_sub(cluster.started.0) / 1000);
+    let name = &cluster.settings.cluster_name;
+    let mut text = format!("Cluster {name}: controller {} on {}, up {uptime}\n\n", cluster.version, cluster.host);
+    text.push_str(&format!(
+        "{:<16} {:<9} {:>5} {:>11} {:>17}  {:<20} REASON\n",
+        "NODE", "STATE", "JOBS", "CPUS", "MEMORY", "GRES"
+    ));
     for view in nodes {
-        let inventory = &view.node.inventory;
-        let mib = |MemoryMib(mib): MemoryMib| memory::exact(mib);
-        let reason = view.node.down.clone().or(view.node.drain_mark()).map(|mark| mark.reason).unwrap_or_default();
-        let line = format!(
-            "{:<16} {:<9} {:>5} {:>11} {:>17}  {:<20} {reason}",
-            view.node.name,
-            condition(view),
-            view.jobs,
-            format!("{}/{}", view.cpus_taken, inventory.cpus),
-            format!("{}/{}", mib(view.memory_taken), mib(inventory.memory)),
-            gres_text(view),
-        );
-        out.push_str(&printable(line.trim_end()));
-        out.push('\n');
+        text.push_str(&printable(format_node(view).trim_end()));
+        text.push('\n');
     }
-    out.push('\n');
-    out
+    text.push('\n');
+    text
 }
 
-/// Taken of all, each kind.
-fn gres_text(view: &NodeView) -> String {
-    let taken = |name: &str, kind: Option<&str>| {
-        let same = view.gres_taken.iter().filter(|taken| taken.name == name && taken.kind.as_deref() == kind);
-        same.map(|taken| taken.indexes.len()).sum::<u64>()
-    };
-    let each = view.node.inventory.gres.iter().map(|gres| {
-        let kind = gres.kind.as_deref();
-        let name = kind.map_or_else(|| gres.name.clone(), |kind| format!("{}:{kind}", gres.name));
-        format!("{name} {}/{}", taken(&gres.name, kind), gres.count)
-    });
-    each.collect::<Vec<_>>().join(", ")
+fn format_node(view: &NodeView) -> String {
+    let node = &view.node;
+    let state = node_state(view);
+    let cpus = format!("{}/{}", view.cpus_taken, node.inventory.cpus);
+    let memory = format!("{}/{}", memory::exact(view.memory_taken.0), memory::exact(node.inventory.memory.0));
+    let gres = format_gres_usage(view);
+    let reason = node.down.clone().or(node.drain_mark()).map(|mark| mark.reason).unwrap_or_default();
+    format!("{:<16} {state:<9} {:>5} {cpus:>11} {memory:>17}  {gres:<20} {reason}", node.name, view.jobs)
+}
+
+/// Formats how many of each generic resource are in use, such as `gpu:a100 1/4`.
+fn format_gres_usage(view: &NodeView) -> String {
+    let mut parts = Vec::new();
+    for gres in &view.node.inventory.gres {
+        let allocations = view.gres_taken.iter().filter(|taken| taken.name == gres.name && taken.kind == gres.kind);
+        let in_use: u64 = allocations.map(|taken| taken.indexes.len()).sum();
+        parts.push(match &gres.kind {
+            Some(kind) => format!("{}:{kind} {in_use}/{}", gres.name, gres.count),
+            None => format!("{} {in_use}/{}", gres.name, gres.count),
+        });
+    }
+    parts.join(", ")
+}
+
+fn status_json(cluster: &ClusterView, nodes: &[NodeView], counts: &JobCounts, now_ms: u64) -> Value {
+    let nodes: Vec<Value> = nodes.iter().map(node_json).collect();
+    json!({
+        "dir": cluster::dir(),
+        "cluster": cluster.settings.cluster_name,
+        "version": cluster.version,
+        "host": cluster.host,
+        "started_ms": cluster.started.0,
+        "now_ms": now_ms,
+        "jobs": { "running": counts.running, "pending": counts.pending, "held": counts.held },
+        "nodes": nodes,
+        "history": { "bytes": cluster.history.bytes, "oldest_ms": cluster.history.oldest.map(|at| at.0) },
+    })
 }
 
 fn node_json(view: &NodeView) -> Value {
     let inventory = &view.node.inventory;
-    let has: Vec<gres::Gres> = inventory
+    let resources: Vec<gres::Gres> = inventory
         .gres
         .iter()
         .map(|gres| gres::Gres {
@@ -207,10 +237,10 @@ fn node_json(view: &NodeView) -> Value {
         })
         .collect();
     json!({
-        "name": view.node.name, "state": condition(view), "jobs": view.jobs,
+        "name": view.node.name, "state": node_state(view), "jobs": view.jobs,
         "cpus": inventory.cpus, "cpus_taken": view.cpus_taken,
         "memory_mib": inventory.memory.0, "memory_taken_mib": view.memory_taken.0,
-        "gres": gres::show(&has), "gres_text": gres_text(view),
+        "gres": gres::show(&resources), "gres_text": format_gres_usage(view),
         "drain_reason": view.node.drain.as_ref().map(|mark| &mark.reason),
         "down_reason": view.node.down.as_ref().map(|mark| &mark.reason),
         "last_contact_ms": view.last_contact.map(|at| at.0),

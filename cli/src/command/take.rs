@@ -1,16 +1,21 @@
-//! `gpun take`: the owner has this machine for one command.
+//! `gpun take` takes this machine back for its owner while one command runs.
 
-use std::{ffi::OsString, os::unix::process::ExitStatusExt, process::Command};
+use std::{
+    ffi::OsString,
+    io,
+    os::unix::process::ExitStatusExt,
+    process::{Command, ExitStatus},
+};
 
 use anyhow::Context;
 use clap::Args;
 use gpun_proto::pb::{OwnerDrain, OwnerLook, OwnerResume, owner_ask::Ask};
 use nix::sys::signal::{SigSet, Signal};
 
-use super::drain::gpus;
+use super::drain::parse_gpu_list;
 use crate::{
     catalog::examples,
-    machine::eviction::{WhichNode, saving_all, wait_while},
+    machine::eviction::{WhichNode, full_drain_request, wait_while},
     out::{Out, complain},
 };
 
@@ -34,47 +39,55 @@ pub struct Options {
     command: Vec<OsString>,
 }
 
-/// Takes, runs and lends.
-///
-/// # Errors
-/// The node daemon cannot be reached or refuses, or the command cannot be started.
+/// Runs the user's command and returns its exit status, which is 128 plus the signal's number if a signal ended it.
 pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     let (program, arguments) = args.command.split_first().context("name a command")?;
     let mut node = args.node.connect()?;
     let before = node.ask(Ask::Look(OwnerLook {}))?;
-    let named = args.gpu.as_deref().map(gpus).transpose()?.unwrap_or_default();
-    let has_whole_machine = before.taken_ms > 0 && before.gpus.is_empty();
-    let gpus = if has_whole_machine { Vec::new() } else { named.clone() };
-    let mut now = node.ask(Ask::Drain(OwnerDrain { gpus, ..saving_all("its owner runs a program") }))?;
-    let taken_ms = now.taken_ms;
-    if now.guests.iter().any(|guest| guest.in_the_way) {
+    let requested_gpus = parse_gpu_list(args.gpu.as_deref())?;
+    let was_taken = before.taken_ms > 0;
+    // A machine that is already taken back as a whole must not be narrowed to some of its GPUs.
+    let gpus = if was_taken && before.gpus.is_empty() { Vec::new() } else { requested_gpus.clone() };
+    let mut state = node.ask(Ask::Drain(OwnerDrain { gpus, ..full_drain_request("its owner runs a program") }))?;
+    let taken_ms = state.taken_ms;
+    if state.guests.iter().any(|guest| guest.in_the_way) {
         complain("gpun take: the jobs are being saved");
     }
-    wait_while(&mut node, &mut now, |guest| guest.in_the_way && !guest.gone)?;
-    let ended = Command::new(program).args(arguments).envs(gpu_variables(&named, &now.gpu_uuids)).spawn().and_then(
-        |mut child| {
-            // What the terminal sends is for the command, after whose end there is still work.
-            SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP]).thread_block()?;
-            child.wait()
-        },
-    );
-    let lend = || {
-        let mut node = args.node.connect()?;
-        // What anybody else has said, before or meanwhile, stays.
-        if before.taken_ms == 0 && node.ask(Ask::Look(OwnerLook {}))?.taken_ms == taken_ms {
-            return node.ask(Ask::Resume(OwnerResume {})).map(|_| true);
-        }
-        Ok(false)
-    };
-    if !lend().unwrap_or(false) {
-        complain(&format!("gpun take: {} stays taken back; `gpun resume` lends it again", now.node));
+    wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
+
+    let mut command = Command::new(program);
+    command.args(arguments).envs(gpu_variables(&requested_gpus, &state.gpu_uuids));
+    let result = run_to_end(&mut command);
+
+    // A drain that somebody else has ordered, before or meanwhile, stays in force.
+    let is_lent_again = !was_taken && resume_unless_drained_again(&args.node, taken_ms).unwrap_or(false);
+    if !is_lent_again {
+        complain(&format!("gpun take: {} stays taken back; `gpun resume` lends it again", state.node));
     }
-    let status = ended.with_context(|| format!("cannot start {}", program.display()))?;
+    let status = result.with_context(|| format!("cannot start {}", program.display()))?;
     Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8)
 }
 
-/// Returns the variables that keep a program on these GPUs. CUDA's own numbers are in another order than the node's, unless it is
-/// told to count by the bus.
+/// Runs `command` and waits for it. The terminal's signals are blocked in this process, which has to outlive the
+/// command in order to lend the machine again.
+fn run_to_end(command: &mut Command) -> io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP]).thread_block()?;
+    child.wait()
+}
+
+/// Lends the machine again if the drain from `taken_ms` is still the one in force, and returns whether it did.
+fn resume_unless_drained_again(node: &WhichNode, taken_ms: u64) -> anyhow::Result<bool> {
+    let mut socket = node.connect()?;
+    if socket.ask(Ask::Look(OwnerLook {}))?.taken_ms != taken_ms {
+        return Ok(false);
+    }
+    socket.ask(Ask::Resume(OwnerResume {}))?;
+    Ok(true)
+}
+
+/// Returns the variables that restrict a program to these GPUs. CUDA numbers GPUs in another order than the node does,
+/// unless it is told to order them by their bus addresses.
 fn gpu_variables(positions: &[u32], uuids: &[String]) -> Vec<(&'static str, String)> {
     if positions.is_empty() {
         return Vec::new();

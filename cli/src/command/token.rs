@@ -1,4 +1,4 @@
-//! `gpun token` and `scontrol token`: tokens for the REST interface.
+//! `gpun token` and `scontrol token` print tokens for the REST interface.
 
 use anyhow::Context;
 use clap::Args;
@@ -11,11 +11,11 @@ use crate::{
     out::{Out, complain},
 };
 
-/// How long a token counts unless it is said, in seconds.
-const LIFESPAN_S: u64 = 1800;
+/// How long a token of `scontrol token` is valid without `lifespan=`.
+const DEFAULT_LIFESPAN_S: u64 = 1800;
 
-/// What Slurm takes `infinite` for.
-const INFINITE_S: u64 = i32::MAX as u64 - 1;
+/// The lifespan that Slurm uses for `infinite`.
+const INFINITE_LIFESPAN_S: u64 = i32::MAX as u64 - 1;
 
 /// Print a token for Slurm's REST interface, or the key that signs tokens.
 ///
@@ -37,53 +37,60 @@ pub struct Options {
     key: bool,
 }
 
-/// Asks and prints.
-///
-/// # Errors
-/// Nobody answers, or it is not for the caller.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.key {
-        let mut quick = controller::connect().inspect_err(controller::hint)?;
-        out.document(&quick.show_token_key(&pb::ShowTokenKeyRequest {})?.key);
+        let mut client = controller::connect().inspect_err(controller::hint)?;
+        out.document(&client.show_token_key(&pb::ShowTokenKeyRequest {})?.key);
         return Ok(0);
     }
-    let lifespan_s = time::span(&args.span).filter(|seconds| *seconds > 0);
-    let lifespan_s = lifespan_s.with_context(|| format!("--for={}: write a time such as 30m, 8h or 90d", args.span))?;
-    out.line(&make(args.user.clone().unwrap_or_default(), lifespan_s)?);
+    let lifespan_s = time::span(&args.span)
+        .filter(|seconds| *seconds > 0)
+        .with_context(|| format!("--for={}: write a time such as 30m, 8h or 90d", args.span))?;
+    let request = pb::MakeTokenRequest { user: args.user.clone().unwrap_or_default(), lifespan_s };
+    out.line(&fetch_token(&request)?);
     Ok(0)
 }
 
-fn make(user: String, lifespan_s: u64) -> Result<String, CallError> {
-    let made =
-        controller::connect().inspect_err(controller::hint)?.make_token(&pb::MakeTokenRequest { user, lifespan_s });
-    Ok(made?.token)
+/// Asks the controller for a token. A request with an empty user is for the caller.
+fn fetch_token(request: &pb::MakeTokenRequest) -> Result<String, CallError> {
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    Ok(client.make_token(request)?.token)
 }
 
-/// `scontrol token [username=USER] [lifespan=SECONDS]`; gives the exit status.
+/// Runs `scontrol token [username=USER] [lifespan=SECONDS]`, and returns its exit status.
 pub fn scontrol(words: &[String], out: &mut Out) -> u8 {
-    let made = read(words).and_then(|(user, lifespan_s)| {
-        let failed = |error| format!("slurm_fetch_token: error with request: {}", controller::words(&error));
-        make(user, lifespan_s).map_err(failed)
-    });
-    match &made {
-        Ok(token) => out.line(&format!("SLURM_JWT={token}")),
-        Err(why) => complain(&format!("scontrol: error: {why}")),
+    match fetch_token_for_scontrol(words) {
+        Ok(token) => {
+            out.line(&format!("SLURM_JWT={token}"));
+            0
+        }
+        Err(message) => {
+            complain(&format!("scontrol: error: {message}"));
+            1
+        }
     }
-    made.is_err().into()
 }
 
-fn read(words: &[String]) -> Result<(String, u64), String> {
-    let (mut user, mut lifespan_s) = (String::new(), LIFESPAN_S);
+/// Returns the token that `words` ask for. The error is in Slurm's words.
+fn fetch_token_for_scontrol(words: &[String]) -> Result<String, String> {
+    let mut request = pb::MakeTokenRequest { user: String::new(), lifespan_s: DEFAULT_LIFESPAN_S };
     for word in words {
-        match word.split_once('=').map(|(key, value)| (key.to_lowercase(), value)) {
-            Some((key, name)) if key == "username" => name.clone_into(&mut user),
-            Some((key, value)) if key == "lifespan" => {
-                let is_infinite = ["infinite", "unlimited"].contains(&value.to_lowercase().as_str());
-                let seconds = if is_infinite { Some(INFINITE_S) } else { value.parse().ok().filter(|s| *s > 0) };
-                lifespan_s = seconds.ok_or_else(|| format!("Invalid lifespan {value}."))?;
+        match word.split_once('=') {
+            Some((key, name)) if key.to_lowercase() == "username" => name.clone_into(&mut request.user),
+            Some((key, value)) if key.to_lowercase() == "lifespan" => {
+                request.lifespan_s = parse_lifespan(value).ok_or_else(|| format!("Invalid lifespan {value}."))?;
             }
             _ => return Err(format!("Invalid option: {word}")),
         }
     }
-    Ok((user, lifespan_s))
+    fetch_token(&request)
+        .map_err(|error| format!("slurm_fetch_token: error with request: {}", controller::error_message(&error)))
+}
+
+fn parse_lifespan(text: &str) -> Option<u64> {
+    match text.to_lowercase().as_str() {
+        "infinite" | "unlimited" => Some(INFINITE_LIFESPAN_S),
+        _ => text.parse().ok().filter(|seconds| *seconds > 0),
+    }
 }

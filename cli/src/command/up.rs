@@ -1,9 +1,13 @@
-//! `gpun up`: an embedded cluster on this machine.
+//! `gpun up` starts a cluster on this machine.
+//!
+//! This module prepares the cluster's folder and its configuration, and supervises the daemons for `--stay`. The
+//! daemons are started by [`crate::machine::start`].
 
-use std::{fs, os::unix::fs::DirBuilderExt, path::Path, thread, time::Duration};
+use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path, thread, time::Duration};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use gpun_compat::slurmconf::Imported;
 
 use crate::{
     catalog::examples,
@@ -12,7 +16,7 @@ use crate::{
         checks, controllers,
         daemon::{self, Daemon},
         folder::{self, Folder, write_programs},
-        nodefile::{self, NodeSize, Wish, split_files},
+        nodefile::{self, NodeSize, NodeTemplate, split_files},
         service, slurmconf,
         start::{self, start_locked},
     },
@@ -56,43 +60,35 @@ pub struct Options {
     json: bool,
 }
 
-/// Between two looks whether something died.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Starts what is not running.
-///
-/// # Errors
-/// Something can't be started; the message says what to do.
+/// How often `--stay` checks whether a daemon has died.
+const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let controllers = args.controllers.as_deref().map(controllers::count).transpose()?;
-    let wish = args.size.wish(args.nodes.as_deref())?;
+    let controller_count = args.controllers.as_deref().map(controllers::count).transpose()?;
+    let template = args.size.wish(args.nodes.as_deref())?;
     let dir = args.dir.path()?;
     let host = gpun_proto::host_name();
-    if let Some(conf) = args.import.as_deref() {
-        take_shape(Path::new(conf), &dir, &wish)?;
+    if let Some(conf) = &args.import {
+        if template.says_something() {
+            bail!("--import says what nodes there are: leave out --nodes, --cpus, --mem and --gres");
+        }
+        import_config(Path::new(conf), &dir)?;
     }
-    let is_new = prepare(&dir, &wish, &host)?;
-    if !is_new && wish.says_something() {
-        complain(&format!(
-            "gpun up: {} exists, so its nodes stay as they are (to change them, edit it and `gpun down` and `up`)",
-            dir.join(cluster::CONFIG_FILE).display()
-        ));
-    }
-    if is_new && wish.nodes > Some(1) && wish.gres.iter().any(|gres| split_files(gres).is_some()) {
-        complain("gpun up: all nodes have the same device files, so jobs on different nodes may share a device");
-    }
-    let stays = args.stay;
-    let status = start::start(&dir, controllers, &host, args.json, out)?;
+    prepare_folder(&dir, &template, &host)?;
+
+    let status = start::start(&dir, controller_count, &host, args.json, out)?;
     out.flush();
-    // Virtual nodes are for trying things out: they are not worth the trial's time.
-    let is_real = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
-    checks::warn("gpun up", &dir, is_real && !stays);
+    // Virtual nodes are only for experiments, so the slow trial of a checkpoint is skipped for them.
+    let has_real_node = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
+    checks::warn("gpun up", &dir, has_real_node && !args.stay);
     if lets_anybody_preempt(&fs::read_to_string(dir.join(cluster::CONFIG_FILE)).unwrap_or_default()) {
         complain(
             "gpun up: any user can preempt others by naming a QOS: set enforce = [\"qos\"] under [accounting] in gpunion.toml",
         );
     }
-    if stays {
-        stay(&dir, &host)?;
+    if args.stay {
+        supervise(&dir, &host)?;
     } else if service::exists(&dir) {
         service::start_if_enabled()?;
     }
@@ -108,119 +104,151 @@ fn lets_anybody_preempt(config: &str) -> bool {
     preempts_by == Some(&qos) && !enforced.is_some_and(|enforced| enforced.contains(&qos))
 }
 
-/// Starts again what has died, until `gpun down` has stopped all of it.
-fn stay(dir: &Path, host: &str) -> anyhow::Result<()> {
+/// Restarts daemons that die. Returns when none has died and no node is running, as after `gpun down`.
+fn supervise(dir: &Path, host: &str) -> anyhow::Result<()> {
     loop {
-        thread::sleep(LOOK_EVERY);
-        let nodes = nodefile::read(dir, host)?;
-        let nodes = nodes
-            .iter()
-            .map(|node| (Daemon::node(dir, &node.name), dir.join("nodes").join(&node.name).join("gpund.pid")));
-        let controllers = Daemon::controllers(dir).into_iter().map(|daemon| {
-            let file = daemon.pid_file.clone();
-            (daemon, file)
-        });
-        let mut ended = Vec::new();
-        for (daemon, file) in nodes.chain(controllers) {
-            match daemon.pid() {
-                Some(pid) => service::adopt(pid),
-                None => ended.push((daemon, file)),
-            }
-        }
-        // Whoever ends as told takes the file with its number away.
-        let died: Vec<_> = ended.iter().filter(|(_, file)| file.exists()).map(|(daemon, _)| &daemon.title).collect();
-        if died.is_empty() {
+        thread::sleep(SUPERVISION_INTERVAL);
+        let dead = check_daemons(dir, host)?;
+        if dead.is_empty() {
             if nodefile::read(dir, host)?.iter().all(|node| Daemon::node(dir, &node.name).pid().is_none()) {
                 return Ok(());
             }
             continue;
         }
-        complain(&format!(
-            "gpun up: {} died and is started again",
-            died.iter().map(|one| one.as_str()).collect::<Vec<_>>().join(", ")
-        ));
-        // It may be `gpun down` that is at work, or a disk that is full: the next look finds out.
-        let started =
-            daemon::lock(dir).and_then(|lock| start_locked(dir, lock, None, host, false, &mut Out::default()));
-        if let Err(error) = started {
+        complain(&format!("gpun up: {} died and is started again", dead.join(", ")));
+        // The restart fails while `gpun down` holds the lock, or when the disk is full. The next round tries again.
+        let result = daemon::lock(dir).and_then(|lock| start_locked(dir, lock, None, host, false, &mut Out::default()));
+        if let Err(error) = result {
             complain(&format!("gpun up: {error:#}"));
         }
     }
 }
 
-/// Writes the configuration from a slurm.conf, if there is none yet.
-fn take_shape(conf: &Path, dir: &Path, wish: &Wish) -> anyhow::Result<()> {
-    if wish.says_something() {
-        bail!("--import says what nodes there are: leave out --nodes, --cpus, --mem and --gres");
+/// Moves the running daemons into the service, and returns the titles of those that have died.
+///
+/// A daemon that is told to stop removes its own pid file. One that has exited and left the file behind has died.
+fn check_daemons(dir: &Path, host: &str) -> anyhow::Result<Vec<String>> {
+    let mut daemons = Vec::new();
+    for node in nodefile::read(dir, host)? {
+        let own_pid_file = dir.join("nodes").join(&node.name).join("gpund.pid");
+        daemons.push((Daemon::node(dir, &node.name), own_pid_file));
     }
-    let config = dir.join(cluster::CONFIG_FILE);
-    if config.exists() {
+    for controller in Daemon::controllers(dir) {
+        let own_pid_file = controller.pid_file.clone();
+        daemons.push((controller, own_pid_file));
+    }
+    let mut exited = Vec::new();
+    for (daemon, own_pid_file) in daemons {
+        match daemon.pid() {
+            Some(pid) => service::adopt(pid),
+            None => exited.push((daemon.title, own_pid_file)),
+        }
+    }
+    exited.retain(|(_, own_pid_file)| own_pid_file.exists());
+    Ok(exited.into_iter().map(|(title, _)| title).collect())
+}
+
+/// Writes the cluster's configuration from the slurm.conf at `conf`, unless there is one already.
+fn import_config(conf: &Path, dir: &Path) -> anyhow::Result<()> {
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    if config_file.exists() {
         complain(&format!(
             "gpun up: {} exists, so {} is not read (to import it again, `gpun down` and move the folder away)",
-            config.display(),
+            config_file.display(),
             conf.display()
         ));
         return Ok(());
     }
-    let mut made = slurmconf::import(conf, None)?;
-    for gres in made.nodes.iter_mut().flat_map(|(_, node)| &mut node.gres) {
-        if let Some((front, files)) = split_files(gres)
-            && let Err(error) = nodefile::devices(files)
-        {
-            complain(&format!("gpun up: jobs get no device for {front}: {error:#}"));
-            *gres = front.to_owned();
-        }
+    let mut imported = slurmconf::import(conf, None)?;
+    drop_missing_devices(&mut imported);
+    drop_missing_mail_program(&mut imported);
+    create_folder(dir)
+        .and_then(|()| folder::write_whole(&config_file, &imported.to_toml(&conf.to_string_lossy())))
+        .with_context(|| format!("cannot write {}", config_file.display()))?;
+    for line in imported.report().lines() {
+        complain(line);
     }
-    made.cluster.retain(|(key, value)| {
-        let lacks = *key == "program" && !Path::new(value.trim_matches('"')).is_file();
-        lacks.then(|| complain(&format!("gpun up: MailProg is left out: {value} does not exist here"))).is_none()
-    });
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o755)
-        .create(dir)
-        .and_then(|()| folder::write_whole(&config, &made.to_toml(&conf.to_string_lossy())))
-        .with_context(|| format!("cannot write {}", config.display()))?;
-    made.report().lines().for_each(complain);
     Ok(())
 }
 
-/// Makes the folder with key, configuration and links; true if the nodes that are wished for went into the configuration.
-fn prepare(dir: &Path, wish: &Wish, host: &str) -> anyhow::Result<bool> {
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(dir).with_context(|| {
+/// Removes the device files from those resources whose devices this machine lacks. The resources themselves stay.
+fn drop_missing_devices(imported: &mut Imported) {
+    for gres in imported.nodes.iter_mut().flat_map(|(_, node)| &mut node.gres) {
+        if let Some((resource, files)) = split_files(gres)
+            && let Err(error) = nodefile::devices(files)
+        {
+            complain(&format!("gpun up: jobs get no device for {resource}: {error:#}"));
+            *gres = resource.to_owned();
+        }
+    }
+}
+
+fn drop_missing_mail_program(imported: &mut Imported) {
+    imported.cluster.retain(|(key, value)| {
+        let is_missing = *key == "program" && !Path::new(value.trim_matches('"')).is_file();
+        if is_missing {
+            complain(&format!("gpun up: MailProg is left out: {value} does not exist here"));
+        }
+        !is_missing
+    });
+}
+
+fn create_folder(dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)
+}
+
+/// Creates the cluster's folder with its configuration and its commands. Warns if `template` is ignored, or makes
+/// nodes share devices.
+fn prepare_folder(dir: &Path, template: &NodeTemplate, host: &str) -> anyhow::Result<()> {
+    create_folder(dir).with_context(|| {
         format!("cannot make {}: run `gpun up` as root, or name a folder of your own with --dir", dir.display())
     })?;
-    let config = dir.join(cluster::CONFIG_FILE);
-    let written = match fs::read_to_string(&config) {
-        Ok(text) => Some(text),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error).with_context(|| format!("cannot read {}", config.display())),
-    };
-    // An earlier version could leave an empty one after a power cut.
-    let written = written.filter(|text| !text.is_empty());
-    if written.is_none() && !wish.says_something() && dir.join("state").is_dir() {
-        bail!(
-            "{} has a cluster's state, and {} is gone: put it back from a backup, or say what nodes there are, such as \
-             `gpun up --nodes 4 --cpus 64 --mem 64000`",
-            dir.display(),
-            config.display()
-        );
-    }
-    let text = match &written {
-        None => Some(wish.to_toml(host)),
-        // A configuration that somebody wrote without nodes: the ones that are wished for are added.
-        Some(text)
-            if wish.says_something()
-                && !nodefile::names_nodes(text).with_context(|| format!("{} is invalid", config.display()))? =>
-        {
-            Some(format!("{}\n\n{}", text.trim_end(), wish.nodes_toml(host)))
-        }
-        Some(_) => None,
-    };
-    let is_new = text.is_some();
-    if let Some(text) = text {
-        folder::write_whole(&config, &text).with_context(|| format!("cannot write {}", config.display()))?;
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    let new_config = config_to_write(dir, template, host)?;
+    if let Some(text) = &new_config {
+        folder::write_whole(&config_file, text).with_context(|| format!("cannot write {}", config_file.display()))?;
     }
     write_programs(dir, host, &super::catalog())?;
-    Ok(is_new)
+
+    if new_config.is_none() {
+        if template.says_something() {
+            complain(&format!(
+                "gpun up: {} exists, so its nodes stay as they are (to change them, edit it and `gpun down` and `up`)",
+                config_file.display()
+            ));
+        }
+    } else if template.nodes > Some(1) && template.gres.iter().any(|gres| split_files(gres).is_some()) {
+        complain("gpun up: all nodes have the same device files, so jobs on different nodes may share a device");
+    }
+    Ok(())
+}
+
+/// Returns the configuration with the nodes of `template`, or `None` if the existing one stays as it is.
+fn config_to_write(dir: &Path, template: &NodeTemplate, host: &str) -> anyhow::Result<Option<String>> {
+    let config_file = dir.join(cluster::CONFIG_FILE);
+    let existing = match fs::read_to_string(&config_file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(error).with_context(|| format!("cannot read {}", config_file.display())),
+    };
+    // An empty file counts as missing, because an earlier version could leave one after a power cut.
+    if existing.is_empty() {
+        if !template.says_something() && dir.join("state").is_dir() {
+            bail!(
+                "{} has a cluster's state, and {} is gone: put it back from a backup, or say what nodes there are, such as \
+                 `gpun up --nodes 4 --cpus 64 --mem 64000`",
+                dir.display(),
+                config_file.display()
+            );
+        }
+        return Ok(Some(template.to_toml(host)));
+    }
+    if !template.says_something() {
+        return Ok(None);
+    }
+    if nodefile::names_nodes(&existing).with_context(|| format!("{} is invalid", config_file.display()))? {
+        return Ok(None);
+    }
+    // The configuration was written by hand and has no nodes, so the requested ones are appended.
+    Ok(Some(format!("{}\n\n{}", existing.trim_end(), template.nodes_toml(host))))
 }

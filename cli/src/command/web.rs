@@ -1,4 +1,6 @@
-//! `gpun web`: a link to the dashboard.
+//! `gpun web` prints a one-time link to the dashboard.
+
+use std::collections::HashMap;
 
 use clap::Args;
 use gpun_compat::text::printable::printable;
@@ -17,22 +19,21 @@ use crate::{catalog::examples, cluster, controller, machine::eviction::NodeSocke
 ]))]
 pub struct Options {}
 
-/// Asks for the link, and prints it.
-///
-/// # Errors
-/// No controller answers, or none serves the dashboard.
+/// Runs the command and returns its exit status.
 pub fn run(_: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    // A daemon refuses those who do not own its machine.
-    let ticket = |node: String| {
-        let answer = NodeSocket::open(&node).and_then(|mut socket| socket.ask(Ask::Look(OwnerLook {})));
-        Some((node, answer.ok()?.ticket))
-    };
-    let tickets = cluster::local_nodes(&cluster::dir()).unwrap_or_default().into_iter().filter_map(ticket).collect();
-    let mut quick = controller::connect().inspect_err(controller::hint)?;
-    let reply = quick.make_link(&MakeLinkRequest { tickets })?;
+    let mut tickets = HashMap::new();
+    for node in cluster::local_nodes(&cluster::dir()).unwrap_or_default() {
+        // A node daemon answers only its machine's owner, so its ticket proves that the caller owns the machine.
+        if let Ok(state) = NodeSocket::open(&node).and_then(|mut socket| socket.ask(Ask::Look(OwnerLook {}))) {
+            tickets.insert(node, state.ticket);
+        }
+    }
+    let mut client = controller::connect().inspect_err(controller::hint)?;
+    let reply = client.make_link(&MakeLinkRequest { tickets })?;
+    // A dashboard on the controller's loopback needs a forwarded port, unless the user sits at that machine.
     let local_port = reply.link.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split('/').next());
     if let Some(port) = local_port {
-        let host = controller::show_cluster(&mut quick)?.host;
+        let host = controller::show_cluster(&mut client)?.host;
         if std::env::var_os("SSH_CONNECTION").is_some() || host != gpun_proto::host_name() {
             out.line(&printable(&format!("On your own computer, first run: ssh -N -L {port}:127.0.0.1:{port} {host}")));
         }

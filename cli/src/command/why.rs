@@ -1,4 +1,7 @@
-//! `gpun why JOB`: what keeps a job from starting, in sentences, from the code that decided.
+//! `gpun why` explains why a job waits, or how it ended.
+//!
+//! The causes come from the scheduler that made the decision. This module fetches them together with the figures that
+//! they refer to, and [`gpun_compat::why`] turns them into sentences.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,7 @@ use crate::{catalog::examples, controller, job::depot, out::Out};
 pub use crate::former::command::why::*;
 
 /// The depot is asked about at most this many tasks of an array.
-const STATUSES_MAX: usize = 50;
+const DEPOT_QUERIES_MAX: usize = 50;
 
 /// Say why a job waits, when it will start and what would help; or how it ended.
 ///
@@ -48,85 +51,103 @@ pub struct Options {
     json: bool,
 }
 
-/// Asks and prints.
-///
-/// # Errors
-/// Nobody answers, or there is no such job.
+/// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let text = &args.job;
-    let wanted = jobid::parse(text)
-        .with_context(|| format!("`{text}` is not a job id: write 17, 17_3 or 17_[1-4]"))?
-        .reference();
-    let mut quick = controller::connect()?;
-    let reply = quick.why(&pb::WhyRequest { job: encode(&wanted) })?;
-    let mut answers: Vec<WhyView> = reply.answers.iter().map(|answer| decode(answer)).collect::<Result<_, _>>()?;
+    let name = &args.job;
+    let selector =
+        jobid::parse(name).with_context(|| format!("`{name}` is not a job id: write 17, 17_3 or 17_[1-4]"))?;
+    let reference = selector.reference();
+    let mut client = controller::connect()?;
+    let mut answers = fetch_from_queue(&mut client, &reference)?;
     if answers.is_empty() {
-        answers = from_history(&mut quick, &wanted)?;
+        answers = fetch_from_history(&mut client, &reference)?;
     }
     if answers.is_empty() {
-        bail!("no job {text} is in the queue or in the history; `sacct` lists your jobs");
+        bail!("no job {name} is in the queue or in the history; `sacct` lists your jobs");
     }
     array::sort(&mut answers);
-    add_figures(&mut quick, &mut answers);
+    add_node_sizes(&mut client, &mut answers);
+    add_limit_values(&mut client, &mut answers);
     if args.json {
-        let list: Vec<Value> = answers.iter().map(as_json).collect();
-        out.line(&json!({ "jobs": list }).to_string());
+        let jobs: Vec<Value> = answers.iter().map(answer_json).collect();
+        out.line(&json!({ "jobs": jobs }).to_string());
         return Ok(0);
     }
     let zone = crate::zone::local();
-    let statuses = depot_statuses(&answers);
-    let depot_lines = |job: &Job| {
-        let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
-        if let Some(Ok(progress)) = job.awaited_image().map(depot::progress) {
-            lines.push(format!("Of its image, {}.", depot::progress_text(&progress)));
-        }
-        lines
-    };
-    out.text(&array::summary(&answers, &zone, depot_lines));
+    let statuses = fetch_depot_statuses(&answers);
+    out.text(&array::summary(&answers, &zone, |job: &Job| depot_lines(job, &statuses)));
     Ok(0)
 }
 
-/// Adds the sizes of nodes and the values of limits. They are left out if the controller refuses to show them.
-fn add_figures(quick: &mut Quick, answers: &mut [WhyView]) {
-    if answers.iter().any(figures::lacks_sizes)
-        && let Ok((views, _)) = controller::list_nodes(quick, Vec::new())
-    {
-        for answer in &mut *answers {
-            let own =
-                views.iter().filter(|view| view.partitions.iter().any(|name| answer.job.partitions.contains(name)));
-            let nodes: Vec<_> = own.map(|view| &view.node).collect();
-            figures::add_sizes(answer, &nodes);
-        }
+fn fetch_from_queue(client: &mut Quick, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
+    let reply = client.why(&pb::WhyRequest { job: encode(reference) })?;
+    let mut answers = Vec::new();
+    for bytes in &reply.answers {
+        answers.push(decode(bytes)?);
     }
-    if answers.iter().any(figures::lacks_limit)
-        && let Ok(book) = controller::show_accounting(quick)
-        && let Ok(views) = controller::list_partitions(quick, Vec::new())
-    {
-        let book = Book::from_view(&book);
-        for answer in answers {
-            let all = views.iter().map(|view| &view.partition);
-            let partitions: Vec<_> = all.filter(|partition| answer.job.partitions.contains(&partition.name)).collect();
-            figures::add_limit(answer, &book, &partitions);
-        }
-    }
+    Ok(answers)
 }
 
-/// Returns the jobs that have ended and left the queue.
-fn from_history(quick: &mut Quick, wanted: &JobRef) -> anyhow::Result<Vec<WhyView>> {
-    let request = pb::ListRecordsRequest { jobs: vec![encode(wanted)], ..pb::ListRecordsRequest::default() };
+/// Returns answers for jobs that have ended and left the queue.
+fn fetch_from_history(client: &mut Quick, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
+    let request = pb::ListRecordsRequest { jobs: vec![encode(reference)], ..pb::ListRecordsRequest::default() };
     let mut answers = Vec::new();
-    controller::each_records(quick, &request, |found| {
-        answers.extend(found.records.into_iter().map(|record| WhyView::of_history(record.view)));
+    controller::each_records(client, &request, |page| {
+        answers.extend(page.records.into_iter().map(|record| WhyView::of_history(record.view)));
     })?;
     Ok(answers)
 }
 
-/// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. It tells only a job's own user.
-fn depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
+/// Adds the sizes of the nodes in each job's partitions. They are left out if the controller refuses to show them.
+fn add_node_sizes(client: &mut Quick, answers: &mut [WhyView]) {
+    if !answers.iter().any(figures::lacks_sizes) {
+        return;
+    }
+    let Ok((views, _)) = controller::list_nodes(client, Vec::new()) else { return };
+    for answer in answers {
+        let mut nodes = Vec::new();
+        for view in &views {
+            if view.partitions.iter().any(|name| answer.job.partitions.contains(name)) {
+                nodes.push(&view.node);
+            }
+        }
+        figures::add_sizes(answer, &nodes);
+    }
+}
+
+/// Adds the values of the limits that hold jobs back. They are left out if the controller refuses to show them.
+fn add_limit_values(client: &mut Quick, answers: &mut [WhyView]) {
+    if !answers.iter().any(figures::lacks_limit) {
+        return;
+    }
+    let Ok(accounting) = controller::show_accounting(client) else { return };
+    let Ok(views) = controller::list_partitions(client, Vec::new()) else { return };
+    let book = Book::from_view(&accounting);
+    for answer in answers {
+        let mut partitions: Vec<_> = views.iter().map(|view| &view.partition).collect();
+        partitions.retain(|partition| answer.job.partitions.contains(&partition.name));
+        figures::add_limit(answer, &book, &partitions);
+    }
+}
+
+/// Returns the lines about a job's files from `statuses`, and the progress of an image that the job waits for.
+fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, Vec<String>>) -> Vec<String> {
+    let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
+    if let Some(image) = job.awaited_image()
+        && let Ok(progress) = depot::progress(image)
+    {
+        lines.push(format!("Of its image, {}.", depot::progress_text(&progress)));
+    }
+    lines
+}
+
+/// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. The depot answers
+/// only for the caller's own jobs.
+fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
     let sealed = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed());
     let with_past_run = sealed.filter(|job| job.state.is_final() || job.restarts > 0);
     let mut statuses = BTreeMap::new();
-    for job in with_past_run.take(STATUSES_MAX) {
+    for job in with_past_run.take(DEPOT_QUERIES_MAX) {
         let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
         match depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
             Ok(found) => statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines))),
@@ -137,47 +158,63 @@ fn depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
     statuses
 }
 
-fn as_json(answer: &WhyView) -> Value {
+fn answer_json(answer: &WhyView) -> Value {
     let job = &answer.job.job;
-    let ahead =
-        |(job, user, priority): &(JobId, String, u32)| json!({ "job_id": job.0, "user": user, "priority": priority });
-    let causes: Vec<Value> = answer
-        .causes
-        .iter()
-        .map(|cause| {
-            let text = sentence(cause, &TimeZone::UTC);
-            match cause {
-                Cause::WaitsFor { jobs, until } => json!({
-                    "kind": "waits_for", "jobs": jobs.iter().map(|job| job.0).collect::<Vec<_>>(),
-                    "until_ms": until.map(|at| at.0), "text": text,
-                }),
-                Cause::Behind { job } => json!({ "kind": "behind", "job": job.0, "text": text }),
-                Cause::Short { what, nodes, of, names } => {
-                    json!({ "kind": "short", "what": what, "nodes": nodes, "of": of, "names": names, "text": text })
-                }
-                Cause::Limit { what } => json!({ "kind": "limit", "what": what, "text": text }),
-                Cause::Held { by_operator } => json!({ "kind": "held", "by_operator": by_operator, "text": text }),
-                Cause::Begin { at } => json!({ "kind": "begin", "at_ms": at.0, "text": text }),
-            }
-        })
-        .collect();
+    let mut ahead_first = Vec::new();
+    for (id, user, priority) in &answer.ahead_first {
+        ahead_first.push(json!({ "job_id": id.0, "user": user, "priority": priority }));
+    }
+    let causes: Vec<Value> = answer.causes.iter().map(cause_json).collect();
     json!({
-        "job_id": job.id.0, "id": jobid::shown_id(job), "name": job.spec.name, "user": job.owner.user,
-        "state": format!("{:?}", job.state).to_uppercase(), "ahead": answer.ahead,
-        "ahead_first": answer.ahead_first.iter().map(ahead).collect::<Vec<_>>(), "priority": job.priority,
-        "promised": answer.is_promised, "would_start_with": answer.hints, "checkpoint_every_s": answer.checkpoint_every_s,
+        "job_id": job.id.0,
+        "id": jobid::shown_id(job),
+        "name": job.spec.name,
+        "user": job.owner.user,
+        "state": format!("{:?}", job.state).to_uppercase(),
+        "ahead": answer.ahead,
+        "ahead_first": ahead_first,
+        "priority": job.priority,
+        "promised": answer.is_promised,
+        "would_start_with": answer.hints,
+        "checkpoint_every_s": answer.checkpoint_every_s,
         "causes": causes,
         "start_estimate_ms": answer.job.start_estimate.map(|at| at.0),
-        "planned_nodes": answer.job.planned_nodes, "nodes": answer.job.nodes,
-        "last_move": job.moved.as_ref().map(|moved| {
-            let course = match moved.course {
-                Course::Continues => "continues",
-                Course::GoesBack => "goes_back",
-                Course::StartsAgain => "starts_again",
-            };
-            let is_bound = moved.course == Course::StartsAgain;
-            json!({ "course": course, "lost_s": moved.lost_s, "lost_s_is_upper_bound": is_bound, "cause": moved.cause() })
-        }),
+        "planned_nodes": answer.job.planned_nodes,
+        "nodes": answer.job.nodes,
+        "last_move": last_move_json(job),
         "text": why::sentences(answer, &TimeZone::UTC),
+    })
+}
+
+fn cause_json(cause: &Cause) -> Value {
+    let text = sentence(cause, &TimeZone::UTC);
+    match cause {
+        Cause::WaitsFor { jobs, until } => {
+            let ids: Vec<_> = jobs.iter().map(|job| job.0).collect();
+            json!({ "kind": "waits_for", "jobs": ids, "until_ms": until.map(|at| at.0), "text": text })
+        }
+        Cause::Behind { job } => json!({ "kind": "behind", "job": job.0, "text": text }),
+        Cause::Short { what, nodes, of, names } => {
+            json!({ "kind": "short", "what": what, "nodes": nodes, "of": of, "names": names, "text": text })
+        }
+        Cause::Limit { what } => json!({ "kind": "limit", "what": what, "text": text }),
+        Cause::Held { by_operator } => json!({ "kind": "held", "by_operator": by_operator, "text": text }),
+        Cause::Begin { at } => json!({ "kind": "begin", "at_ms": at.0, "text": text }),
+    }
+}
+
+/// Describes the job's last move, or returns `null` if it has never moved.
+fn last_move_json(job: &Job) -> Value {
+    let Some(moved) = &job.moved else { return Value::Null };
+    let course = match moved.course {
+        Course::Continues => "continues",
+        Course::GoesBack => "goes_back",
+        Course::StartsAgain => "starts_again",
+    };
+    json!({
+        "course": course,
+        "lost_s": moved.lost_s,
+        "lost_s_is_upper_bound": moved.course == Course::StartsAgain,
+        "cause": moved.cause(),
     })
 }

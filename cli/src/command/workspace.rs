@@ -1,4 +1,5 @@
-//! `gpun workspace`: what `sbatch --workspace=sync` would send, and the files of sealed jobs that are not at home.
+//! `gpun workspace` shows what `sbatch --workspace=sync` would send. It also lists, fetches and discards those files of
+//! sealed jobs that have not come back to the folder from which the job was submitted.
 
 use std::{
     path::{Path, PathBuf},
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// A pull says what it is waiting for after this long.
-const QUIET_FOR: Duration = Duration::from_secs(2);
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
 /// Show what a job with --workspace=sync would get of a folder, or fetch its files.
 ///
@@ -84,109 +85,129 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-fn file_line(entry: &FileEntry) -> String {
-    let what = if entry.kind() == Kind::Link { "link".to_owned() } else { size(entry.size) };
-    printable(&format!("{what:>10}  {}", list::path(entry).display())).into()
+fn format_file(entry: &FileEntry) -> String {
+    let size_column = if entry.kind() == Kind::Link { "link".to_owned() } else { size(entry.size) };
+    printable(&format!("{size_column:>10}  {}", list::path(entry).display())).into()
 }
 
 fn show(folder: &Path, out: &mut Out) -> anyhow::Result<()> {
     let folder = std::path::absolute(folder)?;
-    let found = depot::scan(&folder)?;
-    for entry in found.list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
-        out.line(&file_line(entry));
+    let scan = depot::scan(&folder)?;
+    for entry in scan.list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+        out.line(&format_file(entry));
     }
-    out.line(&format!("{} in {} files", size(list::bytes(&found.list)), list::files(&found.list).count()));
+    out.line(&format!("{} in {} files", size(list::bytes(&scan.list)), list::files(&scan.list).count()));
     out.flush();
-    for (path, reason) in &found.left_behind {
+    for (path, reason) in &scan.left_behind {
         complain(&printable(&format!("not sent: {} ({reason})", path.display())));
     }
-    for path in &found.sent_despite_git {
+    for path in &scan.sent_despite_git {
         complain(&printable(&format!("sent although git ignores it: {}", path.display())));
     }
-    Ok(walk::check_size(&folder, &found.list, &with_depot(Depot::terms)?)?)
-}
-
-/// Returns the jobs of a name, or for an empty name all that have files waiting.
-fn statuses(name: &str) -> Result<Vec<DepotJobStatus>, DepotError> {
-    let found: DepotJobStatuses = with_depot(|depot| Ok(depot.call(Ask::Jobs(name.to_owned()))?))?;
-    Ok(found.jobs)
-}
-
-fn check_name(name: &str) -> anyhow::Result<()> {
-    let parts: Vec<&str> = name.split('_').collect();
-    let is_name = parts.len() <= 2 && parts.iter().all(|part| part.parse::<u32>().is_ok());
-    ensure!(is_name, "`{name}` is not a job's number, such as 17, or 17_2 for a task of an array");
+    let terms = with_depot(Depot::terms)?;
+    walk::check_size(&folder, &scan.list, &terms)?;
     Ok(())
 }
 
-fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
-    check_name(name)?;
-    let job_ids = match (statuses(name), name.parse()) {
-        (Err(DepotError::UnknownRequest), Ok(job_id)) => vec![job_id],
-        (found, _) => found?.iter().map(|status| status.job_id).collect(),
-    };
-    let mut is_incomplete = false;
-    for job_id in job_ids {
-        let report = pull_one(job_id, scope)?;
-        let label = report.status.as_ref().map_or_else(|| job_id.to_string(), |status| status.label.clone());
-        let lines = report.status.iter().flat_map(|status| &status.lines);
-        out.line(&printable(&pull_summary(&label, &report)));
-        for line in report.notes.iter().chain(lines) {
-            out.line(&printable(&format!("  {line}")));
-        }
-        out.flush();
-        is_incomplete |= report.status.is_some_and(|status| status.is_incomplete);
-    }
-    Ok(u8::from(is_incomplete))
+/// Asks the depot about the jobs that `name` names. An empty name means all jobs that have files waiting.
+fn fetch_statuses(name: &str) -> Result<Vec<DepotJobStatus>, DepotError> {
+    let reply: DepotJobStatuses = with_depot(|depot| Ok(depot.call(Ask::Jobs(name.to_owned()))?))?;
+    Ok(reply.jobs)
 }
 
-fn pull_one(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
-    let begun = Instant::now();
-    let mut told = String::new();
+fn check_job_name(name: &str) -> anyhow::Result<()> {
+    let parts: Vec<&str> = name.split('_').collect();
+    let is_valid = parts.len() <= 2 && parts.iter().all(|part| part.parse::<u32>().is_ok());
+    ensure!(is_valid, "`{name}` is not a job's number, such as 17, or 17_2 for a task of an array");
+    Ok(())
+}
+
+/// Fetches the files of the jobs that `name` names. The exit status is 1 if some are still on a node.
+fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
+    check_job_name(name)?;
+    let job_ids = match (fetch_statuses(name), name.parse()) {
+        // A depot of an earlier version cannot resolve names, but a plain job id can be pulled without that.
+        (Err(DepotError::UnknownRequest), Ok(job_id)) => vec![job_id],
+        (statuses, _) => statuses?.iter().map(|status| status.job_id).collect(),
+    };
+    let mut exit_status = 0;
+    for job_id in job_ids {
+        let report = pull_job(job_id, scope)?;
+        out.line(&printable(&format_pull_summary(job_id, &report)));
+        print_indented(&report.notes, out);
+        if let Some(status) = &report.status {
+            print_indented(&status.lines, out);
+            if status.is_incomplete {
+                exit_status = 1;
+            }
+        }
+        out.flush();
+    }
+    Ok(exit_status)
+}
+
+fn print_indented(lines: &[String], out: &mut Out) {
+    for line in lines {
+        out.line(&printable(&format!("  {line}")));
+    }
+}
+
+fn pull_job(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
+    let started = Instant::now();
+    let mut last_reported = String::new();
     with_depot(|_| {
         let mut porter = Porter::connect(&depot::socket(), std::env::home_dir().as_deref())?;
-        Ok(porter.pull(job_id, scope, &mut |what| {
-            if begun.elapsed() >= QUIET_FOR && told != what {
-                complain(&printable(&format!("gpun workspace: waiting for {what}")));
-                what.clone_into(&mut told);
+        let report = porter.pull(job_id, scope, &mut |awaited| {
+            if started.elapsed() >= PROGRESS_DELAY && last_reported != awaited {
+                complain(&printable(&format!("gpun workspace: waiting for {awaited}")));
+                awaited.clone_into(&mut last_reported);
             }
-        })?)
+        })?;
+        Ok(report)
     })
 }
 
-fn pull_summary(label: &str, report: &PullReport) -> String {
+fn format_pull_summary(job_id: u32, report: &PullReport) -> String {
     let arrived = format!("{} ({}) came home", file_count(report.files), size(report.bytes));
-    let Some(status) = &report.status else { return format!("Job {label}: {arrived}.") };
-    let taken = jiff::Timestamp::from_millisecond(status.taken_ms as i64).ok();
-    match taken.map(|at| at.to_zoned_datetime(crate::zone::local()).strftime("%Y-%m-%d %H:%M:%S").to_string()) {
-        Some(taken) if status.taken_ms > 0 && report.files > 0 => {
-            format!("Job {label}: {arrived} to {}. Its results there are those of {taken}.", status.folder)
+    let Some(status) = &report.status else { return format!("Job {job_id}: {arrived}.") };
+    let DepotJobStatus { label, folder, .. } = status;
+    let has_new_files = report.files > 0;
+    match format_results_time(status) {
+        Some(time) if has_new_files => {
+            format!("Job {label}: {arrived} to {folder}. Its results there are those of {time}.")
         }
-        Some(taken) if status.taken_ms > 0 => {
-            format!("Job {label}: no new files came. Its results in {} are those of {taken}.", status.folder)
-        }
-        _ if report.files > 0 => format!("Job {label}: {arrived} to {}.", status.folder),
-        _ => format!("Job {label}: no files came, and the depot has none of its results."),
+        Some(time) => format!("Job {label}: no new files came. Its results in {folder} are those of {time}."),
+        None if has_new_files => format!("Job {label}: {arrived} to {folder}."),
+        None => format!("Job {label}: no files came, and the depot has none of its results."),
     }
 }
 
-fn amount(files: u64, bytes: u64) -> String {
+/// Formats the time at which the depot's copy of a job's results was taken. Returns `None` if there is no copy.
+fn format_results_time(status: &DepotJobStatus) -> Option<String> {
+    if status.taken_ms == 0 {
+        return None;
+    }
+    let time = jiff::Timestamp::from_millisecond(status.taken_ms as i64).ok()?;
+    Some(time.to_zoned_datetime(crate::zone::local()).strftime("%Y-%m-%d %H:%M:%S").to_string())
+}
+
+fn format_amount(files: u64, bytes: u64) -> String {
     if files == 0 { "-".to_owned() } else { format!("{}, {}", file_count(files), size(bytes)) }
 }
 
 fn list_jobs(out: &mut Out) -> anyhow::Result<()> {
-    let jobs = statuses("")?;
+    let jobs = fetch_statuses("")?;
     if jobs.is_empty() {
         out.line("No ended job of yours has files that are not at home.");
         return Ok(());
     }
     out.line(&format!("{:<10} {:<24} {:<24} FOLDER", "JOB", "IN THE DEPOT", "ON A NODE"));
     for job in jobs {
-        let in_depot = amount(job.depot_files, job.depot_bytes);
+        let in_depot = format_amount(job.depot_files, job.depot_bytes);
         let on_node = if job.node_files == 0 && job.is_incomplete {
             "not known".to_owned()
         } else {
-            amount(job.node_files, job.node_bytes)
+            format_amount(job.node_files, job.node_bytes)
         };
         out.line(&printable(&format!("{:<10} {in_depot:<24} {on_node:<24} {}", job.label, job.folder)));
     }
@@ -198,23 +219,22 @@ fn list_jobs(out: &mut Out) -> anyhow::Result<()> {
 }
 
 fn list_files(name: &str, out: &mut Out) -> anyhow::Result<()> {
-    check_name(name)?;
-    for job in statuses(name)? {
+    check_job_name(name)?;
+    for job in fetch_statuses(name)? {
         let waiting = format!("{} ({})", file_count(job.depot_files), size(job.depot_bytes));
         out.line(&printable(&format!("Job {}: the depot has {waiting} that are not in {}.", job.label, job.folder)));
-        for line in job.notes.iter().chain(&job.lines) {
-            out.line(&printable(&format!("  {line}")));
-        }
+        print_indented(&job.notes, out);
+        print_indented(&job.lines, out);
         for entry in &job.files {
-            out.line(&file_line(entry));
+            out.line(&format_file(entry));
         }
     }
     Ok(())
 }
 
 fn discard(name: &str, out: &mut Out) -> anyhow::Result<()> {
-    check_name(name)?;
-    for job in statuses(name)? {
+    check_job_name(name)?;
+    for job in fetch_statuses(name)? {
         if let Err(error) = with_depot(|depot| depot.ask(Ask::Discard(job.job_id))) {
             bail!("cannot discard the files of job {}: {error}", job.label);
         }

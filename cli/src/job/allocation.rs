@@ -60,7 +60,8 @@ enum Update {
     Closed,
 }
 
-/// A job without a script that this process holds. Its methods report the state as of the last [`Allocation::look`].
+/// A job without a script that this process holds. Its methods report the state as of the last call of
+/// [`Allocation::apply_updates`].
 pub struct Allocation {
     /// The job's id.
     pub job: u32,
@@ -76,7 +77,7 @@ pub struct Allocation {
 
 /// The reason why a wait for an allocation has ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Waited {
+pub enum WaitOutcome {
     /// The condition holds.
     There,
     /// The job has ended, so the condition will never hold.
@@ -87,8 +88,11 @@ pub enum Waited {
     Late,
 }
 
+#[doc(hidden)]
+pub use self::WaitOutcome as Waited;
+
 /// The command that requests an allocation, and those of its options that are not part of the job.
-pub struct Asked<'a> {
+pub struct Requester<'a> {
     /// `srun` or `salloc`.
     pub program: &'static str,
     /// The words that the command prints before the reason for a refusal.
@@ -99,7 +103,10 @@ pub struct Asked<'a> {
     pub quiet: bool,
 }
 
-impl Asked<'_> {
+#[doc(hidden)]
+pub use self::Requester as Asked;
+
+impl Requester<'_> {
     fn error_line(&self, reason: &str) -> String {
         format!("{}: error: {}: {reason}", self.program, self.refused)
     }
@@ -130,13 +137,14 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<()
 /// Submits an allocation with one component for each of `specs`, and returns the job's id.
 ///
 /// With `test_only`, prints when the job would start and returns `None`. The error is the text for standard error.
-pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
+pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
     components::share(specs.iter_mut().collect());
     for spec in &mut specs {
-        super::depot::pin_and_wait(asked.program, spec).map_err(|error| asked.error_line(&error.to_string()))?;
+        super::depot::pin_and_wait(requester.program, spec)
+            .map_err(|error| requester.error_line(&error.to_string()))?;
     }
-    check_submission(&specs, &[], &[]).map_err(|refusal| asked.refusal_text(&specs, &refusal))?;
-    let request_id = random::bytes::<16>().map_err(|error| asked.error_line(&error.to_string()))?.into();
+    check_submission(&specs, &[], &[]).map_err(|refusal| requester.refusal_text(&specs, &refusal))?;
+    let request_id = random::bytes::<16>().map_err(|error| requester.error_line(&error.to_string()))?.into();
     let mut encoded = specs.iter().map(encode);
     let spec = encoded.next().unwrap_or_default();
     let request = pb::SubmitRequest {
@@ -146,17 +154,17 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
         test_only,
         ..pb::SubmitRequest::default()
     };
-    match request::submit(asked.program, asked.clusters, &request, &cluster::dir()) {
+    match request::submit(requester.program, requester.clusters, &request, &cluster::dir()) {
         Ok(Reply::Job(_)) if test_only => Ok(None),
         Ok(Reply::Job(id)) => Ok(Some(id)),
         Ok(Reply::Estimate(estimate)) => {
-            complain(&request::would_start(asked.program, &estimate));
+            complain(&request::would_start(requester.program, &estimate));
             Ok(None)
         }
-        Ok(Reply::Refused(refusal)) => Err(asked.refusal_text(&specs, &refusal)),
+        Ok(Reply::Refused(refusal)) => Err(requester.refusal_text(&specs, &refusal)),
         Err(request::Failure::Call(error)) => {
             controller::hint(&error);
-            Err(asked.error_line(&controller::words(&error)))
+            Err(requester.error_line(&controller::error_message(&error)))
         }
         Err(request::Failure::Text(text)) => Err(text),
     }
@@ -164,15 +172,15 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
 
 impl Allocation {
     /// Starts the thread that holds a job which this process has submitted.
-    pub fn hold(asked: &Asked<'_>, job: u32) -> std::io::Result<Self> {
+    pub fn hold(requester: &Requester<'_>, job: u32) -> std::io::Result<Self> {
         let (wakeup, wakeup_writer) = UnixStream::pair()?;
         wakeup.set_nonblocking(true)?;
         let (sender, updates) = channel();
         thread::spawn(move || hold_call(job, &UpdateSender { sender, wakeup_writer }));
         Ok(Self {
             job,
-            program: asked.program,
-            quiet: asked.quiet,
+            program: requester.program,
+            quiet: requester.quiet,
             updates,
             wakeup,
             latest: None,
@@ -181,13 +189,13 @@ impl Allocation {
         })
     }
 
-    /// Returns a descriptor that is readable when [`Allocation::look`] has updates to apply.
+    /// Returns a descriptor that is readable when [`Allocation::apply_updates`] has updates to apply.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.wakeup.as_fd()
     }
 
     /// Applies the updates that have arrived, without blocking.
-    pub fn look(&mut self) {
+    pub fn apply_updates(&mut self) {
         let mut buffer = [0; 64];
         while matches!((&self.wakeup).read(&mut buffer), Ok(1..)) {}
         while let Ok(update) = self.updates.try_recv() {
@@ -201,6 +209,11 @@ impl Allocation {
                 Update::Closed => self.is_closed = true,
             }
         }
+    }
+
+    #[doc(hidden)]
+    pub fn look(&mut self) {
+        self.apply_updates();
     }
 
     /// Returns the job's last known state, or `None` before the controller's first answer.
@@ -228,10 +241,10 @@ impl Allocation {
     /// The tasks may end before the controller knows why, so this waits a few seconds for the job's final state.
     pub fn say_taken_back(&mut self) {
         let started = Instant::now();
-        self.look();
+        self.apply_updates();
         while started.elapsed() < self.final_state_timeout() {
             thread::sleep(RETRY_INTERVAL / 3);
-            self.look();
+            self.apply_updates();
         }
         let Some(view) = self.latest() else { return };
         if view.job.state != JobState::Preempted {
@@ -297,18 +310,18 @@ impl Allocation {
         signals: Option<&SignalFd>,
         until: Option<Instant>,
         condition: impl Fn(&Self) -> bool,
-    ) -> Waited {
+    ) -> WaitOutcome {
         loop {
-            self.look();
+            self.apply_updates();
             if condition(self) {
-                return Waited::There;
+                return WaitOutcome::There;
             }
             if self.is_over() {
-                return Waited::Over;
+                return WaitOutcome::Over;
             }
             let timeout = match until.map(|until| until.saturating_duration_since(Instant::now())) {
                 None => PollTimeout::NONE,
-                Some(Duration::ZERO) => return Waited::Late,
+                Some(Duration::ZERO) => return WaitOutcome::Late,
                 Some(left) => PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX),
             };
             let mut fds = vec![PollFd::new(self.wakeup.as_fd(), PollFlags::POLLIN)];
@@ -317,7 +330,7 @@ impl Allocation {
             }
             let _ = poll(&mut fds, timeout);
             if let Some(number) = signals.and_then(read_interrupting_signal) {
-                return Waited::Signal(number);
+                return WaitOutcome::Signal(number);
             }
         }
     }
@@ -326,20 +339,20 @@ impl Allocation {
     /// `--immediate`.
     ///
     /// The error is why the wait has ended without nodes. The job is not cancelled.
-    pub fn wait_for_nodes(&mut self, signals: &SignalFd, immediate_s: Option<u64>) -> Result<(), Waited> {
+    pub fn wait_for_nodes(&mut self, signals: &SignalFd, immediate_s: Option<u64>) -> Result<(), WaitOutcome> {
         let started = Instant::now();
         let deadline = immediate_s.map(|seconds| started + Duration::from_secs(seconds.max(1)));
         // This always comes before the deadline, which is at least a second away.
         let notice_time = started + QUEUED_NOTICE_DELAY;
         let mut outcome = self.wait(Some(signals), Some(notice_time), Self::has_nodes);
-        if outcome == Waited::Late {
+        if outcome == WaitOutcome::Late {
             self.say_queued();
             outcome = self.wait(Some(signals), deadline, Self::has_nodes);
-            if outcome == Waited::There {
+            if outcome == WaitOutcome::There {
                 self.say(&format!("job {} has been allocated resources", self.job));
             }
         }
-        if outcome == Waited::There { Ok(()) } else { Err(outcome) }
+        if outcome == WaitOutcome::There { Ok(()) } else { Err(outcome) }
     }
 
     /// Prints Slurm's lines for a job that has to wait.
@@ -375,7 +388,7 @@ impl Allocation {
     fn request_change(&self, act: &Act) {
         // A failure is only reported. The controller ends the job anyway once the call ends with this process.
         if let Err(error) = controller::connect().and_then(|mut client| controller::act(&mut client, act)) {
-            complain(&format!("{}: error: job {}: {}", self.program, self.job, controller::words(&error)));
+            complain(&format!("{}: error: job {}: {}", self.program, self.job, controller::error_message(&error)));
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::cluster::path_variable;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Returns the path at which enroot expects its credentials, or `None` if no variable says where that is.
-pub fn file() -> Option<PathBuf> {
+pub fn enroot_file() -> Option<PathBuf> {
     let folder = if let Some(folder) = path_variable("ENROOT_CONFIG_PATH") {
         folder
     } else if let Some(config) = path_variable("XDG_CONFIG_HOME") {
@@ -69,7 +69,7 @@ fn parse_docker_entry(host: &str, entry: &serde_json::Value) -> Option<DepotPin>
 
 /// Returns the first login to `registry`, of `user` if one is given. Enroot's file is searched before Docker's.
 pub fn find(registry: &str, user: Option<&str>) -> Option<DepotPin> {
-    let mut logins = parse_netrc(&read_or_empty(file()));
+    let mut logins = parse_netrc(&read_or_empty(enroot_file()));
     logins.extend(parse_docker_config(&read_or_empty(docker_config_file())));
     logins.into_iter().find(|login| login.name == registry && user.is_none_or(|user| login.user == user))
 }
@@ -95,7 +95,7 @@ fn is_replaced_by(line: &str, login: &DepotPin) -> bool {
 }
 
 /// Stores a login in the netrc file at `path`, which only its owner may read afterwards.
-pub fn keep(path: &Path, login: &DepotPin) -> io::Result<()> {
+pub fn store(path: &Path, login: &DepotPin) -> io::Result<()> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text?,

@@ -15,23 +15,23 @@ use gpun_proto::core::{
 use crate::controller;
 
 /// Parses a job's name, and returns the id of its record and the reference by which requests name it.
-pub(crate) fn named(text: &str) -> anyhow::Result<(u32, JobRef)> {
+pub(crate) fn resolve(text: &str) -> anyhow::Result<(u32, JobRef)> {
     let selector = jobid::parse_one(text)
         .filter(|selector| selector.step.is_none())
         .with_context(|| format!("`{text}` is not the id of a job, such as 17 or 17_3"))?;
     let id = match selector.part() {
-        Some(part) => number(&part).map_err(|reason| anyhow!("job {text}: {reason}"))?,
+        Some(part) => id_of_part(&part).map_err(|reason| anyhow!("job {text}: {reason}"))?,
         None => selector.job,
     };
     Ok((id, selector.reference()))
 }
 
 /// Asks the controller for the job id of an array task or a component. The error is in Slurm's words.
-pub(crate) fn number(part: &JobRef) -> Result<u32, String> {
+pub(crate) fn id_of_part(part: &JobRef) -> Result<u32, String> {
     let request = controller::request_jobs([part]);
     let listed = controller::connect()
         .and_then(|mut client| controller::list_jobs(&mut client, &request))
-        .map_err(|error| controller::words(&error))?;
+        .map_err(|error| controller::error_message(&error))?;
     match listed.jobs.first() {
         Some(view) => Ok(view.job.id.0),
         None => Err(error::of(&Refusal::UnknownJob, Doing::Other)),
@@ -39,7 +39,7 @@ pub(crate) fn number(part: &JobRef) -> Result<u32, String> {
 }
 
 /// Asks the controller for a change, and turns a refusal into an error that names `job`.
-pub(crate) fn act(job: u32, act: &Act) -> anyhow::Result<()> {
+pub(crate) fn request_change(job: u32, act: &Act) -> anyhow::Result<()> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
     match controller::act(&mut client, act)? {
         Outcome::Refused(refusal) => bail!("job {job}: {refusal}"),
@@ -48,7 +48,7 @@ pub(crate) fn act(job: u32, act: &Act) -> anyhow::Result<()> {
 }
 
 /// Returns the current record of the job that `reference` names. `job` is only used in the error message.
-pub(crate) fn look(job: u32, reference: &JobRef) -> anyhow::Result<Shared<Job>> {
+pub(crate) fn fetch_job(job: u32, reference: &JobRef) -> anyhow::Result<Shared<Job>> {
     let mut client = controller::connect().inspect_err(controller::hint)?;
     let listed = controller::list_jobs(&mut client, &controller::request_jobs([reference]))?;
     let view = listed.jobs.into_iter().next().with_context(|| format!("there is no job {job}"))?;

@@ -145,7 +145,8 @@ fn unconfirmed_text(program: &str, request: &pb::SubmitRequest, error: &CallErro
     // The controller's messages for these errors advise another try, which could create a second job.
     let is_leaderless =
         matches!(error, CallError::Busy(_)) || matches!(error.code(), Some(Code::Aborted | Code::Unavailable));
-    let cause = if is_leaderless { "No controller answered in time".to_owned() } else { controller::words(error) };
+    let cause =
+        if is_leaderless { "No controller answered in time".to_owned() } else { controller::error_message(error) };
     let name = decode::<JobSpec>(&request.spec).map(|spec| spec.name).unwrap_or_default();
     let owner = request.user.map_or_else(|| "--me".to_owned(), |uid| format!("--user={uid}"));
     format!(

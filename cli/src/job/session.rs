@@ -39,8 +39,8 @@ impl fmt::Display for NoSuchJob {
 impl std::error::Error for NoSuchJob {}
 
 /// Returns the id of a job that is named as for other commands, or by its SSH host name such as `gpun-7`.
-pub fn number(text: &str) -> anyhow::Result<u32> {
-    let (id, _) = named::named(text.strip_prefix("gpun-").unwrap_or(text))?;
+pub fn parse_job_name(text: &str) -> anyhow::Result<u32> {
+    let (id, _) = named::resolve(text.strip_prefix("gpun-").unwrap_or(text))?;
     Ok(id)
 }
 
@@ -55,18 +55,18 @@ fn list_jobs(request: &pb::ListJobsRequest) -> anyhow::Result<Vec<JobView>> {
 }
 
 /// Returns the current view of a job. Fails with [`NoSuchJob`] if the job is unknown or has ended.
-pub fn look(id: u32) -> anyhow::Result<JobView> {
+pub fn fetch_live_job(id: u32) -> anyhow::Result<JobView> {
     let views = list_jobs(&controller::request_jobs([&reference(id)]))?;
     match views.into_iter().find(|view| view.job.id.0 == id) {
-        Some(view) if view.job.state.is_final() => Err(NoSuchJob(ended(&view.job)).into()),
+        Some(view) if view.job.state.is_final() => Err(NoSuchJob(ended_message(&view.job)).into()),
         Some(view) => Ok(view),
         None => Err(NoSuchJob(format!("there is no job {id}; `gpun session list` shows yours")).into()),
     }
 }
 
-/// Works like [`look`], and also fails with [`NoSuchJob`] unless the caller owns the job or is root.
-pub fn look_at_own(id: u32) -> anyhow::Result<JobView> {
-    let view = look(id)?;
+/// Works like [`fetch_live_job`], and also fails with [`NoSuchJob`] unless the caller owns the job or is root.
+pub fn fetch_own_job(id: u32) -> anyhow::Result<JobView> {
+    let view = fetch_live_job(id)?;
     let uid = nix::unistd::getuid();
     if !uid.is_root() && view.job.owner.uid != uid.as_raw() {
         return Err(NoSuchJob(format!("job {id} is another user's")).into());
@@ -75,14 +75,14 @@ pub fn look_at_own(id: u32) -> anyhow::Result<JobView> {
 }
 
 /// Returns the caller's sessions that have not ended.
-pub fn own() -> anyhow::Result<Vec<JobView>> {
+pub fn own_sessions() -> anyhow::Result<Vec<JobView>> {
     let mut views = list_jobs(&pb::ListJobsRequest { mine: true, ..Default::default() })?;
     views.retain(|view| view.job.spec.session && !view.job.state.is_final());
     Ok(views)
 }
 
 /// Returns the message that a job has ended, with its final state.
-pub fn ended(job: &Job) -> String {
+pub fn ended_message(job: &Job) -> String {
     format!("job {} has ended ({})", job.id, job_state::of(job).long)
 }
 
@@ -92,13 +92,13 @@ pub fn ended(job: &Job) -> String {
 pub fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
     let mut interval = FIRST_POLL_INTERVAL;
     let mut last_status = String::new();
-    let mut view = look_at_own(id)?;
+    let mut view = fetch_own_job(id)?;
     loop {
         let job = &view.job;
         let status = match job.state {
             JobState::Running if job.end_order.is_none() && handover::has_started(job) => return Ok(view),
             JobState::Pending if job.is_asleep() && job.hold == Hold::User => {
-                named::act(id, &Act::Release(reference(id)))?;
+                named::request_change(id, &Act::Release(reference(id)))?;
                 Some("was asleep, and wakes up".to_owned())
             }
             JobState::Pending if view.reason != Reason::None => {
@@ -127,10 +127,10 @@ fn is_stdout_closed() -> nix::Result<bool> {
     Ok(ready != 0)
 }
 
-/// Calls [`look_at_own`] until a controller answers. Gives up if the cluster's folder has been removed.
+/// Calls [`fetch_own_job`] until a controller answers. Gives up if the cluster's folder has been removed.
 fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
     loop {
-        match look_at_own(id) {
+        match fetch_own_job(id) {
             Err(error) if error.downcast_ref().is_some_and(CallError::is_unreachable) && cluster::dir().exists() => {
                 thread::sleep(MAX_POLL_INTERVAL);
             }
@@ -140,7 +140,7 @@ fn look_across_restarts(id: u32) -> anyhow::Result<JobView> {
 }
 
 /// Formats a time in the local zone, such as `17:12`. The day is added unless it is today.
-pub fn clock(at: TimeMs) -> String {
+pub fn format_time(at: TimeMs) -> String {
     let zone = crate::zone::local();
     let timestamp = Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX);
     let local = zone.to_datetime(timestamp);
@@ -149,11 +149,11 @@ pub fn clock(at: TimeMs) -> String {
 }
 
 /// Describes a job's state as the rest of a sentence, such as `runs on n1 until 17:12`.
-pub fn standing(view: &JobView) -> String {
+pub fn describe_state(view: &JobView) -> String {
     let job = &view.job;
     let nodes = view.nodes.join(",");
     let text = match (job.state, job.runs_until()) {
-        (JobState::Running, Some(end)) => format!("runs on {nodes} until {}", clock(end)),
+        (JobState::Running, Some(end)) => format!("runs on {nodes} until {}", format_time(end)),
         (JobState::Running, None) => format!("runs on {nodes}, without a time limit"),
         (JobState::Pending, _) if job.is_asleep() => format!("sleeps{}", time_left_clause(job)),
         (JobState::Pending, _) => format!("waits ({}){}", reason::text(view.reason), time_left_clause(job)),

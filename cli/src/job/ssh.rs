@@ -33,4 +33,4 @@ pub fn command(id: u32, options: &[&str]) -> anyhow::Result<Command> {
 pub const CIPHERS: &str = "Ciphers=aes256-gcm@openssh.com,chacha20-poly1305@openssh.com";
 
 /// The error message for an `ssh` that cannot be started.
-pub const MISSING: &str = "`ssh` cannot be started: install the package openssh-client";
+pub const MISSING_SSH_MESSAGE: &str = "`ssh` cannot be started: install the package openssh-client";

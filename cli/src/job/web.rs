@@ -20,13 +20,13 @@ use crate::{cluster, machine::daemon, out::Out};
 
 /// How an app is reached.
 #[derive(Args)]
-pub struct Way {
+pub struct PublishOptions {
     /// Serve it from this command, on a port of this machine's loopback; the default where no web proxy runs
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
     local: Option<u16>,
 }
 
-impl Way {
+impl PublishOptions {
     /// Publishes the app, prints a link to it, and returns the exit status.
     pub fn publish(&self, request: &Publish, out: &mut Out) -> anyhow::Result<u8> {
         if self.local.is_none()

@@ -12,7 +12,7 @@ use crate::out::complain;
 /// Warns the user of `command` if this machine cannot save jobs, cannot run sealed jobs, or lacks something that
 /// `gpund.toml` names. With `trial`, a real test is run too, which takes a second or two.
 pub fn warn(command: &str, dir: &Path, trial: bool) {
-    let findings = match examine(dir, trial) {
+    let findings = match run_checks(dir, trial) {
         Ok(findings) => findings,
         Err(error) => {
             return complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}"));
@@ -21,9 +21,9 @@ pub fn warn(command: &str, dir: &Path, trial: bool) {
     let mut about_saving = Vec::new();
     let mut about_sealing = Vec::new();
     for finding in findings {
-        if is_of_names(&finding) {
-            complain(&format!("{command}: {}", found(&finding)));
-        } else if is_of_sealing(&finding) {
+        if is_about_config(&finding) {
+            complain(&format!("{command}: {}", describe_finding(&finding)));
+        } else if is_about_sealing(&finding) {
             about_sealing.push(finding);
         } else {
             about_saving.push(finding);
@@ -41,7 +41,7 @@ pub fn warn(command: &str, dir: &Path, trial: bool) {
 fn warn_of_first_problem(command: &str, consequence: &str, findings: &[Value]) {
     for finding in findings {
         let Some(advice) = advice(finding) else { continue };
-        let found = found(finding);
+        let found = describe_finding(finding);
         complain(&format!(
             "{command}: this machine {consequence}.\n  {found}\n  What to do: {advice}. `gpun doctor` checks again."
         ));
@@ -50,7 +50,7 @@ fn warn_of_first_problem(command: &str, consequence: &str, findings: &[Value]) {
 }
 
 /// Runs the checks, and returns one JSON object for each finding.
-pub(crate) fn examine(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
+pub(crate) fn run_checks(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
     let progress = Progress::begin();
     progress.say("checking whether jobs can be saved");
     let json = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
@@ -58,7 +58,7 @@ pub(crate) fn examine(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Returns a line with the name of a finding's check and its result.
-pub(crate) fn found(finding: &Value) -> String {
+pub(crate) fn describe_finding(finding: &Value) -> String {
     let check = finding["check"].as_str().unwrap_or_default();
     let result = finding["found"].as_str().unwrap_or_default();
     printable(&format!("{check}: {result}")).into_owned()
@@ -70,12 +70,12 @@ pub(crate) fn advice(finding: &Value) -> Option<&str> {
 }
 
 /// Returns whether a finding is about starting sealed jobs. Other jobs can be saved whatever its result.
-pub(crate) fn is_of_sealing(finding: &Value) -> bool {
+pub(crate) fn is_about_sealing(finding: &Value) -> bool {
     finding["check"] == "sealed jobs" || finding["check"] == "sealed start"
 }
 
 /// Returns whether a finding is about something that `gpund.toml` names and the machine lacks. That does not keep jobs
 /// from being saved.
-pub(crate) fn is_of_names(finding: &Value) -> bool {
+pub(crate) fn is_about_config(finding: &Value) -> bool {
     finding["check"] == "gpund.toml"
 }

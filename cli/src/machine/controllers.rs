@@ -65,7 +65,7 @@ impl ControllerProcess {
         while self.daemon.pid().is_none() {
             self.check_alive()?;
             if started.elapsed() > START_TIMEOUT {
-                bail!("{} does not start; {}", self.daemon.title, self.daemon.last_words());
+                bail!("{} does not start; {}", self.daemon.title, self.daemon.log_tail());
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -77,7 +77,7 @@ impl ControllerProcess {
         if let Some(child) = &mut self.child
             && let Ok(Some(status)) = child.try_wait()
         {
-            bail!("{} ended with {status}; {}", self.daemon.title, self.daemon.last_words());
+            bail!("{} ended with {status}; {}", self.daemon.title, self.daemon.log_tail());
         }
         Ok(())
     }
@@ -289,7 +289,7 @@ fn wait_for_answer(dir: &Path, running: &mut [ControllerProcess]) -> anyhow::Res
             process.check_alive()?;
         }
         if started.elapsed() > START_TIMEOUT {
-            let log_tail = running.first().map(|process| process.daemon.last_words()).unwrap_or_default();
+            let log_tail = running.first().map(|process| process.daemon.log_tail()).unwrap_or_default();
             let peers = folders::peers(dir).join(", ");
             let needs =
                 if peers.is_empty() { String::new() } else { format!(". It needs a majority with those at {peers}") };

@@ -163,13 +163,18 @@ impl Daemon {
     }
 
     /// Returns the last lines of the daemon's log, for use in an error message.
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         // A backtrace would not help the user, and would push the error itself out of the last lines.
         let text = text.rsplit_once("Stack backtrace:").map_or(text.as_str(), |(before, _)| before);
         let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
         let first = lines.len().saturating_sub(LOG_TAIL_LINES);
         format!("the end of {}:\n{}", self.log.display(), lines[first..].join("\n"))
+    }
+
+    #[doc(hidden)]
+    pub fn last_words(&self) -> String {
+        self.log_tail()
     }
 
     /// Returns the error with which the daemon has exited. Returns `None` if it is running, if its log does not end
@@ -339,7 +344,7 @@ mod tests {
         let daemon = Daemon::controller(dir.path());
         fs::create_dir_all(dir.path().join("log")).unwrap();
         fs::write(&daemon.log, "a\nError: the port is taken\n\nStack backtrace:\n   0: x\n").unwrap();
-        let words = daemon.last_words();
+        let words = daemon.log_tail();
         assert!(words.ends_with("a\nError: the port is taken"), "{words}");
     }
 

@@ -68,7 +68,7 @@ pub(crate) fn start_locked(
     // An error is kept for later, because it is expected if the controller finds that it was removed from the cluster.
     let own_controller = had_own_controller.then(|| controllers::start(dir, controllers, &progress));
     // This list is made only once, so that the same nodes are admitted and started even if other daemons die meanwhile.
-    let stopped_nodes = missing(dir, &nodes);
+    let stopped_nodes = stopped_nodes(dir, &nodes);
     // A controller that was removed has just turned the machine into a plain node, so the file is read again.
     let remote_controllers = membership::controllers(dir)?;
     let has_joined = remote_controllers.is_some();
@@ -134,7 +134,7 @@ fn names_of(nodes: &[Node]) -> Vec<String> {
 }
 
 /// Returns the nodes whose daemons are not running. Waits for a daemon that has just been killed.
-pub(crate) fn missing<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> {
+pub(crate) fn stopped_nodes<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> {
     let mut stopped = Vec::new();
     for node in nodes {
         let daemon = Daemon::node(dir, &node.name);
@@ -224,17 +224,17 @@ fn wait_for_nodes(
         progress.say(&format!("nodes: {} of {} up", nodes.len() - late.len(), nodes.len()));
         for StartedNode { daemon, child } in &mut started {
             if let Ok(Some(status)) = child.try_wait() {
-                bail!("{} ended with {status}; {}", daemon.title, daemon.last_words());
+                bail!("{} ended with {status}; {}", daemon.title, daemon.log_tail());
             }
         }
         for name in &late {
             let daemon = Daemon::node(dir, name);
             if daemon.pid().is_none() {
-                bail!("the daemon of node {name} died meanwhile: `gpun up` again starts it; {}", daemon.last_words());
+                bail!("the daemon of node {name} died meanwhile: `gpun up` again starts it; {}", daemon.log_tail());
             }
         }
         if waiting_since.elapsed() > REGISTRATION_TIMEOUT {
-            let log_tail = Daemon::node(dir, first_late).last_words();
+            let log_tail = Daemon::node(dir, first_late).log_tail();
             bail!("not up after {} s: {}; {log_tail}", REGISTRATION_TIMEOUT.as_secs(), late.join(", "));
         }
         thread::sleep(POLL_INTERVAL);

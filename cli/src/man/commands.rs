@@ -1,22 +1,22 @@
-//! Pages of Slurm's commands: the prose around their tables.
+//! The manual pages of Slurm's commands. This file has their prose; options and fields come from the commands' tables.
 
 use gpun_compat::{format::words, sacct, scontrol, sinfo, sprio, squeue, sshare, sstat::report};
 
-use super::{Page, options, variables};
+use super::{Page, add_option_variables, add_options, capitalize};
 use crate::catalog::Catalog;
 
-/// What is said of a command besides its tables.
-pub struct Prose {
+/// The parts of a command's page that do not come from its tables.
+pub struct CommandProse {
     name: &'static str,
     about: &'static str,
     synopsis: &'static [&'static str],
     description: &'static str,
-    /// Variables besides those that stand for options.
+    /// The environment variables other than those that stand for options.
     variables: &'static [(&'static str, &'static str)],
     files: &'static [(&'static str, &'static str)],
-    /// Statuses and when they come.
+    /// Each exit status, and when it is returned.
     status: &'static [(&'static str, &'static str)],
-    /// Command lines with what they do.
+    /// Each command line, and what it does.
     examples: &'static [(&'static str, &'static str)],
     see_also: &'static [&'static str],
 }
@@ -31,12 +31,13 @@ const TIME_FORMAT: (&str, &str) = (
     "how moments are written: `standard` (2030-01-02T03:04:05), `relative` (short for days nearby), or a format of strftime(3)",
 );
 const SOCKET: (&str, &str) = ("DIR/ctl.sock", "the controller's socket, below the cluster's folder");
-const ASKED: &[(&str, &str)] =
+/// The exit statuses of a command that only sends requests to the controller.
+const REQUEST_STATUSES: &[(&str, &str)] =
     &[("0", "done"), ("1", "an option is wrong, or the controller refused or did not answer")];
 
-/// Of each command that there is.
-pub const COMMANDS: &[Prose] = &[
-    Prose {
+/// The prose of each of Slurm's commands.
+pub const COMMANDS: &[CommandProse] = &[
+    CommandProse {
         name: "sbatch",
         about: "submit a script as a job",
         synopsis: &[
@@ -80,7 +81,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["squeue(1)", "scancel(1)", "scontrol(1)", "sacct(1)", "gpun-why(1)"],
     },
-    Prose {
+    CommandProse {
         name: "srun",
         about: "run tasks on the nodes of a job",
         synopsis: &[
@@ -124,7 +125,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["sbatch(1)", "scancel(1)", "sacct(1)"],
     },
-    Prose {
+    CommandProse {
         name: "salloc",
         about: "get nodes for as long as a command runs",
         synopsis: &["salloc [OPTIONS] [COMMAND [ARGUMENTS]]"],
@@ -150,7 +151,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["srun(1)", "sbatch(1)", "scancel(1)"],
     },
-    Prose {
+    CommandProse {
         name: "sattach",
         about: "see the output of a step that runs",
         synopsis: &["sattach [OPTIONS] JOB.STEP"],
@@ -166,7 +167,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["srun(1)", "squeue(1)"],
     },
-    Prose {
+    CommandProse {
         name: "sbcast",
         about: "copy a file to the nodes of a job",
         synopsis: &["sbcast [OPTIONS] SOURCE DEST"],
@@ -186,7 +187,7 @@ pub const COMMANDS: &[Prose] = &[
         )],
         see_also: &["srun(1)", "sbatch(1)"],
     },
-    Prose {
+    CommandProse {
         name: "squeue",
         about: "show jobs that wait and run",
         synopsis: &["squeue [OPTIONS]"],
@@ -199,7 +200,7 @@ pub const COMMANDS: &[Prose] = &[
             ("SLURM_BITSTR_LEN", "most signs of an array's list of tasks, 64 if not set; 0 for all"),
         ],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("squeue --me", "my own jobs"),
             ("squeue --start --states=pending", "when waiting jobs are expected to start"),
@@ -208,7 +209,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["sbatch(1)", "scancel(1)", "scontrol(1)", "sinfo(1)", "gpun-why(1)"],
     },
-    Prose {
+    CommandProse {
         name: "sinfo",
         about: "show partitions and nodes",
         synopsis: &["sinfo [OPTIONS]"],
@@ -216,7 +217,7 @@ pub const COMMANDS: &[Prose] = &[
             default one, behind a state a node that does not answer.",
         variables: &[GPUN_DIR, TIME_FORMAT],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("sinfo -N -l", "a line for each node, with sizes"),
             ("sinfo -R", "why nodes are down or drained"),
@@ -224,7 +225,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["squeue(1)", "scontrol(1)", "gpun-status(1)"],
     },
-    Prose {
+    CommandProse {
         name: "scancel",
         about: "end jobs or send them signals",
         synopsis: &["scancel [OPTIONS] [JOB[_TASK]...]"],
@@ -244,7 +245,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["sbatch(1)", "squeue(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "scontrol",
         about: "show everything of jobs, nodes, partitions and reservations, and change them",
         synopsis: &["scontrol [OPTIONS] [COMMAND]"],
@@ -253,7 +254,7 @@ pub const COMMANDS: &[Prose] = &[
             operators and the superuser all that there is.",
         variables: &[GPUN_DIR, TIME_FORMAT],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("scontrol show job 17", "all about a job"),
             ("scontrol update jobid=17 timelimit=2:00:00", "another time limit"),
@@ -263,7 +264,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["squeue(1)", "sinfo(1)", "sacctmgr(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "sacct",
         about: "show jobs that ended, and what they used",
         synopsis: &["sacct [OPTIONS]"],
@@ -273,7 +274,7 @@ pub const COMMANDS: &[Prose] = &[
             records take more than 4 MiB, those of later steps are without the command line.",
         variables: &[GPUN_DIR, TIME_FORMAT],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("sacct -j 17 --format=jobid,state,elapsed,maxrss,exitcode", "how job 17 went"),
             ("sacct -S now-7days -X -P -o jobid,user,state,alloctres", "jobs of a week, for a program to read"),
@@ -281,7 +282,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["squeue(1)", "scontrol(1)", "sacctmgr(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "sdiag",
         about: "show what the controller does and how long that takes",
         synopsis: &["sdiag [OPTIONS]"],
@@ -290,11 +291,11 @@ pub const COMMANDS: &[Prose] = &[
             Prometheus gets the same from the controller itself: see `metrics_address` in gpunion.toml(5).",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[("sdiag", "how the controller does"), ("sdiag -t", "which calls cost the most")],
         see_also: &["sinfo(1)", "squeue(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "sprio",
         about: "show the factors of the priorities of waiting jobs",
         synopsis: &["sprio [OPTIONS]"],
@@ -305,11 +306,11 @@ pub const COMMANDS: &[Prose] = &[
             with `--long` and `--weights`, but only if it is above 0 for one of the selected jobs.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[("sprio -S -y", "waiting jobs, the highest priority first"), ("sprio -w", "the weights")],
         see_also: &["squeue(1)", "sshare(1)", "gpun-why(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "sshare",
         about: "show the shares and the usage of accounts and users",
         synopsis: &["sshare [OPTIONS]"],
@@ -319,11 +320,11 @@ pub const COMMANDS: &[Prose] = &[
             empty.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[("sshare -a", "all users"), ("sshare -o account,rawusage,lent", "what each lab has used and lent")],
         see_also: &["sprio(1)", "sreport(1)", "sacctmgr(1)", "gpunion.toml(5)"],
     },
-    Prose {
+    CommandProse {
         name: "sreport",
         about: "report the usage of a period",
         synopsis: &["sreport [OPTIONS] TYPE REPORT [KEY=VALUE...]"],
@@ -336,14 +337,14 @@ pub const COMMANDS: &[Prose] = &[
             `Proper` is empty.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("sreport -t percent -T cpu,gres/gpu cluster utilization", "how busy the cluster was yesterday"),
             ("sreport -t hours -T gres/gpu user top start=now-30days end=now", "who had the most GPU hours in 30 days"),
         ],
         see_also: &["sacct(1)", "sshare(1)", "sacctmgr(1)"],
     },
-    Prose {
+    CommandProse {
         name: "sstat",
         about: "show what the tasks of running jobs use at this moment",
         synopsis: &["sstat [OPTIONS] JOB[.STEP]..."],
@@ -353,7 +354,7 @@ pub const COMMANDS: &[Prose] = &[
             Only the job's user and operators may.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
-        status: ASKED,
+        status: REQUEST_STATUSES,
         examples: &[
             ("sstat -j 17.batch --format=jobid,maxrss,avecpu", "the memory and time of a script without srun"),
             ("sstat -a 17", "all steps of a job"),
@@ -361,7 +362,7 @@ pub const COMMANDS: &[Prose] = &[
         ],
         see_also: &["sacct(1)", "squeue(1)", "srun(1)"],
     },
-    Prose {
+    CommandProse {
         name: "sacctmgr",
         about: "manage accounts, users, their limits and qualities of service",
         synopsis: &[
@@ -395,9 +396,10 @@ pub const COMMANDS: &[Prose] = &[
     },
 ];
 
-/// What a job of `sbatch` finds in its environment; a test in `gpunctld` compares it with what is set there.
+/// The variables that a batch job finds in its environment. A test in `gpun-compat` compares the page with the
+/// variables that are really set.
 #[rustfmt::skip]
-const IN_THE_JOB: &[(&str, &str)] = &[
+const JOB_VARIABLES: &[(&str, &str)] = &[
     ("CUDA_VISIBLE_DEVICES", "its GPUs on the first node, counted from 0; AMD's are in `ROCR_VISIBLE_DEVICES` instead. Those that \
         are named by hand are in both, and in `GPU_DEVICE_ORDINAL` and `ZE_AFFINITY_MASK`"),
     ("ENVIRONMENT", "BATCH"),
@@ -437,8 +439,8 @@ const IN_THE_JOB: &[(&str, &str)] = &[
     ("TMPDIR", "that of the submitter; it is made if it is not there. Without one /tmp. `HOME`, `USER` and `LOGNAME` are the submitter's too"),
 ];
 
-/// A command's page.
-pub fn page(prose: &Prose, catalog: &Catalog) -> Page {
+/// Builds the page of one of Slurm's commands.
+pub fn page(prose: &CommandProse, catalog: &Catalog) -> Page {
     let mut page = Page::new(prose.name, 1, prose.about);
     page.heading("SYNOPSIS");
     page.code(&prose.synopsis.join("\n"));
@@ -449,53 +451,51 @@ pub fn page(prose: &Prose, catalog: &Catalog) -> Page {
          otherwise.",
     );
     if prose.name == "scontrol" {
-        scontrol_commands(&mut page);
+        add_scontrol_commands(&mut page);
     }
     if prose.name == "sreport" {
-        sreport_commands(&mut page);
+        add_sreport_commands(&mut page);
     }
     let flags = catalog.flags(prose.name).unwrap_or_default();
-    options(&mut page, &flags);
-    fields(&mut page, prose.name);
+    add_options(&mut page, &flags);
+    add_fields(&mut page, prose.name);
     page.heading("ENVIRONMENT");
-    variables(&mut page, prose.name, &flags);
+    add_option_variables(&mut page, prose.name, &flags);
     for (name, text) in prose.variables {
         page.item(&format!("`{name}`"), text);
     }
     if prose.name == "sbatch" {
         page.subheading("In the job");
         page.text("The script finds the submitter's variables, as `--export` says, and these:");
-        for (name, text) in IN_THE_JOB {
+        for (name, text) in JOB_VARIABLES {
             page.item(&format!("`{name}`"), text);
         }
     }
-    list(&mut page, "FILES", prose.files);
-    list(&mut page, "EXIT STATUS", prose.status);
+    add_list(&mut page, "FILES", prose.files);
+    add_list(&mut page, "EXIT STATUS", prose.status);
     examples(&mut page, prose.examples);
     see_also(&mut page, prose.see_also);
     page
 }
 
-/// A section of terms.
-pub fn list(page: &mut Page, title: &str, items: &[(&str, &str)]) {
+/// Adds a section that lists terms and their meanings.
+pub fn add_list(page: &mut Page, title: &str, items: &[(&str, &str)]) {
     page.heading(title);
     for (term, text) in items {
         page.item(&format!("`{term}`"), text);
     }
 }
 
-/// The EXAMPLES section.
+/// Adds the EXAMPLES section from pairs of a command line and its description.
 pub fn examples(page: &mut Page, examples: &[(&str, &str)]) {
     page.heading("EXAMPLES");
-    for (line, what) in examples {
-        let mut signs = what.chars();
-        let first = signs.next().map(|sign| sign.to_uppercase().collect::<String>()).unwrap_or_default();
-        page.text(&format!("{first}{}:", signs.as_str()));
+    for (line, description) in examples {
+        page.text(&format!("{}:", capitalize(description)));
         page.code(line);
     }
 }
 
-/// The SEE ALSO section.
+/// Adds the SEE ALSO section from references such as `gpun(1)`.
 pub fn see_also(page: &mut Page, others: &[&str]) {
     page.heading("SEE ALSO");
     let marked = others.iter().map(|other| match other.split_once('(') {
@@ -505,54 +505,72 @@ pub fn see_also(page: &mut Page, others: &[&str]) {
     page.text(&marked.collect::<Vec<_>>().join(", "));
 }
 
-/// The columns that a command can show.
-fn fields(page: &mut Page, name: &str) {
-    let letters = "The letter for `--format`, the name for `--Format`, and what it is:";
-    let names = "The name for `--format`, in any case, the usual width, and what it is:";
-    let row = |letter: Option<char>, name: &str, what: &str| {
-        let letter = letter.map_or_else(String::new, |letter| format!("%{letter}"));
-        format!("{letter:4}{name:22}{what}\n")
-    };
-    let (says, rows): (&str, String) = match name {
+const LETTER_FIELDS_INTRO: &str = "The letter for `--format`, the name for `--Format`, and what it is:";
+const NAMED_FIELDS_INTRO: &str = "The name for `--format`, in any case, the usual width, and what it is:";
+const SACCT_FIELDS_INTRO: &str = "The name for `--format`, in any case, the usual width, and what it is. A name may be \
+    followed by `%` and another width, negative for text on the left:";
+const SPRIO_FIELDS_INTRO: &str = "The letter for `--format` and `--sort`, the heading, and what it is:";
+
+/// Adds the FIELDS section, which lists the columns that `command` can show, if it has any.
+fn add_fields(page: &mut Page, command: &str) {
+    let mut rows = String::new();
+    let intro = match command {
         "squeue" => {
-            let of = |name| words::of(words::SQUEUE, name);
-            (letters, squeue::fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
+            for field in squeue::fields::FIELDS.iter() {
+                rows += &letter_row(field.letter, field.name, words::of(words::SQUEUE, field.name));
+            }
+            LETTER_FIELDS_INTRO
         }
         "sinfo" => {
-            let of = |name| words::of(words::SINFO, name);
-            (letters, sinfo::fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
+            for field in sinfo::fields::FIELDS.iter() {
+                rows += &letter_row(field.letter, field.name, words::of(words::SINFO, field.name));
+            }
+            LETTER_FIELDS_INTRO
         }
         "sacct" => {
-            let of = |name| words::of(words::SACCT, name);
-            let row = |f: &sacct::fields::Field| format!("{:22}{:>4}  {}\n", f.name, f.width.abs(), of(f.name));
-            let says = "The name for `--format`, in any case, the usual width, and what it is. A name may be followed by `%` and \
-                another width, negative for text on the left:";
-            (says, sacct::fields::FIELDS.iter().map(row).collect())
+            for field in sacct::fields::FIELDS.iter() {
+                rows += &width_row(field.name, field.width, words::of(words::SACCT, field.name));
+            }
+            SACCT_FIELDS_INTRO
         }
         "sstat" => {
-            let row = |(name, width): (&str, i16)| {
-                let says = match name {
+            for (name, width) in report::widths() {
+                let description = match name {
                     "Nodelist" => "its nodes",
                     "Pids" => "its processes",
-                    name => words::of(words::SACCT, name),
+                    _ => words::of(words::SACCT, name),
                 };
-                format!("{name:22}{:>4}  {says}\n", width.abs())
-            };
-            (names, report::widths().map(row).collect())
+                rows += &width_row(name, width, description);
+            }
+            NAMED_FIELDS_INTRO
         }
         "sprio" => {
-            let rows = sprio::report::FIELDS.iter().map(|(letter, head, what)| row(Some(*letter), head, what));
-            ("The letter for `--format` and `--sort`, the heading, and what it is:", rows.collect())
+            for (letter, heading, description) in sprio::report::FIELDS.iter() {
+                rows += &letter_row(Some(*letter), heading, description);
+            }
+            SPRIO_FIELDS_INTRO
         }
         "sshare" => {
-            let row = |((name, width), what): &((&str, i16), &str)| format!("{name:22}{:>4}  {what}\n", width.abs());
-            (names, sshare::report::FIELDS.iter().map(row).collect())
+            for ((name, width), description) in sshare::report::FIELDS.iter() {
+                rows += &width_row(name, *width, description);
+            }
+            NAMED_FIELDS_INTRO
         }
         _ => return,
     };
     page.heading("FIELDS");
-    page.text(says);
+    page.text(intro);
     page.code(&rows);
+}
+
+fn letter_row(letter: Option<char>, name: &str, description: &str) -> String {
+    let specifier = letter.map_or_else(String::new, |letter| format!("%{letter}"));
+    format!("{specifier:4}{name:22}{description}\n")
+}
+
+/// Formats a field with its default width. The sign of `width` only sets the alignment, and is not shown.
+fn width_row(name: &str, width: i16, description: &str) -> String {
+    format!("{name:22}{:>4}  {description}\n", width.abs())
 }
 
 /// The reports of `sreport`, with the words and the fields of each.
@@ -583,8 +601,8 @@ const SREPORT: &[(&str, &str)] = &[
     ),
 ];
 
-fn sreport_commands(page: &mut Page) {
-    list(page, "COMMANDS", SREPORT);
+fn add_sreport_commands(page: &mut Page) {
+    add_list(page, "COMMANDS", SREPORT);
     page.text(
         "All reports take `Start=` and `End=`, written as for sacct(1); the defaults are the start and the end of yesterday. Both are \
          rounded to the nearest hour, and the period is at least an hour. Unlike in Slurm, an end that is not in the past is rounded up to \
@@ -595,7 +613,7 @@ fn sreport_commands(page: &mut Page) {
     );
 }
 
-/// What `scontrol` can be told, with what each does.
+/// The commands of `scontrol`, each with its operands and its description.
 const SCONTROL: &[(&str, &str, &str)] = &[
     ("completing", "", "Shows jobs whose end is not complete, and where."),
     (
@@ -655,20 +673,20 @@ const SCONTROL: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Words of a conversation that stand for options.
-const AS_OPTIONS: &[&str] = &["all", "cluster", "details", "hide", "oneliner", "quiet", "verbose"];
+/// The commands of scontrol's interactive mode that have the effect of the options with the same names.
+const OPTION_KEYWORDS: &[&str] = &["all", "cluster", "details", "hide", "oneliner", "quiet", "verbose"];
 
-fn scontrol_commands(page: &mut Page) {
+fn add_scontrol_commands(page: &mut Page) {
     page.heading("COMMANDS");
     for (word, operands, text) in SCONTROL {
         page.item(format!("`{word}` {operands}").trim_end(), text);
     }
-    let other = scontrol::options::KEYWORDS.iter().map(|(word, _)| *word);
-    let (as_options, later): (Vec<&str>, Vec<&str>) = other
+    let keywords = scontrol::options::KEYWORDS.iter().map(|(word, _)| *word);
+    let (as_options, unsupported): (Vec<&str>, Vec<&str>) = keywords
         .filter(|word| !SCONTROL.iter().any(|(known, ..)| known == word))
-        .partition(|word| AS_OPTIONS.contains(word));
+        .partition(|word| OPTION_KEYWORDS.contains(word));
     page.text(&format!("In a conversation {} do what the options of these names do.", as_options.join(", ")));
-    page.text(&format!("Not offered yet, and refused with a message: {}.", later.join(", ")));
+    page.text(&format!("Not offered yet, and refused with a message: {}.", unsupported.join(", ")));
 }
 
 #[cfg(test)]
@@ -683,19 +701,20 @@ mod tests {
         for name in crate::command::SLURM_NAMES {
             assert!(COMMANDS.iter().any(|prose| prose.name == name), "{name}");
         }
-        for word in SCONTROL.iter().map(|(word, ..)| word).chain(AS_OPTIONS) {
+        for word in SCONTROL.iter().map(|(word, ..)| word).chain(OPTION_KEYWORDS) {
             assert!(scontrol::options::KEYWORDS.iter().any(|(known, _)| known == word), "{word}");
         }
     }
 
-    /// The words of a line of shell: blanks between, quotes around.
+    /// Splits a command line at spaces that are outside single quotes.
     fn words(line: &str) -> Vec<String> {
-        let (mut words, mut quoted) = (vec![String::new()], false);
-        for sign in line.chars() {
-            match sign {
+        let mut words = vec![String::new()];
+        let mut quoted = false;
+        for character in line.chars() {
+            match character {
                 '\'' => quoted = !quoted,
                 ' ' if !quoted => words.push(String::new()),
-                sign => words.last_mut().unwrap().push(sign),
+                character => words.last_mut().unwrap().push(character),
             }
         }
         words

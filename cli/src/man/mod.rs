@@ -1,6 +1,6 @@
-//! The manual pages: made of the tables of options, fields and keys, and of prose.
+//! Generates the manual pages from the tables of options, fields and keys, and from prose.
 //!
-//! `gpun man DIR` writes them; those in the repository's `man/` are checked against this by a test.
+//! `gpun man DIR` writes the pages. A test checks that those in the repository's `man/` are up to date.
 
 #[cfg(test)]
 mod check;
@@ -11,7 +11,7 @@ mod roff;
 mod slurm_options;
 pub mod support;
 
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::Context;
 use gpun_compat::option::{Flag, Support, Takes};
@@ -19,7 +19,7 @@ use gpun_compat::option::{Flag, Support, Takes};
 use crate::catalog::Catalog;
 use roff::Page;
 
-/// Every page: its file below the manual's folder, and its text.
+/// Returns every page as its path below the manual's folder and its text, sorted by path.
 pub fn pages(catalog: &Catalog) -> Vec<(String, String)> {
     let mut pages: Vec<Page> = commands::COMMANDS.iter().map(|prose| commands::page(prose, catalog)).collect();
     pages.extend(own::pages(catalog));
@@ -29,54 +29,68 @@ pub fn pages(catalog: &Catalog) -> Vec<(String, String)> {
     files
 }
 
-/// The OPTIONS section, from a table.
-fn options(page: &mut Page, flags: &[&Flag]) {
+/// Writes the pages that are missing from `dir` or out of date, and returns the relative paths of all pages.
+pub fn write(dir: &Path, catalog: &Catalog) -> anyhow::Result<Vec<String>> {
+    let mut files = Vec::new();
+    for (name, text) in pages(catalog) {
+        let file = dir.join(&name);
+        let is_up_to_date = fs::read(&file).is_ok_and(|existing| existing == text.as_bytes());
+        if !is_up_to_date {
+            let folder = file.parent().unwrap_or(dir);
+            fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+            fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+        }
+        files.push(name);
+    }
+    Ok(files)
+}
+
+/// Adds the OPTIONS section for an option table.
+fn add_options(page: &mut Page, flags: &[&Flag]) {
     page.heading("OPTIONS");
     for flag in flags {
-        page.item(&term(flag), &meaning(flag));
+        page.item(&option_term(flag), &option_description(flag));
     }
 }
 
-/// The part of ENVIRONMENT that a table says.
-fn variables(page: &mut Page, program: &str, flags: &[&Flag]) {
-    let mut rows: Vec<(&str, Vec<String>)> = Vec::new();
+/// Adds the environment variables that stand for options of `program` to the current section.
+fn add_option_variables(page: &mut Page, program: &str, flags: &[&Flag]) {
+    let mut options_by_variable: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for flag in flags.iter().filter(|flag| !matches!(flag.support, Support::Refused(_))) {
-        for name in flag.env {
-            match rows.iter_mut().find(|(known, _)| known == name) {
-                Some((_, options)) => options.push(format!("`{}`", flag.dashed())),
-                None => rows.push((name, vec![format!("`{}`", flag.dashed())])),
-            }
+        for variable in flag.env {
+            options_by_variable.entry(variable).or_default().push(format!("`{}`", flag.dashed()));
         }
     }
-    rows.sort();
-    if !rows.is_empty() {
-        page.text(&format!(
-            "These stand for options of `{program}`; what the command line says goes before them. For an option without a \
-             value any text, the empty one too, switches it on."
-        ));
+    if options_by_variable.is_empty() {
+        return;
     }
-    for (name, options) in rows {
-        page.item(&format!("`{name}`"), &format!("as {}", options.join(" and ")));
+    page.text(&format!(
+        "These stand for options of `{program}`; what the command line says goes before them. For an option without a \
+         value any text, the empty one too, switches it on."
+    ));
+    for (variable, options) in options_by_variable {
+        page.item(&format!("`{variable}`"), &format!("as {}", options.join(" and ")));
     }
 }
 
-fn term(flag: &Flag) -> String {
-    let letter = flag.short.map_or_else(String::new, |letter| format!("`-{letter}`, "));
+/// Formats an option's short name, long name and value for the head of its entry.
+fn option_term(flag: &Flag) -> String {
+    let short = flag.short.map_or_else(String::new, |letter| format!("`-{letter}`, "));
     let value = match flag.takes {
         Takes::Nothing => String::new(),
         Takes::Value(name) => format!("={name}"),
         Takes::Optional(name) | Takes::Perhaps(name) => format!("[={name}]"),
     };
-    format!("{letter}`{}`{value}", flag.dashed())
+    format!("{short}`{}`{value}", flag.dashed())
 }
 
-/// What an option does, and whether it is done at all.
-fn meaning(flag: &Flag) -> String {
-    let mut text = sentence(flag.help);
+/// Describes what an option does, whether it is supported, and which variables stand for it.
+fn option_description(flag: &Flag) -> String {
+    let mut text = help_as_sentence(flag.help);
     match flag.support {
         Support::Done => {}
-        Support::Harmless(why) => text.push_str(&format!(" Accepted, and changes nothing: {why}.")),
-        Support::Refused(why) => text.push_str(&format!(" Refused: {why}.")),
+        Support::Harmless(reason) => text.push_str(&format!(" Accepted, and changes nothing: {reason}.")),
+        Support::Refused(reason) => text.push_str(&format!(" Refused: {reason}.")),
     }
     if !flag.man.is_empty() {
         text.push(' ');
@@ -89,27 +103,17 @@ fn meaning(flag: &Flag) -> String {
     text
 }
 
-/// The line for `--help` as a sentence.
-fn sentence(help: &str) -> String {
-    let mut signs = help.chars();
-    let first = signs.next().map(|sign| sign.to_uppercase().collect::<String>()).unwrap_or_default();
-    format!("{first}{}.", signs.as_str().trim_end_matches('.')).replace('`', "")
+/// Turns an option's line of `--help` into a sentence without bold words.
+fn help_as_sentence(help: &str) -> String {
+    format!("{}.", capitalize(help).trim_end_matches('.')).replace('`', "")
 }
 
-/// Writes those pages that are not there or differ; tells the names of all.
-pub fn write(dir: &Path, catalog: &Catalog) -> anyhow::Result<Vec<String>> {
-    let mut files = Vec::new();
-    for (name, text) in pages(catalog) {
-        let file = dir.join(&name);
-        let is_there = fs::read(&file).is_ok_and(|there| there == text.as_bytes());
-        if !is_there {
-            let folder = file.parent().unwrap_or(dir);
-            fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
-            fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-        }
-        files.push(name);
+fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    match chars.next() {
+        Some(first) => first.to_uppercase().chain(chars).collect(),
+        None => String::new(),
     }
-    Ok(files)
 }
 
 #[cfg(test)]
@@ -133,15 +137,15 @@ mod tests {
     #[test]
     fn the_pages_in_the_repository_are_these() {
         let folder = root().join("man");
-        let right = pages(&catalog());
-        for (file, text) in &right {
-            let there = std::fs::read_to_string(folder.join(file)).unwrap_or_default();
-            assert!(there == *text, "man/{file} is not what the tables say: run `cargo xtask man`");
+        let expected = pages(&catalog());
+        for (file, text) in &expected {
+            let actual = std::fs::read_to_string(folder.join(file)).unwrap_or_default();
+            assert!(actual == *text, "man/{file} is not what the tables say: run `cargo xtask man`");
         }
         for section in ["man1", "man5", "man8"] {
             for entry in std::fs::read_dir(folder.join(section)).unwrap() {
                 let name = format!("{section}/{}", entry.unwrap().file_name().to_string_lossy());
-                assert!(right.iter().any(|(file, _)| *file == name), "man/{name} belongs to nothing: remove it");
+                assert!(expected.iter().any(|(file, _)| *file == name), "man/{name} belongs to nothing: remove it");
             }
         }
     }
@@ -149,9 +153,9 @@ mod tests {
     #[test]
     fn the_list_in_the_documentation_is_this() {
         let file = root().join("docs/compatibility.md");
-        let there = std::fs::read_to_string(&file).unwrap();
-        let right = support::replace_in(&there, &catalog()).unwrap();
-        assert!(there == right, "docs/compatibility.md is not what the tables say: run `cargo xtask man`");
+        let actual = std::fs::read_to_string(&file).unwrap();
+        let expected = support::replace_in(&actual, &catalog()).unwrap();
+        assert!(actual == expected, "docs/compatibility.md is not what the tables say: run `cargo xtask man`");
     }
 
     #[test]
@@ -188,13 +192,13 @@ mod tests {
             man: "More.",
             support,
         };
-        assert_eq!(term(&flag(Support::Done, &[])), "`-m`, `--mem`[=size]");
+        assert_eq!(option_term(&flag(Support::Done, &[])), "`-m`, `--mem`[=size]");
         for (support, env, text) in [
             (Support::Done, &["A", "B"][..], "How much. More. Environment: `A`, else `B`."),
             (Support::Harmless("always so"), &[][..], "How much. Accepted, and changes nothing: always so. More."),
             (Support::Refused("leave it out"), &["A"][..], "How much. Refused: leave it out. More."),
         ] {
-            assert_eq!(meaning(&flag(support, env)), text);
+            assert_eq!(option_description(&flag(support, env)), text);
         }
     }
 

@@ -1,23 +1,25 @@
-//! Pages of gpun's own commands and of the daemons.
+//! The manual pages of gpun's own commands, which are generated from their clap definitions, and of the daemons.
 
 use clap::Command;
 use clap_mangen::Man;
 
-use super::Page;
-use super::commands::{examples, list, see_also};
+use super::{
+    Page,
+    commands::{add_list, examples, see_also},
+};
 use crate::catalog::{Catalog, examples_of};
 
-const DIR: (&str, &str) = (
+const DIR_VARIABLE: (&str, &str) = (
     "GPUN_DIR",
     "the cluster's folder. Without it `/etc/gpunion` if that holds a `gpunion.toml`, else `/var/lib/gpunion`",
 );
 
-/// All of them.
+/// Builds a page for each subcommand of `gpun`, and the pages gpun(1), gpunctld(8) and gpund(8).
 pub fn pages(catalog: &Catalog) -> Vec<Page> {
     let mut built = catalog.gpun.clone();
     built.build();
-    let mut pages: Vec<Page> = built.get_subcommands().map(of).collect();
-    pages.extend([gpun(catalog), gpunctld(), gpund()]);
+    let mut pages: Vec<Page> = built.get_subcommands().map(subcommand_page).collect();
+    pages.extend([gpun_page(catalog), gpunctld_page(), gpund_page()]);
     pages
 }
 
@@ -25,27 +27,30 @@ fn about(command: &Command) -> String {
     command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
-fn of(command: &Command) -> Page {
+fn subcommand_page(command: &Command) -> Page {
     let mut about = about(command).replace('`', "");
-    about.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+    if let Some(first_letter) = about.get_mut(..1) {
+        first_letter.make_ascii_lowercase();
+    }
     let mut page = Page::new(&format!("gpun-{command}"), 1, &about);
     let man = Man::new(command.clone());
-    for section in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
+    for render in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
         let mut roff = Vec::new();
         // Writing to memory does not fail.
-        let _ = section(&man, &mut roff);
-        page.roff(&String::from_utf8_lossy(&roff));
+        let _ = render(&man, &mut roff);
+        page.append_roff(&String::from_utf8_lossy(&roff));
     }
-    list(&mut page, "ENVIRONMENT", &[DIR]);
+    add_list(&mut page, "ENVIRONMENT", &[DIR_VARIABLE]);
     let status = [("0", "done"), ("1", "it could not be done; standard error says why"), ("2", "an argument is wrong")];
-    list(&mut page, "EXIT STATUS", &status);
-    let rows = examples_of(command);
-    examples(&mut page, &rows.iter().map(|(line, what)| (line.as_str(), what.as_str())).collect::<Vec<_>>());
+    add_list(&mut page, "EXIT STATUS", &status);
+    let owned_examples = examples_of(command);
+    let rows: Vec<_> = owned_examples.iter().map(|(line, description)| (line.as_str(), description.as_str())).collect();
+    examples(&mut page, &rows);
     see_also(&mut page, &["gpun(1)", "gpunion.toml(5)", "gpunctld(8)", "gpund(8)"]);
     page
 }
 
-fn gpun(catalog: &Catalog) -> Page {
+fn gpun_page(catalog: &Catalog) -> Page {
     let mut page = Page::new("gpun", 1, "share a campus's GPUs with Slurm's commands");
     page.heading("SYNOPSIS");
     page.code("gpun COMMAND [OPTIONS] [OPERANDS]\nNAME [OPTIONS] [OPERANDS]");
@@ -64,8 +69,8 @@ fn gpun(catalog: &Catalog) -> Page {
     page.heading("OPTIONS");
     page.item("`-h`, `--help`", "Shows the first steps and all commands.");
     page.item("`-V`, `--version`", "Shows the version, and the Slurm whose options, output and messages are spoken.");
-    list(&mut page, "ENVIRONMENT", &[DIR]);
-    list(
+    add_list(&mut page, "ENVIRONMENT", &[DIR_VARIABLE]);
+    add_list(
         &mut page,
         "FILES",
         &[
@@ -77,7 +82,7 @@ fn gpun(catalog: &Catalog) -> Page {
             ("DIR/share/man", "these pages"),
         ],
     );
-    list(&mut page, "EXIT STATUS", &[("0", "done"), ("1", "it could not be done"), ("2", "an argument is wrong")]);
+    add_list(&mut page, "EXIT STATUS", &[("0", "done"), ("1", "it could not be done"), ("2", "an argument is wrong")]);
     examples(
         &mut page,
         &[
@@ -95,13 +100,14 @@ fn gpun(catalog: &Catalog) -> Page {
     page
 }
 
-const LOG: (&str, &str) = ("GPUN_LOG", "what is logged, such as `debug` or `gpund=debug,info`; `info` if not set");
+const LOG_VARIABLE: (&str, &str) =
+    ("GPUN_LOG", "what is logged, such as `debug` or `gpund=debug,info`; `info` if not set");
 const LOG_JSON: (&str, &str) = ("--log-json", "Write the log as lines of JSON.");
 const HELP: (&str, &str) = ("--help", "Show the options.");
 const VERSION: (&str, &str) = ("--version", "Show the version.");
 
-/// The options of `gpunctld`; a test there compares them with its command line.
-const GPUNCTLD: &[(&str, &str)] = &[
+/// The options of `gpunctld`. A test in that crate compares the page with its command line.
+const GPUNCTLD_OPTIONS: &[(&str, &str)] = &[
     ("--dir=DIR", "The cluster's folder."),
     (
         "--number=N",
@@ -119,8 +125,8 @@ const GPUNCTLD: &[(&str, &str)] = &[
     VERSION,
 ];
 
-/// The options of `gpund`; a test there compares them with its command line.
-const GPUND: &[(&str, &str)] = &[
+/// The options of `gpund`. A test in that crate compares the page with its command line.
+const GPUND_OPTIONS: &[(&str, &str)] = &[
     ("--dir=DIR", "The cluster's folder. It has to be said."),
     ("--node=NAME", "This node's name: letters, digits, `-`, `_` and `.`, at most 64. It has to be said."),
     ("--controller=HOST:PORT", "A controller to dial; may be repeated. At least one has to be said."),
@@ -141,7 +147,7 @@ const GPUND: &[(&str, &str)] = &[
     VERSION,
 ];
 
-fn gpunctld() -> Page {
+fn gpunctld_page() -> Page {
     let mut page = Page::new("gpunctld", 8, "the controller of a gpunion cluster");
     page.heading("SYNOPSIS");
     page.code("gpunctld [OPTIONS]");
@@ -154,10 +160,10 @@ fn gpunctld() -> Page {
          It takes connections for a quarter of the files that it may open (`ulimit -Hn`, `LimitNOFILE=` of systemd), but at most \
          4096 in all and 512 of one user. Commands wait up to ten seconds when there are too many.",
     );
-    list(&mut page, "OPTIONS", GPUNCTLD);
+    add_list(&mut page, "OPTIONS", GPUNCTLD_OPTIONS);
     let dir = ("GPUN_DIR", "the cluster's folder where `--dir` is not given; `/var/lib/gpunion` without either");
-    list(&mut page, "ENVIRONMENT", &[dir, LOG]);
-    list(
+    add_list(&mut page, "ENVIRONMENT", &[dir, LOG_VARIABLE]);
+    add_list(
         &mut page,
         "FILES",
         &[
@@ -172,7 +178,7 @@ fn gpunctld() -> Page {
             ("DIR/peers", "the addresses of the controllers on other machines"),
         ],
     );
-    list(
+    add_list(
         &mut page,
         "EXIT STATUS",
         &[("0", "stopped by a signal"), ("1", "it could not start or go on; the log says why")],
@@ -182,7 +188,7 @@ fn gpunctld() -> Page {
     page
 }
 
-fn gpund() -> Page {
+fn gpund_page() -> Page {
     let mut page = Page::new("gpund", 8, "the daemon of a node of a gpunion cluster");
     page.heading("SYNOPSIS");
     page.code("gpund --dir=DIR --node=NAME --controller=HOST:PORT [OPTIONS]");
@@ -193,9 +199,9 @@ fn gpund() -> Page {
          It runs as root, stays in the foreground and logs to standard error. `gpun up` starts one for each node that \
          gpunion.toml(5) names. Sizes that are stated replace those found, so that one machine can stand for several.",
     );
-    list(&mut page, "OPTIONS", GPUND);
-    list(&mut page, "ENVIRONMENT", &[LOG]);
-    list(
+    add_list(&mut page, "OPTIONS", GPUND_OPTIONS);
+    add_list(&mut page, "ENVIRONMENT", &[LOG_VARIABLE]);
+    add_list(
         &mut page,
         "FILES",
         &[
@@ -204,7 +210,7 @@ fn gpund() -> Page {
             ("DIR/nodes/NAME/badge", "shows the controllers which node it is"),
         ],
     );
-    list(
+    add_list(
         &mut page,
         "EXIT STATUS",
         &[("0", "stopped by a signal"), ("1", "it could not start or go on; the log says why")],

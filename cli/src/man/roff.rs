@@ -1,114 +1,119 @@
-//! A manual page, as man(7) wants it.
+//! Writes a manual page in the roff format of man(7).
 //!
-//! Texts are plain words with two signs: `word` in backquotes is bold, and an empty line begins a paragraph.
+//! The texts that are passed in are plain, with two kinds of markup: what is between backquotes is set in bold, and an
+//! empty line begins a new paragraph.
 
-/// The release that the pages belong to; its day stands at the foot of each page.
-const DAY: &str = "2026-12-01";
-/// Where lines of running text are folded.
-const WIDTH: usize = 100;
+/// The date in the footer of each page.
+const RELEASE_DATE: &str = "2026-12-01";
+/// The length at which running text is wrapped in the roff source.
+const WRAP_WIDTH: usize = 100;
 
-/// A page in the making.
+/// A manual page that is being built.
 #[derive(Debug)]
 pub struct Page {
-    /// Its name, such as `sbatch`.
+    /// The page's name, such as `sbatch`.
     pub name: String,
-    /// Its section of the manual.
+    /// The section of the manual, such as 1 for commands.
     pub section: u8,
     text: String,
 }
 
 impl Page {
-    /// A page with its NAME section.
+    /// Starts a page with its title and its NAME section.
     pub fn new(name: &str, section: u8, about: &str) -> Self {
         let version = env!("CARGO_PKG_VERSION");
         let title = name.to_uppercase();
         let mut page = Self { name: name.to_owned(), section, text: String::new() };
-        page.line(".\\\" Made by `cargo xtask man` from the option tables: change those, not this file.");
-        page.line(&format!(".TH \"{title}\" {section} \"{DAY}\" \"gpunion {version}\" \"gpunion manual\""));
-        // An option that is cut at the end of a line reads as another one.
-        page.line(".nh");
-        page.line(".ad l");
+        page.push_line(".\\\" Made by `cargo xtask man` from the option tables: change those, not this file.");
+        page.push_line(&format!(
+            ".TH \"{title}\" {section} \"{RELEASE_DATE}\" \"gpunion {version}\" \"gpunion manual\""
+        ));
+        // Hyphenation is turned off, because a hyphenated option would read as a different one.
+        page.push_line(".nh");
+        page.push_line(".ad l");
         page.heading("NAME");
-        page.line(&format!("{} \\- {}", escape(name), escape(about)));
+        page.push_line(&format!("{} \\- {}", escape(name), escape(about)));
         page
     }
 
-    /// The page's file below the manual's folder, such as `man1/sbatch.1`.
+    /// Returns the page's path below the manual's folder, such as `man1/sbatch.1`.
     pub fn file(&self) -> String {
         format!("man{0}/{1}.{0}", self.section, self.name)
     }
 
-    /// The whole page.
+    /// Returns the roff source of the page.
     pub fn finish(self) -> String {
         self.text
     }
 
     /// Begins a section.
     pub fn heading(&mut self, title: &str) {
-        self.line(&format!(".SH {}", escape(title)));
+        self.push_line(&format!(".SH {}", escape(title)));
     }
 
-    /// Begins a part of a section.
+    /// Begins a subsection.
     pub fn subheading(&mut self, title: &str) {
-        self.line(&format!(".SS {}", escape(title)));
+        self.push_line(&format!(".SS {}", escape(title)));
     }
 
-    /// Paragraphs.
+    /// Adds paragraphs of running text.
     pub fn text(&mut self, text: &str) {
-        for (at, paragraph) in paragraphs(text).enumerate() {
-            let follows_heading = self.text.lines().last().is_some_and(|l| l.starts_with(".S"));
-            if at > 0 || !follows_heading {
-                self.line(".PP");
+        for (index, paragraph) in paragraphs(text).enumerate() {
+            if index > 0 || !self.ends_with_heading() {
+                self.push_line(".PP");
             }
-            self.fill(paragraph);
+            self.push_wrapped(paragraph);
         }
     }
 
-    /// A term and what it means. The term is marked as a text is.
+    /// Adds a term with an indented description. Both may contain backquotes.
     pub fn item(&mut self, term: &str, text: &str) {
-        self.line(".TP");
-        self.line(&guard(&bold(term)));
-        for (at, paragraph) in paragraphs(text).enumerate() {
-            if at > 0 {
-                self.line(".IP");
+        self.push_line(".TP");
+        self.push_line(&protect_line_start(&to_roff(term)));
+        for (index, paragraph) in paragraphs(text).enumerate() {
+            if index > 0 {
+                self.push_line(".IP");
             }
-            self.fill(paragraph);
+            self.push_wrapped(paragraph);
         }
     }
 
-    /// Lines as they are, set in.
+    /// Adds indented lines that are neither wrapped nor marked up.
     pub fn code(&mut self, lines: &str) {
-        let follows_heading = self.text.lines().last().is_some_and(|l| l.starts_with(".S"));
-        if !follows_heading {
-            self.line(".PP");
+        if !self.ends_with_heading() {
+            self.push_line(".PP");
         }
-        self.line(".nf");
-        self.line(".RS 4");
+        self.push_line(".nf");
+        self.push_line(".RS 4");
         for line in lines.lines() {
-            self.line(&guard(&escape(line)));
+            self.push_line(&protect_line_start(&escape(line)));
         }
-        self.line(".RE");
-        self.line(".fi");
+        self.push_line(".RE");
+        self.push_line(".fi");
     }
 
-    /// Adds a section that `clap_mangen` has written, with our own escapes and marks.
-    pub fn roff(&mut self, section: &str) {
-        // Each section begins by defining an apostrophe.
+    /// Adds a section that `clap_mangen` has written, and converts its apostrophes and backquotes.
+    pub fn append_roff(&mut self, section: &str) {
+        // The lines before the heading define the string `Aq` for an apostrophe, which is replaced here.
         for line in section.lines().skip_while(|line| !line.starts_with(".SH")) {
             let line = line.trim_end().replace("\\*(Aq", "\\(aq");
-            let parts = line.split('`').enumerate();
-            let line: String =
-                parts.map(|(at, part)| if at % 2 == 1 { format!("\\fB{part}\\fR") } else { part.to_owned() }).collect();
-            self.line(if line.is_empty() { ".sp" } else { &line });
+            let line = embolden(&line, str::to_owned);
+            self.push_line(if line.is_empty() { ".sp" } else { &line });
         }
     }
 
-    fn fill(&mut self, paragraph: &str) {
+    fn ends_with_heading(&self) -> bool {
+        self.text.lines().last().is_some_and(|line| line.starts_with(".S"))
+    }
+
+    /// Adds a paragraph in wrapped lines. A line never ends inside bold text, which is converted line by line.
+    fn push_wrapped(&mut self, paragraph: &str) {
         let mut line = String::new();
         for word in paragraph.split_whitespace() {
-            if !line.is_empty() && line.len() + 1 + word.len() > WIDTH && line.matches('`').count().is_multiple_of(2) {
+            let is_full = !line.is_empty() && line.len() + 1 + word.len() > WRAP_WIDTH;
+            if is_full && line.matches('`').count().is_multiple_of(2) {
                 let full = std::mem::take(&mut line);
-                self.line(&guard(&bold(&full)));
+                self.push_line(&protect_line_start(&to_roff(&full)));
             }
             if !line.is_empty() {
                 line.push(' ');
@@ -116,11 +121,11 @@ impl Page {
             line.push_str(word);
         }
         if !line.is_empty() {
-            self.line(&guard(&bold(&line)));
+            self.push_line(&protect_line_start(&to_roff(&line)));
         }
     }
 
-    fn line(&mut self, line: &str) {
+    fn push_line(&mut self, line: &str) {
         self.text.push_str(line);
         self.text.push('\n');
     }
@@ -130,17 +135,29 @@ fn paragraphs(text: &str) -> impl Iterator<Item = &str> {
     text.split("\n\n").map(str::trim).filter(|paragraph| !paragraph.is_empty())
 }
 
-/// Words with what is between backquotes in bold.
-fn bold(text: &str) -> String {
-    let parts = text.split('`').enumerate();
-    parts.map(|(at, part)| if at % 2 == 1 { format!("\\fB{}\\fR", escape(part)) } else { escape(part) }).collect()
+/// Converts text to roff, with what is between backquotes in bold.
+fn to_roff(text: &str) -> String {
+    embolden(text, escape)
 }
 
-/// Signs that roff or a terminal's fonts would change.
+/// Sets what is between backquotes in bold. Every piece of the text, bold or not, is passed through `convert`.
+fn embolden(text: &str, convert: fn(&str) -> String) -> String {
+    let mut roff = String::new();
+    for (index, piece) in text.split('`').enumerate() {
+        if index % 2 == 1 {
+            roff.push_str(&format!("\\fB{}\\fR", convert(piece)));
+        } else {
+            roff.push_str(&convert(piece));
+        }
+    }
+    roff
+}
+
+/// Escapes the characters that roff or a terminal's fonts would change.
 fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 16);
-    for sign in text.chars() {
-        match sign {
+    for character in text.chars() {
+        match character {
             '\\' => out.push_str("\\e"),
             '-' => out.push_str("\\-"),
             '\'' => out.push_str("\\(aq"),
@@ -153,8 +170,8 @@ fn escape(text: &str) -> String {
     out
 }
 
-/// A line of text that begins like a request is none.
-fn guard(line: &str) -> String {
+/// Keeps roff from reading a line of text that begins with a dot or an apostrophe as a request.
+fn protect_line_start(line: &str) -> String {
     if line.starts_with('.') || line.starts_with('\'') { format!("\\&{line}") } else { line.to_owned() }
 }
 
@@ -170,7 +187,7 @@ mod tests {
             (".profile is read", "\\&.profile is read"),
             ("'quoted'", "\\(aqquoted\\(aq"),
         ] {
-            assert_eq!(guard(&bold(text)), roff, "{text}");
+            assert_eq!(protect_line_start(&to_roff(text)), roff, "{text}");
         }
     }
 

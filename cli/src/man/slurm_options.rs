@@ -1,6 +1,6 @@
-//! The options in the manual pages of Slurm 24.11: their names, to see that none is missing from our tables.
+//! The names of the options in the manual pages of Slurm 24.11. A test checks that none is missing from our tables.
 
-/// Of sbatch(1).
+/// The long options of sbatch(1).
 pub const SBATCH: &[&str] = &[
     "account",
     "acctg-freq",
@@ -113,7 +113,7 @@ pub const SBATCH: &[&str] = &[
     "wrap",
 ];
 
-/// Of srun(1).
+/// The long options of srun(1).
 pub const SRUN: &[&str] = &[
     "account",
     "acctg-freq",
@@ -244,7 +244,7 @@ pub const SRUN: &[&str] = &[
     "x11",
 ];
 
-/// Of salloc(1).
+/// The long options of salloc(1).
 pub const SALLOC: &[&str] = &[
     "account",
     "acctg-freq",

@@ -1,4 +1,4 @@
-//! The list in `docs/compatibility.md` of what became of each of Slurm's options.
+//! Generates the list in `docs/compatibility.md` that says how each of Slurm's options is supported.
 
 use std::fmt::Write as _;
 
@@ -8,53 +8,52 @@ use gpun_compat::option::{Flag, Support};
 use super::slurm_options as slurm;
 use crate::catalog::Catalog;
 
-const BEGIN: &str = "<!-- options: made by `cargo xtask man` -->\n";
-const END: &str = "<!-- end of options -->\n";
+const BEGIN_MARK: &str = "<!-- options: made by `cargo xtask man` -->\n";
+const END_MARK: &str = "<!-- end of options -->\n";
 
-/// The commands that submit, with the options of their manual pages in Slurm 24.11.
-const SUBMIT: [(&str, &[&str]); 3] = [("sbatch", slurm::SBATCH), ("srun", slurm::SRUN), ("salloc", slurm::SALLOC)];
+/// The commands that submit jobs, each with the options of their manual pages in Slurm 24.11.
+const SUBMIT_COMMANDS: [(&str, &[&str]); 3] =
+    [("sbatch", slurm::SBATCH), ("srun", slurm::SRUN), ("salloc", slurm::SALLOC)];
 
-/// Puts the list between its marks in a document.
-///
-/// # Errors
-/// The marks are not there.
+/// Returns `document` with a new list between its two marks. Fails if a mark is missing.
 pub fn replace_in(document: &str, catalog: &Catalog) -> anyhow::Result<String> {
-    let (before, rest) = document.split_once(BEGIN).with_context(|| format!("`{}` is missing", BEGIN.trim()))?;
-    let (_, after) = rest.split_once(END).with_context(|| format!("`{}` is missing", END.trim()))?;
-    Ok(format!("{before}{BEGIN}{}{END}{after}", list(catalog)))
+    let (before, rest) =
+        document.split_once(BEGIN_MARK).with_context(|| format!("`{}` is missing", BEGIN_MARK.trim()))?;
+    let (_, after) = rest.split_once(END_MARK).with_context(|| format!("`{}` is missing", END_MARK.trim()))?;
+    Ok(format!("{before}{BEGIN_MARK}{}{END_MARK}{after}", format_list(catalog)))
 }
 
-fn list(catalog: &Catalog) -> String {
-    let mut out = String::new();
-    for (command, names) in SUBMIT {
-        let _ = write!(out, "\n### {command}\n\n");
-        out.push_str(&of_command(&catalog.flags(command).unwrap_or_default(), names));
+fn format_list(catalog: &Catalog) -> String {
+    let mut text = String::new();
+    for (command, slurm_names) in SUBMIT_COMMANDS {
+        let _ = write!(text, "\n### {command}\n\n");
+        text.push_str(&format_command(&catalog.flags(command).unwrap_or_default(), slurm_names));
     }
-    out.push('\n');
-    out
+    text.push('\n');
+    text
 }
 
-fn of_command(flags: &[&Flag], names: &[&str]) -> String {
-    let all_done = |flag: &&&Flag| flag.support == Support::Done;
-    let (own, done): (Vec<&str>, Vec<&str>) =
-        flags.iter().filter(all_done).map(|flag| flag.long).partition(|long| !names.contains(long));
-    let mut out = format!("Done: {}.\n\n", dashed(done.into_iter()));
-    if !own.is_empty() {
-        let _ = write!(out, "Besides Slurm's own: {}.\n\n", dashed(own.into_iter()));
-    }
-    out.push_str("| option | what happens |\n| --- | --- |\n");
+/// Lists a command's options in three groups: Slurm's that work, our own, and those that are ignored or refused.
+fn format_command(flags: &[&Flag], slurm_names: &[&str]) -> String {
+    let mut supported = Vec::new();
+    let mut extensions = Vec::new();
+    let mut table_rows = String::new();
     for flag in flags {
-        let _ = match flag.support {
-            Support::Done => Ok(()),
-            Support::Harmless(why) => writeln!(out, "| `--{}` | accepted without effect: {why} |", flag.long),
-            Support::Refused(why) => writeln!(out, "| `--{}` | refused: {why} |", flag.long),
-        };
+        let option = format!("`--{}`", flag.long);
+        match flag.support {
+            Support::Done if slurm_names.contains(&flag.long) => supported.push(option),
+            Support::Done => extensions.push(option),
+            Support::Harmless(reason) => table_rows += &format!("| {option} | accepted without effect: {reason} |\n"),
+            Support::Refused(reason) => table_rows += &format!("| {option} | refused: {reason} |\n"),
+        }
     }
-    out
-}
-
-fn dashed<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    names.map(|name| format!("`--{name}`")).collect::<Vec<_>>().join(", ")
+    let mut text = format!("Done: {}.\n\n", supported.join(", "));
+    if !extensions.is_empty() {
+        let _ = write!(text, "Besides Slurm's own: {}.\n\n", extensions.join(", "));
+    }
+    text.push_str("| option | what happens |\n| --- | --- |\n");
+    text.push_str(&table_rows);
+    text
 }
 
 #[cfg(test)]
@@ -64,7 +63,7 @@ mod tests {
 
     #[test]
     fn every_option_of_slurm_is_in_our_tables() {
-        for (command, names) in SUBMIT {
+        for (command, names) in SUBMIT_COMMANDS {
             assert!(names.len() > 90 && names.is_sorted(), "{command}");
             let flags = catalog().flags(command).unwrap();
             let missing: Vec<_> = names.iter().filter(|name| !flags.iter().any(|flag| flag.long == **name)).collect();
@@ -74,11 +73,14 @@ mod tests {
 
     #[test]
     fn the_list_stands_between_its_marks() {
-        let document = format!("a\n{BEGIN}what was there\n{END}b\n");
-        let made = replace_in(&document, &catalog()).unwrap();
-        assert!(made.starts_with(&format!("a\n{BEGIN}\n### sbatch\n")) && made.ends_with(&format!("\n{END}b\n")));
-        assert_eq!(replace_in(&made, &catalog()).unwrap(), made);
-        assert!(!made.contains("what was there"));
+        let document = format!("a\n{BEGIN_MARK}what was there\n{END_MARK}b\n");
+        let updated = replace_in(&document, &catalog()).unwrap();
+        assert!(
+            updated.starts_with(&format!("a\n{BEGIN_MARK}\n### sbatch\n"))
+                && updated.ends_with(&format!("\n{END_MARK}b\n"))
+        );
+        assert_eq!(replace_in(&updated, &catalog()).unwrap(), updated);
+        assert!(!updated.contains("what was there"));
         assert!(replace_in("a\nb\n", &catalog()).is_err());
     }
 }

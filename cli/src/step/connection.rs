@@ -42,9 +42,9 @@ const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connects this process's standard streams to the SSH server of job `id`, and returns the exit status, 0 or 1.
 ///
 /// Waits for a job that does not run yet, and wakes one that sleeps.
-pub fn carry(id: u32) -> anyhow::Result<u8> {
+pub fn connect_stdio(id: u32) -> anyhow::Result<u8> {
     let (step, mut link) = open_step(id)?;
-    let first_attempt = named::look(id, &job::reference(id)).ok().map(|job| job.attempt.0);
+    let first_attempt = named::fetch_job(id, &job::reference(id)).ok().map(|job| job.attempt.0);
     link.is_silent = true;
     let layout = [(link.node.clone(), vec![0])];
     let names = FileNameValues { job: id, array: None, step: step.step, name: "", user: "", nodes: &layout };
@@ -68,7 +68,7 @@ pub fn carry(id: u32) -> anyhow::Result<u8> {
         ..SessionOptions::default()
     };
     let status = Session::new(vec![link], session_options, None).run(vec![launch], &signals, streams, input);
-    if status != 0 && status != crate::out::GONE {
+    if status != 0 && status != crate::out::BROKEN_PIPE_STATUS {
         eprint!("\r\ngpun: {}\r\n", printable(&explain_disconnect(id, first_attempt)));
     }
     Ok(status.min(1))
@@ -136,9 +136,9 @@ fn create_step(id: u32, token: &[u8]) -> anyhow::Result<Option<StepMade>> {
 /// and could not continue, that is the cause, even if the job already runs again.
 fn explain_disconnect(id: u32, first_attempt: Option<u32>) -> String {
     let started = Instant::now();
-    while let Ok(job) = named::look(id, &job::reference(id)) {
+    while let Ok(job) = named::fetch_job(id, &job::reference(id)) {
         if job.state.is_final() {
-            return job::ended(&job);
+            return job::ended_message(&job);
         }
         if let Some(moved) = &job.moved
             && moved.course != Course::Continues

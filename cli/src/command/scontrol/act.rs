@@ -188,7 +188,7 @@ fn change_job(client: &mut Quick, job: &NamedJob, act: &Act, doing: Doing) -> Re
         }
         Ok(Outcome::Refused(refusal)) => error::of(&refusal, doing),
         Ok(_) => return Ok(()),
-        Err(error) => controller::words(&error),
+        Err(error) => controller::error_message(&error),
     };
     match array_tasks(client, &job.jobs) {
         Some(tasks) => complain(&format!("{}_{tasks}: {reason}", job.jobs.job)),
@@ -246,7 +246,7 @@ fn request_update(client: &mut Quick, act: &Act) -> u8 {
     let reason = match controller::act(client, act) {
         Ok(Outcome::Refused(refusal)) => error::of(&refusal, Doing::Change),
         Ok(_) => return 0,
-        Err(error) => controller::words(&error),
+        Err(error) => controller::error_message(&error),
     };
     complain(&format!("slurm_update error: {reason}"));
     1

@@ -194,7 +194,7 @@ fn write_script(what: &str, rest: &[String], out: &mut Out) -> u8 {
     };
     // A task that has left the queue cannot be resolved. The array's id is used then, because its tasks share
     // one script.
-    let job_id = selector.part().and_then(|part| named::number(&part).ok()).unwrap_or(selector.job);
+    let job_id = selector.part().and_then(|part| named::id_of_part(&part).ok()).unwrap_or(selector.job);
     let script = controller::connect()
         .and_then(|mut client| client.show_script(&pb::ShowScriptRequest { job_id, ..Default::default() }))
         .map(|reply| reply.script);
@@ -202,7 +202,7 @@ fn write_script(what: &str, rest: &[String], out: &mut Out) -> u8 {
         Ok(script) => script,
         Err(error) => {
             controller::hint(&error);
-            return fail(&format!("job script retrieval failed: {}", controller::words(&error)));
+            return fail(&format!("job script retrieval failed: {}", controller::error_message(&error)));
         }
     };
     let path = file.map_or_else(|| format!("slurm-{}.sh", selector.job), str::to_owned);

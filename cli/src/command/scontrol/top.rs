@@ -37,7 +37,7 @@ pub fn run(words: &[String]) -> u8 {
         let reason = match move_to_front(&mut client, &selector.reference()) {
             Ok(None) => continue,
             Ok(Some(refusal)) => error::of(&refusal, Doing::Other),
-            Err(error) => controller::words(&error),
+            Err(error) => controller::error_message(&error),
         };
         complain(&format!("{reason} for job {text}"));
         status = 1;

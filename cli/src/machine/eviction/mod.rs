@@ -33,7 +33,7 @@ use crate::{
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a machine that leaves the cluster or shuts down waits for its jobs' checkpoints to be stored.
-pub(crate) const STORING_WAIT: Duration = Duration::from_secs(600);
+pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The user is told about a wait that lasts longer than this.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
@@ -43,13 +43,13 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// # Errors
 /// After an error, a job's only checkpoint may still be on this machine, so the machine must not be removed.
 pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
-    send_all_away_within(reason, STORING_WAIT, out)
+    send_all_away_within(reason, STORE_TIMEOUT, out)
 }
 
 /// Works like [`send_all_away`], but waits at most `timeout` for the jobs to be saved and stored.
 pub(crate) fn send_all_away_within(reason: &str, timeout: Duration, out: &mut Out) -> anyhow::Result<()> {
     let mut node = NodeSocket::find(None)?;
-    let state = node.ask(Ask::Drain(saving_all(reason)))?;
+    let state = node.ask(Ask::Drain(full_drain_request(reason)))?;
     wait_until_vacated(node, state, timeout, out)
 }
 
@@ -61,7 +61,7 @@ pub fn for_shutdown(out: &mut Out) {
     let names = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
     let drains: Vec<_> = names.iter().map(|name| start_shutdown_drain(name)).collect();
     for drain in drains {
-        if let Err(error) = drain.and_then(|(node, state)| wait_until_vacated(node, state, STORING_WAIT, out)) {
+        if let Err(error) = drain.and_then(|(node, state)| wait_until_vacated(node, state, STORE_TIMEOUT, out)) {
             complain(&format!("gpun down: {error:#}"));
         }
     }
@@ -69,12 +69,12 @@ pub fn for_shutdown(out: &mut Out) {
 
 fn start_shutdown_drain(name: &str) -> anyhow::Result<(NodeSocket, OwnerAnswer)> {
     let mut node = NodeSocket::open(name)?;
-    let state = node.ask(Ask::Shutdown(saving_all("the machine shuts down")))?;
+    let state = node.ask(Ask::Shutdown(full_drain_request("the machine shuts down")))?;
     Ok((node, state))
 }
 
 /// Returns the request that drains a whole node and saves its jobs within the usual grace time.
-pub(crate) fn saving_all(reason: &str) -> OwnerDrain {
+pub(crate) fn full_drain_request(reason: &str) -> OwnerDrain {
     OwnerDrain {
         leave: OwnerLeave::Saved.into(),
         within_s: GRACE_S,

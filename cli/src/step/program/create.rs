@@ -155,13 +155,13 @@ fn call_create_step(client: &mut Quick, request: &CreateStepRequest) -> Result<c
             Ok(reply) => return reply.result.ok_or_else(|| creation_error(job, "the controller gave no answer")),
             // The request id stays the same, so a controller that comes back creates the step only once.
             Err(error) if error.is_unreachable() && !matches!(error, CallError::Busy(_)) => *client = connect(job)?,
-            Err(error) => return Err(creation_error(job, &controller::words(&error))),
+            Err(error) => return Err(creation_error(job, &controller::error_message(&error))),
         }
     }
 }
 
 fn connect(job: u32) -> Result<Quick, String> {
-    controller::connect().map_err(|error| creation_error(job, &controller::words(&error)))
+    controller::connect().map_err(|error| creation_error(job, &controller::error_message(&error)))
 }
 
 fn creation_error(job: u32, reason: &str) -> String {

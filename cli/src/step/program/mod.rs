@@ -36,7 +36,7 @@ use super::{
     streams::Streams,
 };
 use crate::{
-    job::allocation::{self, Allocation, Asked, Waited},
+    job::allocation::{self, Allocation, Requester, WaitOutcome},
     out::complain,
     random, slurm,
 };
@@ -185,7 +185,7 @@ impl Program {
             spec.client = Some(Client::Srun);
             allocation::describe(spec, COMMAND.program, args)?;
         }
-        let requester = Asked {
+        let requester = Requester {
             program: COMMAND.program,
             refused: REFUSAL_PREFIX,
             clusters: options.job.clusters.as_deref(),
@@ -372,19 +372,19 @@ fn merge_steps(steps: &[CreatedStep], job: u32, component_count: u32) -> StepMad
 }
 
 /// Cancels a job that got no nodes, unless it has ended already, and returns Slurm's message for the case.
-fn abandon_allocation(allocation: &Allocation, outcome: &Waited, immediate_s: Option<u64>) -> String {
+fn abandon_allocation(allocation: &Allocation, outcome: &WaitOutcome, immediate_s: Option<u64>) -> String {
     let job = allocation.job;
     match outcome {
-        Waited::There | Waited::Over => {
+        WaitOutcome::There | WaitOutcome::Over => {
             format!(
                 "srun: Job has been cancelled\nsrun: error: {REFUSAL_PREFIX}: Job/step already completing or completed"
             )
         }
-        Waited::Signal(_) => {
+        WaitOutcome::Signal(_) => {
             allocation.cancel();
             format!("srun: Force Terminated JobId={job}\nsrun: Job allocation {job} has been revoked")
         }
-        Waited::Late => {
+        WaitOutcome::Late => {
             allocation.cancel();
             let reason = if immediate_s.is_some_and(|seconds| seconds <= 1) {
                 "Immediate execution impossible, insufficient priority"

@@ -81,7 +81,7 @@ fn parse_part(
         return Ok(ParsedPart::Shown(status));
     }
     if let Some(reference) = &options.job_part {
-        let id = named::number(reference)
+        let id = named::id_of_part(reference)
             .map_err(|reason| option_error(&format!("Unable to create step for job {}: {reason}", reference.job)))?;
         options.job_id = Some(id);
     }

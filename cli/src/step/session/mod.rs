@@ -219,7 +219,7 @@ impl Session {
         }
         if let Err(error) = result {
             if error.kind() == io::ErrorKind::BrokenPipe {
-                return crate::out::GONE;
+                return crate::out::BROKEN_PIPE_STATUS;
             }
             complain(&format!("srun: error: cannot write the tasks' output: {error}"));
             return 1;

@@ -126,7 +126,7 @@ impl Session {
     /// The report belongs before those of the tasks' exits, so it is left out once a task has ended.
     pub(super) fn handle_allocation_update(&mut self, state: &mut SessionState) {
         let Some(allocation) = &mut self.allocation else { return };
-        allocation.look();
+        allocation.apply_updates();
         if !allocation.is_over() || state.is_revoked {
             return;
         }
