@@ -1,20 +1,46 @@
 //! Tables of named fields, as `sacct` and `sstat` print them.
 
+use super::MAX_WIDTH;
 use crate::text::printable::printable;
 
-/// A field's name and width; negative where it stands on the left.
+/// A field's name and default width. A negative width aligns the field to the left.
 pub type Named = (&'static str, i16);
 
-/// One field of the output.
+/// A column of the output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Column {
+    /// The index into the command's table of fields.
     field: usize,
     name: &'static str,
     width: usize,
-    left: bool,
+    left_aligned: bool,
 }
 
-/// A table, line by line.
+impl Column {
+    fn with_default_width(field: usize, &(name, width): &Named) -> Self {
+        Self { field, name, width: width.unsigned_abs().into(), left_aligned: width < 0 }
+    }
+
+    /// Applies the text after `%` in `NAME%WIDTH`. A text without digits means a width of 0.
+    fn set_width(&mut self, text: &str) {
+        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let digits: String = unsigned.chars().take_while(char::is_ascii_digit).collect();
+        self.width = digits.parse::<usize>().unwrap_or(0).min(MAX_WIDTH);
+        self.left_aligned = text.starts_with('-');
+    }
+
+    /// Pads a value to the column's width. A value that is too long is cut and ends with `+`.
+    fn cell(&self, value: &str) -> String {
+        let width = self.width;
+        if value.chars().count() > width {
+            let kept: String = value.chars().take(width.saturating_sub(1)).collect();
+            return if width == 0 { String::new() } else { format!("{kept}+") };
+        }
+        if self.left_aligned { format!("{value:<width$}") } else { format!("{value:>width$}") }
+    }
+}
+
+/// A table that collects its text line by line, either in aligned columns or with delimiters.
 pub struct Table {
     columns: Vec<Column>,
     parsable: Option<Ending>,
@@ -23,34 +49,34 @@ pub struct Table {
 }
 
 impl Table {
-    /// Reads which of the fields are asked for: beginnings of names in any case, each with `%WIDTH`, on the left with `%-WIDTH`.
+    /// Creates a table with the columns that `format` lists, separated by commas.
     ///
-    /// # Errors
-    /// The first field that does not exist.
+    /// Each entry is a prefix of a field's name in any case, optionally followed by `%WIDTH`, or by `%-WIDTH` to
+    /// align it to the left. The error is Slurm's message for the first entry that matches no field.
     pub fn new(
         fields: &[Named],
         format: &str,
         parsable: Option<Ending>,
         delimiter: Option<&str>,
     ) -> Result<Self, String> {
-        let columns = columns(fields, format)?;
+        let columns = parse_columns(fields, format)?;
         Ok(Self { columns, parsable, delimiter: delimiter.unwrap_or("|").to_owned(), out: String::new() })
     }
 
-    /// Prints the names, and a line below them.
+    /// Appends the column names and, unless the output is parsable, a line of dashes.
     pub fn header(&mut self) {
         let names: Vec<String> = self.columns.iter().map(|column| column.name.to_owned()).collect();
         if self.parsable.is_some() {
             return self.print(&names);
         }
-        let cut = |column: &Column| column.name.chars().take(column.width).collect::<String>();
-        let heads: Vec<String> = self.columns.iter().map(cut).collect();
+        let heads: Vec<String> =
+            self.columns.iter().map(|column| column.name.chars().take(column.width).collect()).collect();
         self.print(&heads);
         let lines: Vec<String> = self.columns.iter().map(|column| "-".repeat(column.width)).collect();
         self.print(&lines);
     }
 
-    /// Prints a line; `value` gives a field's by its place.
+    /// Appends a line. `value` is called with the index of each column's field.
     pub fn line(&mut self, value: impl Fn(usize) -> String) {
         let values: Vec<String> =
             self.columns.iter().map(|column| printable(&value(column.field)).into_owned()).collect();
@@ -67,7 +93,7 @@ impl Table {
             }
             None => {
                 for (column, value) in self.columns.iter().zip(values) {
-                    self.out.push_str(&cell(value, column.width, column.left));
+                    self.out.push_str(&column.cell(value));
                     self.out.push(' ');
                 }
             }
@@ -75,62 +101,50 @@ impl Table {
         self.out.push('\n');
     }
 
-    /// What is printed so far; the rest is still to come.
+    /// Removes and returns the text collected so far. More lines can be appended afterwards.
     pub fn take(&mut self) -> String {
         std::mem::take(&mut self.out)
     }
 }
 
-/// A value in its column: what is too long ends with `+`.
-fn cell(value: &str, width: usize, left: bool) -> String {
-    let length = value.chars().count();
-    if length > width {
-        let kept: String = value.chars().take(width.saturating_sub(1)).collect();
-        return if width == 0 { String::new() } else { format!("{kept}+") };
-    }
-    if left { format!("{value:<width$}") } else { format!("{value:>width$}") }
-}
-
-fn columns(fields: &[Named], text: &str) -> Result<Vec<Column>, String> {
-    let usual = |(field, (name, width)): (usize, &Named)| Column {
-        field,
-        name,
-        width: width.unsigned_abs().into(),
-        left: *width < 0,
-    };
-    let mut out = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, width) = part.split_once('%').map_or((part, None), |(name, width)| (name, Some(width)));
+fn parse_columns(fields: &[Named], format: &str) -> Result<Vec<Column>, String> {
+    let mut columns = Vec::new();
+    for entry in format.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        let (name, width) = match entry.split_once('%') {
+            Some((name, width)) => (name, Some(width)),
+            None => (entry, None),
+        };
         if name.eq_ignore_ascii_case("all") {
-            out.extend(fields.iter().enumerate().map(usual));
+            columns.extend(fields.iter().enumerate().map(|(index, field)| Column::with_default_width(index, field)));
             continue;
         }
-        let begins = |field: &str| field.get(..name.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(name));
-        let field = fields.iter().enumerate().find(|(_, field)| begins(field.0));
-        let mut column = usual(field.ok_or_else(|| format!("Invalid field requested: \"{name}\""))?);
+        let Some(index) = fields.iter().position(|(field, _)| starts_with_ignore_case(field, name)) else {
+            return Err(format!("Invalid field requested: \"{name}\""));
+        };
+        let mut column = Column::with_default_width(index, &fields[index]);
         if let Some(width) = width {
-            let digits = width.strip_prefix('-').unwrap_or(width);
-            let number: String = digits.chars().take_while(char::is_ascii_digit).collect();
-            // A width of nothing is a width of 0; one that no line can have is a mistake.
-            column.width = number.parse::<usize>().unwrap_or(0).min(65_535);
-            column.left = width.starts_with('-');
+            column.set_width(width);
         }
-        out.push(column);
+        columns.push(column);
     }
-    Ok(out)
+    Ok(columns)
 }
 
-/// So many names a line, each in so many columns, with a blank between two.
+fn starts_with_ignore_case(text: &str, prefix: &str) -> bool {
+    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+}
+
+/// Lays out names in lines of `in_line` names, each padded to `width` and separated by a space.
 pub fn rows(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
     let cells: Vec<String> = names.map(|name| format!("{name:<width$}")).collect();
     cells.chunks(in_line).map(|line| format!("{}\n", line.join(" "))).collect()
 }
 
-/// What ends a line with delimiters.
+/// How a line of parsable output ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// A delimiter (`-p`).
+    /// The last value is followed by a delimiter (`-p`).
     Delimiter,
-    /// Nothing (`-P`).
+    /// The last value ends the line (`-P`).
     Nothing,
 }

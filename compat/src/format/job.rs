@@ -1,8 +1,12 @@
-//! A job as a line or block shows it: what the record says, with Slurm's rules for what it does not say.
+//! The values that the commands show for a job.
+//!
+//! Many of them are not in the job's record, such as the CPU count of a pending job. [`JobRow`] derives them by Slurm's
+//! rules, so that `squeue`, `scontrol` and the JSON documents agree.
 
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,
     job::{ArrayRole, Hold, JobState},
+    run::Run,
     spec::{GresRequest, MemoryRequest},
     view::JobView,
 };
@@ -15,28 +19,27 @@ use crate::text::{
     tres::Tres,
 };
 
-/// A job to show; or one waiting task of an array, with `squeue --array`.
+/// A job to show, or a single pending task of an array, as `squeue --array` lists them.
 #[derive(Clone, Copy)]
 pub struct JobRow<'a> {
-    /// The record.
     pub view: &'a JobView,
-    /// Only this task of a waiting array.
+    /// The task of a pending array that this row shows. `None` means the whole record.
     pub task: Option<u32>,
 }
 
-/// `(null)`, as C prints a missing text.
+/// The text that Slurm's `printf` writes for a missing string.
 pub const NULL: &str = "(null)";
 
-/// How long `%i` may get where `SLURM_BITSTR_LEN` is not set.
-const ARRAY_ID_LEN: usize = 31;
+/// The longest `%i` of a pending array, unless `SLURM_BITSTR_LEN` is set.
+const MAX_ARRAY_ID_LEN: usize = 31;
 
-/// A text or `(null)`.
+/// Returns the text, or `(null)` if it is missing or empty.
 pub fn or_null(text: Option<&str>) -> String {
     text.filter(|t| !t.is_empty()).unwrap_or(NULL).to_owned()
 }
 
 impl<'a> JobRow<'a> {
-    /// A whole record.
+    /// Creates a row for the whole record.
     pub fn new(view: &'a JobView) -> Self {
         Self { view, task: None }
     }
@@ -45,7 +48,12 @@ impl<'a> JobRow<'a> {
         &self.view.job
     }
 
-    /// `%i`: `7`, `7_3`, `7_[0-9%2]`.
+    /// Returns the job's current or last run, unless the job is pending.
+    fn started_run(&self) -> Option<&'a Run> {
+        if self.job().state == JobState::Pending { None } else { self.job().run.as_ref() }
+    }
+
+    /// Returns the id as `%i` shows it: `7`, `7+1`, `7_3` or `7_[0-9%2]`.
     pub fn id(&self, shown: &Shown<'_>) -> String {
         match (self.job().array_id(), self.tasks_text(shown)) {
             (None, _) => match self.job().het {
@@ -54,8 +62,8 @@ impl<'a> JobRow<'a> {
             },
             (Some(array), Some(waiting)) if self.task.is_none() && self.is_waiting_array() => {
                 let mut text = format!("{array}_[{waiting}]");
-                if shown.bitstr_len.is_none() && text.len() > ARRAY_ID_LEN {
-                    text.truncate(ARRAY_ID_LEN);
+                if shown.bitstr_len.is_none() && text.len() > MAX_ARRAY_ID_LEN {
+                    text.truncate(MAX_ARRAY_ID_LEN);
                 }
                 text
             }
@@ -68,7 +76,7 @@ impl<'a> JobRow<'a> {
         matches!(self.job().array, Some(ArrayRole::Waiting { .. }))
     }
 
-    /// `%K`: a task's number, or the waiting ones; `None` for what is no array.
+    /// Returns `%K`: the task's index, or the indexes of the pending tasks. Returns `None` if the job is not an array.
     pub fn tasks_text(&self, shown: &Shown<'_>) -> Option<String> {
         if let Some(task) = self.task {
             return Some(task.to_string());
@@ -78,25 +86,25 @@ impl<'a> JobRow<'a> {
             ArrayRole::Waiting { tasks } => {
                 let list = array::show_short(tasks, array::shown_len(shown.bitstr_len.as_deref()));
                 Some(match self.throttle() {
-                    Some(n) => format!("{list}%{n}"),
+                    Some(throttle) => format!("{list}%{throttle}"),
                     None => list,
                 })
             }
         }
     }
 
-    /// How many tasks of the array may run at once.
+    /// Returns how many tasks of the array may run at once, if that is limited.
     pub fn throttle(&self) -> Option<u32> {
-        self.job().array_shape.and_then(|s| s.max_running).filter(|n| *n > 0)
+        self.job().array_shape.and_then(|shape| shape.max_running).filter(|max| *max > 0)
     }
 
-    /// Numbers to sort ids by: the array's or job's, then the task's. Waiting tasks come last.
+    /// Returns the key that sorts by id: the array's or job's id, then the task or component. Pending tasks come last.
     pub fn id_key(&self) -> (i64, i64) {
         let job = self.job();
         let first = job.array_id().or(job.het.map(|het| het.leader));
         let id = i64::from(first.unwrap_or(job.id).0);
         let task = match (self.task, &job.array) {
-            (Some(t), _) => i64::from(t),
+            (Some(task), _) => i64::from(task),
             (None, Some(ArrayRole::Task { task, .. })) => i64::from(*task),
             (None, Some(ArrayRole::Waiting { .. })) => i64::MAX,
             (None, None) => job.het.map_or(0, |het| i64::from(het.offset)),
@@ -104,59 +112,59 @@ impl<'a> JobRow<'a> {
         (id, task)
     }
 
-    /// Whether the job has nodes, or had.
+    /// Returns whether the job has started, that is, whether it has a run and is not pending again.
     pub fn has_run(&self) -> bool {
-        self.job().run.is_some() && self.job().state != JobState::Pending
+        self.started_run().is_some()
     }
 
-    /// Whether resources were ever given to this run.
+    /// Returns whether the job has started and was allocated resources.
     pub fn has_alloc(&self) -> bool {
-        self.has_run() && self.job().run.as_ref().is_some_and(|r| !r.allocs.is_empty())
+        self.started_run().is_some_and(|run| !run.allocs.is_empty())
     }
 
-    /// Number of nodes.
+    /// Returns the number of allocated nodes, or the requested minimum before the job starts.
     pub fn node_count(&self) -> u32 {
-        match &self.job().run {
-            Some(run) if self.has_run() => u32::try_from(run.allocs.len()).unwrap_or(u32::MAX),
-            _ => self.job().spec.nodes_min(),
+        match self.started_run() {
+            Some(run) => u32::try_from(run.allocs.len()).unwrap_or(u32::MAX),
+            None => self.job().spec.nodes_min(),
         }
     }
 
-    /// Number of tasks.
+    /// Returns the number of allocated tasks, or the requested number before the job starts.
     pub fn task_count(&self) -> u64 {
-        match &self.job().run {
-            Some(run) if self.has_run() => run.allocs.iter().map(|a| u64::from(a.tasks)).sum(),
-            _ => u64::from(self.job().spec.tasks()),
+        match self.started_run() {
+            Some(run) => run.allocs.iter().map(|alloc| u64::from(alloc.tasks)).sum(),
+            None => u64::from(self.job().spec.tasks()),
         }
     }
 
-    /// Number of CPUs.
+    /// Returns the number of allocated CPUs, or the requested number (at least one per node) before the job starts.
     pub fn cpu_count(&self) -> u64 {
         let spec = &self.job().spec;
-        match &self.job().run {
-            Some(run) if self.has_run() => run.cpus(),
-            _ => spec.cpus_of_job().max(u64::from(spec.nodes_min())),
+        match self.started_run() {
+            Some(run) => run.cpus(),
+            None => spec.cpus_of_job().max(u64::from(spec.nodes_min())),
         }
     }
 
-    /// CPUs that each node must have at least.
+    /// Returns the number of CPUs that the job needs on each node.
     pub fn min_cpus(&self) -> u64 {
         let spec = &self.job().spec;
         let by_tasks = u64::from(spec.ntasks_per_node.unwrap_or(1).max(1)) * u64::from(spec.cpus_per_task());
         by_tasks.max(u64::from(spec.mincpus.unwrap_or(0)))
     }
 
-    /// `("CPU" or "Node", mebibytes)`: the memory asked for and what it is counted by.
+    /// Returns what the memory request is counted by (`"Node"`, `"CPU"` or `"TRES"`) and its size in MiB.
     pub fn min_memory(&self, shown: &Shown<'_>) -> (&'static str, u64) {
         match self.memory(shown) {
-            MemoryRequest::PerNode(m) => ("Node", m.0),
-            MemoryRequest::PerCpu(m) => ("CPU", m.0),
-            MemoryRequest::PerGpu(m) => ("TRES", m.0),
+            MemoryRequest::PerNode(size) => ("Node", size.0),
+            MemoryRequest::PerCpu(size) => ("CPU", size.0),
+            MemoryRequest::PerGpu(size) => ("TRES", size.0),
             MemoryRequest::Default => ("Node", 0),
         }
     }
 
-    /// The memory that it asks for, or else gets by default.
+    /// Returns the job's memory request, or the default that applies to it.
     pub(crate) fn memory(&self, shown: &Shown<'_>) -> MemoryRequest {
         match (self.job().spec.memory, self.view.default_memory) {
             // Records of earlier versions do not have the default.
@@ -168,92 +176,101 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    fn memory_total(&self, shown: &Shown<'_>) -> u64 {
-        match (&self.job().run, self.min_memory(shown)) {
-            (Some(run), _) if self.has_run() => run.allocs.iter().map(|a| a.memory.0).sum(),
-            (_, ("CPU", m)) => m.saturating_mul(self.cpu_count()),
-            (_, ("TRES", m)) => m.saturating_mul(self.job().spec.gpus_of_job()),
-            (_, (_, 0)) => self.view.memory_per_node.0.saturating_mul(u64::from(self.node_count())),
-            (_, (_, m)) => m.saturating_mul(u64::from(self.node_count())),
+    fn total_memory_mib(&self, shown: &Shown<'_>) -> u64 {
+        if let Some(run) = self.started_run() {
+            return run.allocs.iter().map(|alloc| alloc.memory.0).sum();
+        }
+        let nodes = u64::from(self.node_count());
+        match self.memory(shown) {
+            MemoryRequest::PerCpu(size) => size.0.saturating_mul(self.cpu_count()),
+            MemoryRequest::PerGpu(size) => size.0.saturating_mul(self.job().spec.gpus_of_job()),
+            MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) => {
+                self.view.memory_per_node.0.saturating_mul(nodes)
+            }
+            MemoryRequest::PerNode(size) => size.0.saturating_mul(nodes),
         }
     }
 
-    /// What was asked for, or what is allocated.
+    /// Returns the allocated resources, or the requested ones before the job starts.
     pub fn tres(&self, shown: &Shown<'_>) -> Tres {
         let cpus = self.cpu_count();
         let mut out = Tres {
             cpus,
-            memory_mib: self.memory_total(shown),
+            memory_mib: self.total_memory_mib(shown),
             nodes: u64::from(self.node_count()),
             billing: Some(cpus),
             gres: Vec::new(),
         };
-        match &self.job().run {
-            Some(run) if self.has_run() => {
-                let all = run.allocs.iter().flat_map(|a| &a.gres);
-                all.for_each(|g| out.add_gres(&g.name, g.indexes.len()));
+        if let Some(run) = self.started_run() {
+            for gres in run.allocs.iter().flat_map(|alloc| &alloc.gres) {
+                out.add_gres(&gres.name, gres.indexes.len());
             }
-            _ => {
-                let asked = self.job().spec.gres_of_job();
-                asked.iter().for_each(|(name, _, count)| out.add_gres(name, u64::from(*count)));
+        } else {
+            for (name, _, count) in self.job().spec.gres_of_job().iter() {
+                out.add_gres(name, u64::from(*count));
             }
         }
         out
     }
 
-    /// `gres/gpu:a100:2`, if generic resources were asked for.
+    /// Returns the generic resources requested per node, such as `gres/gpu:a100:2`.
     pub fn tres_per_node(&self) -> Option<String> {
         gres_list(&self.job().spec.gres, ':')
     }
 
-    /// When it started; for a waiting job, when it is expected to, or may at the earliest.
+    /// Returns when the job started. For a pending job, returns the later of its begin time and its estimated start.
     pub fn start(&self) -> Option<TimeMs> {
         let job = self.job();
-        match &job.run {
-            Some(run) if self.has_run() => Some(run.launched.unwrap_or(run.placed)),
-            _ if job.state == JobState::Pending => {
-                let begin = job.spec.begin.filter(|b| *b > job.submitted);
-                begin.max(self.view.start_estimate.filter(|_| job.hold == Hold::None))
+        if let Some(run) = self.started_run() {
+            return Some(run.launched.unwrap_or(run.placed));
+        }
+        if job.state != JobState::Pending {
+            return job.ended;
+        }
+        let estimate = if job.hold == Hold::None { self.view.start_estimate } else { None };
+        self.deferred_begin().max(estimate)
+    }
+
+    /// Returns the time of `--begin`, if it is later than the submission.
+    fn deferred_begin(&self) -> Option<TimeMs> {
+        self.job().spec.begin.filter(|begin| *begin > self.job().submitted)
+    }
+
+    /// Returns when the job ended, or when it will reach its time limit.
+    pub fn end(&self) -> Option<TimeMs> {
+        let job = self.job();
+        if job.state.is_final() && job.ended.is_some() {
+            return job.ended;
+        }
+        let limit_s = Limit::from(job.time_limit).shown().seconds()?;
+        match self.started_run() {
+            // The end of a suspended job is shown without the current suspension.
+            Some(run) if job.state == JobState::Suspended => {
+                let suspended_s = job.suspension.map_or(0, |suspension| suspension.total_ms / 1000);
+                Some(run.launched.unwrap_or(run.placed).plus_s(limit_s + suspended_s))
             }
-            _ => job.ended,
+            Some(_) => job.limit_end(),
+            None => self.start().map(|start| start.plus_s(limit_s)),
         }
     }
 
-    /// When it ended or will reach its limit.
-    pub fn end(&self) -> Option<TimeMs> {
-        let job = self.job();
-        job.ended.filter(|_| job.state.is_final()).or_else(|| {
-            let limit = Limit::from(job.time_limit).shown().seconds()?;
-            match &job.run {
-                // Where a run is stopped, its end is shown as if it went on at once.
-                Some(run) if self.has_run() && job.state == JobState::Suspended => {
-                    let stopped_s = job.suspension.map_or(0, |one| one.total_ms / 1000);
-                    Some(run.launched.unwrap_or(run.placed).plus_s(limit + stopped_s))
-                }
-                Some(_) if self.has_run() => job.limit_end(),
-                _ => self.start().map(|s| s.plus_s(limit)),
-            }
-        })
-    }
-
-    /// Since when it could start; `None` while held or before its begin time is known.
+    /// Returns when the job became or becomes eligible to start, or `None` while that is unknown, as for a held job.
     pub fn eligible(&self) -> Option<TimeMs> {
-        let job = self.job();
-        job.eligible.or(job.spec.begin.filter(|b| *b > job.submitted))
+        self.job().eligible.or(self.deferred_begin())
     }
 
-    /// Run time so far, in seconds.
+    /// Returns the run time so far in seconds, without suspensions.
     pub fn used_s(&self, shown: &Shown<'_>) -> u64 {
-        let (true, Some(start)) = (self.has_run(), self.start()) else { return 0 };
+        let Some(start) = self.start() else { return 0 };
         let job = self.job();
-        if job.is_requeuing() {
+        if !self.has_run() || job.is_requeuing() {
             return 0;
         }
         let until = job.ended.unwrap_or_else(|| shown.now());
         TimeMs(until.0.saturating_sub(job.suspended_ms(shown.now()))).since_s(start)
     }
 
-    /// What is left of the limit.
+    /// Returns the time left until the limit, as `%L` shows it.
     pub fn left(&self, shown: &Shown<'_>) -> String {
         match Limit::from(self.job().time_limit).shown().seconds() {
             None => "UNLIMITED".to_owned(),
@@ -261,45 +278,47 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    /// The nodes in ranged form; empty if it has none. While it completes, those that have still to end their part.
+    /// Returns the job's nodes as a host list. For a completing job, lists only the nodes that have not finished yet.
     pub fn node_list(&self) -> String {
-        let run = self.job().run.as_ref().filter(|_| self.has_run());
-        let parts = run.map(|run| run.parts.as_slice()).filter(|_| self.job().is_completing());
-        let is_over = |at: usize| parts.and_then(|parts| parts.get(at)).is_some_and(|part| part.is_over());
-        let left = self.view.nodes.iter().enumerate().filter(|(at, _)| run.is_some() && !is_over(*at));
-        hostlist::compress(left.map(|(_, name)| name))
+        let Some(run) = self.started_run() else { return String::new() };
+        let parts = if self.job().is_completing() { run.parts.as_slice() } else { &[] };
+        let nodes = self.view.nodes.iter().enumerate();
+        let unfinished = nodes.filter(|(index, _)| !parts.get(*index).is_some_and(|part| part.is_over()));
+        hostlist::compress(unfinished.map(|(_, name)| name))
     }
 
-    /// The partition that it runs in; all that it may run in while it waits.
+    /// Returns the partition that the job runs in, or all partitions that it may run in before it starts.
     pub fn partition(&self) -> String {
-        match &self.job().run {
-            Some(run) if self.has_run() => run.partition.clone(),
-            _ => self.view.partitions.join(","),
+        match self.started_run() {
+            Some(run) => run.partition.clone(),
+            None => self.view.partitions.join(","),
         }
     }
 
-    /// What it still waits for of other jobs, each with how far that is.
+    /// Returns the remaining dependencies, each with its status, or `(null)`.
     pub fn dependency(&self) -> String {
         self.job().dependency.as_ref().map_or_else(|| NULL.to_owned(), |all| dependency::show(all))
     }
 
-    /// Licences as they were asked for.
+    /// Returns the requested licences, or `(null)`.
     pub fn licenses(&self) -> String {
         or_null(Some(&license::text(&self.job().spec.licenses)))
     }
 
-    /// `gres/gpu:2` of the whole job, if any are asked for so. Those that just follow from the tasks have no number of their own.
+    /// Returns the generic resources requested for the whole job, such as `gres/gpu:2`.
+    ///
+    /// Entries with neither a count nor a type only follow from the tasks' requests and are left out.
     pub fn tres_per_job(&self) -> Option<String> {
-        let asked = self.job().spec.gres_total.iter().filter(|one| !one.bare || one.kind.is_some());
+        let asked = self.job().spec.gres_total.iter().filter(|request| !request.bare || request.kind.is_some());
         gres_list(&asked.cloned().collect::<Vec<_>>(), ':')
     }
 
-    /// `gres/gpu:1` of each socket.
+    /// Returns the generic resources requested per socket, such as `gres/gpu:1`.
     pub fn tres_per_socket(&self) -> Option<String> {
         gres_list(&self.job().spec.gres_per_socket, ':')
     }
 
-    /// `cpu=2,gres/gpu=1` of each task.
+    /// Returns the resources requested per task, such as `cpu=2,gres/gpu=1`.
     pub fn tres_per_task(&self) -> Option<String> {
         let spec = &self.job().spec;
         let cpus = spec.cpus_per_task.filter(|n| *n > 1).map(|n| format!("cpu={n}"));
@@ -307,12 +326,12 @@ impl<'a> JobRow<'a> {
         (!parts.is_empty()).then(|| parts.join(","))
     }
 
-    /// `gres/gpu:3`: CPUs for each GPU.
+    /// Returns the CPUs requested per GPU, such as `gres/gpu:3`.
     pub fn cpus_per_tres(&self) -> Option<String> {
         self.job().spec.cpus_per_gpu.map(|each| format!("gres/gpu:{each}"))
     }
 
-    /// `gres/gpu:100`: memory for each GPU, in mebibytes.
+    /// Returns the memory requested per GPU in MiB, such as `gres/gpu:100`.
     pub fn mem_per_tres(&self) -> Option<String> {
         match self.job().spec.memory {
             MemoryRequest::PerGpu(each) => Some(format!("gres/gpu:{}", each.0)),
@@ -320,18 +339,18 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    /// `17-19`: the numbers of all components of a heterogeneous job.
+    /// Returns the ids of all components of a heterogeneous job, such as `17-19`.
     pub fn het_set(&self) -> Option<String> {
         let het = self.job().het?;
         Some(format!("{}-{}", het.leader, het.leader.0 + het.size.saturating_sub(1)))
     }
 
-    /// How often it was put back into the queue, the time that is under way counted.
+    /// Returns how often the job was requeued, including a requeue that is in progress.
     pub fn restarts(&self) -> u32 {
         self.job().restarts + u32::from(self.job().is_requeuing())
     }
 
-    /// `OK`, `NO` or `YES`: how CPUs are shared.
+    /// Returns whether the job shares its CPUs: `OK`, `NO` or `YES`.
     pub fn over_subscribe(&self) -> &'static str {
         let spec = &self.job().spec;
         match (spec.exclusive, spec.oversubscribe) {
@@ -341,7 +360,7 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    /// The script with its arguments.
+    /// Returns the script's path with its arguments, or `(null)`.
     pub fn command(&self) -> String {
         let spec = &self.job().spec;
         match &spec.command {
@@ -350,28 +369,28 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    /// A pattern as an absolute path, its letters left as they are.
+    /// Resolves a file name pattern against the working directory, without expanding it.
     fn absolute(&self, pattern: &str) -> String {
         if pattern.starts_with('/') { pattern.to_owned() } else { format!("{}/{pattern}", self.job().spec.work_dir) }
     }
 
-    /// Standard output's pattern.
+    /// Returns the absolute file name pattern of standard output.
     pub fn std_out(&self) -> String {
         let default = if self.job().array_id().is_some() { pattern::DEFAULT_ARRAY } else { pattern::DEFAULT };
         self.absolute(self.job().spec.std_out.as_deref().unwrap_or(default))
     }
 
-    /// Standard error's pattern, if one was given.
+    /// Returns the absolute file name pattern of standard error, if the job has one.
     pub fn std_err(&self) -> Option<String> {
-        self.job().spec.std_err.as_deref().map(|p| self.absolute(p))
+        self.job().spec.std_err.as_deref().map(|pattern| self.absolute(pattern))
     }
 
-    /// Standard input's pattern.
+    /// Returns the absolute file name pattern of standard input.
     pub fn std_in(&self) -> String {
         self.absolute(self.job().spec.std_in.as_deref().unwrap_or("/dev/null"))
     }
 
-    /// A pattern with what the submission decides filled in.
+    /// Expands those letters of a file name pattern whose values are known at submission.
     pub fn expanded(&self, pattern: &str) -> String {
         let job = self.job();
         let values = Values {
@@ -385,29 +404,30 @@ impl<'a> JobRow<'a> {
         pattern::expand_shown(pattern, &values)
     }
 
-    /// A size, with or without units.
+    /// Formats a size with a fitting unit, or in MiB with `--noconvert`.
     pub fn size(mib: u64, shown: &Shown<'_>) -> String {
         match (shown.noconvert, mib) {
             (_, 0) => "0".to_owned(),
-            (true, m) => format!("{m}M"),
-            (false, m) => memory::exact(m),
+            (true, mib) => format!("{mib}M"),
+            (false, mib) => memory::exact(mib),
         }
     }
 }
 
-/// A number, or `*` where none is asked for.
+/// Formats a number, or returns `*` if none was requested.
 pub fn or_star(number: Option<u32>) -> String {
     number.map_or_else(|| "*".to_owned(), |number| number.to_string())
 }
 
-fn gres_text(request: &GresRequest, joint: char) -> String {
+/// Formats a request with `separator` before its count. The `:` form omits a count that the user did not write.
+fn gres_text(request: &GresRequest, separator: char) -> String {
     let kind = request.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
-    let count = if request.bare && joint == ':' { String::new() } else { format!("{joint}{}", request.count) };
+    let count = if request.bare && separator == ':' { String::new() } else { format!("{separator}{}", request.count) };
     format!("gres/{}{kind}{count}", request.name)
 }
 
-fn gres_list(list: &[GresRequest], joint: char) -> Option<String> {
-    let parts: Vec<String> = list.iter().map(|one| gres_text(one, joint)).collect();
+fn gres_list(list: &[GresRequest], separator: char) -> Option<String> {
+    let parts: Vec<String> = list.iter().map(|request| gres_text(request, separator)).collect();
     (!parts.is_empty()).then(|| parts.join(","))
 }
 
@@ -420,18 +440,18 @@ impl From<TimeLimit> for Limit {
     }
 }
 
-/// The quality of service; `normal` where none was asked for.
-pub fn qos(r: &JobRow<'_>) -> String {
-    r.view.job.spec.qos.clone().unwrap_or_else(|| "normal".to_owned())
+/// Returns the job's quality of service, which is `normal` if none was requested.
+pub fn qos(row: &JobRow<'_>) -> String {
+    row.view.job.spec.qos.clone().unwrap_or_else(|| "normal".to_owned())
 }
 
-/// The features asked for, as one expression.
-pub fn features(r: &JobRow<'_>) -> String {
-    let spec = &r.view.job.spec;
+/// Returns the requested features as one expression, or `(null)`.
+pub fn features(row: &JobRow<'_>) -> String {
+    let spec = &row.view.job.spec;
     or_null(Some(&spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"))))
 }
 
-/// `code:signal`.
-pub fn exit_code(r: &JobRow<'_>) -> String {
-    format!("{}:{}", r.view.job.exit.code, r.view.job.exit.signal)
+/// Returns the exit status as `code:signal`.
+pub fn exit_code(row: &JobRow<'_>) -> String {
+    format!("{}:{}", row.view.job.exit.code, row.view.job.exit.signal)
 }

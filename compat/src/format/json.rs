@@ -11,30 +11,28 @@ use crate::text::signal;
 #[doc(hidden)]
 pub use crate::former::format::json::*;
 
-/// How a document is written.
+/// The syntax of a document: `--json` or `--yaml`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Syntax {
-    /// `--json`.
     Json,
-    /// `--yaml`.
     Yaml,
 }
 
 impl Syntax {
-    /// A document's text.
+    /// Serialises a document.
     pub fn text(self, document: &Value) -> String {
         match self {
             Self::Json => format!("{document:#}\n"),
             Self::Yaml => {
                 let mut out = String::from("---\n");
-                yaml(document, 0, &mut out);
+                write_yaml(document, 0, &mut out);
                 out
             }
         }
     }
 }
 
-/// A document with one list.
+/// Returns a document that holds `list` under `name`, with the timestamps that Slurm adds to a list of that name.
 pub fn document(name: &str, list: Vec<Value>, now: TimeMs, meta: &Meta, syntax: Syntax) -> String {
     let mut all = Map::new();
     all.insert(name.to_owned(), Value::Array(list));
@@ -47,11 +45,12 @@ pub fn document(name: &str, list: Vec<Value>, now: TimeMs, meta: &Meta, syntax: 
     finish(all, meta, syntax)
 }
 
-/// A document with one value.
+/// Returns a document that holds `value` under `name`.
 pub fn wrapped(name: &str, value: Value, meta: &Meta, syntax: Syntax) -> String {
     finish(Map::from_iter([(name.to_owned(), value)]), meta, syntax)
 }
 
+/// Adds the members that every document has, and serialises it.
 fn finish(mut all: Map<String, Value>, meta: &Meta, syntax: Syntax) -> String {
     all.insert("meta".to_owned(), meta.value());
     all.insert("errors".to_owned(), json!([]));
@@ -59,29 +58,39 @@ fn finish(mut all: Map<String, Value>, meta: &Meta, syntax: Syntax) -> String {
     syntax.text(&Value::Object(all))
 }
 
-/// Writes a value in block style. Texts stand in quotes, where YAML reads them as JSON.
-fn yaml(value: &Value, depth: usize, out: &mut String) {
-    let gap = "  ".repeat(depth);
-    let is_block = |value: &Value| match value {
-        Value::Object(map) => !map.is_empty(),
-        Value::Array(list) => !list.is_empty(),
-        _ => false,
-    };
-    let mut entry = |head: String, value: &Value| {
-        if is_block(value) {
-            let _ = writeln!(out, "{gap}{head}");
-            yaml(value, depth + 1, out);
-        } else {
-            let _ = writeln!(out, "{gap}{head} {value}");
-        }
-    };
+/// Writes an object or array in YAML's block style. Scalars are written as JSON, which YAML reads unchanged.
+fn write_yaml(value: &Value, depth: usize, out: &mut String) {
     match value {
-        Value::Object(map) => map.iter().for_each(|(key, value)| entry(format!("{key}:"), value)),
-        Value::Array(list) => list.iter().for_each(|value| entry("-".to_owned(), value)),
+        Value::Object(map) => {
+            for (key, member) in map {
+                write_yaml_entry(&format!("{key}:"), member, depth, out);
+            }
+        }
+        Value::Array(list) => {
+            for item in list {
+                write_yaml_entry("-", item, depth, out);
+            }
+        }
         _ => {}
     }
 }
 
+fn write_yaml_entry(head: &str, value: &Value, depth: usize, out: &mut String) {
+    let indent = "  ".repeat(depth);
+    let is_block = match value {
+        Value::Object(map) => !map.is_empty(),
+        Value::Array(list) => !list.is_empty(),
+        _ => false,
+    };
+    if is_block {
+        let _ = writeln!(out, "{indent}{head}");
+        write_yaml(value, depth + 1, out);
+    } else {
+        let _ = writeln!(out, "{indent}{head} {value}");
+    }
+}
+
+/// Returns a time as a [`number`] of seconds since 1970. A missing time is set, and 0.
 pub(crate) fn time(at: Option<TimeMs>) -> Value {
     number(Some(at.map_or(0, TimeMs::as_s)))
 }
@@ -90,11 +99,12 @@ pub(crate) fn count(value: Option<u32>) -> Value {
     number(value.map(u64::from))
 }
 
+/// Returns the [`number`] that means unlimited.
 pub(crate) fn endless() -> Value {
     json!({"set": false, "infinite": true, "number": 0})
 }
 
-/// In minutes.
+/// Returns a time limit as a [`number`] of minutes, rounded up.
 pub(crate) fn limit(value: TimeLimit) -> Value {
     match value {
         TimeLimit::Seconds(seconds) => number(Some(seconds.div_ceil(60))),
@@ -102,7 +112,7 @@ pub(crate) fn limit(value: TimeLimit) -> Value {
     }
 }
 
-/// Nothing where the text formats show `(null)`.
+/// Replaces the `(null)` of the text formats with the empty string that documents use.
 pub(crate) fn bare(text: String) -> String {
     if text == NULL { String::new() } else { text }
 }
@@ -111,12 +121,12 @@ pub(crate) fn words(list: &[String]) -> String {
     list.join(",")
 }
 
-/// The number of a job's association; 0 if it has none.
+/// Returns the id of a job's association, or 0 if it has none.
 pub(crate) fn association_id(job: &gpun_core::job::Job) -> u32 {
     job.charge.as_ref().and_then(|charge| charge.association).map_or(0, |id| id.0)
 }
 
-/// An object with more fields. Objects that both have are joined in the same way.
+/// Merges `more` into `object`. Nested objects are merged recursively; any other value of `more` wins.
 pub(crate) fn with(object: Value, more: Value) -> Value {
     match (object, more) {
         (Value::Object(mut all), Value::Object(more)) => {
@@ -130,27 +140,27 @@ pub(crate) fn with(object: Value, more: Value) -> Value {
     }
 }
 
-/// Who asked what of whom: the `meta` of a document.
+/// The `meta` member of a document, which names the command, the caller and the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Meta {
     /// The command line, the command's name first.
     pub command: Vec<String>,
-    /// The caller.
+    /// The caller's user name.
     pub user: String,
-    /// The caller's group.
+    /// The caller's group name.
     pub group: String,
-    /// The cluster.
     pub cluster: String,
     /// Slurm's version, such as `24.11.5`.
     pub version: String,
 }
 
 impl Meta {
-    /// As it stands in every document.
+    /// Returns the member in Slurm's shape.
     pub fn value(&self) -> Value {
         let mut parts = self.version.split('.').map(str::to_owned);
-        let mut part = || parts.next().unwrap_or_default();
-        let (major, minor, micro) = (part(), part(), part());
+        let major = parts.next().unwrap_or_default();
+        let minor = parts.next().unwrap_or_default();
+        let micro = parts.next().unwrap_or_default();
         json!({
             "plugin": {
                 "type": "",
@@ -169,23 +179,24 @@ impl Meta {
     }
 }
 
-/// A number that may not be set.
+/// Returns Slurm's object for a number that may be unset or infinite.
 pub(crate) fn number(value: Option<u64>) -> Value {
     json!({"set": value.is_some(), "infinite": false, "number": value.unwrap_or(0)})
 }
 
 pub(crate) fn exit_value(exit: ExitStatus) -> Value {
-    let (code, by) = (u64::from(exit.code), u64::from(exit.signal));
-    let status = match (code, by) {
+    let code = u64::from(exit.code);
+    let signal_id = u64::from(exit.signal);
+    let status = match (code, signal_id) {
         (0, 0) => "SUCCESS",
         (_, 0) => "ERROR",
         _ => "SIGNALED",
     };
-    let name = if by == 0 { String::new() } else { signal::name(i32::from(exit.signal)) };
+    let name = if signal_id == 0 { String::new() } else { signal::name(i32::from(exit.signal)) };
     json!({
         "status": [status],
-        "return_code": number((by == 0).then_some(code)),
-        "signal": {"id": number((by > 0).then_some(by)), "name": name},
+        "return_code": number((signal_id == 0).then_some(code)),
+        "signal": {"id": number((signal_id > 0).then_some(signal_id)), "name": name},
     })
 }
 
@@ -196,7 +207,7 @@ mod tests {
     #[test]
     fn yaml_says_the_same_in_lines() {
         let mut out = String::new();
-        yaml(&json!({"a": [{"b": "x: y", "c": []}, 1], "d": {}, "e": null}), 0, &mut out);
+        write_yaml(&json!({"a": [{"b": "x: y", "c": []}, 1], "d": {}, "e": null}), 0, &mut out);
         assert_eq!(out, "a:\n  -\n    b: \"x: y\"\n    c: []\n  - 1\nd: {}\ne: null\n");
     }
 }

@@ -1,4 +1,4 @@
-//! What the output of all commands shares: columns, templates, sorting, blocks and JSON.
+//! The output machinery that all commands share: columns, templates, sorting, blocks and JSON.
 //!
 //! A field is one row of a table: letter, long name, header, and a function from the record to its text. The same row serves
 //! `-o`, `-O`, sorting and `--helpformat`.
@@ -21,7 +21,10 @@ use crate::text::{
 #[doc(hidden)]
 pub use crate::former::format::*;
 
-/// What printing depends on besides the records. Nothing is read from the system here.
+/// The widest column. Larger widths are taken for mistakes and clamped.
+const MAX_WIDTH: usize = 65_535;
+
+/// Everything besides the records that output depends on. The caller supplies it, so this crate reads no system state.
 pub struct Shown<'a> {
     /// The cluster's time, in seconds since 1970.
     pub now_s: i64,
@@ -29,53 +32,49 @@ pub struct Shown<'a> {
     pub zone: &'a TimeZone,
     /// How times are printed (`SLURM_TIME_FORMAT`).
     pub style: Style,
-    /// The cluster's name.
     pub cluster: &'a str,
-    /// A user's name, if there is one.
+    /// Looks up a user's name by uid.
     pub user_name: &'a dyn Fn(u32) -> Option<String>,
-    /// Memory for each CPU of a job that names none, in mebibytes, as the cluster's settings say.
+    /// The cluster's default memory per CPU in MiB, for jobs that request no memory.
     pub def_mem_per_cpu_mib: Option<u64>,
     /// The value of `SLURM_BITSTR_LEN`: how much of a task list is shown.
     pub bitstr_len: Option<String>,
-    /// Memory without units.
+    /// Whether `--noconvert` was given, which shows all sizes in MiB.
     pub noconvert: bool,
 }
 
 impl Shown<'_> {
-    /// A point in time.
+    /// Formats a point in time in the caller's zone and style.
     pub fn time(&self, at: TimeMs) -> String {
         let seconds = i64::try_from(at.as_s()).unwrap_or(i64::MAX);
         moment::show(seconds, self.now_s, self.zone, &self.style)
     }
 
-    /// A point in time, or a word where there is none.
+    /// Formats a point in time, or returns `none` if it is missing or 0.
     pub fn time_or(&self, at: Option<TimeMs>, none: &str) -> String {
-        at.filter(|t| t.0 > 0).map_or_else(|| none.to_owned(), |t| self.time(t))
+        at.filter(|at| at.0 > 0).map_or_else(|| none.to_owned(), |at| self.time(at))
     }
 
-    /// The cluster's time.
+    /// Returns the cluster's time.
     pub fn now(&self) -> TimeMs {
         TimeMs(u64::try_from(self.now_s).unwrap_or(0).saturating_mul(1000))
     }
 
-    /// A user's name, or the number.
+    /// Returns a user's name, or the uid if the user is unknown.
     pub fn user(&self, uid: u32) -> String {
         (self.user_name)(uid).unwrap_or_else(|| uid.to_string())
     }
 }
 
-/// What a command prints.
+/// The output and exit status of a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
-    /// For standard output.
     pub stdout: String,
-    /// For standard error.
     pub stderr: String,
-    /// The exit status.
     pub status: i32,
 }
 
-/// Joins the lines of a block. Each stays one line, whatever the names and comments in it hold.
+/// Joins the lines of a block. Control characters are escaped, so that no name or comment can break a line.
 pub(crate) fn block(lines: &[String], joint: &str, end: &str) -> String {
     let lines: Vec<_> = lines.iter().map(|line| printable(line)).collect();
     lines.join(joint) + end
@@ -84,29 +83,35 @@ pub(crate) fn block(lines: &[String], joint: &str, end: &str) -> String {
 /// A value to sort by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// A number.
     Number(i64),
-    /// A text.
     Text(String),
     /// Two numbers, such as an array's id and a task.
     Pair(i64, i64),
 }
 
-/// One field to sort by.
+impl Key {
+    /// Returns the key of an unsigned number, saturating at `i64::MAX`.
+    pub(crate) fn unsigned(number: u64) -> Self {
+        Self::Number(i64::try_from(number).unwrap_or(i64::MAX))
+    }
+}
+
+/// One entry of a `--sort` specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SortField {
-    /// The letter.
+    /// The field's letter, as in `--format`.
     pub letter: char,
-    /// Largest first.
+    /// Whether the largest value comes first.
     pub reverse: bool,
-    /// In the order of the configuration (`#P`).
+    /// Whether to sort in the order of the configuration (`#P`).
     pub natural: bool,
 }
 
-/// Reads `P,t,-p`; signs and `#` stand before their letter.
+/// Parses a sort specification such as `P,t,-p`. A sign or `#` applies to the letter after it.
 pub fn sort_fields(text: &str) -> Vec<SortField> {
     let mut out = Vec::new();
-    let (mut reverse, mut natural) = (false, false);
+    let mut reverse = false;
+    let mut natural = false;
     for c in text.chars() {
         match c {
             '-' => reverse = true,
@@ -115,21 +120,26 @@ pub fn sort_fields(text: &str) -> Vec<SortField> {
             ',' | ' ' => {}
             letter => {
                 out.push(SortField { letter, reverse, natural });
-                (reverse, natural) = (false, false);
+                reverse = false;
+                natural = false;
             }
         }
     }
     out
 }
 
-/// Compares two rows of keys, each in its own direction.
+/// Compares two rows of keys field by field, each field in its own direction.
 pub(crate) fn compare_keys(a: &[Key], b: &[Key], fields: &[SortField]) -> std::cmp::Ordering {
-    let pairs = a.iter().zip(b).zip(fields);
-    let mut orders = pairs.map(|((x, y), f)| if f.reverse { y.cmp(x) } else { x.cmp(y) });
-    orders.find(|o| o.is_ne()).unwrap_or(std::cmp::Ordering::Equal)
+    for ((left, right), field) in a.iter().zip(b).zip(fields) {
+        let order = if field.reverse { right.cmp(left) } else { left.cmp(right) };
+        if order.is_ne() {
+            return order;
+        }
+    }
+    std::cmp::Ordering::Equal
 }
 
-/// Letters in rows of eight, as `--helpformat` prints them.
+/// Lays out letters in rows of eight, as `--helpformat` prints them.
 pub(crate) fn letter_list(letters: impl Iterator<Item = char>) -> String {
     let mut out = String::new();
     for (i, c) in letters.enumerate() {
@@ -142,7 +152,7 @@ pub(crate) fn letter_list(letters: impl Iterator<Item = char>) -> String {
     out
 }
 
-/// Names in rows of four, as `--helpFormat` prints them.
+/// Lays out names in rows of four, as `--helpFormat` prints them.
 pub(crate) fn name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut out = String::new();
     for (i, name) in names.enumerate() {

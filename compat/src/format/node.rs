@@ -2,41 +2,50 @@
 
 use gpun_core::{IndexSet, index_set, node::GresInventory, view::NodeView};
 
-use crate::text::array;
+use super::job::NULL;
+use crate::text::{array, gres::Gres};
 
-/// `gpu:a100:4,fpga:1`.
+/// Formats a node's generic resources, such as `gpu:a100:4,fpga:1`.
 pub fn gres(list: &[GresInventory]) -> String {
-    let one = |g: &GresInventory| crate::text::gres::Gres {
-        name: g.name.clone(),
-        kind: g.kind.clone(),
-        count: u64::from(g.count),
-        bare: false,
-    };
-    crate::text::gres::show(&list.iter().map(one).collect::<Vec<_>>())
+    let entries: Vec<Gres> = list
+        .iter()
+        .map(|entry| Gres {
+            name: entry.name.clone(),
+            kind: entry.kind.clone(),
+            count: u64::from(entry.count),
+            bare: false,
+        })
+        .collect();
+    crate::text::gres::show(&entries)
 }
 
-/// `gpu:a100:1(IDX:0)`: how many of each are in use, and which.
+/// Formats how many of each generic resource are in use and their indexes, such as `gpu:a100:1(IDX:0)`.
 pub fn gres_used(node: &NodeView) -> String {
     let inventory = &node.node.inventory.gres;
     if inventory.is_empty() {
-        return crate::format::job::NULL.to_owned();
+        return NULL.to_owned();
     }
-    let one = |g: &GresInventory| {
-        // Indexes count over all types of a name.
-        let before = inventory
-            .iter()
-            .take_while(|x| !std::ptr::eq(*x, g))
-            .filter(|x| x.name == g.name)
-            .fold(0, |sum: u32, x| sum.saturating_add(x.count));
-        let end = before.saturating_add(g.count).saturating_sub(1);
-        let own = IndexSet::from_ranges(index_set::Range::new(before, end, 1));
-        let mut mine = IndexSet::new();
-        for taken in node.gres_taken.iter().filter(|t| t.name == g.name) {
-            mine.insert_all(&taken.indexes.common(&own));
-        }
-        let shown = if mine.is_empty() { "N/A".to_owned() } else { array::show(&mine) };
-        let kind = g.kind.as_deref().map_or_else(String::new, |k| format!(":{k}"));
-        format!("{}{kind}:{}(IDX:{shown})", g.name, mine.len())
-    };
-    inventory.iter().map(one).collect::<Vec<_>>().join(",")
+    let mut parts = Vec::new();
+    for (position, entry) in inventory.iter().enumerate() {
+        let used = used_indexes(node, entry, &inventory[..position]);
+        let indexes = if used.is_empty() { "N/A".to_owned() } else { array::show(&used) };
+        let kind = entry.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
+        parts.push(format!("{}{kind}:{}(IDX:{indexes})", entry.name, used.len()));
+    }
+    parts.join(",")
+}
+
+/// Returns the indexes of `entry` that jobs hold.
+///
+/// Indexes count over all types of a name, so those of `entry` follow those of the `earlier` entries of its name.
+fn used_indexes(node: &NodeView, entry: &GresInventory, earlier: &[GresInventory]) -> IndexSet {
+    let same_name = earlier.iter().filter(|other| other.name == entry.name);
+    let first = same_name.map(|other| other.count).fold(0, u32::saturating_add);
+    let last = first.saturating_add(entry.count).saturating_sub(1);
+    let own = IndexSet::from_ranges(index_set::Range::new(first, last, 1));
+    let mut used = IndexSet::new();
+    for taken in node.gres_taken.iter().filter(|taken| taken.name == entry.name) {
+        used.insert_all(&taken.indexes.common(&own));
+    }
+    used
 }

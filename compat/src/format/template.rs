@@ -1,52 +1,49 @@
-//! Formats: `%[[.]width]letter` text (`-o`) and `name[:[.][width][suffix]]` lists (`-O`).
+//! Parses and prints the two kinds of output format: `%[[.]width]letter` (`-o`) and `name[:[.][width][suffix]]` (`-O`).
 
+use super::MAX_WIDTH;
 use crate::text::printable::printable;
 
-/// Where the value of a column comes from.
+/// The source of a column's text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// A field by its place in the table.
+    /// The field at this index of the command's table.
     Field(usize),
-    /// Text that stands as it is.
+    /// Text that is printed unchanged.
     Literal(String),
 }
 
-/// One column.
+/// A column of a [`Template`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
-    /// What is printed.
     pub source: Source,
-    /// Exactly so many characters: cut or filled; `None`: as long as it is.
+    /// The exact width in characters, to which the value is cut or padded. `None` prints the value as it is.
     pub width: Option<usize>,
-    /// Filled on the left.
+    /// Whether the value is aligned to the right.
     pub right: bool,
-    /// Text behind it.
+    /// The text after the value.
     pub suffix: String,
 }
 
-/// A format, ready to print.
+/// A parsed output format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Template {
     /// Text before the first column.
     pub prefix: String,
-    /// The columns.
     pub columns: Vec<Column>,
-    /// Fields that do not exist, as they were written.
+    /// The letters or names that match no field, as the user wrote them.
     pub unknown: Vec<String>,
 }
 
-/// Widths beyond this are mistakes.
-const MAX_WIDTH: usize = 65_535;
-/// The width of a field by name that says none.
+/// The width of a `-O` field that is given without a colon.
 const DEFAULT_NAME_WIDTH: usize = 20;
 
 impl Template {
-    /// Reads `-o`. `find` gives a letter's place in the table; an unknown letter stays as text.
+    /// Parses a `-o` format. `find` returns the index of a letter's field. An unknown letter is kept as literal text.
     pub fn letters(text: &str, find: impl Fn(char) -> Option<usize>) -> Self {
         let mut out = Self::default();
         let mut parts = text.split('%');
         out.prefix = parts.next().unwrap_or("").to_owned();
-        // Two percent signs in a row are one.
+        // As in Slurm, two percent signs in a row count as one.
         for part in parts.filter(|p| !p.is_empty()) {
             let column = letter_column(part, &find, &mut out.unknown);
             out.columns.push(column);
@@ -54,12 +51,12 @@ impl Template {
         out
     }
 
-    /// Reads `-O`. `find` gives a name's place in the table.
+    /// Parses a `-O` format. `find` returns the index of a name's field.
     pub fn names(text: &str, find: impl Fn(&str) -> Option<usize>) -> Self {
         let mut out = Self::default();
         for part in text.split(',').filter(|p| !p.is_empty()) {
             let (name, size) = match part.split_once(':') {
-                Some((n, s)) => (n, Some(s)),
+                Some((name, size)) => (name, Some(size)),
                 None => (part, None),
             };
             match find(name) {
@@ -70,20 +67,20 @@ impl Template {
         out
     }
 
-    /// The places of the fields in use.
+    /// Returns the indexes of the fields that the template prints.
     pub fn fields(&self) -> impl Iterator<Item = usize> + '_ {
-        self.columns.iter().filter_map(|c| match c.source {
-            Source::Field(i) => Some(i),
+        self.columns.iter().filter_map(|column| match column.source {
+            Source::Field(index) => Some(index),
             Source::Literal(_) => None,
         })
     }
 
-    /// Prints one line with its end.
+    /// Appends one line and its newline to `out`. `value` is called with the index of each column's field.
     pub fn line(&self, out: &mut String, value: impl Fn(usize) -> String) {
         out.push_str(&self.prefix);
         for column in &self.columns {
             match &column.source {
-                Source::Field(index) => fill(out, &printable(&value(*index)), column),
+                Source::Field(index) => push_aligned(out, &printable(&value(*index)), column),
                 Source::Literal(text) => out.push_str(text),
             }
             out.push_str(&column.suffix);
@@ -92,18 +89,34 @@ impl Template {
     }
 }
 
+/// The `[.][width]` at the start of a column's specification.
+struct Alignment {
+    width: Option<usize>,
+    right: bool,
+}
+
+impl Alignment {
+    /// Parses the alignment and returns it with the rest of `text`. A width of 0 counts as none.
+    fn parse(text: &str) -> (Self, &str) {
+        let right = text.starts_with('.');
+        let after_dot = text.strip_prefix('.').unwrap_or(text);
+        let digit_count = after_dot.bytes().take_while(u8::is_ascii_digit).count();
+        let (digits, rest) = after_dot.split_at(digit_count);
+        let width = match digits.parse::<usize>() {
+            Ok(0) | Err(_) => None,
+            Ok(width) => Some(width.min(MAX_WIDTH)),
+        };
+        (Self { width, right }, rest)
+    }
+}
+
+/// Parses the text between two percent signs of a `-o` format.
 fn letter_column(part: &str, find: impl Fn(char) -> Option<usize>, unknown: &mut Vec<String>) -> Column {
-    let right = part.starts_with('.');
-    let after_dot = part.get(usize::from(right)..).unwrap_or("");
-    let digits = after_dot.bytes().take_while(u8::is_ascii_digit).count();
-    let (width, rest) = after_dot.split_at(digits);
+    let (Alignment { width, right }, rest) = Alignment::parse(part);
     let mut chars = rest.chars();
     let letter = chars.next();
     match letter.and_then(&find) {
-        Some(index) => {
-            let width = width.parse::<usize>().ok().filter(|w| *w > 0).map(|w| w.min(MAX_WIDTH));
-            Column { source: Source::Field(index), width, right, suffix: chars.as_str().to_owned() }
-        }
+        Some(index) => Column { source: Source::Field(index), width, right, suffix: chars.as_str().to_owned() },
         None => {
             unknown.extend(letter.map(String::from));
             Column { source: Source::Literal(format!("%{part}")), width: None, right: false, suffix: String::new() }
@@ -111,20 +124,17 @@ fn letter_column(part: &str, find: impl Fn(char) -> Option<usize>, unknown: &mut
     }
 }
 
+/// Builds a column of a `-O` format. `size` is the text after the name's colon.
 fn name_column(index: usize, size: Option<&str>) -> Column {
     let source = Source::Field(index);
     let Some(size) = size else {
         return Column { source, width: Some(DEFAULT_NAME_WIDTH), right: false, suffix: String::new() };
     };
-    let right = size.starts_with('.');
-    let after_dot = size.get(usize::from(right)..).unwrap_or("");
-    let digits = after_dot.bytes().take_while(u8::is_ascii_digit).count();
-    let (width, suffix) = after_dot.split_at(digits);
-    let width = width.parse::<usize>().ok().filter(|w| *w > 0).map(|w| w.min(MAX_WIDTH));
+    let (Alignment { width, right }, suffix) = Alignment::parse(size);
     Column { source, width, right, suffix: suffix.to_owned() }
 }
 
-fn fill(out: &mut String, value: &str, column: &Column) {
+fn push_aligned(out: &mut String, value: &str, column: &Column) {
     let Some(width) = column.width else {
         out.push_str(value);
         return;
@@ -141,10 +151,13 @@ fn fill(out: &mut String, value: &str, column: &Column) {
     }
 }
 
-fn pad(out: &mut String, blanks: usize) {
-    const SOME: &str = "                                ";
-    (0..blanks / SOME.len()).for_each(|_| out.push_str(SOME));
-    out.push_str(&SOME[..blanks % SOME.len()]);
+/// Appends spaces in whole slices, which is faster than one at a time.
+fn pad(out: &mut String, count: usize) {
+    const SPACES: &str = "                                ";
+    for _ in 0..count / SPACES.len() {
+        out.push_str(SPACES);
+    }
+    out.push_str(&SPACES[..count % SPACES.len()]);
 }
 
 #[cfg(test)]
@@ -152,10 +165,10 @@ mod tests {
     use super::*;
 
     fn letters(text: &str) -> (String, Vec<String>) {
-        let t = Template::letters(text, |c| "iju".find(c));
+        let template = Template::letters(text, |c| "iju".find(c));
         let mut out = String::new();
-        t.line(&mut out, |i| ["71326", "excl", "alice"][i].to_owned());
-        (out, t.unknown)
+        template.line(&mut out, |i| ["71326", "excl", "alice"][i].to_owned());
+        (out, template.unknown)
     }
 
     #[test]
@@ -181,10 +194,10 @@ mod tests {
     }
 
     fn names(text: &str) -> (String, Vec<String>) {
-        let t = Template::names(text, |n| ["jobid", "name"].iter().position(|x| x.eq_ignore_ascii_case(n)));
+        let template = Template::names(text, |n| ["jobid", "name"].iter().position(|x| x.eq_ignore_ascii_case(n)));
         let mut out = String::new();
-        t.line(&mut out, |i| ["70277", "wrap"][i].to_owned());
-        (out, t.unknown)
+        template.line(&mut out, |i| ["70277", "wrap"][i].to_owned());
+        (out, template.unknown)
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! What each field is, in a few words, for the manual pages. In the order of the tables of fields.
+//! Short descriptions of the output fields for the manual pages, in the order of each command's table of fields.
 
-/// Names of fields with their words.
+/// Pairs of a field's name and its description.
 pub type Words = &'static [(&'static str, &'static str)];
 
-/// The words of a field; empty where there are none.
+/// Returns the description of a field, or an empty string if it has none.
 pub fn of(words: Words, name: &str) -> &'static str {
     words.iter().find(|(known, _)| *known == name).map_or("", |(_, text)| text)
 }
 
-/// Of `squeue`.
+/// The descriptions of `squeue`'s fields.
 #[rustfmt::skip]
 pub const SQUEUE: Words = &[
     ("Account", "account"),
@@ -127,7 +127,7 @@ pub const SQUEUE: Words = &[
     ("WorkDir", "folder that it runs in"),
 ];
 
-/// Of `sinfo`.
+/// The descriptions of `sinfo`'s fields.
 #[rustfmt::skip]
 pub const SINFO: Words = &[
     ("AllocMem", "memory that jobs have, in MiB"),
@@ -181,7 +181,7 @@ pub const SINFO: Words = &[
     ("Weight", "weight; lower ones are used first"),
 ];
 
-/// Of `sacct`.
+/// The descriptions of `sacct`'s fields.
 #[rustfmt::skip]
 pub const SACCT: Words = &[
     ("Account", "account"),
@@ -317,7 +317,7 @@ mod tests {
             ("sacct", sacct::fields::FIELDS.iter().map(|f| f.name).collect(), SACCT),
         ] {
             let named: Vec<_> = words.iter().map(|(name, _)| *name).collect();
-            assert_eq!(fields, named, "{program}: in compat/src/format/words.rs stands what each field is");
+            assert_eq!(fields, named, "{program}: describe each field in compat/src/format/words.rs");
             assert!(words.iter().all(|(_, text)| !text.is_empty() && text.len() <= 48 && text.is_ascii()), "{program}");
         }
     }

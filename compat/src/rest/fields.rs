@@ -1,87 +1,98 @@
 //! Reads the objects of a request's body as leniently as Slurm does.
+//!
+//! Readers convert between types where they can: a number counts as a string, a string with commas as a list, and
+//! `null` as a missing field. A value that cannot be converted is an error. An unknown field is only a warning, which
+//! [`Fields`] adds when it is dropped, so the order of drops is the order of the warnings.
 
 use std::cell::RefCell;
 
 use serde_json::{Map, Value};
 
-use super::answer::{Problem, Warning};
+use super::{
+    answer::{Problem, Warning},
+    errno,
+};
 
-/// Most warnings about one request.
+/// The most warnings that one request gets.
 const WARNINGS_MAX: usize = 100;
 
-/// Most values in one body. Each takes many times its bytes in memory.
+/// The most values that one body may have. A parsed value takes many times its size in memory.
 const VALUES_MAX: usize = 200_000;
 
-/// Parses a body. An empty one is an object without fields.
-///
-/// # Errors
-/// It is not JSON, or has too many values; in words for people.
+/// Parses a JSON body. An empty body counts as an empty object. The error is a message for the user.
 pub fn parse(bytes: &[u8]) -> Result<Value, String> {
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     if bytes.trim_ascii().is_empty() {
         return Ok(Map::new().into());
     }
-    let (mut values, mut in_text, mut is_escaped) = (0, false, false);
-    for byte in bytes {
-        match byte {
-            _ if std::mem::take(&mut is_escaped) => {}
-            b'\\' => is_escaped = true,
-            b'"' => in_text = !in_text,
-            b',' | b'[' | b'{' if !in_text => values += 1,
-            _ => {}
-        }
-    }
-    if values > VALUES_MAX {
+    if count_values(bytes) > VALUES_MAX {
         return Err(format!("the body has more than {VALUES_MAX} values: send several requests"));
     }
     serde_json::from_slice(bytes).map_err(|error| format!("the body is not JSON: {error}"))
 }
 
-/// What was odd in a body.
+/// Estimates the number of values in JSON text without parsing it: counts commas and opening brackets outside strings.
+fn count_values(bytes: &[u8]) -> usize {
+    let mut values = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
+    for byte in bytes {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => values += 1,
+            _ => {}
+        }
+    }
+    values
+}
+
+/// Collects the warnings of all [`Fields`] of one body.
 #[derive(Debug, Default)]
 pub struct Warnings(RefCell<Vec<Warning>>);
 
 impl Warnings {
-    /// All of them, once the body is read.
+    /// Returns the collected warnings.
     pub fn into_list(self) -> Vec<Warning> {
         self.0.into_inner()
     }
 }
 
-/// A number as requests give it.
+/// An integer in a request, which may be infinite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Number {
-    /// This one.
     Is(i64),
-    /// No limit.
     Infinite,
 }
 
-/// An object. Reading a field takes it out; those that are left when it is dropped become warnings.
+/// An object in a request. Reading a field removes it; fields that are still unread on drop become warnings.
 #[derive(Debug)]
 pub struct Fields<'a> {
-    left: Map<String, Value>,
+    unread: Map<String, Value>,
+    /// The path of the object in the body, such as `#/job/`.
     path: String,
     warnings: &'a Warnings,
 }
 
 impl<'a> Fields<'a> {
-    /// A whole body.
-    ///
-    /// # Errors
-    /// It is no object.
+    /// Starts reading a whole body, which must be an object.
     pub fn of(body: Value, warnings: &'a Warnings) -> Result<Self, Problem> {
         Self::at(body, "#/".to_owned(), warnings)
     }
 
     fn at(value: Value, path: String, warnings: &'a Warnings) -> Result<Self, Problem> {
         match value {
-            Value::Object(left) => Ok(Self { left, path, warnings }),
-            other => Err(Problem::new(9209, format!("Rejecting {} when dictionary expected", kind(&other))).at(path)),
+            Value::Object(unread) => Ok(Self { unread, path, warnings }),
+            other => Err(Problem::new(
+                errno::EXPECTED_OBJECT,
+                format!("Rejecting {} when dictionary expected", type_name(&other)),
+            )
+            .at(path)),
         }
     }
 
-    /// Where a field is, for [`Problem::at`].
+    /// Returns the path of a field, for [`Problem::at`].
     pub fn source(&self, name: &str) -> String {
         format!("{}{name}/", self.path)
     }
@@ -94,73 +105,79 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A field as it is; `null` counts as none.
+    /// Removes a field and returns its raw value. `null` counts as missing.
     pub fn take(&mut self, name: &str) -> Option<Value> {
-        self.left.remove(name).filter(|value| !value.is_null())
+        self.unread.remove(name).filter(|value| !value.is_null())
     }
 
-    /// Drops the fields that are left, without warnings.
+    /// Discards the unread fields, so that they cause no warnings.
     pub fn ignore_rest(&mut self) {
-        self.left.clear();
+        self.unread.clear();
     }
 
-    /// An object in this one.
-    ///
-    /// # Errors
-    /// It is something else.
+    /// Reads a nested object. Unlike elsewhere, `null` is an error here.
     pub fn object(&mut self, name: &str) -> Result<Option<Self>, Problem> {
-        self.left.remove(name).map(|value| Self::at(value, self.source(name), self.warnings)).transpose()
+        self.unread.remove(name).map(|value| Self::at(value, self.source(name), self.warnings)).transpose()
     }
 
-    /// A list of objects; one alone counts as a list.
-    ///
-    /// # Errors
-    /// It is something else.
+    /// Reads a list of objects. A single object counts as a list of one.
     pub fn objects(&mut self, name: &str) -> Result<Vec<Self>, Problem> {
-        let all = match self.take(name) {
-            Some(Value::Array(all)) => all,
-            one => Vec::from_iter(one),
+        let items = match self.take(name) {
+            Some(Value::Array(items)) => items,
+            single => Vec::from_iter(single),
         };
-        let one = |(index, value)| Self::at(value, self.source(&format!("{name}[{index}]")), self.warnings);
-        all.into_iter().enumerate().map(one).collect()
+        let mut objects = Vec::new();
+        for (index, item) in items.into_iter().enumerate() {
+            objects.push(Self::at(item, self.source(&format!("{name}[{index}]")), self.warnings)?);
+        }
+        Ok(objects)
     }
 
-    /// A text; a number counts as one.
-    ///
-    /// # Errors
-    /// It is a list or an object.
+    /// Reads a string. A number or boolean is converted.
     pub fn text(&mut self, name: &str) -> Result<Option<String>, Problem> {
-        self.take(name).map(|value| self.as_text(name, value)).transpose()
+        self.take(name).map(|value| self.convert_to_text(name, value)).transpose()
     }
 
-    /// A list of texts, which may come as one text with commas.
-    ///
-    /// # Errors
-    /// It is something else.
+    /// Reads a string, and treats an empty one as missing.
+    pub(super) fn non_empty_text(&mut self, name: &str) -> Result<Option<String>, Problem> {
+        Ok(self.text(name)?.filter(|text| !text.is_empty()))
+    }
+
+    /// Reads a list of strings, or one string that is split at its commas.
     pub fn list(&mut self, name: &str) -> Result<Option<Vec<String>>, Problem> {
-        let value = self.take(name);
-        let read = |value| match value {
-            Value::Array(all) => all.into_iter().map(|one| self.as_text(name, one)).collect(),
-            one => Ok(self.as_text(name, one)?.split(',').filter(|one| !one.is_empty()).map(str::to_owned).collect()),
+        let list = match self.take(name) {
+            None => return Ok(None),
+            Some(Value::Array(items)) => {
+                items.into_iter().map(|item| self.convert_to_text(name, item)).collect::<Result<_, _>>()?
+            }
+            Some(single) => {
+                let text = self.convert_to_text(name, single)?;
+                text.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
+            }
         };
-        value.map(read).transpose()
+        Ok(Some(list))
     }
 
-    /// A list of words out of `known`, in any case: their positions there.
-    ///
-    /// # Errors
-    /// Another word is among them.
+    /// Reads a list of words and returns their indexes in `known`, ignoring case. Any other word is an error.
     pub fn words(&mut self, name: &str, known: &[&str]) -> Result<Vec<usize>, Problem> {
-        let find = |word: &String| known.iter().position(|one| one.eq_ignore_ascii_case(word));
-        let all = self.list(name)?.unwrap_or_default();
-        let unknown = |word| Problem::new(9207, format!("Unknown flag \"{word}\"")).at(self.source(name));
-        all.iter().map(|word| find(word).ok_or_else(|| unknown(word))).collect()
+        let mut indexes = Vec::new();
+        for word in self.list(name)?.unwrap_or_default() {
+            match known.iter().position(|candidate| candidate.eq_ignore_ascii_case(&word)) {
+                Some(index) => indexes.push(index),
+                None => return Err(self.unknown_flag(name, &word)),
+            }
+        }
+        Ok(indexes)
     }
 
-    /// A whole number: plain, as a text of digits, or as `{"set", "infinite", "number"}`. One that is not set counts as none.
+    /// Returns the error for a word that the list `name` does not allow.
+    pub(super) fn unknown_flag(&self, name: &str, word: &str) -> Problem {
+        Problem::new(errno::INVALID_FLAG, format!("Unknown flag \"{word}\"")).at(self.source(name))
+    }
+
+    /// Reads an integer: a JSON number, a string, or Slurm's object `{"set", "infinite", "number"}`.
     ///
-    /// # Errors
-    /// It is something else.
+    /// An object whose `set` is false counts as missing.
     pub fn number(&mut self, name: &str) -> Result<Option<Number>, Problem> {
         let value = match self.take(name) {
             Some(Value::Object(parts)) if parts.get("infinite") == Some(&Value::Bool(true)) => {
@@ -170,57 +187,56 @@ impl<'a> Fields<'a> {
             Some(Value::Object(mut parts)) => parts.remove("number"),
             plain => plain,
         };
-        let read = |value: Value| {
-            let number = match &value {
-                Value::String(text) if ["infinite", "unlimited"].contains(&text.to_lowercase().as_str()) => {
-                    return Ok(Number::Infinite);
-                }
-                Value::String(text) => text.trim().parse().ok(),
-                other => other.as_i64().or_else(|| other.as_f64()?.to_string().parse().ok()),
-            };
-            number.map(Number::Is).ok_or_else(|| self.mistyped(name, "integer", &value))
+        let Some(value) = value else { return Ok(None) };
+        let number = match &value {
+            Value::String(text) if ["infinite", "unlimited"].contains(&text.to_lowercase().as_str()) => {
+                return Ok(Some(Number::Infinite));
+            }
+            Value::String(text) => text.trim().parse().ok(),
+            // Going through the text accepts a float only if it has no fraction and is in range.
+            other => other.as_i64().or_else(|| other.as_f64()?.to_string().parse().ok()),
         };
-        value.map(read).transpose()
-    }
-
-    /// True or false.
-    ///
-    /// # Errors
-    /// It is something else.
-    pub fn flag(&mut self, name: &str) -> Result<Option<bool>, Problem> {
-        let value = self.take(name);
-        let read = |value: Value| match self.as_text(name, value.clone())?.to_lowercase().as_str() {
-            "true" | "yes" | "1" => Ok(true),
-            "false" | "no" | "0" => Ok(false),
-            _ => Err(self.mistyped(name, "boolean", &value)),
-        };
-        value.map(read).transpose()
-    }
-
-    fn as_text(&self, name: &str, value: Value) -> Result<String, Problem> {
-        match value {
-            Value::String(text) => Ok(text),
-            Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-            other => Err(self.mistyped(name, "string", &other)),
+        match number {
+            Some(number) => Ok(Some(Number::Is(number))),
+            None => Err(self.type_error(name, "integer", &value)),
         }
     }
 
-    fn mistyped(&self, name: &str, wanted: &str, got: &Value) -> Problem {
-        let got = if got.is_string() { format!("{:.80}", got.to_string()) } else { kind(got).to_owned() };
-        Problem::new(9202, format!("Expected {wanted} but got {got}")).at(self.source(name))
+    /// Reads a boolean, which may also be written as `yes`, `no`, `1` or `0`.
+    pub fn flag(&mut self, name: &str) -> Result<Option<bool>, Problem> {
+        let Some(value) = self.take(name) else { return Ok(None) };
+        match self.convert_to_text(name, value.clone())?.to_lowercase().as_str() {
+            "true" | "yes" | "1" => Ok(Some(true)),
+            "false" | "no" | "0" => Ok(Some(false)),
+            _ => Err(self.type_error(name, "boolean", &value)),
+        }
+    }
+
+    fn convert_to_text(&self, name: &str, value: Value) -> Result<String, Problem> {
+        match value {
+            Value::String(text) => Ok(text),
+            Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
+            other => Err(self.type_error(name, "string", &other)),
+        }
+    }
+
+    fn type_error(&self, name: &str, wanted: &str, got: &Value) -> Problem {
+        let got = if got.is_string() { format!("{:.80}", got.to_string()) } else { type_name(got).to_owned() };
+        Problem::new(errno::CONVERSION_FAILED, format!("Expected {wanted} but got {got}")).at(self.source(name))
     }
 }
 
 impl Drop for Fields<'_> {
     fn drop(&mut self) {
-        for (name, value) in self.left.iter().filter(|(_, value)| !value.is_null()).take(WARNINGS_MAX) {
+        for (name, value) in self.unread.iter().filter(|(_, value)| !value.is_null()).take(WARNINGS_MAX) {
             let name = format!("{name:.80}");
-            self.warn(&name, format!("Ignoring unknown field \"{name}\" of type {}", kind(value)));
+            self.warn(&name, format!("Ignoring unknown field \"{name}\" of type {}", type_name(value)));
         }
     }
 }
 
-fn kind(value: &Value) -> &'static str {
+/// Returns Slurm's name for the type of a value.
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",

@@ -1,4 +1,4 @@
-//! The fields of a job's description, each with its option of `sbatch` and its key of `scontrol update`.
+//! Maps the fields of a job description to the options of `sbatch` and the keys of `scontrol update`.
 
 use super::{
     answer::Problem,
@@ -7,37 +7,40 @@ use super::{
 
 /// How a field's value becomes the text of an option.
 #[derive(Clone, Copy)]
-enum Kind {
+enum ValueKind {
     Text,
     List,
-    /// Any whole number.
-    Whole,
-    /// A number of which 0 means that it is not set.
+    /// Any integer.
+    Integer,
+    /// An integer, where 0 means that the field is not set.
     Count,
+    /// A time limit in minutes. Infinite and negative values mean unlimited.
     Minutes,
-    /// Seconds since 1970.
+    /// A time in seconds since 1970, where 0 means that the field is not set.
     Moment,
-    /// Such as `gres/gpu:a100:2`, which becomes `gpu:a100:2`.
+    /// Generic resources. `gres/gpu:a100:2` becomes `gpu:a100:2`.
     Gres,
-    /// The same, which becomes `a100:2`.
+    /// GPUs. `gres/gpu:a100:2` becomes `a100:2`.
     Gpus,
 }
 
-use Kind::{Count, Gpus, Gres, List, Minutes, Moment, Text, Whole};
+use ValueKind::{Count, Gpus, Gres, Integer, List, Minutes, Moment, Text};
 
-/// A field. Where it cannot be submitted or changed, its option or key is empty.
-pub(super) struct Row {
+/// A field of a job description.
+pub(super) struct JobField {
     name: &'static str,
-    kind: Kind,
+    kind: ValueKind,
+    /// The long option of `sbatch`, or empty if the field cannot be submitted.
     pub option: &'static str,
+    /// The key of `scontrol update`, or empty if the field cannot be changed.
     pub key: &'static str,
 }
 
-const fn row(name: &'static str, kind: Kind, option: &'static str, key: &'static str) -> Row {
-    Row { name, kind, option, key }
+const fn row(name: &'static str, kind: ValueKind, option: &'static str, key: &'static str) -> JobField {
+    JobField { name, kind, option, key }
 }
 
-pub(super) const ROWS: &[Row] = &[
+pub(super) const JOB_FIELDS: &[JobField] = &[
     row("account", Text, "account", "Account"),
     row("admin_comment", Text, "", "AdminComment"),
     row("array", Text, "array", ""),
@@ -59,17 +62,17 @@ pub(super) const ROWS: &[Row] = &[
     row("licenses", Text, "licenses", "Licenses"),
     row("mail_type", List, "mail-type", ""),
     row("mail_user", Text, "mail-user", ""),
-    row("memory_per_cpu", Whole, "mem-per-cpu", "MinMemoryCPU"),
-    row("memory_per_node", Whole, "mem", "MinMemoryNode"),
+    row("memory_per_cpu", Integer, "mem-per-cpu", "MinMemoryCPU"),
+    row("memory_per_node", Integer, "mem", "MinMemoryNode"),
     row("memory_per_tres", Gpus, "mem-per-gpu", ""),
     row("minimum_cpus", Count, "", "NumCPUs"),
     row("minimum_cpus_per_node", Count, "mincpus", "MinCPUsNode"),
     row("name", Text, "job-name", "JobName"),
-    row("nice", Whole, "nice", "Nice"),
+    row("nice", Integer, "nice", "Nice"),
     row("ntasks_per_tres", Count, "ntasks-per-gpu", ""),
     row("partition", Text, "partition", "Partition"),
     row("prefer", Text, "prefer", "Prefer"),
-    row("priority", Whole, "priority", "Priority"),
+    row("priority", Integer, "priority", "Priority"),
     row("qos", Text, "qos", "QOS"),
     row("required_nodes", List, "nodelist", "ReqNodeList"),
     row("reservation", Text, "reservation", "ReservationName"),
@@ -93,22 +96,14 @@ pub(super) const ROWS: &[Row] = &[
     row("wckey", Text, "wckey", "WCKey"),
 ];
 
-impl Row {
-    /// The field's value as a command takes it.
+impl JobField {
+    /// Reads the field and returns its value in the notation of the commands.
     pub fn read(&self, fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
-        let resources = |text: String, prefix: &str| {
-            let one = |one: &str| {
-                let one = one.replace('=', ":");
-                let one = one.trim_start_matches("gres/").trim_start_matches("gres:");
-                one.strip_prefix(prefix).unwrap_or(one).to_owned()
-            };
-            text.split(',').map(one).collect::<Vec<_>>().join(",")
-        };
         Ok(match self.kind {
             Text => fields.text(self.name)?,
-            List => fields.list(self.name)?.map(|all| all.join(",")),
-            Gres => fields.text(self.name)?.map(|text| resources(text, "")),
-            Gpus => fields.text(self.name)?.map(|text| resources(text, "gpu:")),
+            List => fields.list(self.name)?.map(|items| items.join(",")),
+            Gres => fields.text(self.name)?.map(|text| strip_gres_prefixes(text, "")),
+            Gpus => fields.text(self.name)?.map(|text| strip_gres_prefixes(text, "gpu:")),
             kind => match (kind, fields.number(self.name)?) {
                 (Minutes, Some(Number::Infinite | Number::Is(..0))) => Some("UNLIMITED".to_owned()),
                 (_, None | Some(Number::Infinite)) | (Count | Moment, Some(Number::Is(0))) => None,
@@ -119,12 +114,26 @@ impl Row {
     }
 }
 
-/// The number of nodes, such as `2` or `2-4`.
-pub(super) fn nodes(fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
-    let text = fields.text("nodes")?.filter(|text| !text.is_empty());
-    let [least, most] = ["minimum_nodes", "maximum_nodes"].map(|name| row(name, Count, "", "").read(fields));
-    Ok(text.or(match (least?, most?) {
-        (least, Some(most)) => Some(format!("{}-{most}", least.as_deref().unwrap_or("1"))),
-        (least, None) => least,
-    }))
+/// Removes `gres/` and then `prefix` from each entry of a list of resources, and writes `=` as `:`.
+fn strip_gres_prefixes(list: String, prefix: &str) -> String {
+    let mut entries = Vec::new();
+    for entry in list.split(',') {
+        let entry = entry.replace('=', ":");
+        let entry = entry.trim_start_matches("gres/").trim_start_matches("gres:");
+        entries.push(entry.strip_prefix(prefix).unwrap_or(entry).to_owned());
+    }
+    entries.join(",")
+}
+
+/// Reads the node count, such as `2` or `2-4`. The field `nodes` overrides `minimum_nodes` and `maximum_nodes`.
+pub(super) fn read_node_count(fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
+    let text = fields.non_empty_text("nodes")?;
+    // Both are read before either can fail, so that neither is reported as an unknown field.
+    let min = row("minimum_nodes", Count, "", "").read(fields);
+    let max = row("maximum_nodes", Count, "", "").read(fields);
+    let range = match (min?, max?) {
+        (min, Some(max)) => Some(format!("{}-{max}", min.as_deref().unwrap_or("1"))),
+        (min, None) => min,
+    };
+    Ok(text.or(range))
 }

@@ -1,10 +1,12 @@
-//! Slurm's REST interface as values: what requests mean, and what answers hold. The controller has the connections.
+//! Slurm's REST interface without I/O: translates requests into commands, and views into answers.
 //!
-//! An answer is built once, with the fields of all versions.
+//! The controller handles the connections. An answer is built once, with the fields of all versions, and [`shapes`]
+//! then fits it to the version that the client asked for.
 
 pub mod accounts;
 pub mod answer;
 pub mod book;
+mod errno;
 pub mod fields;
 mod job_fields;
 pub mod objects;
@@ -19,10 +21,10 @@ pub mod update;
 pub struct Version(pub u8);
 
 impl Version {
-    /// Those that are served, oldest first.
+    /// The versions that are served, oldest first.
     pub const ALL: [Self; 4] = [Self(42), Self(43), Self(44), Self(45)];
 
-    /// As it stands in a path.
+    /// Parses a path segment such as `v0.0.42`. Returns `None` for a version that is not served.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|version| version.to_string() == text)
     }

@@ -1,29 +1,33 @@
 //! POST `job/submit`: each field becomes an option of `sbatch`, so both have the same checks and errors.
 
+use std::path::{Path, PathBuf};
+
 use gpun_core::{Refusal, spec::JobSpec};
 use serde_json::Value;
 
 use super::{
     answer::Problem,
+    errno,
     fields::{Fields, Number, Warnings},
-    job_fields::{self, ROWS},
+    job_fields::{self, JOB_FIELDS},
 };
 use crate::{
     option::Context,
     submit::{
         directive::{self, Directives},
         sbatch::{self, Line, Resolved},
+        submission::Submission,
     },
     text::hostlist::{Hostlist, MAX_HOSTS},
 };
 
-/// Of all components together.
+/// The most bytes of options and arguments that all components of a job may have together.
 const OPTIONS_MAX_BYTES: usize = 4 << 20;
 
-/// Most words in the directives of a script.
+/// The most words that the directives of a script may have.
 const DIRECTIVES_MAX: usize = 100;
 
-/// Words of `flags`, with their options.
+/// The words of the field `flags`, each with its option. The next two tables do this for `shared` and `open_mode`.
 const FLAGS: [(&str, &str); 6] = [
     ("KILL_INVALID_DEPENDENCY", "--kill-on-invalid-dep=yes"),
     ("NO_KILL_INVALID_DEPENDENCY", "--kill-on-invalid-dep=no"),
@@ -43,7 +47,7 @@ const SHARED: [(&str, &str); 5] = [
 
 const OPEN_MODES: [(&str, &str); 2] = [("APPEND", "--open-mode=append"), ("TRUNCATE", "--open-mode=truncate")];
 
-/// Fields that are true or false, with the option for each value.
+/// The boolean fields, each with its option for true and its option for false. An empty option is left out.
 const SWITCHES: [(&str, &str, &str); 6] = [
     ("contiguous", "--contiguous", ""),
     ("hold", "--hold", ""),
@@ -56,26 +60,25 @@ const SWITCHES: [(&str, &str, &str); 6] = [
 /// The fields of `rlimits`, in the order of Linux's numbers.
 const LIMITS: [&str; 10] = ["cpu", "fsize", "data", "stack", "core", "rss", "nproc", "nofile", "memlock", "as"];
 
-/// A job that was not submitted by `sbatch`.
+/// A job that is submitted through the REST interface or the dashboard, rather than by `sbatch`.
 #[derive(Debug, Clone, Default)]
 pub struct Job {
-    /// The request, or its first component.
+    /// The job's request, or that of its first component.
     pub spec: JobSpec,
-    /// Further components.
+    /// The further components of a heterogeneous job.
     pub components: Vec<JobSpec>,
-    /// The script.
     pub script: Vec<u8>,
-    /// Variables, each ended by a NUL.
+    /// The variables as `NAME=value`, each followed by a NUL.
     pub environment: Vec<u8>,
-    /// The user that it names, by name or number.
+    /// The user to run as, by name or uid, if the request names one.
     pub user: Option<String>,
-    /// The same for the group.
+    /// The group to run as, by name or gid, if the request names one.
     pub group: Option<String>,
 }
 
-/// What the first component says for all.
+/// The fields that are taken from the first component and apply to the whole job.
 #[derive(Default)]
-struct Shared {
+struct JobWideFields {
     script: Option<String>,
     variables: Vec<(String, String)>,
     argv: Vec<String>,
@@ -84,69 +87,79 @@ struct Shared {
     group: Option<String>,
 }
 
-/// Reads a body. As with Slurm, the `#SBATCH` lines of its script are ignored.
-///
-/// # Errors
-/// A field is wrong or missing.
+/// Reads the body of a submission. As in Slurm, the `#SBATCH` lines of its script are ignored.
 pub fn read(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<Job, Problem> {
     let mut body = Fields::of(body, warnings)?;
-    let beside = body.text("script")?;
-    let mut all = body.objects("jobs")?;
+    let top_level_script = body.text("script")?;
+    let mut components = body.objects("jobs")?;
     match body.object("job")? {
-        Some(_) if !all.is_empty() => return Err(Problem::invalid("Specify only one of \"job\" and \"jobs\"")),
-        one => all.extend(one),
+        Some(_) if !components.is_empty() => return Err(Problem::invalid("Specify only one of \"job\" and \"jobs\"")),
+        single => components.extend(single),
     }
-    let (count, mut args, mut first) = (all.len(), Vec::new(), None);
-    for mut fields in all {
-        args.extend(first.is_some().then(|| ":".to_owned()));
-        options(&mut fields, &mut args)?;
-        first.get_or_insert(shared(&mut fields)?);
+    let count = components.len();
+    let mut args = Vec::new();
+    let mut first = None;
+    for mut fields in components {
+        if first.is_some() {
+            args.push(":".to_owned());
+        }
+        push_options(&mut fields, &mut args)?;
+        // The job-wide fields of later components are checked, then ignored.
+        first.get_or_insert(read_job_wide_fields(&mut fields)?);
     }
-    let Shared { script, variables, argv, limits, user, group } = first.unwrap_or_default();
+    let JobWideFields { script, variables, argv, limits, user, group } = first.unwrap_or_default();
     check_size(count, &args, &argv)?;
-    let script = script.filter(|script| !script.is_empty() || beside.is_none()).or(beside);
-    let script = script.ok_or_else(|| Problem::invalid("Populated \"script\" field is required for job submission"))?;
+    let script = match (script, top_level_script) {
+        (Some(own), Some(top_level)) if own.is_empty() => top_level,
+        (Some(script), _) | (None, Some(script)) => script,
+        (None, None) => return Err(Problem::invalid("Populated \"script\" field is required for job submission")),
+    };
     if script.is_empty() {
-        return Err(Problem::new(2009, "Batch job script empty or missing").at("script"));
+        return Err(Problem::new(errno::SCRIPT_MISSING, "Batch job script empty or missing").at("script"));
     }
     if variables.is_empty() {
-        return Err(Problem::new(2019, "Batch job submission failed: \"environment\" needs at least one variable"));
+        return Err(Problem::new(
+            errno::WRITING_TO_FILE,
+            "Batch job submission failed: \"environment\" needs at least one variable",
+        ));
     }
     let resolved =
         Line::parse(&args).and_then(|line| sbatch::resolve(&line, &Directives::default(), &|_| None, context));
-    let resolved = resolved.map_err(|error| Problem::worded(plain(&error.text), "Batch job submission failed"))?;
+    let resolved =
+        resolved.map_err(|error| Problem::worded(single_line(&error.text), "Batch job submission failed"))?;
     if !resolved.submission.spec.work_dir.starts_with('/') {
         let why = "Batch job submission failed: \"current_working_directory\" must be an absolute path";
-        return Err(Problem::new(2063, why));
+        return Err(Problem::new(errno::MISSING_WORK_DIR, why));
     }
     if !resolved.warning.is_empty() {
-        body.warn("job", plain(&resolved.warning));
+        body.warn("job", single_line(&resolved.warning));
     }
-    let mut job = finish(resolved, script, "/", variables).map_err(Problem::invalid)?;
+    let mut job = build_job(resolved, script, "/", variables).map_err(Problem::invalid)?;
     for spec in std::iter::once(&mut job.spec).chain(&mut job.components) {
-        (spec.args, spec.rlimits) = (argv.iter().skip(1).cloned().collect(), limits.clone());
+        spec.args = argv.iter().skip(1).cloned().collect();
+        spec.rlimits = limits.clone();
     }
     Ok(Job { user, group, ..job })
 }
 
-/// Refuses what would take the controller far more memory than its body: each component gets a copy of most options, and lists of
-/// hosts are spelled out.
+/// Refuses a job that would take far more memory than its body.
+///
+/// That can happen because each component gets a copy of most options, and because host lists are expanded.
 fn check_size(components: usize, args: &[String], argv: &[String]) -> Result<(), Problem> {
     let bytes: usize = args.iter().chain(argv).map(|word| word.len() + size_of::<String>()).sum();
     let lists = args.iter().filter_map(|arg| arg.strip_prefix("--exclude=").or(arg.strip_prefix("--nodelist=")));
-    let hosts = || lists.filter_map(|list| Hostlist::parse(list).ok()).map(|hosts| hosts.len()).sum::<u64>();
-    if bytes.saturating_mul(components) > OPTIONS_MAX_BYTES || hosts() > MAX_HOSTS {
+    let host_counts = lists.filter_map(|list| Hostlist::parse(list).ok()).map(|hosts| hosts.len());
+    if bytes.saturating_mul(components) > OPTIONS_MAX_BYTES || host_counts.sum::<u64>() > MAX_HOSTS {
         let why =
             format!("A job may have {OPTIONS_MAX_BYTES} bytes of options and arguments, and name {MAX_HOSTS} hosts");
-        return Err(Problem::new(2012, why));
+        return Err(Problem::new(errno::TOO_LONG, why));
     }
     Ok(())
 }
 
-/// Reads a script with its `#SBATCH` lines, as `sbatch` does in `directory` with these variables.
+/// Builds the job that `sbatch` would submit for this script, with its `#SBATCH` lines, when run in `directory`.
 ///
-/// # Errors
-/// What is wrong, for people.
+/// The error is a message for the user.
 pub fn of_script(
     script: String,
     directory: &str,
@@ -163,101 +176,159 @@ pub fn of_script(
         ));
     }
     let resolved = Line::parse(&[]).and_then(|line| sbatch::resolve(&line, &directives, &|_| None, context));
-    let mut job = finish(resolved.map_err(|error| plain(&error.text))?, script, directory, variables)?;
+    let mut job = build_job(resolved.map_err(|error| single_line(&error.text))?, script, directory, variables)?;
     if job.spec.name.is_empty() {
         sbatch::COMMAND.program.clone_into(&mut job.spec.name);
     }
     Ok(job)
 }
 
-/// Why a job was refused, where the controller's advice is about an option of `sbatch`.
+/// Returns advice to show instead of the controller's, where that would refer to an option of `sbatch`.
 pub fn advice(refusal: &Refusal) -> Option<&'static str> {
-    (*refusal == Refusal::WorkspaceWanted)
-        .then_some("jobs of this partition work on a copy of their folder, which only sbatch can send: use sbatch")
+    match refusal {
+        Refusal::WorkspaceWanted => {
+            Some("jobs of this partition work on a copy of their folder, which only sbatch can send: use sbatch")
+        }
+        _ => None,
+    }
 }
 
-/// A command's message as one line, without its prefixes.
-fn plain(text: &str) -> String {
-    let line = |line: &'_ str| line.trim_start_matches("sbatch: ").trim_start_matches("error: ").to_owned();
-    text.lines().map(line).collect::<Vec<_>>().join(" ")
+/// Joins a message of `sbatch` into one line, without its prefixes.
+fn single_line(text: &str) -> String {
+    let lines = text.lines().map(|line| line.trim_start_matches("sbatch: ").trim_start_matches("error: "));
+    lines.collect::<Vec<_>>().join(" ")
 }
 
-fn finish(resolved: Resolved, script: String, dir: &str, variables: Vec<(String, String)>) -> Result<Job, String> {
+/// Builds the job from the resolved options. `dir` stands for the directory in which `sbatch` would have run.
+fn build_job(resolved: Resolved, script: String, dir: &str, variables: Vec<(String, String)>) -> Result<Job, String> {
     let Resolved { submission: first, components, .. } = resolved;
     let mut specs = Vec::new();
-    for one in std::iter::once(&first).chain(&components) {
-        let needs_command = [
-            (one.spec.is_sealed(), "--workspace=sync"),
-            (one.spec.container_image.as_ref().is_some_and(|name| !name.starts_with('/')), "an image of a registry"),
-            (one.export_file.is_some(), "--export-file"),
-            (one.nodefile.is_some(), "--nodefile"),
-            (one.user_env_s.is_some(), "--get-user-env"),
-            (one.test_only, "--test-only"),
-        ];
-        if let Some((_, what)) = needs_command.iter().find(|(is_asked, _)| *is_asked) {
-            return Err(format!("{what} works only with the command sbatch"));
+    for submission in std::iter::once(&first).chain(&components) {
+        if let Some(feature) = feature_that_needs_sbatch(submission) {
+            return Err(format!("{feature} works only with the command sbatch"));
         }
-        let work_dir = std::path::Path::new(dir).join(&one.spec.work_dir).components().collect::<std::path::PathBuf>();
-        specs.push(JobSpec { work_dir: work_dir.to_string_lossy().into_owned(), ..one.spec.clone() });
+        let work_dir: PathBuf = Path::new(dir).join(&submission.spec.work_dir).components().collect();
+        specs.push(JobSpec { work_dir: work_dir.to_string_lossy().into_owned(), ..submission.spec.clone() });
     }
     let spec = specs.remove(0);
     let submit_dir = if dir == "/" { &spec.work_dir } else { dir };
-    let told: Vec<_> = first.told.iter().cloned().chain([("SLURM_SUBMIT_DIR", submit_dir.to_owned())]).collect();
-    let mut all = first.export.apply(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
-    all.retain(|(name, _)| told.iter().all(|(own, _)| own.as_bytes() != name));
-    all.extend(told.into_iter().map(|(name, value)| (name.into(), value.into())));
+    let environment = encode_environment(&first, submit_dir, variables)?;
+    Ok(Job {
+        spec,
+        components: specs,
+        script: script.into(),
+        environment,
+        user: first.run_as,
+        group: first.run_as_group,
+    })
+}
+
+/// Returns the first requested feature that depends on work that `sbatch` does on the user's machine.
+fn feature_that_needs_sbatch(submission: &Submission) -> Option<&'static str> {
+    let spec = &submission.spec;
+    let features = [
+        (spec.is_sealed(), "--workspace=sync"),
+        (spec.container_image.as_ref().is_some_and(|name| !name.starts_with('/')), "an image of a registry"),
+        (submission.export_file.is_some(), "--export-file"),
+        (submission.nodefile.is_some(), "--nodefile"),
+        (submission.user_env_s.is_some(), "--get-user-env"),
+        (submission.test_only, "--test-only"),
+    ];
+    features.into_iter().find(|(is_requested, _)| *is_requested).map(|(_, name)| name)
+}
+
+/// Applies `--export` to the variables, adds those that `sbatch` sets, and encodes them for [`Job::environment`].
+fn encode_environment(
+    submission: &Submission,
+    submit_dir: &str,
+    variables: Vec<(String, String)>,
+) -> Result<Vec<u8>, String> {
+    let added: Vec<_> = submission.told.iter().cloned().chain([("SLURM_SUBMIT_DIR", submit_dir.to_owned())]).collect();
+    let mut all = submission.export.apply(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+    all.retain(|(name, _)| added.iter().all(|(added_name, _)| added_name.as_bytes() != name));
+    all.extend(added.into_iter().map(|(name, value)| (name.into(), value.into())));
     if all.iter().any(|(name, value)| name.contains(&0) || value.contains(&0)) {
         return Err("a variable of the environment has a NUL character".to_owned());
     }
-    let environment = all.iter().flat_map(|(name, value)| [name, &b"="[..], value, b"\0"]).flatten().copied().collect();
-    let (user, group) = (first.run_as, first.run_as_group);
-    Ok(Job { spec, components: specs, script: script.into(), environment, user, group })
+    Ok(all.iter().flat_map(|(name, value)| [name, &b"="[..], value, b"\0"]).flatten().copied().collect())
 }
 
-fn options(fields: &mut Fields<'_>, args: &mut Vec<String>) -> Result<(), Problem> {
-    for row in ROWS.iter().filter(|row| !row.option.is_empty()) {
-        let value = row.read(fields)?.filter(|value| !value.is_empty());
-        args.extend(value.map(|value| format!("--{}={value}", row.option)));
+/// Reads the fields of one component and appends the matching options of `sbatch` to `args`.
+fn push_options(fields: &mut Fields<'_>, args: &mut Vec<String>) -> Result<(), Problem> {
+    for field in JOB_FIELDS.iter().filter(|field| !field.option.is_empty()) {
+        if let Some(value) = field.read(fields)?.filter(|value| !value.is_empty()) {
+            args.push(format!("--{}={value}", field.option));
+        }
     }
-    args.extend(job_fields::nodes(fields)?.map(|nodes| format!("--nodes={nodes}")));
-    for (name, yes, no) in SWITCHES {
-        let option = fields.flag(name)?.map(|is_on| if is_on { yes } else { no });
-        args.extend(option.filter(|option| !option.is_empty()).map(str::to_owned));
+    if let Some(nodes) = job_fields::read_node_count(fields)? {
+        args.push(format!("--nodes={nodes}"));
+    }
+    for (name, if_true, if_false) in SWITCHES {
+        let Some(is_on) = fields.flag(name)? else { continue };
+        let option = if is_on { if_true } else { if_false };
+        if !option.is_empty() {
+            args.push(option.to_owned());
+        }
     }
     for (name, table) in [("flags", &FLAGS[..]), ("shared", &SHARED), ("open_mode", &OPEN_MODES)] {
         let words: Vec<&str> = table.iter().map(|(word, _)| *word).collect();
-        args.extend(fields.words(name, &words)?.into_iter().map(|at| table[at].1.to_owned()));
+        for index in fields.words(name, &words)? {
+            let (_, option) = table[index];
+            args.push(option.to_owned());
+        }
     }
-    let only_script = !fields.words("kill_warning_flags", &["BATCH_JOB"])?.is_empty();
-    let before = match fields.number("kill_warning_delay")? {
-        Some(Number::Is(seconds)) => format!("@{seconds}"),
-        _ => String::new(),
-    };
-    if let Some(signal) = fields.text("kill_warning_signal")?.filter(|signal| !signal.is_empty()) {
-        args.push(format!("--signal={}{signal}{before}", if only_script { "B:" } else { "" }));
-    }
+    args.extend(read_signal_option(fields)?);
     Ok(())
 }
 
-fn shared(fields: &mut Fields<'_>) -> Result<Shared, Problem> {
-    let text = |value: Value| if let Value::String(text) = value { text } else { value.to_string() };
-    let pair = |entry: String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let variables = match fields.take("environment") {
-        Some(Value::Object(all)) => all.into_iter().map(|(name, value)| (name, text(value))).collect(),
-        Some(Value::Array(all)) => all.into_iter().map(text).filter_map(pair).collect(),
-        one => one.map(text).and_then(pair).into_iter().collect(),
+/// Reads the `kill_warning_*` fields and returns them as `--signal`.
+fn read_signal_option(fields: &mut Fields<'_>) -> Result<Option<String>, Problem> {
+    let target = if fields.words("kill_warning_flags", &["BATCH_JOB"])?.is_empty() { "" } else { "B:" };
+    let delay = match fields.number("kill_warning_delay")? {
+        Some(Number::Is(seconds)) => format!("@{seconds}"),
+        _ => String::new(),
     };
+    let signal = fields.non_empty_text("kill_warning_signal")?;
+    Ok(signal.map(|signal| format!("--signal={target}{signal}{delay}")))
+}
+
+fn read_job_wide_fields(fields: &mut Fields<'_>) -> Result<JobWideFields, Problem> {
+    let variables = match fields.take("environment") {
+        Some(Value::Object(map)) => map.into_iter().map(|(name, value)| (name, into_text(value))).collect(),
+        Some(Value::Array(entries)) => entries.into_iter().filter_map(split_variable).collect(),
+        single => Vec::from_iter(single.and_then(split_variable)),
+    };
+    let limits = read_rlimits(fields)?;
+    // Unlike the options of sbatch, these may name the caller.
+    let user = fields.non_empty_text("user_id");
+    let group = fields.non_empty_text("group_id");
+    let script = fields.text("script")?;
+    let argv = fields.list("argv")?.unwrap_or_default();
+    Ok(JobWideFields { script, variables, argv, limits, user: user?, group: group? })
+}
+
+/// Reads `rlimits` as pairs of Linux's resource number and the soft limit. `u64::MAX` means unlimited.
+fn read_rlimits(fields: &mut Fields<'_>) -> Result<Vec<(u32, u64)>, Problem> {
     let mut limits = Vec::new();
-    if let Some(mut given) = fields.object("rlimits")? {
-        for (number, name) in (0..).zip(LIMITS) {
-            limits.extend(given.number(name)?.map(|limit| match limit {
-                Number::Is(soft) => (number, soft.try_into().unwrap_or(u64::MAX)),
-                Number::Infinite => (number, u64::MAX),
-            }));
+    let Some(mut given) = fields.object("rlimits")? else { return Ok(limits) };
+    for (resource, name) in (0..).zip(LIMITS) {
+        match given.number(name)? {
+            Some(Number::Is(soft)) => limits.push((resource, soft.try_into().unwrap_or(u64::MAX))),
+            Some(Number::Infinite) => limits.push((resource, u64::MAX)),
+            None => {}
         }
     }
-    // Unlike the options of sbatch, these may name the caller.
-    let [user, group] = ["user_id", "group_id"].map(|name| Ok(fields.text(name)?.filter(|text| !text.is_empty())));
-    let (script, argv) = (fields.text("script")?, fields.list("argv")?.unwrap_or_default());
-    Ok(Shared { script, variables, argv, limits, user: user?, group: group? })
+    Ok(limits)
+}
+
+fn into_text(value: Value) -> String {
+    match value {
+        Value::String(text) => text,
+        other => other.to_string(),
+    }
+}
+
+/// Splits `NAME=value`. Returns `None` for an entry without `=`.
+fn split_variable(entry: Value) -> Option<(String, String)> {
+    into_text(entry).split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
 }

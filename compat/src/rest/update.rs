@@ -5,21 +5,25 @@ use serde_json::Value;
 
 use super::{
     answer::Problem,
+    errno,
     fields::{Fields, Number, Warnings},
-    job_fields::{self, ROWS},
+    job_fields::{self, JOB_FIELDS},
     query::Query,
 };
 use crate::{
-    option::Context,
+    option::{Context, OptionError, Source},
     scancel::{self, Options},
     scontrol::update::{self, Update},
     text::{hostlist, jobid, signal},
 };
 
-/// Most jobs that one request names.
-const JOBS_MAX: usize = 10_000;
+/// The most jobs or nodes that one request may name.
+const TARGETS_MAX: usize = 10_000;
 
-/// The states that a node can be given, and those that Slurm knows besides.
+/// The most bytes of changes in a request for nodes. Each node gets its own copy of them.
+const NODE_CHANGES_MAX_BYTES: usize = 4096;
+
+/// The node states that a request may name, including those that only Slurm can set. Of several, the first here wins.
 const NODE_STATES: [&str; 12] = [
     "DRAIN",
     "UNDRAIN",
@@ -36,23 +40,37 @@ const NODE_STATES: [&str; 12] = [
 ];
 
 const SIGNAL_FLAGS: [&str; 5] = ["BATCH_JOB", "FULL_JOB", "ARRAY_TASK", "VERBOSE", "HURRY"];
+/// The indexes of the two [`SIGNAL_FLAGS`] that have an effect.
+const BATCH_JOB: usize = 0;
+const FULL_JOB: usize = 1;
 
-/// What POST `job/{id}` does, in this order.
-///
-/// # Errors
-/// A field is wrong.
+/// The filters of DELETE `jobs`, each with its option of `scancel`.
+const SIGNAL_FILTERS: [(&str, &str); 10] = [
+    ("account", "account"),
+    ("job_name", "name"),
+    ("job_state", "state"),
+    ("nodes", "nodelist"),
+    ("partition", "partition"),
+    ("qos", "qos"),
+    ("reservation", "reservation"),
+    ("user_id", "user"),
+    ("wckey", "wckey"),
+    ("user_name", "user"),
+];
+
+/// Returns the commands for POST `job/{id}`, in the order in which they must be applied.
 pub fn job(jobs: &JobRef, body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<Vec<Act>, Problem> {
     let mut fields = Fields::of(body, warnings)?;
     let mut words = vec![format!("JobId={}", jobs.job)];
-    for row in ROWS.iter().filter(|row| !row.key.is_empty()) {
-        words.extend(row.read(&mut fields)?.map(|value| format!("{}={value}", row.key)));
+    for field in JOB_FIELDS.iter().filter(|field| !field.key.is_empty()) {
+        words.extend(field.read(&mut fields)?.map(|value| format!("{}={value}", field.key)));
     }
-    words.extend(job_fields::nodes(&mut fields)?.map(|nodes| format!("NumNodes={nodes}")));
+    words.extend(job_fields::read_node_count(&mut fields)?.map(|nodes| format!("NumNodes={nodes}")));
     for (name, key) in [("contiguous", "Contiguous"), ("requeue", "Requeue")] {
         words.extend(fields.flag(name)?.map(|is_on| format!("{key}={}", u8::from(is_on))));
     }
     let mut acts = Vec::new();
-    if let Some(Update::Jobs { change, .. }) = parse(&words, context, "Job update requested failed")? {
+    if let Some(Update::Jobs { change, .. }) = parse_update(&words, context, "Job update requested failed")? {
         acts.push(Act::UpdateJob { jobs: jobs.clone(), change });
     }
     match fields.flag("hold")? {
@@ -63,117 +81,114 @@ pub fn job(jobs: &JobRef, body: Value, context: &Context<'_>, warnings: &Warning
     Ok(acts)
 }
 
-/// What POST `node/{name}` does, or POST `nodes` if there is no name.
-///
-/// # Errors
-/// A field is wrong.
+/// Returns the commands for POST `node/{name}`, or for POST `nodes` if `name` is `None`.
 pub fn nodes(name: Option<&str>, body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<Vec<Act>, Problem> {
     let mut fields = Fields::of(body, warnings)?;
     let listed = fields.list("name")?.unwrap_or_default().join(",");
     let names = name.unwrap_or(&listed);
     let failure = format!("Failure to update node {names:.200}");
-    let all = hostlist::expand(names).ok().filter(|all| !all.is_empty());
-    let all = all.ok_or_else(|| Problem::new(2018, &failure))?;
+    let nodes = hostlist::expand(names).unwrap_or_default();
+    if nodes.is_empty() {
+        return Err(Problem::new(errno::INVALID_NODE_NAME, failure));
+    }
+    let words = read_node_words(names, &mut fields)?;
+    let Some(Update::Nodes { changes, .. }) = parse_update(&words, context, &failure)? else { return Ok(Vec::new()) };
+    if nodes.len() > TARGETS_MAX {
+        return Err(Problem::invalid(format!("A request may name at most {TARGETS_MAX} nodes")));
+    }
+    if words.iter().skip(1).map(String::len).sum::<usize>() > NODE_CHANGES_MAX_BYTES {
+        return Err(Problem::new(errno::TOO_LONG, failure));
+    }
+    let mut acts = Vec::new();
+    for node in nodes {
+        acts.extend(changes.iter().map(|change| Act::UpdateNode { name: node.clone(), change: change.clone() }));
+    }
+    Ok(acts)
+}
+
+/// Reads the changes to nodes and returns them as the words of `scontrol update`.
+fn read_node_words(names: &str, fields: &mut Fields<'_>) -> Result<Vec<String>, Problem> {
     let mut words = vec![format!("NodeName={names}")];
     if let Some(first) = fields.words("state", &NODE_STATES)?.into_iter().min() {
         words.push(format!("State={}", NODE_STATES[first]));
-        // Unlike `scontrol`, Slurm's interface needs none. A later word replaces it.
+        // Unlike `scontrol`, Slurm's REST interface needs no reason. A reason in the request replaces this one.
         words.push("Reason=none given".to_owned());
     }
-    words.extend(fields.text("reason")?.filter(|text| !text.is_empty()).map(|text| format!("Reason={text}")));
+    words.extend(fields.non_empty_text("reason")?.map(|text| format!("Reason={text}")));
     for (name, key) in [("comment", "Comment"), ("extra", "Extra"), ("gres", "Gres")] {
         words.extend(fields.text(name)?.map(|text| format!("{key}={text}")));
     }
     for (name, key) in [("features", "AvailableFeatures"), ("features_act", "ActiveFeatures")] {
-        words.extend(fields.list(name)?.map(|all| format!("{key}={}", all.join(","))));
+        words.extend(fields.list(name)?.map(|features| format!("{key}={}", features.join(","))));
     }
     for (name, key) in [("weight", "Weight"), ("resume_after", "ResumeAfter")] {
         if let Some(Number::Is(number)) = fields.number(name)? {
             words.push(format!("{key}={number}"));
         }
     }
-    let Some(Update::Nodes { changes, .. }) = parse(&words, context, &failure)? else { return Ok(Vec::new()) };
-    if all.len() > JOBS_MAX {
-        return Err(Problem::invalid(format!("A request may name at most {JOBS_MAX} nodes")));
-    }
-    let of_node =
-        |name: String| changes.iter().map(move |one| Act::UpdateNode { name: name.clone(), change: one.clone() });
-    // One copy of the changes for each node is bounded only if their texts are.
-    if words.iter().skip(1).map(String::len).sum::<usize>() > 4096 {
-        return Err(Problem::new(2012, failure));
-    }
-    Ok(all.into_iter().flat_map(of_node).collect())
+    Ok(words)
 }
 
-/// Nothing, if the words only say what is meant.
-fn parse(words: &[String], context: &Context<'_>, failure: &str) -> Result<Option<Update>, Problem> {
-    let read = || update::parse(words, context).map_err(|error| Problem::worded(error.0.replace('\n', ": "), failure));
-    (words.len() > 1).then(read).transpose()
+/// Parses the words of `scontrol update`. Returns `None` if they only name the target and change nothing.
+fn parse_update(words: &[String], context: &Context<'_>, failure: &str) -> Result<Option<Update>, Problem> {
+    if words.len() <= 1 {
+        return Ok(None);
+    }
+    update::parse(words, context).map(Some).map_err(|error| Problem::worded(error.0.replace('\n', ": "), failure))
 }
 
-/// What DELETE `job/{id}` asks for.
-///
-/// # Errors
-/// The signal or a flag is unknown.
+/// Returns the options of `scancel` that match DELETE `job/{id}`.
 pub fn signal_one(job: jobid::Selector, query: &Query) -> Result<Options, Problem> {
-    // Unlike scancel, this signals the batch script too unless flags say otherwise.
-    let (warnings, all) =
-        (Warnings::default(), query.text("flags").map_or(vec!["FULL_JOB".to_owned()], |_| query.list("flags")));
-    let mut fields = Fields::of(serde_json::json!({"signal": query.text("signal"), "flags": all}), &warnings)?;
+    // Unlike scancel, this also signals the batch script, unless the flags say otherwise.
+    let flags = if query.text("flags").is_some() { query.list("flags") } else { vec!["FULL_JOB".to_owned()] };
+    let warnings = Warnings::default();
+    let mut fields = Fields::of(serde_json::json!({"signal": query.text("signal"), "flags": flags}), &warnings)?;
     with_signal(Options { jobs: vec![job], ..Options::default() }, &mut fields)
 }
 
-/// What DELETE `jobs` asks for.
-///
-/// # Errors
-/// A field is wrong, or neither a job nor a filter is named.
+/// Returns the options of `scancel` that match DELETE `jobs`. The body must name a job or a filter.
 pub fn signal_many(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<Options, Problem> {
-    const FILTERS: [(&str, &str); 9] = [
-        ("account", "account"),
-        ("job_name", "name"),
-        ("job_state", "state"),
-        ("nodes", "nodelist"),
-        ("partition", "partition"),
-        ("qos", "qos"),
-        ("reservation", "reservation"),
-        ("user_id", "user"),
-        ("wckey", "wckey"),
-    ];
     let mut fields = Fields::of(body, warnings)?;
     let mut args = Vec::new();
-    for (name, option) in FILTERS.into_iter().chain([("user_name", "user")]) {
+    for (name, option) in SIGNAL_FILTERS {
         let value = fields.list(name)?.unwrap_or_default().join(",");
-        args.extend((!value.trim_matches(',').is_empty()).then(|| format!("--{option}={value}")));
+        if !value.trim_matches(',').is_empty() {
+            args.push(format!("--{option}={value}"));
+        }
     }
-    let read = scancel::COMMAND.split(&args).and_then(|line| {
-        let mut asked = Options::default();
-        scancel::COMMAND.apply(&mut asked, &line.options, crate::option::Source::CommandLine, context).map(|()| asked)
-    });
-    let mut asked = read.map_err(|error| Problem::invalid(error.text.trim_end()))?;
+    let mut options = parse_filters(&args, context).map_err(|error| Problem::invalid(error.text.trim_end()))?;
     let named = fields.list("jobs")?.unwrap_or_default();
-    if named.len() > JOBS_MAX {
-        return Err(Problem::invalid(format!("A request may name at most {JOBS_MAX} jobs")));
+    if named.len() > TARGETS_MAX {
+        return Err(Problem::invalid(format!("A request may name at most {TARGETS_MAX} jobs")));
     }
-    asked.jobs = named.iter().map(|text| selector(text)).collect::<Result<_, _>>()?;
-    if asked.jobs.is_empty() && !asked.has_filter() {
-        return Err(Problem::new(2173, "Signal request failed"));
+    options.jobs = named.iter().map(|text| selector(text)).collect::<Result<_, _>>()?;
+    if options.jobs.is_empty() && !options.has_filter() {
+        return Err(Problem::new(errno::INVALID_SIGNAL_REQUEST, "Signal request failed"));
     }
-    with_signal(asked, &mut fields)
+    with_signal(options, &mut fields)
 }
 
-fn with_signal(asked: Options, fields: &mut Fields<'_>) -> Result<Options, Problem> {
+fn parse_filters(args: &[String], context: &Context<'_>) -> Result<Options, OptionError> {
+    let line = scancel::COMMAND.split(args)?;
+    let mut options = Options::default();
+    scancel::COMMAND.apply(&mut options, &line.options, Source::CommandLine, context)?;
+    Ok(options)
+}
+
+/// Reads the fields `signal` and `flags` into the options.
+fn with_signal(options: Options, fields: &mut Fields<'_>) -> Result<Options, Problem> {
     let flags = fields.words("flags", &SIGNAL_FLAGS)?;
-    // Slurm says this with the status 200.
-    let unknown = |text: &str| Problem::new(0, format!("Unknown signal {text:.80}")).at("#/signal/");
-    let signal = fields.text("signal")?.filter(|text| !text.is_empty());
-    let signal = signal.map(|text| signal::parse(&text).ok_or_else(|| unknown(&text))).transpose()?;
-    Ok(Options { signal, batch: flags.contains(&0), full: flags.contains(&1), ..asked })
+    let signal = fields.non_empty_text("signal")?.map(|text| parse_signal(&text)).transpose()?;
+    Ok(Options { signal, batch: flags.contains(&BATCH_JOB), full: flags.contains(&FULL_JOB), ..options })
 }
 
-/// A job's id in a request.
-///
-/// # Errors
-/// It is none.
+fn parse_signal(text: &str) -> Result<i32, Problem> {
+    // Slurm reports an unknown signal with error number 0, and so with status 200.
+    signal::parse(text)
+        .ok_or_else(|| Problem::new(errno::SUCCESS, format!("Unknown signal {text:.80}")).at("#/signal/"))
+}
+
+/// Parses a job id from a request.
 pub fn selector(text: &str) -> Result<jobid::Selector, Problem> {
     jobid::parse(text).ok_or_else(|| Problem::invalid(format!("Rejecting request. \"{text:.80}\" is not a job id")))
 }

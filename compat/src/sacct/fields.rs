@@ -1,20 +1,23 @@
 //! The fields of `sacct`: names, widths, and where each value comes from.
 
-use gpun_core::TimeLimit;
+use gpun_core::{TimeLimit, job::Usage};
 
 use super::report::{Line, Part};
 use crate::{
-    format::{Shown, job::JobRow},
-    text::{hostlist, memory, time, tres::Tres},
+    format::{
+        Shown,
+        job::{JobRow, qos},
+    },
+    text::{hostlist, time, tres::Tres},
 };
 
-/// One field.
+/// A field that `sacct` can print.
 pub struct Field {
-    /// Its name, as the header has it.
+    /// The name, as the header shows it.
     pub name: &'static str,
-    /// Its width; negative where it stands on the left.
+    /// The default width. A negative width aligns the field to the left.
     pub width: i16,
-    /// Its value.
+    /// Formats the field's value.
     pub value: fn(&Line<'_>, &Shown<'_>) -> String,
 }
 
@@ -22,112 +25,110 @@ const fn field(name: &'static str, width: i16, value: fn(&Line<'_>, &Shown<'_>) 
     Field { name, width, value }
 }
 
-/// Nothing: what is not measured or does not exist here.
-fn none(_: &Line<'_>, _: &Shown<'_>) -> String {
+/// Formats a field that gpunion does not measure or does not have.
+fn empty(_: &Line<'_>, _: &Shown<'_>) -> String {
     String::new()
 }
 
-/// The value for jobs; steps have none.
-fn job(line: &Line<'_>, value: impl FnOnce(&JobRow<'_>) -> String) -> String {
+/// Formats a field that only a job's own line has. It is empty on the lines of steps.
+fn job_only(line: &Line<'_>, value: impl FnOnce(&JobRow<'_>) -> String) -> String {
     if line.is_job() { value(&line.row) } else { String::new() }
 }
 
-fn text(value: Option<&str>) -> String {
+fn or_empty(value: Option<&str>) -> String {
     value.unwrap_or_default().to_owned()
 }
 
-/// Seconds with a part, as processor time is shown: `00:01.250`, `00:00:00`.
+/// Formats CPU time. Below an hour, a time with a fraction shows its milliseconds: `00:01.250`, but `00:00:00`.
 fn cpu_time(ms: u64) -> String {
-    let (seconds, rest) = (ms / 1000, ms % 1000);
-    match (seconds < 3600, rest) {
-        (_, 0) | (false, _) => time::long(seconds),
-        (true, _) => format!("{:02}:{:02}.{rest:03}", seconds / 60, seconds % 60),
+    let seconds = ms / 1000;
+    let millis = ms % 1000;
+    if seconds < 3600 && millis > 0 {
+        format!("{:02}:{:02}.{millis:03}", seconds / 60, seconds % 60)
+    } else {
+        time::long(seconds)
     }
 }
 
-/// A size in kibibytes with its unit; with `--noconvert`, in bytes.
+/// Formats a size in the unit of `--units`, in bytes with `--noconvert`, and in KiB otherwise.
 fn size(kib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
     match line.unit {
-        Some(unit) => in_unit(kib, unit),
+        Some(unit) => size_in_unit(kib, unit),
         None if shown.noconvert => kib.saturating_mul(1024).to_string(),
         None => format!("{kib}K"),
     }
 }
 
-fn in_unit(kib: u64, unit: char) -> String {
+fn size_in_unit(kib: u64, unit: char) -> String {
     let power = "KMGTP".find(unit).unwrap_or(0);
     let step = 1u64 << (10 * power as u32);
-    match (kib / step, kib % step) {
-        (whole, 0) => format!("{whole}{unit}"),
-        (whole, rest) => {
-            // Two places, rounded as C does.
-            let hundredths = (u128::from(rest) * 100 + u128::from(step) / 2) / u128::from(step);
-            let (whole, hundredths) = (u128::from(whole) + hundredths / 100, hundredths % 100);
-            format!("{whole}.{hundredths:02}{unit}")
-        }
+    if kib.is_multiple_of(step) {
+        return format!("{}{unit}", kib / step);
     }
+    // Slurm shows two decimal places, rounded to the nearest.
+    let hundredths = (u128::from(kib) * 100 + u128::from(step) / 2) / u128::from(step);
+    format!("{}.{:02}{unit}", hundredths / 100, hundredths % 100)
 }
 
 fn memory_text(mib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
-    match (line.unit, shown.noconvert, mib) {
-        (_, _, 0) => "0".to_owned(),
-        (Some(unit), ..) => in_unit(mib.saturating_mul(1024), unit),
-        (None, true, _) => format!("{mib}M"),
-        (None, false, _) => memory::exact(mib),
+    match line.unit {
+        Some(unit) if mib > 0 => size_in_unit(mib.saturating_mul(1024), unit),
+        _ => JobRow::size(mib, shown),
     }
 }
 
-/// `billing=2,cpu=2,gres/gpu=2,mem=400M,node=2`: in the order of names.
-fn tres(tres: &Tres, line: &Line<'_>, shown: &Shown<'_>) -> String {
+/// Formats resources in the order of their names, such as `billing=2,cpu=2,gres/gpu=2,mem=400M,node=2`.
+fn tres_text(tres: &Tres, line: &Line<'_>, shown: &Shown<'_>) -> String {
     let mut parts = Vec::new();
-    let mut add = |name: String, value: String| parts.push(format!("{name}={value}"));
     if let Some(billing) = tres.billing {
-        add("billing".to_owned(), billing.to_string());
+        parts.push(format!("billing={billing}"));
     }
     if tres.cpus > 0 {
-        add("cpu".to_owned(), tres.cpus.to_string());
+        parts.push(format!("cpu={}", tres.cpus));
     }
-    tres.gres
-        .iter()
-        .filter(|(_, count)| *count > 0)
-        .for_each(|(name, count)| add(format!("gres/{name}"), count.to_string()));
+    for (name, count) in &tres.gres {
+        if *count > 0 {
+            parts.push(format!("gres/{name}={count}"));
+        }
+    }
     if tres.memory_mib > 0 {
-        add("mem".to_owned(), memory_text(tres.memory_mib, line, shown));
+        parts.push(format!("mem={}", memory_text(tres.memory_mib, line, shown)));
     }
     if tres.nodes > 0 {
-        add("node".to_owned(), tres.nodes.to_string());
+        parts.push(format!("node={}", tres.nodes));
     }
     parts.join(",")
 }
 
 fn alloc_tres(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    tres(&line.allocated(shown), line, shown)
+    tres_text(&line.allocated(shown), line, shown)
 }
 
-fn sampled(line: &Line<'_>, shown: &Shown<'_>, value: impl FnOnce(gpun_core::job::Usage) -> String) -> String {
+/// Formats a field that is empty unless the line's usage was sampled; see [`Line::sampled`].
+fn if_sampled(line: &Line<'_>, shown: &Shown<'_>, value: impl FnOnce(Usage) -> String) -> String {
     line.sampled(shown).map_or_else(String::new, value)
 }
 
 fn max_rss(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    sampled(line, shown, |usage| size(usage.max_rss_kib, line, shown))
+    if_sampled(line, shown, |usage| size(usage.max_rss_kib, line, shown))
 }
 
 fn cpu_of_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
     let tasks = u64::from(line.tasks().unwrap_or(1).max(1));
-    sampled(line, shown, |usage| time::long((usage.user_ms + usage.system_ms) / 1000 / tasks))
+    if_sampled(line, shown, |usage| time::long((usage.user_ms + usage.system_ms) / 1000 / tasks))
 }
 
 fn sampled_node(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    sampled(line, shown, |_| text(line.nodes().first().map(String::as_str)))
+    if_sampled(line, shown, |_| or_empty(line.nodes().first().map(String::as_str)))
 }
 
 fn sampled_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    sampled(line, shown, |_| "0".to_owned())
+    if_sampled(line, shown, |_| "0".to_owned())
 }
 
 fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
     let cpu = cpu_of_task(line, shown);
-    // GPUs are measured for the whole job, and stand on its own line too: it may have no batch script.
+    // GPUs are measured for the whole job. They also appear on the job's own line, since it may have no batch step.
     let gpus = line.usage().gpu.map(|gpu| {
         let percent = gpu.percent.map(|percent| format!(",gres/gpuutil={percent}")).unwrap_or_default();
         format!("gres/gpumem={}M{percent}", gpu.memory.0)
@@ -137,30 +138,30 @@ fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
     format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line, shown))
 }
 
+fn is_ended_step(line: &Line<'_>) -> bool {
+    !line.is_job() && line.ended().is_some()
+}
+
 fn usage_in_total(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    let ended = !line.is_job() && line.ended().is_some();
-    match usage_in(line, shown) {
-        nothing if nothing.is_empty() && ended => "energy=0".to_owned(),
-        usage => usage,
-    }
+    let usage = usage_in(line, shown);
+    if usage.is_empty() && is_ended_step(line) { "energy=0".to_owned() } else { usage }
 }
 
 fn usage_in_node(line: &Line<'_>, shown: &Shown<'_>) -> String {
     let node = sampled_node(line, shown);
-    sampled(line, shown, |_| format!("cpu={node},energy={node},mem={node},pages={node}"))
+    if_sampled(line, shown, |_| format!("cpu={node},energy={node},mem={node},pages={node}"))
 }
 
 fn usage_in_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    sampled(line, shown, |_| "cpu=0,mem=0,pages=0".to_owned())
+    if_sampled(line, shown, |_| "cpu=0,mem=0,pages=0".to_owned())
 }
 
 fn usage_out(line: &Line<'_>, _: &Shown<'_>) -> String {
-    let ended = !line.is_job() && line.ended().is_some();
-    if ended { "energy=0".to_owned() } else { String::new() }
+    if is_ended_step(line) { "energy=0".to_owned() } else { String::new() }
 }
 
 fn energy(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    // A job's is the sum of its sampled steps.
+    // A job's energy is the sum over its sampled steps, so a started job has a value only if its batch step has one.
     let batch = Line { part: Part::Batch, ..*line };
     let known = !line.is_job() || !line.row.has_run() || batch.sampled(shown).is_some();
     if known { "0".to_owned() } else { String::new() }
@@ -170,8 +171,8 @@ fn frequency(line: &Line<'_>, _: &Shown<'_>) -> String {
     if line.is_job() { String::new() } else { "0".to_owned() }
 }
 
-/// Frequencies can't be asked for: unknown for jobs and steps, and the batch step has none.
-fn frequency_asked(line: &Line<'_>, _: &Shown<'_>) -> String {
+/// Formats `ReqCPUFreq*`. A frequency cannot be requested; Slurm then shows 0 for the batch step, else `Unknown`.
+fn requested_frequency(line: &Line<'_>, _: &Shown<'_>) -> String {
     if matches!(line.part, Part::Batch) { "0" } else { "Unknown" }.to_owned()
 }
 
@@ -188,11 +189,24 @@ fn submit(line: &Line<'_>, shown: &Shown<'_>) -> String {
     if line.is_job() { shown.time(line.record.view.job.submitted) } else { start(line, shown) }
 }
 
-fn planned(line: &Line<'_>, shown: &Shown<'_>, factor: u64, raw: bool) -> String {
-    job(line, |_| match line.planned_s(shown).map(|planned_s| planned_s.saturating_mul(factor)) {
-        None => "INVALID".to_owned(),
-        Some(planned_s) if raw => planned_s.to_string(),
-        Some(planned_s) => time::long(planned_s),
+/// How a duration is shown.
+#[derive(Clone, Copy)]
+enum DurationStyle {
+    /// As `[days-]hours:minutes:seconds`.
+    Clock,
+    /// As a plain number, in the unit of the field.
+    Raw,
+}
+
+/// Formats the time that an eligible job waited, multiplied by `factor`.
+fn planned(line: &Line<'_>, shown: &Shown<'_>, factor: u64, style: DurationStyle) -> String {
+    job_only(line, |_| {
+        let Some(planned_s) = line.planned_s(shown) else { return "INVALID".to_owned() };
+        let seconds = planned_s.saturating_mul(factor);
+        match style {
+            DurationStyle::Clock => time::long(seconds),
+            DurationStyle::Raw => seconds.to_string(),
+        }
     })
 }
 
@@ -214,11 +228,11 @@ fn node_count(line: &Line<'_>, _: &Shown<'_>) -> String {
     }
 }
 
-fn nodes_asked(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn requested_nodes(line: &Line<'_>, _: &Shown<'_>) -> String {
     if line.is_job() { line.asked.node_count().to_string() } else { line.nodes().len().to_string() }
 }
 
-fn cpus_asked(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn requested_cpus(line: &Line<'_>, _: &Shown<'_>) -> String {
     if line.is_job() { line.asked.cpu_count() } else { line.cpus() }.to_string()
 }
 
@@ -228,95 +242,96 @@ fn exit(line: &Line<'_>, _: &Shown<'_>) -> String {
 }
 
 fn derived_exit(line: &Line<'_>, _: &Shown<'_>) -> String {
-    job(line, |_| {
+    job_only(line, |_| {
         let exit = line.derived_exit();
         format!("{}:{}", exit.code, exit.signal)
     })
 }
 
-fn limit(line: &Line<'_>, in_minutes: bool) -> String {
-    job(line, |_| match line.record.view.job.time_limit {
-        TimeLimit::Seconds(seconds) if in_minutes => seconds.div_ceil(60).to_string(),
-        TimeLimit::Seconds(seconds) => time::long(seconds.div_ceil(60) * 60),
-        _ => "UNLIMITED".to_owned(),
+/// Formats the time limit, rounded up to minutes.
+fn time_limit(line: &Line<'_>, style: DurationStyle) -> String {
+    job_only(line, |_| match (line.record.view.job.time_limit, style) {
+        (TimeLimit::Seconds(seconds), DurationStyle::Raw) => seconds.div_ceil(60).to_string(),
+        (TimeLimit::Seconds(seconds), DurationStyle::Clock) => time::long(seconds.div_ceil(60) * 60),
+        (TimeLimit::Infinite, _) => "UNLIMITED".to_owned(),
     })
 }
 
-/// A number that no other record has: when it was submitted, and the job's number.
+/// Returns a number that identifies the record: the submission time in the upper 32 bits, and the job's id.
 fn database_index(line: &Line<'_>) -> u64 {
     let job = &line.record.view.job;
     (job.submitted.as_s() << 32) | u64::from(job.id.0)
 }
 
-/// The same as 13 digits in Crockford's base 32 behind an `s`.
+/// Returns `SLUID`: an `s`, followed by the database index as 13 digits of Crockford's base 32.
 fn short_id(line: &Line<'_>) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let number = database_index(line);
-    let digit = |place: u32| DIGITS.get(((number >> (5 * place)) & 31) as usize).copied().unwrap_or(b'0');
-    std::iter::once('s').chain((0..13).rev().map(|place| char::from(digit(place)))).collect()
+    let mut id = String::from("s");
+    for position in (0..13).rev() {
+        let digit = (number >> (5 * position)) & 31;
+        id.push(char::from(DIGITS[digit as usize]));
+    }
+    id
 }
 
 fn submit_line(line: &Line<'_>, _: &Shown<'_>) -> String {
     match line.part {
-        Part::Job => text(line.record.view.job.spec.submit_line.as_deref()),
+        Part::Job => or_empty(line.record.view.job.spec.submit_line.as_deref()),
         Part::Batch => String::new(),
-        Part::Step(step) => text(step.submit_line.as_deref()),
+        Part::Step(step) => or_empty(step.submit_line.as_deref()),
     }
 }
 
 fn flags(line: &Line<'_>, _: &Shown<'_>) -> String {
-    job(line, |row| if row.has_run() { "SchedMain,StartReceived" } else { "StartReceived" }.to_owned())
+    job_only(line, |row| if row.has_run() { "SchedMain,StartReceived" } else { "StartReceived" }.to_owned())
 }
 
 fn features(line: &Line<'_>, _: &Shown<'_>) -> String {
-    job(line, |row| {
+    job_only(line, |row| {
         let spec = &row.view.job.spec;
         spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"))
     })
 }
 
-fn file(line: &Line<'_>, pattern: Option<String>) -> String {
-    job(line, |row| match pattern {
+fn file_name(line: &Line<'_>, pattern: Option<String>) -> String {
+    job_only(line, |row| match pattern {
         Some(pattern) if line.expand_patterns => row.expanded(&pattern),
         pattern => pattern.unwrap_or_default(),
     })
 }
 
 fn licenses(line: &Line<'_>, _: &Shown<'_>) -> String {
-    job(line, |row| crate::text::license::text(&row.view.job.spec.licenses))
+    job_only(line, |row| crate::text::license::text(&row.view.job.spec.licenses))
 }
 
 fn layout(line: &Line<'_>, _: &Shown<'_>) -> String {
     if line.is_job() { String::new() } else { "Unknown".to_owned() }
 }
 
-fn qos(line: &Line<'_>) -> String {
-    line.record.view.job.spec.qos.clone().unwrap_or_else(|| "normal".to_owned())
-}
-
-/// All fields, in the order of their names.
+/// Every field, in the order of their names. In the closures, `l` is the [`Line`] and `s` the [`Shown`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
-    field("Account", 10, |l, _| text(l.record.view.job.spec.account.as_deref())),
-    field("AdminComment", 15, none),
+    field("Account", 10, |l, _| or_empty(l.record.view.job.spec.account.as_deref())),
+    field("AdminComment", 15, empty),
     field("AllocCPUS", 10, |l, _| l.cpus().to_string()),
     field("AllocNodes", 10, |l, _| l.nodes().len().to_string()),
     field("AllocTRES", 10, alloc_tres),
     field("AssocID", 7, |l, _| l.record.view.job.association().map_or_else(String::new, |id| id.to_string())),
     field("AveCPU", 10, cpu_of_task),
     field("AveCPUFreq", 10, frequency),
-    field("AveDiskRead", 14, none),
-    field("AveDiskWrite", 14, none),
-    field("AvePages", 10, none),
+    field("AveDiskRead", 14, empty),
+    field("AveDiskWrite", 14, empty),
+    field("AvePages", 10, empty),
     field("AveRSS", 10, max_rss),
-    field("AveVMSize", 10, none),
-    field("BlockID", 16, none),
+    field("AveVMSize", 10, empty),
+    field("BlockID", 16, empty),
     field("Cluster", 10, |_, s| s.cluster.to_owned()),
-    field("Comment", 14, |l, _| job(l, |row| text(row.view.job.spec.comment.as_deref()))),
+    field("Comment", 14, |l, _| job_only(l, |row| or_empty(row.view.job.spec.comment.as_deref()))),
     field("Constraints", 19, features),
     field("ConsumedEnergy", 14, energy),
     field("ConsumedEnergyRaw", 17, energy),
-    field("Container", 19, |l, _| job(l, |row| text(row.view.job.spec.container_image.as_deref()))),
+    field("Container", 19, |l, _| job_only(l, |row| or_empty(row.view.job.spec.container_image.as_deref()))),
     field("CPUTime", 10, |l, s| time::long(cpu_seconds(l, s))),
     field("CPUTimeRAW", 10, |l, s| cpu_seconds(l, s).to_string()),
     field("DBIndex", -21, |l, _| database_index(l).to_string()),
@@ -326,32 +341,32 @@ pub static FIELDS: &[Field] = &[
     field("Eligible", 19, eligible),
     field("End", 19, |l, s| s.time_or(l.ended(), "Unknown")),
     field("ExitCode", 8, exit),
-    field("Extra", 14, |l, _| job(l, |row| text(row.view.job.spec.extra.as_deref()))),
-    field("FailedNode", 8, none),
+    field("Extra", 14, |l, _| job_only(l, |row| or_empty(row.view.job.spec.extra.as_deref()))),
+    field("FailedNode", 8, empty),
     field("Flags", 19, flags),
-    field("GID", 6, |l, _| job(l, |row| row.view.job.owner.gid.to_string())),
-    field("Group", 9, |l, _| job(l, |row| row.view.job.owner.group.clone())),
+    field("GID", 6, |l, _| job_only(l, |row| row.view.job.owner.gid.to_string())),
+    field("Group", 9, |l, _| job_only(l, |row| row.view.job.owner.group.clone())),
     field("JobID", -12, |l, s| l.id(s)),
     field("JobIDRaw", -12, |l, _| l.raw_id()),
     field("JobName", 10, |l, _| l.name().to_owned()),
     field("Layout", 9, layout),
     field("Licenses", 10, licenses),
-    field("MaxDiskRead", 12, none),
-    field("MaxDiskReadNode", 15, none),
-    field("MaxDiskReadTask", 15, none),
-    field("MaxDiskWrite", 12, none),
-    field("MaxDiskWriteNode", 16, none),
-    field("MaxDiskWriteTask", 16, none),
-    field("MaxPages", 8, none),
-    field("MaxPagesNode", 12, none),
-    field("MaxPagesTask", 14, none),
+    field("MaxDiskRead", 12, empty),
+    field("MaxDiskReadNode", 15, empty),
+    field("MaxDiskReadTask", 15, empty),
+    field("MaxDiskWrite", 12, empty),
+    field("MaxDiskWriteNode", 16, empty),
+    field("MaxDiskWriteTask", 16, empty),
+    field("MaxPages", 8, empty),
+    field("MaxPagesNode", 12, empty),
+    field("MaxPagesTask", 14, empty),
     field("MaxRSS", 10, max_rss),
     field("MaxRSSNode", 10, sampled_node),
     field("MaxRSSTask", 10, sampled_task),
-    field("MaxVMSize", 10, none),
-    field("MaxVMSizeNode", 14, none),
-    field("MaxVMSizeTask", 14, none),
-    field("McsLabel", 12, none),
+    field("MaxVMSize", 10, empty),
+    field("MaxVMSizeNode", 14, empty),
+    field("MaxVMSizeTask", 14, empty),
+    field("McsLabel", 12, empty),
     field("MinCPU", 10, cpu_of_task),
     field("MinCPUNode", 10, sampled_node),
     field("MinCPUTask", 10, sampled_task),
@@ -359,39 +374,39 @@ pub static FIELDS: &[Field] = &[
     field("NNodes", 8, node_count),
     field("NodeList", 15, node_list),
     field("NTasks", 8, |l, _| l.tasks().map_or_else(String::new, |tasks| tasks.to_string())),
-    field("Partition", 10, |l, _| job(l, |row| row.partition())),
-    field("Planned", 10, |l, s| planned(l, s, 1, false)),
-    field("PlannedCPU", 10, |l, s| planned(l, s, l.asked.cpu_count(), false)),
-    field("PlannedCPURAW", 13, |l, s| planned(l, s, l.asked.cpu_count(), true)),
-    field("Priority", 10, |l, _| job(l, |row| row.view.job.priority.to_string())),
-    field("QOS", 10, |l, _| job(l, |_| qos(l))),
-    field("QOSRAW", 6, |l, _| job(l, |_| if qos(l) == "normal" { "1".to_owned() } else { String::new() })),
-    field("QOSREQ", 10, |l, _| job(l, |row| text(row.view.job.spec.qos.as_deref()))),
-    field("Reason", 22, |l, _| job(l, |_| "None".to_owned())),
-    field("ReqCPUFreq", 10, frequency_asked),
-    field("ReqCPUFreqGov", 13, frequency_asked),
-    field("ReqCPUFreqMax", 13, frequency_asked),
-    field("ReqCPUFreqMin", 13, frequency_asked),
-    field("ReqCPUS", 8, cpus_asked),
-    field("ReqMem", 10, |l, s| job(l, |_| memory_text(l.asked.tres(s).memory_mib, l, s))),
-    field("ReqNodes", 8, nodes_asked),
-    field("ReqTRES", 10, |l, s| job(l, |_| tres(&l.asked.tres(s), l, s))),
-    field("Reservation", 20, |l, _| job(l, |row| text(row.view.job.spec.reservation.as_deref()))),
-    field("ReservationId", 8, none),
-    field("Restarts", 8, |l, _| job(l, |row| row.view.job.restarts.to_string())),
+    field("Partition", 10, |l, _| job_only(l, |row| row.partition())),
+    field("Planned", 10, |l, s| planned(l, s, 1, DurationStyle::Clock)),
+    field("PlannedCPU", 10, |l, s| planned(l, s, l.asked.cpu_count(), DurationStyle::Clock)),
+    field("PlannedCPURAW", 13, |l, s| planned(l, s, l.asked.cpu_count(), DurationStyle::Raw)),
+    field("Priority", 10, |l, _| job_only(l, |row| row.view.job.priority.to_string())),
+    field("QOS", 10, |l, _| job_only(l, qos)),
+    field("QOSRAW", 6, |l, _| job_only(l, |row| if qos(row) == "normal" { "1".to_owned() } else { String::new() })),
+    field("QOSREQ", 10, |l, _| job_only(l, |row| or_empty(row.view.job.spec.qos.as_deref()))),
+    field("Reason", 22, |l, _| job_only(l, |_| "None".to_owned())),
+    field("ReqCPUFreq", 10, requested_frequency),
+    field("ReqCPUFreqGov", 13, requested_frequency),
+    field("ReqCPUFreqMax", 13, requested_frequency),
+    field("ReqCPUFreqMin", 13, requested_frequency),
+    field("ReqCPUS", 8, requested_cpus),
+    field("ReqMem", 10, |l, s| job_only(l, |_| memory_text(l.asked.tres(s).memory_mib, l, s))),
+    field("ReqNodes", 8, requested_nodes),
+    field("ReqTRES", 10, |l, s| job_only(l, |_| tres_text(&l.asked.tres(s), l, s))),
+    field("Reservation", 20, |l, _| job_only(l, |row| or_empty(row.view.job.spec.reservation.as_deref()))),
+    field("ReservationId", 8, empty),
+    field("Restarts", 8, |l, _| job_only(l, |row| row.view.job.restarts.to_string())),
     field("SLUID", 14, |l, _| short_id(l)),
     field("Start", 19, start),
     field("State", 10, |l, _| l.state()),
-    field("StdErr", 20, |l, _| file(l, l.row.std_err())),
-    field("StdIn", 20, |l, _| file(l, Some(l.row.std_in()))),
-    field("StdOut", 20, |l, _| file(l, Some(l.row.std_out()))),
+    field("StdErr", 20, |l, _| file_name(l, l.row.std_err())),
+    field("StdIn", 20, |l, _| file_name(l, Some(l.row.std_in()))),
+    field("StdOut", 20, |l, _| file_name(l, Some(l.row.std_out()))),
     field("Submit", 19, submit),
     field("SubmitLine", 20, submit_line),
     field("Suspended", 10, |l, s| time::long(l.suspended_s(s))),
-    field("SystemComment", 15, |l, _| job(l, |row| text(row.view.job.reason_text.as_deref()))),
+    field("SystemComment", 15, |l, _| job_only(l, |row| or_empty(row.view.job.reason_text.as_deref()))),
     field("SystemCPU", 10, |l, _| cpu_time(l.usage().system_ms)),
-    field("Timelimit", 10, |l, _| limit(l, false)),
-    field("TimelimitRaw", 10, |l, _| limit(l, true)),
+    field("Timelimit", 10, |l, _| time_limit(l, DurationStyle::Clock)),
+    field("TimelimitRaw", 10, |l, _| time_limit(l, DurationStyle::Raw)),
     field("TotalCPU", 10, |l, _| cpu_time(l.usage().user_ms.saturating_add(l.usage().system_ms))),
     field("TRESUsageInAve", 14, usage_in),
     field("TRESUsageInMax", 14, usage_in),
@@ -402,19 +417,19 @@ pub static FIELDS: &[Field] = &[
     field("TRESUsageInMinTask", 18, usage_in_task),
     field("TRESUsageInTot", 14, usage_in_total),
     field("TRESUsageOutAve", 15, usage_out),
-    field("TRESUsageOutMax", 15, none),
-    field("TRESUsageOutMaxNode", 19, none),
-    field("TRESUsageOutMaxTask", 19, none),
-    field("TRESUsageOutMin", 15, none),
-    field("TRESUsageOutMinNode", 19, none),
-    field("TRESUsageOutMinTask", 19, none),
+    field("TRESUsageOutMax", 15, empty),
+    field("TRESUsageOutMaxNode", 19, empty),
+    field("TRESUsageOutMaxTask", 19, empty),
+    field("TRESUsageOutMin", 15, empty),
+    field("TRESUsageOutMinNode", 19, empty),
+    field("TRESUsageOutMinTask", 19, empty),
     field("TRESUsageOutTot", 15, usage_out),
-    field("UID", 6, |l, _| job(l, |row| row.view.job.owner.uid.to_string())),
-    field("User", 9, |l, _| job(l, |row| row.view.job.owner.user.clone())),
+    field("UID", 6, |l, _| job_only(l, |row| row.view.job.owner.uid.to_string())),
+    field("User", 9, |l, _| job_only(l, |row| row.view.job.owner.user.clone())),
     field("UserCPU", 10, |l, _| cpu_time(l.usage().user_ms)),
-    field("WCKey", 10, |l, _| job(l, |row| text(row.view.job.spec.wckey.as_deref()))),
-    field("WCKeyID", 10, |l, _| job(l, |_| "0".to_owned())),
-    field("WorkDir", 20, |l, _| job(l, |row| row.view.job.spec.work_dir.clone())),
+    field("WCKey", 10, |l, _| job_only(l, |row| or_empty(row.view.job.spec.wckey.as_deref()))),
+    field("WCKeyID", 10, |l, _| job_only(l, |_| "0".to_owned())),
+    field("WorkDir", 20, |l, _| job_only(l, |row| row.view.job.spec.work_dir.clone())),
 ];
 
 #[cfg(test)]
@@ -440,7 +455,7 @@ mod tests {
             (3_145_728, 'G', "3G"),
             (0, 'P', "0P"),
         ] {
-            assert_eq!(in_unit(kib, unit), want);
+            assert_eq!(size_in_unit(kib, unit), want);
         }
     }
 }

@@ -1,74 +1,73 @@
 //! `sacct --json`: records as Slurm's data parser v0.0.42 writes them.
 
 use gpun_core::{
-    TimeLimit,
+    TimeMs,
     history::Record,
-    job::{ArrayRole, JobState},
+    job::{ArrayRole, Hold},
     spec::MemoryRequest,
 };
 use serde_json::{Value, json};
 
-use super::report::{Line, Part, lines_of};
+use super::report::{Line, Part, as_requested, lines_of};
 use crate::{
     format::{
         Shown,
-        job::JobRow,
-        json::{Meta, Syntax, association_id, exit_value, number, with},
+        job::{JobRow, qos},
+        json::{Meta, Syntax, association_id, exit_value, limit, number, time, with},
     },
     text::{array, hostlist, license, tres::Tres},
 };
 
-/// A document under way.
+/// A document of `sacct --json` or `--yaml` that is being built.
 #[derive(Debug, Default)]
 pub struct Document {
     jobs: Vec<Value>,
 }
 
 impl Document {
-    /// Adds a record.
+    /// Adds the job of a record, with its steps.
     pub fn add(&mut self, record: &Record, shown: &Shown<'_>) {
         self.jobs.extend(values(record, shown, |_, value| value));
     }
 
-    /// The whole text.
+    /// Returns the text of the document.
     pub fn finish(self, meta: &Meta, syntax: Syntax) -> String {
         let document = json!({"jobs": self.jobs, "meta": meta.value(), "errors": [], "warnings": []});
         syntax.text(&document)
     }
 }
 
-/// The jobs of a record, with their steps. `finish` may add to each job and each step.
+/// Returns the JSON objects of a record's job, which contain its steps. `finish` may add fields to each job and step.
 pub(crate) fn values(record: &Record, shown: &Shown<'_>, finish: impl Fn(&Line<'_>, Value) -> Value) -> Vec<Value> {
-    let mut asked = record.view.clone();
-    let job = asked.job.make_mut();
-    (job.run, job.state) = (None, JobState::Pending);
+    let asked = as_requested(&record.view);
     let lines = lines_of(record, &asked);
     let (steps, jobs): (Vec<_>, Vec<_>) = lines.iter().partition(|line| !line.is_job());
-    let steps: Vec<Value> = steps.into_iter().map(|line| finish(line, step(line, shown))).collect();
+    let steps: Vec<Value> = steps.into_iter().map(|line| finish(line, step_value(line, shown))).collect();
     jobs.into_iter().map(|line| finish(line, job_value(line, &steps, shown))).collect()
 }
 
-fn processor_time(ms: u64) -> Value {
+fn cpu_time_value(ms: u64) -> Value {
     json!({"seconds": ms / 1000, "microseconds": ms % 1000 * 1000})
 }
 
-fn one_tres(kind: &str, name: &str, id: u32, count: u64) -> Value {
+fn tres_entry(kind: &str, name: &str, id: u32, count: u64) -> Value {
     json!({"type": kind, "name": name, "id": id, "count": count})
 }
 
 fn tres_value(tres: &Tres) -> Value {
     let mut all = Vec::new();
-    let fixed = [("cpu", 1, tres.cpus), ("mem", 2, tres.memory_mib), ("node", 4, tres.nodes)];
-    all.extend(
-        fixed.into_iter().filter(|(_, _, count)| *count > 0).map(|(kind, id, count)| one_tres(kind, "", id, count)),
-    );
-    all.extend(tres.billing.map(|count| one_tres("billing", "", 5, count)));
-    // Generic resources have numbers from 1001 on, in the order in which they are counted.
-    all.extend((1001..).zip(&tres.gres).map(|(id, (name, count))| one_tres("gres", name, id, *count)));
+    for (kind, id, count) in [("cpu", 1, tres.cpus), ("mem", 2, tres.memory_mib), ("node", 4, tres.nodes)] {
+        if count > 0 {
+            all.push(tres_entry(kind, "", id, count));
+        }
+    }
+    all.extend(tres.billing.map(|count| tres_entry("billing", "", 5, count)));
+    // Generic resources are numbered from 1001, in the order in which they are counted.
+    all.extend((1001..).zip(&tres.gres).map(|(id, (name, count))| tres_entry("gres", name, id, *count)));
     Value::Array(all)
 }
 
-/// The first word of a state: who cancelled a job stands elsewhere.
+/// Returns the state without the `by UID` of a cancellation, which has its own field.
 fn state_word(line: &Line<'_>) -> String {
     line.state().split(' ').next().unwrap_or_default().to_owned()
 }
@@ -78,36 +77,38 @@ fn times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
     json!({
         "elapsed": line.elapsed_s(shown),
         "suspended": line.suspended_s(shown),
-        "system": processor_time(usage.system_ms),
-        "user": processor_time(usage.user_ms),
-        "total": processor_time(usage.system_ms.saturating_add(usage.user_ms)),
+        "system": cpu_time_value(usage.system_ms),
+        "user": cpu_time_value(usage.user_ms),
+        "total": cpu_time_value(usage.system_ms.saturating_add(usage.user_ms)),
     })
 }
 
-fn killer(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn cancelled_by(line: &Line<'_>, shown: &Shown<'_>) -> String {
     line.record.view.job.cancelled_by.map_or_else(String::new, |uid| shown.user(uid))
 }
 
+fn or_empty(value: &Option<String>) -> &str {
+    value.as_deref().unwrap_or_default()
+}
+
+fn job_times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+    let job = &line.record.view.job;
+    let job_only = json!({
+        "eligible": line.row.eligible().map_or(0, TimeMs::as_s),
+        "end": line.ended().map_or(0, TimeMs::as_s),
+        "planned": number(line.planned_s(shown)),
+        "start": line.started().map_or(0, TimeMs::as_s),
+        "submission": job.submitted.as_s(),
+        "limit": limit(job.time_limit),
+    });
+    with(times(line, shown), job_only)
+}
+
 fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
-    let (job, row) = (&line.record.view.job, &line.row);
-    let (spec, owner) = (&job.spec, &job.owner);
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let seconds = |at: Option<gpun_core::TimeMs>| at.map_or(0, gpun_core::TimeMs::as_s);
-    let limit = match job.time_limit {
-        TimeLimit::Seconds(seconds) => number(Some(seconds.div_ceil(60))),
-        _ => json!({"set": false, "infinite": true, "number": 0}),
-    };
-    let time = with(
-        times(line, shown),
-        json!({
-            "eligible": seconds(row.eligible()),
-            "end": seconds(line.ended()),
-            "planned": number(line.planned_s(shown)),
-            "start": seconds(line.started()),
-            "submission": job.submitted.as_s(),
-            "limit": limit,
-        }),
-    );
+    let job = &line.record.view.job;
+    let row = &line.row;
+    let spec = &job.spec;
+    let owner = &job.owner;
     let (task, waiting) = match &job.array {
         Some(ArrayRole::Task { task, .. }) => (Some(u64::from(*task)), String::new()),
         Some(ArrayRole::Waiting { tasks }) => (None, array::show(tasks)),
@@ -124,11 +125,12 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
     };
     let flags: &[&str] = if row.has_run() { &["STARTED_ON_SCHEDULE", "START_RECEIVED"] } else { &["START_RECEIVED"] };
     let allocated = if row.has_run() { tres_value(&row.tres(shown)) } else { json!([]) };
-    let account = text(&spec.account);
+    let account = or_empty(&spec.account);
     let het = job.het;
+    // The object is built in parts, because `json!` recurses for each member.
     let first = json!({
         "account": account,
-        "comment": {"administrator": text(&spec.admin_comment), "job": text(&spec.comment), "system": ""},
+        "comment": {"administrator": or_empty(&spec.admin_comment), "job": or_empty(&spec.comment), "system": ""},
         "allocation_nodes": line.nodes().len(),
         "array": {
             "job_id": job.array_id().map_or(0, |id| id.0),
@@ -140,11 +142,11 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         "block": "",
         "cluster": shown.cluster,
         "constraints": spec.features_text.clone().unwrap_or_else(|| spec.features.join("&")),
-        "container": text(&spec.container_image),
+        "container": or_empty(&spec.container_image),
         "derived_exit_code": exit_value(line.derived_exit()),
-        "time": time,
+        "time": job_times(line, shown),
         "exit_code": exit_value(line.exit()),
-        "extra": text(&spec.extra),
+        "extra": or_empty(&spec.extra),
         "failed_node": "",
         "flags": flags,
         "group": owner.group,
@@ -158,10 +160,10 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         "mcs": {"label": ""},
         "nodes": nodes,
         "partition": row.partition(),
-        "hold": job.hold != gpun_core::job::Hold::None,
+        "hold": job.hold != Hold::None,
         "priority": number(Some(u64::from(job.priority))),
-        "qos": spec.qos.clone().unwrap_or_else(|| "normal".to_owned()),
-        "qosreq": text(&spec.qos),
+        "qos": qos(row),
+        "qosreq": or_empty(&spec.qos),
     });
     let second = json!({
         "required": {
@@ -169,23 +171,23 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
             "memory_per_cpu": number(per_cpu),
             "memory_per_node": number(per_node),
         },
-        "kill_request_user": killer(line, shown),
+        "kill_request_user": cancelled_by(line, shown),
         "restart_cnt": job.restarts,
-        "reservation": {"id": 0, "name": text(&spec.reservation)},
+        "reservation": {"id": 0, "name": or_empty(&spec.reservation)},
         "script": "",
         "state": {"current": [state_word(line)], "reason": "None"},
         "steps": steps,
-        "submit_line": text(&spec.submit_line),
+        "submit_line": or_empty(&spec.submit_line),
         "tres": {"allocated": allocated, "requested": tres_value(&line.asked.tres(shown))},
         "used_gres": "",
         "user": owner.user,
-        "wckey": {"wckey": text(&spec.wckey), "flags": []},
+        "wckey": {"wckey": or_empty(&spec.wckey), "flags": []},
         "working_directory": spec.work_dir,
     });
     with(with(first, second), files(row))
 }
 
-/// A job's three files, as patterns and with these filled in.
+/// Returns the names of a job's three standard files, both as patterns and expanded.
 pub(crate) fn files(row: &JobRow<'_>) -> Value {
     let files = [Some(row.std_in()), Some(row.std_out()), row.std_err()].map(Option::unwrap_or_default);
     let [stdin_expanded, stdout_expanded, stderr_expanded] = files.each_ref().map(|pattern| row.expanded(pattern));
@@ -200,27 +202,26 @@ pub(crate) fn files(row: &JobRow<'_>) -> Value {
     })
 }
 
-/// Processor time in milliseconds and memory in bytes. Tasks are not measured one by one, so all count as equal.
-fn used(line: &Line<'_>, shown: &Shown<'_>) -> Value {
-    let list = |tasks: u32| -> Vec<Value> {
-        let both = line.sampled(shown).map(|usage| {
-            let cpu_ms = usage.user_ms.saturating_add(usage.system_ms) / u64::from(tasks.max(1));
-            [one_tres("cpu", "", 1, cpu_ms), one_tres("mem", "", 2, usage.max_rss_kib.saturating_mul(1024))]
-        });
-        both.into_iter().flatten().collect()
-    };
-    let average = list(line.tasks().unwrap_or(1));
-    let place = json!({"task": 0, "node": line.nodes().first().map_or("", String::as_str)});
-    let placed: Vec<Value> = average.iter().map(|one| with(one.clone(), place.clone())).collect();
-    json!({"max": placed, "min": placed, "average": average, "total": list(1)})
+/// Returns the CPU time in milliseconds, divided by `tasks`, and the memory in bytes. Empty if nothing was sampled.
+fn usage_entries(line: &Line<'_>, shown: &Shown<'_>, tasks: u32) -> Vec<Value> {
+    let Some(usage) = line.sampled(shown) else { return Vec::new() };
+    let cpu_ms = usage.user_ms.saturating_add(usage.system_ms) / u64::from(tasks.max(1));
+    vec![tres_entry("cpu", "", 1, cpu_ms), tres_entry("mem", "", 2, usage.max_rss_kib.saturating_mul(1024))]
 }
 
-fn step(line: &Line<'_>, shown: &Shown<'_>) -> Value {
-    let at = |at: Option<gpun_core::TimeMs>| number(Some(at.map_or(0, gpun_core::TimeMs::as_s)));
-    let killer = if state_word(line) == "CANCELLED" { killer(line, shown) } else { String::new() };
+/// Returns a step's usage. Tasks are not measured one by one, so the maximum and minimum equal the average.
+fn usage_value(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+    let average = usage_entries(line, shown, line.tasks().unwrap_or(1));
+    let first_task = json!({"task": 0, "node": line.nodes().first().map_or("", String::as_str)});
+    let extreme: Vec<Value> = average.iter().map(|entry| with(entry.clone(), first_task.clone())).collect();
+    json!({"max": extreme, "min": extreme, "average": average, "total": usage_entries(line, shown, 1)})
+}
+
+fn step_value(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+    let killer = if state_word(line) == "CANCELLED" { cancelled_by(line, shown) } else { String::new() };
     let governor = if matches!(line.part, Part::Batch) { "0" } else { "Unknown" };
     json!({
-        "time": with(times(line, shown), json!({"start": at(line.started()), "end": at(line.ended())})),
+        "time": with(times(line, shown), json!({"start": time(line.started()), "end": time(line.ended())})),
         "exit_code": exit_value(line.exit()),
         "nodes": {"count": line.nodes().len(), "range": hostlist::compress(line.nodes()), "list": line.nodes()},
         "tasks": {"count": line.tasks().unwrap_or(0)},
@@ -235,7 +236,7 @@ fn step(line: &Line<'_>, shown: &Shown<'_>) -> Value {
         "step": {"id": line.raw_id(), "name": line.name()},
         "task": {"distribution": "Unknown"},
         "tres": {
-            "requested": used(line, shown),
+            "requested": usage_value(line, shown),
             "consumed": {"max": [], "min": [], "average": [], "total": []},
             "allocated": tres_value(&line.allocated(shown)),
         },

@@ -1,10 +1,10 @@
-//! `sacct`: options.
+//! The command line of `sacct`, and the time window that follows from it.
 
 use crate::{
     format::{columns::Ending, json::Syntax},
     names::job_state::{self, Name},
     option::{
-        Bad, Command, Given, Row, Show,
+        Bad, Command, Given, OptionError, Row, Show,
         Support::{Done, Harmless, Refused},
         Takes::{Nothing, Optional, Value},
         list, man,
@@ -16,95 +16,83 @@ use crate::{
     },
 };
 
-/// What was asked for.
+/// The parsed options of `sacct`. A list selects the jobs that match one of its entries; an empty list selects all.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Everyone's jobs.
     pub all_users: bool,
-    /// Only jobs of these accounts; empty: all. So for the other lists.
     pub accounts: Vec<String>,
-    /// One line for each waiting task of an array.
+    /// Whether each pending task of an array gets its own line.
     pub array: bool,
-    /// Print the batch script.
+    /// Whether to print the batch script instead of fields.
     pub batch_script: bool,
-    /// Print the environment of the batch script.
+    /// Whether to print the batch script's environment instead of fields.
     pub env_vars: bool,
-    /// Ask for job completion logs, which there are none of.
+    /// Whether `--completion` asks for the job completion log, which gpunion does not keep.
     pub completion: bool,
-    /// Cluster to ask; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// Between fields with `-p` and `-P`.
+    /// The text between fields with `-p` and `-P`.
     pub delimiter: Option<String>,
-    /// Every attempt, not only the last of each job.
+    /// Whether to list every attempt of a job, not only the last.
     pub duplicates: bool,
-    /// Bounds of the window, in seconds since 1970.
+    /// The value of `--starttime`, in seconds since 1970.
     pub start_s: Option<i64>,
-    /// See `start_s`.
+    /// The value of `--endtime`, in seconds since 1970.
     pub end_s: Option<i64>,
-    /// Patterns in file names filled in.
+    /// Whether the patterns in file names are expanded.
     pub expand_patterns: bool,
     /// Group names or numbers.
     pub groups: Vec<String>,
-    /// Numbers of nodes, least and most.
+    /// The smallest and the largest node count to select.
     pub nodes_range: Option<(u32, u32)>,
-    /// Numbers of CPUs, least and most.
+    /// The smallest and the largest CPU count to select.
     pub cpus_range: Option<(u32, u32)>,
-    /// Only jobs that asked for all of these features.
+    /// Unlike the other lists, this selects only jobs that requested all of these features.
     pub constraints: Vec<String>,
-    /// Print a document.
+    /// The syntax of the document that is printed instead of lines.
     pub json: Option<Syntax>,
-    /// Only these jobs; `None`: all.
+    /// The jobs and steps to list. `None` selects all.
     pub jobs: Option<Vec<Selector>>,
-    /// Least time limit, in minutes.
+    /// The shortest time limit to select, in minutes.
     pub limit_min: Option<u32>,
-    /// Most, in minutes.
+    /// The longest time limit to select, in minutes.
     pub limit_max: Option<u32>,
-    /// Fields.
     pub format: Option<String>,
-    /// No header.
     pub no_header: bool,
-    /// No units.
+    /// Whether sizes stay in the unit in which they are stored.
     pub noconvert: bool,
-    /// Unit of sizes: one of `KMGTP`.
+    /// The unit of sizes: one of `KMGTP`.
     pub unit: Option<char>,
-    /// On any of these nodes; expanded.
+    /// The nodes of `--nodelist`, expanded.
     pub nodes: Vec<String>,
-    /// Job names.
     pub names: Vec<String>,
-    /// Fields with a delimiter, and whether one stands at the end.
+    /// If set, fields are separated by a delimiter instead of being aligned.
     pub parsable: Option<Ending>,
-    /// Partitions.
     pub partitions: Vec<String>,
-    /// Qualities of service.
     pub qos: Vec<String>,
-    /// States.
     pub states: Vec<Name>,
-    /// Times outside the window are shown as its bounds.
+    /// Whether times outside the window are clamped to it.
     pub truncate: bool,
     /// User names or numbers.
     pub users: Vec<String>,
-    /// Jobs without their steps.
+    /// Whether to list jobs without their steps.
     pub allocations: bool,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
-    /// Print a list and do nothing.
     pub list: Option<List>,
 }
 
-/// A list to print instead.
+/// The list that `--helpformat`, `--helpstate` or `--helpreason` prints instead of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum List {
-    /// Field names.
     Fields,
-    /// State names.
     States,
-    /// Reasons.
     Reasons,
 }
 
 /// The fields of `--brief`.
 pub const BRIEF: &str = "jobid,state,exitcode";
-/// The fields where none are named.
+/// The default fields.
 pub const USUAL: &str = "jobid,jobname,partition,account,alloccpus,state,exitcode";
 /// The fields of `--long`.
 pub const LONG: &str = "jobid,jobidraw,jobname,partition,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,\
@@ -117,23 +105,30 @@ pub const LONG: &str = "jobid,jobidraw,jobname,partition,maxvmsize,maxvmsizenode
 
 define_row!(Options, man::SACCT);
 
-/// Reads one job, array task, component or step, as `sacct` does: no ranges of tasks.
-fn job(text: &str) -> Result<Option<Selector>, Bad> {
-    let (id, step) = text.split_once('.').map_or((text, None), |(id, step)| (id, Some(step)));
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Parses one job, array task, component or step. Unlike other commands, `sacct` accepts no ranges of tasks.
+///
+/// Returns `None` for a well-formed id that no job can have, such as 0.
+fn parse_selector(text: &str) -> Result<Option<Selector>, Bad> {
+    let (id, step) = match text.split_once('.') {
+        Some((id, step)) => (id, Some(step)),
+        None => (text, None),
+    };
     let digits = id.bytes().take_while(u8::is_ascii_digit).count();
     let (number, rest) = id.split_at_checked(digits).unwrap_or((id, ""));
     if number.is_empty() {
         return Err(Bad::Fatal(format!("Bad job/step specified: {text}")));
     }
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if rest.strip_prefix('_').is_some_and(|task| !is_number(task)) {
         return Err(Bad::Fatal(format!("Bad job array element specified: {number}")));
     }
     if rest.strip_prefix('+').is_some_and(|offset| !is_number(offset)) {
         return Err(Bad::Fatal(format!("Bad hetjob offset specified: {number}")));
     }
-    let named = |step: &str| matches!(step, "batch" | "extern" | "interactive" | "TBD");
-    if step.is_some_and(|step| !named(step) && !is_number(step)) {
+    if step.is_some_and(|step| !matches!(step, "batch" | "extern" | "interactive" | "TBD") && !is_number(step)) {
         return Err(Bad::Fatal(format!("Bad step specified: {number}")));
     }
     if !rest.is_empty() && !rest.starts_with(['_', '+']) {
@@ -142,61 +137,64 @@ fn job(text: &str) -> Result<Option<Selector>, Bad> {
     Ok(jobid::parse(text))
 }
 
-fn jobs(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let wanted = o.jobs.get_or_insert_default();
-    for part in g.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        wanted.extend(job(part)?);
+fn add_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let wanted = options.jobs.get_or_insert_default();
+    for part in given.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        wanted.extend(parse_selector(part)?);
     }
     Ok(())
 }
 
-fn states(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    for part in g.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let unknown = |_| Bad::Fatal(format!("unrecognized job state value '{part}'"));
-        o.states.push(job_state::find(part).map_err(unknown)?);
+fn add_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    for part in given.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let state = job_state::find(part).map_err(|_| Bad::Fatal(format!("unrecognized job state value '{part}'")))?;
+        options.states.push(state);
     }
     Ok(())
 }
 
-fn moment(g: &Given<'_>) -> Result<Option<i64>, Bad> {
-    let at = moment::parse_past(g.value, g.context.now_s, g.context.zone);
+fn parse_time(given: &Given<'_>) -> Result<Option<i64>, Bad> {
+    let at = moment::parse_past(given.value, given.context.now_s, given.context.zone);
     at.map(Some).map_err(|error| Bad::Raw(format!("{error}\n")))
 }
 
-fn range(text: &str, what: &str) -> Result<Option<(u32, u32)>, Bad> {
-    let bad = |text: &str| Bad::Plain(format!("Invalid numeric value \"{text}\" for requested {what} range."));
-    let (least, most) = text.split_once('-').map_or((text, None), |(least, most)| (least, Some(most)));
-    let least: u32 = least.parse().map_err(|_| bad(least))?;
-    let most = most.map(|most| most.parse::<u32>().map_err(|_| bad(most))).transpose()?;
-    // One number means exactly so many.
-    Ok(Some((least, most.unwrap_or(least))))
+/// Parses `N-M`, or `N` for exactly that count. `what` names the counted thing in the error.
+fn parse_range(text: &str, what: &str) -> Result<Option<(u32, u32)>, Bad> {
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    Ok(Some((parse_range_bound(min, what)?, parse_range_bound(max, what)?)))
 }
 
-fn limit(g: &Given<'_>) -> Result<Option<u32>, Bad> {
-    let bad = || Bad::Fatal("Invalid time limit specification".to_owned());
-    let limit = time::Limit::parse(g.value).map_err(|_| bad())?;
+fn parse_range_bound(text: &str, what: &str) -> Result<u32, Bad> {
+    text.parse().map_err(|_| Bad::Plain(format!("Invalid numeric value \"{text}\" for requested {what} range.")))
+}
+
+/// Parses a time limit into whole minutes. Returns `None` for an unlimited one.
+fn parse_minutes(given: &Given<'_>) -> Result<Option<u32>, Bad> {
+    let limit =
+        time::Limit::parse(given.value).map_err(|_| Bad::Fatal("Invalid time limit specification".to_owned()))?;
     Ok(limit.seconds().map(|seconds| u32::try_from(seconds / 60).unwrap_or(u32::MAX)))
 }
 
-fn units(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let unit = g.value.chars().next().map(|c| c.to_ascii_uppercase()).filter(|c| "KMGTP".contains(*c));
-    let text = || {
-        let given = g.value;
-        format!(
-            "sacct: error: Invalid unit type '{given}'. Possible options are 'KMGTP'\nsacct: fatal: Invalid unit type\n"
-        )
+fn set_unit(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let text = given.value;
+    let first = text.chars().next().map(|letter| letter.to_ascii_uppercase());
+    let Some(unit @ ('K' | 'M' | 'G' | 'T' | 'P')) = first else {
+        return Err(Bad::Raw(format!(
+            "sacct: error: Invalid unit type '{text}'. Possible options are 'KMGTP'\nsacct: fatal: Invalid unit type\n"
+        )));
     };
-    o.unit = Some(unit.ok_or_else(|| Bad::Raw(text()))?);
+    options.unit = Some(unit);
     Ok(())
 }
 
-fn nodes(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    o.nodes = crate::text::hostlist::expand(g.value).map_err(|_| Bad::Plain("Invalid argument".to_owned()))?;
+fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    options.nodes =
+        crate::text::hostlist::expand(given.value).map_err(|_| Bad::Plain("Invalid argument".to_owned()))?;
     Ok(())
 }
 
-fn whole_hetjob(_: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    match g.value {
+fn check_whole_hetjob(_: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    match given.value {
         "" | "yes" | "no" => Ok(()),
         other => Err(Bad::Plain(format!("Invalid --whole-hetjob value \"{other}\". Valid values: [yes|no]."))),
     }
@@ -224,7 +222,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("constraints", None, Value("features"), &[], Done, |o, g| { o.constraints = list(g.value); Ok(()) }, "only jobs that asked for all of these features"),
     row("delimiter", None, Value("text"), &[], Done, |o, g| { o.delimiter = Some(g.value.to_owned()); Ok(()) }, "between fields with -p and -P; | if not given"),
     row("duplicates", Some('D'), Nothing, &[], Done, |o, _| { o.duplicates = true; Ok(()) }, "every attempt of a job, not only the last"),
-    row("endtime", Some('E'), Value("time"), &[], Done, |o, g| { o.end_s = moment(g)?; Ok(()) }, "jobs before this time; now if not given"),
+    row("endtime", Some('E'), Value("time"), &[], Done, |o, g| { o.end_s = parse_time(g)?; Ok(()) }, "jobs before this time; now if not given"),
     row("env-vars", None, Nothing, &[], Done, |o, _| { o.env_vars = true; Ok(()) }, "print the environment of a job's batch script; with --jobs"),
     row("expand-patterns", None, Nothing, &[], Done, |o, _| { o.expand_patterns = true; Ok(()) }, "patterns in file names filled in"),
     row("federation", None, Nothing, &["SACCT_FEDERATION"], Harmless(ONE_CLUSTER), |_, _| Ok(()), "jobs of the federation"),
@@ -236,96 +234,100 @@ pub static ROWS: &[Row<Options>] = &[
     row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Fields)); Ok(()) }, "list the fields"),
     row("helpreason", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Reasons)); Ok(()) }, "list the reasons"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the states"),
-    row("jobs", Some('j'), Value("ids"), &[], Done, jobs, "only these jobs, tasks or steps, such as 17,18_3,19.batch"),
+    row("jobs", Some('j'), Value("ids"), &[], Done, add_jobs, "only these jobs, tasks or steps, such as 17,18_3,19.batch"),
     common!(json, json),
     row("local", None, Nothing, &["SACCT_LOCAL"], Harmless(ONE_CLUSTER), |_, _| Ok(()), "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.format = Some(LONG.to_owned()); Ok(()) }, "many fields"),
     row("name", None, Value("names"), &[], Done, |o, g| { o.names = list(g.value); Ok(()) }, "only jobs of these names"),
-    row("ncpus", Some('I'), Value("range"), &[], Done, |o, g| { o.cpus_range = range(g.value, "cpu")?; Ok(()) }, "only jobs that ran on this many CPUs, such as 4 or 4-8"),
-    row("nnodes", Some('i'), Value("range"), &[], Done, |o, g| { o.nodes_range = range(g.value, "node")?; Ok(()) }, "only jobs that ran on this many nodes, such as 2 or 2-4"),
+    row("ncpus", Some('I'), Value("range"), &[], Done, |o, g| { o.cpus_range = parse_range(g.value, "cpu")?; Ok(()) }, "only jobs that ran on this many CPUs, such as 4 or 4-8"),
+    row("nnodes", Some('i'), Value("range"), &[], Done, |o, g| { o.nodes_range = parse_range(g.value, "node")?; Ok(()) }, "only jobs that ran on this many nodes, such as 2 or 2-4"),
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in the unit they have"),
-    row("nodelist", Some('N'), Value("nodes"), &[], Done, nodes, "only jobs on any of these nodes"),
+    row("nodelist", Some('N'), Value("nodes"), &[], Done, set_nodes, "only jobs on any of these nodes"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
     row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
     row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
     row("partition", Some('r'), Value("names"), &[], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs of these partitions"),
     row("qos", Some('q'), Value("names"), &[], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of these qualities of service"),
-    row("starttime", Some('S'), Value("time"), &[], Done, |o, g| { o.start_s = moment(g)?; Ok(()) }, "jobs after this time; today if not given"),
-    row("state", Some('s'), Value("names"), &[], Done, states, "only jobs in these states at some time between start and end"),
-    row("timelimit-max", Some('K'), Value("time"), &[], Done, |o, g| { o.limit_max = limit(g)?; Ok(()) }, "greatest time limit; with --timelimit-min"),
-    row("timelimit-min", Some('k'), Value("time"), &[], Done, |o, g| { o.limit_min = limit(g)?; Ok(()) }, "least time limit; alone, exactly this one"),
+    row("starttime", Some('S'), Value("time"), &[], Done, |o, g| { o.start_s = parse_time(g)?; Ok(()) }, "jobs after this time; today if not given"),
+    row("state", Some('s'), Value("names"), &[], Done, add_states, "only jobs in these states at some time between start and end"),
+    row("timelimit-max", Some('K'), Value("time"), &[], Done, |o, g| { o.limit_max = parse_minutes(g)?; Ok(()) }, "greatest time limit; with --timelimit-min"),
+    row("timelimit-min", Some('k'), Value("time"), &[], Done, |o, g| { o.limit_min = parse_minutes(g)?; Ok(()) }, "least time limit; alone, exactly this one"),
     row("truncate", Some('T'), Nothing, &[], Done, |o, _| { o.truncate = true; Ok(()) }, "times outside the window become its bounds"),
     row("uid", Some('u'), Value("users"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "only jobs of these users"),
-    row("units", None, Value("unit"), &[], Done, units, "sizes in this unit, one of KMGTP"),
+    row("units", None, Value("unit"), &[], Done, set_unit, "sizes in this unit, one of KMGTP"),
     common!(usage, Some('U'), show),
     row("user", None, Value("users"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "as --uid"),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
     common!(version, show),
     row("wckeys", Some('W'), Value("names"), &[], Refused("jobs are not chosen by their keys yet; use --format=wckey"), |_, _| Ok(()), "only jobs with these keys"),
-    row("whole-hetjob", None, Optional("yes|no"), &[], Done, whole_hetjob, "all components of a heterogeneous job; always so where its leader is named"),
+    row("whole-hetjob", None, Optional("yes|no"), &[], Done, check_whole_hetjob, "all components of a heterogeneous job; always so where its leader is named"),
     common!(yaml, json),
 ];
 
-/// Reads a command line with its environment.
-///
-/// # Errors
-/// What is refused, as `sacct` prints it.
+/// Cuts a getopt error after its first line, because `sacct` and `sstat` print no hint about `--help`.
+pub(crate) fn without_help_hint(error: OptionError) -> OptionError {
+    let text = error.text.lines().next().map_or_else(String::new, |line| format!("{line}\n"));
+    OptionError { text, ..error }
+}
+
+/// Parses the command line and the environment. The command line takes precedence.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
     context: &crate::option::Context<'_>,
-) -> Result<Options, crate::option::OptionError> {
-    // What getopt refuses is said without a word on --help.
-    let first_line = |error: crate::option::OptionError| crate::option::OptionError {
-        text: error.text.lines().next().map_or_else(String::new, |line| format!("{line}\n")),
-        ..error
-    };
-    let parsed = COMMAND.split(args).map_err(first_line)?;
+) -> Result<Options, OptionError> {
+    let parsed = COMMAND.split(args).map_err(without_help_hint)?;
     let mut out = Options::default();
     COMMAND.apply_env(&mut out, env, context)?;
     COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
     if !parsed.operands.is_empty() {
         let mut text = "Unknown arguments:".to_owned();
-        parsed.operands.iter().for_each(|stray| text.push_str(&format!("\n {stray}")));
-        return Err(crate::option::OptionError::new("sacct", &text, 1));
+        for operand in &parsed.operands {
+            text.push_str(&format!("\n {operand}"));
+        }
+        return Err(OptionError::new("sacct", &text, 1));
     }
     Ok(out)
 }
 
-/// The span of time that is looked at, in seconds since 1970; `None` where every time is.
+/// The span of time that `sacct` looks at, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
-    /// Its begin.
     pub from_s: i64,
-    /// Its end.
     pub until_s: i64,
 }
 
 impl Options {
-    /// The window, by Slurm's rules for bounds that are not given. `midnight_s` is the begin of today.
+    /// Returns the window, with Slurm's defaults for missing bounds. `midnight_s` is the start of today.
     ///
-    /// # Errors
-    /// The begin lies behind the end: both are given back.
+    /// `None` means all time, which applies if jobs are named without states or bounds. If the start lies after the
+    /// end, the error holds both, for the caller's message.
     pub fn window(&self, now_s: i64, midnight_s: i64) -> Result<Option<Window>, Window> {
-        let (named, stated) = (self.jobs.is_some(), !self.states.is_empty());
-        if named && !stated && self.start_s.is_none() && self.end_s.is_none() {
+        let has_jobs = self.jobs.is_some();
+        let has_states = !self.states.is_empty();
+        if has_jobs && !has_states && self.start_s.is_none() && self.end_s.is_none() {
             return Ok(None);
         }
-        let from_s = self.start_s.unwrap_or(match (named, stated) {
-            (true, _) => 0,
-            (false, true) => self.end_s.unwrap_or(now_s),
-            (false, false) => midnight_s,
-        });
-        let until_s = self.end_s.unwrap_or(if stated { self.start_s.unwrap_or(now_s) } else { now_s });
+        let from_s = match self.start_s {
+            Some(start_s) => start_s,
+            None if has_jobs => 0,
+            None if has_states => self.end_s.unwrap_or(now_s),
+            None => midnight_s,
+        };
+        let until_s = match self.end_s {
+            Some(end_s) => end_s,
+            None if has_states => self.start_s.unwrap_or(now_s),
+            None => now_s,
+        };
         if from_s > until_s {
             return Err(Window { from_s, until_s });
         }
-        // A moment is one second long.
+        // A window whose bounds are equal is widened to one second.
         Ok(Some(Window { from_s, until_s: until_s.max(from_s.saturating_add(1)) }))
     }
 }
 
-/// `sacct --usage`.
+/// The output of `sacct --usage`.
 pub const USAGE: &str = "\
 Usage: sacct [options]
 	Use --help for help
@@ -341,7 +343,7 @@ mod tests {
     const NOW: i64 = 1_796_100_370;
     const MIDNIGHT: i64 = 1_796_083_200;
 
-    fn read(line: &str) -> Result<Options, crate::option::OptionError> {
+    fn read(line: &str) -> Result<Options, OptionError> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let context = crate::option::Context { now_s: NOW, zone: &TimeZone::UTC, is_root: false };
         parse(&args, &|_| None, &context)
@@ -380,7 +382,7 @@ mod tests {
     fn several_lists_of_jobs_are_one() {
         let asked = read("-j 1,2_3 -j 4.batch -j 0,,5+1").unwrap();
         let jobs = asked.jobs.unwrap();
-        assert_eq!(jobs.iter().map(|one| one.job).collect::<Vec<_>>(), [1, 2, 4, 5]);
+        assert_eq!(jobs.iter().map(|selector| selector.job).collect::<Vec<_>>(), [1, 2, 4, 5]);
         assert_eq!((jobs[2].step.as_deref(), jobs[3].component), (Some("batch"), Some(1)));
         assert!(read("-j ,").unwrap().jobs.unwrap().is_empty());
     }

@@ -1,9 +1,13 @@
-//! `sacct`: records as lines of fields.
+//! Turns the records of the job history into the lines that `sacct` prints.
+//!
+//! A record yields a [`Line`] for the job, one for its batch script and one for each step. The history has no step
+//! record for the batch script, so its line is derived from the job.
 
 use gpun_core::{
-    IndexSet, TimeMs,
+    JobId, TimeMs,
     history::{AttemptEnd, Record, StepId, StepRecord},
-    job::{ArrayRole, ExitStatus, JobState, Reason, Usage},
+    job::{ArrayRole, ExitStatus, Job, JobState, Reason, Usage},
+    view::JobView,
 };
 
 use super::{
@@ -17,46 +21,44 @@ use crate::{
         job::JobRow,
     },
     names::{job_state, reason},
-    text::tres::Tres,
+    text::{jobid::Selector, tres::Tres},
 };
 
-/// One line: a job or a step of it.
+/// One line of output: a job, its batch script or one of its steps.
 #[derive(Clone, Copy)]
 pub struct Line<'a> {
-    /// The record.
     pub record: &'a Record,
-    /// The job as it is.
+    /// The job as it is recorded.
     pub row: JobRow<'a>,
-    /// The job as if it had not started: what it asked for.
+    /// The job as if it had not started, so that it shows the requested resources.
     pub asked: JobRow<'a>,
-    /// Which line of it.
     pub part: Part<'a>,
-    /// Unit of sizes.
+    /// The unit of sizes (`--units`).
     pub unit: Option<char>,
-    /// Times outside it are shown as its bounds.
+    /// The window to which times are clamped (`--truncate`).
     pub cut: Option<Window>,
-    /// File names with their patterns filled in.
+    /// Whether the patterns in file names are expanded.
     pub expand_patterns: bool,
 }
 
-/// What a line shows.
+/// The part of a job that a [`Line`] shows.
 #[derive(Clone, Copy)]
 pub enum Part<'a> {
     /// The job as a whole.
     Job,
     /// The batch script.
     Batch,
-    /// A step.
+    /// A step with a record of its own.
     Step(&'a StepRecord),
 }
 
 impl<'a> Line<'a> {
-    /// True for the job itself.
+    /// Returns whether this is the line of the job itself.
     pub fn is_job(&self) -> bool {
         matches!(self.part, Part::Job)
     }
 
-    /// The name behind the dot of a step's id.
+    /// Returns the text after the dot in a step's id, or `None` on the job's line.
     fn step_name(&self) -> Option<String> {
         Some(match self.part {
             Part::Job => return None,
@@ -72,44 +74,50 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// `JobID`.
+    /// Returns the field `JobID`, such as `7_3.batch`.
     pub fn id(&self, shown: &Shown<'_>) -> String {
         self.with_step(self.row.id(shown))
     }
 
-    /// `JobIDRaw`.
+    /// Returns the field `JobIDRaw`, which uses the job's own id even for an array task.
     pub fn raw_id(&self) -> String {
         self.with_step(self.record.view.job.id.to_string())
     }
 
-    /// When it started.
+    /// Returns the start time, clamped to the window with `--truncate`.
     pub fn started(&self) -> Option<TimeMs> {
-        let job = || self.row.start().filter(|_| self.row.has_run());
-        let at = if let Part::Step(step) = self.part { Some(step.started) } else { job() };
-        at.map(|at| self.cut.map_or(at, |cut| at.max(seconds(cut.from_s))))
+        let started = match self.part {
+            Part::Step(step) => step.started,
+            _ if self.row.has_run() => self.row.start()?,
+            _ => return None,
+        };
+        Some(self.cut.map_or(started, |cut| started.max(time_from_seconds(cut.from_s))))
     }
 
-    /// When it ended.
+    /// Returns the end time. With `--truncate`, a line that has started ends with the window at the latest.
     pub fn ended(&self) -> Option<TimeMs> {
         let job = &self.record.view.job;
         let ended = match self.part {
             Part::Step(step) => step.ended,
-            _ => job.ended.filter(|_| job.state.is_final() || self.record.end != AttemptEnd::WithJob),
+            _ if job.state.is_final() || self.record.end != AttemptEnd::WithJob => job.ended,
+            _ => None,
         };
         match self.cut {
-            Some(cut) if self.started().is_some() => Some(ended.unwrap_or(TimeMs(u64::MAX)).min(seconds(cut.until_s))),
+            Some(cut) if self.started().is_some() => {
+                Some(ended.unwrap_or(TimeMs(u64::MAX)).min(time_from_seconds(cut.until_s)))
+            }
             _ => ended,
         }
     }
 
-    /// Run time, in seconds.
+    /// Returns the run time in seconds, without suspensions.
     pub fn elapsed_s(&self, shown: &Shown<'_>) -> u64 {
         let Some(started) = self.started() else { return 0 };
         let until = self.ended().unwrap_or_else(|| shown.now());
         until.since_s(started).saturating_sub(self.suspended_s(shown))
     }
 
-    /// How long it was stopped, in seconds.
+    /// Returns how long the job was suspended, in seconds. It is 0 for a step.
     pub fn suspended_s(&self, shown: &Shown<'_>) -> u64 {
         match self.part {
             Part::Step(_) => 0,
@@ -117,26 +125,26 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// How long it waited although it could have started, in seconds; `None` where that is still to come.
+    /// Returns how long the job waited while it was eligible, in seconds, or `None` if it becomes eligible later.
     pub fn planned_s(&self, shown: &Shown<'_>) -> Option<u64> {
         let Some(eligible) = self.record.view.job.eligible.or(self.row.eligible()) else { return Some(0) };
         let until = self.started().or(self.ended()).unwrap_or_else(|| shown.now());
-        (eligible.as_s() <= until.as_s()).then(|| until.as_s() - eligible.as_s())
+        until.as_s().checked_sub(eligible.as_s())
     }
 
-    /// CPUs that it has or had.
+    /// Returns the number of allocated CPUs. The batch script has those of the first node.
     pub fn cpus(&self) -> u64 {
         match self.part {
             Part::Job if !self.row.has_run() => 0,
             Part::Job => self.row.cpu_count(),
             Part::Batch => {
-                self.record.view.job.run.iter().flat_map(|run| run.allocs.first()).map(|a| a.cpus.len()).sum()
+                self.record.view.job.run.as_ref().and_then(|run| run.allocs.first()).map_or(0, |first| first.cpus.len())
             }
             Part::Step(step) => step.cpus,
         }
     }
 
-    /// Names of its nodes.
+    /// Returns the names of the allocated nodes. The batch script has the first one.
     pub fn nodes(&self) -> &'a [String] {
         match self.part {
             Part::Job if !self.row.has_run() => &[],
@@ -146,45 +154,45 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// How it ended, as code and signal. A job that was ended by order has none of its own.
+    /// Returns the exit code and signal. The line of a job that the controller ended shows `0:0`.
     pub fn exit(&self) -> ExitStatus {
         let job = &self.record.view.job;
-        let by_order = matches!(job.state, JobState::Cancelled | JobState::Timeout | JobState::NodeFail)
+        let ended_by_controller = matches!(job.state, JobState::Cancelled | JobState::Timeout | JobState::NodeFail)
             || self.record.end != AttemptEnd::WithJob;
         match self.part {
-            Part::Job if by_order => ExitStatus::default(),
+            Part::Job if ended_by_controller => ExitStatus::default(),
             Part::Step(step) => step.exit,
             _ => job.exit,
         }
     }
 
-    /// Its state, in words.
+    /// Returns the field `State`, such as `RUNNING` or `CANCELLED by 1000`.
     pub fn state(&self) -> String {
         let job = &self.record.view.job;
-        let by = |uid: Option<u32>| uid.map_or_else(String::new, |uid| format!(" by {uid}"));
         match self.part {
             Part::Job => match (self.record.end, job.state) {
                 (AttemptEnd::Requeued, _) => "REQUEUED".to_owned(),
                 (AttemptEnd::NodeFail, _) => job_state::base(JobState::NodeFail).long.to_owned(),
-                (_, JobState::Cancelled) => format!("CANCELLED{}", by(job.cancelled_by)),
+                (_, JobState::Cancelled) => cancelled_text(job.cancelled_by),
                 (_, state) => job_state::base(state).long.to_owned(),
             },
-            Part::Step(step) if step.state == JobState::Cancelled => format!("CANCELLED{}", by(step.cancelled_by)),
+            Part::Step(step) if step.state == JobState::Cancelled => cancelled_text(step.cancelled_by),
             Part::Step(step) => job_state::base(step.state).long.to_owned(),
             Part::Batch => self.batch_state().to_owned(),
         }
     }
 
+    /// Derives the state of the batch script from the job's state and exit status.
     fn batch_state(&self) -> &'static str {
         let job = &self.record.view.job;
-        let ended = self.ended().is_some() && self.cut.is_none() || job.state.is_final();
+        let ended = (self.ended().is_some() && self.cut.is_none()) || job.state.is_final();
         let was_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
         let state = match (job.state, job.exit) {
             (state @ (JobState::Running | JobState::Suspended), _) if !ended => state,
             (state @ (JobState::NodeFail | JobState::OutOfMemory), _) => state,
             _ if self.record.end == AttemptEnd::NodeFail => JobState::NodeFail,
             _ if self.record.end == AttemptEnd::Requeued => JobState::Cancelled,
-            // A script that never ran has the exit status 0:0 too.
+            // A script that never ran also has the exit status 0:0, which must not count as success.
             (JobState::Failed, ExitStatus { signal: 0, .. })
                 if !was_launched || job.reason == Reason::LaunchFailure =>
             {
@@ -200,7 +208,7 @@ impl<'a> Line<'a> {
         job_state::base(state).long
     }
 
-    /// What it used, over all its steps.
+    /// Returns the measured usage. A job's is that of its batch script and all its steps together.
     pub fn usage(&self) -> Usage {
         let batch = self.record.view.job.run.as_ref().map(|run| run.usage).unwrap_or_default();
         match self.part {
@@ -215,14 +223,14 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// What a step's tasks used where it ran long enough to be sampled; jobs as a whole are not.
+    /// Returns the usage of a step that has ended and ran long enough to be sampled. A job's line has no samples.
     pub fn sampled(&self, shown: &Shown<'_>) -> Option<Usage> {
         let usage = self.usage();
         let ended = self.ended().is_some();
         (!self.is_job() && ended && usage.max_rss_kib > 0 && self.elapsed_s(shown) > 0).then_some(usage)
     }
 
-    /// The job's name, or the step's.
+    /// Returns the name of the job or step.
     pub fn name(&self) -> &'a str {
         match self.part {
             Part::Job => &self.record.view.job.spec.name,
@@ -231,35 +239,41 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// What it has or had of everything that is counted.
+    /// Returns the allocated resources.
     pub fn allocated(&self, shown: &Shown<'_>) -> Tres {
-        let run = self.record.view.job.run.as_ref().filter(|_| self.row.has_run());
-        let Some(run) = run else { return Tres::default() };
+        let run = match &self.record.view.job.run {
+            Some(run) if self.row.has_run() => run,
+            _ => return Tres::default(),
+        };
         match self.part {
             Part::Job => self.row.tres(shown),
             Part::Batch => {
                 let Some(first) = run.allocs.first() else { return Tres::default() };
                 let mut all = Tres { cpus: first.cpus.len(), memory_mib: first.memory.0, nodes: 1, ..Tres::default() };
-                first.gres.iter().for_each(|gres| all.add_gres(&gres.name, gres.indexes.len()));
+                for gres in &first.gres {
+                    all.add_gres(&gres.name, gres.indexes.len());
+                }
                 all
             }
             Part::Step(step) => {
                 let nodes = step.nodes.len() as u64;
                 let mut all = Tres { cpus: step.cpus, memory_mib: step.memory.0, nodes, ..Tres::default() };
-                step.gres.iter().for_each(|(name, count)| all.add_gres(name, *count));
+                for (name, count) in &step.gres {
+                    all.add_gres(name, *count);
+                }
                 all
             }
         }
     }
 
-    /// The greatest exit of the steps that `srun` started.
+    /// Returns the highest exit status of the steps that `srun` started.
     pub fn derived_exit(&self) -> ExitStatus {
         let exits = self.record.steps.iter().map(|step| (step.exit.code, step.exit.signal));
         let (code, signal) = exits.max().unwrap_or_default();
         ExitStatus { code, signal }
     }
 
-    /// Number of tasks, for steps.
+    /// Returns the number of a step's tasks, or `None` on the job's line.
     pub fn tasks(&self) -> Option<u32> {
         match self.part {
             Part::Job => None,
@@ -269,7 +283,14 @@ impl<'a> Line<'a> {
     }
 }
 
-fn seconds(at_s: i64) -> TimeMs {
+fn cancelled_text(by_uid: Option<u32>) -> String {
+    match by_uid {
+        Some(uid) => format!("CANCELLED by {uid}"),
+        None => "CANCELLED".to_owned(),
+    }
+}
+
+fn time_from_seconds(at_s: i64) -> TimeMs {
     TimeMs(u64::try_from(at_s).unwrap_or(0).saturating_mul(1000))
 }
 
@@ -282,24 +303,47 @@ pub(crate) fn step_name(id: StepId) -> String {
     }
 }
 
-/// The lines of a record: the job, its batch script and its steps.
-pub(super) fn lines_of<'a>(record: &'a Record, asked: &'a gpun_core::view::JobView) -> Vec<Line<'a>> {
-    let line = |part| Line {
+/// Returns a copy of a job as if it had not started, for [`Line::asked`].
+pub(super) fn as_requested(view: &JobView) -> JobView {
+    let mut requested = view.clone();
+    let job = requested.job.make_mut();
+    job.run = None;
+    job.state = JobState::Pending;
+    requested
+}
+
+/// Returns the lines of a record without any options applied: the job, its batch script and its steps.
+pub(super) fn lines_of<'a>(record: &'a Record, asked: &'a JobView) -> Vec<Line<'a>> {
+    with_steps(Line {
         record,
         row: JobRow::new(&record.view),
         asked: JobRow::new(asked),
-        part,
+        part: Part::Job,
         unit: None,
         cut: None,
         expand_patterns: false,
-    };
-    let job = line(Part::Job);
-    let batch = (job.row.has_run() && record.view.job.has_batch_script()).then(|| line(Part::Batch));
-    let steps = record.steps.iter().map(|step| line(Part::Step(step)));
-    std::iter::once(job).chain(batch).chain(steps).collect()
+    })
 }
 
-/// A listing, line by line.
+/// Returns a job's line, followed by the lines of its batch script and its steps.
+fn with_steps(job: Line<'_>) -> Vec<Line<'_>> {
+    let mut lines = vec![job];
+    if job.row.has_run() && job.record.view.job.has_batch_script() {
+        lines.push(Line { part: Part::Batch, ..job });
+    }
+    lines.extend(job.record.steps.iter().map(|step| Line { part: Part::Step(step), ..job }));
+    lines
+}
+
+/// Returns whether a selector of `--jobs` names this job, whatever step it names.
+fn selects_job(selector: &Selector, job: &Job) -> bool {
+    let ids = [Some(job.id), job.array_id(), job.het.map(|het| het.leader)];
+    ids.contains(&Some(JobId(selector.job)))
+        && selector.tasks.as_ref().is_none_or(|tasks| job.array_task().is_some_and(|task| tasks.contains(task)))
+        && selector.component.is_none_or(|wanted| job.het.is_some_and(|het| het.offset == wanted))
+}
+
+/// The output of `sacct`, built record by record so that it can be printed while records arrive.
 pub struct Listing<'o> {
     options: &'o Options,
     window: Option<Window>,
@@ -307,10 +351,7 @@ pub struct Listing<'o> {
 }
 
 impl<'o> Listing<'o> {
-    /// Reads the fields that are asked for, and prints the header.
-    ///
-    /// # Errors
-    /// The first field that does not exist.
+    /// Starts a listing with its header. The error is Slurm's message for an unknown field.
     pub fn new(options: &'o Options, window: Option<Window>) -> Result<Self, String> {
         let fields: Vec<_> = FIELDS.iter().map(|field| (field.name, field.width)).collect();
         let format = options.format.as_deref().unwrap_or(USUAL);
@@ -323,74 +364,64 @@ impl<'o> Listing<'o> {
 
     /// Adds a record's lines.
     pub fn add(&mut self, record: &Record, shown: &Shown<'_>) {
-        let mut asked = record.view.clone();
-        let job = asked.job.make_mut();
-        (job.run, job.state) = (None, JobState::Pending);
+        let asked = as_requested(&record.view);
         match &record.view.job.array {
             Some(ArrayRole::Waiting { tasks }) if self.options.array => {
-                tasks.iter().for_each(|task| self.lines(record, &asked, Some(task), shown));
+                for task in tasks.iter() {
+                    self.add_lines(record, &asked, Some(task), shown);
+                }
             }
-            _ => self.lines(record, &asked, None, shown),
+            _ => self.add_lines(record, &asked, None, shown),
         }
     }
 
-    fn lines(&mut self, record: &Record, asked: &gpun_core::view::JobView, task: Option<u32>, shown: &Shown<'_>) {
-        let line = |part| Line {
+    fn add_lines(&mut self, record: &Record, asked: &JobView, task: Option<u32>, shown: &Shown<'_>) {
+        let job = Line {
             record,
             row: JobRow { view: &record.view, task },
             asked: JobRow { view: asked, task },
-            part,
+            part: Part::Job,
             unit: self.options.unit,
-            cut: self.window.filter(|_| self.options.truncate),
+            cut: if self.options.truncate { self.window } else { None },
             expand_patterns: self.options.expand_patterns,
         };
         let only_waiting = !self.options.states.is_empty()
             && self.options.states.iter().all(|state| *state == job_state::base(JobState::Pending));
-        let mut lines = vec![line(Part::Job)];
-        if !self.options.allocations && !only_waiting {
-            if lines.iter().any(|line| line.row.has_run()) && record.view.job.has_batch_script() {
-                lines.push(line(Part::Batch));
+        let lines = if self.options.allocations || only_waiting { vec![job] } else { with_steps(job) };
+        for line in lines {
+            if self.is_selected(&line) {
+                self.table
+                    .line(|index| FIELDS.get(index).map_or_else(String::new, |field| (field.value)(&line, shown)));
             }
-            lines.extend(record.steps.iter().map(|step| line(Part::Step(step))));
-        }
-        let wanted: Vec<Line<'_>> = lines.into_iter().filter(|line| self.is_wanted(line)).collect();
-        for line in wanted {
-            self.table.line(|field| FIELDS.get(field).map_or_else(String::new, |field| (field.value)(&line, shown)));
         }
     }
 
-    /// True for lines that the list of jobs and steps means. Only the steps are shown of those that are named by a step.
-    fn is_wanted(&self, line: &Line<'_>) -> bool {
-        let Some(wanted) = &self.options.jobs else { return true };
-        let job = &line.record.view.job;
-        let named = wanted.iter().filter(|one| {
-            let numbers = [Some(job.id), job.array_id(), job.het.map(|het| het.leader)];
-            let is_task = |tasks: &IndexSet| job.array_task().is_some_and(|task| tasks.contains(task));
-            numbers.contains(&Some(gpun_core::JobId(one.job)))
-                && one.tasks.as_ref().is_none_or(is_task)
-                && one.component.is_none_or(|wanted| job.het.is_some_and(|het| het.offset == wanted))
-        });
-        let steps: Vec<Option<&str>> = named.map(|one| one.step.as_deref()).collect();
-        steps.iter().any(|step| step.is_none() || *step == line.step_name().as_deref())
+    /// Returns whether `--jobs` selects a line. A selector that names a step selects only that step's line.
+    fn is_selected(&self, line: &Line<'_>) -> bool {
+        let Some(selectors) = &self.options.jobs else { return true };
+        selectors.iter().any(|selector| {
+            selects_job(selector, &line.record.view.job)
+                && (selector.step.is_none() || selector.step.as_deref() == line.step_name().as_deref())
+        })
     }
 
-    /// What is printed so far; the rest is still to come.
+    /// Removes and returns the text collected so far. More records can be added afterwards.
     pub fn take(&mut self) -> String {
         self.table.take()
     }
 }
 
-/// Prints a list in place of records.
+/// Returns the output of `--helpformat`, `--helpstate` or `--helpreason`.
 pub fn list(which: List) -> Report {
     let stdout = match which {
         List::Fields => rows(FIELDS.iter().map(|field| field.name.to_owned()), 4, 19),
         List::States => rows(job_state::ALL.iter().map(|state| state.long.to_owned()), 4, 19),
-        List::Reasons => rows(reason::ALL.iter().map(|one| reason::text(*one)), 2, 39),
+        List::Reasons => rows(reason::ALL.iter().map(|known| reason::text(*known)), 2, 39),
     };
     Report { stdout, ..Report::default() }
 }
 
-/// The header of `--batch-script` and of `--env-vars`.
+/// Returns the header of `--env-vars` if `is_environment` is set, and that of `--batch-script` otherwise.
 pub fn blob_header(job: &str, is_environment: bool) -> String {
     let rule = "-".repeat(80);
     if is_environment {

@@ -1,4 +1,4 @@
-//! `sdiag`: options.
+//! The command line of `sdiag`.
 
 use crate::{
     format::json::Syntax,
@@ -11,32 +11,31 @@ use crate::{
     },
 };
 
-/// What calls are sorted by.
+/// The order of the statistics of calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Order {
-    /// How many there were.
+    /// By the number of calls, highest first.
     #[default]
     Count,
-    /// Their numbers.
+    /// By message type or uid, lowest first.
     Number,
-    /// What all took.
+    /// By total time, highest first.
     Sum,
-    /// What each took.
+    /// By average time, highest first.
     Mean,
 }
 
-/// What was asked for.
+/// The parsed options of `sdiag`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Another cluster.
+    /// The value of `--cluster`, unparsed.
     pub cluster: Option<String>,
-    /// JSON or YAML.
+    /// The syntax of the document that is printed instead of lines.
     pub document: Option<Syntax>,
-    /// How calls are sorted.
     pub order: Order,
-    /// Count anew.
+    /// Whether to reset the counters.
     pub reset: bool,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of the statistics.
     pub show: Option<Show>,
 }
 
@@ -62,10 +61,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(yaml, document),
 ];
 
-/// Reads a command line.
-///
-/// # Errors
-/// What is refused, as `sdiag` prints it.
+/// Parses the command line.
 pub fn parse(args: &[String], context: &crate::option::Context<'_>) -> Result<Options, OptionError> {
     let parsed = COMMAND.split(args)?;
     let mut out = Options::default();

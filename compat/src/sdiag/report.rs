@@ -1,17 +1,22 @@
-//! What `sdiag` prints. Who watches a cluster reads it line by line, so all lines of Slurm's are there; what there is nothing of
-//! here, such as a second scheduler for backfilling, is zero.
+//! The output of `sdiag`: the controller's counters.
+//!
+//! Monitoring tools parse this text line by line, so it has all of Slurm's lines. Counters of things that gpunion does
+//! not have, such as a separate backfill scheduler, are 0.
 
 use std::fmt::Write as _;
 
-use gpun_core::stats::{Calls, StatsView};
+use gpun_core::{
+    TimeMs,
+    stats::{Calls, StatsView},
+};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use super::options::Order;
 use crate::text::moment;
 
-/// Our calls with Slurm's names and numbers for them. Those that Slurm has not come under their own name.
-const NAMES: &[(&str, &str, u32)] = &[
+/// gpunion's calls, each with Slurm's name and number. A call that is not listed keeps its own name and gets number 0.
+const SLURM_CALL_NAMES: &[(&str, &str, u32)] = &[
     ("CreateStep", "REQUEST_JOB_STEP_CREATE", 5001),
     ("ListJobs", "REQUEST_JOB_INFO", 2003),
     ("ListNodes", "REQUEST_NODE_INFO", 2007),
@@ -21,63 +26,81 @@ const NAMES: &[(&str, &str, u32)] = &[
     ("Submit", "REQUEST_SUBMIT_BATCH_JOB", 4003),
 ];
 
-/// One kind of calls, or one user's.
-struct Line {
+/// The statistics of one kind of call, or of one user's calls.
+struct CallStats {
     name: String,
+    /// The message type or the uid.
     number: u32,
     calls: Calls,
 }
 
-impl Line {
-    fn mean(&self) -> u64 {
+impl CallStats {
+    fn mean_us(&self) -> u64 {
         self.calls.sum_us.checked_div(self.calls.count).unwrap_or(0)
+    }
+
+    /// Formats the counters as they end a line of the text output.
+    fn counters_text(&self) -> String {
+        format!("count:{:<6} ave_time:{:<6} total_time:{}", self.calls.count, self.mean_us(), self.calls.sum_us)
     }
 }
 
-fn sorted(mut lines: Vec<Line>, order: Order) -> Vec<Line> {
+fn sorted(mut lines: Vec<CallStats>, order: Order) -> Vec<CallStats> {
     lines.sort_by_key(|line| {
-        let by = match order {
-            Order::Number => return (u64::from(line.number), line.name.clone()),
-            Order::Count => line.calls.count,
-            Order::Sum => line.calls.sum_us,
-            Order::Mean => line.mean(),
+        let rank = match order {
+            Order::Number => u64::from(line.number),
+            Order::Count => u64::MAX - line.calls.count,
+            Order::Sum => u64::MAX - line.calls.sum_us,
+            Order::Mean => u64::MAX - line.mean_us(),
         };
-        (u64::MAX - by, line.name.clone())
+        (rank, line.name.clone())
     });
     lines
 }
 
-fn by_name(stats: &StatsView, order: Order) -> Vec<Line> {
-    let line = |(own, calls): &(String, Calls)| {
-        let known = NAMES.iter().find(|(name, ..)| name == own);
-        let (name, number) = known.map_or((own.as_str(), 0), |(_, name, number)| (*name, *number));
-        Line { name: name.to_owned(), number, calls: *calls }
-    };
-    sorted(stats.by_name.iter().map(line).collect(), order)
+fn by_name(stats: &StatsView, order: Order) -> Vec<CallStats> {
+    let mut lines = Vec::new();
+    for (own_name, calls) in &stats.by_name {
+        let (name, number) = match SLURM_CALL_NAMES.iter().find(|(name, ..)| name == own_name) {
+            Some((_, slurm_name, number)) => (*slurm_name, *number),
+            None => (own_name.as_str(), 0),
+        };
+        lines.push(CallStats { name: name.to_owned(), number, calls: *calls });
+    }
+    sorted(lines, order)
 }
 
-fn by_user(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> String) -> Vec<Line> {
-    // The greatest number stands for all users who are not counted one by one.
-    let mut name = |uid| if uid == u32::MAX { "others".to_owned() } else { name(uid) };
-    let line = |(uid, calls): &(u32, Calls)| Line { name: name(*uid), number: *uid, calls: *calls };
-    sorted(stats.by_user.iter().map(line).collect(), order)
+fn by_user(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> String) -> Vec<CallStats> {
+    let mut lines = Vec::new();
+    for &(uid, calls) in &stats.by_user {
+        // The highest uid stands for all users who are not counted separately.
+        let name = if uid == u32::MAX { "others".to_owned() } else { name(uid) };
+        lines.push(CallStats { name, number: uid, calls });
+    }
+    sorted(lines, order)
 }
 
-/// Per minute since the counting began.
-fn per_minute(stats: &StatsView) -> u64 {
+/// Returns the scheduling cycles per minute since the counters were reset. In the first minute it is their count.
+fn cycles_per_minute(stats: &StatsView) -> u64 {
     let seconds = stats.now.since_s(stats.since);
     if seconds < 60 { stats.cycles.count } else { stats.cycles.count * 60 / seconds }
 }
 
-/// The text; `name` knows users.
+/// Divides a sum over all scheduling cycles by their number.
+fn mean_per_cycle(stats: &StatsView, sum: u64) -> u64 {
+    sum.checked_div(stats.cycles.count).unwrap_or(0)
+}
+
+fn timestamp(time: TimeMs, zone: &TimeZone) -> String {
+    let seconds = i64::try_from(time.as_s()).unwrap_or(i64::MAX);
+    format!("{} ({seconds})", moment::headline(seconds, zone))
+}
+
+/// Returns the output of `sdiag`. `name` looks up a user's name by uid.
 pub fn text(stats: &StatsView, order: Order, zone: &TimeZone, name: &mut dyn FnMut(u32) -> String) -> String {
-    let at = |time: gpun_core::TimeMs| {
-        let seconds = i64::try_from(time.as_s()).unwrap_or(i64::MAX);
-        format!("{} ({seconds})", moment::headline(seconds, zone))
-    };
-    let (now, since) = (at(stats.now), at(stats.since));
-    let (jobs, cycles) = (&stats.jobs, &stats.cycles);
-    let mean = |sum: u64| sum.checked_div(cycles.count).unwrap_or(0);
+    let now = timestamp(stats.now, zone);
+    let since = timestamp(stats.since, zone);
+    let StatsView { jobs, cycles, .. } = stats;
     let rule = "*".repeat(55);
     let mut out = format!(
         "{rule}\nsdiag output at {now}\nData since      {since}\n{rule}\n\
@@ -103,9 +126,9 @@ pub fn text(stats: &StatsView, order: Order, zone: &TimeZone, name: &mut dyn FnM
         cycles.last_us,
         cycles.max_us,
         cycles.count,
-        mean(cycles.sum_us),
-        mean(cycles.looked_at),
-        per_minute(stats),
+        mean_per_cycle(stats, cycles.sum_us),
+        mean_per_cycle(stats, cycles.looked_at),
+        cycles_per_minute(stats),
         cycles.queue,
         cycles.count,
     );
@@ -120,50 +143,48 @@ pub fn text(stats: &StatsView, order: Order, zone: &TimeZone, name: &mut dyn FnM
     );
     out.push_str("Remote Procedure Call statistics by message type\n");
     for line in by_name(stats, order) {
-        let Line { name, number, calls } = &line;
-        let (count, mean, sum) = (calls.count, line.mean(), calls.sum_us);
-        let _ = writeln!(out, "\t{name:<40}({number:>5}) count:{count:<6} ave_time:{mean:<6} total_time:{sum}");
+        let _ = writeln!(out, "\t{:<40}({:>5}) {}", line.name, line.number, line.counters_text());
     }
     out.push_str("\nRemote Procedure Call statistics by user\n");
     for line in by_user(stats, order, name) {
-        let Line { name, number, calls } = &line;
-        let (count, mean, sum) = (calls.count, line.mean(), calls.sum_us);
-        let _ = writeln!(out, "\t{name:<16}({number:>8}) count:{count:<6} ave_time:{mean:<6} total_time:{sum}");
+        let _ = writeln!(out, "\t{:<16}({:>8}) {}", line.name, line.number, line.counters_text());
     }
     out.push_str("\nPending RPC statistics\n\tNo pending RPCs\n");
     out
 }
 
-/// The same for programs: what stands under `statistics`.
+fn set_number(number: u64) -> Value {
+    crate::format::json::number(Some(number))
+}
+
+/// Returns the member `statistics` for `--json` and `--yaml`. `name` looks up a user's name by uid.
 pub fn value(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> String) -> Value {
-    let number = |number: u64| json!({"set": true, "infinite": false, "number": number});
-    let (jobs, cycles) = (&stats.jobs, &stats.cycles);
-    let mean = |sum: u64| sum.checked_div(cycles.count).unwrap_or(0);
+    let StatsView { jobs, cycles, .. } = stats;
     let calls = by_name(stats, order).into_iter().map(|line| {
         json!({
             "type_id": line.number, "message_type": line.name, "count": line.calls.count, "queued": 0, "dropped": 0,
-            "cycle_last": 0, "cycle_max": 0, "total_time": line.calls.sum_us, "average_time": number(line.mean()),
+            "cycle_last": 0, "cycle_max": 0, "total_time": line.calls.sum_us, "average_time": set_number(line.mean_us()),
         })
     });
     let calls: Vec<Value> = calls.collect();
     let users = by_user(stats, order, name).into_iter().map(|line| {
         json!({
             "user_id": line.number.cast_signed(), "user": line.name, "count": line.calls.count,
-            "total_time": line.calls.sum_us, "average_time": number(line.mean()),
+            "total_time": line.calls.sum_us, "average_time": set_number(line.mean_us()),
         })
     });
     let mut all = json!({
         "parts_packed": 1,
-        "req_time": number(stats.now.as_s()),
-        "req_time_start": number(stats.since.as_s()),
+        "req_time": set_number(stats.now.as_s()),
+        "req_time_start": set_number(stats.since.as_s()),
         "server_thread_count": stats.under_way,
         "schedule_cycle_max": cycles.max_us,
         "schedule_cycle_last": cycles.last_us,
         "schedule_cycle_sum": cycles.sum_us,
         "schedule_cycle_total": cycles.count,
-        "schedule_cycle_mean": mean(cycles.sum_us),
-        "schedule_cycle_mean_depth": mean(cycles.looked_at),
-        "schedule_cycle_per_minute": per_minute(stats),
+        "schedule_cycle_mean": mean_per_cycle(stats, cycles.sum_us),
+        "schedule_cycle_mean_depth": mean_per_cycle(stats, cycles.looked_at),
+        "schedule_cycle_per_minute": cycles_per_minute(stats),
         "schedule_cycle_depth": cycles.looked_at,
         "schedule_queue_length": cycles.queue,
         "jobs_submitted": jobs.submitted,
@@ -173,7 +194,7 @@ pub fn value(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> Strin
         "jobs_failed": jobs.failed,
         "jobs_pending": stats.pending,
         "jobs_running": stats.running,
-        "job_states_ts": number(stats.now.as_s()),
+        "job_states_ts": set_number(stats.now.as_s()),
         "schedule_exit": {
             "end_job_queue": cycles.count, "default_queue_depth": 0, "max_job_start": 0, "max_rpc_cnt": 0,
             "max_sched_time": 0, "licenses": 0,
@@ -182,7 +203,7 @@ pub fn value(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> Strin
             "end_job_queue": 0, "bf_max_job_start": 0, "bf_max_job_test": 0, "bf_max_time": 0, "bf_node_space_size": 0,
             "state_changed": 0,
         },
-        "bf_when_last_cycle": number(0),
+        "bf_when_last_cycle": set_number(0),
         "bf_active": false,
         "rpcs_by_message_type": calls,
         "rpcs_by_user": users.collect::<Vec<_>>(),
@@ -190,13 +211,13 @@ pub fn value(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> Strin
         "pending_rpcs_by_hostlist": [],
     });
     if let Some(all) = all.as_object_mut() {
-        all.extend(NOTHING.iter().map(|name| ((*name).to_owned(), json!(0))));
+        all.extend(ZERO_COUNTERS.iter().map(|name| ((*name).to_owned(), json!(0))));
     }
     all
 }
 
-/// What is always zero here.
-const NOTHING: &[&str] = &[
+/// The counters of Slurm's document that are always 0.
+const ZERO_COUNTERS: &[&str] = &[
     "agent_queue_size",
     "agent_count",
     "agent_thread_count",
@@ -226,10 +247,7 @@ const NOTHING: &[&str] = &[
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::{
-        TimeMs,
-        stats::{Cycles, JobCounts},
-    };
+    use gpun_core::stats::{Cycles, JobCounts};
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! The fields of `sinfo`, one a row.
+//! The table of `sinfo`'s fields. A field formats a [`Group`], the nodes that share a line.
 
 use std::collections::BTreeSet;
 
@@ -18,14 +18,35 @@ use crate::{
     text::{hostlist, time::Limit},
 };
 
-/// Nodes that share a line, and the partition that the line speaks of.
+/// The nodes that share a line of output, and the line's partition.
 pub struct Group<'a> {
-    /// The partition; the first of several.
+    /// The line's partition, or the first one if the line covers several.
     pub partition: &'a PartitionView,
-    /// The nodes; none where a partition has no node to show.
+    /// This is empty if the partition has no node to show.
     pub nodes: Vec<&'a NodeView>,
     /// Names of nodes that the plan keeps for waiting jobs.
     pub planned: &'a BTreeSet<String>,
+}
+
+/// Counts of nodes or CPUs by what they are doing.
+#[derive(Default)]
+struct UsageCounts {
+    allocated: u32,
+    idle: u32,
+    /// These are neither allocated nor available, for example because the node is down or drained.
+    other: u32,
+}
+
+impl UsageCounts {
+    fn allocated_and_idle(&self) -> String {
+        format!("{}/{}", self.allocated, self.idle)
+    }
+
+    /// Formats the counts as `allocated/idle/other/total`.
+    fn with_total(&self) -> String {
+        let Self { allocated, idle, other } = *self;
+        format!("{allocated}/{idle}/{other}/{}", allocated + idle + other)
+    }
 }
 
 impl Group<'_> {
@@ -33,103 +54,97 @@ impl Group<'_> {
         node_state::of(node, self.planned.contains(&node.node.name))
     }
 
-    /// The state of the first node.
+    /// Returns the state of the first node.
     pub fn first_state(&self) -> Option<State> {
         self.nodes.first().map(|n| self.state(n))
     }
 
-    /// `(busy, free, other)` nodes.
-    fn nodes_by_use(&self) -> (usize, usize, usize) {
-        let mut out = (0, 0, 0);
+    fn node_counts(&self) -> UsageCounts {
+        let mut counts = UsageCounts::default();
         for node in &self.nodes {
             let state = self.state(node);
-            match (state.base, state.is_busy()) {
-                (node_state::Base::Down | node_state::Base::Unknown, _) => out.2 += 1,
-                (_, true) => out.0 += 1,
-                (_, false) if state.drain => out.2 += 1,
-                _ => out.1 += 1,
+            match state.base {
+                node_state::Base::Down | node_state::Base::Unknown => counts.other += 1,
+                _ if state.is_busy() => counts.allocated += 1,
+                _ if state.drain => counts.other += 1,
+                _ => counts.idle += 1,
             }
         }
-        out
+        counts
     }
 
-    /// `(busy, free, other)` CPUs.
-    fn cpus_by_use(&self) -> (u32, u32, u32) {
-        let mut out = (0u32, 0u32, 0u32);
+    fn cpu_counts(&self) -> UsageCounts {
+        let mut counts = UsageCounts::default();
         for node in &self.nodes {
             let free = node.node.inventory.cpus.saturating_sub(node.cpus_taken);
-            out.0 = out.0.saturating_add(node.cpus_taken);
-            let rest = if self.state(node).is_other() { &mut out.2 } else { &mut out.1 };
-            *rest = rest.saturating_add(free);
+            counts.allocated = counts.allocated.saturating_add(node.cpus_taken);
+            if self.state(node).is_other() {
+                counts.other = counts.other.saturating_add(free);
+            } else {
+                counts.idle = counts.idle.saturating_add(free);
+            }
         }
-        out
+        counts
     }
 
-    /// `8`, or `8+` where the nodes differ: the least of them.
-    fn least(&self, of: fn(&NodeView) -> u64) -> String {
-        let (min, max) = self.range(of);
+    /// Formats the smallest value of the nodes, followed by `+` if some have a larger one.
+    fn least(&self, value_of: fn(&NodeView) -> u64) -> String {
+        let values = self.nodes.iter().map(|node| value_of(node));
+        let min = values.clone().min().unwrap_or(0);
+        let max = values.max().unwrap_or(0);
         if min < max { format!("{min}+") } else { min.to_string() }
     }
 
-    fn range(&self, of: fn(&NodeView) -> u64) -> (u64, u64) {
-        let values = || self.nodes.iter().map(|n| of(n));
-        (values().min().unwrap_or(0), values().max().unwrap_or(0))
+    /// Formats the nodes' values as `low-high`, or as one value if all are equal. A missing value counts as highest.
+    fn spread(&self, value_of: fn(&NodeView) -> Option<u64>, text: fn(Option<u64>) -> String) -> String {
+        let values = self.nodes.iter().map(|node| value_of(node));
+        let low = values.clone().flatten().min();
+        let high = values.max_by_key(|value| (value.is_none(), *value)).flatten();
+        if low == high { text(low) } else { format!("{}-{}", text(low), text(high)) }
     }
 
-    /// `low-high`, or one value where all are the same; missing ones come last.
-    fn spread(&self, of: fn(&NodeView) -> Option<u64>, text: fn(Option<u64>) -> String) -> String {
-        let values = || self.nodes.iter().map(|n| of(n)).map(|v| (v.is_none(), v));
-        match (values().min(), values().max()) {
-            (Some((_, low)), Some((_, high))) if low != high => format!("{}-{}", text(low), text(high)),
-            (Some((_, low)), _) => text(low),
-            _ => text(None),
-        }
-    }
-
-    /// A value of the first node.
-    fn first(&self, of: impl Fn(&NodeView) -> String) -> String {
-        self.nodes.first().map_or_else(String::new, |n| of(n))
+    /// Formats a value of the first node, or returns an empty string if the group has no node.
+    fn first(&self, value_of: impl Fn(&NodeView) -> String) -> String {
+        self.nodes.first().map_or_else(String::new, |node| value_of(node))
     }
 }
 
-/// How values of a field tell lines apart.
+/// The subject of a field, which decides whether nodes with different values can share a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Of the partition: different values, different lines.
+    /// The field describes the partition. Different values need different lines.
     Partition,
-    /// Of the node: different values, different lines.
+    /// The field describes a node. Different values need different lines.
     Node,
-    /// Of the node, shown as a range: different lines with `--exact` only.
+    /// The field describes a node and can show a range. Different values need different lines only with `--exact`.
     Range,
-    /// Of all nodes of the line together.
+    /// The field describes all nodes of the line together.
     Sum,
 }
 
-/// One field.
+/// A field that `sinfo` can print.
 pub struct Field {
-    /// Its letter for `-o`.
+    /// The letter that selects the field in `-o`.
     pub letter: Option<char>,
-    /// Its name for `-O`.
+    /// The name that selects the field in `-O`.
     pub name: &'static str,
-    /// Its header.
     pub header: &'static str,
-    /// How it tells lines apart.
     pub scope: Scope,
-    /// Its text.
+    /// Formats the field's value.
     pub value: fn(&Group<'_>, &Shown<'_>) -> String,
 }
 
-type Value = fn(&Group<'_>, &Shown<'_>) -> String;
+type FormatFn = fn(&Group<'_>, &Shown<'_>) -> String;
 
-const fn field(letter: char, name: &'static str, header: &'static str, scope: Scope, value: Value) -> Field {
+const fn field(letter: char, name: &'static str, header: &'static str, scope: Scope, value: FormatFn) -> Field {
     Field { letter: Some(letter), name, header, scope, value }
 }
 
-const fn named(name: &'static str, header: &'static str, scope: Scope, value: Value) -> Field {
+const fn named(name: &'static str, header: &'static str, scope: Scope, value: FormatFn) -> Field {
     Field { letter: None, name, header, scope, value }
 }
 
-/// Every field, in the order of `--helpFormat`.
+/// Every field, in the order of `--helpFormat`. In the closures, `g` is the [`Group`] and `s` the [`Shown`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     named("AllocMem", "ALLOCMEM", Node, |g, _| g.first(|n| n.memory_taken.0.to_string())),
@@ -140,7 +155,7 @@ pub static FIELDS: &[Field] = &[
     field('Y', "Cores", "CORES", Range, |g, _| g.least(|n| u64::from(n.node.inventory.cores_per_socket))),
     field('c', "CPUs", "CPUS", Range, |g, _| g.least(|n| u64::from(n.node.inventory.cpus))),
     field('O', "CPUsLoad", "CPU_LOAD", Range, |g, _| g.spread(|n| n.load_hundredths.map(u64::from), load)),
-    field('C', "CPUsState", "CPUS(A/I/O/T)", Sum, |g, _| { let (a, i, o) = g.cpus_by_use(); format!("{a}/{i}/{o}/{}", a + i + o) }),
+    field('C', "CPUsState", "CPUS(A/I/O/T)", Sum, |g, _| g.cpu_counts().with_total()),
     field('L', "DefaultTime", "DEFAULTTIME", Partition, |g, _| g.partition.partition.default_time.map_or_else(|| "n/a".to_owned(), limit)),
     field('d', "Disk", "TMP_DISK", Range, |g, _| g.least(|n| n.node.inventory.tmp_disk.0)),
     named("Extra", "EXTRA", Node, |_, _| "(null)".to_owned()),
@@ -153,8 +168,8 @@ pub static FIELDS: &[Field] = &[
     field('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", Partition, |_, _| "UNLIMITED".to_owned()),
     field('m', "Memory", "MEMORY", Range, |g, _| g.least(|n| n.node.inventory.memory.0)),
     field('o', "NodeAddr", "NODE_ADDR", Node, |g, _| g.first(|n| n.node.inventory.address.clone())),
-    field('A', "NodeAI", "NODES(A/I)", Sum, |g, _| { let (a, i, _) = g.nodes_by_use(); format!("{a}/{i}") }),
-    field('F', "NodeAIOT", "NODES(A/I/O/T)", Sum, |g, _| { let (a, i, o) = g.nodes_by_use(); format!("{a}/{i}/{o}/{}", a + i + o) }),
+    field('A', "NodeAI", "NODES(A/I)", Sum, |g, _| g.node_counts().allocated_and_idle()),
+    field('F', "NodeAIOT", "NODES(A/I/O/T)", Sum, |g, _| g.node_counts().with_total()),
     field('n', "NodeHost", "HOSTNAMES", Node, |g, _| g.first(host_name)),
     field('N', "NodeList", "NODELIST", Sum, |g, _| hostlist::compress(g.nodes.iter().map(|n| &n.node.name))),
     field('D', "Nodes", "NODES", Sum, |g, _| g.nodes.len().to_string()),
@@ -181,15 +196,15 @@ pub static FIELDS: &[Field] = &[
     field('T', "StateLong", "STATE", Node, |g, _| g.first_state().map_or_else(|| "n/a".to_owned(), State::long)),
     field('Z', "Threads", "THREADS", Range, |g, _| g.least(|n| u64::from(n.node.inventory.threads_per_core))),
     field('l', "Time", "TIMELIMIT", Partition, |g, _| limit(g.partition.partition.max_time)),
-    field('H', "TimeStamp", "TIMESTAMP", Node, |g, s| s.time_or(marked(g).map(|(_, at)| at), "Unknown")),
-    field('u', "User", "USER", Node, |g, s| marked(g).map_or_else(|| "Unknown".to_owned(), |(uid, _)| s.user(uid))),
-    field('U', "UserLong", "USER", Node, |g, s| marked(g).map_or_else(|| "Unknown".to_owned(), |(uid, _)| format!("{}({uid})", s.user(uid)))),
-    field('v', "Version", "VERSION", Node, |g, _| g.first(|n| Some(n.node.inventory.version.clone()).filter(|v| !v.is_empty()).unwrap_or_else(|| "N/A".to_owned()))),
+    field('H', "TimeStamp", "TIMESTAMP", Node, |g, s| s.time_or(reason_origin(g).map(|(_, at)| at), "Unknown")),
+    field('u', "User", "USER", Node, |g, s| reason_origin(g).map_or_else(|| "Unknown".to_owned(), |(uid, _)| s.user(uid))),
+    field('U', "UserLong", "USER", Node, |g, s| reason_origin(g).map_or_else(|| "Unknown".to_owned(), |(uid, _)| format!("{}({uid})", s.user(uid)))),
+    field('v', "Version", "VERSION", Node, |g, _| g.first(version)),
     field('w', "Weight", "WEIGHT", Range, |g, _| g.least(|n| u64::from(n.node.inventory.weight))),
 ];
 
-fn availability(g: &Group<'_>) -> &'static str {
-    match g.partition.partition.state {
+fn availability(group: &Group<'_>) -> &'static str {
+    match group.partition.partition.state {
         PartitionState::Up => "up",
         PartitionState::Down => "down",
         PartitionState::Drain => "drain",
@@ -205,7 +220,7 @@ fn limit(limit: TimeLimit) -> String {
 }
 
 fn load(hundredths: Option<u64>) -> String {
-    hundredths.map_or_else(|| "N/A".to_owned(), |h| format!("{}.{:02}", h / 100, h % 100))
+    hundredths.map_or_else(|| "N/A".to_owned(), |load| format!("{}.{:02}", load / 100, load % 100))
 }
 
 fn features(node: &NodeView) -> String {
@@ -217,26 +232,31 @@ fn host_name(node: &NodeView) -> String {
     if host.is_empty() { node.node.name.clone() } else { host.clone() }
 }
 
-fn job_size(g: &Group<'_>) -> String {
-    let min = g.partition.partition.min_nodes.unwrap_or(1).max(1);
-    match g.partition.partition.max_nodes {
+fn version(node: &NodeView) -> String {
+    let version = &node.node.inventory.version;
+    if version.is_empty() { "N/A".to_owned() } else { version.clone() }
+}
+
+fn job_size(group: &Group<'_>) -> String {
+    let min = group.partition.partition.min_nodes.unwrap_or(1).max(1);
+    match group.partition.partition.max_nodes {
         None => format!("{min}-infinite"),
         Some(max) if max == min => min.to_string(),
         Some(max) => format!("{min}-{max}"),
     }
 }
 
-/// Who said something about the first node, and when.
-fn marked(g: &Group<'_>) -> Option<(u32, TimeMs)> {
-    g.nodes.first().and_then(|n| node_state::mark(n)).map(|m| (m.uid, m.since))
+/// Returns the uid that set the first node's reason, and when it was set.
+fn reason_origin(group: &Group<'_>) -> Option<(u32, TimeMs)> {
+    group.nodes.first().and_then(|node| node_state::mark(node)).map(|mark| (mark.uid, mark.since))
 }
 
-/// The place of the field with this letter.
+/// Returns the index in [`FIELDS`] of the field with this letter.
 pub fn by_letter(letter: char) -> Option<usize> {
-    FIELDS.iter().position(|f| f.letter == Some(letter))
+    FIELDS.iter().position(|field| field.letter == Some(letter))
 }
 
-/// The place of the field with this name, in any case.
+/// Returns the index in [`FIELDS`] of the field with this name, ignoring case.
 pub fn by_name(name: &str) -> Option<usize> {
-    FIELDS.iter().position(|f| f.name.eq_ignore_ascii_case(name))
+    FIELDS.iter().position(|field| field.name.eq_ignore_ascii_case(name))
 }

@@ -15,7 +15,12 @@ use crate::{
     scontrol::json::{partition, state_flags},
 };
 
-/// A node in one of its partitions, as `sinfo` has it.
+/// Returns the range that holds only `value`.
+fn single_range(value: u64) -> Value {
+    json!({"minimum": value, "maximum": value})
+}
+
+/// Returns the entry for the node `view` in the partition `of`. `all` is every node of the cluster.
 pub fn member(
     of: &PartitionView,
     view: &NodeView,
@@ -23,35 +28,35 @@ pub fn member(
     planned: &BTreeSet<String>,
     shown: &Shown<'_>,
 ) -> Value {
-    let inv = &view.node.inventory;
+    let inventory = &view.node.inventory;
     let state = node_state::of(view, planned.contains(&view.node.name));
-    let (idle, other) = match inv.cpus.saturating_sub(view.cpus_taken) {
-        left if state.is_other() => (0, left),
-        left => (left, 0),
+    let (idle, other) = match inventory.cpus.saturating_sub(view.cpus_taken) {
+        free_cpus if state.is_other() => (0, free_cpus),
+        free_cpus => (free_cpus, 0),
     };
-    let (busy, out) = (u32::from(state.is_busy()), u32::from(state.is_other()));
-    let same = |value: u64| json!({"minimum": value, "maximum": value});
-    let free = number(view.memory_unused.map(|memory| memory.0));
+    let allocated_nodes = u32::from(state.is_busy());
+    let other_nodes = u32::from(state.is_other());
+    let free_memory = number(view.memory_unused.map(|memory| memory.0));
     let mark = node_state::mark(view);
     json!({
         "node": {"state": state_flags(view, planned)}, "port": 0,
         "nodes": {
-            "allocated": busy, "idle": 1_u32.saturating_sub(busy + out), "other": out, "total": 1,
+            "allocated": allocated_nodes, "idle": 1_u32.saturating_sub(allocated_nodes + other_nodes), "other": other_nodes, "total": 1,
             "hostnames": [], "addresses": [], "nodes": [view.node.name],
         },
         "cpus": {
-            "allocated": view.cpus_taken, "idle": idle, "other": other, "total": inv.cpus, "minimum": inv.cpus,
-            "maximum": inv.cpus, "load": same(u64::from(view.load_hundredths.unwrap_or(0))), "per_node": {"max": endless()},
+            "allocated": view.cpus_taken, "idle": idle, "other": other, "total": inventory.cpus, "minimum": inventory.cpus,
+            "maximum": inventory.cpus, "load": single_range(u64::from(view.load_hundredths.unwrap_or(0))), "per_node": {"max": endless()},
         },
-        "sockets": same(u64::from(inv.sockets)), "cores": same(u64::from(inv.cores_per_socket)),
-        "threads": same(u64::from(inv.threads_per_core)), "disk": same(inv.tmp_disk.0),
+        "sockets": single_range(u64::from(inventory.sockets)), "cores": single_range(u64::from(inventory.cores_per_socket)),
+        "threads": single_range(u64::from(inventory.threads_per_core)), "disk": single_range(inventory.tmp_disk.0),
         "memory": {
-            "minimum": inv.memory.0, "maximum": inv.memory.0, "free": {"minimum": free, "maximum": free},
+            "minimum": inventory.memory.0, "maximum": inventory.memory.0, "free": {"minimum": free_memory, "maximum": free_memory},
             "allocated": view.memory_taken.0,
         },
-        "weight": same(u64::from(inv.weight)),
-        "features": {"total": words(view.node.features_available()), "active": words(&inv.features)},
-        "gres": {"total": bare(gres(&inv.gres)), "used": bare(gres_used(view))},
+        "weight": single_range(u64::from(inventory.weight)),
+        "features": {"total": words(view.node.features_available()), "active": words(&inventory.features)},
+        "gres": {"total": bare(gres(&inventory.gres)), "used": bare(gres_used(view))},
         "cluster": "", "comment": view.node.comment, "extra": view.node.extra,
         "reason": {
             "description": mark.as_ref().map(|mark| mark.reason.clone()).unwrap_or_default(),

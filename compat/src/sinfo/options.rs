@@ -1,4 +1,4 @@
-//! `sinfo`: options.
+//! The command line of `sinfo`.
 
 use crate::{
     format::json::Syntax,
@@ -12,75 +12,72 @@ use crate::{
     },
 };
 
-/// What was asked for.
+/// The parsed options of `sinfo`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Hidden partitions too.
+    /// Whether hidden partitions are listed too.
     pub all: bool,
-    /// Cluster to ask; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// Print a document instead of lines.
+    /// The syntax of the document that is printed instead of lines.
     pub document: Option<Syntax>,
-    /// Only nodes that do not answer.
+    /// Whether to list only nodes that do not respond.
     pub dead: bool,
-    /// Group nodes only where every shown value is the same.
+    /// Whether nodes share a line only if every shown value is the same.
     pub exact: bool,
-    /// `-o`.
+    /// The format of `-o`. At most one of `format` and `long_format` is set.
     pub format: Option<String>,
-    /// `-O`.
+    /// The format of `-O`.
     pub long_format: Option<String>,
-    /// Show again every so many seconds.
+    /// The interval at which the listing is repeated.
     pub iterate_s: Option<u32>,
-    /// `-l`.
     pub long: bool,
-    /// `-N`: a line for each node.
+    /// Whether each node gets its own line (`-N`).
     pub by_node: bool,
-    /// Memory without units.
     pub noconvert: bool,
-    /// No header line.
     pub no_header: bool,
-    /// Only these nodes; expanded.
+    /// The nodes to list, expanded. `None` selects all.
     pub nodes: Option<Vec<String>>,
-    /// Only these partitions.
+    /// The partitions to list. `None` selects all.
     pub partitions: Option<Vec<String>>,
-    /// `-R`: reasons.
+    /// Whether to list why nodes are down or drained (`-R`).
     pub reasons: bool,
-    /// `-T`: reservations.
+    /// Whether to list reservations instead of nodes (`-T`).
     pub reservations: bool,
-    /// Only nodes that answer.
+    /// Whether to list only nodes that respond.
     pub responding: bool,
-    /// `-S`.
     pub sort: Option<String>,
-    /// States.
     pub states: Option<node_state::Filter>,
-    /// `-s`.
     pub summarize: bool,
-    /// How often `-v` was said.
+    /// How many times `-v` was given.
     pub verbose: u32,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
-    /// `--helpstate`, `--helpformat` or `--helpFormat`.
+    /// The list that `--helpstate`, `--helpformat` or `--helpFormat` asks for.
     pub list: Option<List>,
 }
 
 define_row!(Options, man::SINFO);
 
-fn iterate(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let seconds = g.value.parse::<u32>().ok().filter(|n| *n > 0);
-    o.iterate_s = Some(seconds.ok_or_else(|| Bad::Plain(format!("Error: invalid entry for --iterate={}", g.value)))?);
+fn set_iterate(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let Ok(seconds @ 1..) = given.value.parse::<u32>() else {
+        return Err(Bad::Plain(format!("Error: invalid entry for --iterate={}", given.value)));
+    };
+    options.iterate_s = Some(seconds);
     Ok(())
 }
 
-fn nodes(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let bad = |_| Bad::Plain(format!("'{}' invalid entry for --nodes", g.value));
-    o.nodes = Some(crate::text::hostlist::expand(g.value).map_err(bad)?);
+fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let nodes = crate::text::hostlist::expand(given.value)
+        .map_err(|_| Bad::Plain(format!("'{}' invalid entry for --nodes", given.value)))?;
+    options.nodes = Some(nodes);
     Ok(())
 }
 
-fn states(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let filter = node_state::Filter::parse(g.value)
-        .map_err(|e| Bad::Plain(format!("{e}\nvalid states: {}", node_state::list())))?;
-    o.states = Some(filter);
+fn set_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let filter = node_state::Filter::parse(given.value)
+        .map_err(|error| Bad::Plain(format!("{error}\nvalid states: {}", node_state::list())))?;
+    options.states = Some(filter);
     Ok(())
 }
 
@@ -107,19 +104,19 @@ pub static ROWS: &[Row<Options>] = &[
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Letters)); Ok(()) }, "list the letters for --format"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the names for --states"),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no hidden partitions"),
-    row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again at this interval in seconds"),
+    row("iterate", Some('i'), Value("seconds"), &[], Done, set_iterate, "show again at this interval in seconds"),
     common!(json, document),
     row("list-reasons", Some('R'), Nothing, &[], Done, |o, _| { o.reasons = true; Ok(()) }, "why nodes are down or drained"),
     row("local", None, Nothing, &["SINFO_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "more columns"),
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "memory in mebibytes without units"),
-    row("nodes", Some('n'), Value("nodes"), &[], Done, nodes, "only these nodes"),
+    row("nodes", Some('n'), Value("nodes"), &[], Done, set_nodes, "only these nodes"),
     row("noheader", Some('h'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header line"),
     row("partition", Some('p'), Value("names"), &["SINFO_PARTITION"], Done, |o, g| { o.partitions = Some(list(g.value)); Ok(()) }, "only these partitions"),
     row("reservation", Some('T'), Nothing, &[], Done, |o, _| { o.reservations = true; Ok(()) }, "show reservations"),
     row("responding", Some('r'), Nothing, &[], Done, |o, _| { o.responding = true; Ok(()) }, "only nodes that answer"),
     row("sort", Some('S'), Value("letters"), &["SINFO_SORT"], Done, |o, g| { o.sort = Some(g.value.to_owned()); Ok(()) }, "sort by these letters of --format; - before one turns it round"),
-    row("states", Some('t'), Value("names"), &[], Done, states, "only nodes in these states"),
+    row("states", Some('t'), Value("names"), &[], Done, set_states, "only nodes in these states"),
     row("summarize", Some('s'), Nothing, &[], Done, |o, _| { o.summarize = true; Ok(()) }, "a line for each partition"),
     common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
@@ -127,10 +124,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(yaml, document),
 ];
 
-/// Reads a command line with its environment. Operands have no meaning and are dropped, as Slurm does.
-///
-/// # Errors
-/// What is refused, as `sinfo` prints it.
+/// Parses the command line and the environment. As in Slurm, operands are ignored.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,

@@ -1,60 +1,51 @@
-//! `sinfo`: which nodes share a line, in which order, in which columns.
+//! Groups nodes into lines, sorts the lines and prints them, as `sinfo` does.
+//!
+//! The format decides the grouping: nodes share a line if they agree in every printed field whose [`Scope`] separates
+//! lines.
 
 use std::collections::BTreeSet;
 
 use gpun_core::view::{NodeView, PartitionView};
 
 use super::{
-    fields::{FIELDS, Group, Scope, by_letter, by_name},
+    fields::{FIELDS, Field, Group, Scope, by_letter, by_name},
     options::Options,
 };
 use crate::{
-    format::{
-        Key, Report, Shown, SortField, compare_keys, letter_list, name_list, sort_fields,
-        template::{Source, Template},
-    },
+    format::{Key, Report, Shown, SortField, compare_keys, letter_list, name_list, sort_fields, template::Template},
     names::node_state,
     option::List,
     text::moment,
 };
 
-/// The least width of a column that fits its longest value.
-const LEAST_FITTED: usize = 9;
+/// The minimum width of a column that grows to fit its longest value.
+const MIN_FITTED_WIDTH: usize = 9;
 
-/// What is known of the cluster.
+/// The state of the cluster that `sinfo` reports on.
 #[derive(Debug, Clone, Copy)]
 pub struct Cluster<'a> {
     /// Partitions in the order of the configuration.
     pub partitions: &'a [PartitionView],
-    /// Every node.
     pub nodes: &'a [NodeView],
     /// Names of nodes that the plan keeps for waiting jobs.
     pub planned: &'a BTreeSet<String>,
 }
 
-/// A line in the making.
+/// A line of output, before it is formatted.
 struct Line<'a> {
+    /// The values that all nodes of the line have in common.
     key: Vec<String>,
-    order: usize,
+    /// The position of the line's partition in the configuration.
+    partition_index: usize,
     group: Group<'a>,
 }
 
-/// The format that the options ask for, `fit` being the width of a fitted partition and node column.
+/// Returns the format that the options select. `fit` holds the widths of the partition column and the node column.
 pub fn template(options: &Options, fit: (usize, usize)) -> Template {
     if let Some(names) = &options.long_format {
         return Template::names(names, by_name);
     }
-    let (p, n) = fit;
-    let given = options.format.clone();
-    let text = given.unwrap_or_else(|| match (options.summarize, options.reasons, options.by_node, options.long) {
-        (_, true, _, false) => "%20E %9u %19H %N".to_owned(),
-        (_, true, _, true) => "%20E %12U %19H %6t %N".to_owned(),
-        (true, ..) => format!("%{p}P %.5a %.10l %.16F %N"),
-        (_, _, true, false) => format!("%{n}N %.6D %.{p}P %6t"),
-        (_, _, true, true) => format!("%{n}N %.6D %.{p}P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E"),
-        (_, _, _, true) => format!("%{p}P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N"),
-        _ => format!("%{p}P %.5a %.10l %.6D %.6t %N"),
-    });
+    let text = options.format.clone().unwrap_or_else(|| default_format(options, fit));
     if text == "%all" {
         let all: Vec<String> = FIELDS.iter().filter_map(|f| f.letter).map(|c| format!("%{c}")).collect();
         return Template::letters(&all.join("|"), by_letter);
@@ -62,7 +53,25 @@ pub fn template(options: &Options, fit: (usize, usize)) -> Template {
     Template::letters(&text, by_letter)
 }
 
-/// Everything that `sinfo` prints.
+fn default_format(options: &Options, (partition_width, node_width): (usize, usize)) -> String {
+    if options.reasons && options.long {
+        "%20E %12U %19H %6t %N".to_owned()
+    } else if options.reasons {
+        "%20E %9u %19H %N".to_owned()
+    } else if options.summarize {
+        format!("%{partition_width}P %.5a %.10l %.16F %N")
+    } else if options.by_node && options.long {
+        format!("%{node_width}N %.6D %.{partition_width}P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E")
+    } else if options.by_node {
+        format!("%{node_width}N %.6D %.{partition_width}P %6t")
+    } else if options.long {
+        format!("%{partition_width}P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N")
+    } else {
+        format!("%{partition_width}P %.5a %.10l %.6D %.6t %N")
+    }
+}
+
+/// Returns the output of `sinfo`.
 pub fn report(cluster: Cluster<'_>, options: &Options, shown: &Shown<'_>) -> Report {
     let mut out = Report::default();
     if options.long {
@@ -79,19 +88,16 @@ pub fn report(cluster: Cluster<'_>, options: &Options, shown: &Shown<'_>) -> Rep
     if !options.no_header {
         template.line(&mut out.stdout, |i| FIELDS.get(i).map_or("", |f| f.header).to_owned());
     }
-    let mut lines = group(&partitions, cluster, options, &template, shown);
-    let default = match (options.by_node, options.reasons) {
-        (true, _) | (_, true) => "N",
-        _ => "#P,-t",
-    };
-    sort(&mut lines, &sort_fields(options.sort.as_deref().unwrap_or(default)), shown);
+    let mut lines = group_nodes(&partitions, cluster, options, &template, shown);
+    let default_sort = if options.by_node || options.reasons { "N" } else { "#P,-t" };
+    sort(&mut lines, &sort_fields(options.sort.as_deref().unwrap_or(default_sort)), shown);
     for line in &lines {
         template.line(&mut out.stdout, |i| FIELDS.get(i).map_or_else(String::new, |f| (f.value)(&line.group, shown)));
     }
     out
 }
 
-/// True for a partition that is asked for.
+/// Returns whether the options select a partition.
 pub fn shows_partition(view: &PartitionView, options: &Options) -> bool {
     match &options.partitions {
         Some(names) => names.contains(&view.partition.name),
@@ -99,87 +105,86 @@ pub fn shows_partition(view: &PartitionView, options: &Options) -> bool {
     }
 }
 
-/// True for a node that is asked for.
+/// Returns whether the options select a node.
 pub fn shows_node(view: &NodeView, cluster: Cluster<'_>, options: &Options) -> bool {
     let state = node_state::of(view, cluster.planned.contains(&view.node.name));
-    options.nodes.as_ref().is_none_or(|n| n.contains(&view.node.name))
-        && options.states.as_ref().is_none_or(|f| f.matches(state))
+    options.nodes.as_ref().is_none_or(|names| names.contains(&view.node.name))
+        && options.states.as_ref().is_none_or(|filter| filter.matches(state))
         && (!options.dead || state.not_responding)
         && (!options.responding || !state.not_responding)
         && (!options.reasons || node_state::mark(view).is_some())
 }
 
-/// Widths that fit the longest partition with its star, and the longest node.
+/// Returns the widths that fit the longest partition name, including the default's `*`, and the longest node name.
 fn widths(partitions: &[&PartitionView], nodes: &[NodeView]) -> (usize, usize) {
     let partition = partitions.iter().map(|p| p.partition.name.chars().count() + usize::from(p.partition.is_default));
     let node = nodes.iter().map(|n| n.node.name.chars().count());
-    (partition.max().unwrap_or(0).max(LEAST_FITTED), node.max().unwrap_or(0).max(LEAST_FITTED))
+    (partition.max().unwrap_or(0).max(MIN_FITTED_WIDTH), node.max().unwrap_or(0).max(MIN_FITTED_WIDTH))
 }
 
 /// Puts nodes with the same values on one line.
-fn group<'a>(
+fn group_nodes<'a>(
     partitions: &[&'a PartitionView],
     cluster: Cluster<'a>,
     options: &Options,
     template: &Template,
     shown: &Shown<'_>,
 ) -> Vec<Line<'a>> {
-    let fields: Vec<usize> = template.fields().collect();
-    let tells_apart = |scope: Scope| match scope {
-        Scope::Partition | Scope::Node => true,
-        Scope::Range => options.exact,
-        Scope::Sum => false,
-    };
-    let splitting: Vec<usize> =
-        fields.into_iter().filter(|i| FIELDS.get(*i).is_some_and(|f| tells_apart(f.scope))).collect();
-    // An empty line stands for a partition only where lines name partitions.
-    let names_partitions = template.columns.iter().any(
-        |c| matches!(c.source, Source::Field(i) if FIELDS.get(i).is_some_and(|f| matches!(f.letter, Some('P' | 'R')))),
-    );
+    let fields: Vec<&Field> = template.fields().filter_map(|index| FIELDS.get(index)).collect();
+    // A partition without nodes gets a line only if lines name their partition.
+    let shows_empty_partitions =
+        fields.iter().any(|field| matches!(field.letter, Some('P' | 'R'))) && !options.by_node && !options.reasons;
+    let separating: Vec<&Field> = fields.into_iter().filter(|field| separates_lines(field.scope, options)).collect();
+
     let mut lines: Vec<Line<'a>> = Vec::new();
-    for (order, partition) in partitions.iter().enumerate() {
-        let members = cluster.nodes.iter().filter(|n| partition.nodes.contains(&n.node.name));
-        let mut nodes: Vec<&NodeView> = members.filter(|n| shows_node(n, cluster, options)).collect();
-        nodes.sort_by_key(|n| node_order(&n.node.name));
-        for node in &nodes {
-            let group = Group { partition, nodes: vec![*node], planned: cluster.planned };
-            place(&mut lines, group, order, &splitting, options.by_node, shown);
+    for (partition_index, partition) in partitions.iter().enumerate() {
+        let members = cluster.nodes.iter().filter(|view| partition.nodes.contains(&view.node.name));
+        let mut nodes: Vec<&NodeView> = members.filter(|view| shows_node(view, cluster, options)).collect();
+        nodes.sort_by_key(|view| node_order(&view.node.name));
+        for view in &nodes {
+            let group = Group { partition, nodes: vec![*view], planned: cluster.planned };
+            let mut key = line_key(&group, &separating, shown);
+            if options.by_node {
+                key.push(partition_index.to_string());
+                key.push(view.node.name.clone());
+            }
+            merge_line(&mut lines, Line { key, partition_index, group });
         }
-        if nodes.is_empty() && names_partitions && !options.by_node && !options.reasons {
+        if nodes.is_empty() && shows_empty_partitions {
             let group = Group { partition, nodes: Vec::new(), planned: cluster.planned };
-            place(&mut lines, group, order, &splitting, false, shown);
+            let key = line_key(&group, &separating, shown);
+            merge_line(&mut lines, Line { key, partition_index, group });
         }
     }
     lines
 }
 
-fn place<'a>(
-    lines: &mut Vec<Line<'a>>,
-    group: Group<'a>,
-    order: usize,
-    splitting: &[usize],
-    by_node: bool,
-    shown: &Shown<'_>,
-) {
-    let mut key: Vec<String> =
-        splitting.iter().filter_map(|i| FIELDS.get(*i)).map(|f| (f.value)(&group, shown)).collect();
-    if by_node {
-        key.push(order.to_string());
-        key.extend(group.nodes.first().map(|n| n.node.name.clone()));
-    }
-    match lines.iter_mut().find(|l| l.key == key) {
-        Some(line) => {
-            for node in group.nodes {
-                if !line.group.nodes.iter().any(|n| n.node.id == node.node.id) {
-                    line.group.nodes.push(node);
-                }
-            }
-        }
-        None => lines.push(Line { key, order, group }),
+fn separates_lines(scope: Scope, options: &Options) -> bool {
+    match scope {
+        Scope::Partition | Scope::Node => true,
+        Scope::Range => options.exact,
+        Scope::Sum => false,
     }
 }
 
-/// Names in the order of their numbers: `n2` before `n10`.
+fn line_key(group: &Group<'_>, separating: &[&Field], shown: &Shown<'_>) -> Vec<String> {
+    separating.iter().map(|field| (field.value)(group, shown)).collect()
+}
+
+/// Adds the nodes of `new` to the line with the same key, or appends `new` if there is no such line.
+fn merge_line<'a>(lines: &mut Vec<Line<'a>>, new: Line<'a>) {
+    let Some(line) = lines.iter_mut().find(|line| line.key == new.key) else {
+        lines.push(new);
+        return;
+    };
+    for view in new.group.nodes {
+        if !line.group.nodes.iter().any(|listed| listed.node.id == view.node.id) {
+            line.group.nodes.push(view);
+        }
+    }
+}
+
+/// Returns a key that sorts names by their trailing number, so that `n2` comes before `n10`.
 fn node_order(name: &str) -> (String, u64) {
     let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count().min(18);
     let (prefix, tail) = name.split_at(name.len() - digits);
@@ -195,21 +200,22 @@ fn sort(lines: &mut Vec<Line<'_>>, fields: &[SortField], shown: &Shown<'_>) {
 
 fn key(field: SortField, line: &Line<'_>, shown: &Shown<'_>) -> Key {
     let group = &line.group;
-    let number = |n: u64| Key::Number(i64::try_from(n).unwrap_or(i64::MAX));
     match field.letter {
-        'P' | 'R' if field.natural => number(line.order as u64),
-        't' | 'T' => number(u64::from(group.first_state().map_or(0, |s| s.rank()))),
-        'D' => number(group.nodes.len() as u64),
-        'N' | 'n' => group.nodes.first().map_or(Key::Text(String::new()), |n| {
-            let (prefix, number) = node_order(&n.node.name);
-            // One text that sorts by prefix, then by number.
+        'P' | 'R' if field.natural => Key::unsigned(line.partition_index as u64),
+        't' | 'T' => Key::unsigned(u64::from(group.first_state().map_or(0, |state| state.rank()))),
+        'D' => Key::unsigned(group.nodes.len() as u64),
+        'N' | 'n' => group.nodes.first().map_or(Key::Text(String::new()), |view| {
+            let (prefix, number) = node_order(&view.node.name);
+            // The NUL and the leading zeros make the text sort by prefix, then by number.
             Key::Text(format!("{prefix}\0{number:020}"))
         }),
-        'c' => number(group.nodes.iter().map(|n| u64::from(n.node.inventory.cpus)).min().unwrap_or(0)),
-        'm' => number(group.nodes.iter().map(|n| n.node.inventory.memory.0).min().unwrap_or(0)),
-        'w' => number(group.nodes.iter().map(|n| u64::from(n.node.inventory.weight)).min().unwrap_or(0)),
-        'l' => number(group.partition.partition.max_time.seconds().unwrap_or(u64::MAX)),
-        'H' => number(group.nodes.first().and_then(|n| node_state::mark(n)).map_or(0, |m| m.since.0)),
+        'c' => Key::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.cpus)).min().unwrap_or(0)),
+        'm' => Key::unsigned(group.nodes.iter().map(|view| view.node.inventory.memory.0).min().unwrap_or(0)),
+        'w' => Key::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.weight)).min().unwrap_or(0)),
+        'l' => Key::unsigned(group.partition.partition.max_time.seconds().unwrap_or(u64::MAX)),
+        'H' => {
+            Key::unsigned(group.nodes.first().and_then(|view| node_state::mark(view)).map_or(0, |mark| mark.since.0))
+        }
         other => match by_letter(other).and_then(|i| FIELDS.get(i)) {
             Some(f) => Key::Text((f.value)(group, shown)),
             None => Key::Number(0),
@@ -217,7 +223,7 @@ fn key(field: SortField, line: &Line<'_>, shown: &Shown<'_>) -> Key {
     }
 }
 
-/// `--helpstate`, `--helpformat` and `--helpFormat`.
+/// Returns the output of `--helpstate`, `--helpformat` or `--helpFormat`.
 pub fn list(what: List) -> String {
     match what {
         List::States => node_state::list().split(',').map(|n| format!("{n}\n")).collect(),

@@ -1,4 +1,4 @@
-//! `sprio`: options.
+//! The command line of `sprio`.
 
 use super::report;
 use crate::{
@@ -13,32 +13,27 @@ use crate::{
     text::jobid,
 };
 
-/// What was asked for.
+/// The parsed options of `sprio`. An empty list selects all jobs.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// The clusters that are meant.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// The columns.
     pub format: Option<String>,
-    /// Only these jobs; all if empty.
     pub jobs: Vec<u32>,
-    /// List the letters of `--format`.
+    /// Whether to print the letters of `--format` instead of a listing.
     pub list: bool,
-    /// All columns.
     pub long: bool,
-    /// No header line.
     pub no_header: bool,
-    /// Factors before they are weighted.
+    /// Whether factors are shown from 0 to 1, before they are weighted.
     pub normalized: bool,
-    /// Only these partitions; all if empty.
     pub partitions: Vec<String>,
-    /// The order; by job number if empty.
+    /// The sort order. If it is empty, jobs are listed by id.
     pub sort: Vec<SortField>,
-    /// Only these users, by name or number; all if empty.
+    /// User names or ids.
     pub users: Vec<String>,
-    /// The weights instead of the jobs.
+    /// Whether to print the weights instead of the jobs.
     pub weights: bool,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
 }
 
@@ -56,14 +51,14 @@ pub static ROWS: &[Row<Options>] = &[
     row("format", Some('o'), Value("format"), &["SPRIO_FORMAT"], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "columns, each as %[[.]width]letter"),
     common!(help, None, show),
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = true; Ok(()) }, "list the letters of --format"),
-    row("jobs", Some('j'), Perhaps("ids"), &[], Done, jobs, "only these jobs, such as 17,18"),
+    row("jobs", Some('j'), Perhaps("ids"), &[], Done, add_jobs, "only these jobs, such as 17,18"),
     common!(@usual "local", "there is one cluster", "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "all columns"),
     row("noheader", Some('h'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header line"),
     row("norm", Some('n'), Nothing, &[], Done, |o, _| { o.normalized = true; Ok(()) }, "factors from 0 to 1, before they are weighted"),
     row("partition", Some('p'), Value("names"), &[], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only these partitions"),
     common!(@usual "sibling", "there is one cluster", "jobs on other clusters too"),
-    row("sort", Some('S'), Value("letters"), &[], Done, sort, "the order, such as -y,i"),
+    row("sort", Some('S'), Value("letters"), &[], Done, set_sort, "the order, such as -y,i"),
     common!(usage, None, show),
     row("user", Some('u'), Value("names"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "only the jobs of these users"),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
@@ -71,27 +66,24 @@ pub static ROWS: &[Row<Options>] = &[
     row("weights", Some('w'), Nothing, &[], Done, |o, _| { o.weights = true; Ok(()) }, "the weight of each factor"),
 ];
 
-fn jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn add_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     for part in jobid::split(given.value).filter(|part| !part.is_empty()) {
         let named = jobid::parse(part).ok_or_else(|| Bad::Plain(format!("Invalid job id: {part}")))?;
-        // The components of a heterogeneous job have consecutive numbers.
+        // The components of a heterogeneous job have consecutive ids.
         options.jobs.push(named.job.saturating_add(named.component.unwrap_or(0)));
     }
     Ok(())
 }
 
-fn sort(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_sort(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     options.sort = sort_fields(given.value);
-    match options.sort.iter().find(|field| report::place(field.letter).is_none()) {
+    match options.sort.iter().find(|field| report::by_letter(field.letter).is_none()) {
         Some(field) => Err(Bad::Plain(format!("Invalid sort specification: {}", field.letter))),
         None => Ok(()),
     }
 }
 
-/// Reads a command line; `env` gives the value of a variable.
-///
-/// # Errors
-/// What is refused, as `sprio` prints it.
+/// Parses the command line and the environment. `env` returns the value of a variable.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,

@@ -1,4 +1,6 @@
-//! What `sprio` prints. The factor `LENT` is not Slurm's; it has a column only if a listed job has some of it.
+//! The output of `sprio`: each pending job's priority and its factors.
+//!
+//! The factor `LENT` is an addition to Slurm's. By default it gets a column only if it is above 0 for a listed job.
 
 use gpun_core::{
     accounting::NORMAL,
@@ -18,7 +20,7 @@ use crate::{
     text::weights,
 };
 
-/// A letter of `--format`, its heading, and its meaning. Of a factor, the capital letter is the weighted value.
+/// The letter, header and description of each field. For a factor, the capital letter selects the weighted value.
 pub const FIELDS: &[(char, &str, &str)] = &[
     ('a', "AGE", "the factor of the time that it has waited"),
     ('A', "AGE", "the same, weighted"),
@@ -48,20 +50,20 @@ pub const FIELDS: &[(char, &str, &str)] = &[
     ('L', "LENT", "the same, weighted"),
 ];
 
-const LONG: &str = "%.15i %9r %.8u %.8o %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10n %.10Q %.11N %.20T";
-const LONG_NORMALIZED: &str = "%.15i %9r %.8u %.8o %10y %10a %10b %10f %10j %10p %10n %10q %20t";
+const LONG_FORMAT: &str = "%.15i %9r %.8u %.8o %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10n %.10Q %.11N %.20T";
+const LONG_NORMALIZED_FORMAT: &str = "%.15i %9r %.8u %.8o %10y %10a %10b %10f %10j %10p %10n %10q %20t";
 
-/// The place of a letter in [`FIELDS`].
-pub(super) fn place(letter: char) -> Option<usize> {
+/// Returns the index in [`FIELDS`] of the field with this letter.
+pub(super) fn by_letter(letter: char) -> Option<usize> {
     FIELDS.iter().position(|field| field.0 == letter)
 }
 
-/// What `--helpformat` prints.
+/// Returns the output of `--helpformat`.
 pub fn letters() -> String {
     letter_list(FIELDS.iter().map(|field| field.0))
 }
 
-/// The weight and the value of the factor that a letter of either case stands for.
+/// Returns the weight and the value of the factor that a letter of either case stands for.
 fn factor(letter: char, weights: &Weights, factors: &Factors) -> Option<(u32, u64)> {
     Some(match letter.to_ascii_lowercase() {
         'a' => (weights.age, factors.age),
@@ -79,25 +81,36 @@ fn weight(letter: char, weights: &Weights) -> Option<u32> {
     factor(letter, weights, &Factors::default()).map(|(weight, _)| weight)
 }
 
-/// The format without `--format`. The short one has only the factors that have a weight.
-fn usual_format(asked: &Options, weights: &Weights, has_lent: bool) -> String {
-    let column = |letter: char, width: u8| match asked.normalized {
-        true => format!(" %{width}{letter}"),
-        false => format!(" %.{width}{}", letter.to_ascii_uppercase()),
-    };
-    let lent = if has_lent { column('l', 10) } else { String::new() };
-    if asked.long {
-        return format!("{}{lent}", if asked.normalized { LONG_NORMALIZED } else { LONG });
-    }
-    let user = if asked.users.is_empty() { "" } else { " %.8u" };
-    let site = if asked.normalized { "" } else { " %.10S" };
-    let weighted = "abfjpq".chars().filter(|letter| weight(*letter, weights) > Some(0));
-    let factors: String = weighted.map(|letter| column(letter, 10)).collect();
-    let tres = if weights.tres.is_empty() { String::new() } else { column('t', 20) };
-    format!("%.15i %9r{user}{}{site}{factors}{tres}{lent}", column('y', 10))
+/// Returns the format of a factor's column: its plain value with `--norm`, its weighted value otherwise.
+fn factor_column(options: &Options, letter: char, width: u8) -> String {
+    if options.normalized { format!(" %{width}{letter}") } else { format!(" %.{width}{}", letter.to_ascii_uppercase()) }
 }
 
-/// A field in the line of `--weights`.
+/// Returns the format that applies without `--format`. Without `--long` it has only the factors that have a weight.
+fn default_format(options: &Options, weights: &Weights, has_lent: bool) -> String {
+    let lent = if has_lent { factor_column(options, 'l', 10) } else { String::new() };
+    if options.long {
+        return format!("{}{lent}", if options.normalized { LONG_NORMALIZED_FORMAT } else { LONG_FORMAT });
+    }
+    let user = if options.users.is_empty() { "" } else { " %.8u" };
+    let priority = factor_column(options, 'y', 10);
+    let site = if options.normalized { "" } else { " %.10S" };
+    let weighted = "abfjpq".chars().filter(|letter| weight(*letter, weights).is_some_and(|weight| weight > 0));
+    let factors: String = weighted.map(|letter| factor_column(options, letter, 10)).collect();
+    let tres = if weights.tres.is_empty() { String::new() } else { factor_column(options, 't', 20) };
+    format!("%.15i %9r{user}{priority}{site}{factors}{tres}{lent}")
+}
+
+/// Formats a factor: weighted and rounded for a capital letter, and as a fraction with `decimals` places otherwise.
+fn factor_text(letter: char, weight: u32, value: u64, decimals: usize) -> String {
+    if letter.is_uppercase() {
+        format!("{:.0}", f64::from(weight) * value as f64 / ONE as f64)
+    } else {
+        format!("{:.decimals$}", value as f64 / ONE as f64)
+    }
+}
+
+/// Formats a field of the line that `--weights` prints.
 fn weight_text(letter: char, weights: &Weights) -> String {
     match letter {
         'i' => "Weights".to_owned(),
@@ -108,7 +121,7 @@ fn weight_text(letter: char, weights: &Weights) -> String {
     }
 }
 
-/// A job in one partition.
+/// One line of output: a job in one partition.
 struct Line<'a> {
     view: &'a PriorityView,
     factors: &'a Factors,
@@ -118,10 +131,6 @@ struct Line<'a> {
 
 impl Line<'_> {
     fn text(&self, letter: char) -> String {
-        let number = |weight: u32, value: u64, decimals: usize| match letter.is_uppercase() {
-            true => format!("{:.0}", f64::from(weight) * value as f64 / ONE as f64),
-            false => format!("{:.decimals$}", value as f64 / ONE as f64),
-        };
         let view = self.view;
         match letter {
             'c' => self.cluster.to_owned(),
@@ -134,69 +143,77 @@ impl Line<'_> {
             'y' => format!("{:.14}", f64::from(view.priority) / f64::from(u32::MAX)),
             'Y' => view.priority.to_string(),
             't' | 'T' => {
-                let all = self.weights.tres.iter().zip(&self.factors.tres).filter(|(_, value)| **value > 0);
-                let all =
-                    all.map(|((tres, weight), value)| format!("{}={}", tres_name(tres), number(*weight, *value, 2)));
-                all.collect::<Vec<_>>().join(",")
+                let mut parts = Vec::new();
+                for ((tres, weight), value) in self.weights.tres.iter().zip(&self.factors.tres) {
+                    if *value > 0 {
+                        parts.push(format!("{}={}", tres_name(tres), factor_text(letter, *weight, *value, 2)));
+                    }
+                }
+                parts.join(",")
             }
             _ => {
                 let (weight, value) = factor(letter, self.weights, self.factors).unwrap_or_default();
-                number(weight, value, 7)
+                factor_text(letter, weight, value, 7)
             }
         }
     }
 
     fn key(&self, letter: char) -> Key {
-        let number = |value: u64| Key::Number(i64::try_from(value).unwrap_or(i64::MAX));
         match letter {
-            'i' => number(self.view.job.0.into()),
+            'i' => Key::unsigned(self.view.job.0.into()),
             'N' => Key::Number(self.view.nice.into()),
-            'y' | 'Y' => number(self.view.priority.into()),
+            'y' | 'Y' => Key::unsigned(self.view.priority.into()),
             't' | 'T' => {
                 let all = self.weights.tres.iter().zip(&self.factors.tres);
-                number(all.map(|((_, weight), value)| u64::from(*weight) * value).sum())
+                Key::unsigned(all.map(|((_, weight), value)| u64::from(*weight) * value).sum())
             }
             _ => match factor(letter, self.weights, self.factors) {
-                Some((_, value)) => number(value),
+                Some((_, value)) => Key::unsigned(value),
                 None => Key::Text(self.text(letter)),
             },
         }
     }
 }
 
-fn is_asked(asked: &Options, view: &PriorityView) -> bool {
-    (asked.jobs.is_empty() || asked.jobs.contains(&view.job.0))
-        && (asked.partitions.is_empty() || asked.partitions.contains(&view.partition))
-        && (asked.users.is_empty() || asked.users.iter().any(|user| *user == view.user || user.parse() == Ok(view.uid)))
+fn is_selected(options: &Options, view: &PriorityView) -> bool {
+    (options.jobs.is_empty() || options.jobs.contains(&view.job.0))
+        && (options.partitions.is_empty() || options.partitions.contains(&view.partition))
+        && (options.users.is_empty()
+            || options.users.iter().any(|user| *user == view.user || user.parse() == Ok(view.uid)))
 }
 
-/// The listing of these priorities, which are in the order of their jobs' numbers.
-pub fn report(asked: &Options, views: &[PriorityView], weights: &Weights, cluster: &str) -> Report {
+/// Returns the output of `sprio`. `views` must be sorted by job id, which is the default order.
+pub fn report(options: &Options, views: &[PriorityView], weights: &Weights, cluster: &str) -> Report {
     let mut out = Report::default();
-    if views.is_empty() && !asked.jobs.is_empty() && !asked.weights {
+    if views.is_empty() && !options.jobs.is_empty() && !options.weights {
         out.stdout.push_str("Unable to find jobs matching user/id(s) specified\n");
         return out;
     }
-    let none = Factors::default();
-    let line = |view| Line { view, factors: view.factors.as_ref().unwrap_or(&none), weights, cluster };
-    let keyed = |line| (asked.sort.iter().map(|field| Line::key(&line, field.letter)).collect::<Vec<_>>(), line);
-    let mut lines: Vec<_> = views.iter().filter(|view| is_asked(asked, view)).map(line).map(keyed).collect();
-    lines.sort_by(|a, b| compare_keys(&a.0, &b.0, &asked.sort));
+    let no_factors = Factors::default();
+    let mut lines = Vec::new();
+    for view in views.iter().filter(|view| is_selected(options, view)) {
+        let line = Line { view, factors: view.factors.as_ref().unwrap_or(&no_factors), weights, cluster };
+        let keys: Vec<Key> = options.sort.iter().map(|field| line.key(field.letter)).collect();
+        lines.push((keys, line));
+    }
+    lines.sort_by(|a, b| compare_keys(&a.0, &b.0, &options.sort));
 
     let has_lent = lines.iter().any(|(_, line)| line.factors.lent > 0);
-    let format = asked.format.clone().unwrap_or_else(|| usual_format(asked, weights, has_lent));
-    let mut template = Template::letters(&format, place);
+    let format = options.format.clone().unwrap_or_else(|| default_format(options, weights, has_lent));
+    let mut template = Template::letters(&format, by_letter);
     template.columns.retain(|column| matches!(column.source, Source::Field(_)));
     for letter in &template.unknown {
         out.stderr.push_str(&format!("sprio: error: Invalid job format specification: {letter}\n"));
     }
-    if !asked.no_header {
-        template.line(&mut out.stdout, |at| FIELDS[at].1.to_owned());
+    if !options.no_header {
+        template.line(&mut out.stdout, |index| FIELDS[index].1.to_owned());
     }
-    if asked.weights {
-        template.line(&mut out.stdout, |at| weight_text(FIELDS[at].0, weights));
+    if options.weights {
+        template.line(&mut out.stdout, |index| weight_text(FIELDS[index].0, weights));
     } else {
-        lines.iter().for_each(|(_, line)| template.line(&mut out.stdout, |at| line.text(FIELDS[at].0)));
+        for (_, line) in &lines {
+            template.line(&mut out.stdout, |index| line.text(FIELDS[index].0));
+        }
     }
     out
 }

@@ -1,4 +1,6 @@
-//! The fields of `squeue`, one a row.
+//! The table of `squeue`'s fields, and the keys that sort by them.
+
+use gpun_core::TimeMs;
 
 use crate::{
     format::{
@@ -6,32 +8,34 @@ use crate::{
         job::{JobRow, NULL, exit_code, features, or_null, or_star, qos},
     },
     names::{job_state, reason},
-    text::{hostlist, time},
+    text::{
+        hostlist,
+        time::{self, Limit},
+    },
 };
 
-/// One field.
+/// A field that `squeue` can print for a job.
 pub struct Field {
-    /// Its letter for `-o`.
+    /// The letter that selects the field in `-o`.
     pub letter: Option<char>,
-    /// Its name for `-O`.
+    /// The name that selects the field in `-O`.
     pub name: &'static str,
-    /// Its header.
     pub header: &'static str,
-    /// Its text.
+    /// Formats the field's value.
     pub value: fn(&JobRow<'_>, &Shown<'_>) -> String,
 }
 
-type Value = fn(&JobRow<'_>, &Shown<'_>) -> String;
+type FormatFn = fn(&JobRow<'_>, &Shown<'_>) -> String;
 
-const fn field(letter: char, name: &'static str, header: &'static str, value: Value) -> Field {
+const fn field(letter: char, name: &'static str, header: &'static str, value: FormatFn) -> Field {
     Field { letter: Some(letter), name, header, value }
 }
 
-const fn named(name: &'static str, header: &'static str, value: Value) -> Field {
+const fn named(name: &'static str, header: &'static str, value: FormatFn) -> Field {
     Field { letter: None, name, header, value }
 }
 
-/// A field that has the same text for every job here.
+/// Defines a field that has the same text for every job.
 macro_rules! fixed {
     ($name:literal, $header:literal, $text:expr) => {
         named($name, $header, |_, _| $text.to_owned())
@@ -41,25 +45,36 @@ macro_rules! fixed {
     };
 }
 
-/// A text, or `N/A`.
 fn or_na(text: Option<String>) -> String {
     text.unwrap_or_else(|| "N/A".to_owned())
 }
 
-/// `n1,n2` in ranged form, or nothing.
-fn list(nodes: &[String]) -> String {
-    hostlist::compress(nodes)
+/// Returns `%R`: the job's nodes, or its reason in parentheses.
+fn reason_list(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+    let job = &row.view.job;
+    let state_shows_nodes = matches!(job_state::base(job.state).compact, "R" | "S" | "CD" | "TO");
+    if (row.has_run() && state_shows_nodes) || job.is_completing() || job.is_requeuing() {
+        row.node_list()
+    } else {
+        format!("({})", reason::of(row.view))
+    }
 }
 
-fn reason_list(r: &JobRow<'_>, _: &Shown<'_>) -> String {
-    let job = &r.view.job;
-    let shows_nodes = r.has_run() && matches!(job_state::base(job.state).compact, "R" | "S" | "CD" | "TO")
-        || job.is_completing()
-        || job.is_requeuing();
-    if shows_nodes { r.node_list() } else { format!("({})", reason::of(r.view)) }
+fn batch_host(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+    match row.view.nodes.first() {
+        Some(node) if row.has_run() => node.clone(),
+        _ => "n/a".to_owned(),
+    }
 }
 
-/// Every field, in the order of `--helpFormat`.
+fn max_nodes(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+    match row.view.job.spec.nodes_max {
+        Some(max) if !row.has_run() => max.to_string(),
+        _ => row.node_count().to_string(),
+    }
+}
+
+/// Every field, in the order of `--helpFormat`. In the closures, `r` is the [`JobRow`] and `s` the [`Shown`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     field('a', "Account", "ACCOUNT", |r, _| or_null(r.view.job.spec.account.as_deref())),
@@ -71,7 +86,7 @@ pub static FIELDS: &[Field] = &[
     field('K', "ArrayTaskId", "ARRAY_TASK_ID", |r, s| r.tasks_text(s).unwrap_or_else(|| "N/A".to_owned())),
     named("AssocId", "ASSOC_ID", |r, _| r.view.job.association().map_or(0, |id| id.0).to_string()),
     fixed!("BatchFlag", "BATCH_FLAG", "1"),
-    field('B', "BatchHost", "EXEC_HOST", |r, _| r.view.nodes.first().filter(|_| r.has_run()).cloned().unwrap_or_else(|| "n/a".to_owned())),
+    field('B', "BatchHost", "EXEC_HOST", batch_host),
     fixed!("BoardsPerNode", "BOARDS_PER_NODE", "0"),
     fixed!("BurstBuffer", "BURST_BUFFER", NULL),
     fixed!("BurstBufferState", "BURST_BUFFER_STATE", NULL),
@@ -93,7 +108,7 @@ pub static FIELDS: &[Field] = &[
     named("DerivedEC", "DERIVED_EC", |r, _| exit_code(r)),
     named("EligibleTime", "ELIGIBLE_TIME", |r, s| s.time_or(r.eligible(), "N/A")),
     field('e', "EndTime", "END_TIME", |r, s| s.time_or(r.end(), "N/A")),
-    field('x', "ExcNodes", "EXC_NODES", |r, _| list(&r.view.job.spec.exclude)),
+    field('x', "ExcNodes", "EXC_NODES", |r, _| hostlist::compress(&r.view.job.spec.exclude)),
     named("exit_code", "EXIT_CODE", |r, _| exit_code(r)),
     field('f', "Feature", "FEATURES", |r, _| features(r)),
     field('G', "GroupId", "GROUP", |r, _| r.view.job.owner.gid.to_string()),
@@ -106,12 +121,12 @@ pub static FIELDS: &[Field] = &[
     named("LastSchedEval", "LAST_SCHED_EVAL", |r, s| s.time_or(r.view.last_evaluated, "N/A")),
     field('W', "Licenses", "LICENSES", |r, _| r.licenses()),
     named("MaxCPUs", "MAX_CPUS", |r, _| r.cpu_count().to_string()),
-    named("MaxNodes", "MAX_NODES", |r, _| r.view.job.spec.nodes_max.filter(|_| !r.has_run()).unwrap_or_else(|| r.node_count()).to_string()),
+    named("MaxNodes", "MAX_NODES", max_nodes),
     named("mem-per-tres", "MEM_PER_TRES", |r, _| or_na(r.mem_per_tres())),
     fixed!("MCSLabel", "MCSLABEL", NULL),
     field('c', "MinCPUs", "MIN_CPUS", |r, _| r.min_cpus().to_string()),
     field('m', "MinMemory", "MIN_MEMORY", |r, s| JobRow::size(r.min_memory(s).1, s)),
-    named("MinTime", "TIME_MIN", |r, _| r.view.job.spec.time_min.map_or_else(|| "0:00".to_owned(), |t| crate::text::time::Limit::from(t).short())),
+    named("MinTime", "TIME_MIN", |r, _| r.view.job.spec.time_min.map_or_else(|| "0:00".to_owned(), |t| Limit::from(t).short())),
     field('d', "MinTmpDisk", "MIN_TMP_DISK", |r, s| JobRow::size(r.view.job.spec.tmp_disk.map_or(0, |m| m.0), s)),
     field('j', "Name", "NAME", |r, _| r.view.job.spec.name.clone()),
     fixed!("Network", "NETWORK", NULL),
@@ -138,13 +153,13 @@ pub static FIELDS: &[Field] = &[
     field('r', "Reason", "REASON", |r, _| reason::of(r.view)),
     field('R', "ReasonList", "NODELIST(REASON)", reason_list),
     fixed!("Reboot", "REBOOT", "0"),
-    field('n', "ReqNodes", "REQ_NODES", |r, _| list(&r.view.job.spec.node_list)),
+    field('n', "ReqNodes", "REQ_NODES", |r, _| hostlist::compress(&r.view.job.spec.node_list)),
     fixed!("ReqSwitch", "REQ_SWITCH", "0"),
     named("Requeue", "REQUEUE", |r, _| u8::from(r.view.job.may_requeue()).to_string()),
     field('v', "Reservation", "RESERVATION", |r, _| or_null(r.view.job.spec.reservation.as_deref())),
     fixed!("ResizeTime", "RESIZE_TIME", "N/A"),
     named("RestartCnt", "RESTART_COUNT", |r, _| r.restarts().to_string()),
-    field('Y', "SchedNodes", "SCHEDNODES", |r, _| or_null(Some(&list(&r.view.planned_nodes)))),
+    field('Y', "SchedNodes", "SCHEDNODES", |r, _| or_null(Some(&hostlist::compress(&r.view.planned_nodes)))),
     field('z', "SCT", "S:C:T", |r, _| {
         let layout = &r.view.job.spec.layout;
         [layout.sockets_per_node, layout.cores_per_socket, layout.threads_per_core].map(or_star).join(":")
@@ -158,14 +173,14 @@ pub static FIELDS: &[Field] = &[
     field('S', "StartTime", "START_TIME", |r, s| s.time_or(r.start(), "N/A")),
     field('T', "State", "STATE", |r, _| job_state::of(&r.view.job).long.to_owned()),
     field('t', "StateCompact", "ST", |r, _| job_state::of(&r.view.job).compact.to_owned()),
-    named("StdErr", "STDERR", |r, s| file(r, s, r.std_err())),
-    named("StdIn", "STDIN", |r, s| file(r, s, Some(r.std_in()))),
-    named("StdOut", "STDOUT", |r, s| file(r, s, Some(r.std_out()))),
+    named("StdErr", "STDERR", |r, _| r.std_err().map_or_else(|| NULL.to_owned(), |pattern| r.expanded(&pattern))),
+    named("StdIn", "STDIN", |r, _| r.expanded(&r.std_in())),
+    named("StdOut", "STDOUT", |r, _| r.expanded(&r.std_out())),
     field('V', "SubmitTime", "SUBMIT_TIME", |r, s| s.time(r.view.job.submitted)),
     fixed!("system_comment", "SYSTEM_COMMENT", NULL),
     field('J', "Threads", "THREADS_PER_CORE", |r, _| or_star(r.view.job.spec.layout.threads_per_core)),
     field('L', "TimeLeft", "TIME_LEFT", |r, s| r.left(s)),
-    field('l', "TimeLimit", "TIME_LIMIT", |r, _| crate::text::time::Limit::from(r.view.job.time_limit).short()),
+    field('l', "TimeLimit", "TIME_LIMIT", |r, _| Limit::from(r.view.job.time_limit).short()),
     field('M', "TimeUsed", "TIME", |r, s| time::short(r.used_s(s))),
     named("tres-alloc", "TRES_ALLOC", |r, s| r.tres(s).show()),
     named("tres-bind", "TRES_BIND", |r, _| or_na(r.view.job.spec.tres_bind.clone())),
@@ -185,56 +200,58 @@ pub static FIELDS: &[Field] = &[
 const ALIASES: &[(&str, &str)] =
     &[("gres", "tres-per-node"), ("Shared", "OverSubscribe"), ("JobArrayID", "JobArrayId")];
 
-fn pending_s(r: &JobRow<'_>, s: &Shown<'_>) -> u64 {
-    let started = r.start().filter(|_| r.has_run());
-    started.unwrap_or_else(|| s.now()).since_s(r.view.job.submitted)
+fn pending_s(row: &JobRow<'_>, shown: &Shown<'_>) -> u64 {
+    let started = if row.has_run() { row.start() } else { None };
+    started.unwrap_or_else(|| shown.now()).since_s(row.view.job.submitted)
 }
 
-fn file(r: &JobRow<'_>, _: &Shown<'_>, pattern: Option<String>) -> String {
-    pattern.map_or_else(|| NULL.to_owned(), |p| r.expanded(&p))
-}
-
-/// The place of the field with this letter.
+/// Returns the index in [`FIELDS`] of the field with this letter.
 pub fn by_letter(letter: char) -> Option<usize> {
-    FIELDS.iter().position(|f| f.letter == Some(letter))
+    FIELDS.iter().position(|field| field.letter == Some(letter))
 }
 
-/// The place of the field with this name, in any case.
+/// Returns the index in [`FIELDS`] of the field with this name or alias, ignoring case.
 pub fn by_name(name: &str) -> Option<usize> {
-    let wanted = ALIASES.iter().find(|(a, _)| a.eq_ignore_ascii_case(name)).map_or(name, |(_, n)| *n);
-    FIELDS.iter().position(|f| f.name.eq_ignore_ascii_case(wanted))
+    let wanted =
+        ALIASES.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(name)).map_or(name, |(_, current)| *current);
+    FIELDS.iter().position(|field| field.name.eq_ignore_ascii_case(wanted))
 }
 
-/// What to sort by for a letter; `None` for letters that cannot be sorted by.
-pub fn key(letter: char, r: &JobRow<'_>, s: &Shown<'_>) -> Option<Key> {
-    let number = |n: u64| Key::Number(i64::try_from(n).unwrap_or(i64::MAX));
-    let at = |t: Option<gpun_core::TimeMs>| number(t.map_or(u64::MAX, |t| t.0));
-    let job = &r.view.job;
+/// Returns the sort key of a time. A missing time sorts last.
+fn time_key(time: Option<TimeMs>) -> Key {
+    Key::unsigned(time.map_or(u64::MAX, |time| time.0))
+}
+
+/// Returns a job's sort key for a letter, or `None` if `squeue` cannot sort by that letter.
+pub fn key(letter: char, row: &JobRow<'_>, shown: &Shown<'_>) -> Option<Key> {
+    let job = &row.view.job;
     Some(match letter {
         'i' => {
-            let (id, task) = r.id_key();
+            let (id, task) = row.id_key();
             Key::Pair(id, task)
         }
-        'A' => number(u64::from(job.id.0)),
-        'F' => number(r.id_key().0.unsigned_abs()),
-        'K' => Key::Number(r.id_key().1),
-        'C' => number(r.cpu_count()),
-        'c' => number(r.min_cpus()),
-        'D' => number(u64::from(r.node_count())),
-        'd' => number(job.spec.tmp_disk.map_or(0, |m| m.0)),
-        'e' => at(r.end()),
-        'G' => number(u64::from(job.owner.gid)),
-        'l' => number(job.time_limit.seconds().unwrap_or(u64::MAX)),
-        'L' => number(job.time_limit.seconds().map_or(u64::MAX, |l| l.saturating_sub(r.used_s(s)))),
-        'M' => number(r.used_s(s)),
-        'm' => number(r.min_memory(s).1),
-        'p' | 'Q' => number(u64::from(job.priority)),
-        'S' => at(r.start()),
-        't' | 'T' => number(u64::from(job_state::rank(job))),
-        'U' => number(u64::from(job.owner.uid)),
-        'V' => number(job.submitted.0),
+        'A' => Key::unsigned(u64::from(job.id.0)),
+        'F' => Key::unsigned(row.id_key().0.unsigned_abs()),
+        'K' => Key::Number(row.id_key().1),
+        'C' => Key::unsigned(row.cpu_count()),
+        'c' => Key::unsigned(row.min_cpus()),
+        'D' => Key::unsigned(u64::from(row.node_count())),
+        'd' => Key::unsigned(job.spec.tmp_disk.map_or(0, |size| size.0)),
+        'e' => time_key(row.end()),
+        'G' => Key::unsigned(u64::from(job.owner.gid)),
+        'l' => Key::unsigned(job.time_limit.seconds().unwrap_or(u64::MAX)),
+        'L' => Key::unsigned(
+            job.time_limit.seconds().map_or(u64::MAX, |limit_s| limit_s.saturating_sub(row.used_s(shown))),
+        ),
+        'M' => Key::unsigned(row.used_s(shown)),
+        'm' => Key::unsigned(row.min_memory(shown).1),
+        'p' | 'Q' => Key::unsigned(u64::from(job.priority)),
+        'S' => time_key(row.start()),
+        't' | 'T' => Key::unsigned(u64::from(job_state::rank(job))),
+        'U' => Key::unsigned(u64::from(job.owner.uid)),
+        'V' => Key::unsigned(job.submitted.0),
         'y' => Key::Number(i64::from(job.spec.nice)),
         'o' | 'E' => return None,
-        other => Key::Text((FIELDS.get(by_letter(other)?)?.value)(r, s)),
+        other => Key::Text((FIELDS.get(by_letter(other)?)?.value)(row, shown)),
     })
 }

@@ -1,4 +1,4 @@
-//! A job for `--json` and `--yaml`, of `squeue` and of `scontrol show job`.
+//! Builds the JSON object of a job, for `--json` and `--yaml` of `squeue` and `scontrol show job`.
 
 use gpun_core::{
     job::{ArrayRole, GresAlloc, Hold, Job},
@@ -6,48 +6,34 @@ use gpun_core::{
     spec::MemoryRequest,
     view::JobView,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::{
     format::{
         Shown,
         job::{JobRow, features, qos},
-        json::{bare, count, endless, exit_value, limit, number, time, words},
+        json::{association_id, bare, count, endless, exit_value, limit, number, time, with, words},
     },
     names::{job_state, reason},
     submit::mail,
     text::{array, hostlist},
 };
 
-/// A job.
+/// Returns a job in the shape of Slurm's data parser.
 pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
-    let (row, job) = (JobRow::new(view), &view.job);
-    let (spec, run) = (&job.spec, job.run.as_ref().filter(|_| row.has_run()));
+    let row = JobRow::new(view);
+    let job = &view.job;
+    let spec = &job.spec;
+    let run = if row.has_run() { job.run.as_ref() } else { None };
     let (per_cpu, per_node) = match row.min_memory(shown) {
         ("CPU", mib) => (number(Some(mib)), number(None)),
         ("Node", mib) => (number(None), number(Some(mib))),
         _ => (number(None), number(None)),
     };
-    let array_tasks = match &job.array {
-        Some(ArrayRole::Waiting { tasks }) => {
-            row.throttle().map_or_else(|| array::show(tasks), |most| format!("{}%{most}", array::show(tasks)))
-        }
-        _ => String::new(),
-    };
     let tres = row.tres(shown).show();
-    let flags = [
-        (spec.ntasks.is_some(), "EXACT_TASK_COUNT_REQUESTED"),
-        (run.is_some(), "JOB_WAS_RUNNING"),
-        (spec.memory != MemoryRequest::Default, "EXACT_MEMORY_REQUESTED"),
-        (spec.account.is_none(), "USING_DEFAULT_ACCOUNT"),
-        (spec.partitions.is_empty(), "USING_DEFAULT_PARTITION"),
-        (spec.qos.is_none(), "USING_DEFAULT_QOS"),
-        (true, "PARTITION_ASSIGNED"),
-    ];
-    let flags: Vec<&str> = flags.into_iter().filter_map(|(on, name)| on.then_some(name)).collect();
     let mail_types = spec.mail.as_ref().map(mail::show).unwrap_or_default();
-    let value = |entries: Value| if let Value::Object(map) = entries { map } else { Map::new() };
-    let mut all = value(json!({
+    // The object is built in two halves, because `json!` recurses for each member.
+    let first_half = json!({
         "account": spec.account.clone().unwrap_or_default(),
         "accrue_time": time(job.eligible),
         "admin_comment": spec.admin_comment.clone().unwrap_or_default(),
@@ -55,8 +41,8 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "array_job_id": number(Some(job.array_id().map_or(0, |id| u64::from(id.0)))),
         "array_task_id": count(job.array_task()),
         "array_max_tasks": number(Some(row.throttle().map_or(0, u64::from))),
-        "array_task_string": array_tasks,
-        "association_id": crate::format::json::association_id(job),
+        "array_task_string": pending_tasks(&row),
+        "association_id": association_id(job),
         "batch_features": words(&spec.batch_features),
         "batch_flag": spec.client.is_none(),
         "batch_host": run.and_then(|_| view.nodes.first().cloned()).unwrap_or_default(),
@@ -77,7 +63,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "excluded_nodes": hostlist::compress(&spec.exclude), "extra": spec.extra.clone().unwrap_or_default(),
         "failed_node": "", "features": bare(features(&row)),
         "federation_origin": "", "federation_siblings_active": "", "federation_siblings_viable": "",
-        "flags": flags, "gres_detail": run.map(devices).unwrap_or_default(),
+        "flags": flags(&row), "gres_detail": run.map(gres_detail).unwrap_or_default(),
         "group_id": job.owner.gid, "group_name": job.owner.group,
         "het_job_id": number(Some(job.het.map_or(0, |het| u64::from(het.leader.0)))),
         "het_job_id_set": row.het_set().unwrap_or_default(),
@@ -85,8 +71,8 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "hold": job.hold != Hold::None, "job_id": job.id.0,
         "job_resources": run.map_or(Value::Null, |run| resources(run, view)),
         "job_size_str": [], "job_state": states(job),
-    }));
-    all.extend(value(json!({
+    });
+    let second_half = json!({
         "last_sched_evaluation": time(view.last_evaluated),
         "licenses": bare(row.licenses()),
         "mail_type": mail_types.split(',').filter(|word| !word.is_empty()).map(mail_word).collect::<Vec<_>>(),
@@ -99,8 +85,8 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "name": spec.name, "network": "", "nice": spec.nice,
         "node_count": number(Some(u64::from(row.node_count()))), "nodes": row.node_list(),
         "partition": row.partition(), "power": {"flags": []},
-        "pre_sus_time": number(Some(job.suspension.map_or(0, |one| one.ran_s))),
-        "preempt_time": time(job.preempted.map(|one| one.since)), "preemptable_time": time(row.start()),
+        "pre_sus_time": number(Some(job.suspension.map_or(0, |record| record.ran_s))),
+        "preempt_time": time(job.preempted.map(|record| record.since)), "preemptable_time": time(row.start()),
         "prefer": words(&spec.prefer), "priority": number(Some(u64::from(job.priority))), "priority_by_partition": [],
         "profile": ["NOT_SET"], "qos": qos(&row), "reboot": false,
         "required_nodes": hostlist::compress(&spec.node_list), "required_switches": 0,
@@ -113,7 +99,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "standard_input": row.expanded(&row.std_in()), "standard_output": row.expanded(&row.std_out()),
         "start_time": time(row.start()), "state_description": job.reason_text.clone().unwrap_or_default(),
         "state_reason": reason::word(view), "submit_time": time(Some(job.submitted)),
-        "suspend_time": time(job.suspension.map(|one| one.changed)), "system_comment": "",
+        "suspend_time": time(job.suspension.map(|record| record.changed)), "system_comment": "",
         "tasks": number(Some(row.task_count())), "tasks_per_board": number(Some(0)),
         "tasks_per_core": spec.layout.ntasks_per_core.map_or_else(endless, |n| count(Some(n))),
         "tasks_per_node": number(Some(spec.ntasks_per_node.map_or(0, u64::from))),
@@ -127,18 +113,41 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "tres_per_socket": row.tres_per_socket().unwrap_or_default(),
         "tres_per_task": row.tres_per_task().unwrap_or_default(),
         "user_id": job.owner.uid, "user_name": job.owner.user, "wckey": spec.wckey.clone().unwrap_or_default(),
-    })));
-    Value::Object(all)
+    });
+    with(first_half, second_half)
 }
 
-/// Its state, and a flag such as `COMPLETING` if it has one.
+/// Returns the pending tasks of an array with their throttle, such as `0-9%2`, or an empty string.
+fn pending_tasks(row: &JobRow<'_>) -> String {
+    let Some(ArrayRole::Waiting { tasks }) = &row.view.job.array else { return String::new() };
+    match row.throttle() {
+        Some(throttle) => format!("{}%{throttle}", array::show(tasks)),
+        None => array::show(tasks),
+    }
+}
+
+fn flags(row: &JobRow<'_>) -> Vec<&'static str> {
+    let spec = &row.view.job.spec;
+    let flags = [
+        (spec.ntasks.is_some(), "EXACT_TASK_COUNT_REQUESTED"),
+        (row.has_run(), "JOB_WAS_RUNNING"),
+        (spec.memory != MemoryRequest::Default, "EXACT_MEMORY_REQUESTED"),
+        (spec.account.is_none(), "USING_DEFAULT_ACCOUNT"),
+        (spec.partitions.is_empty(), "USING_DEFAULT_PARTITION"),
+        (spec.qos.is_none(), "USING_DEFAULT_QOS"),
+        (true, "PARTITION_ASSIGNED"),
+    ];
+    flags.into_iter().filter_map(|(is_set, name)| is_set.then_some(name)).collect()
+}
+
+/// Returns the job's base state, followed by a flag such as `COMPLETING` if it has one.
 pub(crate) fn states(job: &Job) -> Vec<&'static str> {
     let mut states = vec![job_state::base(job.state).long, job_state::of(job).long];
     states.dedup();
     states
 }
 
-/// Documents have other words than `--mail-type` for some types.
+/// Translates a word of `--mail-type` into the word that documents use.
 fn mail_word(word: &str) -> &str {
     match word {
         "INVALID_DEPEND" => "INVALID_DEPENDENCY",
@@ -150,14 +159,16 @@ fn mail_word(word: &str) -> &str {
     }
 }
 
-/// `gpu:a100:2(IDX:0-1)`, node by node.
-fn devices(run: &Run) -> Vec<String> {
-    let one = |gres: &GresAlloc| {
-        let kind = gres.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
-        format!("{}{kind}:{}(IDX:{})", gres.name, gres.indexes.len(), array::show(&gres.indexes))
-    };
+/// Returns one entry for each node on which the run has generic resources.
+fn gres_detail(run: &Run) -> Vec<String> {
     let nodes = run.allocs.iter().filter(|alloc| !alloc.gres.is_empty());
-    nodes.map(|alloc| alloc.gres.iter().map(one).collect::<Vec<_>>().join(",")).collect()
+    nodes.map(|alloc| alloc.gres.iter().map(gres_text).collect::<Vec<_>>().join(",")).collect()
+}
+
+/// Formats an allocation such as `gpu:a100:2(IDX:0-1)`.
+fn gres_text(gres: &GresAlloc) -> String {
+    let kind = gres.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
+    format!("{}{kind}:{}(IDX:{})", gres.name, gres.indexes.len(), array::show(&gres.indexes))
 }
 
 fn resources(run: &Run, view: &JobView) -> Value {

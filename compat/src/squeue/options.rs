@@ -1,4 +1,4 @@
-//! `squeue`: options.
+//! The command line of `squeue`.
 
 use crate::{
     format::json::Syntax,
@@ -13,71 +13,58 @@ use crate::{
     text::jobid::{self, Selector},
 };
 
-/// What was asked for.
+/// The parsed options of `squeue`. A list selects the jobs that match one of its entries; an empty list selects all.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Only jobs of these accounts; empty: all. So for the other lists.
     pub accounts: Vec<String>,
-    /// `--licenses`: one of these names.
     pub licenses: Vec<String>,
-    /// Jobs in hidden partitions too.
+    /// Whether jobs in hidden partitions are listed too.
     pub all: bool,
-    /// One line for each task of an array.
+    /// Whether each task of an array gets its own line.
     pub array: bool,
-    /// Cluster to ask; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// `-o`.
+    /// The format of `-o`. At most one of `format` and `long_format` is set.
     pub format: Option<String>,
-    /// `-O`.
+    /// The format of `-O`.
     pub long_format: Option<String>,
-    /// Ask again every so many seconds.
+    /// The interval at which the listing is repeated.
     pub iterate_s: Option<u32>,
-    /// Only these jobs; `None`: all. An empty list is what a list without a job is.
+    /// The jobs to list. `None` selects all jobs, and an empty list selects none.
     pub jobs: Option<Vec<Selector>>,
-    /// Print a document instead of lines.
+    /// The syntax of the document that is printed instead of lines.
     pub document: Option<Syntax>,
-    /// `-l`.
     pub long: bool,
-    /// Only the caller's.
     pub me: bool,
-    /// Only jobs of others.
     pub not_me: bool,
-    /// Job names.
     pub names: Vec<String>,
-    /// No units for memory.
+    /// Whether sizes are shown in MiB instead of a fitting unit.
     pub noconvert: bool,
-    /// No header line.
     pub no_header: bool,
-    /// Nodes that the job must have; expanded.
+    /// The nodes of `--nodelist`, expanded. A job must run on one of them.
     pub nodes: Vec<String>,
-    /// Only ids and states.
     pub only_job_state: bool,
-    /// Partitions.
     pub partitions: Vec<String>,
-    /// Qualities of service.
     pub qos: Vec<String>,
-    /// `--reservation`.
     pub reservation: Option<String>,
-    /// `-S`.
     pub sort: Option<String>,
-    /// `--start`.
+    /// Whether to list the expected start times of pending jobs.
     pub start: bool,
-    /// Steps instead of jobs; only these if any are named.
+    /// If set, steps are listed instead of jobs. An empty list selects all steps.
     pub steps: Option<Vec<Selector>>,
-    /// States.
     pub states: job_state::Filter,
     /// User names or ids.
     pub users: Vec<String>,
-    /// How often `-v` was said.
+    /// How many times `-v` was given.
     pub verbose: u32,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
-    /// `--helpstate`, `--helpformat` or `--helpFormat`.
+    /// The list that `--helpstate`, `--helpformat` or `--helpFormat` asks for.
     pub list: Option<List>,
 }
 
 impl Options {
-    /// True if a job that is listed has the line that it has without any option.
+    /// Returns whether every listed job gets the same line as it would without any option.
     pub fn has_plain_lines(&self) -> bool {
         let Self { all, me, no_header, iterate_s, .. } = *self;
         *self == Self { all, me, no_header, iterate_s, ..Self::default() }
@@ -86,43 +73,47 @@ impl Options {
 
 define_row!(Options, man::SQUEUE);
 
-fn jobs(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    if g.value.is_empty() {
-        // No list, or an empty one: every job.
+fn set_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    // A missing or empty list selects every job.
+    if given.value.is_empty() {
         return Ok(());
     }
-    let parts = jobid::split(g.value);
-    let selectors: Result<Vec<_>, _> = parts.map(|p| jobid::parse(p).ok_or_else(|| p.to_owned())).collect();
-    o.jobs = Some(selectors.map_err(|p| Bad::Plain(format!("Invalid job id: {p}")))?);
+    let mut selectors = Vec::new();
+    for id in jobid::split(given.value) {
+        selectors.push(jobid::parse(id).ok_or_else(|| Bad::Plain(format!("Invalid job id: {id}")))?);
+    }
+    options.jobs = Some(selectors);
     Ok(())
 }
 
-fn states(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    o.states = job_state::Filter::parse(g.value)
-        .map_err(|e| Bad::Plain(format!("{e}\nValid job states include: {}", job_state::list())))?;
+fn set_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    options.states = job_state::Filter::parse(given.value)
+        .map_err(|error| Bad::Plain(format!("{error}\nValid job states include: {}", job_state::list())))?;
     Ok(())
 }
 
-fn iterate(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let seconds = g.value.parse::<u32>().ok().filter(|n| *n > 0);
-    o.iterate_s = Some(seconds.ok_or_else(|| Bad::Plain(format!("--iterate={}", g.value)))?);
+fn set_iterate(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let Ok(seconds @ 1..) = given.value.parse::<u32>() else {
+        return Err(Bad::Plain(format!("--iterate={}", given.value)));
+    };
+    options.iterate_s = Some(seconds);
     Ok(())
 }
 
-fn nodes(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let bad = |_| Bad::Plain(format!("'{}' invalid entry for --nodelist", g.value));
-    o.nodes = crate::text::hostlist::expand(g.value).map_err(bad)?;
+fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    options.nodes = crate::text::hostlist::expand(given.value)
+        .map_err(|_| Bad::Plain(format!("'{}' invalid entry for --nodelist", given.value)))?;
+    Ok(())
+}
+
+fn set_steps(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let ids = jobid::split(given.value).filter(|id| !id.is_empty());
+    let selectors: Option<Vec<Selector>> = ids.map(jobid::parse).collect();
+    options.steps = Some(selectors.ok_or_else(|| Bad::Plain(format!("Invalid job_step id: {}", given.value)))?);
     Ok(())
 }
 
 const NO_FEDERATION: &str = "there is one cluster";
-
-fn steps(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let named = jobid::split(g.value).filter(|one| !one.is_empty());
-    let named: Option<Vec<Selector>> = named.map(jobid::parse).collect();
-    o.steps = Some(named.ok_or_else(|| Bad::Plain(format!("Invalid job_step id: {}", g.value)))?);
-    Ok(())
-}
 
 /// How `squeue` reads its command line.
 pub const COMMAND: Command<Options> =
@@ -144,8 +135,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Letters)); Ok(()) }, "list the letters for --format"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the names for --states"),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no jobs in hidden partitions"),
-    row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again at this interval in seconds"),
-    row("jobs", Some('j'), Perhaps("ids"), &[], Done, jobs, "only these jobs, such as 17,18_3"),
+    row("iterate", Some('i'), Value("seconds"), &[], Done, set_iterate, "show again at this interval in seconds"),
+    row("jobs", Some('j'), Perhaps("ids"), &[], Done, set_jobs, "only these jobs, such as 17,18_3"),
     common!(json, document),
     row("licenses", Some('L'), Value("names"), &["SQUEUE_LICENSES"], Done, |o, g| { o.licenses = list(g.value); Ok(()) }, "only jobs with these licences"),
     row("local", None, Nothing, &["SQUEUE_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),
@@ -153,7 +144,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("me", None, Nothing, &[], Done, |o, _| { o.me = true; Ok(()) }, "only my own jobs"),
     row("name", Some('n'), Value("names"), &["SQUEUE_NAMES"], Done, |o, g| { o.names = list(g.value); Ok(()) }, "only jobs of these names"),
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "memory in mebibytes without units"),
-    row("nodelist", Some('w'), Value("nodes"), &["SQUEUE_NODES"], Done, nodes, "only jobs on these nodes"),
+    row("nodelist", Some('w'), Value("nodes"), &["SQUEUE_NODES"], Done, set_nodes, "only jobs on these nodes"),
     row("noheader", Some('h'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header line"),
     row("notme", None, Nothing, &[], Done, |o, _| { o.not_me = true; Ok(()) }, "only jobs of others"),
     row("only-job-state", None, Nothing, &[], Done, |o, _| { o.only_job_state = true; Ok(()) }, "only ids and states"),
@@ -164,8 +155,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("sibling", None, Nothing, &["SQUEUE_SIBLING"], Harmless(NO_FEDERATION), |_, _| Ok(()), "jobs on other clusters too"),
     row("sort", Some('S'), Value("letters"), &["SQUEUE_SORT"], Done, |o, g| { o.sort = Some(g.value.to_owned()); Ok(()) }, "sort by these letters of --format; - before one turns it round"),
     row("start", None, Nothing, &[], Done, |o, _| { o.start = true; Ok(()) }, "when waiting jobs are expected to start"),
-    row("states", Some('t'), Value("names"), &["SQUEUE_STATES"], Done, states, "only jobs in these states, or all"),
-    row("steps", Some('s'), Perhaps("ids"), &[], Done, steps, "steps that run; only these, or of these jobs"),
+    row("states", Some('t'), Value("names"), &["SQUEUE_STATES"], Done, set_states, "only jobs in these states, or all"),
+    row("steps", Some('s'), Perhaps("ids"), &[], Done, set_steps, "steps that run; only these, or of these jobs"),
     common!(usage, None, show),
     row("user", Some('u'), Value("names"), &["SQUEUE_USERS"], Done, |o, g| { o.users = list(g.value); Ok(()) }, "only jobs of these users"),
     row("verbose", Some('v'), Nothing, &[], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
@@ -173,10 +164,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(yaml, document),
 ];
 
-/// Reads a command line with its environment.
-///
-/// # Errors
-/// What is refused, as `squeue` prints it.
+/// Parses the command line and the environment. The command line takes precedence.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
@@ -187,14 +175,14 @@ pub fn parse(
     COMMAND.apply_env(&mut out, env, context)?;
     COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
     if let Some(stray) = parsed.operands.first() {
-        let mut e = crate::option::OptionError::new("squeue", &format!("Unrecognized option: {stray}"), 1);
-        e.text.push_str(USAGE);
-        return Err(e);
+        let mut error = crate::option::OptionError::new("squeue", &format!("Unrecognized option: {stray}"), 1);
+        error.text.push_str(USAGE);
+        return Err(error);
     }
     Ok(out)
 }
 
-/// `squeue --usage`.
+/// The output of `squeue --usage`.
 pub const USAGE: &str = "\
 Usage: squeue [-A account] [--clusters names] [-i seconds] [--job jobid]
               [-n name] [-o format] [--only-job-state] [-p partitions]

@@ -1,7 +1,11 @@
-//! `squeue`: which jobs, in which order, in which columns.
+//! Selects, sorts and prints the jobs that `squeue` lists.
+//!
+//! A queue can be long, so a [`Listing`] keeps no records. It formats each job as it is added and stores the line with
+//! a sort key of plain bytes. Such [`Lines`] can be made in pieces by one listing and handed to another, which sorts
+//! them without knowing the jobs.
 
 use gpun_core::{
-    job::{ArrayRole, Job},
+    job::{ArrayRole, Job, JobState},
     view::JobView,
 };
 
@@ -16,93 +20,109 @@ use crate::{
     text::{jobid::Selector, moment},
 };
 
-const DEFAULT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
-const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
-const START: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
-const STATE_ONLY: &str = "%.18i %.2t";
-const SORT: &str = "P,t,-p";
-const SORT_START: &str = "S";
+const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
+const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
+const STATE_ONLY_FORMAT: &str = "%.18i %.2t";
+const DEFAULT_SORT: &str = "P,t,-p";
+const START_SORT: &str = "S";
 
-/// Who asks, for `--me` and `--user`.
+/// The uids that `--me` and `--user` refer to.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller<'a> {
-    /// The caller's user id.
     pub uid: u32,
-    /// A user's id by name; names that are numbers stand for themselves.
+    /// The uids of the users that `--user` names.
     pub users: &'a [u32],
 }
 
-/// Whether the options let a job through. `users` are the ids of `--user`; accounts, nodes and so on come from the options.
+/// Returns whether a job passes the filters of the options, except for `--jobs`.
 pub fn matches(view: &JobView, options: &Options, caller: Caller<'_>) -> bool {
     let job: &Job = &view.job;
     let spec = &job.spec;
-    let among =
-        |list: &[String], value: Option<&str>| list.is_empty() || list.iter().any(|l| Some(l.as_str()) == value);
     let row = JobRow::new(view);
-    let in_partition = || row.partition().split(',').any(|p| options.partitions.iter().any(|o| o == p));
     options.states.matches(job)
         && (!options.me || job.owner.uid == caller.uid)
         && (!options.not_me || job.owner.uid != caller.uid)
         && (options.users.is_empty() || caller.users.contains(&job.owner.uid))
-        && among(&options.accounts, spec.account.as_deref())
-        && among(&options.names, Some(&spec.name))
+        && passes_filter(&options.accounts, spec.account.as_deref())
+        && passes_filter(&options.names, Some(&spec.name))
         && options.reservation.as_ref().is_none_or(|name| spec.reservation.as_ref() == Some(name))
-        && (options.licenses.is_empty() || spec.licenses.iter().any(|one| options.licenses.contains(&one.name)))
+        && (options.licenses.is_empty() || spec.licenses.iter().any(|license| options.licenses.contains(&license.name)))
         && (options.qos.is_empty() || options.qos.contains(&crate::format::job::qos(&row)))
-        && (options.partitions.is_empty() || in_partition())
+        && (options.partitions.is_empty() || is_in_any_partition(&row, &options.partitions))
         && (options.nodes.is_empty() || (row.has_run() && view.nodes.iter().any(|n| options.nodes.contains(n))))
-        // Expected starts make sense for waiting jobs only.
-        && (!options.start || job.state == gpun_core::job::JobState::Pending)
+        // Only pending jobs have an expected start.
+        && (!options.start || job.state == JobState::Pending)
 }
 
-/// The lines of one record: whole, task by task with `--array`, or only the tasks that were named.
-fn lines<'a>(view: &'a JobView, options: &Options) -> Vec<JobRow<'a>> {
-    let whole = JobRow::new(view);
+fn passes_filter(wanted: &[String], value: Option<&str>) -> bool {
+    wanted.is_empty() || wanted.iter().any(|entry| Some(entry.as_str()) == value)
+}
+
+fn is_in_any_partition(row: &JobRow<'_>, wanted: &[String]) -> bool {
+    row.partition().split(',').any(|partition| wanted.iter().any(|name| name == partition))
+}
+
+/// Returns the rows of one record: the whole record, each task with `--array`, or the tasks that `--jobs` names.
+fn selected_rows<'a>(view: &'a JobView, options: &Options) -> Vec<JobRow<'a>> {
     let Some(selectors) = &options.jobs else {
-        return if options.array { each_task(view, None) } else { vec![whole] };
+        return all_rows(view, options);
     };
     let job = &view.job;
-    let of_het = |s: &Selector| {
-        job.het.is_some_and(|het| het.leader.0 == s.job && s.component.is_none_or(|wanted| wanted == het.offset))
-    };
-    let of_job = |s: &Selector| s.job == job.id.0 && s.component.is_none();
-    let of_array = |s: &Selector| Some(s.job) == job.array_id().map(|array| array.0);
-    let named: Vec<&Selector> = selectors.iter().filter(|s| of_job(s) || of_array(s) || of_het(s)).collect();
-    let all = named.iter().any(|s| s.tasks.is_none() || s.job != job.array_id().unwrap_or(job.id).0);
-    match (named.is_empty(), all, &job.array) {
-        (true, ..) => Vec::new(),
-        (_, true, _) if options.array => each_task(view, None),
-        (_, true, _) | (_, _, None) => vec![whole],
-        (_, _, Some(ArrayRole::Task { task, .. })) => {
-            let wanted = named.iter().any(|s| s.tasks.as_ref().is_some_and(|t| t.contains(*task)));
-            if wanted { vec![whole] } else { Vec::new() }
+    let matching: Vec<&Selector> = selectors.iter().filter(|selector| refers_to(selector, job)).collect();
+    if matching.is_empty() {
+        return Vec::new();
+    }
+    // A selector's tasks restrict the rows only if it names the job by the id of its array.
+    let array_id = job.array_id().unwrap_or(job.id).0;
+    if matching.iter().any(|selector| selector.tasks.is_none() || selector.job != array_id) {
+        return all_rows(view, options);
+    }
+    match &job.array {
+        Some(ArrayRole::Waiting { tasks }) => {
+            let wanted = tasks.iter().filter(|task| selects_task(&matching, *task));
+            wanted.map(|task| JobRow { view, task: Some(task) }).collect()
         }
-        (_, _, Some(ArrayRole::Waiting { .. })) => each_task(view, Some(&named)),
+        Some(ArrayRole::Task { task, .. }) if !selects_task(&matching, *task) => Vec::new(),
+        Some(ArrayRole::Task { .. }) | None => vec![JobRow::new(view)],
     }
 }
 
-fn each_task<'a>(view: &'a JobView, named: Option<&[&Selector]>) -> Vec<JobRow<'a>> {
+/// Returns the row of the whole record or, with `--array`, a row for each of its pending tasks.
+fn all_rows<'a>(view: &'a JobView, options: &Options) -> Vec<JobRow<'a>> {
     match &view.job.array {
-        Some(ArrayRole::Waiting { tasks }) => tasks
-            .iter()
-            .filter(|t| named.is_none_or(|n| n.iter().any(|s| s.tasks.as_ref().is_some_and(|set| set.contains(*t)))))
-            .map(|t| JobRow { view, task: Some(t) })
-            .collect(),
+        Some(ArrayRole::Waiting { tasks }) if options.array => {
+            tasks.iter().map(|task| JobRow { view, task: Some(task) }).collect()
+        }
         _ => vec![JobRow::new(view)],
     }
 }
 
-/// The format that the options ask for.
+/// Returns whether a selector names the job itself, its array or its heterogeneous job.
+fn refers_to(selector: &Selector, job: &Job) -> bool {
+    let names_job = selector.job == job.id.0 && selector.component.is_none();
+    let names_array = job.array_id().is_some_and(|array| array.0 == selector.job);
+    let names_component = job.het.is_some_and(|het| {
+        het.leader.0 == selector.job && selector.component.is_none_or(|wanted| wanted == het.offset)
+    });
+    names_job || names_array || names_component
+}
+
+fn selects_task(selectors: &[&Selector], task: u32) -> bool {
+    selectors.iter().any(|selector| selector.tasks.as_ref().is_some_and(|tasks| tasks.contains(task)))
+}
+
+/// Returns the format that the options select.
 pub fn template(options: &Options) -> Template {
     if let Some(names) = &options.long_format {
         return Template::names(names, by_name);
     }
     let letters = match &options.format {
         Some(given) => given,
-        None if options.only_job_state => STATE_ONLY,
-        None if options.start => START,
-        None if options.long => LONG,
-        None => DEFAULT,
+        None if options.only_job_state => STATE_ONLY_FORMAT,
+        None if options.start => START_FORMAT,
+        None if options.long => LONG_FORMAT,
+        None => DEFAULT_FORMAT,
     };
     if letters == "%all" {
         let all: Vec<String> = FIELDS.iter().filter_map(|f| f.letter).map(|c| format!("%{c}")).collect();
@@ -111,82 +131,95 @@ pub fn template(options: &Options) -> Template {
     Template::letters(letters, by_letter)
 }
 
-/// Everything that `squeue` prints for these records.
+/// Returns the output of `squeue` for these records.
 pub fn report(views: &[JobView], options: &Options, caller: Caller<'_>, shown: &Shown<'_>) -> Report {
     let mut listing = Listing::new(options, caller);
-    views.iter().for_each(|view| listing.add(view, shown));
+    for view in views {
+        listing.add(view, shown);
+    }
     listing.finish(shown)
 }
 
-/// A listing in the making. Of each record that is added only its lines are kept, so a long queue costs its text and not
-/// its records.
+/// A listing that is being built. It keeps only the lines of each record, so a long queue costs only its text.
 pub struct Listing<'a> {
     options: &'a Options,
     caller: Caller<'a>,
     template: Template,
-    fields: Vec<SortField>,
-    /// A letter that cannot be sorted by: nothing is listed then.
+    sort_fields: Vec<SortField>,
+    /// The first letter of `--sort` that cannot be sorted by. If there is one, no job is listed.
     unsortable: Option<char>,
     lines: Lines,
-    /// Those that another listing has made.
-    given: Vec<Lines>,
+    /// Lines that other listings have made.
+    received: Vec<Lines>,
 }
 
-/// Lines that are not sorted yet.
+/// Formatted lines with their sort keys, not yet sorted.
 #[derive(Debug, Default)]
 pub struct Lines {
-    /// One after the other.
+    /// The lines, concatenated.
     pub text: String,
-    /// For each of them, bytes whose order is that of the listing.
+    /// The lines' keys, concatenated. Keys compare bytewise in the order of the listing.
     pub keys: Vec<u8>,
-    /// For each of them, where its key ends and where its text does.
+    /// Two offsets for each line: the end of its key in `keys`, then the end of its text in `text`.
     pub ends: Vec<u64>,
+}
+
+/// Encodes a number so that the bytes compare as the numbers do.
+fn ordered_bytes(number: i64) -> [u8; 8] {
+    (number ^ i64::MIN).to_be_bytes()
 }
 
 impl Lines {
     fn add_key(&mut self, key: &Key, reverse: bool) {
         let start = self.keys.len();
-        let bytes = |number: &i64| (number ^ i64::MIN).to_be_bytes();
         match key {
-            Key::Number(number) => self.keys.extend(bytes(number)),
-            Key::Pair(first, second) => self.keys.extend([bytes(first), bytes(second)].as_flattened()),
-            // UTF-8 has no byte 255. The 0 puts a text before those that begin with it.
+            Key::Number(number) => self.keys.extend(ordered_bytes(*number)),
+            Key::Pair(first, second) => {
+                self.keys.extend([ordered_bytes(*first), ordered_bytes(*second)].as_flattened())
+            }
+            // UTF-8 has no byte 255, so adding 1 frees 0 as a terminator, which sorts a text before its extensions.
             Key::Text(text) => self.keys.extend(text.bytes().map(|byte| byte + 1).chain([0])),
         }
         if reverse {
-            self.keys.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
+            for byte in &mut self.keys[start..] {
+                *byte = !*byte;
+            }
         }
     }
 
-    /// Each key with its line.
+    /// Returns each key with its line. Stops at the first pair of offsets that is invalid.
     fn rows(&self) -> impl Iterator<Item = (&[u8], &str)> {
         self.ends.as_chunks().0.iter().scan([0, 0], |starts, ends: &[u64; 2]| {
             let ends = ends.map(|end| usize::try_from(end).unwrap_or(usize::MAX));
-            let [key, line] = std::mem::replace(starts, ends);
-            self.keys.get(key..ends[0]).zip(self.text.get(line..ends[1]))
+            let [key_start, line_start] = std::mem::replace(starts, ends);
+            let [key_end, line_end] = ends;
+            self.keys.get(key_start..key_end).zip(self.text.get(line_start..line_end))
         })
     }
 }
 
 impl<'a> Listing<'a> {
-    /// An empty listing.
     pub fn new(options: &'a Options, caller: Caller<'a>) -> Self {
-        let fields = sort_fields(options.sort.as_deref().unwrap_or(if options.start { SORT_START } else { SORT }));
-        let unsortable = fields.iter().map(|f| f.letter).find(|c| matches!(c, 'o' | 'E') || by_letter(*c).is_none());
+        let default_sort = if options.start { START_SORT } else { DEFAULT_SORT };
+        let sort_fields = sort_fields(options.sort.as_deref().unwrap_or(default_sort));
+        let mut letters = sort_fields.iter().map(|field| field.letter);
+        let unsortable = letters.find(|letter| matches!(letter, 'o' | 'E') || by_letter(*letter).is_none());
         let template = template(options);
-        Self { options, caller, template, fields, unsortable, lines: Lines::default(), given: Vec::new() }
+        Self { options, caller, template, sort_fields, unsortable, lines: Lines::default(), received: Vec::new() }
     }
 
-    /// Adds a record, if the options let it through.
+    /// Adds the lines of a record, if it passes the filters.
     pub fn add(&mut self, view: &JobView, shown: &Shown<'_>) {
         if self.unsortable.is_some() || !matches(view, self.options, self.caller) {
             return;
         }
-        for row in lines(view, self.options) {
+        for row in selected_rows(view, self.options) {
             let lines = &mut self.lines;
             self.template.line(&mut lines.text, |i| FIELDS.get(i).map_or_else(String::new, |f| (f.value)(&row, shown)));
-            for field in &self.fields {
-                key(field.letter, &row, shown).iter().for_each(|key| lines.add_key(key, field.reverse));
+            for field in &self.sort_fields {
+                if let Some(key) = key(field.letter, &row, shown) {
+                    lines.add_key(&key, field.reverse);
+                }
             }
             let (id, task) = row.id_key();
             lines.add_key(&Key::Pair(id, task), false);
@@ -194,22 +227,22 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// The size of what [`Listing::take`] would return.
+    /// Returns the size of the text and keys that [`Listing::take`] would return.
     pub fn bytes(&self) -> usize {
         self.lines.text.len() + self.lines.keys.len()
     }
 
-    /// Takes out the lines of the records that were added.
+    /// Removes and returns the lines of the records added so far.
     pub fn take(&mut self) -> Lines {
         std::mem::take(&mut self.lines)
     }
 
-    /// Adds what was taken out of a listing with the same columns and order.
+    /// Adds lines taken from another listing, which must have the same format and sort order.
     pub fn give(&mut self, lines: Lines) {
-        self.given.push(lines);
+        self.received.push(lines);
     }
 
-    /// Everything that `squeue` prints, sorted by the fields, then by id.
+    /// Returns the output of `squeue`, sorted by the sort fields and then by job id.
     pub fn finish(self, shown: &Shown<'_>) -> Report {
         let mut out = Report::default();
         if self.options.long {
@@ -226,7 +259,7 @@ impl<'a> Listing<'a> {
             out.status = 1;
             return out;
         }
-        let mut rows: Vec<_> = self.given.iter().chain([&self.lines]).flat_map(Lines::rows).collect();
+        let mut rows: Vec<_> = self.received.iter().chain([&self.lines]).flat_map(Lines::rows).collect();
         rows.sort_by_key(|(key, _)| *key);
         out.stdout.reserve(rows.iter().map(|(_, line)| line.len()).sum());
         out.stdout.extend(rows.into_iter().map(|(_, line)| line));
@@ -234,7 +267,7 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// `--helpstate`, `--helpformat` and `--helpFormat`.
+/// Returns the output of `--helpstate`, `--helpformat` or `--helpFormat`.
 pub fn list(what: List) -> String {
     match what {
         List::States => job_state::ALL.iter().map(|n| n.long.to_ascii_lowercase() + "\n").collect(),
@@ -262,7 +295,9 @@ mod tests {
             let fields = sort_fields(order);
             let bytes = |row: &[Key; 2]| {
                 let mut lines = Lines::default();
-                row.iter().zip(&fields).for_each(|(key, field)| lines.add_key(key, field.reverse));
+                for (key, field) in row.iter().zip(&fields) {
+                    lines.add_key(key, field.reverse);
+                }
                 lines.keys
             };
             for (a, b) in rows.iter().flat_map(|a| rows.iter().map(move |b| (a, b))) {

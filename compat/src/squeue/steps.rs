@@ -1,6 +1,6 @@
-//! `squeue --steps`: its fields, and which steps it shows in which order.
+//! The fields of `squeue --steps`, and the selection and order of its steps.
 
-use gpun_core::job::Job;
+use gpun_core::{history::StepRecord, job::Job};
 use serde_json::{Value, json};
 
 use super::options::Options;
@@ -11,14 +11,36 @@ use crate::{
     text::{hostlist, moment, time},
 };
 
-const DEFAULT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
-const SORT: &str = "P,i";
+const DEFAULT_FORMAT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
+const DEFAULT_SORT: &str = "P,i";
 
-/// Its letter for `-o`, its name for `-O`, its header, and its text.
-type Field = (Option<char>, &'static str, &'static str, fn(&Running<'_>, &Shown<'_>) -> String);
+type FormatFn = fn(&Running<'_>, &Shown<'_>) -> String;
+
+/// A field that `squeue` can print for a step.
+struct StepField {
+    /// The letter that selects the field in `-o`.
+    letter: Option<char>,
+    /// The name that selects the field in `-O`.
+    name: &'static str,
+    header: &'static str,
+    value: FormatFn,
+}
+
+const fn field(letter: Option<char>, name: &'static str, header: &'static str, value: FormatFn) -> StepField {
+    StepField { letter, name, header, value }
+}
 
 fn job<'a>(row: &Running<'a>) -> &'a Job {
     &row.0.view.job
+}
+
+fn step<'a>(row: &Running<'a>) -> &'a StepRecord {
+    row.1
+}
+
+/// Returns the step's id as it is printed, such as `7_3.0`.
+fn step_id<'a>(row: &'a Running<'_>) -> &'a str {
+    &row.2
 }
 
 fn partition(row: &Running<'_>) -> String {
@@ -26,100 +48,111 @@ fn partition(row: &Running<'_>) -> String {
 }
 
 fn used_s(row: &Running<'_>, shown: &Shown<'_>) -> u64 {
-    shown.now().since_s(row.1.started)
+    shown.now().since_s(step(row).started)
 }
 
 fn null(_: &Running<'_>, _: &Shown<'_>) -> String {
     NULL.to_owned()
 }
 
-/// Generic resources over all its nodes.
+/// Formats the generic resources of a step, summed over its nodes.
 fn gres(row: &Running<'_>, _: &Shown<'_>) -> String {
-    let all = row.1.gres.iter().map(|(name, count)| format!("gres/{name}:{count}"));
+    let all = step(row).gres.iter().map(|(name, count)| format!("gres/{name}:{count}"));
     all.reduce(|a, b| format!("{a},{b}")).unwrap_or_else(|| NULL.to_owned())
 }
 
-/// In the order of `--helpFormat`.
+/// Every field, in the order of `--helpFormat`. In the closures, `r` is the step's row and `s` the [`Shown`].
 #[rustfmt::skip]
-static FIELDS: &[Field] = &[
-    (None, "ArrayJobId", "ARRAY_JOB_ID", |r, _| job(r).array_id().unwrap_or(job(r).id).to_string()),
-    (None, "ArrayTaskId", "ARRAY_TASK_ID", |r, _| job(r).array_task().map_or_else(|| "N/A".to_owned(), |task| task.to_string())),
-    (None, "Cluster", "CLUSTER", |_, s| s.cluster.to_owned()),
-    (None, "Container", "CONTAINER", null),
-    (None, "ContainerId", "CONTAINERID", null),
-    (None, "CPUFreq", "CPU_FREQ", |_, _| "Unknown-Unknown:Unknown".to_owned()),
-    (None, "cpus-per-tres", "CPUS_PER_TRES", null),
-    (None, "JobId", "JOB_ID", |r, _| job(r).id.to_string()),
-    (None, "mem-per-tres", "MEM_PER_TRES", null),
-    (None, "Network", "NETWORK", null),
-    (Some('N'), "Nodes", "NODELIST", |r, _| hostlist::compress(&r.1.nodes)),
-    (None, "NumCPUs", "NUM_CPUS", |r, _| r.1.cpus.to_string()),
-    (Some('A'), "NumTasks", "TASKS", |r, _| r.1.tasks.to_string()),
-    (Some('P'), "Partition", "PARTITION", |r, _| partition(r)),
-    (None, "ResvPorts", "RESERVED_PORTS", null),
-    (Some('S'), "StartTime", "START_TIME", |r, s| s.time(r.1.started)),
-    (Some('i'), "StepId", "STEPID", |r, _| r.2.clone()),
-    (Some('j'), "StepName", "NAME", |r, _| r.1.name.clone()),
-    (None, "StepState", "STATE", |_, _| "RUNNING".to_owned()),
-    (Some('l'), "TimeLimit", "TIME_LIMIT", |r, _| limit(r.1).short()),
-    (Some('M'), "TimeUsed", "TIME", |r, s| time::short(used_s(r, s))),
-    (None, "tres-bind", "TRES_BIND", null),
-    (None, "tres-freq", "TRES_FREQ", null),
-    (Some('b'), "tres-per-job", "TRES_PER_JOB", gres),
-    (None, "tres-per-socket", "TRES_PER_SOCKET", null),
-    (None, "tres-per-step", "TRES_PER_STEP", gres),
-    (None, "tres-per-task", "TRES_PER_TASK", null),
-    (Some('U'), "UserId", "UID", |r, _| job(r).owner.uid.to_string()),
-    (Some('u'), "UserName", "USER", |r, _| job(r).owner.user.clone()),
+static FIELDS: &[StepField] = &[
+    field(None, "ArrayJobId", "ARRAY_JOB_ID", |r, _| job(r).array_id().unwrap_or(job(r).id).to_string()),
+    field(None, "ArrayTaskId", "ARRAY_TASK_ID", |r, _| job(r).array_task().map_or_else(|| "N/A".to_owned(), |task| task.to_string())),
+    field(None, "Cluster", "CLUSTER", |_, s| s.cluster.to_owned()),
+    field(None, "Container", "CONTAINER", null),
+    field(None, "ContainerId", "CONTAINERID", null),
+    field(None, "CPUFreq", "CPU_FREQ", |_, _| "Unknown-Unknown:Unknown".to_owned()),
+    field(None, "cpus-per-tres", "CPUS_PER_TRES", null),
+    field(None, "JobId", "JOB_ID", |r, _| job(r).id.to_string()),
+    field(None, "mem-per-tres", "MEM_PER_TRES", null),
+    field(None, "Network", "NETWORK", null),
+    field(Some('N'), "Nodes", "NODELIST", |r, _| hostlist::compress(&step(r).nodes)),
+    field(None, "NumCPUs", "NUM_CPUS", |r, _| step(r).cpus.to_string()),
+    field(Some('A'), "NumTasks", "TASKS", |r, _| step(r).tasks.to_string()),
+    field(Some('P'), "Partition", "PARTITION", |r, _| partition(r)),
+    field(None, "ResvPorts", "RESERVED_PORTS", null),
+    field(Some('S'), "StartTime", "START_TIME", |r, s| s.time(step(r).started)),
+    field(Some('i'), "StepId", "STEPID", |r, _| step_id(r).to_owned()),
+    field(Some('j'), "StepName", "NAME", |r, _| step(r).name.clone()),
+    field(None, "StepState", "STATE", |_, _| "RUNNING".to_owned()),
+    field(Some('l'), "TimeLimit", "TIME_LIMIT", |r, _| limit(step(r)).short()),
+    field(Some('M'), "TimeUsed", "TIME", |r, s| time::short(used_s(r, s))),
+    field(None, "tres-bind", "TRES_BIND", null),
+    field(None, "tres-freq", "TRES_FREQ", null),
+    field(Some('b'), "tres-per-job", "TRES_PER_JOB", gres),
+    field(None, "tres-per-socket", "TRES_PER_SOCKET", null),
+    field(None, "tres-per-step", "TRES_PER_STEP", gres),
+    field(None, "tres-per-task", "TRES_PER_TASK", null),
+    field(Some('U'), "UserId", "UID", |r, _| job(r).owner.uid.to_string()),
+    field(Some('u'), "UserName", "USER", |r, _| job(r).owner.user.clone()),
 ];
 
 fn by_letter(letter: char) -> Option<usize> {
-    FIELDS.iter().position(|field| field.0 == Some(letter))
+    FIELDS.iter().position(|field| field.letter == Some(letter))
 }
 
 fn template(options: &Options) -> Template {
     match (&options.long_format, options.format.as_deref()) {
         (Some(names), _) => {
-            Template::names(names, |name| FIELDS.iter().position(|field| field.1.eq_ignore_ascii_case(name)))
+            Template::names(names, |name| FIELDS.iter().position(|field| field.name.eq_ignore_ascii_case(name)))
         }
         (_, Some("%all")) => Template::letters("%b|%i|%j|%l|%u|%A|%M|%N|%P|%S|%U|", by_letter),
-        (_, letters) => Template::letters(letters.unwrap_or(DEFAULT), by_letter),
+        (_, letters) => Template::letters(letters.unwrap_or(DEFAULT_FORMAT), by_letter),
     }
 }
 
-/// A letter that steps do not have sorts nothing, as in Slurm.
+/// Returns a step's sort key. As in Slurm, a letter that steps do not have leaves the order unchanged.
 fn key(letter: char, row: &Running<'_>, shown: &Shown<'_>) -> Key {
-    let number = |value: u64| Key::Number(i64::try_from(value).unwrap_or(i64::MAX));
     match letter {
         'i' => {
-            Key::Pair(job(row).id.0.into(), row.2.rsplit('.').next().and_then(|n| n.parse().ok()).unwrap_or(i64::MAX))
+            let number = step_id(row).rsplit('.').next().and_then(|suffix| suffix.parse().ok());
+            Key::Pair(job(row).id.0.into(), number.unwrap_or(i64::MAX))
         }
-        'A' => number(row.1.tasks.into()),
-        'l' => number(row.1.limit_s.unwrap_or(u64::MAX)),
-        'M' => number(used_s(row, shown)),
-        'S' => number(row.1.started.0),
-        'U' => number(job(row).owner.uid.into()),
-        other => Key::Text(by_letter(other).and_then(|at| FIELDS.get(at)).map(|f| f.3(row, shown)).unwrap_or_default()),
+        'A' => Key::unsigned(step(row).tasks.into()),
+        'l' => Key::unsigned(step(row).limit_s.unwrap_or(u64::MAX)),
+        'M' => Key::unsigned(used_s(row, shown)),
+        'S' => Key::unsigned(step(row).started.0),
+        'U' => Key::unsigned(job(row).owner.uid.into()),
+        other => Key::Text(by_letter(other).map(|index| field_text(index, row, shown)).unwrap_or_default()),
     }
 }
 
-/// The steps that the options let through, in their order. `--jobs` and `--steps` both hold.
-fn chosen<'a>(mut rows: Vec<Running<'a>>, options: &Options, shown: &Shown<'_>) -> Vec<Running<'a>> {
+fn field_text(index: usize, row: &Running<'_>, shown: &Shown<'_>) -> String {
+    FIELDS.get(index).map(|field| (field.value)(row, shown)).unwrap_or_default()
+}
+
+/// Filters and sorts the steps. `--jobs` applies in addition to `--steps`, which the caller has applied.
+fn select_and_sort<'a>(mut rows: Vec<Running<'a>>, options: &Options, shown: &Shown<'_>) -> Vec<Running<'a>> {
     rows.retain(|row| {
-        options.jobs.as_ref().is_none_or(|named| named.iter().any(|one| one.reference().means(job(row))))
+        options
+            .jobs
+            .as_ref()
+            .is_none_or(|selectors| selectors.iter().any(|selector| selector.reference().means(job(row))))
             && (options.partitions.is_empty() || options.partitions.contains(&partition(row)))
-            && (options.nodes.is_empty() || row.1.nodes.iter().any(|node| options.nodes.contains(node)))
+            && (options.nodes.is_empty() || step(row).nodes.iter().any(|node| options.nodes.contains(node)))
     });
-    let fields = sort_fields(options.sort.as_deref().unwrap_or(SORT));
-    let keys = |row: &Running<'_>| fields.iter().map(|field| key(field.letter, row, shown)).collect::<Vec<_>>();
-    let mut keyed: Vec<_> = rows.into_iter().map(|row| (keys(&row), row)).collect();
+    let fields = sort_fields(options.sort.as_deref().unwrap_or(DEFAULT_SORT));
+    let mut keyed = Vec::with_capacity(rows.len());
+    for row in rows {
+        let keys: Vec<Key> = fields.iter().map(|field| key(field.letter, &row, shown)).collect();
+        keyed.push((keys, row));
+    }
     keyed.sort_by(|a, b| compare_keys(&a.0, &b.0, &fields));
     keyed.into_iter().map(|(_, row)| row).collect()
 }
 
-/// Everything that `squeue` prints for these steps.
+/// Returns the output of `squeue --steps`.
 pub fn report(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> Report {
-    let (mut out, template) = (Report::default(), template(options));
+    let mut out = Report::default();
+    let template = template(options);
     if options.long {
         out.stdout.push_str(&format!("{}\n", moment::headline(shown.now_s, shown.zone)));
     }
@@ -127,46 +160,51 @@ pub fn report(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> R
         out.stderr.push_str(&format!("squeue: error: Invalid job step format specification: {name}\n"));
     }
     if !options.no_header {
-        template.line(&mut out.stdout, |at| FIELDS.get(at).map_or("", |field| field.2).to_owned());
+        template.line(&mut out.stdout, |index| FIELDS.get(index).map_or("", |field| field.header).to_owned());
     }
-    for row in chosen(rows, options, shown) {
-        template.line(&mut out.stdout, |at| FIELDS.get(at).map(|field| field.3(&row, shown)).unwrap_or_default());
+    for row in select_and_sort(rows, options, shown) {
+        template.line(&mut out.stdout, |index| field_text(index, &row, shown));
     }
     out
 }
 
-/// The same steps for `--json` and `--yaml`.
+/// Returns the steps that [`report`] would list, for `--json` and `--yaml`.
 pub fn values(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> Vec<Value> {
-    let number = |n: Option<u64>| json!({"set": n.is_some(), "infinite": n.is_none(), "number": n.unwrap_or(0)});
-    let value = |row: &Running<'_>| {
-        let (step, job) = (row.1, job(row));
-        json!({
-            "array": {"job_id": job.array_id().map_or(0, |id| id.0), "task_id": job.array_task().unwrap_or(u32::MAX - 1)},
-            "cluster": shown.cluster,
-            "id": format!("{}.{}", job.id, crate::sacct::report::step_name(step.id)),
-            "name": step.name,
-            "nodes": hostlist::compress(&step.nodes),
-            "number_cpus": step.cpus,
-            "number_tasks": step.tasks,
-            "partition": partition(row),
-            "state": ["RUNNING"],
-            "submit_line": step.submit_line.as_deref().unwrap_or_default(),
-            "time": {
-                "running": number(Some(used_s(row, shown))),
-                "start": number(Some(step.started.as_s())),
-                "limit": number(step.limit_s.map(|seconds| seconds.div_ceil(60))),
-            },
-            "user": job.owner.user,
-        })
-    };
-    chosen(rows, options, shown).iter().map(value).collect()
+    select_and_sort(rows, options, shown).iter().map(|row| step_json(row, shown)).collect()
 }
 
-/// `--helpformat` and `--helpFormat`; `None` for a list that is the same as for jobs.
+fn step_json(row: &Running<'_>, shown: &Shown<'_>) -> Value {
+    let step = step(row);
+    let job = job(row);
+    json!({
+        "array": {"job_id": job.array_id().map_or(0, |id| id.0), "task_id": job.array_task().unwrap_or(u32::MAX - 1)},
+        "cluster": shown.cluster,
+        "id": format!("{}.{}", job.id, crate::sacct::report::step_name(step.id)),
+        "name": step.name,
+        "nodes": hostlist::compress(&step.nodes),
+        "number_cpus": step.cpus,
+        "number_tasks": step.tasks,
+        "partition": partition(row),
+        "state": ["RUNNING"],
+        "submit_line": step.submit_line.as_deref().unwrap_or_default(),
+        "time": {
+            "running": number_or_infinite(Some(used_s(row, shown))),
+            "start": number_or_infinite(Some(step.started.as_s())),
+            "limit": number_or_infinite(step.limit_s.map(|seconds| seconds.div_ceil(60))),
+        },
+        "user": job.owner.user,
+    })
+}
+
+fn number_or_infinite(number: Option<u64>) -> Value {
+    json!({"set": number.is_some(), "infinite": number.is_none(), "number": number.unwrap_or(0)})
+}
+
+/// Returns the output of `--helpformat` or `--helpFormat`, or `None` if the list is the same as for jobs.
 pub fn list(what: List) -> Option<String> {
     match what {
         List::States => None,
         List::Letters => Some(letter_list("AijlMNPSuU".chars())),
-        List::Names => Some(name_list(FIELDS.iter().map(|field| field.1))),
+        List::Names => Some(name_list(FIELDS.iter().map(|field| field.name))),
     }
 }

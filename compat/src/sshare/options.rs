@@ -1,4 +1,4 @@
-//! `sshare`: options.
+//! The command line of `sshare`.
 
 use crate::{
     format::{columns::Ending, json::Syntax},
@@ -11,34 +11,31 @@ use crate::{
     },
 };
 
-/// What was asked for.
+/// The parsed options of `sshare`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Only these accounts, in lower case; all if empty.
+    /// The accounts to list, in lower case. An empty list selects all.
     pub accounts: Vec<String>,
-    /// All users.
+    /// Whether to list all users.
     pub all: bool,
-    /// The clusters that are meant.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// JSON or YAML.
+    /// The syntax of the document that is printed instead of lines.
     pub document: Option<Syntax>,
-    /// The fields.
     pub format: Option<String>,
-    /// List the fields.
+    /// Whether to print the names of the fields instead of a listing.
     pub list: bool,
-    /// More fields.
     pub long: bool,
-    /// No header lines.
     pub no_header: bool,
-    /// No lines of accounts.
+    /// Whether the lines of accounts are left out.
     pub only_users: bool,
-    /// Delimiters instead of columns.
+    /// If set, fields are separated by a delimiter instead of being aligned.
     pub parsable: Option<Ending>,
-    /// With the partition of each association.
+    /// Whether the default format includes each association's partition.
     pub partition: bool,
-    /// These users; the caller if empty.
+    /// The users to list. An empty list selects the caller.
     pub users: Vec<String>,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
 }
 
@@ -71,10 +68,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(yaml, document),
 ];
 
-/// Reads a command line.
-///
-/// # Errors
-/// What is refused, as `sshare` prints it. Slurm ignores operands; here they are refused.
+/// Parses the command line. Operands are refused, although Slurm ignores them.
 pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionError> {
     let parsed = COMMAND.split(args)?;
     if let Some(word) = parsed.operands.first() {

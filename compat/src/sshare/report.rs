@@ -1,4 +1,6 @@
-//! What `sshare` prints. The field `Lent` is not Slurm's. `GrpTRESRaw` and `TRESRunMins` are not measured, and are empty.
+//! The output of `sshare`: the fair-share tree as a table or as a document.
+//!
+//! The field `Lent` is an addition to Slurm's. `GrpTRESRaw` and `TRESRunMins` are not measured and stay empty.
 
 use gpun_core::{
     accounting::{Book, Rule, book::BookView},
@@ -16,7 +18,7 @@ use crate::{
     sacctmgr::limit::{show_tres, tres_name},
 };
 
-/// Each field with its usual width, and its meaning.
+/// The name, default width and description of each field.
 pub const FIELDS: &[(Named, &str)] = &[
     (("Account", -20), "the account, indented by its depth"),
     (("Cluster", 10), "the cluster's name"),
@@ -36,29 +38,40 @@ pub const FIELDS: &[(Named, &str)] = &[
     (("Lent", 11), "GPU seconds that a lab has lent, decayed"),
 ];
 
-/// What Slurm's documents have as the shares of `parent`.
+/// The number of shares that stands for `Fairshare=parent` in Slurm's documents.
 const PARENT_SHARES: u32 = i32::MAX.unsigned_abs();
 
-/// What `--helpformat` prints.
+/// Returns the output of `--helpformat`.
 pub fn fields() -> String {
     rows(FIELDS.iter().map(|((name, _), _)| (*name).to_owned()), 4, 17)
 }
 
-fn usual_format(asked: &Options) -> String {
-    let partition = if asked.partition { "Partition," } else { "" };
-    let usage = match asked.long {
-        true => "NormUsage,EffectvUsage,FairShare,LevelFS,GrpTRESMins,TRESRunMins",
-        false => "EffectvUsage,FairShare",
+fn default_format(options: &Options) -> String {
+    let partition = if options.partition { "Partition," } else { "" };
+    let usage = if options.long {
+        "NormUsage,EffectvUsage,FairShare,LevelFS,GrpTRESMins,TRESRunMins"
+    } else {
+        "EffectvUsage,FairShare"
     };
     format!("Account,User,{partition}RawShares,NormShares,RawUsage,{usage}")
 }
 
-/// An account or a user that is shown.
+/// Formats a number of millionths with six decimal places.
+fn fraction_text(value: u64) -> String {
+    format!("{}.{:06}", value / ONE, value % ONE)
+}
+
+/// Converts a number of millionths to Slurm's object for a real number that may be unset.
+fn fraction_json(value: Option<u64>) -> Value {
+    json!({"set": value.is_some(), "infinite": false, "number": value.unwrap_or(0) as f64 / ONE as f64})
+}
+
+/// One line of output: an account or a user.
 struct Line<'a> {
     view: &'a ShareView,
-    /// The account above it; empty for `root`.
+    /// The name of the parent account, which is empty for `root`.
     parent: &'a str,
-    /// How many of the accounts above it are shown.
+    /// The number of ancestors that are listed too.
     indent: usize,
 }
 
@@ -71,25 +84,24 @@ impl Line<'_> {
         !self.is_root() && self.view.shares.is_some()
     }
 
-    /// As in Slurm, an account without shares of its own has no part of them.
+    /// Returns the normalised shares. As in Slurm, they are 0 for an account with `Fairshare=parent`.
     fn normal_shares(&self) -> u64 {
         if self.view.shares.is_none() && self.view.user.is_none() { 0 } else { self.view.normal_shares }
     }
 
     fn text(&self, field: &str, book: &Book, cluster: &str) -> Option<String> {
-        let fraction = |value: u64| format!("{}.{:06}", value / ONE, value % ONE);
         let view = self.view;
         match field {
             "Account" => Some(" ".repeat(self.indent) + &view.account),
             "Cluster" => Some(cluster.to_owned()),
-            "EffectvUsage" => Some(fraction(view.effective_usage)),
-            "FairShare" => view.fairshare.map(fraction),
+            "EffectvUsage" => Some(fraction_text(view.effective_usage)),
+            "FairShare" => view.fairshare.map(fraction_text),
             "GrpTRESMins" => Some(show_tres(&book.association(view.association?)?.limits, Rule::GrpTresMin)),
             "ID" => view.association.map(|id| id.0.to_string()),
             "Lent" => view.user.is_none().then(|| view.lent_s.to_string()),
-            "LevelFS" if self.has_level() => Some(view.level.map_or_else(|| "inf".to_owned(), fraction)),
-            "NormShares" => Some(fraction(self.normal_shares())),
-            "NormUsage" if !self.is_root() => Some(fraction(view.normal_usage)),
+            "LevelFS" if self.has_level() => Some(view.level.map_or_else(|| "inf".to_owned(), fraction_text)),
+            "NormShares" => Some(fraction_text(self.normal_shares())),
+            "NormUsage" if !self.is_root() => Some(fraction_text(view.normal_usage)),
             "Partition" => view.partition.clone(),
             "RawShares" if !self.is_root() => Some(view.shares.map_or_else(|| "parent".to_owned(), |n| n.to_string())),
             "RawUsage" => Some(view.usage_s.to_string()),
@@ -99,27 +111,28 @@ impl Line<'_> {
     }
 
     fn value(&self, book: &Book, cluster: &str) -> Value {
-        let fraction = |value: Option<u64>, infinite: bool| json!({"set": value.is_some(), "infinite": infinite, "number": value.unwrap_or(0) as f64 / ONE as f64});
         let view = self.view;
         let association = view.association.and_then(|id| book.association(id));
-        let limits = association.into_iter().flat_map(|one| one.limits.of(Rule::GrpTresMin));
+        let limits = association.into_iter().flat_map(|association| association.limits.of(Rule::GrpTresMin));
         let limits =
-            limits.filter_map(|(tres, most)| Some(json!({"name": tres_name(tres?), "value": number(Some(most))})));
+            limits.filter_map(|(tres, max)| Some(json!({"name": tres_name(tres?), "value": number(Some(max))})));
+        let mut level = fraction_json(view.level);
+        level["infinite"] = (self.has_level() && view.level.is_none()).into();
         json!({
             "id": view.association.map_or(0, |id| id.0),
             "cluster": cluster,
             "name": view.user.as_ref().unwrap_or(&view.account),
             "parent": self.parent,
             "partition": view.partition.as_deref().unwrap_or_default(),
-            "shares_normalized": fraction(Some(self.normal_shares()), false),
+            "shares_normalized": fraction_json(Some(self.normal_shares())),
             "shares": number((!self.is_root()).then(|| view.shares.unwrap_or(PARENT_SHARES).into())),
             "tres": {"run_seconds": [], "group_minutes": limits.collect::<Vec<_>>(), "usage": []},
-            "effective_usage": fraction(Some(view.effective_usage), false),
-            "usage_normalized": fraction((!self.is_root()).then_some(view.normal_usage), false),
+            "effective_usage": fraction_json(Some(view.effective_usage)),
+            "usage_normalized": fraction_json((!self.is_root()).then_some(view.normal_usage)),
             "usage": view.usage_s,
             "fairshare": {
-                "factor": fraction(view.fairshare.or(Some(0)), false),
-                "level": fraction(view.level, self.has_level() && view.level.is_none()),
+                "factor": fraction_json(view.fairshare.or(Some(0))),
+                "level": level,
             },
             "type": [if view.user.is_some() { "USER" } else { "ASSOCIATION" }],
             "lent": view.lent_s,
@@ -127,55 +140,52 @@ impl Line<'_> {
     }
 }
 
-fn is_asked(asked: &Options, view: &ShareView, caller: &str) -> bool {
-    let is_of_user = match &view.user {
-        None => !asked.only_users,
-        Some(_) if asked.all => true,
-        Some(user) if asked.users.is_empty() => user.eq_ignore_ascii_case(caller),
-        Some(user) => asked.users.iter().any(|name| name.eq_ignore_ascii_case(user)),
+fn is_selected(options: &Options, view: &ShareView, caller: &str) -> bool {
+    let user_matches = match &view.user {
+        None => !options.only_users,
+        Some(_) if options.all => true,
+        Some(user) if options.users.is_empty() => user.eq_ignore_ascii_case(caller),
+        Some(user) => options.users.iter().any(|name| name.eq_ignore_ascii_case(user)),
     };
-    is_of_user && (asked.accounts.is_empty() || asked.accounts.contains(&view.account))
+    user_matches && (options.accounts.is_empty() || options.accounts.contains(&view.account))
 }
 
-fn lines<'a>(asked: &Options, views: &'a [ShareView], caller: &str) -> Vec<Line<'a>> {
-    // The accounts above the current view, and whether each is shown.
-    let mut above: Vec<(&str, bool)> = Vec::new();
+fn lines<'a>(options: &Options, views: &'a [ShareView], caller: &str) -> Vec<Line<'a>> {
+    // This stack holds the ancestors of the current view, each with whether it is listed.
+    let mut ancestors: Vec<(&str, bool)> = Vec::new();
     let mut lines = Vec::new();
     for view in views {
-        above.truncate(view.depth as usize);
-        let is_shown = is_asked(asked, view, caller);
+        ancestors.truncate(view.depth as usize);
+        let is_shown = is_selected(options, view, caller);
         if is_shown {
-            let indent = above.iter().filter(|(_, is_shown)| *is_shown).count();
-            lines.push(Line { view, parent: above.last().map_or("", |(name, _)| name), indent });
+            let indent = ancestors.iter().filter(|(_, is_shown)| *is_shown).count();
+            lines.push(Line { view, parent: ancestors.last().map_or("", |(name, _)| name), indent });
         }
-        above.push((&view.account, is_shown));
+        ancestors.push((&view.account, is_shown));
     }
     lines
 }
 
-/// The table of the fair tree.
-///
-/// # Errors
-/// A field does not exist.
-pub fn text(asked: &Options, views: &[ShareView], accounting: &BookView) -> Result<String, String> {
+/// Returns the fair-share tree as a table. The error is Slurm's message for an unknown field.
+pub fn text(options: &Options, views: &[ShareView], accounting: &BookView) -> Result<String, String> {
     let named: Vec<Named> = FIELDS.iter().map(|(named, _)| *named).collect();
-    let format = asked.format.clone().unwrap_or_else(|| usual_format(asked));
-    let mut table = Table::new(&named, &format, asked.parsable, None)?;
-    if !asked.no_header {
+    let format = options.format.clone().unwrap_or_else(|| default_format(options));
+    let mut table = Table::new(&named, &format, options.parsable, None)?;
+    if !options.no_header {
         table.header();
     }
     let book = Book::from_view(accounting);
-    for line in lines(asked, views, &accounting.caller) {
-        table.line(|at| line.text(named[at].0, &book, &accounting.cluster).unwrap_or_default());
+    for line in lines(options, views, &accounting.caller) {
+        table.line(|index| line.text(named[index].0, &book, &accounting.cluster).unwrap_or_default());
     }
-    let cluster = asked.clusters.as_ref().map(|_| format!("CLUSTER: {}\n", accounting.cluster));
-    Ok(cluster.unwrap_or_default() + &table.take())
+    let heading = if options.clusters.is_some() { format!("CLUSTER: {}\n", accounting.cluster) } else { String::new() };
+    Ok(heading + &table.take())
 }
 
-/// The same for a document.
-pub fn value(asked: &Options, views: &[ShareView], accounting: &BookView) -> Value {
+/// Returns the fair-share tree for `--json` and `--yaml`.
+pub fn value(options: &Options, views: &[ShareView], accounting: &BookView) -> Value {
     let book = Book::from_view(accounting);
-    let lines = lines(asked, views, &accounting.caller);
+    let lines = lines(options, views, &accounting.caller);
     let shares: Vec<Value> = lines.iter().map(|line| line.value(&book, &accounting.cluster)).collect();
     json!({"shares": shares, "total_shares": 0})
 }

@@ -1,4 +1,4 @@
-//! `sstat`: options.
+//! The command line of `sstat`.
 
 use crate::{
     format::columns::Ending,
@@ -9,33 +9,32 @@ use crate::{
         man,
         rows::{common, define_row},
     },
+    sacct::options::without_help_hint,
     text::jobid::{self, Selector},
 };
 
-/// What was asked for.
+/// The parsed options of `sstat`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// All steps of jobs that are named without one.
+    /// Whether to show all steps of a job that is named without a step.
     pub all_steps: bool,
-    /// Fields.
     pub format: Option<String>,
-    /// The jobs and steps.
+    /// The jobs and steps to show.
     pub jobs: Vec<Selector>,
-    /// No header.
     pub no_header: bool,
-    /// No units.
+    /// Whether sizes are shown in bytes.
     pub noconvert: bool,
-    /// Fields with a delimiter, and whether one stands at the end.
+    /// If set, fields are separated by a delimiter instead of being aligned.
     pub parsable: Option<Ending>,
-    /// One line for each node, with its processes.
+    /// Whether each node of a step gets its own line, with its processes.
     pub pids: bool,
-    /// Print the names of the fields and do nothing.
+    /// Whether to print the names of the fields instead of a listing.
     pub list: bool,
-    /// Print something else and do nothing.
+    /// A text such as the help, to print instead of a listing.
     pub show: Option<Show>,
 }
 
-/// The fields where none are named.
+/// The default fields.
 pub const USUAL: &str = "jobid,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,maxrsstask,averss,maxpages,\
     maxpagesnode,maxpagestask,avepages,mincpu,mincpunode,mincputask,avecpu,ntasks,avecpufreq,reqcpufreqmin,reqcpufreqmax,\
     reqcpufreqgov,consumedenergy,maxdiskread,maxdiskreadnode,maxdiskreadtask,avediskread,maxdiskwrite,maxdiskwritenode,\
@@ -47,8 +46,8 @@ pub const PIDS: &str = "jobid,nodelist,pids";
 
 define_row!(Options, man::SSTAT);
 
-/// Reads a list of jobs and steps; an error names the part that is none.
-fn selectors(text: &str) -> Result<Vec<Selector>, String> {
+/// Parses a list of jobs and steps. The error names the first invalid entry.
+fn parse_selectors(text: &str) -> Result<Vec<Selector>, String> {
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts.map(|part| jobid::parse(part).ok_or_else(|| format!("Bad job/step specified: {part}"))).collect()
 }
@@ -64,7 +63,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("format", Some('o'), Value("fields"), &[], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
     common!(help, Some('h'), show),
     row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
-    row("jobs", Some('j'), Value("ids"), &[], Done, |o, g| { o.jobs.extend(selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
+    row("jobs", Some('j'), Value("ids"), &[], Done, |o, g| { o.jobs.extend(parse_selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in bytes"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
     row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
@@ -75,21 +74,14 @@ pub static ROWS: &[Row<Options>] = &[
     common!(version, show),
 ];
 
-/// Reads a command line.
-///
-/// # Errors
-/// What is refused, as `sstat` prints it.
+/// Parses the command line.
 pub fn parse(args: &[String], context: &crate::option::Context<'_>) -> Result<Options, OptionError> {
-    let first_line = |error: OptionError| OptionError {
-        text: error.text.lines().next().map_or_else(String::new, |line| format!("{line}\n")),
-        ..error
-    };
-    let parsed = COMMAND.split(args).map_err(first_line)?;
+    let parsed = COMMAND.split(args).map_err(without_help_hint)?;
     let mut out = Options::default();
     COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
     // Jobs may be named without --jobs.
     for operand in &parsed.operands {
-        let named = selectors(operand);
+        let named = parse_selectors(operand);
         out.jobs.extend(named.map_err(|why| OptionError { text: format!("sstat: fatal: {why}\n"), status: 1 })?);
     }
     if out.jobs.is_empty() && out.show.is_none() && !out.list {

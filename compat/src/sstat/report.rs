@@ -1,4 +1,4 @@
-//! `sstat`: what the tasks of running steps use, as lines of fields.
+//! Aggregates the usage of the tasks of running steps, and prints it as `sstat` does.
 
 use super::options::{Options, PIDS, USUAL};
 use crate::{
@@ -6,126 +6,161 @@ use crate::{
     text::{hostlist, time},
 };
 
-/// What one task uses, with all processes that it started.
+/// The usage of one task, including all processes that it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Task {
-    /// Its number.
+    /// The task's rank in its step.
     pub number: u32,
-    /// Its node.
     pub node: String,
-    /// Memory, in bytes.
+    /// The current resident memory, in bytes.
     pub resident: u64,
-    /// The most memory that it ever had, in bytes.
+    /// The highest resident memory so far, in bytes.
     pub peak: u64,
-    /// Address space, in bytes.
+    /// The size of the address space, in bytes.
     pub virtual_size: u64,
-    /// Processor time, in milliseconds.
     pub cpu_ms: u64,
-    /// Pages that had to be read from disk.
+    /// The number of pages that had to be read from disk.
     pub pages: u64,
-    /// Bytes read from disk.
+    /// The bytes read from disk.
     pub read: u64,
-    /// Bytes written to it.
+    /// The bytes written to disk.
     pub written: u64,
-    /// Speed of its CPU, in kHz.
+    /// The clock frequency of the task's CPU.
     pub cpu_khz: u64,
-    /// GPU memory, in bytes; none: its job has no GPU that tells.
+    /// The GPU memory in use. `None` means that the job has no GPU that reports it.
     pub gpu_bytes: Option<u64>,
-    /// Utilisation of GPUs, in percent.
+    /// The utilisation of the GPUs.
     pub gpu_percent: u64,
 }
 
-/// A step that runs.
+/// A running step with the usage of its tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// `17.0`, `17.batch`.
+    /// The id as it is printed, such as `17.0` or `17.batch`.
     pub id: String,
-    /// Its tasks on all nodes.
+    /// The tasks on all nodes.
     pub tasks: Vec<Task>,
-    /// Its nodes with the processes there.
+    /// The name of each node, with the pids of the step's processes on it.
     pub nodes: Vec<(String, Vec<u32>)>,
 }
 
-/// One line.
+/// One line of output. It covers all nodes of a step, or one node with `--pidformat`.
 struct Line<'a> {
     step: &'a Step,
     nodes: &'a [(String, Vec<u32>)],
     noconvert: bool,
 }
 
-/// What is counted for each task.
-type Count = fn(&Task) -> u64;
+/// Returns one measured quantity of a task.
+type Metric = fn(&Task) -> u64;
 
-const CPU: Count = |task| task.cpu_ms / 1000;
-const MEMORY: Count = |task| task.peak;
-const VIRTUAL: Count = |task| task.virtual_size;
-const PAGES: Count = |task| task.pages;
-const READ: Count = |task| task.read;
-const WRITTEN: Count = |task| task.written;
+const CPU: Metric = |task| task.cpu_ms / 1000;
+const MEMORY: Metric = |task| task.peak;
+const VIRTUAL: Metric = |task| task.virtual_size;
+const PAGES: Metric = |task| task.pages;
+const READ: Metric = |task| task.read;
+const WRITTEN: Metric = |task| task.written;
+const ENERGY: Metric = |_| 0;
 
-/// The largest unit that leaves no rest.
+/// How the fields `TRESUsage*` combine a metric over the tasks of a step.
+#[derive(Clone, Copy)]
+enum Aggregate {
+    Average,
+    Max,
+    /// The node of the task with the highest value.
+    MaxNode,
+    /// The number of the task with the highest value.
+    MaxTask,
+    Min,
+    MinNode,
+    MinTask,
+    Total,
+}
+
+/// Formats a size in the largest unit that divides it evenly, or in bytes with `noconvert`.
 fn size(bytes: u64, noconvert: bool) -> String {
-    let (mut left, mut units) = (bytes, "KMGTP".chars());
-    let mut unit = None;
-    while !noconvert && left >= 1024 && left % 1024 == 0 {
-        let Some(next) = units.next() else { break };
-        (left, unit) = (left / 1024, Some(next));
+    let mut amount = bytes;
+    let mut unit = "";
+    for larger in ["K", "M", "G", "T", "P"] {
+        if noconvert || amount == 0 || !amount.is_multiple_of(1024) {
+            break;
+        }
+        amount /= 1024;
+        unit = larger;
     }
-    unit.map_or_else(|| left.to_string(), |unit| format!("{left}{unit}"))
+    format!("{amount}{unit}")
 }
 
 impl Line<'_> {
-    fn most(&self, count: Count) -> Option<&Task> {
-        // Of several, the first.
-        self.step.tasks.iter().rev().max_by_key(|task| count(task))
+    fn highest(&self, metric: Metric) -> Option<&Task> {
+        // `max_by_key` returns the last of equal elements, and the first is wanted.
+        self.step.tasks.iter().rev().max_by_key(|task| metric(task))
     }
 
-    fn least(&self, count: Count) -> Option<&Task> {
-        self.step.tasks.iter().min_by_key(|task| count(task))
+    fn lowest(&self, metric: Metric) -> Option<&Task> {
+        self.step.tasks.iter().min_by_key(|task| metric(task))
     }
 
-    fn total(&self, count: Count) -> u64 {
-        self.step.tasks.iter().map(count).fold(0, u64::saturating_add)
+    fn total(&self, metric: Metric) -> u64 {
+        self.step.tasks.iter().map(metric).fold(0, u64::saturating_add)
     }
 
-    fn average(&self, count: Count) -> u64 {
-        self.total(count) / (self.step.tasks.len() as u64).max(1)
+    fn average(&self, metric: Metric) -> u64 {
+        self.total(metric) / (self.step.tasks.len() as u64).max(1)
     }
 
     fn size(&self, bytes: u64) -> String {
         size(bytes, self.noconvert)
     }
 
-    /// All that counts as taken in, with a text for each.
-    fn taken_in(&self, text: impl Fn(Count) -> (u64, Option<String>)) -> String {
-        let value = |count: Count, show: &dyn Fn(u64) -> String| {
-            let (value, name) = text(count);
-            name.unwrap_or_else(|| show(value))
+    /// Formats an aggregate of a metric. `show` is used if the aggregate is an amount rather than a node or task.
+    fn aggregated(&self, aggregate: Aggregate, metric: Metric, show: impl Fn(u64) -> String) -> String {
+        match aggregate {
+            Aggregate::Average => show(self.average(metric)),
+            Aggregate::Max => show(self.highest(metric).map_or(0, metric)),
+            Aggregate::MaxNode => node_of(self.highest(metric)),
+            Aggregate::MaxTask => number_of(self.highest(metric)),
+            Aggregate::Min => show(self.lowest(metric).map_or(0, metric)),
+            Aggregate::MinNode => node_of(self.lowest(metric)),
+            Aggregate::MinTask => number_of(self.lowest(metric)),
+            Aggregate::Total => show(self.total(metric)),
+        }
+    }
+
+    fn aggregated_size(&self, aggregate: Aggregate, metric: Metric) -> String {
+        self.aggregated(aggregate, metric, |bytes| self.size(bytes))
+    }
+
+    fn aggregated_number(&self, aggregate: Aggregate, metric: Metric) -> String {
+        self.aggregated(aggregate, metric, |number| number.to_string())
+    }
+
+    /// Formats a field `TRESUsageIn*`.
+    fn usage_in(&self, aggregate: Aggregate) -> String {
+        let gpus = if self.step.tasks.iter().any(|task| task.gpu_bytes.is_some()) {
+            let memory = self.aggregated_size(aggregate, |task| task.gpu_bytes.unwrap_or(0));
+            let percent = self.aggregated_number(aggregate, |task| task.gpu_percent);
+            format!("gres/gpumem={memory},gres/gpuutil={percent},")
+        } else {
+            String::new()
         };
-        let (bytes, number) = (|value| self.size(value), |value: u64| value.to_string());
-        let energy = value(|_| 0, &number);
-        let gpus = self.step.tasks.iter().any(|task| task.gpu_bytes.is_some()).then(|| {
-            let memory = value(|task| task.gpu_bytes.unwrap_or(0), &bytes);
-            format!("gres/gpumem={memory},gres/gpuutil={},", value(|task| task.gpu_percent, &number))
-        });
-        let gpus = gpus.unwrap_or_default();
         format!(
-            "cpu={},energy={energy},fs/disk={},{gpus}mem={},pages={},vmem={}",
-            value(CPU, &time::long),
-            value(READ, &bytes),
-            value(MEMORY, &bytes),
-            value(PAGES, &number),
-            value(VIRTUAL, &bytes)
+            "cpu={},energy={},fs/disk={},{gpus}mem={},pages={},vmem={}",
+            self.aggregated(aggregate, CPU, time::long),
+            self.aggregated_number(aggregate, ENERGY),
+            self.aggregated_size(aggregate, READ),
+            self.aggregated_size(aggregate, MEMORY),
+            self.aggregated_number(aggregate, PAGES),
+            self.aggregated_size(aggregate, VIRTUAL)
         )
     }
 
-    /// The same for what it gives out.
-    fn given_out(&self, text: impl Fn(Count) -> (u64, Option<String>)) -> String {
-        let (energy, disk) = (text(|_| 0), text(WRITTEN));
+    /// Formats a field `TRESUsageOut*`.
+    fn usage_out(&self, aggregate: Aggregate) -> String {
         format!(
             "energy={},fs/disk={}",
-            energy.1.unwrap_or_else(|| energy.0.to_string()),
-            disk.1.unwrap_or_else(|| self.size(disk.0))
+            self.aggregated_number(aggregate, ENERGY),
+            self.aggregated_size(aggregate, WRITTEN)
         )
     }
 
@@ -139,15 +174,15 @@ impl Line<'_> {
     }
 }
 
-fn node(task: Option<&Task>) -> String {
+fn node_of(task: Option<&Task>) -> String {
     task.map_or_else(String::new, |task| task.node.clone())
 }
 
-fn number(task: Option<&Task>) -> String {
+fn number_of(task: Option<&Task>) -> String {
     task.map_or_else(String::new, |task| task.number.to_string())
 }
 
-/// One field.
+/// A field that `sstat` can print.
 struct Field {
     named: Named,
     value: fn(&Line<'_>) -> String,
@@ -157,7 +192,7 @@ const fn field(name: &'static str, width: i16, value: fn(&Line<'_>) -> String) -
     Field { named: (name, width), value }
 }
 
-/// All fields, in the order of `--helpformat`.
+/// Every field, in the order of `--helpformat`. In the closures, `l` is the [`Line`].
 #[rustfmt::skip]
 static FIELDS: &[Field] = &[
     field("AveCPU", 10, |l| time::long(l.average(CPU))),
@@ -167,68 +202,67 @@ static FIELDS: &[Field] = &[
     field("AvePages", 10, |l| l.average(PAGES).to_string()),
     field("AveRSS", 10, |l| l.size(l.average(|task| task.resident))),
     field("AveVMSize", 10, |l| l.size(l.average(VIRTUAL))),
-    // Nothing here measures it, and no frequency can be asked for.
+    // Energy is not measured.
     field("ConsumedEnergy", 14, |_| "0".to_owned()),
     field("ConsumedEnergyRaw", 17, |_| "0".to_owned()),
     field("JobID", -12, |l| l.step.id.clone()),
-    field("MaxDiskRead", 12, |l| l.size(l.most(READ).map_or(0, READ))),
-    field("MaxDiskReadNode", 15, |l| node(l.most(READ))),
-    field("MaxDiskReadTask", 15, |l| number(l.most(READ))),
-    field("MaxDiskWrite", 12, |l| l.size(l.most(WRITTEN).map_or(0, WRITTEN))),
-    field("MaxDiskWriteNode", 16, |l| node(l.most(WRITTEN))),
-    field("MaxDiskWriteTask", 16, |l| number(l.most(WRITTEN))),
-    field("MaxPages", 8, |l| l.most(PAGES).map_or(0, PAGES).to_string()),
-    field("MaxPagesNode", 12, |l| node(l.most(PAGES))),
-    field("MaxPagesTask", 14, |l| number(l.most(PAGES))),
-    field("MaxRSS", 10, |l| l.size(l.most(MEMORY).map_or(0, MEMORY))),
-    field("MaxRSSNode", 10, |l| node(l.most(MEMORY))),
-    field("MaxRSSTask", 10, |l| number(l.most(MEMORY))),
-    field("MaxVMSize", 10, |l| l.size(l.most(VIRTUAL).map_or(0, VIRTUAL))),
-    field("MaxVMSizeNode", 14, |l| node(l.most(VIRTUAL))),
-    field("MaxVMSizeTask", 14, |l| number(l.most(VIRTUAL))),
-    field("MinCPU", 10, |l| time::long(l.least(CPU).map_or(0, CPU))),
-    field("MinCPUNode", 10, |l| node(l.least(CPU))),
-    field("MinCPUTask", 10, |l| number(l.least(CPU))),
+    field("MaxDiskRead", 12, |l| l.size(l.highest(READ).map_or(0, READ))),
+    field("MaxDiskReadNode", 15, |l| node_of(l.highest(READ))),
+    field("MaxDiskReadTask", 15, |l| number_of(l.highest(READ))),
+    field("MaxDiskWrite", 12, |l| l.size(l.highest(WRITTEN).map_or(0, WRITTEN))),
+    field("MaxDiskWriteNode", 16, |l| node_of(l.highest(WRITTEN))),
+    field("MaxDiskWriteTask", 16, |l| number_of(l.highest(WRITTEN))),
+    field("MaxPages", 8, |l| l.highest(PAGES).map_or(0, PAGES).to_string()),
+    field("MaxPagesNode", 12, |l| node_of(l.highest(PAGES))),
+    field("MaxPagesTask", 14, |l| number_of(l.highest(PAGES))),
+    field("MaxRSS", 10, |l| l.size(l.highest(MEMORY).map_or(0, MEMORY))),
+    field("MaxRSSNode", 10, |l| node_of(l.highest(MEMORY))),
+    field("MaxRSSTask", 10, |l| number_of(l.highest(MEMORY))),
+    field("MaxVMSize", 10, |l| l.size(l.highest(VIRTUAL).map_or(0, VIRTUAL))),
+    field("MaxVMSizeNode", 14, |l| node_of(l.highest(VIRTUAL))),
+    field("MaxVMSizeTask", 14, |l| number_of(l.highest(VIRTUAL))),
+    field("MinCPU", 10, |l| time::long(l.lowest(CPU).map_or(0, CPU))),
+    field("MinCPUNode", 10, |l| node_of(l.lowest(CPU))),
+    field("MinCPUTask", 10, |l| number_of(l.lowest(CPU))),
     field("Nodelist", 20, |l| hostlist::compress(l.nodes.iter().map(|(name, _)| name.as_str()))),
     field("NTasks", 8, |l| l.step.tasks.len().to_string()),
     field("Pids", 20, |l| l.nodes.iter().flat_map(|(_, pids)| pids).map(u32::to_string).collect::<Vec<_>>().join(",")),
+        // A frequency cannot be requested.
     field("ReqCPUFreq", 13, |_| "Unknown".to_owned()),
     field("ReqCPUFreqMin", 13, |_| "Unknown".to_owned()),
     field("ReqCPUFreqMax", 13, |_| "Unknown".to_owned()),
     field("ReqCPUFreqGov", 13, |_| "Unknown".to_owned()),
-    field("TRESUsageInAve", 14, |l| l.taken_in(|count| (l.average(count), None))),
-    field("TRESUsageInMax", 14, |l| l.taken_in(|count| (l.most(count).map_or(0, count), None))),
-    field("TRESUsageInMaxNode", 18, |l| l.taken_in(|count| (0, Some(node(l.most(count)))))),
-    field("TRESUsageInMaxTask", 18, |l| l.taken_in(|count| (0, Some(number(l.most(count)))))),
-    field("TRESUsageInMin", 14, |l| l.taken_in(|count| (l.least(count).map_or(0, count), None))),
-    field("TRESUsageInMinNode", 18, |l| l.taken_in(|count| (0, Some(node(l.least(count)))))),
-    field("TRESUsageInMinTask", 18, |l| l.taken_in(|count| (0, Some(number(l.least(count)))))),
-    field("TRESUsageInTot", 14, |l| l.taken_in(|count| (l.total(count), None))),
-    field("TRESUsageOutAve", 15, |l| l.given_out(|count| (l.average(count), None))),
-    field("TRESUsageOutMax", 15, |l| l.given_out(|count| (l.most(count).map_or(0, count), None))),
-    field("TRESUsageOutMaxNode", 19, |l| l.given_out(|count| (0, Some(node(l.most(count)))))),
-    field("TRESUsageOutMaxTask", 19, |l| l.given_out(|count| (0, Some(number(l.most(count)))))),
-    field("TRESUsageOutMin", 15, |l| l.given_out(|count| (l.least(count).map_or(0, count), None))),
-    field("TRESUsageOutMinNode", 19, |l| l.given_out(|count| (0, Some(node(l.least(count)))))),
-    field("TRESUsageOutMinTask", 19, |l| l.given_out(|count| (0, Some(number(l.least(count)))))),
-    field("TRESUsageOutTot", 15, |l| l.given_out(|count| (l.total(count), None))),
+    field("TRESUsageInAve", 14, |l| l.usage_in(Aggregate::Average)),
+    field("TRESUsageInMax", 14, |l| l.usage_in(Aggregate::Max)),
+    field("TRESUsageInMaxNode", 18, |l| l.usage_in(Aggregate::MaxNode)),
+    field("TRESUsageInMaxTask", 18, |l| l.usage_in(Aggregate::MaxTask)),
+    field("TRESUsageInMin", 14, |l| l.usage_in(Aggregate::Min)),
+    field("TRESUsageInMinNode", 18, |l| l.usage_in(Aggregate::MinNode)),
+    field("TRESUsageInMinTask", 18, |l| l.usage_in(Aggregate::MinTask)),
+    field("TRESUsageInTot", 14, |l| l.usage_in(Aggregate::Total)),
+    field("TRESUsageOutAve", 15, |l| l.usage_out(Aggregate::Average)),
+    field("TRESUsageOutMax", 15, |l| l.usage_out(Aggregate::Max)),
+    field("TRESUsageOutMaxNode", 19, |l| l.usage_out(Aggregate::MaxNode)),
+    field("TRESUsageOutMaxTask", 19, |l| l.usage_out(Aggregate::MaxTask)),
+    field("TRESUsageOutMin", 15, |l| l.usage_out(Aggregate::Min)),
+    field("TRESUsageOutMinNode", 19, |l| l.usage_out(Aggregate::MinNode)),
+    field("TRESUsageOutMinTask", 19, |l| l.usage_out(Aggregate::MinTask)),
+    field("TRESUsageOutTot", 15, |l| l.usage_out(Aggregate::Total)),
 ];
 
-/// A listing, step by step.
+/// The output of `sstat`, built step by step.
 pub struct Listing<'o> {
     options: &'o Options,
     table: Table,
 }
 
 impl<'o> Listing<'o> {
-    /// Reads the fields that are asked for, and prints the header.
-    ///
-    /// # Errors
-    /// The first field that does not exist.
+    /// Starts a listing with its header. The error is Slurm's message for an unknown field.
     pub fn new(options: &'o Options) -> Result<Self, String> {
         let named: Vec<Named> = FIELDS.iter().map(|field| field.named).collect();
-        let usual = if options.pids { PIDS } else { USUAL };
-        let mut table = Table::new(&named, options.format.as_deref().unwrap_or(usual), options.parsable, None)?;
+        let default_format = if options.pids { PIDS } else { USUAL };
+        let mut table =
+            Table::new(&named, options.format.as_deref().unwrap_or(default_format), options.parsable, None)?;
         if !options.no_header {
             table.header();
         }
@@ -237,25 +271,25 @@ impl<'o> Listing<'o> {
 
     /// Adds a step: one line, or with `--pidformat` one for each of its nodes.
     pub fn add(&mut self, step: &Step) {
-        let together = if self.options.pids { 1 } else { step.nodes.len().max(1) };
-        for nodes in step.nodes.chunks(together) {
+        let nodes_per_line = if self.options.pids { 1 } else { step.nodes.len().max(1) };
+        for nodes in step.nodes.chunks(nodes_per_line) {
             let line = Line { step, nodes, noconvert: self.options.noconvert };
             self.table.line(|field| FIELDS.get(field).map_or_else(String::new, |field| (field.value)(&line)));
         }
     }
 
-    /// What is printed so far.
+    /// Removes and returns the text collected so far.
     pub fn take(&mut self) -> String {
         self.table.take()
     }
 }
 
-/// The names of the fields.
+/// Returns the output of `--helpformat`.
 pub fn fields() -> String {
     rows(FIELDS.iter().map(|field| field.named.0.to_owned()), 4, 19)
 }
 
-/// Names and usual widths of the fields.
+/// Returns the name and default width of each field.
 pub fn widths() -> impl Iterator<Item = Named> {
     FIELDS.iter().map(|field| field.named)
 }
@@ -264,8 +298,8 @@ pub fn widths() -> impl Iterator<Item = Named> {
 mod tests {
     use super::*;
 
-    fn step() -> Step {
-        let task = |number, node: &str, kib: u64, cpu_ms| Task {
+    fn task(number: u32, node: &str, kib: u64, cpu_ms: u64) -> Task {
+        Task {
             number,
             node: node.to_owned(),
             resident: kib << 10,
@@ -274,7 +308,10 @@ mod tests {
             read: 5,
             cpu_khz: 2_600_000,
             ..Task::default()
-        };
+        }
+    }
+
+    fn step() -> Step {
         Step {
             id: "7.0".to_owned(),
             tasks: vec![task(0, "n1", 100, 61_000), task(1, "n1", 300, 3_000), task(2, "n2", 300, 3_500)],
@@ -299,18 +336,18 @@ mod tests {
         };
         assert_eq!(shown(&options), "7.0|300K|n1|1|238933|00:00:03|n1|1|00:00:22|3|2.60G|n[1-2]|10,11,12\n");
         let tres = Options { format: Some("tresusageinmax,tresusageinmaxnode,tresusageouttot".to_owned()), ..options };
-        let right = "cpu=00:01:01,energy=0,fs/disk=5,mem=300K,pages=0,vmem=0|cpu=n1,energy=n1,fs/disk=n1,mem=n1,pages=n1,vmem=n1|\
+        let expected = "cpu=00:01:01,energy=0,fs/disk=5,mem=300K,pages=0,vmem=0|cpu=n1,energy=n1,fs/disk=n1,mem=n1,pages=n1,vmem=n1|\
             energy=0,fs/disk=0\n";
-        assert_eq!(shown(&tres), right);
+        assert_eq!(shown(&tres), expected);
     }
 
     #[test]
     fn processes_are_listed_node_by_node() {
-        let right = "JobID                    Nodelist                 Pids \n\
+        let expected = "JobID                    Nodelist                 Pids \n\
             ------------ -------------------- -------------------- \n\
             7.0                            n1                10,11 \n\
             7.0                            n2                   12 \n";
-        assert_eq!(shown(&Options { pids: true, ..Options::default() }), right);
+        assert_eq!(shown(&Options { pids: true, ..Options::default() }), expected);
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! `accounts_association` and `users_association`: the same settings for every combination of some lists.
+//! POST `accounts_association` and `users_association`, which apply one set of settings to combinations of lists.
 
 use gpun_core::accounting::{QosListChange, RuleChange, change::Place};
 use serde_json::json;
 
 use super::{
     ITEMS_MAX, association,
-    draft::{Draft, at_most},
+    draft::{Draft, check_at_most},
     read,
     records::{self, UserChange},
 };
@@ -17,8 +17,9 @@ use crate::{
     sacctmgr::{add::place_line, settings::rule_lines},
 };
 
-/// What both requests have.
+/// The object `association_condition`, which both requests have.
 struct Condition<'a> {
+    /// The fields that have not been read yet.
     rest: Fields<'a>,
     rules: RuleChange,
     parent: Option<String>,
@@ -28,29 +29,31 @@ impl<'a> Condition<'a> {
     fn read(draft: &Draft<'_>, body: &mut Fields<'a>) -> Result<Self, Problem> {
         const FIELD: &str = "association_condition";
         let mut rest = body.object(FIELD)?.ok_or_else(|| read::missing(FIELD, body.source(FIELD)))?;
-        read::names(&mut rest, "clusters")?.iter().flatten().try_for_each(|name| draft.check_cluster(name))?;
+        for cluster in read::names(&mut rest, "clusters")?.unwrap_or_default() {
+            draft.check_cluster(&cluster)?;
+        }
         let (rules, parent) = match rest.object("association")? {
-            Some(mut one) => (association::settings(&mut one)?, read::name(&mut one, "parent")?),
+            Some(mut fields) => (association::settings(&mut fields)?, read::name(&mut fields, "parent")?),
             None => Default::default(),
         };
         Ok(Self { rest, rules, parent })
     }
 
-    /// Names of which there has to be one; `other` counts among them.
-    fn required(&mut self, field: &str, other: Option<&String>) -> Result<Vec<String>, Problem> {
+    /// Reads a list of names and adds `extra` to it. The result must not be empty.
+    fn required(&mut self, field: &str, extra: Option<&String>) -> Result<Vec<String>, Problem> {
         let mut names = read::names(&mut self.rest, field)?.unwrap_or_default();
-        names.extend(other.filter(|other| !names.contains(other)).cloned());
+        names.extend(extra.filter(|extra| !names.contains(extra)).cloned());
         if names.is_empty() { Err(read::missing(field, self.rest.source(field))) } else { Ok(names) }
     }
 
-    /// Counts the associations, each of which gets a copy of the settings.
+    /// Checks the size of a request for `places` associations, each of which gets a copy of the settings.
     fn count(&self, draft: &mut Draft<'_>, places: usize) -> Result<(), Problem> {
         let qos = if let QosListChange::Exactly(names) = &self.rules.qos { names.len() } else { 0 };
-        draft.count(places)?;
-        at_most(places.saturating_mul(self.rules.limits.len() + qos), ITEMS_MAX, "settings in its associations")
+        draft.count_records(places)?;
+        check_at_most(places.saturating_mul(self.rules.limits.len() + qos), ITEMS_MAX, "settings in its associations")
     }
 
-    /// The answer, with `head` and the lines of the associations as its text.
+    /// Returns the answer, whose `field` holds the text that `sacctmgr` would print: `head`, `places` and the settings.
     fn answer(&self, draft: &Draft<'_>, field: &str, head: &str, places: &str) -> Answer {
         if draft.book == draft.world.book {
             return Answer::unchanged();
@@ -61,22 +64,23 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Adds accounts. One that is there is changed: it has had its association since it was added.
+/// Adds accounts. An existing account is changed instead, since it has had its association since it was added.
 pub fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
     let mut condition = Condition::read(draft, body)?;
     let names = condition.required("accounts", None)?;
     let (description, organization) = match body.object("account")? {
-        Some(mut one) => (one.text("description")?, one.text("organization")?),
+        Some(mut fields) => (fields.text("description")?, fields.text("organization")?),
         None => (None, None),
     };
     condition.count(draft, names.len())?;
-    let (mut added, mut places) = (String::new(), String::new());
+    let mut added = String::new();
+    let mut places = String::new();
     for account in names {
-        draft.account(&account, description.clone(), organization.clone(), condition.parent.clone())?;
+        draft.write_account(&account, description.clone(), organization.clone(), condition.parent.clone())?;
         added.push_str(&format!("  {account}\n"));
         let place = Place { account, ..Place::default() };
         places.push_str(&place_line(&draft.world.cluster, &place));
-        draft.rules(place, &condition.rules)?;
+        draft.change_association(place, &condition.rules)?;
     }
     let head = format!(
         " Adding Account(s)\n{added} Settings\n  Description     = {}\n  Organization    = {}\n",
@@ -86,36 +90,41 @@ pub fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, 
     Ok(condition.answer(draft, "added_accounts", &head, &places))
 }
 
-/// Adds users to accounts. Associations that are there stay as they are.
+/// Adds users to accounts. Existing associations are left unchanged.
 pub fn users(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Problem> {
     let mut condition = Condition::read(draft, body)?;
     let mut change = UserChange::default();
-    if let Some(mut one) = body.object("user")? {
-        change.admin = records::admin(&mut one, "adminlevel")?;
-        change.account = read::name(&mut one, "defaultaccount")?;
-        change.wckey = read::name(&mut one, "defaultwckey")?;
-        read::lacking(&mut one, &["defaultqos"]);
+    if let Some(mut fields) = body.object("user")? {
+        change.admin = records::admin(&mut fields, "adminlevel")?;
+        change.account = read::name(&mut fields, "defaultaccount")?;
+        change.wckey = read::name(&mut fields, "defaultwckey")?;
+        read::skip_unsupported(&mut fields, &["defaultqos"]);
     }
     let users = condition.required("users", None)?;
     let accounts = condition.required("accounts", change.account.as_ref())?;
-    let partitions = read::exact_names(&mut condition.rest, "partitions")?.filter(|all| !all.is_empty());
-    let partitions = partitions.map_or(vec![None], |all| all.into_iter().map(Some).collect());
-    read::lacking(&mut condition.rest, &["wckeys"]);
+    let partitions = match read::exact_names(&mut condition.rest, "partitions")? {
+        Some(names) if !names.is_empty() => names.into_iter().map(Some).collect(),
+        _ => vec![None],
+    };
+    read::skip_unsupported(&mut condition.rest, &["wckeys"]);
     condition.count(draft, users.len().saturating_mul(accounts.len()).saturating_mul(partitions.len()))?;
-    let (mut added, mut places) = (String::new(), String::new());
+    let mut added = String::new();
+    let mut places = String::new();
     for user in &users {
         if draft.book.user(user).is_none() {
             added.push_str(&format!("  {user}\n"));
         }
-        for (account, partition) in accounts.iter().flat_map(|one| partitions.iter().map(move |other| (one, other))) {
-            let place = Place { account: account.clone(), user: Some(user.clone()), partition: partition.clone() };
-            if draft.book.at(&place).is_none() {
-                places.push_str(&place_line(&draft.world.cluster, &place));
-                draft.place(&place)?;
-                draft.rules(place, &condition.rules)?;
+        for account in &accounts {
+            for partition in &partitions {
+                let place = Place { account: account.clone(), user: Some(user.clone()), partition: partition.clone() };
+                if draft.book.at(&place).is_none() {
+                    places.push_str(&place_line(&draft.world.cluster, &place));
+                    draft.ensure_association(&place)?;
+                    draft.change_association(place, &condition.rules)?;
+                }
             }
         }
-        change.make(draft, user)?;
+        change.apply(draft, user)?;
     }
     let head = if added.is_empty() { added } else { format!(" Adding User(s)\n{added} Settings\n") };
     Ok(condition.answer(draft, "added_users", &head, &places))

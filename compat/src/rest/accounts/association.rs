@@ -1,86 +1,94 @@
-//! Associations in a body.
+//! Reads the associations in a body.
 
 use gpun_core::accounting::{Edit, Fairshare, RuleChange, change::Place};
 
 use super::{draft::Draft, read, records::UserChange, unsupported};
-use crate::rest::book::limit::ASSOCIATION;
 use crate::{
-    rest::{answer::Problem, fields::Fields},
+    rest::{answer::Problem, book::limit::ASSOCIATION, fields::Fields},
     sacctmgr::limit,
 };
 
-/// The number of shares that means `parent`.
-const PARENT: u32 = 0x7fff_ffff;
+/// The number of shares that stands for `Fairshare=parent`.
+const PARENT_SHARES: u32 = 0x7fff_ffff;
 
-/// Adds or changes each.
-pub fn all(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
+/// Adds or changes each association.
+pub fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
     let paths = read::paths(ASSOCIATION, &["max.tres.minutes.total"]);
-    for mut one in all {
-        let place = place(draft, &mut one, None)?;
-        let mut rules = rules(&mut one, "shares_raw", "qos")?;
-        if let Some(mut default) = one.object("default")? {
-            rules.default_qos = default_qos(&mut default, "qos")?;
+    for mut record in records {
+        let place = read_place(draft, &mut record, None)?;
+        let mut rules = read_common_rules(&mut record, "shares_raw", "qos")?;
+        if let Some(mut default) = record.object("default")? {
+            rules.default_qos = read_default_qos(&mut default, "qos")?;
         }
-        read::walk(&mut one, &paths, &mut |fields, name, rule| {
+        read::walk(&mut record, &paths, &mut |fields, name, rule| {
             match rule {
                 Some(rule) => rules.limits.extend(read::limits(fields, name, rule)?),
-                None => read::lacking(fields, &[name]),
+                None => read::skip_unsupported(fields, &[name]),
             }
             Ok(())
         })?;
-        read::skip(&mut one, &["accounting", "lineage"]);
-        read::lacking(&mut one, &["comment", "flags"]);
-        let (parent, is_default) = (read::name(&mut one, "parent_account")?, one.flag("is_default")?);
-        draft.place(&place)?;
+        read::skip(&mut record, &["accounting", "lineage"]);
+        read::skip_unsupported(&mut record, &["comment", "flags"]);
+        let parent = read::name(&mut record, "parent_account")?;
+        let is_default = record.flag("is_default")?;
+        draft.ensure_association(&place)?;
         match &place.user {
-            None => draft.account(&place.account, None, None, parent)?,
+            None => draft.write_account(&place.account, None, None, parent)?,
             Some(user) if is_default == Some(true) => {
-                UserChange { account: Some(place.account.clone()), ..UserChange::default() }.make(draft, user)?;
+                UserChange { account: Some(place.account.clone()), ..UserChange::default() }.apply(draft, user)?;
             }
             Some(_) => {}
         }
-        draft.rules(place, &rules)?;
+        draft.change_association(place, &rules)?;
     }
     Ok(())
 }
 
-/// Which association an object names; `account` counts where it names none.
-pub fn place(draft: &Draft<'_>, one: &mut Fields<'_>, account: Option<&str>) -> Result<Place, Problem> {
-    let user = read::exact_name(one, "user")?.ok_or_else(|| read::missing("user", one.source("user")))?;
-    let user = Some(user.to_lowercase()).filter(|user| !user.is_empty());
-    let account = read::name(one, "account")?.or_else(|| account.map(str::to_owned));
-    let account = account.ok_or_else(|| read::missing("account", one.source("account")))?;
-    let partition = read::exact_name(one, "partition")?.filter(|name| !name.is_empty());
-    read::name(one, "cluster")?.map_or(Ok(()), |name| draft.check_cluster(&name))?;
-    read::skip(one, &["id"]);
+/// Reads the account, user and partition that identify an association. `account` is the default for the first.
+pub fn read_place(draft: &Draft<'_>, record: &mut Fields<'_>, account: Option<&str>) -> Result<Place, Problem> {
+    let user = read::exact_name(record, "user")?.ok_or_else(|| read::missing("user", record.source("user")))?;
+    let user = if user.is_empty() { None } else { Some(user.to_lowercase()) };
+    let account = read::name(record, "account")?.or_else(|| account.map(str::to_owned));
+    let account = account.ok_or_else(|| read::missing("account", record.source("account")))?;
+    let partition = read::exact_name(record, "partition")?.filter(|name| !name.is_empty());
+    if let Some(cluster) = read::name(record, "cluster")? {
+        draft.check_cluster(&cluster)?;
+    }
+    read::skip(record, &["id"]);
     if user.is_none() && partition.is_some() {
-        return Err(unsupported("Only the association of a user can have a partition").at(one.source("partition")));
+        return Err(unsupported("Only the association of a user can have a partition").at(record.source("partition")));
     }
     Ok(Place { account, user, partition })
 }
 
-/// Settings by the names that `sacctmgr` has for them.
-pub fn settings(one: &mut Fields<'_>) -> Result<RuleChange, Problem> {
-    let mut rules = rules(one, "fairshare", "qoslevel")?;
-    rules.default_qos = default_qos(one, "defaultqos")?;
+/// Reads an association's settings from fields that are named as in `sacctmgr`.
+pub fn settings(record: &mut Fields<'_>) -> Result<RuleChange, Problem> {
+    let mut rules = read_common_rules(record, "fairshare", "qoslevel")?;
+    rules.default_qos = read_default_qos(record, "defaultqos")?;
     for (name, rule, _) in limit::ASSOCIATION.iter().filter(|(_, _, tres)| tres.is_none()) {
-        rules.limits.extend(read::limits(one, name, *rule)?);
+        rules.limits.extend(read::limits(record, name, *rule)?);
     }
-    read::lacking(one, &["comment", "maxtresrunmins"]);
+    read::skip_unsupported(record, &["comment", "maxtresrunmins"]);
     Ok(rules)
 }
 
-fn rules(one: &mut Fields<'_>, shares: &str, qos: &str) -> Result<RuleChange, Problem> {
-    let fairshare = |shares| if shares == PARENT { Fairshare::Parent } else { Fairshare::Shares(shares) };
+/// Reads the priority, and the shares and qualities of service from the fields named `shares` and `qos`.
+fn read_common_rules(record: &mut Fields<'_>, shares: &str, qos: &str) -> Result<RuleChange, Problem> {
     Ok(RuleChange {
-        fairshare: read::number_or(one, shares, 1)?.map(fairshare),
-        priority: read::edit(one, "priority")?,
-        qos: read::qos_list(one, qos)?,
+        fairshare: read::number_or(record, shares, 1)?.map(|shares| match shares {
+            PARENT_SHARES => Fairshare::Parent,
+            shares => Fairshare::Shares(shares),
+        }),
+        priority: read::edit(record, "priority")?,
+        qos: read::qos_list(record, qos)?,
         ..RuleChange::default()
     })
 }
 
-fn default_qos(one: &mut Fields<'_>, field: &str) -> Result<Edit<String>, Problem> {
-    let edit = |name: String| if name.is_empty() { Edit::Clear } else { Edit::To(name.to_lowercase()) };
-    Ok(read::exact_name(one, field)?.map_or(Edit::Keep, edit))
+fn read_default_qos(record: &mut Fields<'_>, field: &str) -> Result<Edit<String>, Problem> {
+    Ok(match read::exact_name(record, field)? {
+        None => Edit::Keep,
+        Some(name) if name.is_empty() => Edit::Clear,
+        Some(name) => Edit::To(name.to_lowercase()),
+    })
 }

@@ -1,4 +1,4 @@
-//! The changes of a request so far, and how large a request may be.
+//! Collects the changes of a request on a copy of the book, and bounds the size of a request.
 
 use gpun_core::accounting::{Book, Change, RuleChange, change::Place};
 use serde_json::Value;
@@ -9,51 +9,53 @@ use crate::{
     sacctmgr::World,
 };
 
-/// Most records that one request names, with every combination of its lists.
+/// The most records that one request may name, counting every combination of its lists.
 pub const RECORDS_MAX: usize = 2_000;
-/// Most items in all lists of a body together, and most settings in all associations that it makes from lists.
+/// The most items in all lists of a body together, and the most settings in all associations made from lists.
 pub const ITEMS_MAX: usize = 50_000;
-/// Longest text in a body, in bytes.
+/// The longest string in a body, in bytes.
 const TEXT_MAX: usize = 4_096;
 
-/// Refuses a number of things above `most`.
-pub fn at_most(count: usize, most: usize, what: &str) -> Result<(), Problem> {
-    if count > most { Err(Problem::invalid(format!("The request has more than {most} {what}"))) } else { Ok(()) }
+/// Refuses a request with more than `max` of something. `what` names it in the message.
+pub fn check_at_most(count: usize, max: usize, what: &str) -> Result<(), Problem> {
+    if count > max { Err(Problem::invalid(format!("The request has more than {max} {what}"))) } else { Ok(()) }
 }
 
-/// Refuses a body with too many items or too long a text. A text with commas may be a list.
+/// Refuses a body with too many items or too long a string. Commas count as items, since a string may be a list.
 pub fn check_size(body: &Value) -> Result<(), Problem> {
-    let (mut open, mut items) = (vec![body], 0);
-    while let Some(value) = open.pop() {
+    let mut unvisited = vec![body];
+    let mut items = 0;
+    while let Some(value) = unvisited.pop() {
         match value {
-            Value::Array(all) => {
-                items += all.len();
-                open.extend(all.iter().take(ITEMS_MAX));
+            Value::Array(children) => {
+                items += children.len();
+                unvisited.extend(children.iter().take(ITEMS_MAX));
             }
-            Value::Object(all) => open.extend(all.values()),
+            Value::Object(children) => unvisited.extend(children.values()),
             Value::String(text) => {
-                at_most(text.len(), TEXT_MAX, "bytes in one text")?;
+                check_at_most(text.len(), TEXT_MAX, "bytes in one text")?;
                 items += text.matches(',').count();
             }
             _ => {}
         }
-        at_most(items, ITEMS_MAX, "items in its lists")?;
+        check_at_most(items, ITEMS_MAX, "items in its lists")?;
     }
     Ok(())
 }
 
-/// Changes, and the book with them made.
+/// The changes of a request so far, each of which has been tried on a copy of the book.
 pub struct Draft<'a> {
-    /// What was there before.
+    /// The state before the request.
     pub world: &'a World,
     /// The book after the changes so far.
     pub book: Book,
     changes: Vec<Change>,
+    /// How many records the request has named so far.
     records: usize,
 }
 
 impl<'a> Draft<'a> {
-    /// The changes that `make` pushes; none if it fails or answers 304.
+    /// Runs `make` on a new draft and proposes its changes. If it fails or answers 304, no change is proposed.
     pub fn propose(world: &'a World, make: impl FnOnce(&mut Self) -> Result<Answer, Problem>) -> Proposal {
         let mut draft = Self { world, book: world.book.clone(), changes: Vec::new(), records: 0 };
         let done = make(&mut draft).unwrap_or_else(Answer::from);
@@ -61,17 +63,17 @@ impl<'a> Draft<'a> {
         Proposal { changes: if is_made { draft.changes } else { Vec::new() }, done }
     }
 
-    /// Adds a change, if the book takes it.
+    /// Applies a change to the copy of the book and records it. Fails if the book refuses it.
     pub fn push(&mut self, change: Change) -> Result<(), Problem> {
         self.book.change(&change).map_err(|refusal| problem(&refusal))?;
         self.changes.push(change);
         Ok(())
     }
 
-    /// Counts records that are about to be written. The first one founds the book.
-    pub fn count(&mut self, records: usize) -> Result<(), Problem> {
+    /// Counts records that are about to be written. The first one also initialises a book that has never been used.
+    pub fn count_records(&mut self, records: usize) -> Result<(), Problem> {
         self.records = self.records.saturating_add(records);
-        at_most(self.records, RECORDS_MAX, "records")?;
+        check_at_most(self.records, RECORDS_MAX, "records")?;
         if records > 0 && !self.book.is_founded() { self.push(Change::Found) } else { Ok(()) }
     }
 
@@ -84,8 +86,8 @@ impl<'a> Draft<'a> {
         Err(unsupported(format!("This is the accounting of cluster {own}; {name} keeps its own")))
     }
 
-    /// Adds an account, with the defaults of `sacctmgr`, or changes what is given of it.
-    pub fn account(
+    /// Adds an account with the defaults of `sacctmgr`, or changes the given fields of an existing one.
+    pub fn write_account(
         &mut self,
         name: &str,
         description: Option<String>,
@@ -98,28 +100,31 @@ impl<'a> Draft<'a> {
             let organization = organization.or_else(|| parent.clone()).unwrap_or_else(|| name.clone());
             return self.push(Change::AddAccount { name, description, organization, parent });
         };
-        // Naming a parent needs rights over it, and makes the controller count usage anew.
+        // An unchanged parent is left out: naming it needs rights over it, and makes the controller recount usage.
         let parent = parent.filter(|parent| old.parent.as_ref() != Some(parent));
         self.push(Change::ChangeAccount { name, description, organization, parent })
     }
 
-    /// Adds a user who is not there.
-    pub fn user(&mut self, name: &str) -> Result<(), Problem> {
+    /// Adds a user, unless the user exists.
+    pub fn ensure_user(&mut self, name: &str) -> Result<(), Problem> {
         if self.book.user(name).is_some() {
             return Ok(());
         }
         self.push(Change::AddUser { name: name.to_owned(), uid: None })
     }
 
-    /// Adds a user's association that is not there, and the user with it.
-    pub fn place(&mut self, place: &Place) -> Result<(), Problem> {
-        let Some(user) = place.user.as_ref().filter(|_| self.book.at(place).is_none()) else { return Ok(()) };
-        self.user(user)?;
+    /// Adds a user's association and the user, unless they exist. Does nothing for an account's association.
+    pub fn ensure_association(&mut self, place: &Place) -> Result<(), Problem> {
+        let Some(user) = &place.user else { return Ok(()) };
+        if self.book.at(place).is_some() {
+            return Ok(());
+        }
+        self.ensure_user(user)?;
         self.push(Change::AddAssociation { place: place.clone() })
     }
 
-    /// Changes an association, if anything is said of it.
-    pub fn rules(&mut self, place: Place, change: &RuleChange) -> Result<(), Problem> {
+    /// Changes the settings of an association, unless `change` is empty.
+    pub fn change_association(&mut self, place: Place, change: &RuleChange) -> Result<(), Problem> {
         if *change == RuleChange::default() {
             return Ok(());
         }

@@ -1,14 +1,16 @@
-//! POST and DELETE below `/slurmdb/VERSION/`: what a request changes in the book. The changes are tried on a copy first; who may
-//! make them is for the controller to decide.
+//! Translates POST and DELETE below `/slurmdb/VERSION/` into changes to the book of accounting records.
 //!
-//! | module | what it is |
+//! The changes are tried on a copy of the book first, so a request is proposed whole or not at all. The controller
+//! decides whether the caller may make them.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | `draft` | the changes so far, and the bounds of a request |
-//! | `read` | names, numbers and limits in a body |
-//! | `records` | accounts, users and clusters |
-//! | `association`, `qos` | what their names say |
-//! | `add` | `accounts_association` and `users_association` |
-//! | `remove` | DELETE |
+//! | `draft` | collects the changes, and bounds a request |
+//! | `read` | reads names, numbers and limits |
+//! | `records` | writes accounts, users and clusters |
+//! | `association`, `qos` | write associations and qualities of service |
+//! | `add` | handles `accounts_association` and `users_association` |
+//! | `remove` | handles DELETE |
 
 mod add;
 mod association;
@@ -28,38 +30,46 @@ use self::draft::Draft;
 pub use self::draft::{ITEMS_MAX, RECORDS_MAX};
 use super::{
     answer::{Answer, Problem},
+    errno,
     fields::{Fields, Warnings},
     query::Query,
 };
 use crate::{names::error::Doing, sacctmgr::World};
 
-/// What a request would do.
+/// The changes that a request asks for, and its answer if they succeed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Proposal {
-    /// To be made together, as one `Act::Account`. Without any, `done` is the answer.
+    /// The changes, to be applied together as one `Act::Account`. If there are none, `done` can be sent at once.
     pub changes: Vec<Change>,
-    /// The answer once they are made.
+    /// The answer to send once the changes are applied.
     pub done: Answer,
 }
 
-/// Reads the records of one list.
-type Reader = fn(&mut Draft<'_>, Vec<Fields<'_>>) -> Result<(), Problem>;
+/// Adds the changes for the records of one list to a draft.
+type ListWriter = fn(&mut Draft<'_>, Vec<Fields<'_>>) -> Result<(), Problem>;
 
 /// The lists that a body can have, each after those that it may refer to.
-const LISTS: [(&str, Reader); 7] = [
-    ("clusters", records::clusters),
-    ("tres", |_, all| all.is_empty().then_some(()).ok_or_else(|| unsupported(NO_TRES))),
-    ("wckeys", |_, all| all.is_empty().then_some(()).ok_or_else(|| unsupported(NO_WCKEYS))),
-    ("qos", qos::all),
-    ("accounts", records::accounts),
-    ("users", records::users),
-    ("associations", association::all),
+const LISTS: [(&str, ListWriter); 7] = [
+    ("clusters", records::check_clusters),
+    ("tres", |_, records| refuse_any(&records, NO_TRES)),
+    ("wckeys", |_, records| refuse_any(&records, NO_WCKEYS)),
+    ("qos", qos::write_all),
+    ("accounts", records::write_accounts),
+    ("users", records::write_users),
+    ("associations", association::write_all),
 ];
 
 const NO_TRES: &str = "gpunion takes its trackable resources from its nodes and licences: none can be added";
 const NO_WCKEYS: &str = "gpunion keeps no list of workload keys, only the default one of each user";
+const OWN_CLUSTER_STAYS: &str = "The controller keeps the accounting of its own cluster: it can't be deleted";
 
-/// What a POST would do; `path` is what follows the version. Nothing if there is no such path. No query changes its meaning.
+fn refuse_any(records: &[Fields<'_>], why: &str) -> Result<(), Problem> {
+    if records.is_empty() { Ok(()) } else { Err(unsupported(why)) }
+}
+
+/// Returns what a POST would do, or `None` if there is no such path.
+///
+/// `path` holds the segments after the version. The query has no effect.
 pub fn post(path: &[&str], _query: &Query, body: Value, world: &World) -> Option<Proposal> {
     let [name] = *path else { return None };
     let lists: Vec<_> = LISTS.into_iter().filter(|(list, _)| name == "config" || *list == name).collect();
@@ -67,51 +77,66 @@ pub fn post(path: &[&str], _query: &Query, body: Value, world: &World) -> Option
         return None;
     }
     let warnings = Warnings::default();
-    let mut proposal = Draft::propose(world, |draft| {
-        draft::check_size(&body)?;
-        lists.iter().try_for_each(|(list, _)| read::check_list(&body, list, *list == name))?;
-        let mut body = Fields::of(body, &warnings)?;
-        read::skip(&mut body, &["meta", "errors", "warnings", "instances"]);
-        match name {
-            "accounts_association" => return add::accounts(draft, &mut body),
-            "users_association" => return add::users(draft, &mut body),
-            _ => {}
-        }
-        for (list, reader) in &lists {
-            let all = body.objects(list)?;
-            if name == "config" && *list == "tres" {
-                // What GET gives always has some.
-                if !all.is_empty() {
-                    body.warn(list, NO_TRES.to_owned());
-                }
-                all.into_iter().for_each(|mut one| one.ignore_rest());
-                continue;
-            }
-            draft.count(all.len())?;
-            reader(draft, all)?;
-        }
-        Ok(Answer::default())
-    });
+    let mut proposal = Draft::propose(world, |draft| write_body(draft, name, &lists, body, &warnings));
     proposal.done.warnings.extend(warnings.into_list());
     Some(proposal)
 }
 
-/// What a DELETE would do; `meant` are the associations that the query selects. Nothing if there is no such path.
+/// Adds the changes of a POST to `endpoint`, whose body may contain `lists`.
+fn write_body(
+    draft: &mut Draft<'_>,
+    endpoint: &str,
+    lists: &[(&str, ListWriter)],
+    body: Value,
+    warnings: &Warnings,
+) -> Result<Answer, Problem> {
+    draft::check_size(&body)?;
+    for (list, _) in lists {
+        let is_required = *list == endpoint;
+        read::check_list(&body, list, is_required)?;
+    }
+    let mut body = Fields::of(body, warnings)?;
+    read::skip(&mut body, &["meta", "errors", "warnings", "instances"]);
+    match endpoint {
+        "accounts_association" => return add::accounts(draft, &mut body),
+        "users_association" => return add::users(draft, &mut body),
+        _ => {}
+    }
+    for (list, write) in lists {
+        let records = body.objects(list)?;
+        if endpoint == "config" && *list == "tres" {
+            // The answer to GET `config` always lists resources, and posting it back must work.
+            if !records.is_empty() {
+                body.warn(list, NO_TRES.to_owned());
+            }
+            for mut record in records {
+                record.ignore_rest();
+            }
+            continue;
+        }
+        draft.count_records(records.len())?;
+        write(draft, records)?;
+    }
+    Ok(Answer::default())
+}
+
+/// Returns what a DELETE would do, or `None` if there is no such path.
+///
+/// `meant` holds the associations that the query selects.
 pub fn delete(path: &[&str], query: &Query, meant: &[&Association], world: &World) -> Option<Proposal> {
-    let never = |why| Draft::propose(world, |_| Err(unsupported(why)));
     Some(match *path {
         ["account", name] => Draft::propose(world, |draft| remove::account(draft, name.to_lowercase())),
         ["user", name] => Draft::propose(world, |draft| remove::user(draft, name.to_lowercase())),
         ["qos", name] => Draft::propose(world, |draft| remove::qos(draft, name.to_lowercase())),
         ["association"] => Draft::propose(world, |draft| remove::associations(draft, query, meant, 1)),
         ["associations"] => Draft::propose(world, |draft| remove::associations(draft, query, meant, RECORDS_MAX)),
-        ["cluster", _] => never("The controller keeps the accounting of its own cluster: it can't be deleted"),
-        ["wckey", _] => never(NO_WCKEYS),
+        ["cluster", _] => Draft::propose(world, |_| Err(unsupported(OWN_CLUSTER_STAYS))),
+        ["wckey", _] => Draft::propose(world, |_| Err(unsupported(NO_WCKEYS))),
         _ => return None,
     })
 }
 
-/// The answer instead of `done` when the controller refuses the changes.
+/// Returns the answer to send instead of `done` when the controller refuses the changes. It keeps the warnings.
 pub fn refused(done: Answer, refusal: &Refusal) -> Answer {
     Answer { warnings: done.warnings, ..problem(refusal).into() }
 }
@@ -120,7 +145,7 @@ fn problem(refusal: &Refusal) -> Problem {
     Problem::refused(refusal, Doing::Other, format!("Nothing was changed: {refusal}"))
 }
 
-/// Something that the book can't hold.
+/// Returns the error for something that the book cannot store.
 fn unsupported(why: impl Into<String>) -> Problem {
-    Problem::new(2036, why)
+    Problem::new(errno::NOT_SUPPORTED, why)
 }

@@ -1,4 +1,4 @@
-//! Accounts, users and clusters in a body.
+//! Reads the accounts, users and clusters in a body.
 
 use gpun_core::accounting::{AdminLevel, Change, change::Place};
 
@@ -8,101 +8,109 @@ use crate::{
     sacctmgr::show::admin_level,
 };
 
-/// Takes the cluster's own name, and no other.
-pub fn clusters(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
-    for mut one in all {
-        draft.check_cluster(&read::required(&mut one, "name")?)?;
-        read::skip(&mut one, &["associations", "controller", "flags", "nodes", "rpc_version", "select_plugin", "tres"]);
+/// Accepts only records of this cluster, and changes nothing.
+pub fn check_clusters(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+    for mut record in records {
+        draft.check_cluster(&read::required(&mut record, "name")?)?;
+        read::skip(
+            &mut record,
+            &["associations", "controller", "flags", "nodes", "rpc_version", "select_plugin", "tres"],
+        );
     }
     Ok(())
 }
 
-/// Adds or changes each account. Coordinators and associations that it lists are added; none are taken away.
-pub fn accounts(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
-    for mut one in all {
-        let name = read::required(&mut one, "name")?;
-        draft.account(&name, one.text("description")?, one.text("organization")?, None)?;
-        places(draft, &mut one, Some(&name))?;
-        for user in coordinators(draft, &mut one)? {
-            draft.user(&user)?;
+/// Adds or changes each account. The coordinators and associations that it lists are added; none are removed.
+pub fn write_accounts(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+    for mut record in records {
+        let name = read::required(&mut record, "name")?;
+        draft.write_account(&name, record.text("description")?, record.text("organization")?, None)?;
+        add_associations(draft, &mut record, Some(&name))?;
+        for user in read_coordinators(draft, &mut record)? {
+            draft.ensure_user(&user)?;
             draft.push(Change::AddCoordinator { account: name.clone(), user })?;
         }
-        read::lacking(&mut one, &["flags"]);
+        read::skip_unsupported(&mut record, &["flags"]);
     }
     Ok(())
 }
 
-/// The same for users.
-pub fn users(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
-    for mut one in all {
-        let name = read::required(&mut one, "name")?;
-        if read::name(&mut one, "old_name")?.is_some_and(|old| old != name) {
-            return Err(unsupported("gpunion does not rename users").at(one.source("old_name")));
+/// Adds or changes each user. The coordinated accounts and associations that it lists are added; none are removed.
+pub fn write_users(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), Problem> {
+    for mut record in records {
+        let name = read::required(&mut record, "name")?;
+        if read::name(&mut record, "old_name")?.is_some_and(|old| old != name) {
+            return Err(unsupported("gpunion does not rename users").at(record.source("old_name")));
         }
-        let mut change = UserChange { admin: admin(&mut one, "administrator_level")?, ..UserChange::default() };
-        if let Some(mut default) = one.object("default")? {
-            (change.account, change.wckey) = (read::name(&mut default, "account")?, read::name(&mut default, "wckey")?);
-            read::lacking(&mut default, &["qos"]);
+        let mut change = UserChange { admin: admin(&mut record, "administrator_level")?, ..UserChange::default() };
+        if let Some(mut default) = record.object("default")? {
+            change.account = read::name(&mut default, "account")?;
+            change.wckey = read::name(&mut default, "wckey")?;
+            read::skip_unsupported(&mut default, &["qos"]);
         }
-        draft.user(&name)?;
-        places(draft, &mut one, None)?;
+        draft.ensure_user(&name)?;
+        add_associations(draft, &mut record, None)?;
         // As with `sacctmgr add user`, a user without any association gets one in the default account.
-        if let Some(account) = change.account.clone().filter(|_| draft.book.associations_of(&name).next().is_none()) {
-            draft.place(&Place { account, user: Some(name.clone()), partition: None })?;
+        if let Some(account) = &change.account
+            && draft.book.associations_of(&name).next().is_none()
+        {
+            draft.ensure_association(&Place { account: account.clone(), user: Some(name.clone()), partition: None })?;
         }
-        change.make(draft, &name)?;
-        for account in coordinators(draft, &mut one)? {
+        change.apply(draft, &name)?;
+        for account in read_coordinators(draft, &mut record)? {
             draft.push(Change::AddCoordinator { account, user: name.clone() })?;
         }
-        read::lacking(&mut one, &["flags", "wckeys"]);
+        read::skip_unsupported(&mut record, &["flags", "wckeys"]);
     }
     Ok(())
 }
 
-fn places(draft: &mut Draft<'_>, one: &mut Fields<'_>, account: Option<&str>) -> Result<(), Problem> {
-    let all = one.objects("associations")?;
-    draft.count(all.len())?;
-    for mut one in all {
-        let place = association::place(draft, &mut one, account)?;
-        draft.place(&place)?;
+fn add_associations(draft: &mut Draft<'_>, record: &mut Fields<'_>, account: Option<&str>) -> Result<(), Problem> {
+    let records = record.objects("associations")?;
+    draft.count_records(records.len())?;
+    for mut record in records {
+        let place = association::read_place(draft, &mut record, account)?;
+        draft.ensure_association(&place)?;
     }
     Ok(())
 }
 
-/// The names in `coordinators`, but for those that follow from an account above.
-fn coordinators(draft: &mut Draft<'_>, one: &mut Fields<'_>) -> Result<Vec<String>, Problem> {
-    let (all, mut names) = (one.objects("coordinators")?, Vec::new());
-    draft.count(all.len())?;
-    for mut one in all {
-        let name = read::required(&mut one, "name")?;
-        names.extend((one.flag("direct")? != Some(false)).then_some(name));
+/// Reads the names in `coordinators`, except for those that are inherited from an ancestor account.
+fn read_coordinators(draft: &mut Draft<'_>, record: &mut Fields<'_>) -> Result<Vec<String>, Problem> {
+    let records = record.objects("coordinators")?;
+    let mut names = Vec::new();
+    draft.count_records(records.len())?;
+    for mut record in records {
+        let name = read::required(&mut record, "name")?;
+        if record.flag("direct")? != Some(false) {
+            names.push(name);
+        }
     }
     Ok(names)
 }
 
-/// A user's rights.
-pub fn admin(one: &mut Fields<'_>, field: &str) -> Result<Option<AdminLevel>, Problem> {
+/// Reads a user's administration level. Of several, the last wins.
+pub fn admin(record: &mut Fields<'_>, field: &str) -> Result<Option<AdminLevel>, Problem> {
     const LEVELS: [&str; 4] = ["Not Set", "None", "Operator", "Administrator"];
-    Ok(one.words(field, &LEVELS)?.last().and_then(|at| admin_level(LEVELS.get(*at)?)))
+    Ok(record.words(field, &LEVELS)?.last().and_then(|index| admin_level(LEVELS.get(*index)?)))
 }
 
-/// What is said of a user.
+/// The settings that a request has for a user. `None` changes nothing.
 #[derive(Default)]
 pub struct UserChange {
     /// The default account.
     pub account: Option<String>,
-    /// Rights.
     pub admin: Option<AdminLevel>,
     /// The default workload key.
     pub wckey: Option<String>,
 }
 
 impl UserChange {
-    /// Changes only what differs, since each part needs other rights.
-    pub fn make(&self, draft: &mut Draft<'_>, name: &str) -> Result<(), Problem> {
+    /// Adds the change to a draft. Unchanged settings are left out, because each setting needs different rights.
+    pub fn apply(&self, draft: &mut Draft<'_>, name: &str) -> Result<(), Problem> {
         let Some(old) = draft.book.user(name) else { return Ok(()) };
-        let default_account = self.account.clone().filter(|_| self.account != old.default_account);
-        let default_wckey = self.wckey.clone().filter(|_| self.wckey != old.default_wckey);
+        let default_account = if self.account == old.default_account { None } else { self.account.clone() };
+        let default_wckey = if self.wckey == old.default_wckey { None } else { self.wckey.clone() };
         let admin = self.admin.filter(|admin| *admin != old.admin);
         if default_account.is_none() && default_wckey.is_none() && admin.is_none() {
             return Ok(());

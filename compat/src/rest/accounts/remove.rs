@@ -1,15 +1,15 @@
-//! What DELETE takes away.
+//! The changes and answers of DELETE.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     Refusal,
-    accounting::{Association, Change, change::Place},
+    accounting::{Association, Change, User, change::Place},
 };
 use serde_json::json;
 
 use super::{
-    draft::{Draft, at_most},
+    draft::{Draft, check_at_most},
     problem,
     records::UserChange,
 };
@@ -18,42 +18,47 @@ use crate::rest::{
     query::Query,
 };
 
-/// Filters of which one needs a value. `cluster` is none: it selects everything.
+/// A request to remove associations must use one of these filters. `cluster` does not count, as it selects everything.
 const FILTERS: [&str; 7] = ["account", "user", "id", "partition", "parent_account", "qos", "default_qos"];
 
-/// An account, with those below it.
+/// Removes an account and the accounts below it.
 pub fn account(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.account(&name).is_none() {
         return Ok(Answer::unchanged());
     }
     let done = Answer::of(json!({"removed_accounts": draft.book.below(&name)}));
-    draft.push(Change::RemoveAccount { name }).map(|()| done)
+    draft.push(Change::RemoveAccount { name })?;
+    Ok(done)
 }
 
-/// A user, with all associations.
+/// Removes a user and all their associations.
 pub fn user(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.user(&name).is_none() {
         return Ok(Answer::unchanged());
     }
     let done = Answer::of(json!({"removed_users": [name]}));
-    draft.push(Change::RemoveUser { name }).map(|()| done)
+    draft.push(Change::RemoveUser { name })?;
+    Ok(done)
 }
 
-/// A quality of service.
+/// Removes a quality of service.
 pub fn qos(draft: &mut Draft<'_>, name: String) -> Result<Answer, Problem> {
     if draft.book.qos_named(&name).is_none() {
         return Ok(Answer::of(json!({"removed_qos": []})).warned("slurmdb_qos_remove() found nothing"));
     }
     let done = Answer::of(json!({"removed_qos": [name]}));
-    draft.push(Change::RemoveQos { name }).map(|()| done)
+    draft.push(Change::RemoveQos { name })?;
+    Ok(done)
 }
 
-/// At most `most` associations. An account goes with its own, if nothing is left in it.
+/// Removes the selected associations, of which there may be at most `max`.
+///
+/// Removing an account's own association removes the account, which must have no users or accounts left.
 pub fn associations(
     draft: &mut Draft<'_>,
     query: &Query,
-    meant: &[&Association],
-    most: usize,
+    selected: &[&Association],
+    max: usize,
 ) -> Result<Answer, Problem> {
     if FILTERS.iter().flat_map(|name| query.list(name)).all(|value| value.trim_matches(['"', ' ']).is_empty()) {
         return Err(Problem::invalid(format!(
@@ -61,21 +66,26 @@ pub fn associations(
             FILTERS.join(", ")
         )));
     }
-    if meant.is_empty() {
+    if selected.is_empty() {
         return Ok(Answer::unchanged());
     }
-    at_most(meant.len(), most, "matching association(s)")?;
-    let (mut users, mut accounts) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
-    for one in meant {
-        match &one.user {
-            Some(user) => users.entry(user).or_default().push(*one),
-            None => drop(accounts.insert(&one.account)),
+    check_at_most(selected.len(), max, "matching association(s)")?;
+    let mut by_user: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut accounts = BTreeSet::new();
+    for association in selected {
+        if let Some(user) = &association.user {
+            by_user.entry(user).or_default().push(*association);
+        } else {
+            accounts.insert(&association.account);
         }
     }
-    users.into_iter().try_for_each(|(user, gone)| of_user(draft, user, &gone))?;
+    for (user, removed) in by_user {
+        remove_from_user(draft, user, &removed)?;
+    }
     let world = draft.world;
-    for (_, one) in world.book.tree().iter().rev().filter(|(_, one)| one.user.is_none()) {
-        let name = &one.account;
+    // Walking the tree backwards removes children before their parents.
+    for (_, association) in world.book.tree().iter().rev().filter(|(_, association)| association.user.is_none()) {
+        let name = &association.account;
         if !accounts.contains(name) {
             continue;
         }
@@ -86,29 +96,40 @@ pub fn associations(
         }
         draft.push(Change::RemoveAccount { name: name.clone() })?;
     }
-    let lines: Vec<String> = meant.iter().map(|one| line(&world.cluster, one)).collect();
+    let lines: Vec<String> = selected.iter().map(|association| removed_line(&world.cluster, association)).collect();
     Ok(Answer::of(json!({"removed_associations": lines})))
 }
 
-/// The book never drops the association of a default account, so a user who loses all is removed and added again.
-fn of_user(draft: &mut Draft<'_>, name: &str, gone: &[&Association]) -> Result<(), Problem> {
-    let loses_all = draft.book.associations_of(name).nth(gone.len()).is_none();
-    let Some(old) = draft.book.user(name).filter(|_| loses_all).cloned() else {
-        return gone.iter().try_for_each(|one| {
-            let place =
-                Place { account: one.account.clone(), user: one.user.clone(), partition: one.partition.clone() };
-            draft.push(Change::RemoveAssociation { place })
-        });
-    };
-    draft.push(Change::RemoveUser { name: name.to_owned() })?;
-    draft.user(name)?;
-    UserChange { account: None, admin: Some(old.admin), wckey: old.default_wckey.clone() }.make(draft, name)?;
-    let again = |account: &String| Change::AddCoordinator { account: account.clone(), user: name.to_owned() };
-    old.coordinates.iter().map(again).try_for_each(|change| draft.push(change))
+/// Removes some or all associations of one user.
+fn remove_from_user(draft: &mut Draft<'_>, name: &str, removed: &[&Association]) -> Result<(), Problem> {
+    let loses_all = draft.book.associations_of(name).nth(removed.len()).is_none();
+    if loses_all && let Some(old) = draft.book.user(name).cloned() {
+        return recreate_without_associations(draft, name, &old);
+    }
+    for association in removed {
+        let place = Place {
+            account: association.account.clone(),
+            user: association.user.clone(),
+            partition: association.partition.clone(),
+        };
+        draft.push(Change::RemoveAssociation { place })?;
+    }
+    Ok(())
 }
 
-fn line(cluster: &str, one: &Association) -> String {
-    let user = one.user.as_ref().map(|user| format!(" U = {user:<9}")).unwrap_or_default();
-    let partition = one.partition.as_ref().map(|name| format!(" P = {name}")).unwrap_or_default();
-    format!("C = {cluster:<10} A = {:<10}{user}{partition}", one.account)
+/// Removes a user and adds them again, because the book refuses to remove the association of a default account.
+fn recreate_without_associations(draft: &mut Draft<'_>, name: &str, old: &User) -> Result<(), Problem> {
+    draft.push(Change::RemoveUser { name: name.to_owned() })?;
+    draft.ensure_user(name)?;
+    UserChange { account: None, admin: Some(old.admin), wckey: old.default_wckey.clone() }.apply(draft, name)?;
+    for account in &old.coordinates {
+        draft.push(Change::AddCoordinator { account: account.clone(), user: name.to_owned() })?;
+    }
+    Ok(())
+}
+
+fn removed_line(cluster: &str, association: &Association) -> String {
+    let user = association.user.as_ref().map(|user| format!(" U = {user:<9}")).unwrap_or_default();
+    let partition = association.partition.as_ref().map(|name| format!(" P = {name}")).unwrap_or_default();
+    format!("C = {cluster:<10} A = {:<10}{user}{partition}", association.account)
 }

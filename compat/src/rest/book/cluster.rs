@@ -1,22 +1,22 @@
-//! The cluster: there is one.
+//! The list of clusters, which only ever contains this one.
 
 use gpun_core::accounting::ROOT;
 use serde_json::{Value, json};
 
 use super::{
     Site, association,
-    filter::{Filter, Known},
+    filter::{Filter, QuerySchema},
     tres::Resources,
 };
 use crate::{rest::query::Query, sacctmgr::World};
 
-/// The number of Slurm 24.11's protocol.
+/// The protocol version of Slurm 24.11.
 const RPC_VERSION: u32 = 10752;
 
-/// A machine may run several nodes.
+/// The cluster's only flag, which says that a machine may run several nodes.
 const FLAG: &str = "MULTIPLE_SLURMD";
 
-pub(super) const KNOWN: Known = Known {
+pub(super) const QUERY: QuerySchema = QuerySchema {
     parser: "CLUSTER_CONDITION",
     names: &[
         "classification",
@@ -32,7 +32,7 @@ pub(super) const KNOWN: Known = Known {
     booleans: &["with_deleted", "with_usage"],
 };
 
-/// The cluster, if the name and the query mean it.
+/// Returns the cluster if the name and the query select it, and an empty list otherwise.
 pub(super) fn list(name: Option<&str>, query: &Query, world: &World, site: &Site, resources: &Resources) -> Vec<Value> {
     let own = [
         ("classification", "UNCLASSIFIED"),
@@ -41,21 +41,23 @@ pub(super) fn list(name: Option<&str>, query: &Query, world: &World, site: &Site
         ("flags", FLAG),
         ("rpc_version", &RPC_VERSION.to_string()),
     ];
-    let is_meant = name.is_none_or(|name| name == world.cluster.to_lowercase())
+    let is_selected = name.is_none_or(|name| name == world.cluster.to_lowercase())
         && own.iter().all(|(name, value)| Filter::of(query, name).allows(value));
-    if !is_meant {
+    if !is_selected {
         return Vec::new();
     }
     // Before the first account is added, root has no association.
-    let root = world.book.associations_in(ROOT).next().filter(|one| one.user.is_none());
-    let unfounded = || json!({"account": ROOT, "cluster": world.cluster, "partition": "", "user": "", "id": 0});
+    let root = match world.book.associations_in(ROOT).next() {
+        Some(root) if root.user.is_none() => association::short(root, &world.cluster),
+        _ => json!({"account": ROOT, "cluster": world.cluster, "partition": "", "user": "", "id": 0}),
+    };
     vec![json!({
         "controller": {"host": site.controller.host, "port": site.controller.port},
         "flags": [FLAG],
         "name": world.cluster,
         "nodes": site.nodes,
         "select_plugin": "",
-        "associations": {"root": root.map_or_else(unfounded, |one| association::short(one, &world.cluster))},
+        "associations": {"root": root},
         "rpc_version": RPC_VERSION,
         "tres": resources.with_counts(&site.tres),
     })]

@@ -1,4 +1,4 @@
-//! Where each limit stands in a record.
+//! The JSON path of each limit in an association or a quality of service.
 
 use gpun_core::accounting::{Limits, Rule};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::tres::Resources;
 use crate::format::json::{endless, number};
 
-/// The fields of an association's limits, with dots between the levels.
+/// The paths of an association's limits, with dots between the levels.
 pub const ASSOCIATION: &[(&str, Rule)] = &[
     ("max.jobs.per.count", Rule::GrpJobs),
     ("max.jobs.per.accruing", Rule::GrpJobsAccrue),
@@ -25,7 +25,7 @@ pub const ASSOCIATION: &[(&str, Rule)] = &[
     ("min.priority_threshold", Rule::MinPriority),
 ];
 
-/// The same for a quality of service.
+/// The paths of the limits of a quality of service, with dots between the levels.
 pub const QOS: &[(&str, Rule)] = &[
     ("limits.max.active_jobs.accruing", Rule::GrpJobsAccrue),
     ("limits.max.active_jobs.count", Rule::GrpJobs),
@@ -52,19 +52,19 @@ pub const QOS: &[(&str, Rule)] = &[
     ("limits.min.tres.per.job", Rule::MinTres),
 ];
 
-/// A number that is infinite where it is not set.
-pub(super) fn bound(value: Option<impl Into<u64>>) -> Value {
+/// Converts a number to Slurm's object, in which a missing number is infinite.
+pub(super) fn number_or_infinite(value: Option<impl Into<u64>>) -> Value {
     value.map_or_else(endless, |value| number(Some(value.into())))
 }
 
-/// A record with all the fields of a table added.
-pub(super) fn added(mut record: Value, fields: &[(&str, Rule)], limits: &Limits, resources: &Resources) -> Value {
+/// Adds every limit of the table `fields` to a record.
+pub(super) fn with_limits(mut record: Value, fields: &[(&str, Rule)], limits: &Limits, resources: &Resources) -> Value {
     for (path, rule) in fields {
         let field = path.split('.').fold(&mut record, |object, key| &mut object[key]);
         *field = if rule.of_tres() {
             limits.of(*rule).filter_map(|(tres, count)| Some(resources.amount(tres?, count))).collect()
         } else {
-            bound(limits.plain(*rule))
+            number_or_infinite(limits.plain(*rule))
         };
     }
     record

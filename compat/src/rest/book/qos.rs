@@ -1,4 +1,4 @@
-//! Qualities of service.
+//! Selects qualities of service by a query and converts them to JSON.
 
 use gpun_core::{
     QosId,
@@ -7,13 +7,13 @@ use gpun_core::{
 use serde_json::{Value, json};
 
 use super::{
-    filter::{Filter, Known},
+    filter::{Filter, QuerySchema},
     limit,
     tres::Resources,
 };
 use crate::rest::query::Query;
 
-/// The flags of a quality of service by their words, in the order that Slurm lists them.
+/// Slurm's word for each flag of a quality of service, in the order in which Slurm lists them.
 pub const FLAGS: &[(&str, QosFlag)] = &[
     ("PARTITION_MINIMUM_NODE", QosFlag::PartitionMinNodes),
     ("PARTITION_MAXIMUM_NODE", QosFlag::PartitionMaxNodes),
@@ -28,51 +28,53 @@ pub const FLAGS: &[(&str, QosFlag)] = &[
     ("RELATIVE", QosFlag::Relative),
 ];
 
-pub(super) const KNOWN: Known = Known {
+pub(super) const QUERY: QuerySchema = QuerySchema {
     parser: "QOS_CONDITION",
     names: &["description", "Include deleted QOS", "id", "format", "name", "preempt_mode"],
     booleans: &["with_deleted"],
 };
 
-/// Those that a query means, or the one of them with a name.
+/// Returns the qualities of service that a query selects, restricted to `name` if there is one.
 pub(super) fn list(name: Option<&str>, query: &Query, book: &Book, resources: &Resources) -> Vec<Value> {
-    let [description, id, names, mode] =
-        ["description", "id", "name", "preempt_mode"].map(|name| Filter::of(query, name));
-    let meant = book.all_qos().filter(|one| {
-        name.is_none_or(|name| name == one.name)
-            && names.allows(&one.name)
-            && description.allows(&one.description)
-            && id.allows_any(|| [one.id.to_string(), one.name.clone()])
-            && mode.allows(mode_word(one.preempt_mode))
+    let description = Filter::of(query, "description");
+    let id = Filter::of(query, "id");
+    let names = Filter::of(query, "name");
+    let mode = Filter::of(query, "preempt_mode");
+    let selected = book.all_qos().filter(|qos| {
+        name.is_none_or(|name| name == qos.name)
+            && names.allows(&qos.name)
+            && description.allows(&qos.description)
+            && id.allows_any(|| [qos.id.to_string(), qos.name.clone()])
+            && mode.allows(mode_word(qos.preempt_mode))
     });
-    meant.map(|one| value(one, book, resources)).collect()
+    selected.map(|qos| qos_json(qos, book, resources)).collect()
 }
 
-/// The names for numbers, in the same order.
+/// Returns the names of the qualities of service with these ids, skipping unknown ids.
 pub(super) fn names<'a>(book: &'a Book, ids: &[QosId]) -> impl Iterator<Item = &'a str> {
     ids.iter().filter_map(|id| Some(book.qos(*id)?.name.as_str()))
 }
 
-fn value(one: &Qos, book: &Book, resources: &Resources) -> Value {
+fn qos_json(qos: &Qos, book: &Book, resources: &Resources) -> Value {
     let record = json!({
-        "description": one.description,
-        "flags": FLAGS.iter().filter(|(_, flag)| one.has(*flag)).map(|(word, _)| *word).collect::<Value>(),
-        "id": one.id.0,
-        "limits": {"grace_time": one.grace_s, "factor": factor(None)},
-        "name": one.name,
+        "description": qos.description,
+        "flags": FLAGS.iter().filter(|(_, flag)| qos.has(*flag)).map(|(word, _)| *word).collect::<Value>(),
+        "id": qos.id.0,
+        "limits": {"grace_time": qos.grace_s, "factor": factor(None)},
+        "name": qos.name,
         "preempt": {
-            "list": names(book, &one.preempt).collect::<Value>(),
-            "mode": [mode_word(one.preempt_mode)],
-            "exempt_time": limit::bound(one.preempt_exempt_s),
+            "list": names(book, &qos.preempt).collect::<Value>(),
+            "mode": [mode_word(qos.preempt_mode)],
+            "exempt_time": limit::number_or_infinite(qos.preempt_exempt_s),
         },
-        "priority": limit::bound(Some(one.priority)),
-        "usage_factor": factor(Some(one.usage_factor_millionths)),
-        "usage_threshold": factor(one.usage_threshold_millionths),
+        "priority": limit::number_or_infinite(Some(qos.priority)),
+        "usage_factor": factor(Some(qos.usage_factor_millionths)),
+        "usage_threshold": factor(qos.usage_threshold_millionths),
     });
-    limit::added(record, limit::QOS, &one.limits, resources)
+    limit::with_limits(record, limit::QOS, &qos.limits, resources)
 }
 
-/// Strict clients take no other words, so a mode without one gets the nearest.
+/// Returns Slurm's word for a mode. Strict clients reject unknown words, so a mode without one gets the closest.
 fn mode_word(mode: PreemptMode) -> &'static str {
     match mode {
         PreemptMode::Cluster | PreemptMode::Off | PreemptMode::Within => "DISABLED",
@@ -84,7 +86,7 @@ fn mode_word(mode: PreemptMode) -> &'static str {
 }
 
 fn factor(millionths: Option<u64>) -> Value {
-    let mut value = limit::bound(millionths);
+    let mut value = limit::number_or_infinite(millionths);
     value["number"] = json!(millionths.unwrap_or_default() as f64 / 1e6);
     value
 }

@@ -1,4 +1,4 @@
-//! Nodes, partitions, reservations and licences.
+//! The JSON objects of nodes, partitions, reservations and licences.
 
 use gpun_core::{
     accounting::PreemptMode,
@@ -16,7 +16,7 @@ use crate::{
     text::{hostlist, preempt},
 };
 
-/// An entry of `nodes`.
+/// Returns an entry of `nodes`.
 pub fn node(view: &NodeView, shown: &Shown<'_>) -> Value {
     let planned = view.planned.then(|| view.node.name.clone()).into_iter().collect();
     let more =
@@ -24,49 +24,49 @@ pub fn node(view: &NodeView, shown: &Shown<'_>) -> Value {
     with(scontrol::json::node(view, &planned, shown), more)
 }
 
-/// An entry of `partitions`; `nodes` are all nodes.
+/// Returns an entry of `partitions`. `nodes` is every node of the cluster.
 pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
-    let p = &view.partition;
+    let partition = &view.partition;
     let flags = [
-        (p.is_default, "DEFAULT"),
-        (p.hidden, "HIDDEN"),
-        (p.no_root, "NO_ROOT"),
-        (p.root_only, "ROOT_ONLY"),
-        (p.needs_reservation, "REQ_RESV"),
+        (partition.is_default, "DEFAULT"),
+        (partition.hidden, "HIDDEN"),
+        (partition.no_root, "NO_ROOT"),
+        (partition.root_only, "ROOT_ONLY"),
+        (partition.needs_reservation, "REQ_RESV"),
     ];
     let more = json!({
         "topology": "",
-        "flags": those_set(flags),
-        "partition": {"exclusive": exclusive(p.exclusive), "oversubscribe": "NO"},
-        "preempt_mode": [p.preempt_mode.map_or("CLUSTER_GLOBAL", preempt_word)],
+        "flags": names_of_set_flags(flags),
+        "partition": {"exclusive": exclusive(partition.exclusive), "oversubscribe": "NO"},
+        "preempt_mode": [partition.preempt_mode.map_or("CLUSTER_GLOBAL", preempt_word)],
     });
     with(scontrol::json::partition(view, nodes), more)
 }
 
-/// An entry of `reservations`.
+/// Returns an entry of `reservations`.
 pub fn reservation(view: &ReservationView) -> Value {
-    let one = &view.reservation;
+    let reservation = &view.reservation;
     let more = json!({
-        "accounts": words(&one.accounts), "users": words(&one.users), "groups": "",
-        "node_list": hostlist::compress(&one.nodes), "node_count": one.nodes.len(),
+        "accounts": words(&reservation.accounts), "users": words(&reservation.users), "groups": "",
+        "node_list": hostlist::compress(&reservation.nodes), "node_count": reservation.nodes.len(),
         "core_count": view.cores, "core_specializations": [], "tres": format!("cpu={}", view.cpus),
         "burst_buffer": "", "features": "", "licenses": "", "max_start_delay": 0,
         "purge_completed": {"time": number(None)}, "watts": number(None),
     });
-    with(reservation_description(one), more)
+    with(reservation_description(reservation), more)
 }
 
-/// An entry of `reservations` in the answer to a POST, which has the form of the request.
-pub fn reservation_description(one: &Reservation) -> Value {
+/// Returns an entry of `reservations` in the answer to a POST, which has the form of the request.
+pub fn reservation_description(reservation: &Reservation) -> Value {
     json!({
-        "name": one.name, "start_time": time(Some(one.start)), "end_time": time(Some(one.end)),
-        "flags": flag_names(&one.flags).split_terminator(',').collect::<Value>(),
-        "partition": one.partition.as_deref().unwrap_or_default(),
-        "accounts": one.accounts, "users": one.users, "node_list": one.nodes,
+        "name": reservation.name, "start_time": time(Some(reservation.start)), "end_time": time(Some(reservation.end)),
+        "flags": flag_names(&reservation.flags).split_terminator(',').collect::<Value>(),
+        "partition": reservation.partition.as_deref().unwrap_or_default(),
+        "accounts": reservation.accounts, "users": reservation.users, "node_list": reservation.nodes,
     })
 }
 
-/// An entry of `licenses`.
+/// Returns an entry of `licenses`.
 pub fn license(view: &LicenseView) -> Value {
     json!({
         "LicenseName": view.name, "Total": view.total, "Used": view.used, "Free": view.total.saturating_sub(view.used),
@@ -74,7 +74,7 @@ pub fn license(view: &LicenseView) -> Value {
     })
 }
 
-pub(super) fn those_set<const N: usize>(flags: [(bool, &str); N]) -> Value {
+pub(super) fn names_of_set_flags<const N: usize>(flags: [(bool, &str); N]) -> Value {
     flags.into_iter().filter_map(|(on, name)| on.then_some(name)).collect()
 }
 
@@ -82,7 +82,8 @@ pub(super) fn exclusive(whole_nodes: bool) -> &'static str {
     if whole_nodes { "NODE" } else { "NO" }
 }
 
-/// Slurm has no word for `CHECKPOINT`, and strict clients refuse others. Such a job is requeued.
+/// Returns Slurm's word for a mode. Slurm has none for `CHECKPOINT` and strict clients reject unknown words, so it is
+/// shown as `REQUEUE`, which is what happens to such a job.
 pub(super) fn preempt_word(mode: PreemptMode) -> &'static str {
     match mode {
         PreemptMode::Off => "DISABLED",

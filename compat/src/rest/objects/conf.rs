@@ -1,9 +1,9 @@
-//! The configuration: what `scontrol show config` says, with types.
+//! The answer to `conf`: the settings of `scontrol show config` as typed values.
 
 use gpun_core::{accounting::PreemptMode, view::ClusterView};
 use serde_json::{Map, Value, json};
 
-use super::cluster::{preempt_word, those_set};
+use super::cluster::{names_of_set_flags, preempt_word};
 use crate::{
     format::{
         Shown,
@@ -12,11 +12,11 @@ use crate::{
     scontrol::config,
 };
 
-/// Turns the text of a setting into its value.
-type Read = fn(&str) -> Value;
+/// Converts the text of a setting into its JSON value.
+type Convert = fn(&str) -> Value;
 
-/// The settings whose values come from their texts, by type.
-const TYPED: [(Read, &[&str]); 4] = [
+/// The settings that are converted from their text in `scontrol show config`, grouped by type.
+const TYPED: [(Convert, &[&str]); 4] = [
     (
         |text| text.into(),
         &[
@@ -56,30 +56,40 @@ const TYPED: [(Read, &[&str]); 4] = [
     ),
 ];
 
-/// The fields of the answer to `conf`. Settings that gpunion does not have are left out.
+/// Returns the members of the answer to `conf`. Settings that gpunion does not have are left out.
 pub fn conf(view: &ClusterView, shown: &Shown<'_>) -> Map<String, Value> {
-    let (s, rows) = (&view.settings, config::rows(view, shown));
-    let typed = TYPED.iter().flat_map(|(read, names)| names.iter().map(move |name| (read, *name)));
-    let typed = typed.filter_map(|(read, name)| {
-        let (_, text) = rows.iter().find(|(have, _)| have.eq_ignore_ascii_case(name))?;
-        Some((name, read(&bare(text.clone()))))
-    });
-    let defaults =
-        [("DefCpuPerGPU", s.for_gpus.cpus.map(u64::from)), ("DefMemPerGPU", s.for_gpus.memory.map(|memory| memory.0))];
+    let settings = &view.settings;
+    let rows = config::rows(view, shown);
+    let mut converted = Map::new();
+    for (convert, names) in TYPED {
+        for name in names {
+            if let Some((_, text)) = rows.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)) {
+                converted.insert((*name).to_owned(), convert(&bare(text.clone())));
+            }
+        }
+    }
+    let defaults = [
+        ("DefCpuPerGPU", settings.for_gpus.cpus.map(u64::from)),
+        ("DefMemPerGPU", settings.for_gpus.memory.map(|memory| memory.0)),
+    ];
     let defaults = defaults.into_iter().filter_map(|(kind, value)| Some(json!({"type": [kind], "value": value?})));
-    let enforced = [(s.enforce.associations, "associations"), (s.enforce.limits, "limits"), (s.enforce.qos, "qos")];
+    let enforced = [
+        (settings.enforce.associations, "associations"),
+        (settings.enforce.limits, "limits"),
+        (settings.enforce.qos, "qos"),
+    ];
     let more = json!({
-        "AccountingStorageEnforce": those_set(enforced),
+        "AccountingStorageEnforce": names_of_set_flags(enforced),
         "controllers": [{"address": view.host, "machine": view.host}],
-        "DefMemPerCPU": number(s.def_mem_per_cpu.map(|memory| memory.0)),
+        "DefMemPerCPU": number(settings.def_mem_per_cpu.map(|memory| memory.0)),
         "JobDefaults": defaults.collect::<Value>(),
-        "Licenses": view.licenses.iter().map(|one| format!("{}:{}", one.name, one.total)).collect::<Value>(),
-        "PreemptExemptTime": count(s.preempt.map(|rules| rules.exempt_s)),
-        "PreemptMode": [preempt_word(s.preempt.map_or(PreemptMode::Off, |rules| rules.mode))],
+        "Licenses": view.licenses.iter().map(|license| format!("{}:{}", license.name, license.total)).collect::<Value>(),
+        "PreemptExemptTime": count(settings.preempt.map(|rules| rules.exempt_s)),
+        "PreemptMode": [preempt_word(settings.preempt.map_or(PreemptMode::Off, |rules| rules.mode))],
     });
     let meta = json!({
         "BOOT_TIME": view.started.as_s(), "LastUpdate": view.now.as_s(), "NEXT_JOB_ID": count(Some(view.next_job)),
         "SLURM_VERSION": view.version,
     });
-    Map::from_iter([("slurm_conf".to_owned(), with(typed.collect(), more)), ("slurm_conf_meta".to_owned(), meta)])
+    Map::from_iter([("slurm_conf".to_owned(), with(converted.into(), more)), ("slurm_conf_meta".to_owned(), meta)])
 }

@@ -1,4 +1,4 @@
-//! Jobs, in the queue and in the history.
+//! The JSON objects of jobs, in the queue and in the history.
 
 use gpun_core::{
     history::Record,
@@ -21,14 +21,15 @@ use crate::{
     text::array,
 };
 
-/// An entry of `jobs` below `/slurm`.
+/// Returns an entry of `jobs` below `/slurm`.
 pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
     let job = squeue::json::job(view, shown);
+    let licenses_allocated = if view.job.holds_resources() { job["licenses"].as_str() } else { None };
     let more = json!({
         "stdin_expanded": job["standard_input"],
         "stdout_expanded": job["standard_output"],
         "stderr_expanded": job["standard_error"],
-        "licenses_allocated": job["licenses"].as_str().filter(|_| view.job.holds_resources()).unwrap_or_default(),
+        "licenses_allocated": licenses_allocated.unwrap_or_default(),
         "segment_size": 0,
         "step_id": {"sluid": "", "job_id": count(Some(view.job.id.0)), "step_het_component": count(None), "step_id": ""},
         "submit_line": view.job.spec.submit_line.as_deref().unwrap_or_default(),
@@ -39,13 +40,13 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
     with(job, more)
 }
 
-/// The entries of `jobs/state` for a job: one, or one for each waiting task of an array.
+/// Returns a job's entries of `jobs/state`: one, or one for each pending task of an array.
 pub fn job_state(view: &JobView) -> impl Iterator<Item = Value> {
     let job = &*view.job;
     let (own, waiting) = match (&job.array, job.het) {
         (Some(ArrayRole::Waiting { tasks }), _) => (None, Some(tasks)),
         (Some(ArrayRole::Task { array, task }), _) => (Some(format!("{array}_{task}")), None),
-        // Unlike `squeue`, Slurm names a component here by its own number.
+        // Unlike `squeue`, this names a component by its own id rather than by the leader's.
         (None, Some(het)) => (Some(format!("{}+{}", job.id, het.offset)), None),
         (None, None) => (Some(job.id.to_string()), None),
     };
@@ -54,49 +55,56 @@ pub fn job_state(view: &JobView) -> impl Iterator<Item = Value> {
     own.into_iter().chain(tasks).map(move |id| json!({"job_id": id, "state": states}))
 }
 
-/// The fields of the answer to `resources/{job_id}`. `core_bitmap` has the numbers of CPUs, as `scontrol -d show job`.
+/// Returns the members of the answer to `resources/{job_id}`.
+///
+/// `core_bitmap` lists CPU numbers, as `scontrol -d show job` does.
 pub fn resources(view: &JobView) -> Map<String, Value> {
-    let gres = |gres: &GresAlloc| {
-        json!({
-            "name": gres.name, "type": gres.kind.as_deref().unwrap_or_default(), "count": gres.indexes.len(),
-            "index": array::show(&gres.indexes),
-        })
+    let allocs = match &view.job.run {
+        Some(run) if JobRow::new(view).has_run() => run.allocs.as_slice(),
+        _ => &[],
     };
-    let allocs = view.job.run.iter().filter(|_| JobRow::new(view).has_run()).flat_map(|run| &run.allocs);
-    let nodes = allocs.zip(&view.nodes).map(|(alloc, name)| {
+    let nodes = allocs.iter().zip(&view.nodes).map(|(alloc, name)| {
         json!({
             "node": name, "mem_alloc": alloc.memory.0, "core_bitmap": array::show(&alloc.cpus), "channel": count(None),
-            "gres": alloc.gres.iter().map(gres).collect::<Value>(),
+            "gres": alloc.gres.iter().map(gres_json).collect::<Value>(),
         })
     });
     Map::from_iter([("nodes".to_owned(), nodes.collect())])
 }
 
-/// The entries of `jobs` below `/slurmdb` for a record, with their steps.
-pub fn record(record: &Record, shown: &Shown<'_>) -> Vec<Value> {
-    sacct::json::values(record, shown, |line, value| with(value, added(line)))
+fn gres_json(gres: &GresAlloc) -> Value {
+    json!({
+        "name": gres.name, "type": gres.kind.as_deref().unwrap_or_default(), "count": gres.indexes.len(),
+        "index": array::show(&gres.indexes),
+    })
 }
 
-/// What versions after v0.0.42 add to a job or a step of the history.
-fn added(line: &Line<'_>) -> Value {
+/// Returns a record's entries of `jobs` below `/slurmdb`, with their steps.
+pub fn record(record: &Record, shown: &Shown<'_>) -> Vec<Value> {
+    sacct::json::values(record, shown, |line, value| with(value, newer_fields(line)))
+}
+
+/// Returns the fields that versions after v0.0.42 add to a job or a step of the history.
+fn newer_fields(line: &Line<'_>) -> Value {
     let spec = &line.record.view.job.spec;
-    let step = |files: Value, limit_s: Option<u64>, submit_line: Option<&str>| {
-        let limit = number(limit_s.map(|seconds| seconds.div_ceil(60)));
-        json!({"step": files, "time": {"limit": limit}, "submit_line": submit_line.unwrap_or_default()})
-    };
     match line.part {
         Part::Job => json!({
             "reservation": {"requested": spec.reservation.as_deref().unwrap_or_default()},
             "segment_size": 0, "sluid": "", "original_sluid": "",
             "exclusive": super::cluster::exclusive(spec.exclusive), "oversubscribe": line.row.over_subscribe(),
         }),
-        Part::Batch => step(sacct::json::files(&line.row), None, None),
-        Part::Step(one) => {
+        Part::Batch => newer_step_fields(sacct::json::files(&line.row), None, None),
+        Part::Step(step) => {
             // The files of other steps are not recorded.
             let files = json!({
                 "stdin": "", "stdout": "", "stderr": "", "stdin_expanded": "", "stdout_expanded": "", "stderr_expanded": "",
             });
-            step(files, one.limit_s, one.submit_line.as_deref())
+            newer_step_fields(files, step.limit_s, step.submit_line.as_deref())
         }
     }
+}
+
+fn newer_step_fields(files: Value, limit_s: Option<u64>, submit_line: Option<&str>) -> Value {
+    let limit = number(limit_s.map(|seconds| seconds.div_ceil(60)));
+    json!({"step": files, "time": {"limit": limit}, "submit_line": submit_line.unwrap_or_default()})
 }

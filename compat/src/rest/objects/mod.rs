@@ -1,6 +1,6 @@
-//! Our views as the objects in Slurm's answers.
+//! Converts the controller's views into the objects of Slurm's answers.
 //!
-//! Each has the fields of all versions. A field whose type differs between versions has that of v0.0.42.
+//! Each object has the fields of all versions. A field whose type differs between versions has its type of v0.0.42.
 
 mod cluster;
 mod conf;

@@ -1,4 +1,4 @@
-//! Counters of the controller, and the fair tree.
+//! The JSON objects of the controller's counters and of the fair-share tree.
 
 use gpun_core::{accounting::book::BookView, stats::StatsView, view::ShareView};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::{
     sshare::{self, options::Options},
 };
 
-/// `shares`, with all accounts and users.
+/// Returns `shares`, with all accounts and users.
 pub fn shares(views: &[ShareView], accounting: &BookView) -> Value {
     let mut all = sshare::report::value(&Options { all: true, ..Options::default() }, views, accounting);
     // Strict clients refuse a field that Slurm does not have.
@@ -19,12 +19,12 @@ pub fn shares(views: &[ShareView], accounting: &BookView) -> Value {
     all
 }
 
-/// `statistics` below `/slurm`.
+/// Returns `statistics` below `/slurm`.
 pub fn diag(stats: &StatsView, shown: &Shown<'_>) -> Value {
     sdiag::report::value(stats, Order::Count, &mut |uid| shown.user(uid))
 }
 
-/// `statistics` below `/slurmdb`. There is no database daemon, so it has no rollups and no calls.
+/// Returns `statistics` below `/slurmdb`. There is no database daemon, so it has no rollups and no calls.
 pub fn db_diag(stats: &StatsView) -> Value {
     let none = json!({"count": 0, "last_run": 0, "duration": {"last": 0, "max": 0, "time": 0}});
     json!({

@@ -1,7 +1,7 @@
 //! The operations that are served, and the fields that their bodies and answers have in each version.
 //!
-//! The table is in the text files of this directory. It fits answers to a version, checks them in tests, and gives the
-//! OpenAPI document.
+//! The table is in the text files of this directory; `parse` describes their syntax. It is used to fit answers to a
+//! version, to check them in tests, and to generate the OpenAPI document.
 
 mod document;
 mod fit;
@@ -24,12 +24,12 @@ static TABLE: LazyLock<Result<Vec<Operation>, String>> = LazyLock::new(|| {
     parse::table(&schemas, include_str!("operations.txt"))
 });
 
-/// The first and the last version that have something.
+/// The versions in which a field, operation or query parameter exists.
 type Versions = RangeInclusive<Version>;
 
-/// The type of a field.
+/// The type of a field in the table.
 #[derive(Debug, Clone)]
-enum Kind {
+enum FieldType {
     Text,
     Bool,
     Int32,
@@ -38,24 +38,24 @@ enum Kind {
     Any,
     /// An object with any fields.
     Free,
-    /// An `Int32` that is built with 64 bits.
+    /// An `Int32` whose value is built with 64 bits and must be clamped.
     Capped,
-    /// A list of words that begin with `CR_`, and are built without it.
+    /// A list of words that are built without their prefix `CR_`.
     CrWords,
-    /// A list of words that is built as a number.
+    /// A list of words that is built as a number, which is its type in v0.0.42.
     BindingWords,
-    List(Box<Kind>),
-    OrNull(Box<Kind>),
+    List(Box<FieldType>),
+    OrNull(Box<FieldType>),
     Inline(Vec<Field>),
     Named(Arc<Schema>),
 }
 
-/// A field whose type changes between versions is one of these for each type.
+/// A field of an object. A field whose type differs between versions has one entry for each type.
 #[derive(Debug, Clone)]
 struct Field {
     name: &'static str,
     versions: Versions,
-    kind: Kind,
+    kind: FieldType,
 }
 
 /// An object that has a name in the OpenAPI document.
@@ -65,19 +65,20 @@ struct Schema {
     fields: Vec<Field>,
 }
 
-/// The field of that name, if the version has one.
-fn field<'a>(fields: &'a [Field], version: Version, name: &str) -> Option<&'a Field> {
+/// Returns the field with this name, if the version has one.
+fn find_field<'a>(fields: &'a [Field], version: Version, name: &str) -> Option<&'a Field> {
     fields.iter().find(|field| field.name == name && field.versions.contains(&version))
 }
 
-/// A method on a path.
+/// An HTTP method on a path, with the schemas of its body and its answer.
 #[derive(Debug)]
 pub struct Operation {
     method: &'static str,
-    /// `slurm` or `slurmdb`.
+    /// The first segment of the path: `slurm` or `slurmdb`.
     root: &'static str,
-    /// What follows the version, with a slash at its end where Slurm's document has one.
+    /// The path after the version. It ends with a slash where it does in Slurm's document.
     path: &'static str,
+    /// The end of the `operationId`.
     name: &'static str,
     versions: Versions,
     query: Vec<(String, Versions)>,
@@ -87,18 +88,18 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Makes an answer that has the fields of all versions, in the form of v0.0.42, an answer of `version`.
+    /// Converts an answer for `version`. It must have the fields of all versions, with the types of v0.0.42.
     ///
-    /// Fields that the table has in no version stay. The document may be a part of an answer.
+    /// Fields that the table does not know are kept. The document may be only a part of an answer.
     pub fn fit(&self, version: Version, document: &mut Map<String, Value>) {
-        if let Some((_, plan)) = self.plans.iter().find(|(one, _)| *one == version) {
+        if let Some((_, plan)) = self.plans.iter().find(|(planned, _)| *planned == version) {
             plan.apply(document);
         }
     }
 
-    /// Each field of an answer that the version lacks or has with another type, as `jobs[0].name: what is wrong`.
+    /// Returns a message such as `jobs[0].name: …` for each field that the version lacks or has with another type.
     pub fn misfits(&self, version: Version, document: &Map<String, Value>) -> Vec<String> {
-        misfits::of(&self.answer.fields, version, document)
+        misfits::find(&self.answer.fields, version, document)
     }
 
     fn segments(&self) -> impl Iterator<Item = &'static str> {
@@ -116,19 +117,19 @@ impl Operation {
 }
 
 fn operations(version: Version) -> impl Iterator<Item = &'static Operation> {
-    TABLE.iter().flatten().filter(move |one| one.versions.contains(&version))
+    TABLE.iter().flatten().filter(move |operation| operation.versions.contains(&version))
 }
 
-/// The operation for a path without its version and empty segments, such as `["slurm", "job", "17"]`.
+/// Finds the operation for a path, given without its version and empty segments, such as `["slurm", "job", "17"]`.
 ///
 /// A literal segment is preferred to a parameter.
 pub fn operation(version: Version, method: &str, path: &[&str]) -> Option<&'static Operation> {
     operations(version)
-        .filter(|one| one.method == method && one.matches(path))
-        .min_by_key(|one| one.parameters().count())
+        .filter(|operation| operation.method == method && operation.matches(path))
+        .min_by_key(|operation| operation.parameters().count())
 }
 
-/// What is wrong with the table's text, for tests. With a flaw there are no operations.
+/// Returns the table's syntax error, if any, for tests. A table with an error has no operations.
 pub fn flaw() -> Option<&'static str> {
     TABLE.as_ref().err().map(String::as_str)
 }
