@@ -1,6 +1,8 @@
-//! Invariants by absence, at the level of crates: who may depend on what (ARCHITECTURE.md).
+//! Checks which crates each of our crates depends on, against the borders that ARCHITECTURE.md describes.
 //!
-//! Each ban carries its reason and what to use instead, for the one who runs into it.
+//! [`MAY_USE`] lists the allowed dependencies among our own crates, and [`BANS`] the forbidden third-party ones. Each
+//! ban states its reason and an alternative, and both are printed when it is violated. Only normal dependencies count,
+//! not those of tests or build scripts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::context::{self, Context};
 use crate::metadata::Metadata;
 
-/// Which of our crates each crate may depend on, itself or through another.
+/// For each of our crates, the others that it may depend on, directly or indirectly.
 const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-core", &[]),
     ("gpun-sched", &["gpun-core"]),
@@ -29,7 +31,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-ssh", &["gpun-init"]),
     ("gpun-gate", &["gpun-core", "gpun-proto", "gpun-ssh", "gpun-init"]),
     ("gpun-study", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node", "gpun-compat", "gpun-sim"]),
-    // The decisions come with the study, for `gpun sim`.
+    // `gpun sim` needs the study, which brings in the crates that make the decisions.
     (
         "gpun-cli",
         &[
@@ -62,9 +64,9 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-sim",
         ],
     ),
-    // Tests drive real programs; the types and the client are what they may share with them.
+    // The tests drive real programs, and share only the types and the client with them.
     ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto"]),
-    // Whatever reads what others wrote is a target of its own.
+    // Every parser of untrusted input is a fuzz target.
     (
         "gpun-fuzz",
         &[
@@ -85,15 +87,16 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// How near a banned dependency must be to count.
+/// Which of a crate's dependencies a ban applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// Anywhere in the tree.
+    /// Direct and indirect dependencies.
     Any,
-    /// Named in the crate's own manifest.
+    /// Only those that the crate's own manifest names.
     Direct,
 }
 
+/// Forbids each of `crates` to depend on any of `dependencies`.
 struct Ban {
     crates: &'static [&'static str],
     reach: Reach,
@@ -102,8 +105,8 @@ struct Ban {
     instead: &'static str,
 }
 
-const PURE: &[&str] = &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"];
-const NOT_STORE: &[&str] = &[
+const PURE_CRATES: &[&str] = &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"];
+const CRATES_WITHOUT_STORAGE_ACCESS: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
@@ -124,7 +127,7 @@ const NOT_STORE: &[&str] = &[
     "gpun-fuzz",
     "xtask",
 ];
-const BELOW_WIRE: &[&str] = &[
+const CRATES_BELOW_WIRE: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
@@ -136,7 +139,7 @@ const BELOW_WIRE: &[&str] = &[
     "gpun-ssh",
     "xtask",
 ];
-const ALL: &[&str] = &[
+const ALL_CRATES: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
@@ -162,7 +165,7 @@ const ALL: &[&str] = &[
 
 const BANS: &[Ban] = &[
     Ban {
-        crates: PURE,
+        crates: PURE_CRATES,
         reach: Reach::Any,
         dependencies: &[
             "tokio",
@@ -178,21 +181,21 @@ const BANS: &[Ban] = &[
         instead: "a plain function; the caller in gpunctld does the waiting",
     },
     Ban {
-        crates: PURE,
+        crates: PURE_CRATES,
         reach: Reach::Any,
         dependencies: &["rand", "getrandom", "fastrand", "uuid", "ahash", "hashbrown"],
         reason: "two replicas would draw different numbers, or walk a hash table in different orders",
         instead: "an id or a choice that is derived from State; BTreeMap, BTreeSet or imbl::OrdMap for collections",
     },
     Ban {
-        crates: PURE,
+        crates: PURE_CRATES,
         reach: Reach::Any,
         dependencies: &["chrono", "jiff", "time", "web-time"],
         reason: "time comes stamped in the log entry; no clock is read in apply or plan",
         instead: "core's own timestamp and duration types; text with time zones belongs to gpun-compat",
     },
     Ban {
-        crates: PURE,
+        crates: PURE_CRATES,
         reach: Reach::Any,
         dependencies: &["nix", "libc", "rustix", "socket2", "tempfile", "tracing", "log", "serde_json", "toml", "clap"],
         reason: "no file, network, environment, log or text format is in reach of the state machine",
@@ -206,7 +209,7 @@ const BANS: &[Ban] = &[
         instead: "arguments: the current time, the zone and the user are handed in by the caller",
     },
     Ban {
-        crates: BELOW_WIRE,
+        crates: CRATES_BELOW_WIRE,
         reach: Reach::Any,
         dependencies: &["tonic", "tonic-prost", "hyper", "h2"],
         reason: "only gpun-proto, and what stands on it, knows the wire",
@@ -221,7 +224,7 @@ const BANS: &[Ban] = &[
         instead: "minicbor on core's own types (docs/dev/adr/0002); messages of the wire belong to gpun-proto",
     },
     Ban {
-        crates: NOT_STORE,
+        crates: CRATES_WITHOUT_STORAGE_ACCESS,
         reach: Reach::Direct,
         dependencies: &["openraft", "rocksdb", "librocksdb-sys"],
         reason: "gpun-raft-store hides the consensus library and the storage engine, so that either can be replaced",
@@ -249,7 +252,7 @@ const BANS: &[Ban] = &[
         instead: "std::process and a file",
     },
     Ban {
-        crates: ALL,
+        crates: ALL_CRATES,
         reach: Reach::Any,
         dependencies: &[
             "bincode",
@@ -267,22 +270,22 @@ const BANS: &[Ban] = &[
     },
 ];
 
-/// What each crate depends on: all of it, and what its manifest names.
+/// The names of one crate's dependencies. `all` includes `direct`.
 #[derive(Default)]
-struct Tree {
+struct DependencyTree {
     all: BTreeSet<String>,
     direct: BTreeSet<String>,
 }
 
-/// Asks cargo for every member's tree and holds it against the tables.
+/// Asks cargo for the dependencies of every workspace member, prints each violation, and fails if there is one.
 pub fn check(context: &Context) -> Result<()> {
     let mut trees = BTreeMap::new();
     for (name, _) in Metadata::load(context)?.members() {
-        let all = dependencies(context, &name, &[])?;
-        let direct = dependencies(context, &name, &["--depth", "1"])?;
-        trees.insert(name, Tree { all, direct });
+        let all = list_dependencies(context, &name, &[])?;
+        let direct = list_dependencies(context, &name, &["--depth", "1"])?;
+        trees.insert(name, DependencyTree { all, direct });
     }
-    let violations = violations(&trees);
+    let violations = find_violations(&trees);
     if violations.is_empty() {
         println!("borders: {} crates keep to them", trees.len());
         return Ok(());
@@ -293,73 +296,92 @@ pub fn check(context: &Context) -> Result<()> {
     bail!("{} crate borders are crossed", violations.len())
 }
 
-fn dependencies(context: &Context, package: &str, depth: &[&str]) -> Result<BTreeSet<String>> {
+fn list_dependencies(context: &Context, package: &str, tree_options: &[&str]) -> Result<BTreeSet<String>> {
     let mut command = context.cargo();
     command.args(["tree", "--package", package, "--edges", "normal", "--prefix", "none"]);
-    let text = context::read(command.args(depth).args(context.locked()))?;
+    let text = context::read(command.args(tree_options).args(context.locked()))?;
     let (root, rest) = text.split_once('\n').context("cargo tree printed nothing")?;
-    if name(root) != Some(package) {
+    if package_name(root) != Some(package) {
         bail!("cargo tree of {package} begins with {root:?}");
     }
-    Ok(rest.lines().filter_map(name).map(str::to_owned).collect())
+    Ok(rest.lines().filter_map(package_name).map(str::to_owned).collect())
 }
 
-/// The first word of a line such as `serde v1.0.229 (proc-macro) (*)`.
-fn name(line: &str) -> Option<&str> {
+/// Returns the package name in a line of `cargo tree`, such as `serde v1.0.229 (proc-macro) (*)`.
+fn package_name(line: &str) -> Option<&str> {
     line.split_whitespace().next()
 }
 
-fn violations(trees: &BTreeMap<String, Tree>) -> Vec<String> {
+fn find_violations(trees: &BTreeMap<String, DependencyTree>) -> Vec<String> {
     let mut found = Vec::new();
     for (package, tree) in trees {
         match MAY_USE.iter().find(|(name, _)| name == package) {
-            Some((_, may_use)) => found.extend(ours(package, tree, may_use, trees)),
+            Some((_, may_use)) => found.extend(check_own_crates(package, tree, may_use, trees)),
             None => {
                 found.push(format!("{package} has no row in xtask/src/borders.rs: say there what it may depend on"))
             }
         }
-        found.extend(
-            BANS.iter().filter(|ban| ban.crates.contains(&package.as_str())).flat_map(|ban| banned(package, tree, ban)),
-        );
+        for ban in BANS {
+            if ban.crates.contains(&package.as_str()) {
+                found.extend(check_ban(package, tree, ban));
+            }
+        }
     }
     found
 }
 
-fn ours(package: &str, tree: &Tree, may_use: &[&str], trees: &BTreeMap<String, Tree>) -> Vec<String> {
-    let others = tree.all.iter().filter(|name| trees.contains_key(*name) && !may_use.contains(&name.as_str()));
-    let may = if may_use.is_empty() { "none of our crates".to_owned() } else { may_use.join(", ") };
-    others
-        .map(|other| format!("{package} depends on {other}; it may depend on {may} (design: ARCHITECTURE.md)"))
-        .collect()
+/// Returns a message for each of our crates that `package` depends on although `may_use` does not list it.
+fn check_own_crates(
+    package: &str,
+    tree: &DependencyTree,
+    may_use: &[&str],
+    workspace: &BTreeMap<String, DependencyTree>,
+) -> Vec<String> {
+    let allowed = if may_use.is_empty() { "none of our crates".to_owned() } else { may_use.join(", ") };
+    let mut messages = Vec::new();
+    for name in &tree.all {
+        if workspace.contains_key(name) && !may_use.contains(&name.as_str()) {
+            messages.push(format!("{package} depends on {name}; it may depend on {allowed} (design: ARCHITECTURE.md)"));
+        }
+    }
+    messages
 }
 
-fn banned(package: &str, tree: &Tree, ban: &Ban) -> Vec<String> {
-    let names = if ban.reach == Reach::Any { &tree.all } else { &tree.direct };
-    let hits = ban.dependencies.iter().filter(|name| names.contains(**name));
-    let message = |name: &&str| {
-        format!(
-            "{package} depends on {name}: {}; use {} (find it: cargo tree -p {package} -i {name})",
-            ban.reason, ban.instead
-        )
+/// Returns a message for each dependency of `package` that `ban` forbids.
+fn check_ban(package: &str, tree: &DependencyTree, ban: &Ban) -> Vec<String> {
+    let used = match ban.reach {
+        Reach::Any => &tree.all,
+        Reach::Direct => &tree.direct,
     };
-    hits.map(message).collect()
+    let mut messages = Vec::new();
+    for name in ban.dependencies {
+        if used.contains(*name) {
+            messages.push(format!(
+                "{package} depends on {name}: {}; use {} (find it: cargo tree -p {package} -i {name})",
+                ban.reason, ban.instead
+            ));
+        }
+    }
+    messages
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn trees(rows: &[(&str, &[&str], &[&str])]) -> BTreeMap<String, Tree> {
-        let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-        let tree = |direct: &[&str], further: &[&str]| {
-            let direct = set(direct);
-            Tree { all: direct.union(&set(further)).cloned().collect(), direct }
-        };
-        rows.iter().map(|(name, direct, further)| ((*name).to_owned(), tree(direct, further))).collect()
+    /// Builds trees from rows of a crate's name, its direct dependencies and its indirect ones.
+    fn trees(rows: &[(&str, &[&str], &[&str])]) -> BTreeMap<String, DependencyTree> {
+        let mut trees = BTreeMap::new();
+        for &(name, direct, indirect) in rows {
+            let all = direct.iter().chain(indirect).map(ToString::to_string).collect();
+            let direct = direct.iter().map(ToString::to_string).collect();
+            trees.insert(name.to_owned(), DependencyTree { all, direct });
+        }
+        trees
     }
 
     fn messages(rows: &[(&str, &[&str], &[&str])]) -> String {
-        violations(&trees(rows)).join("\n")
+        find_violations(&trees(rows)).join("\n")
     }
 
     #[test]
@@ -411,14 +433,14 @@ mod tests {
             ("gpun-core v0.1.0 (/w/core)", Some("gpun-core")),
             ("", None),
         ] {
-            assert_eq!(name(line), expected);
+            assert_eq!(package_name(line), expected);
         }
     }
 
     #[test]
     fn every_table_speaks_of_the_same_crates() {
         let known: BTreeSet<_> = MAY_USE.iter().map(|(name, _)| *name).collect();
-        assert_eq!(known, ALL.iter().copied().collect());
+        assert_eq!(known, ALL_CRATES.iter().copied().collect());
         let used = MAY_USE.iter().flat_map(|(_, may)| may.iter()).chain(BANS.iter().flat_map(|ban| ban.crates.iter()));
         assert_eq!(used.filter(|name| !known.contains(**name)).count(), 0);
     }

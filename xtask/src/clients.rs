@@ -1,5 +1,6 @@
-//! Clients of Slurm that the end-to-end tests run, and NVIDIA's headers: Python packages, pinned by version and digest, in a virtual
-//! environment that outlives the clone.
+//! Installs the Python packages that the end-to-end tests need: clients of Slurm, and NVIDIA's headers.
+//!
+//! The packages are pinned by version and digest, and live in a virtual environment that outlives the clone.
 
 use std::{fs, path::Path, process::Command};
 
@@ -7,35 +8,37 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::context::{self, Context, is_root};
 
-/// Where they are: ordinary users reach it, and so do their jobs. `e2e/tests/clients.rs` names it too.
-const INSTALLED: &str = "/opt/gpunion-clients";
-/// The interpreter: the system's own, as jobs see `/usr`.
+/// The virtual environment, in a place that ordinary users and their jobs can read. `e2e/tests/clients.rs` has the same
+/// path.
+const VENV_DIR: &str = "/opt/gpunion-clients";
+/// The system's own interpreter, which jobs can run because they see `/usr`.
 pub const PYTHON: &str = "/usr/bin/python3";
 
-/// Installs them where they are missing or the pins have changed. The copy of the pins is written last: what was broken off
-/// is done again.
+/// Installs the packages if they are missing or the pins have changed.
+///
+/// A copy of the pins marks a complete installation. It is written last, so an interrupted installation is repeated.
 pub fn prepare(context: &Context) -> Result<()> {
     let pins = context.root.join("e2e/clients/requirements.txt");
     let wanted = fs::read(&pins).with_context(|| format!("cannot read {}", pins.display()))?;
-    let installed = Path::new(INSTALLED);
+    let installed = Path::new(VENV_DIR);
     let stamp = installed.join("requirements.txt");
-    if fs::read(&stamp).is_ok_and(|have| have == wanted) {
+    if fs::read(&stamp).is_ok_and(|stamped| stamped == wanted) {
         return Ok(());
     }
     if !is_root() {
-        bail!("only root may install the tests' Python clients in {INSTALLED}: run `cargo xtask setup` as root once");
+        bail!("only root may install the tests' Python clients in {VENV_DIR}: run `cargo xtask setup` as root once");
     }
-    eprintln!("setup: Python clients for the end-to-end tests, in {INSTALLED}");
+    eprintln!("setup: Python clients for the end-to-end tests, in {VENV_DIR}");
     if installed.exists() {
-        fs::remove_dir_all(installed).with_context(|| format!("cannot remove {INSTALLED}"))?;
+        fs::remove_dir_all(installed).with_context(|| format!("cannot remove {VENV_DIR}"))?;
     }
-    context::run(quiet(Command::new(PYTHON).args(["-m", "venv", INSTALLED])))?;
+    context::run(print_to_stderr(Command::new(PYTHON).args(["-m", "venv", VENV_DIR])))?;
     let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", "--require-hashes", "--requirement"];
-    context::run(quiet(Command::new(installed.join("bin/pip")).args(pip).arg(&pins)))?;
+    context::run(print_to_stderr(Command::new(installed.join("bin/pip")).args(pip).arg(&pins)))?;
     fs::write(&stamp, wanted).with_context(|| format!("cannot write {}", stamp.display()))
 }
 
-/// What `cargo xtask env` prints stays shell code.
-fn quiet(command: &mut Command) -> &mut Command {
+/// Sends a command's output to standard error, so that the output of `cargo xtask env` stays valid shell code.
+fn print_to_stderr(command: &mut Command) -> &mut Command {
     command.stdin(std::process::Stdio::null()).stdout(std::io::stderr())
 }

@@ -1,4 +1,4 @@
-//! A cluster of two nodes on this machine, of programs that were just built.
+//! Builds, starts and stops a cluster of two nodes on this machine.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,37 +9,36 @@ use anyhow::{Context as _, Result, ensure};
 use crate::context::{self, Context};
 use crate::parts::seconds;
 
-/// What a cluster consists of. Everything that the tests need besides would take two minutes more.
-const PROGRAMS: &[&str] = &["gpun-cli", "gpund", "gpunctld", "gpun-init"];
+/// The packages that a cluster needs. Building the rest of the workspace would take two minutes more.
+const PACKAGES: &[&str] = &["gpun-cli", "gpund", "gpunctld", "gpun-init"];
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Its program and its folder.
+/// A cluster on this machine, identified by its folder and controlled through the program `gpun`.
 pub struct Cluster {
     pub gpun: PathBuf,
     pub dir: PathBuf,
 }
 
 impl Cluster {
-    /// Builds its programs in that cargo profile.
+    /// Builds the cluster's programs in a cargo profile. The cluster is not started.
     pub fn build(context: &Context, profile: &str, dir: &Path) -> Result<Self> {
         println!("==> build (profile {profile}; the first time takes some minutes)");
         let started = Instant::now();
         let mut command = context.cargo();
         command.args(["build", "--bins", "--profile", profile]).args(context.locked());
-        context::run(command.args(PROGRAMS.iter().flat_map(|name| ["--package", name])))?;
+        context::run(command.args(PACKAGES.iter().flat_map(|name| ["--package", name])))?;
         println!("built in {}", seconds(started.elapsed()));
         let gpun = context.binaries(if profile == "dev" { "debug" } else { profile }).join("gpun");
         Ok(Self { gpun, dir: dir.to_owned() })
     }
 
-    /// Starts it, with these options of `gpun up`.
+    /// Starts the cluster, passing `options` to `gpun up`.
     pub fn up(&self, options: &[&str]) -> Result<()> {
         println!("\n==> gpun up --nodes 2 --dir {} {}", self.dir.display(), options.join(" "));
         context::run(Command::new(&self.gpun).args(["up", "--nodes", "2", "--dir"]).arg(&self.dir).args(options))
     }
 
-    /// Stops it.
     pub fn down(&self) -> Result<()> {
         println!("\n==> gpun down --dir {}", self.dir.display());
         context::run(Command::new(&self.gpun).args(["down", "--dir"]).arg(&self.dir))
@@ -50,7 +49,7 @@ impl Cluster {
         context::read(Command::new(&self.gpun).args(arguments).env("GPUN_DIR", &self.dir))
     }
 
-    /// A Slurm command by its name, as the links in the cluster's folder give it.
+    /// Returns a command that runs `words` through the links in the cluster's `bin` folder, such as `sbatch`.
     pub fn command(&self, words: &[&str]) -> Result<Command> {
         let (name, arguments) = words.split_first().context("a command has a name")?;
         let mut command = Command::new(self.dir.join("bin").join(name));
@@ -59,14 +58,14 @@ impl Cluster {
     }
 }
 
-/// Waits until `done` returns a value.
-pub fn until<T>(what: &str, mut done: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+/// Calls `poll` until it returns a value, for at most [`WAIT_LIMIT`]. `what` describes the condition in the error.
+pub fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let deadline = Instant::now() + WAIT_LIMIT;
     loop {
-        if let Some(value) = done()? {
+        if let Some(value) = poll()? {
             return Ok(value);
         }
         ensure!(Instant::now() < deadline, "not true after {} s: {what}", WAIT_LIMIT.as_secs());
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! One command, one file.
+//! The commands of `cargo xtask`. A module's `Options` is its command line, and its `run` is the entry point.
 
 pub mod build;
 pub mod check;

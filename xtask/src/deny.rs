@@ -1,10 +1,10 @@
-//! `cargo deny`: licences, bans, sources and advisories, by the rules in `deny.toml`.
+//! Runs `cargo deny`, which checks licences, bans, sources and advisories by the rules in `deny.toml`.
 //!
-//! The tool is built once into the cache, in the version named here and without optimisation: that takes less than a
-//! minute on two cores, and it runs for a second.
+//! The pinned version of the tool is built once into the cache. It is not optimised, because it runs for only a second
+//! and such a build takes less than a minute on two cores.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
@@ -13,14 +13,17 @@ use crate::context::{self, Context};
 
 const VERSION: &str = "0.20.2";
 
-/// Licences, bans and sources always; advisories when their database can be had, and a loud notice when not.
+/// Checks licences, bans and sources. Also checks advisories if their database can be fetched, and prints a prominent
+/// notice otherwise.
 pub fn check(context: &Context) -> Result<()> {
     let tool = install(context)?;
-    context::run(deny(context, &tool).args(["check", "licenses", "bans", "sources"]))?;
-    let fetched =
-        deny(context, &tool).args(["--log-level", "off", "fetch", "db"]).output().context("cannot start cargo-deny")?;
+    context::run(deny_command(context, &tool).args(["check", "licenses", "bans", "sources"]))?;
+    let fetched = deny_command(context, &tool)
+        .args(["--log-level", "off", "fetch", "db"])
+        .output()
+        .context("cannot start cargo-deny")?;
     if fetched.status.success() {
-        return context::run(deny(context, &tool).args(["check", "--disable-fetch", "advisories"]));
+        return context::run(deny_command(context, &tool).args(["check", "--disable-fetch", "advisories"]));
     }
     println!("****************************************************************************");
     println!("* ADVISORIES WERE NOT CHECKED: their database cannot be reached from here. *");
@@ -29,12 +32,13 @@ pub fn check(context: &Context) -> Result<()> {
     Ok(())
 }
 
-fn deny(context: &Context, tool: &PathBuf) -> Command {
+fn deny_command(context: &Context, tool: &Path) -> Command {
     let mut command = Command::new(tool);
     command.current_dir(&context.root);
     command
 }
 
+/// Returns the path of `cargo-deny`, building it first if the cache lacks it.
 fn install(context: &Context) -> Result<PathBuf> {
     let root = context.cache.join(format!("cargo-deny-{VERSION}"));
     let tool = root.join("bin/cargo-deny");
@@ -44,7 +48,7 @@ fn install(context: &Context) -> Result<PathBuf> {
     println!("deny: building cargo-deny {VERSION} once into {}", context.cache.display());
     let build = context.cache.join(format!("cargo-deny-{VERSION}.build"));
     let mut command = context.cargo();
-    // Away from the clone, whose pinned toolchain and configuration are none of the tool's.
+    // Build outside the clone, whose pinned toolchain and configuration must not apply to the tool.
     command.current_dir("/").env("CARGO_TARGET_DIR", &build);
     command
         .args(["install", "--quiet", "--locked", "--debug", "cargo-deny", "--version", VERSION, "--root"])

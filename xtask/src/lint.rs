@@ -1,8 +1,8 @@
-//! Linters for what is not Rust: shellcheck for shell scripts, ruff and mypy for Python, cppcheck for C, and Biome and
-//! TypeScript for the dashboard.
+//! Runs the linters for languages other than Rust: shellcheck for shell scripts, ruff and mypy for Python, cppcheck for
+//! C, and Biome and TypeScript for the dashboard.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
@@ -12,9 +12,10 @@ use crate::{clients, tidy};
 
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
 
-const DASHBOARD: &str = "gpunctld/web";
+const DASHBOARD_DIR: &str = "gpunctld/web";
 
-/// Test data, and scripts that are older than the linters. No new script belongs here.
+/// Files that are not linted: test data, and scripts that are older than the linters. Do not add new scripts. An entry
+/// that ends with `/` exempts a whole folder.
 const EXEMPT: &[&str] = &[
     "fuzz/corpus/",
     "e2e/clients/run_apps.py",
@@ -41,30 +42,44 @@ enum Language {
 /// Lints every script of the clone.
 pub fn check(context: &Context) -> Result<()> {
     let files = tidy::read(context)?;
-    let written_in = |wanted| -> Vec<&String> {
-        files.iter().filter(|(path, text)| language(path, text) == Some(wanted)).map(|(path, _)| path).collect()
-    };
-    let (shell, python) = (written_in(Language::Shell), written_in(Language::Python));
-    let run = |program: PathBuf, options: &[&str], files: &[&String]| {
-        context::run(Command::new(program).current_dir(&context.root).args(options).args(files))
-    };
-    run("shellcheck".into(), &[], &shell)?;
-    let c = written_in(Language::C);
-    run("cppcheck".into(), &["--quiet", "--enable=warning,portability", "--error-exitcode=1", "-DWORLD=\"/\""], &c)?;
-    if !python.is_empty() {
-        let tools = python_tools(context)?;
-        run(tools.join("ruff"), &["check", "--no-cache"], &python)?;
-        run(tools.join("mypy"), &["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"], &python)?;
+
+    let shell_files = paths_in_language(&files, Language::Shell);
+    run_linter(context, Path::new("shellcheck"), &[], &shell_files)?;
+
+    let c_files = paths_in_language(&files, Language::C);
+    let cppcheck_options = ["--quiet", "--enable=warning,portability", "--error-exitcode=1", "-DWORLD=\"/\""];
+    run_linter(context, Path::new("cppcheck"), &cppcheck_options, &c_files)?;
+
+    let python_files = paths_in_language(&files, Language::Python);
+    if !python_files.is_empty() {
+        let tools = install_python_tools(context)?;
+        run_linter(context, &tools.join("ruff"), &["check", "--no-cache"], &python_files)?;
+        let mypy_options = ["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"];
+        run_linter(context, &tools.join("mypy"), &mypy_options, &python_files)?;
     }
-    let tools = dashboard_tools(context)?;
-    for (program, options) in [("biome", &["ci", "--error-on-warnings"][..]), ("tsc", &[])] {
-        context::run(Command::new(tools.join(program)).current_dir(context.root.join(DASHBOARD)).args(options))?;
-    }
-    println!("scripts: {} in shell, {} in Python, {} in C", shell.len(), python.len(), c.len());
+
+    lint_dashboard(context)?;
+    println!("scripts: {} in shell, {} in Python, {} in C", shell_files.len(), python_files.len(), c_files.len());
     Ok(())
 }
 
-/// By the file's extension or its interpreter.
+fn run_linter(context: &Context, program: &Path, options: &[&str], files: &[&str]) -> Result<()> {
+    context::run(Command::new(program).current_dir(&context.root).args(options).args(files))
+}
+
+fn lint_dashboard(context: &Context) -> Result<()> {
+    let tools = install_dashboard_tools(context)?;
+    let dashboard = context.root.join(DASHBOARD_DIR);
+    context::run(Command::new(tools.join("biome")).current_dir(&dashboard).args(["ci", "--error-on-warnings"]))?;
+    context::run(Command::new(tools.join("tsc")).current_dir(&dashboard))
+}
+
+fn paths_in_language(files: &tidy::Files, wanted: Language) -> Vec<&str> {
+    let matching = files.iter().filter(|(path, text)| language(path, text) == Some(wanted));
+    matching.map(|(path, _)| path.as_str()).collect()
+}
+
+/// Returns a file's language, judged by its extension and then by its `#!` line. Returns `None` for exempt files.
 fn language(path: &str, text: &str) -> Option<Language> {
     if EXEMPT.iter().any(|exempt| path == *exempt || (exempt.ends_with('/') && path.starts_with(exempt))) {
         return None;
@@ -79,8 +94,8 @@ fn language(path: &str, text: &str) -> Option<Language> {
     })
 }
 
-/// The folder with ruff and mypy, installed into the cache at their first use.
-fn python_tools(context: &Context) -> Result<PathBuf> {
+/// Installs ruff and mypy into the cache if necessary, and returns the folder that contains them.
+fn install_python_tools(context: &Context) -> Result<PathBuf> {
     let environment = context.cache.join("python-linters");
     let bin = environment.join("bin");
     if !bin.join("pip").is_file() {
@@ -90,10 +105,12 @@ fn python_tools(context: &Context) -> Result<PathBuf> {
     Ok(bin)
 }
 
-/// The folder with Biome and TypeScript, installed into the cache whenever their pins have changed.
-fn dashboard_tools(context: &Context) -> Result<PathBuf> {
-    let (source, folder) = (context.root.join(DASHBOARD), context.cache.join("dashboard-linters"));
-    let (pins, stamp) = (fs::read(source.join("package-lock.json"))?, folder.join("installed"));
+/// Installs Biome and TypeScript into the cache if their pins have changed, and returns the folder that contains them.
+fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
+    let source = context.root.join(DASHBOARD_DIR);
+    let folder = context.cache.join("dashboard-linters");
+    let pins = fs::read(source.join("package-lock.json"))?;
+    let stamp = folder.join("installed");
     if fs::read(&stamp).ok().as_ref() != Some(&pins) {
         fs::create_dir_all(&folder)?;
         for name in ["package.json", "package-lock.json"] {
@@ -116,7 +133,7 @@ mod tests {
 
     #[test]
     fn scripts_are_known_by_extension_or_interpreter() {
-        for (path, text, right) in [
+        for (path, text, expected) in [
             ("a/new.py", "import os\n", Some(Language::Python)),
             ("a/tool", "#!/usr/bin/env python3\n", Some(Language::Python)),
             ("a/double.c", "", Some(Language::C)),
@@ -127,7 +144,7 @@ mod tests {
             ("fuzz/corpus/directive/crlf", "#!/bin/sh\n", None),
             ("src/lib.rs", "#![allow(unused)]\n", None),
         ] {
-            assert_eq!(language(path, text), right, "{path}");
+            assert_eq!(language(path, text), expected, "{path}");
         }
     }
 }

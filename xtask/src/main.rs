@@ -1,7 +1,7 @@
-//! Project tasks: one command, one file in `commands/`.
+//! The project's tasks, run as `cargo xtask COMMAND`. Each command has a module in `commands/`.
 //!
-//! The crate knows none of the workspace's other crates, so that it builds in seconds and so that a broken crate
-//! never stops the checks that say what is broken.
+//! This crate depends on no other crate of the workspace. It therefore builds in seconds, and a broken crate never
+//! stops the checks that would report it.
 
 mod borders;
 mod clients;

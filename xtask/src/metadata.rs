@@ -1,4 +1,4 @@
-//! `cargo metadata`, as far as the checks need it.
+//! Reads the parts of `cargo metadata` that the tasks need.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::context::{self, Context};
 pub struct Metadata(Value);
 
 impl Metadata {
-    /// Asks cargo; it may fetch the index and the manifests of crates that were never built here.
+    /// Runs `cargo metadata`, which may fetch the index and the manifests of crates that were never built here.
     pub fn load(context: &Context) -> Result<Self> {
         let mut command = context.cargo();
         command.args(["metadata", "--format-version", "1"]).args(context.locked());
@@ -19,33 +19,48 @@ impl Metadata {
         Ok(Self(serde_json::from_str(&text).context("cargo metadata printed no JSON")?))
     }
 
-    /// Name and manifest path of each workspace member.
+    /// Returns the name and the manifest path of each workspace member.
     pub fn members(&self) -> Vec<(String, String)> {
-        let members: Vec<&str> = array(&self.0, "workspace_members").filter_map(Value::as_str).collect();
-        let packages = array(&self.0, "packages").filter(|package| members.contains(&text(package, "id")));
-        packages.map(|package| (text(package, "name").to_owned(), text(package, "manifest_path").to_owned())).collect()
+        let member_ids: Vec<&str> = array_field(&self.0, "workspace_members").filter_map(Value::as_str).collect();
+        let mut members = Vec::new();
+        for package in array_field(&self.0, "packages") {
+            if member_ids.contains(&string_field(package, "id")) {
+                let name = string_field(package, "name").to_owned();
+                let manifest_path = string_field(package, "manifest_path").to_owned();
+                members.push((name, manifest_path));
+            }
+        }
+        members
     }
 
-    /// Where the sources of the one package with this name are.
+    /// Returns the source folder of the package with this name.
     pub fn folder(&self, name: &str) -> Option<PathBuf> {
-        let package = array(&self.0, "packages").find(|package| text(package, "name") == name)?;
-        Path::new(text(package, "manifest_path")).parent().map(Path::to_path_buf)
+        let package = self.package(name)?;
+        Path::new(string_field(package, "manifest_path")).parent().map(Path::to_path_buf)
     }
 
-    /// Version and enabled features of the one package with this name; `None` when nothing depends on it.
+    /// Returns the version and the enabled features of the package with this name, or `None` if nothing depends on it.
     pub fn resolved(&self, name: &str) -> Option<(String, Vec<String>)> {
-        let package = array(&self.0, "packages").find(|package| text(package, "name") == name)?;
-        let node = array(self.0.get("resolve")?, "nodes").find(|node| text(node, "id") == text(package, "id"))?;
-        let features = array(node, "features").filter_map(Value::as_str).map(str::to_owned).collect();
-        Some((text(package, "version").to_owned(), features))
+        let package = self.package(name)?;
+        let node = array_field(self.0.get("resolve")?, "nodes")
+            .find(|node| string_field(node, "id") == string_field(package, "id"))?;
+        let features = array_field(node, "features").filter_map(Value::as_str).map(str::to_owned).collect();
+        Some((string_field(package, "version").to_owned(), features))
+    }
+
+    /// Returns the first package with this name. Callers only ask for packages that exist in one version.
+    fn package(&self, name: &str) -> Option<&Value> {
+        array_field(&self.0, "packages").find(|package| string_field(package, "name") == name)
     }
 }
 
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+/// Returns the string under `key`, or an empty string if there is none.
+fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn array<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+/// Returns the elements of the array under `key`, or no elements if there is none.
+fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 

@@ -1,11 +1,11 @@
-//! The parts of a long command: each is timed, each is run even when another failed, and one table closes the run.
+//! Runs a long command as a series of timed parts. A failed part does not stop the later ones, and a table of all
+//! outcomes ends the run.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// What became of one part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Passed,
@@ -13,21 +13,21 @@ enum Outcome {
     NotRun,
 }
 
-struct Part {
+struct PartRecord {
     name: String,
-    took: Duration,
+    duration: Duration,
     outcome: Outcome,
 }
 
-/// The parts run so far.
+/// The outcomes of the parts that have run so far.
 #[derive(Default)]
 pub struct Parts {
-    parts: Vec<Part>,
+    parts: Vec<PartRecord>,
     errors: Vec<String>,
 }
 
 impl Parts {
-    /// Runs a part; its error is kept for the end. Returns whether it passed.
+    /// Runs a part and returns whether it passed. Its error is printed, and kept for [`Parts::finish`].
     pub fn run(&mut self, name: &str, part: impl FnOnce() -> Result<()>) -> bool {
         println!("\n==> {name}");
         let started = Instant::now();
@@ -37,17 +37,17 @@ impl Parts {
             println!("{name} failed: {error:#}");
             self.errors.push(format!("{name}: {error:#}"));
         }
-        self.parts.push(Part { name: name.to_owned(), took: started.elapsed(), outcome });
+        self.parts.push(PartRecord { name: name.to_owned(), duration: started.elapsed(), outcome });
         outcome == Outcome::Passed
     }
 
-    /// Notes a part that could not run, which fails the whole.
+    /// Records that a part could not run, which fails the whole command.
     pub fn not_run(&mut self, name: &str, why: &str) {
         self.errors.push(format!("{name}: not run: {why}"));
-        self.parts.push(Part { name: name.to_owned(), took: Duration::ZERO, outcome: Outcome::NotRun });
+        self.parts.push(PartRecord { name: name.to_owned(), duration: Duration::ZERO, outcome: Outcome::NotRun });
     }
 
-    /// Prints the table; an error if any part failed or did not run.
+    /// Prints the table of outcomes. Fails if any part failed or did not run.
     pub fn finish(self) -> Result<()> {
         print!("\n{}", self.table());
         if self.errors.is_empty() {
@@ -64,15 +64,15 @@ impl Parts {
                 Outcome::Failed => "FAILED",
                 Outcome::NotRun => "NOT RUN",
             };
-            let _ = writeln!(text, "{:<24} {:>9}  {outcome}", part.name, seconds(part.took));
+            let _ = writeln!(text, "{:<24} {:>9}  {outcome}", part.name, seconds(part.duration));
         }
-        let total = self.parts.iter().map(|part| part.took).sum();
+        let total = self.parts.iter().map(|part| part.duration).sum();
         let _ = writeln!(text, "{:<24} {:>9}", "total", seconds(total));
         text
     }
 }
 
-/// A duration as people read it: `3.2 s` or `4 min 05 s`.
+/// Formats a duration for people, as in `3.2 s` or `4 min 05 s`.
 pub fn seconds(duration: Duration) -> String {
     match duration.as_secs() {
         0..60 => format!("{:.1} s", duration.as_secs_f64()),

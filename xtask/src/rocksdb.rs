@@ -1,16 +1,17 @@
-//! RocksDB, compiled once.
+//! Compiles RocksDB once into the cache, for all clones and profiles.
 //!
-//! The bundled C++ takes about ten minutes on two cores, in every target folder and profile anew. So a tiny crate
-//! that depends on `librocksdb-sys` alone, in the version and with the features that the lock file resolves to, is
-//! built once into the cache; every cargo call then links that archive (`ROCKSDB_LIB_DIR`, `ROCKSDB_STATIC`). The
-//! binding's own header is still the one of its version, so header and archive always agree.
+//! The bundled C++ takes about ten minutes on two cores, and cargo would compile it again for every target folder and
+//! profile. This module instead builds a tiny crate that depends only on `librocksdb-sys`, with the version and the
+//! features that the lock file resolves to. Every later cargo call links that archive (`ROCKSDB_LIB_DIR`,
+//! `ROCKSDB_STATIC`). The bindings are still generated from the header of the same version, so header and archive
+//! always agree.
 //!
-//! Most of those ten minutes go into reading the same headers 343 times. So the crate is copied, and its list of
-//! sources replaced by a few units that include the same files: its own build script then compiles them with the
-//! same flags in about half the time.
+//! Most of the ten minutes go into reading the same headers 343 times. The build therefore uses a copy of the crate
+//! whose list of sources is replaced by a few *units*, each of which includes many source files. The crate's own build
+//! script compiles them with the same flags in about half the time.
 //!
-//! Debug builds are content with an archive that is not optimised: clang makes one in less than half the time, and
-//! what runs in these builds waits for other things.
+//! Debug builds use an archive that is not optimised. Clang builds it in less than half the time, and RocksDB is not
+//! what limits the speed of those builds.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -26,45 +27,45 @@ use crate::parts::seconds;
 
 const PACKAGE: &str = "librocksdb-sys";
 const ARCHIVE: &str = "librocksdb.a";
-/// The crate's own list of what its build script compiles.
-const SOURCES: &str = "rocksdb_lib_sources.txt";
-/// Replaced by a file of the crate itself, which its build script adds.
-const GENERATED: &str = "util/build_version.cc";
-/// Takes two thirds of the time of GCC, when neither optimises.
+/// The file in which `librocksdb-sys` lists the sources that its build script compiles.
+const SOURCE_LIST: &str = "rocksdb_lib_sources.txt";
+/// A listed source that must be left out, because the build script adds its own version of it.
+const GENERATED_SOURCE: &str = "util/build_version.cc";
+/// The compiler for unoptimised archives, for which it needs two thirds of GCC's time.
 const CLANG: &str = "clang++";
-/// Source files in one unit. More need more memory: with 24, one compiler takes 1.7 GB at most.
+/// Larger units need more memory. With 24 files, one compiler process takes at most 1.7 GB.
 const FILES_PER_UNIT: usize = 24;
-const PROGRESS_EVERY: Duration = Duration::from_secs(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How much the compiler does for speed.
+/// The optimisation level of the RocksDB archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Archive {
-    /// Nothing: for debug builds.
+    /// Not optimised, for debug builds.
     Quick,
-    /// What releases link.
+    /// Optimised, for releases and measurements.
     Optimised,
 }
 
 impl Archive {
-    /// The one for a cargo profile.
+    /// Returns the archive that a release build or a debug build needs.
     pub fn of(is_release: bool) -> Self {
         if is_release { Self::Optimised } else { Self::Quick }
     }
 }
 
-/// Which archive is needed: another version, feature set or processor is another archive.
+/// Identifies an archive in the cache. Each combination of these fields needs a build of its own.
 #[derive(Debug, PartialEq, Eq)]
-struct Key {
+struct CacheKey {
     archive: Archive,
     version: String,
     features: Vec<String>,
     arch: &'static str,
 }
 
-impl Key {
+impl CacheKey {
     fn of(metadata: &Metadata, archive: Archive) -> Option<Self> {
         let (version, features) = metadata.resolved(PACKAGE)?;
-        Some(Self { archive, version, features: telling(features), arch: std::env::consts::ARCH })
+        Some(Self { archive, version, features: significant_features(features), arch: std::env::consts::ARCH })
     }
 
     fn folder_name(&self) -> String {
@@ -73,6 +74,7 @@ impl Key {
         format!("rocksdb-{}-{features}-{}{quick}", self.version, self.arch)
     }
 
+    /// Returns the `Cargo.toml` of the tiny crate whose build produces this archive.
     fn manifest(&self) -> String {
         let features = self.features.iter().map(|feature| format!("{feature:?}")).collect::<Vec<_>>().join(", ");
         let level = if self.archive == Archive::Quick { 0 } else { 2 };
@@ -84,28 +86,30 @@ impl Key {
     }
 }
 
-/// The features that make another archive, in order: neither what another feature implies (`lz4-sys` by `lz4`), nor
-/// `static`, which is about compression libraries that cargo links later.
-fn telling(mut features: Vec<String>) -> Vec<String> {
+/// Returns the features that affect the archive, sorted. It drops those that another feature implies (as `lz4` implies
+/// `lz4-sys`), and `static`, which concerns compression libraries that cargo links later.
+fn significant_features(mut features: Vec<String>) -> Vec<String> {
     features.retain(|name| !name.ends_with("-sys") && name != "static" && name != "default");
     features.sort();
     features
 }
 
-/// Finds the archive in the cache or builds it, and sets it for every later cargo call. An optimised one does for
-/// everything.
+/// Finds the archive in the cache or builds it, and makes every later cargo call link it. If the cache has an optimised
+/// archive, that one is used even where a quick one would do.
 pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
     if context.rocksdb.is_some() {
         return Ok(());
     }
     let metadata = Metadata::load(context)?;
-    let keys = [Archive::Optimised, archive].map(|archive| Key::of(&metadata, archive));
-    let [Some(optimised), Some(key)] = keys else {
+    let (Some(optimised), Some(key)) = (CacheKey::of(&metadata, Archive::Optimised), CacheKey::of(&metadata, archive))
+    else {
         eprintln!("rocksdb: no crate depends on {PACKAGE}, nothing to prebuild");
         return Ok(());
     };
-    let there = context.cache.join(optimised.folder_name());
-    let folder = if there.join(ARCHIVE).is_file() { there } else { context.cache.join(key.folder_name()) };
+    let mut folder = context.cache.join(optimised.folder_name());
+    if !folder.join(ARCHIVE).is_file() {
+        folder = context.cache.join(key.folder_name());
+    }
     if !folder.join(ARCHIVE).is_file() {
         let source = metadata.folder(PACKAGE).with_context(|| format!("cargo does not say where {PACKAGE} is"))?;
         build_once(context, &key, &source, &folder)?;
@@ -114,7 +118,8 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
     Ok(())
 }
 
-fn build_once(context: &Context, key: &Key, source: &Path, folder: &Path) -> Result<()> {
+/// Builds the archive into `folder`, under a lock that keeps concurrent runs from building it twice.
+fn build_once(context: &Context, key: &CacheKey, source: &Path, folder: &Path) -> Result<()> {
     fs::create_dir_all(&context.cache).with_context(|| format!("cannot make {}", context.cache.display()))?;
     let lock_path = context.cache.join(format!("{}.lock", key.folder_name()));
     let lock = File::create(&lock_path).with_context(|| format!("cannot make {}", lock_path.display()))?;
@@ -122,7 +127,7 @@ fn build_once(context: &Context, key: &Key, source: &Path, folder: &Path) -> Res
         eprintln!("rocksdb: another run is building it, waiting ({})", lock_path.display());
         lock.lock().with_context(|| format!("cannot lock {}", lock_path.display()))?;
     }
-    // Whoever held the lock has built it.
+    // The run that held the lock may have built it in the meantime.
     if folder.join(ARCHIVE).is_file() {
         return Ok(());
     }
@@ -132,17 +137,18 @@ fn build_once(context: &Context, key: &Key, source: &Path, folder: &Path) -> Res
     fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))
 }
 
-fn compile(context: &Context, key: &Key, source: &Path, work: &Path) -> Result<PathBuf> {
-    let takes = if key.archive == Archive::Quick { "about 2 minutes" } else { "about 6 minutes" };
-    eprintln!("rocksdb: building {} once into {}, {} on 2 cores", key.version, context.cache.display(), takes);
+/// Builds the archive in the scratch folder `work` from the crate in `source`, and returns the archive's path.
+fn compile(context: &Context, key: &CacheKey, source: &Path, work: &Path) -> Result<PathBuf> {
+    let estimate = if key.archive == Archive::Quick { "about 2 minutes" } else { "about 6 minutes" };
+    eprintln!("rocksdb: building {} once into {}, {} on 2 cores", key.version, context.cache.display(), estimate);
     fs::create_dir_all(work.join("src")).with_context(|| format!("cannot make {}", work.display()))?;
     fs::write(work.join("Cargo.toml"), key.manifest())?;
     fs::write(work.join("src/lib.rs"), "//! Pulls in librocksdb-sys, so that its archive is built.\n")?;
-    // The same lock file: the archive is made with the versions that the workspace resolves to.
+    // With the workspace's lock file, the archive is built from the versions that the workspace resolves to.
     fs::copy(context.root.join("Cargo.lock"), work.join("Cargo.lock")).context("cannot copy Cargo.lock")?;
     let copy = work.join(PACKAGE);
     context::run(Command::new("cp").arg("-RT").arg(source).arg(&copy))?;
-    let units = combine(&copy)?;
+    let units = combine_sources(&copy)?;
     let target = work.join("target");
     let mut command = context.cargo();
     command.current_dir(work).env("CARGO_TARGET_DIR", &target).env("CXXFLAGS", "-w");
@@ -151,15 +157,15 @@ fn compile(context: &Context, key: &Key, source: &Path, work: &Path) -> Result<P
     }
     command.args(["build", "--release", "--quiet"]);
     let child = command.spawn().with_context(|| format!("cannot start {}", context::shown(&command)))?;
-    watch(child, &target, units)?;
+    wait_with_progress(child, &target, units)?;
     find_output(&target, ARCHIVE).with_context(|| format!("the build left no {ARCHIVE} under {}", target.display()))
 }
 
-/// Replaces the crate's list of sources by units that include them in the same order. Returns how many there are.
-fn combine(package: &Path) -> Result<usize> {
-    let list = package.join(SOURCES);
+/// Replaces the crate's list of sources by units that include them in the same order. Returns the number of units.
+fn combine_sources(package: &Path) -> Result<usize> {
+    let list = package.join(SOURCE_LIST);
     let text = fs::read_to_string(&list).with_context(|| format!("cannot read {}", list.display()))?;
-    let files: Vec<&str> = text.split_whitespace().filter(|file| *file != GENERATED).collect();
+    let files: Vec<&str> = text.split_whitespace().filter(|file| *file != GENERATED_SOURCE).collect();
     let mut units = Vec::new();
     for (number, files) in files.chunks(FILES_PER_UNIT).enumerate() {
         let unit = format!("unit_{number:02}.cc");
@@ -171,10 +177,10 @@ fn combine(package: &Path) -> Result<usize> {
     Ok(units.len())
 }
 
-/// Waits for the build and says now and then how far it is.
-fn watch(mut child: Child, target: &Path, units: usize) -> Result<()> {
+/// Waits for the build, and prints its progress at intervals.
+fn wait_with_progress(mut child: Child, target: &Path, units: usize) -> Result<()> {
     let started = Instant::now();
-    let mut told = started;
+    let mut last_report = started;
     loop {
         if let Some(status) = child.try_wait()? {
             if !status.success() {
@@ -184,15 +190,15 @@ fn watch(mut child: Child, target: &Path, units: usize) -> Result<()> {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(500));
-        if told.elapsed() >= PROGRESS_EVERY {
-            told = Instant::now();
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
             let built = count_objects(target);
             eprintln!("rocksdb: {built} of {units} parts after {}", seconds(started.elapsed()));
         }
     }
 }
 
-/// Puts the archive in place whole or not at all.
+/// Copies the archive into the new folder `folder`, which appears atomically.
 fn install(archive: &Path, folder: &Path) -> Result<()> {
     let name = folder.file_name().context("the cache folder has no name")?.to_string_lossy();
     let staged = folder.with_file_name(format!("{name}.new"));
@@ -203,7 +209,8 @@ fn install(archive: &Path, folder: &Path) -> Result<()> {
     fs::rename(&staged, folder).with_context(|| format!("cannot put {} in place", folder.display()))
 }
 
-fn outputs(target: &Path) -> impl Iterator<Item = PathBuf> {
+/// Returns the `OUT_DIR` of each build of `librocksdb-sys` below `target`.
+fn output_dirs(target: &Path) -> impl Iterator<Item = PathBuf> {
     let builds = fs::read_dir(target.join("release/build")).into_iter().flatten().flatten();
     builds
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(PACKAGE))
@@ -211,12 +218,12 @@ fn outputs(target: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 fn find_output(target: &Path, name: &str) -> Option<PathBuf> {
-    outputs(target).map(|folder| folder.join(name)).find(|path| path.is_file())
+    output_dirs(target).map(|folder| folder.join(name)).find(|path| path.is_file())
 }
 
 fn count_objects(target: &Path) -> usize {
-    let files = outputs(target).filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
-    // The compiler makes each file empty first, and writes it at the end.
+    let files = output_dirs(target).filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
+    // The compiler creates an empty object file first, and fills it only at the end.
     let written = files.filter(|entry| entry.metadata().is_ok_and(|file| file.len() > 0));
     written.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "o")).count()
 }
@@ -225,22 +232,22 @@ fn count_objects(target: &Path) -> usize {
 mod tests {
     use super::*;
 
-    fn key() -> Key {
+    fn key() -> CacheKey {
         let features = vec!["bindgen-runtime".to_owned(), "lz4".to_owned()];
-        Key { archive: Archive::Optimised, version: "0.19.0+11.8.1".to_owned(), features, arch: "x86_64" }
+        CacheKey { archive: Archive::Optimised, version: "0.19.0+11.8.1".to_owned(), features, arch: "x86_64" }
     }
 
     #[test]
     fn what_makes_another_archive_names_the_folder() {
         assert_eq!(key().folder_name(), "rocksdb-0.19.0+11.8.1-bindgen-runtime+lz4-x86_64");
-        let plain = Key { archive: Archive::Quick, features: vec![], ..key() };
+        let plain = CacheKey { archive: Archive::Quick, features: vec![], ..key() };
         assert_eq!(plain.folder_name(), "rocksdb-0.19.0+11.8.1-plain-x86_64-quick");
     }
 
     #[test]
     fn features_that_others_imply_make_no_other_archive() {
         let resolved = ["static", "lz4-sys", "lz4", "default", "bindgen-runtime"].map(str::to_owned);
-        assert_eq!(telling(resolved.to_vec()), key().features);
+        assert_eq!(significant_features(resolved.to_vec()), key().features);
     }
 
     #[test]
@@ -259,10 +266,10 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a temporary folder");
         fs::create_dir(scratch.path().join("rocksdb")).expect("a folder");
         let names: Vec<_> = (0..50).map(|number| format!("db/file_{number}.cc")).collect();
-        let list = format!("{}\n{GENERATED}\n", names.join("\n"));
-        fs::write(scratch.path().join(SOURCES), list).expect("the list");
-        assert_eq!(combine(scratch.path()).expect("combined"), 3);
-        let units = fs::read_to_string(scratch.path().join(SOURCES)).expect("the new list");
+        let list = format!("{}\n{GENERATED_SOURCE}\n", names.join("\n"));
+        fs::write(scratch.path().join(SOURCE_LIST), list).expect("the list");
+        assert_eq!(combine_sources(scratch.path()).expect("combined"), 3);
+        let units = fs::read_to_string(scratch.path().join(SOURCE_LIST)).expect("the new list");
         let read = |unit: &str| fs::read_to_string(scratch.path().join("rocksdb").join(unit)).expect("a unit");
         let included: String = units.lines().map(read).collect();
         let expected: String = names.iter().map(|name| format!("#include \"{name}\"\n")).collect();

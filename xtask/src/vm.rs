@@ -1,4 +1,4 @@
-//! Debian machines with systemd and cgroup v2 under QEMU, for what the tests' own machine cannot show.
+//! Runs Debian machines with systemd and cgroup v2 under QEMU, to test what the tests' own machine cannot show.
 
 pub mod disk;
 pub mod machine;

@@ -1,4 +1,4 @@
-//! `cargo xtask build`: every crate and every target.
+//! `cargo xtask build` builds every target of every crate.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,6 @@ use super::setup;
 use crate::context::{self, Context};
 use crate::rocksdb::Archive;
 
-/// How to build.
 #[derive(Args)]
 pub struct Options {
     /// Optimised, in the release profile
@@ -17,27 +16,26 @@ pub struct Options {
     release: bool,
 }
 
-/// One selection of packages for all cargo calls: another one would resolve other features and build the
-/// dependencies again.
+/// The package selection that all cargo calls share. A different selection would resolve different features, and build
+/// the dependencies again.
 pub const EVERYTHING: &[&str] = &["--workspace", "--all-targets"];
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::of(options.release))?;
     everything(context, if options.release { "release" } else { "dev" })
 }
 
-/// Builds every target in a profile; the end-to-end tests start the binaries that this leaves in the target folder.
+/// Builds every target in a profile. The end-to-end tests run the programs that this leaves in the target folder.
 pub fn everything(context: &Context, profile: &str) -> Result<()> {
     let mut command = context.cargo();
     command.arg("build").args(EVERYTHING).args(context.locked()).args(["--profile", profile]);
     context::run(&mut command)
 }
 
-/// What a cluster consists of.
+/// The programs that a cluster needs.
 pub const PROGRAMS: [&str; 5] = ["gpun", "gpunctld", "gpund", "gpund-shim", "gpun-gate"];
 
-/// Builds [`PROGRAMS`] and these others, and nothing else. Returns their folder.
+/// Builds only [`PROGRAMS`] and `others`, and returns the folder that contains them.
 pub fn programs(context: &Context, profile: &str, others: &[&str]) -> Result<PathBuf> {
     let mut command = context.cargo();
     command.args(["build", "--workspace", "--profile", profile]).args(context.locked());

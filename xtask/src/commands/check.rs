@@ -1,4 +1,4 @@
-//! `cargo xtask check`: the quick part of `cargo xtask test`, for before each commit.
+//! `cargo xtask check` runs the quick part of `cargo xtask test`. Run it before each commit.
 
 use anyhow::Result;
 use clap::Args;
@@ -11,26 +11,26 @@ use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 use crate::{borders, lint, tidy};
 
-/// Nothing to choose.
 #[derive(Args)]
 pub struct Options {}
 
-/// Runs the command. The manual pages are compared with their tables by tests of `gpun-cli`.
+/// Runs the checks. The manual pages need no part of their own: tests of `gpun-cli` compare them with their tables.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     setup::for_tests(context, Archive::Quick)?;
-    let (mut parts, mut tally) = (Parts::default(), Tally::default());
+    let mut parts = Parts::default();
+    let mut tally = Tally::default();
     parts.run("tidy", || tidy::check(context));
     parts.run("borders", || borders::check(context));
-    sources(context, &mut parts);
+    lint_sources(context, &mut parts);
     parts.run("tests without daemons", || {
         let mut command = runner::nextest(context, "check");
-        runner::run(command.args(EVERYTHING), &context.target, Limits::of(test::LIMIT), &mut tally)
+        runner::run(command.args(EVERYTHING), &context.target, Limits::of(test::TIME_LIMIT), &mut tally)
     });
     tally.finish(parts)
 }
 
-/// The formatter and the linters of all languages.
-pub fn sources(context: &Context, parts: &mut Parts) {
+/// Runs the formatter's check and the linters of all languages.
+pub fn lint_sources(context: &Context, parts: &mut Parts) {
     parts.run("format", || context::run(context.cargo().args(["fmt", "--all", "--check"])));
     parts.run("scripts", || lint::check(context));
     parts.run("clippy", || {

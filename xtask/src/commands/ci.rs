@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: the invariants by absence.
+//! `cargo xtask ci` checks for forbidden text, dependencies and licences.
 
 use anyhow::Result;
 use clap::Args;
@@ -7,19 +7,17 @@ use crate::context::Context;
 use crate::parts::Parts;
 use crate::{borders, deny, tidy};
 
-/// Nothing to choose.
 #[derive(Args)]
 pub struct Options {}
 
-/// Runs the command.
 pub fn run(context: &Context, _options: &Options) -> Result<()> {
     let mut parts = Parts::default();
-    checks(context, &mut parts);
+    run_static_checks(context, &mut parts);
     parts.finish()
 }
 
-/// The checks that compile nothing of ours.
-pub fn checks(context: &Context, parts: &mut Parts) {
+/// Runs the checks that need not compile our code.
+pub fn run_static_checks(context: &Context, parts: &mut Parts) {
     parts.run("tidy", || tidy::check(context));
     parts.run("borders", || borders::check(context));
     parts.run("licences and sources", || deny::check(context));

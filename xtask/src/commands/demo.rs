@@ -1,4 +1,5 @@
-//! `cargo xtask demo`: a cluster on this machine, what a user sees of a job in it, and a job that outlives a drain.
+//! `cargo xtask demo` starts a cluster on this machine, shows a job as its user sees it, and then shows a job that
+//! survives a drain.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,16 +8,16 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::setup;
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, wait_until};
 use crate::context::{self, Context, is_root};
 use crate::rocksdb::Archive;
 
-/// Unoptimised programs are built in half the time, and do for one job.
+/// Unoptimised programs build in half the time, and are fast enough for the demo.
 const PROFILE: &str = "dev";
-const SCRIPT: &str = "examples/hello.sbatch";
-const COUNTER: &str = "examples/count.sbatch";
-/// Slurm's names of the states that a job does not leave.
-const ENDED: &[&str] = &[
+const HELLO_SCRIPT: &str = "examples/hello.sbatch";
+const COUNT_SCRIPT: &str = "examples/count.sbatch";
+/// Slurm's names for the final states of a job.
+const FINAL_STATES: &[&str] = &[
     "COMPLETED",
     "FAILED",
     "CANCELLED",
@@ -28,7 +29,6 @@ const ENDED: &[&str] = &[
     "PREEMPTED",
 ];
 
-/// Where, and what is left.
 #[derive(Args)]
 pub struct Options {
     /// The demo cluster's folder
@@ -39,7 +39,6 @@ pub struct Options {
     keep: bool,
 }
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if !is_root() {
         bail!("the demo starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
@@ -47,33 +46,33 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::Quick)?;
     let cluster = Cluster::build(context, PROFILE, &options.dir)?;
     cluster.up(&[])?;
-    // Scripts are submitted from a folder of the user's, where their output lands.
+    // Scripts are submitted from this folder, which also receives their output.
     let work = cluster.dir.join("work");
-    let shown = session(&cluster, &work, &context.root).and_then(|()| drain(&cluster, &work, &context.root));
+    let result = show_session(&cluster, &work, &context.root).and_then(|()| show_drain(&cluster, &work, &context.root));
     if options.keep {
-        cluster.explain();
+        cluster.print_usage();
     } else {
         cluster.down()?;
     }
-    shown
+    result
 }
 
-/// What a user types, one after the other.
-fn session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
+/// Submits a job, and shows the commands with which a user would follow it.
+fn show_session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     fs::create_dir_all(work).with_context(|| format!("cannot make {}", work.display()))?;
     println!("\n==> a session in {}", work.display());
-    let id = cluster.submit(work, &root.join(SCRIPT))?;
-    cluster.type_in(work, &["squeue"])?;
-    let state = cluster.wait(&id)?;
+    let id = cluster.submit(work, &root.join(HELLO_SCRIPT))?;
+    cluster.run_and_show(work, &["squeue"])?;
+    let state = cluster.wait_for_end(&id)?;
     let output = format!("hello-{id}.out");
     println!("$ cat {output}");
     match fs::read_to_string(work.join(&output)) {
         Ok(text) => print!("{text}"),
         Err(error) => println!("{output}: {error}"),
     }
-    cluster.type_in(work, &["scontrol", "show", "job", &id])?;
-    cluster.type_in(work, &["squeue"])?;
-    cluster.type_in(work, &["sinfo"])?;
+    cluster.run_and_show(work, &["scontrol", "show", "job", &id])?;
+    cluster.run_and_show(work, &["squeue"])?;
+    cluster.run_and_show(work, &["sinfo"])?;
     if state != "COMPLETED" {
         bail!(
             "job {id} ended as {state}; `{} why {id}` and the logs under {} say more",
@@ -85,36 +84,31 @@ fn session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A job counts, the owner of its node takes it back, and the job counts on elsewhere.
-fn drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
+/// Starts a job that counts, drains its node, and checks that the job continues counting on the other node.
+fn show_drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     println!("\n==> an owner takes a machine back");
     if context::read(&mut cluster.command(&["sinfo", "-h", "-N"])?)?.lines().count() < 2 {
         println!("not shown: the cluster in {} has one node; remove that folder or use --dir", cluster.dir.display());
         return Ok(());
     }
-    let id = cluster.submit(work, &root.join(COUNTER))?;
+    let id = cluster.submit(work, &root.join(COUNT_SCRIPT))?;
     let output = format!("count-{id}.out");
-    let lines =
-        || fs::read_to_string(work.join(&output)).unwrap_or_default().lines().map(str::to_owned).collect::<Vec<_>>();
-    let count_to =
-        |least: usize| until(&format!("{output} has {least} lines"), || Ok((lines().len() >= least).then_some(())));
-    let node = || {
-        anyhow::Ok(context::read(&mut cluster.command(&["squeue", "-h", "-j", &id, "-o", "%N"])?)?.trim().to_owned())
-    };
-    count_to(3)?;
-    cluster.type_in(work, &["squeue"])?;
-    let first = node()?;
-    cluster.type_in(work, &["gpun", "drain", "--now", "--node", &first])?;
-    count_to(lines().len() + 3)?;
-    cluster.type_in(work, &["squeue"])?;
-    let (second, counted) = (node()?, lines());
+    let output_file = work.join(&output);
+    wait_for_lines(work, &output, 3)?;
+    cluster.run_and_show(work, &["squeue"])?;
+    let first = cluster.node_of(&id)?;
+    cluster.run_and_show(work, &["gpun", "drain", "--now", "--node", &first])?;
+    wait_for_lines(work, &output, read_lines(&output_file).len() + 3)?;
+    cluster.run_and_show(work, &["squeue"])?;
+    let second = cluster.node_of(&id)?;
+    let counted = read_lines(&output_file);
     println!("$ cat {output}\n{}", counted.join("\n"));
-    cluster.type_in(work, &["scancel", &id])?;
-    cluster.type_in(work, &["gpun", "resume", "--node", &first])?;
-    let is_whole = counted.iter().zip(1..).all(|(line, number)| line.starts_with(&format!("{number} ")));
+    cluster.run_and_show(work, &["scancel", &id])?;
+    cluster.run_and_show(work, &["gpun", "resume", "--node", &first])?;
+    let is_gapless = counted.iter().zip(1..).all(|(line, number)| line.starts_with(&format!("{number} ")));
     let restarts = fs::read_to_string(work.join(format!("count-{id}.starts")))?.lines().count() - 1;
     ensure!(
-        is_whole && restarts == 0,
+        is_gapless && restarts == 0,
         "job {id} did not continue where it was; `{} doctor` says why",
         cluster.gpun.display()
     );
@@ -122,46 +116,65 @@ fn drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the lines of a file, or none if it cannot be read yet.
+fn read_lines(file: &Path) -> Vec<String> {
+    fs::read_to_string(file).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Waits until the file `name` in `work` has at least `count` lines.
+fn wait_for_lines(work: &Path, name: &str, count: usize) -> Result<()> {
+    let file = work.join(name);
+    wait_until(&format!("{name} has {count} lines"), || Ok((read_lines(&file).len() >= count).then_some(())))
+}
+
 impl Cluster {
+    /// Returns the name of the node on which a job runs.
+    fn node_of(&self, id: &str) -> Result<String> {
+        let printed = context::read(&mut self.command(&["squeue", "-h", "-j", id, "-o", "%N"])?)?;
+        Ok(printed.trim().to_owned())
+    }
+
     /// Submits a copy of the script, and returns the job's id.
     fn submit(&self, work: &Path, script: &Path) -> Result<String> {
         let name = script.file_name().unwrap_or_default().to_string_lossy();
         fs::copy(script, work.join(&*name)).with_context(|| format!("cannot copy {}", script.display()))?;
-        job_id(&self.type_in(work, &["sbatch", &name])?)
+        job_id(&self.run_and_show(work, &["sbatch", &name])?)
     }
 
-    fn explain(&self) {
-        let (dir, gpun) = (self.dir.display(), self.gpun.display());
+    fn print_usage(&self) {
+        let dir = self.dir.display();
+        let gpun = self.gpun.display();
         println!("\nThe cluster is still up. To use it:\n  export GPUN_DIR={dir} PATH={dir}/bin:$PATH");
         println!("To stop it:\n  {gpun} down --dir {dir}");
     }
 
-    /// Shows a command as typed and what it prints.
-    fn type_in(&self, work: &Path, words: &[&str]) -> Result<String> {
+    /// Runs a command, prints it and its output as in a terminal, and returns the output.
+    fn run_and_show(&self, work: &Path, words: &[&str]) -> Result<String> {
         println!("$ {}", words.join(" "));
         let text = context::read(self.command(words)?.current_dir(work))?;
         print!("{text}");
         Ok(text)
     }
 
-    /// Waits until the job has ended and says how.
-    fn wait(&self, id: &str) -> Result<String> {
-        until(&format!("job {id} has ended"), || {
+    /// Waits until the job has ended, and returns its final state.
+    fn wait_for_end(&self, id: &str) -> Result<String> {
+        wait_until(&format!("job {id} has ended"), || {
             let text = context::read(&mut self.command(&["scontrol", "show", "job", id])?)?;
-            let state = job_state(&text).with_context(|| format!("scontrol says no state of job {id}:\n{text}"))?;
-            Ok(ENDED.contains(&state).then(|| state.to_owned()))
+            let state = job_state(&text).with_context(|| format!("scontrol shows no state for job {id}:\n{text}"))?;
+            Ok(FINAL_STATES.contains(&state).then(|| state.to_owned()))
         })
     }
 }
 
-/// The id in `Submitted batch job 7`.
+/// Returns the id in an answer such as `Submitted batch job 7`.
 fn job_id(answer: &str) -> Result<String> {
-    let id =
-        answer.trim().strip_prefix("Submitted batch job ").filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()));
-    id.map(str::to_owned).with_context(|| format!("sbatch answered {answer:?}"))
+    match answer.trim().strip_prefix("Submitted batch job ") {
+        Some(id) if id.bytes().all(|byte| byte.is_ascii_digit()) => Ok(id.to_owned()),
+        _ => bail!("sbatch answered {answer:?}"),
+    }
 }
 
-/// The value of `JobState=` in what `scontrol show job` prints.
+/// Returns the value of `JobState=` in the output of `scontrol show job`.
 fn job_state(text: &str) -> Option<&str> {
     text.split_whitespace().find_map(|word| word.strip_prefix("JobState="))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask env`: the environment for cargo calls made by hand or by an editor.
+//! `cargo xtask env` prints the environment for cargo calls that are made by hand or by an editor.
 
 use anyhow::Result;
 use clap::Args;
@@ -7,7 +7,6 @@ use super::setup;
 use crate::context::Context;
 use crate::rocksdb::Archive;
 
-/// For which builds.
 #[derive(Args)]
 pub struct Options {
     /// For builds whose speed counts: releases and benches
@@ -15,11 +14,11 @@ pub struct Options {
     release: bool,
 }
 
-/// Prints shell lines, and nothing else on standard output.
+/// Prints `export` lines. Nothing else may go to standard output, because a shell evaluates it.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::of(options.release))?;
     for (name, value) in variables(context) {
-        println!("export {name}={}", quoted(&value));
+        println!("export {name}={}", shell_quote(&value));
     }
     Ok(())
 }
@@ -33,8 +32,8 @@ fn variables(context: &Context) -> Vec<(&'static str, String)> {
     variables
 }
 
-/// In single quotes for a shell.
-fn quoted(value: &str) -> String {
+/// Returns `value` in single quotes, escaped for a shell.
+fn shell_quote(value: &str) -> String {
     format!("'{}'", value.replace('\'', r"'\''"))
 }
 
@@ -45,7 +44,7 @@ mod tests {
     #[test]
     fn any_folder_survives_the_shell() {
         for name in ["/a b", "/it's", "/$HOME/`x`"] {
-            let script = format!("printf %s {}", quoted(name));
+            let script = format!("printf %s {}", shell_quote(name));
             let output = std::process::Command::new("sh").args(["-c", &script]).output().expect("a shell");
             assert_eq!(String::from_utf8_lossy(&output.stdout), name);
         }

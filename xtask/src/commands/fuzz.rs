@@ -1,7 +1,7 @@
-//! `cargo xtask fuzz`: the targets of the crate `fuzz` under libFuzzer, one after the other.
+//! `cargo xtask fuzz` runs the targets of the crate `fuzz` under libFuzzer, one after the other.
 //!
-//! The fuzzer needs no nightly compiler: the coverage that it is led by comes from an LLVM pass, and the pass is asked for
-//! with stable options. Memory errors need no sanitizer, since what is fuzzed has no unsafe code.
+//! It needs no nightly compiler: the coverage that guides the fuzzer comes from an LLVM pass, which stable options can
+//! enable. It needs no sanitizer either, because the fuzzed code has no `unsafe`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,13 +13,13 @@ use clap::Args;
 use crate::context::{self, Context};
 use crate::parts::Parts;
 
-/// Seconds after which one input takes too long.
+/// An input that takes longer than this counts as a failure.
 const INPUT_LIMIT_S: u32 = 10;
 const MEMORY_LIMIT_MIB: u32 = 2048;
-/// Longer inputs than most are worth: a square of this is long enough to be seen.
+/// Inputs may be unusually long, so that quadratic running time becomes visible.
 const INPUT_MAX_BYTES: u32 = 16 << 10;
-/// The pass, and what it writes down: which edges were taken, and what was compared with what.
-const COVERAGE: &[&str] = &[
+/// Compiler flags that enable the coverage pass, which records the edges taken and the values compared.
+const COVERAGE_FLAGS: &[&str] = &[
     "-Cpasses=sancov-module",
     "-Cllvm-args=-sanitizer-coverage-level=4",
     "-Cllvm-args=-sanitizer-coverage-inline-8bit-counters",
@@ -27,7 +27,6 @@ const COVERAGE: &[&str] = &[
     "-Cllvm-args=-sanitizer-coverage-trace-compares",
 ];
 
-/// What and how long.
 #[derive(Args)]
 pub struct Options {
     /// Only this target; all without it
@@ -37,31 +36,31 @@ pub struct Options {
     pub seconds: u32,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, options: &Options) -> Result<()> {
     let mut parts = Parts::default();
-    targets(context, options, &mut parts)?;
+    run_targets(context, options, &mut parts)?;
     parts.finish()
 }
 
 /// Builds the fuzzer and runs each target as a part of its own.
-pub fn targets(context: &Context, options: &Options, parts: &mut Parts) -> Result<()> {
-    let all = names(&context.root.join("fuzz/corpus"))?;
+pub fn run_targets(context: &Context, options: &Options, parts: &mut Parts) -> Result<()> {
+    let all = target_names(&context.root.join("fuzz/corpus"))?;
     let chosen: Vec<&String> =
         all.iter().filter(|name| options.target.as_ref().is_none_or(|want| want == *name)).collect();
     if chosen.is_empty() {
         bail!("there is no such target; there are: {}", all.join(" "));
     }
-    let home = context.target.join("fuzz");
-    let program = build(context, &home)?;
+    let fuzz_dir = context.target.join("fuzz");
+    let program = build(context, &fuzz_dir)?;
     for name in chosen {
-        parts.run(&format!("fuzz {name}"), || one(context, &program, &home, name, options.seconds));
+        parts.run(&format!("fuzz {name}"), || run_target(context, &program, &fuzz_dir, name, options.seconds));
     }
     Ok(())
 }
 
-/// Each target has a folder of seeds; a test sees to that.
-fn names(corpus: &Path) -> Result<Vec<String>> {
+/// Returns the sorted names of the targets. They are read from the seed folders, and a test ensures that each target
+/// has one.
+fn target_names(corpus: &Path) -> Result<Vec<String>> {
     let listed = fs::read_dir(corpus).with_context(|| format!("cannot read {}", corpus.display()))?;
     let mut names = Vec::new();
     for entry in listed {
@@ -71,21 +70,24 @@ fn names(corpus: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// In a target folder of its own, since the options of the compiler are others. With a named platform, build scripts and
-/// macros stay as they are.
-fn build(context: &Context, home: &Path) -> Result<PathBuf> {
+/// Builds the fuzzer and returns its path.
+///
+/// The build has its own target folder, because its compiler flags differ. Naming the platform keeps those flags away
+/// from build scripts and procedural macros.
+fn build(context: &Context, fuzz_dir: &Path) -> Result<PathBuf> {
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let mut command = context.cargo();
     command.args(["build", "--profile", "fuzz", "--package", "gpun-fuzz", "--features", "libfuzzer"]);
     command.args(["--bin", "gpun-fuzz", "--target", &platform]).args(context.locked());
-    command.env("CARGO_TARGET_DIR", home).env("RUSTFLAGS", COVERAGE.join(" "));
+    command.env("CARGO_TARGET_DIR", fuzz_dir).env("RUSTFLAGS", COVERAGE_FLAGS.join(" "));
     context::run(&mut command)?;
-    Ok(home.join(platform).join("fuzz/gpun-fuzz"))
+    Ok(fuzz_dir.join(platform).join("fuzz/gpun-fuzz"))
 }
 
-/// What was learned stays below the target folder, and a later run goes on from there.
-fn one(context: &Context, program: &Path, home: &Path, name: &str, seconds: u32) -> Result<()> {
-    let (learned, found) = (home.join("corpus").join(name), home.join("found").join(name));
+/// Fuzzes one target. The corpus that the fuzzer grows stays in `fuzz_dir`, so a later run continues from it.
+fn run_target(context: &Context, program: &Path, fuzz_dir: &Path, name: &str, seconds: u32) -> Result<()> {
+    let learned = fuzz_dir.join("corpus").join(name);
+    let found = fuzz_dir.join("found").join(name);
     for folder in [&learned, &found] {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
     }
@@ -102,6 +104,6 @@ fn one(context: &Context, program: &Path, home: &Path, name: &str, seconds: u32)
     ]);
     command.arg(&learned).arg(context.root.join("fuzz/corpus").join(name));
     context::run(&mut command).with_context(|| {
-        format!("the input lies in {}: put it into fuzz/corpus/{name} once it is understood", found.display())
+        format!("the failing input is in {}: put it into fuzz/corpus/{name} once it is understood", found.display())
     })
 }

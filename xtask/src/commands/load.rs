@@ -1,4 +1,4 @@
-//! `cargo xtask compare` and `cargo xtask scale`: the loads of `gpun-load` on the programs as they are released.
+//! `cargo xtask compare` and `cargo xtask scale` run the loads of `gpun-load` against release builds.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +10,6 @@ use super::{build, setup};
 use crate::context::{self, Context, is_root};
 use crate::rocksdb::Archive;
 
-/// Which Slurm, and how much load.
 #[derive(Args)]
 pub struct Options {
     /// Such as --slurm-bin FOLDER, --user NAME and --plot FILE
@@ -18,19 +17,22 @@ pub struct Options {
     options: Vec<String>,
 }
 
-/// Runs `compare`.
+/// Runs one load through gpunion and through Slurm. The options are passed on to `gpun-load compare`.
 pub fn compare(context: &mut Context, options: &Options) -> Result<()> {
-    context::run(Command::new(program(context)?).arg("compare").args(&options.options))
+    context::run(Command::new(build_load_program(context)?).arg("compare").args(&options.options))
 }
 
-/// Runs `scale`.
+/// Measures a controller with a long queue, and one with many simulated nodes.
 pub fn scale(context: &mut Context) -> Result<()> {
-    let program = program(context)?;
-    let loads = ["queue", "queue --distinct", "nodes"];
-    loads.into_iter().try_for_each(|load| context::run(Command::new(&program).args(load.split(' '))))
+    let program = build_load_program(context)?;
+    for load in ["queue", "queue --distinct", "nodes"] {
+        context::run(Command::new(&program).args(load.split(' ')))?;
+    }
+    Ok(())
 }
 
-fn program(context: &mut Context) -> Result<PathBuf> {
+/// Builds `gpun-load` and the cluster's programs, and returns the path of `gpun-load`.
+fn build_load_program(context: &mut Context) -> Result<PathBuf> {
     const PROGRAM: &str = "gpun-load";
     ensure!(is_root(), "the load starts a cluster: run it as root, e.g. in `sudo -E bash`");
     setup::prepare(context, Archive::Optimised)?;

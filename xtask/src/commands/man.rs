@@ -1,4 +1,4 @@
-//! `cargo xtask man`: the manual pages and the list of options, from the tables.
+//! `cargo xtask man` generates the manual pages and the list of options from the option tables.
 
 use anyhow::Result;
 use clap::Args;
@@ -7,7 +7,6 @@ use super::setup;
 use crate::context::{self, Context};
 use crate::rocksdb::Archive;
 
-/// Whether to write.
 #[derive(Args)]
 pub struct Options {
     /// Only say whether the pages are what the tables say
@@ -15,15 +14,14 @@ pub struct Options {
     check: bool,
 }
 
-/// The tests that compare the pages with the tables; `cargo xtask test` runs them with all others.
-const TESTS: &str = "man::";
+/// Selects the tests that compare the pages with the tables. `cargo xtask test` runs them too.
+const TEST_FILTER: &str = "man::";
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::Quick)?;
     if options.check {
         let mut command = context.cargo();
-        command.args(["test", "--package", "gpun-cli", "--lib"]).args(context.locked()).args(["--", TESTS]);
+        command.args(["test", "--package", "gpun-cli", "--lib"]).args(context.locked()).args(["--", TEST_FILTER]);
         return context::run(&mut command);
     }
     let mut command = context.cargo();

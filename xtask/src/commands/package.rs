@@ -1,4 +1,4 @@
-//! `cargo xtask package`: one Debian package for every machine of a cluster.
+//! `cargo xtask package` builds the Debian package, which is the same for every machine of a cluster.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,7 +12,6 @@ use super::{build, setup};
 use crate::context::{self, Context};
 use crate::rocksdb::Archive;
 
-/// How to build it.
 #[derive(Args)]
 pub struct Options {
     /// The cargo profile; `dev` is quick to build and slow to run
@@ -20,10 +19,10 @@ pub struct Options {
     profile: String,
 }
 
-/// Where programs lie, each beside the others.
-const PROGRAMS: &str = "usr/lib/gpunion";
+/// The folder in the package that holds all programs side by side.
+const PROGRAM_DIR: &str = "usr/lib/gpunion";
 
-/// What goes in as it is: from the clone, to the package, with these rights.
+/// The files that are copied unchanged: the path in the clone, the path in the package, and the mode.
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
@@ -36,7 +35,6 @@ const FILES: &[(&str, &str, u32)] = &[
     ("LICENSE", "usr/share/doc/gpunion/copyright", 0o644),
 ];
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     println!("{}", build(context, &options.profile)?.display());
     Ok(())
@@ -52,61 +50,71 @@ pub fn build(context: &mut Context, profile: &str) -> Result<PathBuf> {
     let _ = fs::remove_dir_all(&root);
 
     for program in build::PROGRAMS {
-        let to = put(&built.join(program), &root.join(PROGRAMS).join(program), 0o755)?;
-        context::run(Command::new("strip").arg("--strip-debug").arg(&to))?;
+        let installed = root.join(PROGRAM_DIR).join(program);
+        install_file(&built.join(program), &installed, 0o755)?;
+        context::run(Command::new("strip").arg("--strip-debug").arg(&installed))?;
     }
     for (from, to, mode) in FILES {
-        put(&context.root.join(from), &root.join(to), *mode)?;
+        install_file(&context.root.join(from), &root.join(to), *mode)?;
     }
-    let commands = pages(context, &root)?;
-    let shell = root.join("usr/share/bash-completion/completions");
-    fs::create_dir_all(&shell)?;
-    fs::write(shell.join("gpun"), context::read(Command::new(built.join("gpun")).args(["completion", "bash"]))?)?;
-    fs::create_dir_all(root.join("usr/bin"))?;
-    for command in &commands {
-        symlink("../lib/gpunion/gpun", root.join("usr/bin").join(command))?;
-        if command != "gpun" {
-            symlink("gpun", shell.join(command))?;
-        }
-    }
-    let package = control(context, &folder, &root)?;
+    let commands = install_manual_pages(context, &root)?;
+    install_commands(&built.join("gpun"), &root, &commands)?;
+    let package = folder.join(write_control_file(context, &root)?);
+
+    // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
+    let compression = if is_release { "-Zxz" } else { "-Znone" };
     let mut command = Command::new("dpkg-deb");
-    // Unoptimised programs are large, and their package goes nowhere.
-    command
-        .args(["--build", "--root-owner-group", if is_release { "-Zxz" } else { "-Znone" }])
-        .arg(&root)
-        .arg(&package);
-    context::run(&mut command)?;
+    context::run(command.args(["--build", "--root-owner-group", compression]).arg(&root).arg(&package))?;
     Ok(package)
 }
 
-/// Copies a file.
-fn put(from: &Path, to: &Path, mode: u32) -> Result<PathBuf> {
+/// Links each command to `gpun` in `usr/bin`, and adds its bash completion, which the built `gpun` prints.
+fn install_commands(gpun: &Path, root: &Path, commands: &[String]) -> Result<()> {
+    let completions = root.join("usr/share/bash-completion/completions");
+    fs::create_dir_all(&completions)?;
+    fs::write(completions.join("gpun"), context::read(Command::new(gpun).args(["completion", "bash"]))?)?;
+    fs::create_dir_all(root.join("usr/bin"))?;
+    for command in commands {
+        symlink("../lib/gpunion/gpun", root.join("usr/bin").join(command))?;
+        if command != "gpun" {
+            symlink("gpun", completions.join(command))?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file and sets its mode. Missing folders are created.
+fn install_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
     fs::create_dir_all(to.parent().context("no folder")?)?;
     fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
     fs::set_permissions(to, fs::Permissions::from_mode(mode))?;
-    Ok(to.to_owned())
+    Ok(())
 }
 
-/// Puts the manual pages in. Gives the commands that have one: those that exist.
-fn pages(context: &Context, root: &Path) -> Result<Vec<String>> {
+/// Copies the manual pages into the package. Returns the sorted names of the commands that have a page, which are
+/// exactly the implemented ones.
+fn install_manual_pages(context: &Context, root: &Path) -> Result<Vec<String>> {
     let mut commands = Vec::new();
     for section in ["man1", "man5", "man8"] {
         let Ok(pages) = fs::read_dir(context.root.join("man").join(section)) else { continue };
         for page in pages {
             let page = page?;
             let name = page.file_name().to_string_lossy().into_owned();
-            put(&page.path(), &root.join("usr/share/man").join(section).join(&name), 0o644)?;
-            // Those of gpun's own commands are called gpun-up and the like.
-            commands.extend(name.strip_suffix(".1").filter(|name| !name.starts_with("gpun-")).map(str::to_owned));
+            install_file(&page.path(), &root.join("usr/share/man").join(section).join(&name), 0o644)?;
+            // Pages such as gpun-up describe subcommands, which need no link.
+            if let Some(command) = name.strip_suffix(".1")
+                && !command.starts_with("gpun-")
+            {
+                commands.push(command.to_owned());
+            }
         }
     }
     commands.sort();
     Ok(commands)
 }
 
-/// Writes what dpkg has to know, and gives the package's file name.
-fn control(context: &Context, folder: &Path, root: &Path) -> Result<PathBuf> {
+/// Writes `DEBIAN/control` from its template, and returns the package's file name.
+fn write_control_file(context: &Context, root: &Path) -> Result<String> {
     let version = env!("CARGO_PKG_VERSION");
     let architecture = context::read(Command::new("dpkg").arg("--print-architecture"))?;
     let libc = context::read(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;
@@ -115,5 +123,5 @@ fn control(context: &Context, folder: &Path, root: &Path) -> Result<PathBuf> {
     let text =
         text.replace("@VERSION@", version).replace("@ARCHITECTURE@", architecture.trim()).replace("@LIBC@", &libc);
     fs::write(root.join("DEBIAN/control"), text)?;
-    Ok(folder.join(format!("gpunion_{version}_{}.deb", architecture.trim())))
+    Ok(format!("gpunion_{version}_{}.deb", architecture.trim()))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask plan-time`: the planner of this tree beside that of the last release, in turns.
+//! `cargo xtask plan-time` times this tree's planner and that of the last release, in alternating runs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,12 +6,11 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use super::soak::{RELEASED, released_source};
+use super::soak::{RELEASED, unpack_release};
 use crate::context::{self, Context};
 
 const PROGRAM: &str = "gpun-plan-time";
 
-/// How long.
 #[derive(Args)]
 pub struct Options {
     /// How often each is run
@@ -19,18 +18,21 @@ pub struct Options {
     rounds: u32,
 }
 
-/// Runs the command.
+/// Builds this tree's measuring program against both planners, and prints a row for each load and round.
 pub fn run(context: &Context, options: &Options) -> Result<()> {
-    let (folder, source) = released_source(context)?;
+    let release = unpack_release(context)?;
     let programs = Path::new("bench/src/bin");
-    std::fs::create_dir_all(source.join(programs))?;
+    std::fs::create_dir_all(release.source.join(programs))?;
     let file = programs.join(format!("{PROGRAM}.rs"));
-    std::fs::copy(context.root.join(&file), source.join(&file))?;
-    let (old, new) = (build(context, &source, &folder)?, build(context, &context.root, &context.target)?);
+    std::fs::copy(context.root.join(&file), release.source.join(&file))?;
+    let old_program = build(context, &release.source, &release.target)?;
+    let new_program = build(context, &context.root, &context.target)?;
     println!("{:<32}{RELEASED:>12}{:>12}{:>8}", "milliseconds for a plan", "this tree", "ratio");
     for _ in 0..options.rounds {
-        for ((name, old), (_, new)) in times(&old)?.into_iter().zip(times(&new)?) {
-            println!("{name:<32}{old:>12.2}{new:>12.2}{:>8.2}", new / old);
+        let old_timings = measure(&old_program)?;
+        let new_timings = measure(&new_program)?;
+        for (old, new) in old_timings.iter().zip(&new_timings) {
+            println!("{:<32}{:>12.2}{:>12.2}{:>8.2}", old.load, old.millis, new.millis, new.millis / old.millis);
         }
     }
     Ok(())
@@ -43,12 +45,19 @@ fn build(context: &Context, source: &Path, target: &Path) -> Result<PathBuf> {
     Ok(target.join("release").join(PROGRAM))
 }
 
-/// Each load with its milliseconds.
-fn times(program: &Path) -> Result<Vec<(String, f64)>> {
-    let row = |line: &str| {
-        let (name, micros) = line.split_once('\t')?;
-        Some((name.to_owned(), micros.parse::<f64>().ok()? / 1000.0))
-    };
+/// The time that one plan takes under a load.
+struct Timing {
+    load: String,
+    millis: f64,
+}
+
+fn measure(program: &Path) -> Result<Vec<Timing>> {
     let printed = context::read(&mut Command::new(program))?;
-    printed.lines().map(row).collect::<Option<_>>().with_context(|| format!("{PROGRAM} printed {printed:?}"))
+    printed.lines().map(parse_timing).collect::<Option<_>>().with_context(|| format!("{PROGRAM} printed {printed:?}"))
+}
+
+/// Parses a line that consists of a load's name, a tab and microseconds.
+fn parse_timing(line: &str) -> Option<Timing> {
+    let (load, micros) = line.split_once('\t')?;
+    Some(Timing { load: load.to_owned(), millis: micros.parse::<f64>().ok()? / 1000.0 })
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask setup`: what the build and the tests need and cargo does not bring.
+//! `cargo xtask setup` installs what the build and the tests need beyond cargo's dependencies.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,30 +10,30 @@ use crate::context::{self, Context, is_root, on_path};
 use crate::rocksdb::{self, Archive};
 use crate::{clients, runner};
 
-/// Nothing to choose.
 #[derive(Args)]
 pub struct Options {}
 
-/// How a package is known to be there.
+/// How to tell whether a package is installed.
 enum Presence {
-    /// A program on the PATH: wherever it comes from, it will do.
+    /// This program is on the PATH or in `/usr/sbin`. It need not come from the package.
     Program(&'static str),
-    /// libclang with its headers.
+    /// Both libclang and its headers are found.
     Libclang,
-    /// What the system's Python makes virtual environments with.
+    /// The system's Python can create virtual environments.
     PythonVenv,
 }
 
+/// A Debian package. Its `purpose` is printed when it is missing.
 struct Package {
     name: &'static str,
     presence: Presence,
     purpose: &'static str,
 }
 
-/// Where `packaging/install-criu` puts it, and the node daemon looks for it.
+/// The path at which `packaging/install-criu` installs CRIU, and at which the node daemon looks for it.
 pub const CRIU: &str = "/opt/gpunion/criu/criu";
 
-/// What the build and a cluster need.
+/// The packages that the build and a cluster need.
 const PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
     Package {
@@ -53,8 +53,8 @@ const PACKAGES: &[Package] = &[
     Package { name: "nftables", presence: Presence::Program("nft"), purpose: "closes the lab to sealed jobs" },
 ];
 
-/// What only the tests and the linters need: most of the download.
-const FOR_TESTS: &[Package] = &[
+/// The packages that only the tests and the linters need. They are most of the download.
+const TEST_PACKAGES: &[Package] = &[
     Package {
         name: "docker-registry",
         presence: Presence::Program("docker-registry"),
@@ -90,7 +90,6 @@ const FOR_TESTS: &[Package] = &[
     },
 ];
 
-/// Runs the command.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     for_tests(context, Archive::Quick)?;
     clients::prepare(context)?;
@@ -101,10 +100,11 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Installs what is missing; the other commands call it first. Speaks on standard error only, so that what
-/// `cargo xtask env` prints stays shell code.
+/// Installs what the build and a cluster need. The other commands call it first.
+///
+/// It prints only to standard error, so that the output of `cargo xtask env` stays valid shell code.
 pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
-    provide(PACKAGES)?;
+    install_missing(PACKAGES)?;
     if !Path::new(CRIU).is_file() && !has_current_criu() {
         eprintln!("setup: CRIU 4 is missing: saves running jobs");
         if !is_root() {
@@ -115,27 +115,31 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
     rocksdb::prepare(context, archive)
 }
 
-/// Installs what `cargo xtask survive` runs beside Python.
-pub fn real_programs() -> Result<()> {
-    let package = |name, program| Package { name, presence: Presence::Program(program), purpose: "it is drained" };
-    let programs = [("nodejs", "node"), ("r-base-core", "Rscript"), ("openmpi-bin", "mpirun.openmpi")];
-    provide(&programs.map(|(name, program)| package(name, program)))
+/// Installs the programs other than Python that `cargo xtask survive` runs.
+pub fn install_real_programs() -> Result<()> {
+    let purpose = "it is drained";
+    install_missing(&[
+        Package { name: "nodejs", presence: Presence::Program("node"), purpose },
+        Package { name: "r-base-core", presence: Presence::Program("Rscript"), purpose },
+        Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose },
+    ])
 }
 
-fn provide(packages: &[Package]) -> Result<()> {
-    let missing: Vec<&Package> = packages.iter().filter(|package| !package.presence.is_there()).collect();
+fn install_missing(packages: &[Package]) -> Result<()> {
+    let missing: Vec<&Package> = packages.iter().filter(|package| !package.presence.is_installed()).collect();
     if missing.is_empty() { Ok(()) } else { install(&missing) }
 }
 
-/// False also for the 3.17 that Debian 12 installs with runc: it fails on current kernels.
+/// Returns whether a usable `criu` is on the PATH. Version 3.17, which Debian 12 installs with runc, fails on current
+/// kernels and does not count.
 fn has_current_criu() -> bool {
-    let said = Command::new("criu").arg("--version").stdin(Stdio::null()).output();
-    said.is_ok_and(|said| said.status.success() && !said.stdout.starts_with(b"Version: 3."))
+    let output = Command::new("criu").arg("--version").stdin(Stdio::null()).output();
+    output.is_ok_and(|output| output.status.success() && !output.stdout.starts_with(b"Version: 3."))
 }
 
-/// [`prepare`], the tests' packages and their runner.
+/// Does what [`prepare`] does, and also installs the tests' packages and the test runner.
 pub fn for_tests(context: &mut Context, archive: Archive) -> Result<()> {
-    provide(FOR_TESTS)?;
+    install_missing(TEST_PACKAGES)?;
     prepare(context, archive)?;
     runner::prepare(context)
 }
@@ -158,11 +162,11 @@ fn install(missing: &[&Package]) -> Result<()> {
     eprintln!("setup: {command}");
     context::run(&mut apt(&["update", "--quiet"]))?;
     context::run(apt(&["install", "--yes", "--no-install-recommends", "--quiet"]).args(&names))?;
-    // Debian starts it for the whole network, and the tests start their own.
+    // Debian starts a registry that listens on the whole network. The tests do not need it: they start their own.
     if names.contains(&"docker-registry") && Path::new("/run/systemd/system").exists() {
         context::run(Command::new("systemctl").args(["disable", "--now", "--quiet", "docker-registry"]))?;
     }
-    let absent = missing.iter().filter(|package| !package.presence.is_there());
+    let absent = missing.iter().filter(|package| !package.presence.is_installed());
     let absent: Vec<&str> = absent.map(|package| package.name).collect();
     if !absent.is_empty() {
         bail!(
@@ -181,7 +185,7 @@ fn apt(arguments: &[&str]) -> Command {
 }
 
 impl Presence {
-    fn is_there(&self) -> bool {
+    fn is_installed(&self) -> bool {
         match self {
             Self::Program(name) => on_path(name) || Path::new("/usr/sbin").join(name).is_file(),
             Self::PythonVenv => {
@@ -189,24 +193,25 @@ impl Presence {
                 python.args(["-c", "import ensurepip, venv"]).stdin(Stdio::null()).stderr(Stdio::null());
                 python.status().is_ok_and(|status| status.success())
             }
-            Self::Libclang => std::env::var_os("LIBCLANG_PATH").is_some() || libclang_in(Path::new("/usr")),
+            Self::Libclang => std::env::var_os("LIBCLANG_PATH").is_some() || has_libclang(Path::new("/usr")),
         }
     }
 }
 
-/// The library alone is not enough: bindgen also needs the compiler's own headers (`stdbool.h`), which lie in
-/// `lib/clang/VERSION/include` beside it.
-fn libclang_in(usr: &Path) -> bool {
-    let debian = entries(&usr.join("lib"), "llvm-").into_iter().map(|llvm| llvm.join("lib"));
+/// Returns whether libclang is installed below `usr`. The library alone is not enough: bindgen also needs the
+/// compiler's own headers (`stdbool.h`), which are in `lib/clang/VERSION/include` beside it.
+fn has_libclang(usr: &Path) -> bool {
+    let debian = entries_with_prefix(&usr.join("lib"), "llvm-").into_iter().map(|llvm| llvm.join("lib"));
     let others = ["lib64", "lib"].map(|lib| usr.join(lib));
     debian.chain(others).any(|lib| {
-        let headers =
-            entries(&lib.join("clang"), "").into_iter().any(|version| version.join("include/stdbool.h").is_file());
-        headers && !entries(&lib, "libclang").is_empty()
+        let headers = entries_with_prefix(&lib.join("clang"), "")
+            .into_iter()
+            .any(|version| version.join("include/stdbool.h").is_file());
+        headers && !entries_with_prefix(&lib, "libclang").is_empty()
     })
 }
 
-fn entries(folder: &Path, prefix: &str) -> Vec<std::path::PathBuf> {
+fn entries_with_prefix(folder: &Path, prefix: &str) -> Vec<std::path::PathBuf> {
     let found = std::fs::read_dir(folder).into_iter().flatten().flatten();
     found.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path()).collect()
 }
@@ -222,17 +227,20 @@ mod tests {
         let headers = lib.join("clang/14.0.6/include");
         std::fs::create_dir_all(&headers).expect("a folder");
         std::fs::write(lib.join("libclang-14.so.1"), "").expect("a file");
-        assert!(!libclang_in(usr.path()), "the library alone");
+        assert!(!has_libclang(usr.path()), "the library alone");
         std::fs::write(headers.join("stdbool.h"), "").expect("a file");
-        assert!(libclang_in(usr.path()));
+        assert!(has_libclang(usr.path()));
         std::fs::remove_file(lib.join("libclang-14.so.1")).expect("removed");
-        assert!(!libclang_in(usr.path()), "the headers alone");
+        assert!(!has_libclang(usr.path()), "the headers alone");
     }
 
     #[test]
     fn every_package_is_said_to_be_for_something() {
         assert!(
-            PACKAGES.iter().chain(FOR_TESTS).all(|package| !package.purpose.is_empty() && !package.name.contains(' '))
+            PACKAGES
+                .iter()
+                .chain(TEST_PACKAGES)
+                .all(|package| !package.purpose.is_empty() && !package.name.contains(' '))
         );
     }
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask soak`: the long proofs, optimised.
+//! `cargo xtask soak` runs the soak tests in an optimised build, and then the fuzzer.
 //!
-//! A long proof is a test whose name contains `soak`. It runs a few rounds, so that `cargo xtask test` proves that it
-//! works; with GPUN_SOAK it runs its own many, or GPUN_SOAK_ROUNDS of them. It prints each figure as a line
-//! `soak: NAME = VALUE`.
+//! A soak test is a test whose name contains `soak`. Normally it runs a few rounds, so that `cargo xtask test` shows
+//! that it works. With `GPUN_SOAK` set it runs its full number of rounds, or `GPUN_SOAK_ROUNDS` of them. It prints each
+//! figure as a line `soak: NAME = VALUE`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,21 +17,20 @@ use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 
-/// The profile of the proofs, in cargo and in nextest.
+/// The name of both the cargo profile and the nextest profile.
 const PROFILE: &str = "soak";
-/// What every long proof has in its name.
-const ALL: &str = "soak";
+/// The filter that selects every soak test.
+const ALL_SOAK_TESTS: &str = "soak";
 
-/// The last release, from which an upgrade is tried.
+/// The commit of the last release, from which an upgrade is tested.
 pub const RELEASED: &str = "04f654c";
-/// That proof.
-const UPGRADE: &str = "soak_daemons_are_upgraded_one_after_the_other";
+/// The test that needs the programs of [`RELEASED`].
+const UPGRADE_TEST: &str = "soak_daemons_are_upgraded_one_after_the_other";
 
-/// How long and what.
 #[derive(Args)]
 pub struct Options {
     /// Only the tests whose name contains this
-    #[arg(default_value = ALL)]
+    #[arg(default_value = ALL_SOAK_TESTS)]
     filter: String,
     /// Rounds of each proof, instead of its own number
     #[arg(long)]
@@ -44,28 +43,27 @@ pub struct Options {
     fuzz_seconds: u32,
 }
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::for_tests(context, Archive::Optimised)?;
     let context = &*context;
     let mut parts = Parts::default();
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, PROFILE)) {
-        parts.run("soak", || soak(context, options, &mut tally));
+        parts.run("soak", || run_soak_tests(context, options, &mut tally));
     }
-    // A filter asks for some proof alone.
-    if options.fuzz_seconds > 0 && options.filter == ALL {
+    // With a filter, the user wants only the matching tests.
+    if options.fuzz_seconds > 0 && options.filter == ALL_SOAK_TESTS {
         let options = fuzz::Options { target: None, seconds: options.fuzz_seconds };
-        fuzz::targets(context, &options, &mut parts)?;
+        fuzz::run_targets(context, &options, &mut parts)?;
     }
     tally.finish(parts)
 }
 
-fn soak(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
+fn run_soak_tests(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
     let mut command = runner::nextest(context, PROFILE);
     command.args(["--cargo-profile", PROFILE, "--retries=0"]).args(build::EVERYTHING).arg(&options.filter);
     command.env("GPUN_SOAK", "1");
-    if UPGRADE.contains(&options.filter) {
+    if UPGRADE_TEST.contains(&options.filter) {
         command.env("GPUN_RELEASED", build_released(context)?);
     }
     if let Some(rounds) = options.rounds {
@@ -75,21 +73,29 @@ fn soak(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
     runner::run(&mut command, &context.target, limits, tally)
 }
 
-/// Unpacks the last release from the repository's history; gives a folder for its builds, and its source.
-pub fn released_source(context: &Context) -> Result<(PathBuf, PathBuf)> {
-    let folder = context.target.join(format!("released-{RELEASED}"));
-    let (archive, source) = (folder.join("source.tar"), folder.join("source"));
+/// A checkout of the last release.
+pub struct ReleaseTree {
+    pub source: PathBuf,
+    /// The cargo target folder for its builds.
+    pub target: PathBuf,
+}
+
+/// Unpacks the last release from the repository's history.
+pub fn unpack_release(context: &Context) -> Result<ReleaseTree> {
+    let target = context.target.join(format!("released-{RELEASED}"));
+    let archive = target.join("source.tar");
+    let source = target.join("source");
     std::fs::create_dir_all(&source)?;
     context::run(Command::new("git").current_dir(&context.root).args(["archive", RELEASED, "-o"]).arg(&archive))?;
     context::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
-    Ok((folder, source))
+    Ok(ReleaseTree { source, target })
 }
 
-/// Builds the programs of the last release; gives their folder.
+/// Builds the programs of the last release, and returns their folder.
 fn build_released(context: &Context) -> Result<PathBuf> {
-    let (folder, source) = released_source(context)?;
+    let release = unpack_release(context)?;
     let mut cargo = context.cargo();
-    cargo.current_dir(&source).env("CARGO_TARGET_DIR", &folder);
+    cargo.current_dir(&release.source).env("CARGO_TARGET_DIR", &release.target);
     context::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
-    Ok(folder.join("debug"))
+    Ok(release.target.join("debug"))
 }

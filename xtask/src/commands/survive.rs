@@ -1,4 +1,8 @@
-//! `cargo xtask survive`: programs as researchers run them, each once undisturbed and once through `gpun drain --now`.
+//! `cargo xtask survive` tests whether the programs that researchers run survive a drain.
+//!
+//! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
+//! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
+//! measurements of [`mod@bench`] and the scenario of [`chain`].
 
 mod bench;
 mod chain;
@@ -11,22 +15,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::setup;
 use crate::clients::PYTHON;
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, wait_until};
 use crate::context::{self, Context, is_root};
 use crate::rocksdb::Archive;
 
-/// What, where, and with which build.
 #[derive(Args)]
 pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs
     #[arg(default_value = "")]
     filter: String,
-    /// Where the packages stay, and the cluster runs
+    /// The folder for the Python packages and the cluster
     #[arg(long, default_value = "/var/tmp/gpunion-survive")]
     dir: PathBuf,
     /// The cargo profile; the times mean something only with an optimised one
@@ -34,14 +37,15 @@ pub struct Options {
     profile: String,
 }
 
-/// The jobs' user: nobody.
+/// The uid and gid of `nobody`, who runs the jobs.
 const USER: u32 = 65534;
 
-/// Steps that a program has taken when its node is drained.
-const DRAIN_AFTER: usize = 5;
+/// The number of steps that a program must have printed before its node is drained.
+const STEPS_BEFORE_DRAIN: usize = 5;
 
-/// Each program, and the line that its user types. `batch` submits the rest of the line and waits; all write to `out`. The last one
-/// is the only one on several nodes.
+/// Each program's description, and the shell line that its user types. Every program writes to the file `out`.
+///
+/// The last one is the only one that runs on several nodes, and the only one that may start again after the drain.
 const PROGRAMS: [(&str, &str); 19] = [
     ("PyTorch, DataLoader with 2 workers, batches of 19 MB", "batch python $REAL loader"),
     ("Lightning under `srun`, TensorBoard logs", "batch srun python $REAL lightning"),
@@ -82,9 +86,10 @@ const PROGRAMS: [(&str, &str); 19] = [
     ),
 ];
 
-const BATCH: &str = "batch() { sbatch --quiet --wait --mem=6G $OPTIONS -o out --wrap \"$*\"; }";
+/// Defines the shell function `batch`, which submits its arguments as a job and waits for the job's end.
+const BATCH_FUNCTION: &str = "batch() { sbatch --quiet --wait --mem=6G $OPTIONS -o out --wrap \"$*\"; }";
 
-const NODE: &str = r#"const fs = require("fs"); let n = 0; fs.writeFileSync("watched", "");
+const NODE_PROGRAM: &str = r#"const fs = require("fs"); let n = 0; fs.writeFileSync("watched", "");
 const next = () => setTimeout(() => fs.promises.appendFile("watched", "x"), 100);
 const watcher = fs.watch("watched", () => {
   console.log("step", n++);
@@ -92,10 +97,10 @@ const watcher = fs.watch("watched", () => {
 });
 next();"#;
 
-const R: &str = r#"total <- 0; for (n in 0:59) { parts <- parallel::mclapply(1:2, function(i) { Sys.sleep(0.1); n * i }, mc.cores = 2); total <- total + sum(unlist(parts)); cat("step", n, "\n") }; cat("result", total, "\n")"#;
+const R_PROGRAM: &str = r#"total <- 0; for (n in 0:59) { parts <- parallel::mclapply(1:2, function(i) { Sys.sleep(0.1); n * i }, mc.cores = 2); total <- total + sum(unlist(parts)); cat("step", n, "\n") }; cat("result", total, "\n")"#;
 
-/// The script of [`make_python_image`], with the same arguments.
-const IMAGE: &str = r#"set -e; scratch=$(mktemp -d "$1.XXXXXX"); trap 'rm -r "$scratch"' EXIT; cd "$scratch"
+/// The script behind [`make_python_image`], which takes the same arguments.
+const IMAGE_SCRIPT: &str = r#"set -e; scratch=$(mktemp -d "$1.XXXXXX"); trap 'rm -r "$scratch"' EXIT; cd "$scratch"
 version=$(readlink /usr/bin/python3)
 libraries=$(ldd /usr/bin/python3 /bin/sh /usr/lib/$version/lib-dynload/*.so | grep -o '/lib[^ :]*\.so[^ :]*' | grep -v python | sort -u)
 tar -chf layer.tar --hard-dereference /usr/bin/python3 /bin/sh /usr/lib/$version $libraries 2> /dev/null
@@ -106,14 +111,13 @@ config=$(sha256sum config | cut -c-64).json; mv config "$config"
 echo '[{"Config":"'"$config"'","RepoTags":["python:3"],"Layers":["layer.tar"]}]' > manifest.json
 tar -cf "$1" manifest.json "$config" layer.tar"#;
 
-/// The cluster, and the folders around it.
-struct Site {
+/// The test cluster, with the folders of the Python packages and of the runs.
+struct TestSite {
     cluster: Cluster,
     packages: PathBuf,
     work: PathBuf,
 }
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
     let filter = options.filter.as_str();
@@ -126,16 +130,16 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let dir = std::path::absolute(&options.dir)?;
     let programs = context.root.join("e2e/programs");
     let cluster = Cluster::build(context, &options.profile, &dir.join("cluster"))?;
-    let site = Site { cluster, packages: dir.join("packages"), work: dir.join("work") };
+    let site = TestSite { cluster, packages: dir.join("packages"), work: dir.join("work") };
     site.install_packages(&programs)?;
 
     let mut result = Ok(());
     if has_programs || has_bench {
-        setup::real_programs()?;
+        setup::install_real_programs()?;
         site.prepare(&programs)?;
         site.cluster.up(&["--cpus", "8", "--mem", "16000"])?;
         if has_programs {
-            result = site.table(filter);
+            result = site.run_programs(filter);
         }
         if has_bench {
             result = result.and(bench::run(&site));
@@ -148,12 +152,13 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     result
 }
 
-/// Writes an image of the system's Python, as `docker save` would. The folder `additions` is merged into its root, with links followed.
+/// Writes an image of the system's Python, as `docker save` would. The folder `additions` is merged into the image's
+/// root, with links followed.
 fn make_python_image(image: &Path, additions: Option<&Path>) -> Result<()> {
-    context::run(Command::new("sh").args(["-c", IMAGE, "sh"]).arg(image).args(additions))
+    context::run(Command::new("sh").args(["-c", IMAGE_SCRIPT, "sh"]).arg(image).args(additions))
 }
 
-impl Site {
+impl TestSite {
     fn install_packages(&self, programs: &Path) -> Result<()> {
         println!("\n==> Python packages in {} (7 GB the first time)", self.packages.display());
         if !self.packages.join("bin/pip").is_file() {
@@ -163,6 +168,7 @@ impl Site {
         context::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))
     }
 
+    /// Empties the cluster's folder and the work folder, and puts the settings, the program and the image there.
     fn prepare(&self, programs: &Path) -> Result<()> {
         for folder in [&self.cluster.dir, &self.work] {
             let _ = fs::remove_dir_all(folder);
@@ -173,59 +179,78 @@ impl Site {
         make_python_image(&self.work.join("python.tar"), None)
     }
 
-    /// Has the user type a line, in a new folder of that name.
-    fn start(&self, name: &str, line: &str) -> Result<Run> {
+    /// Starts a shell line as the jobs' user, in a new folder called `name`.
+    fn start(&self, name: &str, line: &str) -> Result<ProgramRun> {
         let folder = self.work.join(name);
         fs::create_dir(&folder)?;
         chown(&folder, Some(USER), Some(USER))?;
         let log = File::create(folder.join("log"))?;
         let path = format!("{}/bin:{}/bin:/usr/bin:/bin", self.cluster.dir.display(), self.packages.display());
         let mut shell = Command::new("bash");
-        shell.args(["-c", &format!("{BATCH}; {line}")]).current_dir(&folder).uid(USER).gid(USER).env_clear();
-        shell.envs([("PATH", path.as_str()), ("SHELL", "/bin/sh"), ("USER", "nobody"), ("NODE", NODE), ("R", R)]);
+        shell.args(["-c", &format!("{BATCH_FUNCTION}; {line}")]).current_dir(&folder).uid(USER).gid(USER).env_clear();
+        shell.envs([
+            ("PATH", path.as_str()),
+            ("SHELL", "/bin/sh"),
+            ("USER", "nobody"),
+            ("NODE", NODE_PROGRAM),
+            ("R", R_PROGRAM),
+        ]);
         shell.env("GPUN_DIR", &self.cluster.dir).env("HOME", &folder).env("OMP_NUM_THREADS", "1");
         shell.env("REAL", self.work.join("real.py")).env("IMAGE", self.work.join("python.tar"));
-        Ok(Run { shell: shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?, folder })
+        Ok(ProgramRun { shell: shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?, folder })
     }
 
-    /// Takes n1 back, where each job starts, and lends it again. Gives what its owner reads, and after how many seconds it was free.
-    fn drain(&self) -> Result<(String, f64)> {
-        let (started, mut said) = (Instant::now(), String::new());
+    /// Drains `n1`, on which every job starts, and then resumes it.
+    fn drain(&self) -> Result<DrainReport> {
+        let started = Instant::now();
+        let mut printed = String::new();
         let mut drain =
             self.cluster.command(&["gpun", "drain", "--now", "--node", "n1"])?.stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(drain.stdout.take().context("its output is a pipe")?);
-        lines.read_line(&mut said)?;
+        lines.read_line(&mut printed)?;
         let free_s = started.elapsed().as_secs_f64();
-        lines.read_to_string(&mut said)?;
-        ensure!(drain.wait()?.success(), "gpun drain has failed: {said}");
+        lines.read_to_string(&mut printed)?;
+        ensure!(drain.wait()?.success(), "gpun drain has failed: {printed}");
         context::read(&mut self.cluster.command(&["gpun", "resume", "--node", "n1"])?)?;
-        Ok((said, free_s))
+        Ok(DrainReport { printed, free_s })
     }
 
-    fn table(&self, filter: &str) -> Result<()> {
+    /// Tests the programs whose description contains `filter`, prints a table, and fails unless all survived.
+    fn run_programs(&self, filter: &str) -> Result<()> {
         println!(
             "\n| program | through a drain | final result | free after | owner is told the truth |\n| --- | --- | --- | --- | --- |"
         );
         let mut lost = Vec::new();
-        for (number, (what, line)) in PROGRAMS.iter().enumerate().filter(|(_, (what, _))| what.contains(filter)) {
-            let expected = self.start(&format!("{number}-undisturbed"), line)?.finish()?;
-            let expected = expected.with_context(|| format!("{what} fails by itself: see {}", self.work.display()))?;
+        for (number, (description, line)) in PROGRAMS.iter().enumerate() {
+            if !description.contains(filter) {
+                continue;
+            }
+            let Some(expected) = self.start(&format!("{number}-undisturbed"), line)?.finish()? else {
+                bail!("{description} fails by itself: see {}", self.work.display());
+            };
+
             let mut run = self.start(&format!("{number}-drained"), line)?;
             run.wait_for_steps()?;
-            let (said, free_s) = self.drain()?;
-            let got = run.finish()?;
-            let has_restarted = run.output().contains("starts again");
-            let is_same = got.as_ref() == Some(&expected);
-            let (course, told) = match (&got, has_restarted) {
-                (None, _) => ("fails", "has ended"),
-                (_, true) => ("starts again", "starts again"),
-                (_, false) => ("continues", "continues on"),
+            let DrainReport { printed, free_s } = self.drain()?;
+            let actual = run.finish()?;
+            let outcome = if actual.is_none() {
+                DrainOutcome::Fails
+            } else if run.output().contains("starts again") {
+                DrainOutcome::StartsAgain
+            } else {
+                DrainOutcome::Continues
             };
-            let is_told = said.contains(told) || said.contains("waits for another node");
-            let (result, truth) = (if is_same { "the same" } else { "differs" }, if is_told { "yes" } else { "no" });
-            println!("| {what} | {course} | {result} | {free_s:.1} s | {truth} |");
-            if !(is_same && is_told && (course == "continues" || number == PROGRAMS.len() - 1)) {
-                lost.push(format!("{number}-drained: {said}"));
+
+            let is_same = actual == Some(expected);
+            let is_reported = printed.contains(outcome.drain_phrase()) || printed.contains("waits for another node");
+            let result = if is_same { "the same" } else { "differs" };
+            let truth = if is_reported { "yes" } else { "no" };
+            println!("| {description} | {} | {result} | {free_s:.1} s | {truth} |", outcome.label());
+
+            let may_start_again = number == PROGRAMS.len() - 1;
+            let has_survived = is_same && is_reported && (outcome == DrainOutcome::Continues || may_start_again);
+            if !has_survived {
+                lost.push(format!("{number}-drained: {printed}"));
             }
         }
         ensure!(lost.is_empty(), "not all survived; their folders are in {}:\n{}", self.work.display(), lost.concat());
@@ -233,29 +258,68 @@ impl Site {
     }
 }
 
-/// A line that runs.
-struct Run {
+/// A drain as the machine's owner sees it.
+struct DrainReport {
+    /// The output of `gpun drain`.
+    printed: String,
+    /// Seconds until its first line, which is taken as the moment at which the machine is free.
+    free_s: f64,
+}
+
+/// The effect of a drain on a program.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DrainOutcome {
+    Continues,
+    StartsAgain,
+    Fails,
+}
+
+impl DrainOutcome {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Continues => "continues",
+            Self::StartsAgain => "starts again",
+            Self::Fails => "fails",
+        }
+    }
+
+    /// Returns the words with which `gpun drain` reports this outcome.
+    fn drain_phrase(self) -> &'static str {
+        match self {
+            Self::Continues => "continues on",
+            Self::StartsAgain => "starts again",
+            Self::Fails => "has ended",
+        }
+    }
+}
+
+/// A running shell line, and the folder that it writes to.
+struct ProgramRun {
     shell: Child,
     folder: PathBuf,
 }
 
-impl Run {
+impl ProgramRun {
     fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.folder.join("out")).unwrap_or_default()).into_owned()
     }
 
     fn wait_for_steps(&mut self) -> Result<()> {
-        until(&format!("{} takes steps", self.folder.display()), || {
+        wait_until(&format!("{} takes steps", self.folder.display()), || {
             ensure!(self.shell.try_wait()?.is_none(), "{} has ended early", self.folder.display());
-            Ok((self.output().matches("step ").count() >= DRAIN_AFTER).then_some(()))
+            Ok((self.output().matches("step ").count() >= STEPS_BEFORE_DRAIN).then_some(()))
         })
     }
 
-    /// Its steps and its result; none: it failed.
+    /// Waits for the end, and returns the `step` and `result` lines. Returns `None` if the program failed or printed no
+    /// result.
     fn finish(&mut self) -> Result<Option<Vec<String>>> {
-        let status = until(&format!("{} ends", self.folder.display()), || Ok(self.shell.try_wait()?))?;
+        let status = wait_until(&format!("{} ends", self.folder.display()), || Ok(self.shell.try_wait()?))?;
         let output = self.output();
+        if !status.success() || !output.contains("result ") {
+            return Ok(None);
+        }
         let lines = output.split(['\r', '\n']).filter(|line| line.starts_with("step ") || line.starts_with("result "));
-        Ok(status.success().then(|| lines.map(str::to_owned).collect()).filter(|_| output.contains("result ")))
+        Ok(Some(lines.map(str::to_owned).collect()))
     }
 }

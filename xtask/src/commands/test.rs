@@ -1,4 +1,4 @@
-//! `cargo xtask test`: every check and every test.
+//! `cargo xtask test` runs every check and every test.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,31 +14,41 @@ use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 
-/// Longest time for all tests together; then the run is ended and fails, rather than hang.
-pub const LIMIT: Duration = Duration::from_secs(60 * 60);
+/// The time limit for all tests together. A run that exceeds it is ended and fails.
+pub const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// Nothing to choose.
 #[derive(Args)]
 pub struct Options {}
 
-/// Runs the command: every part, even when one before it failed, so that one run tells all there is to mend.
+/// Runs every part even if an earlier one failed, so that one run reports everything that needs fixing.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     let mut parts = Parts::default();
-    if !parts.run("setup", || setup::for_tests(context, Archive::Quick).and_then(|()| clients::prepare(context))) {
+    if !parts.run("setup", || set_up(context)) {
         return parts.finish();
     }
     let context = &*context;
-    check::sources(context, &mut parts);
-    ci::checks(context, &mut parts);
+    check::lint_sources(context, &mut parts);
+    ci::run_static_checks(context, &mut parts);
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, "dev")) {
-        let mut tests = |command: &mut Command| runner::run(command, &context.target, Limits::of(LIMIT), &mut tally);
-        parts.run("tests", || tests(runner::nextest(context, "default").args(EVERYTHING)));
-        let doc = ["test", "--no-fail-fast", "--workspace", "--doc"];
-        parts.run("doc tests", || tests(context.cargo().args(doc).args(context.locked())));
+        parts.run("tests", || run_tests(context, runner::nextest(context, "default").args(EVERYTHING), &mut tally));
+        parts.run("doc tests", || {
+            let mut command = context.cargo();
+            command.args(["test", "--no-fail-fast", "--workspace", "--doc"]).args(context.locked());
+            run_tests(context, &mut command, &mut tally)
+        });
         parts.run("no ignored tests", || tally.none_ignored());
     } else {
         parts.not_run("tests", "the build failed");
     }
     tally.finish(parts)
+}
+
+fn set_up(context: &mut Context) -> Result<()> {
+    setup::for_tests(context, Archive::Quick)?;
+    clients::prepare(context)
+}
+
+fn run_tests(context: &Context, command: &mut Command, tally: &mut Tally) -> Result<()> {
+    runner::run(command, &context.target, Limits::of(TIME_LIMIT), tally)
 }

@@ -1,4 +1,7 @@
-//! `cargo xtask vm`: the package on two Debian machines, as the manual has it. `n1` is controller and file server, `n2` is lent.
+//! `cargo xtask vm` installs the package on two emulated Debian machines, and follows the manual there.
+//!
+//! `n1` is the controller and the file server, and `n2` is a lent machine. The test is a series of stages. Each stage
+//! builds on the users, jobs and settings that the earlier ones left, so their order matters.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +13,6 @@ use super::package;
 use crate::context::{Context, is_root};
 use crate::vm::{disk, machine::Machine};
 
-/// Which programs are installed.
 #[derive(Args)]
 pub struct Options {
     /// The cargo profile of the package; `release` takes much longer to build
@@ -18,9 +20,10 @@ pub struct Options {
     profile: String,
 }
 
-/// alice comes from a source that jobs cannot read, as users from LDAP do. Her home and her lab's folder are closed to others, and
-/// come from a file server that squashes root; `/home` and `/data` are an automounter's.
-const CAMPUS: &str = "\
+/// Sets a machine up as on a campus. The user alice comes from a database that jobs cannot read, as users from LDAP do.
+/// Her home and her lab's folder are closed to others, and come from a file server that squashes root. An automounter
+/// manages `/home` and `/data`.
+const CAMPUS_SCRIPT: &str = "\
 sed -i -E 's/^(passwd|group):.*/& extrausers/' /etc/nsswitch.conf
 echo 'alice:x:7001:7001::/home/alice:/bin/bash' > /var/lib/extrausers/passwd
 printf 'alice:x:7001:\\nlab:x:7100:alice\\n' > /var/lib/extrausers/group
@@ -32,7 +35,7 @@ echo '10.77.0.1:/srv/projects /projects nfs _netdev 0 0' >> /etc/fstab
 systemctl daemon-reload
 mount /projects";
 
-const FILE_SERVER: &str = "\
+const FILE_SERVER_SCRIPT: &str = "\
 mkdir -p /srv/home/public /srv/projects
 install -d -o 7001 -g 7001 -m 700 /srv/home/alice
 install -d -o 7001 -g 7100 -m 2770 /srv/projects/lab /srv/projects/lab/run
@@ -41,22 +44,23 @@ echo '/srv 10.77.0.0/24(rw,root_squash,no_subtree_check)' > /etc/exports
 systemctl restart nfs-server
 exportfs -r";
 
-/// An image with a shell.
-const IMAGE: &str = r#"cd "$(mktemp -d)"; mkdir bin; cp /bin/busybox bin/sh; tar -cf layer.tar bin
+/// Builds `/opt/sh.tar`, a container image that contains only a shell.
+const IMAGE_SCRIPT: &str = r#"cd "$(mktemp -d)"; mkdir bin; cp /bin/busybox bin/sh; tar -cf layer.tar bin
 printf '{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%.64s"]}}' "$(sha256sum layer.tar)" > config
 config=$(sha256sum config | cut -c-64).json; mv config "$config"
 echo '[{"Config":"'"$config"'","RepoTags":["sh:1"],"Layers":["layer.tar"]}]' > manifest.json
 tar -cf /opt/sh.tar manifest.json "$config" layer.tar"#;
 
-/// Counts into the file that it is given until `/opt/stop` exists. It notes each start.
-const COUNT: &str = r#"#!/bin/sh
+/// A job script that counts into the file named by its argument until `/opt/stop` exists. It records each of its
+/// starts.
+const COUNT_SCRIPT: &str = r#"#!/bin/sh
 echo start >> "$1.starts"
 i=0; until [ -e /opt/stop ]; do echo $((i += 1)); sleep 0.5; done > "$1""#;
 
-/// Where the jobs count: alice's script, a step of hers, and root's script. As `n1` sees them without the network.
-const COUNTS: [&str; 3] = ["/srv/home/alice/count", "/srv/projects/lab/run/count", "/srv/projects/root/count"];
+/// The files into which alice's script, a step of hers and root's script count. These are the local paths on `n1`,
+/// which do not go through NFS.
+const COUNT_FILES: [&str; 3] = ["/srv/home/alice/count", "/srv/projects/lab/run/count", "/srv/projects/root/count"];
 
-/// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if !is_root() {
         bail!("making the machines' disk needs root: run this e.g. in `sudo -E bash`");
@@ -67,44 +71,54 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder)?;
     println!("\n==> two machines boot; their consoles are in {}", folder.display());
-    let (n1, n2) = (Machine::start(&disk, &folder, 1)?, Machine::start(&disk, &folder, 2)?);
-    n1.wait_for_boot(1).and_then(|()| n2.wait_for_boot(1))?;
+    let n1 = Machine::start(&disk, &folder, 1)?;
+    let n2 = Machine::start(&disk, &folder, 2)?;
+    n1.wait_for_boot(1)?;
+    n2.wait_for_boot(1)?;
     let stages: [(&str, &dyn Fn() -> Result<()>); 10] = [
-        ("a campus", &|| campus(&n1, &n2)),
-        ("the package, and a cluster of two", &|| set_up(&n1, &n2, &package)),
-        ("what a job finds", &|| inside(&n1, &n2)),
-        ("a guest is never somebody else", &|| other_user(&n1, &n2)),
-        ("real programs move to other libraries", &|| differing(&n1, &n2, &context.root.join("e2e/programs"))),
-        ("the owner needs the memory", &|| memory(&n1, &n2)),
-        ("the owner takes the machine back", &|| drain(&n1, &n2)),
-        ("the lent machine reboots", &|| reboot(&n1, &n2)),
-        ("the lent machine leaves", &|| leave(&n1, &n2)),
-        ("it comes back as a lab that shares nothing", &|| apart(&n1, &n2)),
+        ("a campus", &|| set_up_campus(&n1, &n2)),
+        ("the package, and a cluster of two", &|| install_cluster(&n1, &n2, &package)),
+        ("what a job finds", &|| check_job_environment(&n1, &n2)),
+        ("a guest is never somebody else", &|| check_uid_conflict(&n1, &n2)),
+        ("real programs move to other libraries", &|| {
+            check_move_to_other_libraries(&n1, &n2, &context.root.join("e2e/programs"))
+        }),
+        ("the owner needs the memory", &|| check_memory_pressure(&n1, &n2)),
+        ("the owner takes the machine back", &|| check_drain(&n1, &n2)),
+        ("the lent machine reboots", &|| check_reboot(&n1, &n2)),
+        ("the lent machine leaves", &|| check_leave(&n1, &n2)),
+        ("it comes back as a lab that shares nothing", &|| check_apart(&n1, &n2)),
     ];
     for (name, stage) in stages {
         println!("\n==> {name}");
-        stage().context(name).inspect_err(|_| {
+        if let Err(error) = stage() {
             for machine in [&n1, &n2] {
                 let _ = machine.run("tail -n 20 /var/lib/gpunion/log/*; journalctl -n 20 -u gpunion");
             }
-        })?;
+            return Err(error.context(name));
+        }
     }
     println!("\nvm: every job was moved, and none lost a line");
     Ok(())
 }
 
-fn campus(n1: &Machine, n2: &Machine) -> Result<()> {
-    n1.run(FILE_SERVER)?;
+fn set_up_campus(n1: &Machine, n2: &Machine) -> Result<()> {
+    n1.run(FILE_SERVER_SCRIPT)?;
     for machine in [n1, n2] {
         machine.run("grep -x 'pasta (enforce)' /sys/kernel/security/apparmor/profiles")?;
-        for script in [CAMPUS, IMAGE, &format!("cat > /opt/count <<'END'\n{COUNT}\nEND\nchmod +x /opt/count")] {
+        for script in [
+            CAMPUS_SCRIPT,
+            IMAGE_SCRIPT,
+            &format!("cat > /opt/count <<'END'\n{COUNT_SCRIPT}\nEND\nchmod +x /opt/count"),
+        ] {
             machine.run(script)?;
         }
     }
     Ok(())
 }
 
-fn set_up(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
+/// Installs the package on both machines, starts a cluster on `n1`, and lets `n2` join it.
+fn install_cluster(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
     for machine in [n1, n2] {
         machine.put(package, "/var/tmp/gpunion.deb")?;
         machine
@@ -117,36 +131,42 @@ fn set_up(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
     )?;
     let invitation = n1.run("gpun invite")?;
     n2.run(invitation.lines().find(|line| line.contains("gpun join")).context("there is no invitation")?)?;
-    n2.run("systemctl is-enabled gpunion").map(drop)
+    n2.run("systemctl is-enabled gpunion")?;
+    Ok(())
 }
 
-/// A line of alice's, from her home.
-fn alice(line: &str) -> String {
+/// Returns a script that runs `line` as alice, in her home.
+fn as_alice(line: &str) -> String {
     format!("runuser -l alice <<'END'\nset -e\n{line}\nEND")
 }
 
-fn inside(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Checks that a job on `n2` has its user's groups, name server, limits and automounts, and can start steps.
+fn check_job_environment(n1: &Machine, n2: &Machine) -> Result<()> {
     let script = "id; grep ^nameserver /etc/resolv.conf; ulimit -Hl; cat /data/public/data; \
                   srun -Q --container-image=/opt/sh.tar sh -c \"echo in an image\"; srun -Q --mem=50 echo a later step";
-    let said = n1.run(&alice(&format!("sbatch --quiet --wait -w n2 -o out --wrap '{script}'; cat out")))?;
-    let right = "uid=7001(alice) gid=7001(alice) groups=7001(alice),7100(lab)\nnameserver 127.0.0.53\nunlimited\nautomounted\n\
+    let printed = n1.run(&as_alice(&format!("sbatch --quiet --wait -w n2 -o out --wrap '{script}'; cat out")))?;
+    let expected = "uid=7001(alice) gid=7001(alice) groups=7001(alice),7100(lab)\nnameserver 127.0.0.53\nunlimited\nautomounted\n\
                  in an image\na later step\n";
-    ensure!(said.ends_with(right), "the job should have printed:\n{right}");
-    // As the automounter does after five minutes. Until then no job on n2 can be saved: see docs/operators.md.
-    n2.run("umount /data/public").map(drop)
+    ensure!(printed.ends_with(expected), "the job should have printed:\n{expected}");
+    // The automounter would unmount it after five minutes. Until then no job on n2 can be saved (docs/operators.md).
+    n2.run("umount /data/public")?;
+    Ok(())
 }
 
-fn other_user(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Checks that bob's job does not run on `n2`, where his uid is carol's, and that carol cannot act as bob.
+fn check_uid_conflict(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run("useradd --uid 7002 bob")?;
     n2.run("useradd --uid 7002 carol")?;
     n1.run("cd /tmp; runuser -u bob -- sbatch -w n2 -J bobs -o /dev/null --wrap true")?;
-    n1.until("gpun why $(squeue -h -n bobs -o %i) | grep 'belongs to somebody else'")?;
+    n1.wait_until("gpun why $(squeue -h -n bobs -o %i) | grep 'belongs to somebody else'")?;
     n1.run("gpun why $(squeue -h -n bobs -o %i); scancel -n bobs")?;
-    n2.run("runuser -u carol -- squeue 2>&1 | grep 'is carol on n2'").map(drop)
+    n2.run("runuser -u carol -- squeue 2>&1 | grep 'is carol on n2'")?;
+    Ok(())
 }
 
-/// From here on n2 has other files than n1 for the C library, the shells and Python, as after an update.
-fn differing(n1: &Machine, n2: &Machine, programs: &Path) -> Result<()> {
+/// Checks that real programs survive a move between machines whose system files differ. From this stage on, `n2` has a
+/// different C library, shells and Python than `n1`, as after an update.
+fn check_move_to_other_libraries(n1: &Machine, n2: &Machine, programs: &Path) -> Result<()> {
     n2.run(
         "for file in /usr/lib/*-linux-gnu/libc.so.6 /usr/bin/bash /usr/bin/dash $(readlink -f /usr/bin/python3); do\n\
          cp -p $file $file.new; echo updated >> $file.new; mv $file.new $file; done",
@@ -154,84 +174,98 @@ fn differing(n1: &Machine, n2: &Machine, programs: &Path) -> Result<()> {
     for name in ["real.py", "small.py"] {
         n1.put(&programs.join(name), &format!("/srv/home/alice/{name}"))?;
     }
-    n1.run(&alice(
+    n1.run(&as_alice(
         "sbatch --mem=400 --wrap 'for kind in connections address linked deleted; do python3 small.py $kind > $kind 2>&1 & done; wait'\n\
          sbatch --mem=400 -o joblib --wrap 'STEPS=200 python3 real.py parallel'",
     ))?;
-    n1.until("cd /srv/home/alice; for file in connections address linked deleted joblib; do grep -q 5 $file; done")?;
-    let said = n1.run("gpun drain --now --grace 5m")?;
-    ensure!(!said.contains("starts again"), "a job could not be saved or restored");
-    n1.until("test -z \"$(squeue -h -t PD,CF)\" && grep -q ^result /srv/home/alice/joblib")?;
+    n1.wait_until(
+        "cd /srv/home/alice; for file in connections address linked deleted joblib; do grep -q 5 $file; done",
+    )?;
+    let printed = n1.run("gpun drain --now --grace 5m")?;
+    ensure!(!printed.contains("starts again"), "a job could not be saved or restored");
+    n1.wait_until("test -z \"$(squeue -h -t PD,CF)\" && grep -q ^result /srv/home/alice/joblib")?;
     n1.run("gpun resume; touch /srv/home/alice/stop")?;
-    n1.until("test -z \"$(squeue -h)\"")?;
+    n1.wait_until("test -z \"$(squeue -h)\"")?;
     let ends = n1.run(
         "cd /srv/home/alice; tail -qn1 connections address linked deleted joblib; cat *.begun; grep -vc ^step joblib",
     )?;
-    // 4 * (0 + … + 199) * (0 + … + 2^20 - 1)
-    let right = format!("{}result {}\n....1\n", "whole\n".repeat(4), 4 * 19_900 * ((1_u64 << 39) - (1 << 19)));
-    ensure!(ends == right, "the jobs should have printed:\n{right}");
+    // The result is 4 * (0 + … + 199) * (0 + … + 2^20 - 1).
+    let expected = format!("{}result {}\n....1\n", "whole\n".repeat(4), 4 * 19_900 * ((1_u64 << 39) - (1 << 19)));
+    ensure!(ends == expected, "the jobs should have printed:\n{expected}");
     Ok(())
 }
 
-/// Takes that percentage of the machine's memory, and keeps it for that many seconds.
-const TAKE_MEMORY: &str = "import os, sys, time
+/// A Python program that takes a percentage of the machine's memory (first argument), and holds it for a number of
+/// seconds (second argument).
+const TAKE_MEMORY_SCRIPT: &str = "import os, sys, time
 held = b'x' * (os.sysconf('SC_PHYS_PAGES') * 4096 * int(sys.argv[1]) // 100)
 os.write(1, b'held\\n')
 time.sleep(int(sys.argv[2]))";
 
-/// A guest holds 70 % in ten processes. The owner's program takes 40 %, with the score that a desktop gives its programs.
-fn memory(n1: &Machine, n2: &Machine) -> Result<()> {
-    n2.run(&format!("cat > /opt/take.py <<'END'\n{TAKE_MEMORY}\nEND\necho 'quiet = \"1s\"' | gpun policy edit -"))?;
-    n1.run(&alice(
+/// Checks that a guest's job yields when the owner needs the memory. The job holds 70 % in ten processes. The owner's
+/// program then takes 40 %, with the OOM score that a desktop assigns to its programs.
+fn check_memory_pressure(n1: &Machine, n2: &Machine) -> Result<()> {
+    n2.run(&format!(
+        "cat > /opt/take.py <<'END'\n{TAKE_MEMORY_SCRIPT}\nEND\necho 'quiet = \"1s\"' | gpun policy edit -"
+    ))?;
+    n1.run(&as_alice(
         "sbatch -w n2 --mem=1600 -o held --wrap 'for i in $(seq 10); do python3 /opt/take.py 7 9999 & done; wait'",
     ))?;
-    n1.until("test $(grep -c held /srv/home/alice/held) = 10")?;
+    n1.wait_until("test $(grep -c held /srv/home/alice/held) = 10")?;
     n2.run("systemd-inhibit --list | grep 'gpunion.*sleep.*block'; gpun drain; gpun status")?;
     n2.run("systemd-run --quiet --wait --pipe -p OOMScoreAdjust=200 python3 /opt/take.py 40 5")?;
-    n1.until("test \"$(squeue -h -o %t)\" = PD")?;
+    n1.wait_until("test \"$(squeue -h -o %t)\" = PD")?;
     n1.run("gpun why $(squeue -h -o %i); scancel -u alice")?;
-    n2.until("! systemd-inhibit --list | grep gpunion")?;
-    n2.run("gpun resume").map(drop)
+    n2.wait_until("! systemd-inhibit --list | grep gpunion")?;
+    n2.run("gpun resume")?;
+    Ok(())
 }
 
-fn drain(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Starts the three counting jobs on `n2`, and checks that draining it moves them to `n1`.
+fn check_drain(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run("gpun drain; install -d -m 777 /srv/projects/root")?;
-    n1.run(&alice(
+    n1.run(&as_alice(
         "sbatch --mem=200 /opt/count count\ncd /projects/lab/run; sbatch --mem=200 --wrap 'srun /opt/count count'",
     ))?;
     n1.run("cd /projects/root; sbatch --mem=200 /opt/count count")?;
-    count_on(n1, n2)?;
+    wait_until_counting_on(n1, n2)?;
     n1.run("gpun resume")?;
     n2.run("gpun drain --now")?;
-    count_on(n1, n1)?;
-    n2.run("gpun resume").map(drop)
+    wait_until_counting_on(n1, n1)?;
+    n2.run("gpun resume")?;
+    Ok(())
 }
 
-fn reboot(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Checks that the counting jobs move to `n1` when `n2` reboots, and that `n2` rejoins by itself.
+fn check_reboot(n1: &Machine, n2: &Machine) -> Result<()> {
     move_to_lent(n1, n2)?;
     n2.reboot()?;
-    count_on(n1, n1)?;
+    wait_until_counting_on(n1, n1)?;
     n2.wait_for_boot(2)?;
-    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
-    n2.run("gpun status").map(drop)
+    n1.wait_until("sinfo -h -n n2 -o %T | grep -x idle")?;
+    n2.run("gpun status")?;
+    Ok(())
 }
 
-fn leave(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Checks that `gpun leave` moves the counting jobs to `n1` and leaves nothing on `n2`. Then ends the jobs.
+fn check_leave(n1: &Machine, n2: &Machine) -> Result<()> {
     move_to_lent(n1, n2)?;
     n2.run("gpun leave")?;
     let left = n2.run(
         "ls -d /var/lib/gpunion /sys/fs/cgroup/gpun_* 2> /dev/null || true; pgrep -l '^gpun' || true\n\
          grep gpunion /proc/mounts /etc/hosts || true; systemctl is-enabled gpunion || true",
     )?;
-    ensure!(left == "disabled\n", "something is left");
-    count_on(n1, n1)?;
+    ensure!(left == "disabled\n", "gpun leave left something behind");
+    wait_until_counting_on(n1, n1)?;
     n1.run("touch /opt/stop")?;
-    n1.until("test -z \"$(squeue -h)\"")?;
-    n1.run("sacct -D -X -o JobID,User,State,NodeList").map(drop)
+    n1.wait_until("test -z \"$(squeue -h)\"")?;
+    n1.run("sacct -D -X -o JobID,User,State,NodeList")?;
+    Ok(())
 }
 
-/// bob's number is carol's on n2, and his folder is on n1 alone.
-fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
+/// Lets `n2` join as a lab that shares neither users nor files, and moves a sealed job of bob's from there to `n1`. His
+/// uid is carol's on `n2`, and his folder exists only on `n1`.
+fn check_apart(n1: &Machine, n2: &Machine) -> Result<()> {
     n2.run(n1.run("gpun invite --apart")?.lines().last().context("there is no invitation")?)?;
     n2.run("echo 'caps = { cpus = 1, memory = \"700M\" }' | gpun policy edit -")?;
     n1.run(
@@ -239,42 +273,44 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
          runuser -u bob -- sbatch --workspace=sync --container-image=/opt/sh.tar --mem=200 -J bobs -o out --wrap \\\n\
          'echo $(id -un) on $SLURMD_NODENAME; until [ -e /tmp/stop ]; do echo $((i += 1)); sleep 0.5; done; cat input > result'",
     )?;
-    let grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
-    n1.until(grows)?;
+    let output_grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
+    n1.wait_until(output_grows)?;
     n2.run("grep -x 'pasta (enforce)' /proc/$(pgrep -f '^[/a-z]*pasta')/attr/current")?;
-    helpers_are_capped(n2)?;
-    // The job's label names a profile that n1 then lacks, as Debian 12 does.
+    check_helper_limits(n2)?;
+    // Remove the AppArmor profile that the job's label names from n1. Debian 12 lacks it too.
     n2.run("grep runc /proc/$(pgrep -f '^/.gpun/init')/attr/current")?;
     n1.run("apparmor_parser --remove /etc/apparmor.d/runc")?;
     n2.run("test -z \"$(pgrep -u carol)\"; test ! -e /var/tmp/bobs; gpun drain --now")?;
-    n1.until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'").and_then(|()| n1.until(grows))?;
+    n1.wait_until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'")?;
+    n1.wait_until(output_grows)?;
     n1.run(
         "cd /var/tmp/bobs; runuser -u bob -- srun --overlap --jobid $(squeue -h -o %i) \\\n\
          sh -c 'nslookup -type=a localhost && : > /tmp/stop'",
     )?;
-    n1.until("test -z \"$(squeue -h)$(pgrep pasta)\"")?;
-    let said = n1.run(
+    n1.wait_until("test -z \"$(squeue -h)$(pgrep pasta)\"")?;
+    let printed = n1.run(
         "cd /var/tmp/bobs; head -n 1 out; stat -c %U result; cat result; grep -v : out | awk 'NR > 1 && $0 != NR - 1'",
     )?;
     ensure!(
-        said == "bob on n2\nbob\ndata\n",
+        printed == "bob on n2\nbob\ndata\n",
         "bob's job should have begun on n2, lost no line, and brought its result"
     );
-    // The connection of these commands is a login.
+    // The ssh connection that carries these commands counts as a login.
     n2.run("gpun resume; printf 'reclaim = \"login\"\\nquiet = \"1s\"' | gpun policy edit -")?;
-    n1.until("sinfo -h -n n2 -o %E | grep -x 'somebody works at it'")?;
+    n1.wait_until("sinfo -h -n n2 -o %E | grep -x 'somebody works at it'")?;
     n2.run("gpun status | grep 'root in session'")?;
-    // It stays open, without a terminal and without work.
-    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
+    // The connection stays open, but without a terminal or activity, so the machine is lent again.
+    n1.wait_until("sinfo -h -n n2 -o %T | grep -x idle")?;
     let left =
         n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
-    ensure!(left.is_empty(), "something is left");
+    ensure!(left.is_empty(), "gpun leave left something behind");
     Ok(())
 }
 
-/// The sealed job has 200 MiB of the 700 that are lent. Its pasta and the sender of its output share the rest, and the lent CPU.
-fn helpers_are_capped(n2: &Machine) -> Result<()> {
-    n2.until("test $(cat /sys/fs/cgroup/gpun_*_n2/helpers/memory.max) = 524288000")?;
+/// Checks the limits of a sealed job's helpers. The job has 200 MiB of the 700 that are lent. Its pasta and the
+/// uploader of its output share the remaining memory and the lent CPU.
+fn check_helper_limits(n2: &Machine) -> Result<()> {
+    n2.wait_until("test $(cat /sys/fs/cgroup/gpun_*_n2/helpers/memory.max) = 524288000")?;
     for helper in ["^[/a-z]*pasta", "^/proc/self/exe courier"] {
         n2.run(&format!(
             "pid=$(pgrep -f '{helper}')\ngrep -x '0::/gpun_.*_n2/helpers' /proc/$pid/cgroup\n\
@@ -286,17 +322,19 @@ fn helpers_are_capped(n2: &Machine) -> Result<()> {
 
 fn move_to_lent(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run("gpun drain --now")?;
-    count_on(n1, n2)?;
-    n1.run("gpun resume").map(drop)
+    wait_until_counting_on(n1, n2)?;
+    n1.run("gpun resume")?;
+    Ok(())
 }
 
-/// Waits until all jobs count on that machine, and checks that they have their limit, started once and lost no line.
-fn count_on(n1: &Machine, machine: &Machine) -> Result<()> {
-    let busy = "for group in /sys/fs/cgroup/gpun_*/job_*; do grep -q 'populated 1' $group/cgroup.events; cat $group/memory.max; done";
-    machine.until("test $(pgrep -cf '^/bin/sh .* count$') = 3")?;
-    ensure!(machine.run(busy)? == "209715200\n".repeat(COUNTS.len()), "a job is without its memory limit");
-    for file in COUNTS {
-        n1.until(&format!("before=$(wc -l < {file}); sleep 2; test $(wc -l < {file}) -gt $before"))?;
+/// Waits until all counting jobs run on `machine`. Checks that each has its memory limit, started only once and lost no
+/// line.
+fn wait_until_counting_on(n1: &Machine, machine: &Machine) -> Result<()> {
+    let print_limits = "for group in /sys/fs/cgroup/gpun_*/job_*; do grep -q 'populated 1' $group/cgroup.events; cat $group/memory.max; done";
+    machine.wait_until("test $(pgrep -cf '^/bin/sh .* count$') = 3")?;
+    ensure!(machine.run(print_limits)? == "209715200\n".repeat(COUNT_FILES.len()), "a job is without its memory limit");
+    for file in COUNT_FILES {
+        n1.wait_until(&format!("before=$(wc -l < {file}); sleep 2; test $(wc -l < {file}) -gt $before"))?;
         n1.run(&format!("test $(cat {file}.starts) = start; awk '$0 != NR {{ exit 1 }} END {{ print NR }}' {file}"))?;
     }
     Ok(())

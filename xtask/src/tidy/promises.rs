@@ -1,7 +1,7 @@
-//! Every test that the page of promises names exists.
+//! Checks that every test that the page of promises names exists.
 //!
-//! The last cell of each table row names a promise's tests. Each text in backticks there is the name of a test function, or `vm`
-//! for `cargo xtask vm`. A row without any must say "no test".
+//! The last cell of each table row names a promise's tests. Each text in backticks there is the name of a test
+//! function, or `vm` for `cargo xtask vm`. A row without any must say "no test".
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::{Files, Finding};
 
 const PAGE: &str = "docs/dev/promises.md";
 
-/// Returns one finding for each name that is no test's, and for each row that names none.
+/// Returns a finding for each name that is not a test's, and for each row that names no test.
 pub fn check(files: &Files) -> Vec<Finding> {
     let Some(page) = files.get(PAGE) else { return Vec::new() };
     let sources = files.iter().filter(|(path, _)| path.ends_with(".rs"));
@@ -17,14 +17,14 @@ pub fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
     for (index, line) in page.lines().enumerate() {
         let Some((_, cell)) = line.strip_suffix(" |").and_then(|row| row.rsplit_once("| ")) else { continue };
-        for message in mistakes(cell, &tests) {
+        for message in check_cell(cell, &tests) {
             found.push(Finding { path: PAGE.to_owned(), line: index + 1, message });
         }
     }
     found
 }
 
-fn mistakes(cell: &str, tests: &BTreeSet<&str>) -> Vec<String> {
+fn check_cell(cell: &str, tests: &BTreeSet<&str>) -> Vec<String> {
     let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
     let is_heading = ["tests", "---"].contains(&cell);
     if names.is_empty() && !is_heading && !cell.contains("no test") {

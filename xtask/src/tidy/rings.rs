@@ -1,24 +1,25 @@
-//! Imports between the top modules of a crate go one way: none of them leads back to where it began.
+//! Checks that the imports between the top-level modules of a crate form no cycle. Test code does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::is_test;
-use super::text::{Keep, mask, paths, test_items, without};
+use super::text::{Keep, blank_ranges, find_module_paths, mask, test_items};
 use super::{Files, Finding};
 
-/// The crates that are held to it.
+/// The source folders of the crates that are checked.
 const CRATES: &[&str] = &["gpund/src/", "cli/src/", "compat/src/"];
 
-/// What stands above all modules, and the paths of released versions, which lead everywhere.
+/// Modules that may import anything: the crate's roots, and `former`, which keeps the paths of released versions.
 const EXEMPT: &[&str] = &["lib", "main", "bin", "former"];
 
-/// For each top module, those that it imports, each with a file that does.
-type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
+/// Maps each top-level module to the modules that it imports, each with the first file that has such an import.
+type ImportGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
-/// One finding for each import that lies on a ring.
+/// Returns a finding for each import that is part of a cycle.
 pub fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
-    for imports in CRATES.iter().map(|source| imports(files, source)) {
+    for source_dir in CRATES {
+        let imports = import_graph(files, source_dir);
         for (from, targets) in &imports {
             for (to, path) in targets.iter().filter(|(to, _)| reaches(&imports, to, from)) {
                 let message =
@@ -30,28 +31,39 @@ pub fn check(files: &Files) -> Vec<Finding> {
     found
 }
 
-fn imports<'a>(files: &'a Files, source: &str) -> Imports<'a> {
-    let top = |path: &'a str| {
-        let name = path.strip_prefix(source)?.strip_suffix(".rs")?.split('/').next()?;
-        (!EXEMPT.contains(&name) && !is_test(path)).then_some(name)
-    };
-    let modules: BTreeSet<&str> = files.keys().filter_map(|path| top(path)).collect();
-    let mut imports = Imports::new();
+fn import_graph<'a>(files: &'a Files, source_dir: &str) -> ImportGraph<'a> {
+    let modules: BTreeSet<&str> = files.keys().filter_map(|path| top_module(path, source_dir)).collect();
+    let mut imports = ImportGraph::new();
     for (path, text) in files {
-        let Some(from) = top(path) else { continue };
+        let Some(from) = top_module(path, source_dir) else { continue };
         let code = mask(text, Keep::Code);
-        let code = without(&code, &test_items(&code));
-        let is_top = [".rs", "/mod.rs"].iter().any(|end| *path == format!("{source}{from}{end}"));
-        let names = |root: &str, to: &str| !paths(&code, root, to).is_empty();
-        for to in modules.iter().filter(|to| **to != from && (names("crate", to) || (is_top && names("super", to)))) {
-            imports.entry(from).or_default().entry(to).or_insert(path);
+        let code = blank_ranges(&code, &test_items(&code));
+        // In the root file of a top-level module, `super` means the same as `crate`.
+        let is_module_root = [".rs", "/mod.rs"].iter().any(|end| *path == format!("{source_dir}{from}{end}"));
+        for &to in &modules {
+            if to == from {
+                continue;
+            }
+            if !find_module_paths(&code, "crate", to).is_empty()
+                || (is_module_root && !find_module_paths(&code, "super", to).is_empty())
+            {
+                imports.entry(from).or_default().entry(to).or_insert(path);
+            }
         }
     }
     imports
 }
 
-fn reaches(imports: &Imports<'_>, from: &str, goal: &str) -> bool {
-    let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
+/// Returns the top-level module that a file belongs to, or `None` if the file is exempt, a test or not in `source_dir`.
+fn top_module<'a>(path: &'a str, source_dir: &str) -> Option<&'a str> {
+    let name = path.strip_prefix(source_dir)?.strip_suffix(".rs")?.split('/').next()?;
+    if EXEMPT.contains(&name) || is_test(path) { None } else { Some(name) }
+}
+
+/// Returns whether a chain of imports leads from `from` to `goal`.
+fn reaches(imports: &ImportGraph<'_>, from: &str, goal: &str) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut next = vec![from];
     while let Some(module) = next.pop() {
         if seen.insert(module) {
             next.extend(imports.get(module).into_iter().flat_map(BTreeMap::keys));
@@ -77,7 +89,7 @@ mod tests {
         for (path, text, expected) in rows {
             let files = [("a.rs", "use crate::b::x;"), ("b/x.rs", "use crate::c::C;"), (path, text)];
             let files = files.iter().map(|(path, text)| (format!("gpund/src/{path}"), (*text).to_owned())).collect();
-            let found: Vec<_> = check(&files).iter().map(|one| one.path.replace("gpund/src/", "")).collect();
+            let found: Vec<_> = check(&files).iter().map(|finding| finding.path.replace("gpund/src/", "")).collect();
             assert_eq!(found, expected, "{path}: {text}");
         }
     }

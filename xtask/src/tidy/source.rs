@@ -1,11 +1,14 @@
-//! Bans in one file's text.
+//! Checks a single file for forbidden code and text, and for its length.
+//!
+//! The checks search text and do not parse it. Comments never match a [`Ban`], but [`FORBIDDEN_TEXTS`] applies to every
+//! byte of every file.
 
 use super::Finding;
-use super::text::{Keep, line_of, mask, paths, test_items, without, words};
+use super::text::{Keep, blank_ranges, find_module_paths, find_word, line_of, mask, test_items};
 
 const MAX_LINES: usize = 900;
 
-/// What to look for.
+/// The code that a ban forbids.
 enum Pattern {
     /// A whole word of the code.
     Word(&'static str),
@@ -19,11 +22,12 @@ enum Pattern {
     Literal(&'static str),
 }
 
+/// Forbids patterns in some Rust files. A finding quotes `reason` and `instead`.
 struct Ban {
-    /// Paths begin with one of these; all Rust files when empty.
+    /// The path prefixes that the ban applies to. Empty means all Rust files.
     within: &'static [&'static str],
     patterns: &'static [Pattern],
-    /// Whether test code is held to it too.
+    /// Whether the ban also applies to test code.
     in_tests: bool,
     reason: &'static str,
     instead: &'static str,
@@ -134,8 +138,8 @@ const BANS: &[Ban] = &[
     },
 ];
 
-/// Text that no file may hold, and why. Put together here, so that this file does not hold it either.
-const TEXTS: &[(&str, &str)] = &[
+/// Text that no file may contain, with the reason. It is split by `concat!` so that this file passes the check.
+const FORBIDDEN_TEXTS: &[(&str, &str)] = &[
     (concat!("/wo", "rk/main"), "an absolute path of one machine; write it relative to the clone"),
     (concat!("/wo", "rk/shared"), "an absolute path of one machine; write it relative to the clone"),
     (concat!("crates", ".io/"), "a registry's host; name the package, cargo knows where it is"),
@@ -143,29 +147,34 @@ const TEXTS: &[(&str, &str)] = &[
     (concat!("npm", "js.org"), "a registry's host; name the package"),
     (concat!("deb.deb", "ian.org"), "a registry's host; apt is configured on the machine"),
 ];
-/// Written by cargo, or word for word what others wrote.
-const NOT_OURS: &[&str] = &["Cargo.lock", "LICENSE"];
+/// Files that are exempt from [`FORBIDDEN_TEXTS`], because cargo writes them or they quote others verbatim.
+const FOREIGN_FILES: &[&str] = &["Cargo.lock", "LICENSE"];
 
-/// Everything that is wrong with one file.
+/// Returns all findings about one file.
 pub fn check(path: &str, source: &str) -> Vec<Finding> {
     let mut found = Vec::new();
-    if !NOT_OURS.contains(&path) {
+    if !FOREIGN_FILES.contains(&path) {
         found.extend(forbidden_texts(path, source));
     }
     if path.ends_with(".rs") {
-        found.extend(shape(path, source));
+        found.extend(check_layout(path, source));
         found.extend(BANS.iter().filter(|ban| ban.covers(path)).flat_map(|ban| ban.findings(path, source)));
     }
     found
 }
 
 fn forbidden_texts(path: &str, source: &str) -> Vec<Finding> {
-    let hits = TEXTS.iter().flat_map(|(text, why)| source.match_indices(text).map(move |(at, _)| (at, text, why)));
-    let finding = |(at, text, why)| finding(path, source, at, format!("{text} is {why}"));
-    hits.map(finding).collect()
+    let mut found = Vec::new();
+    for (text, reason) in FORBIDDEN_TEXTS {
+        for (offset, _) in source.match_indices(text) {
+            found.push(finding(path, source, offset, format!("{text} is {reason}")));
+        }
+    }
+    found
 }
 
-fn shape(path: &str, source: &str) -> Vec<Finding> {
+/// Checks that a Rust file is not too long, and that a crate's root begins with a doc comment.
+fn check_layout(path: &str, source: &str) -> Vec<Finding> {
     let mut found = Vec::new();
     let lines = source.lines().count();
     if lines > MAX_LINES {
@@ -178,7 +187,7 @@ fn shape(path: &str, source: &str) -> Vec<Finding> {
     found
 }
 
-/// Whether the whole file is test code.
+/// Returns whether the whole file is test code.
 pub(super) fn is_test(path: &str) -> bool {
     let file = path.rsplit('/').next().unwrap_or(path);
     file == "tests.rs"
@@ -186,8 +195,8 @@ pub(super) fn is_test(path: &str) -> bool {
         || ["/tests/", "/benches/", "/testing/"].iter().any(|part| path.contains(part))
 }
 
-/// A program's own file: it owns the output of its process. The loops of a job's supervisor and of a step
-/// are such, their standard error is their log.
+/// Returns whether a file owns the output of its process, and may therefore print. This includes the loops of a job's
+/// supervisor and of a step, whose standard error is their log.
 fn is_program(path: &str) -> bool {
     let loops = ["gpund/src/step/placed.rs", "gpund/src/step/run.rs", "gpund/src/shim/supervisor/mod.rs"];
     path.ends_with("/src/main.rs") || path.contains("/src/bin/") || loops.contains(&path)
@@ -210,25 +219,29 @@ impl Ban {
         let mut found = Vec::new();
         for pattern in self.patterns {
             let keep = if matches!(pattern, Pattern::Literal(_)) { Keep::Strings } else { Keep::Code };
-            let places = pattern.places(&without(&mask(source, keep), &tests));
-            let message = || format!("{}: {}; use {}", pattern.shown(), self.reason, self.instead);
-            found.extend(places.into_iter().map(|at| finding(path, source, at, message())));
+            let searched = blank_ranges(&mask(source, keep), &tests);
+            for offset in pattern.find_offsets(&searched) {
+                let message = format!("{}: {}; use {}", pattern.label(), self.reason, self.instead);
+                found.push(finding(path, source, offset, message));
+            }
         }
         found
     }
 }
 
 impl Pattern {
-    fn places(&self, code: &str) -> Vec<usize> {
+    fn find_offsets(&self, code: &str) -> Vec<usize> {
         match self {
-            Self::Word(word) => words(code, word).collect(),
-            Self::Macro(name) => words(code, name).filter(|at| code[at + name.len()..].starts_with('!')).collect(),
-            Self::Std(module) => paths(code, "std", module),
-            Self::Code(text) | Self::Literal(text) => code.match_indices(text).map(|(at, _)| at).collect(),
+            Self::Word(word) => find_word(code, word).collect(),
+            Self::Macro(name) => {
+                find_word(code, name).filter(|offset| code[offset + name.len()..].starts_with('!')).collect()
+            }
+            Self::Std(module) => find_module_paths(code, "std", module),
+            Self::Code(text) | Self::Literal(text) => code.match_indices(text).map(|(offset, _)| offset).collect(),
         }
     }
 
-    fn shown(&self) -> String {
+    fn label(&self) -> String {
         match self {
             Self::Word(text) | Self::Code(text) | Self::Literal(text) => (*text).to_owned(),
             Self::Macro(name) => format!("{name}!"),
@@ -237,8 +250,8 @@ impl Pattern {
     }
 }
 
-fn finding(path: &str, text: &str, at: usize, message: String) -> Finding {
-    Finding { path: path.to_owned(), line: line_of(text, at), message }
+fn finding(path: &str, text: &str, offset: usize, message: String) -> Finding {
+    Finding { path: path.to_owned(), line: line_of(text, offset), message }
 }
 
 #[cfg(test)]

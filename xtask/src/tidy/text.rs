@@ -1,8 +1,11 @@
-//! Rust source as the checks see it: comments and literals blanked, every line still where it was.
+//! Searches Rust source without parsing it.
+//!
+//! [`mask`] replaces comments and literals by spaces, so that a plain text search finds only code. Masking preserves
+//! every byte offset and line break, so a position in the masked text is also valid in the original.
 
 use std::ops::Range;
 
-/// What to blank beside comments.
+/// The parts of the source that [`mask`] keeps. Comments are never kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
     /// Code alone.
@@ -11,7 +14,7 @@ pub enum Keep {
     Strings,
 }
 
-/// Replaces comments, and literals unless kept, by spaces; every offset stays what it was.
+/// Replaces comments by spaces, and literals too unless they are kept. All offsets stay the same.
 pub fn mask(source: &str, keep: Keep) -> String {
     let mut masker = Masker { rest: source, out: String::with_capacity(source.len()), last: ' ' };
     while !masker.rest.is_empty() {
@@ -23,27 +26,39 @@ pub fn mask(source: &str, keep: Keep) -> String {
 struct Masker<'a> {
     rest: &'a str,
     out: String,
-    /// The character before `rest`: an `r` that ends an identifier begins no raw string.
+    /// The character before `rest`. It is needed because an `r` at the end of an identifier does not begin a raw
+    /// string.
     last: char,
 }
 
 impl Masker<'_> {
+    /// Consumes one comment, one literal or one other character.
     fn step(&mut self, keep: Keep) {
         let rest = self.rest;
         if rest.starts_with("//") {
             return self.blank(rest.find('\n').unwrap_or(rest.len()));
         }
         if rest.starts_with("/*") {
-            return self.blank(block_comment(rest));
+            return self.blank(block_comment_len(rest));
         }
-        let starts_word = !is_identifier(self.last);
-        let literal = if starts_word { raw_string(rest) } else { None };
-        let literal = literal.or_else(|| rest.starts_with('"').then(|| quoted(rest))).or_else(|| character(rest));
-        match literal {
+        match self.literal_len() {
             Some(length) if keep == Keep::Code => self.blank(length),
             Some(length) => self.copy(length),
             None => self.copy(rest.chars().next().map_or(0, char::len_utf8)),
         }
+    }
+
+    /// Returns the length of the literal at the start of `rest`, if any.
+    fn literal_len(&self) -> Option<usize> {
+        if !is_identifier(self.last)
+            && let Some(length) = raw_string_len(self.rest)
+        {
+            return Some(length);
+        }
+        if self.rest.starts_with('"') {
+            return Some(string_len(self.rest));
+        }
+        char_literal_len(self.rest)
     }
 
     fn take(&mut self, length: usize) -> &str {
@@ -59,105 +74,112 @@ impl Masker<'_> {
     }
 
     fn blank(&mut self, length: usize) {
-        let blanked = spaces(self.take(length));
+        let blanked = to_spaces(self.take(length));
         self.out.push_str(&blanked);
         self.last = ' ';
     }
 }
 
-fn block_comment(text: &str) -> usize {
+/// Returns the length of the possibly nested block comment at the start of `text`.
+fn block_comment_len(text: &str) -> usize {
     let mut depth = 0_usize;
-    let mut at = 0;
-    while at < text.len() {
-        let rest = text.get(at..).unwrap_or_default();
-        let (step, change) = match () {
-            () if rest.starts_with("/*") => (2, 1),
-            () if rest.starts_with("*/") => (2, -1),
-            () => (1, 0),
-        };
-        at += step;
-        depth = depth.saturating_add_signed(change);
+    let mut offset = 0;
+    while offset < text.len() {
+        let rest = text.get(offset..).unwrap_or_default();
+        if rest.starts_with("/*") {
+            depth += 1;
+            offset += 2;
+        } else if rest.starts_with("*/") {
+            depth = depth.saturating_sub(1);
+            offset += 2;
+        } else {
+            offset += 1;
+        }
         if depth == 0 {
             break;
         }
     }
-    ceil(text, at)
+    next_char_boundary(text, offset)
 }
 
-/// `r"…"`, `r#"…"#`, `br"…"` and `cr"…"`.
-fn raw_string(text: &str) -> Option<usize> {
+/// Returns the length of the raw string (`r"…"`, `r#"…"#`, `br"…"` or `cr"…"`) at the start of `text`, if any.
+fn raw_string_len(text: &str) -> Option<usize> {
     let prefix = ["r", "br", "cr"]
         .into_iter()
         .find(|prefix| text.strip_prefix(prefix).is_some_and(|rest| rest.trim_start_matches('#').starts_with('"')))?;
     let hashes = text[prefix.len()..].find('"')?;
     let open = prefix.len() + hashes + 1;
     let close = format!("\"{}", "#".repeat(hashes));
-    Some(text[open..].find(&close).map_or(text.len(), |at| open + at + close.len()))
+    Some(text[open..].find(&close).map_or(text.len(), |offset| open + offset + close.len()))
 }
 
-fn quoted(text: &str) -> usize {
+/// Returns the length of the string literal at the start of `text`, including its quotes.
+fn string_len(text: &str) -> usize {
     let mut escaped = false;
-    for (at, c) in text.char_indices().skip(1) {
+    for (offset, c) in text.char_indices().skip(1) {
         match c {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
-            '"' => return at + 1,
+            '"' => return offset + 1,
             _ => {}
         }
     }
     text.len()
 }
 
-/// A character literal; a lifetime or a label is none.
-fn character(text: &str) -> Option<usize> {
+/// Returns the length of the character literal at the start of `text`, or `None` for anything else, such as a lifetime
+/// or a label.
+fn char_literal_len(text: &str) -> Option<usize> {
     let inner = text.strip_prefix('\'')?;
     let first = inner.chars().next()?;
     if first != '\\' {
         let end = 1 + first.len_utf8();
         return text[end..].starts_with('\'').then_some(end + 1);
     }
+    // The search skips the backslash and the escaped character, which may be a quote. The length adds these two bytes
+    // and both quotes.
     let close = inner.get(2..)?.find('\'')?;
     Some(close + 4)
 }
 
-fn ceil(text: &str, at: usize) -> usize {
-    (at..=text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len())
+fn next_char_boundary(text: &str, offset: usize) -> usize {
+    (offset..=text.len()).find(|offset| text.is_char_boundary(*offset)).unwrap_or(text.len())
 }
 
-/// As many bytes of spaces, the line ends kept: offsets and lines stay what they were.
-fn spaces(text: &str) -> String {
+/// Replaces every byte except line breaks by a space, which preserves offsets and line numbers.
+fn to_spaces(text: &str) -> String {
     text.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }).collect()
 }
 
-/// What is only compiled for tests: the item after each `#[cfg(test)]` of masked code.
+/// Returns the range of each `#[cfg(test)]` in masked code, together with the item that follows it.
 pub fn test_items(code: &str) -> Vec<Range<usize>> {
-    const MARK: &str = "#[cfg(test)]";
+    const ATTRIBUTE: &str = "#[cfg(test)]";
     let mut items = Vec::new();
     let mut from = 0;
-    while let Some(at) = code[from..].find(MARK).map(|at| from + at) {
-        from = at + MARK.len() + item(&code[at + MARK.len()..]);
-        items.push(at..from);
+    while let Some(offset) = code[from..].find(ATTRIBUTE).map(|offset| from + offset) {
+        from = offset + ATTRIBUTE.len() + item_len(&code[offset + ATTRIBUTE.len()..]);
+        items.push(offset..from);
     }
     items
 }
 
-/// The text with these ranges blanked.
-pub fn without(text: &str, ranges: &[Range<usize>]) -> String {
+/// Returns the text with these ranges replaced by spaces.
+pub fn blank_ranges(text: &str, ranges: &[Range<usize>]) -> String {
     let mut out = text.to_owned();
     for range in ranges {
-        out.replace_range(range.clone(), &spaces(&text[range.clone()]));
+        out.replace_range(range.clone(), &to_spaces(&text[range.clone()]));
     }
     out
 }
 
-/// Length of an item: to its semicolon, or to the brace that closes its body.
-fn item(code: &str) -> usize {
+/// Returns the length of the item at the start of `code`: up to its semicolon, or to the brace that closes its body.
+fn item_len(code: &str) -> usize {
     let mut depth = 0_usize;
-    for (at, c) in code.char_indices() {
+    for (offset, c) in code.char_indices() {
         match c {
-            ';' if depth == 0 => return at + 1,
+            ';' if depth == 0 => return offset + 1,
             '{' => depth += 1,
-            '}' if depth <= 1 => return at + 1,
+            '}' if depth <= 1 => return offset + 1,
             '}' => depth -= 1,
             _ => {}
         }
@@ -165,32 +187,32 @@ fn item(code: &str) -> usize {
     code.len()
 }
 
-/// Whether the character may stand in an identifier.
+/// Returns whether the character can be part of an identifier.
 pub fn is_identifier(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
-/// Where `word` stands as a whole word.
-pub fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
-    code.match_indices(word).map(|(at, _)| at).filter(move |at| {
-        let before = code[..*at].chars().next_back();
-        let after = code[at + word.len()..].chars().next();
+/// Returns the offsets at which `word` occurs as a whole word.
+pub fn find_word<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
+    code.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
+        let before = code[..*offset].chars().next_back();
+        let after = code[offset + word.len()..].chars().next();
         !before.is_some_and(is_identifier) && !after.is_some_and(is_identifier)
     })
 }
 
-/// Where the module `parent::child` is named, by a path or in a group (`use parent::{child, …}`).
-pub fn paths(code: &str, parent: &str, child: &str) -> Vec<usize> {
+/// Returns the offsets at which `parent::child` is named, either as a path or in a group (`use parent::{child, …}`).
+pub fn find_module_paths(code: &str, parent: &str, child: &str) -> Vec<usize> {
     let mut found = Vec::new();
-    for at in words(code, parent) {
-        let Some(rest) = code[at + parent.len()..].trim_start().strip_prefix("::") else { continue };
+    for offset in find_word(code, parent) {
+        let Some(rest) = code[offset + parent.len()..].trim_start().strip_prefix("::") else { continue };
         let rest = rest.trim_start();
         let named = match rest.strip_prefix('{') {
-            Some(group) => in_group(group, child),
+            Some(group) => group_contains(group, child),
             None => first_word(rest) == child,
         };
         if named {
-            found.push(at);
+            found.push(offset);
         }
     }
     found
@@ -200,22 +222,23 @@ fn first_word(code: &str) -> &str {
     code.split(|c: char| !is_identifier(c)).next().unwrap_or_default()
 }
 
-/// Whether one of the group's own elements, not one of a group inside it, begins with the word.
-fn in_group(group: &str, word: &str) -> bool {
+/// Returns whether an element of a `use` group begins with `word`. `group` starts after the opening brace. Elements of
+/// nested groups do not count.
+fn group_contains(group: &str, word: &str) -> bool {
     let mut depth = 0_usize;
     let mut element = 0;
-    for (at, c) in group.char_indices() {
+    for (offset, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
             '}' if depth > 0 => depth -= 1,
             ',' | '}' if depth == 0 => {
-                if first_word(group[element..at].trim_start()) == word {
+                if first_word(group[element..offset].trim_start()) == word {
                     return true;
                 }
                 if c == '}' {
                     return false;
                 }
-                element = at + 1;
+                element = offset + 1;
             }
             _ => {}
         }
@@ -223,9 +246,9 @@ fn in_group(group: &str, word: &str) -> bool {
     false
 }
 
-/// The line of an offset, counted from 1.
-pub fn line_of(text: &str, at: usize) -> usize {
-    text[..at].matches('\n').count() + 1
+/// Returns the number of the line that contains an offset, counted from 1.
+pub fn line_of(text: &str, offset: usize) -> usize {
+    text[..offset].matches('\n').count() + 1
 }
 
 #[cfg(test)]
@@ -254,14 +277,14 @@ mod tests {
     #[test]
     fn test_items_are_blanked_and_the_rest_stays() {
         let code = "a\n#[cfg(test)]\nmod tests {\n fn b() { c }\n}\nd #[cfg(test)] use e; f #[cfg(test)] mod g;\nh";
-        let left = without(code, &test_items(code));
+        let left = blank_ranges(code, &test_items(code));
         assert_eq!(left.split_whitespace().collect::<Vec<_>>(), ["a", "d", "f", "h"]);
         assert_eq!(left.lines().count(), code.lines().count());
     }
 
     #[test]
     fn words_are_whole() {
-        assert_eq!(words("HashMap MyHashMap HashMaps (HashMap)", "HashMap").collect::<Vec<_>>(), [0, 28]);
+        assert_eq!(find_word("HashMap MyHashMap HashMaps (HashMap)", "HashMap").collect::<Vec<_>>(), [0, 28]);
     }
 
     #[test]
@@ -276,7 +299,7 @@ mod tests {
             ("std::fss", false),
             ("my_std::fs", false),
         ] {
-            assert_eq!(!paths(code, "std", "fs").is_empty(), found, "{code}");
+            assert_eq!(!find_module_paths(code, "std", "fs").is_empty(), found, "{code}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The disk with which every machine begins: a stock Debian, made once into the cache.
+//! Builds the base disk of the emulated machines, a stock Debian, once into the cache.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,17 @@ use crate::context::{self, Context, on_path};
 /// Debian 13.
 const SUITE: &str = "trixie";
 
-/// As Debian's installer does: the standard system utilities, and whatever a package recommends. The kernel recommends AppArmor.
-const AS_INSTALLED: [&str; 2] = ["--variant=standard", "--aptopt=APT::Install-Recommends \"true\""];
+/// Options of mmdebstrap that install what Debian's installer does: the standard system utilities, and all recommended
+/// packages. This includes AppArmor, which the kernel recommends.
+const INSTALLER_OPTIONS: [&str; 2] = ["--variant=standard", "--aptopt=APT::Install-Recommends \"true\""];
 
-/// A server, what the package depends on and recommends, a file server, an automounter, and a source of users that jobs cannot read.
+/// The packages of a server, those that gpunion's package depends on or recommends, a file server, an automounter, and
+/// a user database that jobs cannot read.
 const PACKAGES: &str = "linux-image-cloud-amd64,systemd-resolved,openssh-server,busybox-static,runc,criu,iptables,nfs-kernel-server,\
                         autofs,libnss-extrausers,python3-joblib,python3-numpy,nftables,passt,ca-certificates";
 
-/// Runs in the new system. Unpacked modules spare the emulated processor seconds at each boot.
+/// The script that runs inside the new system. Unpacking the kernel modules saves the emulated processor seconds at
+/// each boot.
 const PREPARE: &str = "set -e
     echo '127.0.0.1 localhost' > /etc/hosts
     echo '/dev/nvme0n1 / ext4 rw 0 0' > /etc/fstab
@@ -30,8 +33,8 @@ const PREPARE: &str = "set -e
     depmod $(ls /usr/lib/modules)
     mkdir -p -m 700 /root/.ssh";
 
-/// Programs on this machine, and their packages.
-const TOOLS: [(&str, &str); 5] = [
+/// The programs that the host needs, each with its Debian package.
+const HOST_TOOLS: [(&str, &str); 5] = [
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
     ("mmdebstrap", "mmdebstrap"),
@@ -39,19 +42,19 @@ const TOOLS: [(&str, &str); 5] = [
     ("ssh", "openssh-client"),
 ];
 
-/// The files that machines share.
+/// The files that all machines start from.
 pub struct Disk {
     pub image: PathBuf,
     pub kernel: PathBuf,
-    /// Root's private key.
+    /// The private ssh key for logging in as root.
     pub key: PathBuf,
 }
 
-/// Finds the disk, or makes it from this machine's Debian mirror.
+/// Returns the cached disk. Builds it from this machine's Debian mirror if it is missing or its recipe has changed.
 pub fn prepare(context: &Context) -> Result<Disk> {
     ensure!(std::env::consts::ARCH == "x86_64", "the machines are x86-64, and get the programs that are built here");
     let missing: Vec<&str> =
-        TOOLS.iter().filter(|(program, _)| !on_path(program)).map(|(_, package)| *package).collect();
+        HOST_TOOLS.iter().filter(|(program, _)| !on_path(program)).map(|(_, package)| *package).collect();
     ensure!(
         missing.is_empty(),
         "run this and try again:\n  apt-get install --no-install-recommends {}",
@@ -59,28 +62,29 @@ pub fn prepare(context: &Context) -> Result<Disk> {
     );
     let folder = context.cache.join(format!("vm-{SUITE}"));
     let disk = Disk { image: folder.join("disk"), kernel: folder.join("vmlinuz"), key: folder.join("key") };
-    let recipe = [&AS_INSTALLED.join(" "), PACKAGES, PREPARE].join("\n");
-    let made_by = folder.join("recipe");
-    if fs::read_to_string(&made_by).ok().as_ref() != Some(&recipe) {
+    let recipe = [&INSTALLER_OPTIONS.join(" "), PACKAGES, PREPARE].join("\n");
+    let recipe_file = folder.join("recipe");
+    if fs::read_to_string(&recipe_file).ok().as_ref() != Some(&recipe) {
         println!("==> a disk with Debian {SUITE} in {} (once, about 5 minutes)", folder.display());
         if folder.exists() {
-            // Not into what an mmdebstrap that was killed has left mounted.
+            // A killed mmdebstrap may have left file systems mounted here, whose contents must not be removed.
             context::run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&folder))?;
         }
         fs::create_dir_all(&folder)?;
-        make(&disk, &folder.join("root"))?;
-        fs::write(made_by, recipe)?;
+        build_disk(&disk, &folder.join("root"))?;
+        fs::write(recipe_file, recipe)?;
     }
     Ok(disk)
 }
 
-fn make(disk: &Disk, root: &Path) -> Result<()> {
-    let sources = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Created-By: Packages"];
-    let sources = context::read(Command::new("apt-get").args(sources))?;
+/// Installs Debian into the scratch folder `root`, writes the files of `disk` from it, and removes the folder.
+fn build_disk(disk: &Disk, root: &Path) -> Result<()> {
+    let query = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Created-By: Packages"];
+    let sources = context::read(Command::new("apt-get").args(query))?;
     let mirror = sources.lines().find(|source| !source.contains("security"));
     let mirror = mirror.context("apt knows no Debian mirror here: run this on Debian, after `apt-get update`")?;
     let mut install = Command::new("mmdebstrap");
-    install.args(["--quiet", "--mode=root", "--include", PACKAGES]).args(AS_INSTALLED);
+    install.args(["--quiet", "--mode=root", "--include", PACKAGES]).args(INSTALLER_OPTIONS);
     install.args(["--customize-hook", r#"chroot "$1" sh -c "$PREPARE""#]).env("PREPARE", PREPARE);
     context::run(install.arg(SUITE).arg(root).arg(mirror))?;
     context::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&disk.key))?;

@@ -1,4 +1,5 @@
-//! One of two machines that share a cable. It is emulated, so it needs no KVM, and reaches nothing but the other.
+//! Runs one of two QEMU machines that share a virtual cable. The machine is emulated, so it needs no KVM. It can reach
+//! only the other machine, and the host controls it over ssh.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -11,35 +12,36 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::disk::Disk;
 use crate::context;
 
-/// How long anything is waited for. It only ends a hang.
-const PATIENCE: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_millis(500);
+/// The limit of every wait. It is generous, because it only has to end a hang.
+const WAIT_LIMIT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A machine; it is switched off when this is dropped.
+/// A running machine, which is switched off on drop.
 pub struct Machine {
     /// `n1` or `n2`.
     pub name: String,
-    /// Of its files here, without an extension.
+    /// The common path of the machine's files on the host, which differ only in their extension.
     stem: PathBuf,
     key: PathBuf,
-    /// The port of this machine that leads to its ssh server.
+    /// The host's port that is forwarded to the machine's ssh server.
     port: u16,
     qemu: Child,
 }
 
 impl Machine {
-    /// Switches on machine 1 or 2, at the address 10.77.0.NUMBER, with its files in `folder`.
+    /// Switches on machine 1 or 2, with the address 10.77.0.NUMBER and its files in `folder`.
     pub fn start(disk: &Disk, folder: &Path, number: u8) -> Result<Self> {
         let name = format!("n{number}");
         let stem = folder.join(&name);
-        let (own, other) = (stem.display(), folder.join(format!("n{}", 3 - number)));
+        let own = stem.display();
+        let other = folder.join(format!("n{}", 3 - number));
         let mut copy = Command::new("qemu-img");
         context::run(
             copy.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).arg(&disk.image).arg(format!("{own}.disk")),
         )?;
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         // Debian's cloud kernel has NVMe and ext4 built in, so it needs no initrd.
-        let kernel = format!(
+        let kernel_command_line = format!(
             "root=/dev/nvme0n1 rw rootwait console=ttyS0 TERM=dumb mitigations=off net.ifnames=0 systemd.hostname={name} \
              ip=10.0.2.15::10.0.2.2:255.255.255.0::eth0:off ip=10.77.0.{number}:::255.255.255.0::eth1:off"
         );
@@ -48,7 +50,7 @@ impl Machine {
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-nodefaults", "-display", "none", "-machine", "q35", "-smp", "3", "-m", "2048"])
             .args(["-accel", "tcg,thread=multi", "-cpu", "max,la57=off", "-device", "virtio-rng-pci"])
-            .args(["-append", &kernel, "-kernel"])
+            .args(["-append", &kernel_command_line, "-kernel"])
             .arg(&disk.kernel)
             .args(["-serial", &format!("file:{own}.console")])
             .args([
@@ -65,26 +67,23 @@ impl Machine {
         Ok(Self { name, stem, key: disk.key.clone(), port, qemu })
     }
 
-    /// Waits until it has booted so many times, and logs in. All commands share that connection.
+    /// Waits until the machine has booted `count` times in total, and logs in. All later commands share that
+    /// connection.
     pub fn wait_for_boot(&self, count: usize) -> Result<()> {
-        let (begun, console) = (Instant::now(), self.stem.with_extension("console"));
+        let started = Instant::now();
+        let console = self.stem.with_extension("console");
         loop {
-            let said = String::from_utf8_lossy(&fs::read(&console).unwrap_or_default()).into_owned();
-            let boot = said.split("] Linux version ").nth(count).unwrap_or_default();
-            // Not earlier: QEMU would keep each attempt, and deliver them all at once.
-            if boot.lines().any(|line| line.contains("Reached target") && line.contains("multi-user")) {
+            // Do not try to log in earlier: QEMU would queue the attempts, and deliver them all at once.
+            if has_booted(&console, count) {
                 let mut login = self.ssh();
-                login
-                    .args(["-M", "-N", "-f", "127.0.0.1"])
-                    .stdin(Stdio::null())
-                    .stdout(Stdio::null())
-                    .stderr(Stdio::null());
+                login.args(["-M", "-N", "-f", "127.0.0.1"]);
+                login.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
                 if login.status()?.success() {
                     return Ok(());
                 }
             }
-            ensure!(begun.elapsed() < PATIENCE, "{} does not boot: see {}", self.name, console.display());
-            std::thread::sleep(POLL);
+            ensure!(started.elapsed() < WAIT_LIMIT, "{} does not boot: see {}", self.name, console.display());
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -96,49 +95,65 @@ impl Machine {
         ssh
     }
 
+    /// Runs a script with `set -e`. Its standard error is merged into its standard output.
     fn shell(&self, script: &str, input: Stdio) -> Result<Output> {
         let script = format!("exec 2>&1; set -e\n{script}");
         self.ssh().arg("127.0.0.1").arg(script).stdin(input).output().context("cannot start ssh")
     }
 
-    /// Runs a script as root, shows it with what it printed, and returns that. Its first command that fails is an error.
+    /// Runs a script as root, prints the script and its output, and returns the output. Fails at the script's first
+    /// failing command.
     pub fn run(&self, script: &str) -> Result<String> {
         println!("{}# {}", self.name, script.trim().replace('\n', "\n    "));
-        let ran = self.shell(script, Stdio::null())?;
-        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-        print!("{said}");
-        ensure!(ran.status.success(), "that failed on {}: {}", self.name, ran.status);
-        Ok(said)
+        let output = self.shell(script, Stdio::null())?;
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        print!("{printed}");
+        ensure!(output.status.success(), "the script failed on {}: {}", self.name, output.status);
+        Ok(printed)
     }
 
-    /// Runs a script again and again until it succeeds.
-    pub fn until(&self, script: &str) -> Result<()> {
-        let begun = Instant::now();
+    /// Repeats a script until it succeeds.
+    pub fn wait_until(&self, script: &str) -> Result<()> {
+        let started = Instant::now();
         loop {
-            let ran = self.shell(script, Stdio::null())?;
-            if ran.status.success() {
+            let output = self.shell(script, Stdio::null())?;
+            if output.status.success() {
                 return Ok(());
             }
-            if begun.elapsed() > PATIENCE {
-                bail!("`{script}` does not come true on {}: {}", self.name, String::from_utf8_lossy(&ran.stdout));
+            if started.elapsed() > WAIT_LIMIT {
+                bail!("`{script}` still fails on {}: {}", self.name, String::from_utf8_lossy(&output.stdout));
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Copies a file there.
+    /// Copies a file of the host to the path `to` on the machine.
     pub fn put(&self, file: &Path, to: &str) -> Result<()> {
-        let ran = self.shell(&format!("cat > {to}"), File::open(file)?.into())?;
-        ensure!(ran.status.success(), "cannot write {to} on {}: {}", self.name, String::from_utf8_lossy(&ran.stdout));
+        let output = self.shell(&format!("cat > {to}"), File::open(file)?.into())?;
+        ensure!(
+            output.status.success(),
+            "cannot write {to} on {}: {}",
+            self.name,
+            String::from_utf8_lossy(&output.stdout)
+        );
         Ok(())
     }
 
-    /// Has systemd reboot it; [`Machine::wait_for_boot`] says when it is back.
+    /// Asks systemd to reboot the machine. Use [`Machine::wait_for_boot`] to wait until it is back.
     pub fn reboot(&self) -> Result<()> {
         println!("{}# systemctl reboot", self.name);
         // The connection may end before the answer.
-        self.shell("systemctl reboot", Stdio::null()).map(drop)
+        self.shell("systemctl reboot", Stdio::null())?;
+        Ok(())
     }
+}
+
+/// Returns whether the console's log shows that boot number `count`, counted from 1, has completed.
+fn has_booted(console: &Path, count: usize) -> bool {
+    let bytes = fs::read(console).unwrap_or_default();
+    let log = String::from_utf8_lossy(&bytes);
+    let boot = log.split("] Linux version ").nth(count).unwrap_or_default();
+    boot.lines().any(|line| line.contains("Reached target") && line.contains("multi-user"))
 }
 
 impl Drop for Machine {

@@ -1,7 +1,8 @@
-//! Runs a training as three sealed GPU jobs, chained by `afterok`. The first job is drained, and the second loses its machine.
+//! Runs a training as three sealed GPU jobs, chained by `afterok`. The first job is drained, and the second loses its
+//! machine.
 //!
-//! Each job resumes from the `checkpoints/` of the one before, which `.gitignore` names. The jobs together must train every epoch once,
-//! and the weights that arrive at home must equal those of a single undisturbed job.
+//! Each job resumes from the `checkpoints/` of the one before, which `.gitignore` names. The jobs together must train
+//! every epoch once, and the weights that arrive at home must equal those of a single undisturbed job.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +18,7 @@ use serde_json::Value;
 use super::gpu_cluster::GpuCluster;
 use super::{USER, make_python_image};
 use crate::clients;
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, wait_until};
 use crate::context::{self, Context};
 
 /// The text that the filter is matched against.
@@ -88,7 +89,8 @@ fn drain(cluster: &GpuCluster, job: &TrainingJob) -> Result<()> {
     job.check_both_gpus_were_used()
 }
 
-/// Saves the job, lets it train further and cuts its machine's power. Checks that it completes, and returns how it recovered.
+/// Saves the job, lets it train further and cuts its machine's power. Checks that it completes, and returns how it
+/// recovered.
 fn cut_power(cluster: &GpuCluster, job: &TrainingJob) -> Result<&'static str> {
     job.wait_for_next_epoch()?;
     cluster.home.run_gpun(&["checkpoint", "--wait", &job.id])?;
@@ -124,7 +126,8 @@ impl<'a> Project<'a> {
         Ok(Self { home, folder, image })
     }
 
-    /// Submits a job that must train these epochs. The program is told only the last: the first follows from its checkpoint.
+    /// Submits a job that must train these epochs. The program receives only the last: the first follows from its
+    /// checkpoint.
     fn submit(
         &self,
         epochs: RangeInclusive<u32>,
@@ -190,7 +193,7 @@ impl TrainingJob<'_> {
 
     fn wait_for_next_epoch(&self) -> Result<()> {
         let epochs_before = self.epoch_lines().len();
-        until(&format!("job {} finishes an epoch", self.id), || {
+        wait_until(&format!("job {} finishes an epoch", self.id), || {
             ensure!(!self.has_ended()?, "job {} has ended early:\n{}", self.id, self.output());
             Ok((self.epoch_lines().len() > epochs_before).then_some(()))
         })
@@ -198,7 +201,7 @@ impl TrainingJob<'_> {
 
     /// Waits for the job's end, and checks that it has completed with exactly its epochs.
     fn wait_until_completed(&self) -> Result<()> {
-        until(&format!("job {} ends", self.id), || Ok(self.has_ended()?.then_some(())))?;
+        wait_until(&format!("job {} ends", self.id), || Ok(self.has_ended()?.then_some(())))?;
         let why = self.why()?;
         ensure!(why["state"] == "COMPLETED", "job {} has not completed: {}\n{}", self.id, why["text"], self.output());
         let trained: Vec<u32> = self.epoch_lines().iter().map(|line| line.number).collect();

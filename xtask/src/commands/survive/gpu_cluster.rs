@@ -1,6 +1,7 @@
-//! A cluster on this machine whose GPUs belong to two labs. Each lab joins as apart, with a folder and a daemon of its own.
+//! Runs a cluster on this machine whose GPUs belong to two labs. Each lab joins with `gpun invite --apart`, and has a
+//! folder and a daemon of its own.
 //!
-//! The GPUs are the doubles of `e2e/gpu/`. Their *world* is the folder that describes the hardware.
+//! The GPUs are the test doubles of `e2e/gpu/`. Their *world* is the folder that describes the hardware.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -47,8 +48,8 @@ impl GpuCluster {
         Ok(Self { home: Cluster { gpun: gpun.to_owned(), dir: dir.join("home") }, labs, world })
     }
 
-    /// Copies the hardware's description into an image's root, because a sealed job cannot see the world itself. The job's GPU memory is
-    /// then a file of its container, and the node's NVML does not list it.
+    /// Copies the hardware's description into an image's root, because a sealed job cannot see the world itself. The
+    /// job's GPU memory is then a file of its container, and the node's NVML does not list it.
     pub fn copy_world_into(&self, image_root: &Path) -> Result<()> {
         let copy = image_root.join(self.world.strip_prefix("/")?);
         for name in LAB_NAMES {
@@ -73,7 +74,7 @@ impl GpuCluster {
         Ok(())
     }
 
-    /// Stops all daemons and removes the labs' folders, of which only the logs stay. It also works after a start that failed.
+    /// Stops all daemons and removes the labs' folders, except for their logs. It also works after a failed start.
     pub fn stop(&self) -> Result<()> {
         // A lab that leaves would save the jobs that still run after a failure.
         let mut result = self.home.run_gpun(&["scancel", &format!("--user={USER}")]).map(drop);
