@@ -1,10 +1,10 @@
-//! Users with an account and a home, as `ssh` needs them.
+//! Creates users with an account and a home folder, which `ssh` needs.
 
 use std::{fs, io::Write, os::unix::fs::chown, process::Command};
 
 use crate::{Cluster, Ran, User, cluster::run};
 
-/// A user of one cluster. The home is `NAME` in the work folder.
+/// A user of one cluster, whose home is the folder of the same name in the cluster's work folder.
 #[derive(Clone, Copy)]
 pub struct Account<'a> {
     cluster: &'a Cluster,
@@ -13,10 +13,12 @@ pub struct Account<'a> {
 }
 
 impl<'a> Account<'a> {
-    /// Adds it to `/etc/passwd`, which is the sandbox's own, with what `gpun ssh-config` prints in `~/.ssh/config`.
+    /// Adds the user to `/etc/passwd`, of which the test's sandbox has its own copy. Writes the output of `gpun
+    /// ssh-config` to the user's `~/.ssh/config`.
     pub fn new(cluster: &'a Cluster, name: &'static str, uid: u32) -> Self {
         let home = cluster.work().join(name);
-        fs::create_dir(&home).and_then(|()| chown(&home, Some(uid), Some(uid))).expect("a home");
+        fs::create_dir(&home).expect("a home");
+        chown(&home, Some(uid), Some(uid)).expect("the home's owner can be changed");
         let mut accounts = fs::File::options().append(true).open("/etc/passwd").expect("the accounts");
         writeln!(accounts, "{name}:x:{uid}:{uid}::{}:/bin/bash", home.display()).expect("an account");
         let account = Self { cluster, name, uid };
@@ -24,19 +26,20 @@ impl<'a> Account<'a> {
         account
     }
 
-    /// A line for a shell in the home, not yet started.
+    /// Returns a command that runs a shell line as this user, in the home folder.
     pub fn shell(&self, line: &str) -> Command {
-        let (mut shell, home) = (self.cluster.shell(User::Guest(self.uid), line), self.cluster.work().join(self.name));
+        let mut shell = self.cluster.shell(User::Guest(self.uid), line);
+        let home = self.cluster.work().join(self.name);
         shell.env("HOME", &home).env("USER", self.name).current_dir(home);
         shell
     }
 
-    /// Runs a line.
+    /// Runs a shell line as this user, and waits for its end.
     pub fn run(&self, line: &str) -> Ran {
         run(self.shell(line), None)
     }
 
-    /// Runs a line that has to succeed, and gives its output.
+    /// Runs a shell line that must succeed, and returns its standard output.
     #[track_caller]
     pub fn sh(&self, line: &str) -> String {
         let ran = self.run(line);
@@ -44,16 +47,16 @@ impl<'a> Account<'a> {
         ran.out
     }
 
-    /// Starts a session, and gives its number.
+    /// Starts a session, and returns its job id.
     #[track_caller]
     pub fn session(&self, options: &str) -> u32 {
-        let said = self.sh(&format!("gpun session start --mem=500 {options}"));
-        said.split(' ').nth(1).and_then(|number| number.parse().ok()).expect(&said)
+        let printed = self.sh(&format!("gpun session start --mem=500 {options}"));
+        printed.split(' ').nth(1).and_then(|number| number.parse().ok()).expect(&printed)
     }
 }
 
 impl Cluster {
-    /// Takes back the node on which a job runs, and lends it again. Gives what `gpun drain` said.
+    /// Drains the node on which a job runs, and then resumes it. Returns the output of `gpun drain`.
     #[track_caller]
     pub fn move_job(&self, job: u32) -> String {
         let node = self.shown(job, "BatchHost");

@@ -1,4 +1,4 @@
-//! Headless Chromium, driven by WebDriver.
+//! Drives a headless Chromium through WebDriver. Controls are used by keyboard, which also tests that they can be.
 
 use std::{
     fs,
@@ -16,20 +16,21 @@ use serde_json::{Value, json};
 
 use crate::{DEADLINE, http::request, poll, wait_until};
 
-/// WebDriver's code of the key Enter.
+/// WebDriver's code for the Enter key.
 pub const ENTER: &str = "\u{e007}";
-/// The same for Tab.
+/// WebDriver's code for the Tab key.
 pub const TAB: &str = "\u{e004}";
 
-/// A browser with one tab and a profile of its own.
+/// A browser with one tab and a profile of its own. It is killed on drop.
 pub struct Browser {
     driver: Child,
+    /// The URL of the WebDriver session.
     session: String,
     _home: tempfile::TempDir,
 }
 
 impl Browser {
-    /// Its driver listens on that port.
+    /// Starts a browser whose driver listens on `port`.
     pub fn start(port: u16) -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut driver = Command::new("chromedriver");
@@ -40,20 +41,21 @@ impl Browser {
         wait_until("chromedriver", || {
             (request(&format!("GET {}/status", browser.session), &[], None).status == 200).then_some(())
         });
-        // Root has no sandbox.
+        // Chromium's sandbox does not work for root.
         let options = json!({"args": ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-proxy-server"]});
-        let wanted = json!({"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}});
-        let made = browser.post("session", json!({"capabilities": {"alwaysMatch": wanted}}));
-        browser.session += &format!("/session/{}", made["sessionId"].as_str().unwrap());
+        let capabilities = json!({"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}});
+        let created = browser.post("session", json!({"capabilities": {"alwaysMatch": capabilities}}));
+        browser.session += &format!("/session/{}", created["sessionId"].as_str().unwrap());
         browser.resize(1280, 900);
         browser
     }
 
+    /// Sends a WebDriver command that must succeed, and returns its value.
     #[track_caller]
     fn post(&self, path: &str, body: Value) -> Value {
-        let answered = request(&format!("POST {}/{path}", self.session), &[], Some(&body));
-        assert_eq!(answered.status, 200, "{path} {body}: {}", answered.text);
-        answered.json["value"].clone()
+        let response = request(&format!("POST {}/{path}", self.session), &[], Some(&body));
+        assert_eq!(response.status, 200, "{path} {body}: {}", response.text);
+        response.json["value"].clone()
     }
 
     /// Sets the size of the page.
@@ -62,18 +64,18 @@ impl Browser {
         self.post("goog/cdp/execute", json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": params}));
     }
 
-    /// Goes to an address.
+    /// Navigates to a URL.
     pub fn open(&self, url: &str) {
         self.post("url", json!({"url": url}));
     }
 
-    /// The value of an expression in the page; a promise is awaited.
+    /// Evaluates a JavaScript expression in the page, and returns its value. A promise is awaited.
     #[track_caller]
     pub fn eval(&self, expression: &str) -> Value {
         self.post("execute/sync", json!({"script": format!("return ({expression})"), "args": []}))
     }
 
-    /// The text that is shown.
+    /// Returns the visible text of the page.
     pub fn text(&self) -> String {
         self.eval("document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
@@ -87,25 +89,30 @@ impl Browser {
 
     /// Presses and releases keys, one after the other.
     pub fn press(&self, keys: &str) {
-        let both = |key: char| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key.to_string()}));
-        let actions = Value::from_iter(keys.chars().flat_map(both));
+        let mut actions = Vec::new();
+        for key in keys.chars() {
+            for kind in ["keyDown", "keyUp"] {
+                actions.push(json!({"type": kind, "value": key.to_string()}));
+            }
+        }
         self.post("actions", json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]}));
     }
 
     /// Presses Tab until the control of that name has the focus.
     #[track_caller]
     pub fn tab_to(&self, name: &str) {
-        let focused = || self.eval("(document.activeElement.labels?.[0] ?? document.activeElement).innerText");
         let found = poll(DEADLINE, || {
-            (focused() == name).then_some(()).or_else(|| {
-                self.press(TAB);
-                None
-            })
+            let focused = self.eval("(document.activeElement.labels?.[0] ?? document.activeElement).innerText");
+            if focused == name {
+                return Some(());
+            }
+            self.press(TAB);
+            None
         });
         assert!(found.is_some(), "the keyboard does not reach {name:?} in:\n{}", self.text());
     }
 
-    /// Uses a link or a button, by keyboard.
+    /// Activates a link or a button by keyboard.
     #[track_caller]
     pub fn activate(&self, name: &str) {
         self.tab_to(name);
@@ -120,19 +127,23 @@ impl Browser {
         self.press(text);
     }
 
-    /// Errors of scripts and of the content security policy since the last call. Failed requests are not among them.
+    /// Returns the errors of scripts and of the content security policy since the last call. Failed requests are left
+    /// out.
     pub fn errors(&self) -> Vec<String> {
         let log = self.post("se/log", json!({"type": "browser"}));
-        let errors =
-            log.as_array().into_iter().flatten().filter(|one| one["level"] == "SEVERE" && one["source"] != "network");
-        errors.map(|one| one["message"].to_string()).collect()
+        let errors = log
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|entry| entry["level"] == "SEVERE" && entry["source"] != "network");
+        errors.map(|entry| entry["message"].to_string()).collect()
     }
 
     /// Writes `NAME.png` into the folder that `GPUN_SCREENSHOTS` names, if any.
     pub fn screenshot(&self, name: &str) {
         let Some(folder) = std::env::var_os("GPUN_SCREENSHOTS") else { return };
-        let answered = request(&format!("GET {}/screenshot", self.session), &[], None);
-        let png = base64::engine::general_purpose::STANDARD.decode(answered.json["value"].as_str().unwrap()).unwrap();
+        let response = request(&format!("GET {}/screenshot", self.session), &[], None);
+        let png = base64::engine::general_purpose::STANDARD.decode(response.json["value"].as_str().unwrap()).unwrap();
         fs::write(Path::new(&folder).join(format!("{name}.png")), png).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! An S3 service on a loopback port, with one bucket in a folder.
+//! Runs an S3 service on a loopback port, with one bucket that is stored in a folder.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,28 +13,28 @@ use tokio::runtime::Runtime;
 const KEY: &str = "gpunion";
 const SECRET: &str = "not to be known by anybody";
 
-/// The service; it is gone when this is dropped.
+/// An S3 service, which stops on drop.
 #[derive(Debug)]
 pub struct Bucket {
-    at: SocketAddr,
+    address: SocketAddr,
     folder: PathBuf,
     runtime: Option<Runtime>,
 }
 
 impl Bucket {
-    /// Serves a bucket whose objects lie in that folder.
+    /// Starts the service on a free port, with its objects in `folder`.
     pub fn serve(folder: &Path) -> Self {
         std::fs::create_dir_all(folder.join("checkpoints")).expect("the bucket's folder");
-        let mut bucket = Self { at: ([127, 0, 0, 1], 0).into(), folder: folder.to_owned(), runtime: None };
+        let mut bucket = Self { address: ([127, 0, 0, 1], 0).into(), folder: folder.to_owned(), runtime: None };
         bucket.start();
         bucket
     }
 
-    /// Answers again, on the port of before.
+    /// Starts serving. After [`Bucket::stop`], it uses the same port as before.
     pub fn start(&mut self) {
         let runtime = Runtime::new().expect("a runtime");
-        let listener = runtime.block_on(TcpListener::bind(self.at)).expect("a port of this machine");
-        self.at = listener.local_addr().expect("it has an address");
+        let listener = runtime.block_on(TcpListener::bind(self.address)).expect("a port of this machine");
+        self.address = listener.local_addr().expect("it has an address");
         let mut service = S3ServiceBuilder::new(s3s_fs::FileSystem::new(&self.folder).expect("the bucket's folder"));
         service.set_auth(SimpleAuth::from_single(KEY, SECRET));
         let service = service.build();
@@ -44,7 +44,7 @@ impl Bucket {
                 let service = service.clone();
                 tokio::spawn(async move {
                     let server = Builder::new(TokioExecutor::new());
-                    // Who asked may be gone.
+                    // The client may have disconnected.
                     let _ = server.serve_connection(TokioIo::new(socket), service).await;
                 });
             }
@@ -52,17 +52,19 @@ impl Bucket {
         self.runtime = Some(runtime);
     }
 
-    /// Answers nobody any more.
+    /// Stops serving, and closes all connections.
     pub fn stop(&mut self) {
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 
-    /// What `gpund.toml` has to say of it.
+    /// Returns the lines of `gpund.toml` that make this bucket the vault.
     pub fn toml(&self) -> String {
         format!(
             "vault = \"s3://checkpoints/of/gpunion\"\n[vault_options]\nendpoint = \"http://{}\"\nallow_http = \"true\"\n\
              access_key_id = \"{KEY}\"\nsecret_access_key = \"{SECRET}\"\n",
-            self.at
+            self.address
         )
     }
 }

@@ -1,18 +1,19 @@
-//! Three machines with a controller each, and a login node. Each has a network, a cluster's folder and a node of its own.
+//! Simulates a cluster of four machines: three with a controller each, and a login node. Each machine has its own
+//! network namespace, cluster folder and node.
 
 use std::{fs, ops::Deref, path::Path};
 
-use crate::{Cluster, Machine, Network, Ran, User, clock::preload, cluster, machines, program};
+use crate::{Cluster, Machine, Network, Ran, User, clock::build_preload_library, cluster, machines, program};
 
-/// The sizes of each node.
-const SIZE: &str = "--cpus 4 --mem 2000";
+/// The options of `gpun join` that set the size of a node.
+const NODE_SIZE: &str = "--cpus 4 --mem 2000";
 
-/// One machine. Commands of users reach its sockets from anywhere.
+/// One machine of a [`Campus`]. Users' commands reach it through Unix sockets, so they need not run in its network.
 pub struct Site {
     cluster: Cluster,
-    /// Its node's name.
+    /// The name of the machine's node.
     pub name: String,
-    /// Its network.
+    /// The machine's network namespace.
     pub machine: Machine,
 }
 
@@ -25,15 +26,18 @@ impl Deref for Site {
 }
 
 impl Site {
-    /// Runs `gpun` as root in the machine's network.
+    /// Runs `gpun` as root in the machine's network. `line` is split into arguments at spaces.
     pub fn try_gpun(&self, line: &str) -> Ran {
-        let (enter, mut command) = (self.machine.command(), self.command_of(User::Root, Path::new("nsenter")));
+        let enter = self.machine.command();
+        let mut command = self.command_of(User::Root, Path::new("nsenter"));
         command.args(enter.get_args()).arg(program("gpun")).args(line.split(' '));
-        command.env("LD_PRELOAD", preload(self.work(), "slow")).env("GPUN_TEST_SLOW", self.work().join("slow"));
+        command
+            .env("LD_PRELOAD", build_preload_library(self.work(), "slow"))
+            .env("GPUN_TEST_SLOW", self.work().join("slow"));
         cluster::run(command, None)
     }
 
-    /// The same, for what has to succeed; gives its output.
+    /// Runs `gpun` like [`Site::try_gpun`], checks that it succeeds, and returns its standard output.
     #[track_caller]
     pub fn gpun(&self, line: &str) -> String {
         let ran = self.try_gpun(line);
@@ -41,36 +45,50 @@ impl Site {
         ran.out
     }
 
-    /// Begins a cluster with these settings.
+    /// Starts a new cluster on this machine, with `toml` in its `gpunion.toml`.
     pub fn begin(&self, toml: &str) {
         self.begin_with(toml, "");
     }
 
-    /// Begins a cluster with these settings, and with these lines in `[controller]`.
+    /// Starts a new cluster like [`Site::begin`], with the lines of `controller` in the table `[controller]`.
     pub fn begin_with(&self, toml: &str, controller: &str) {
-        let (address, name) = (self.machine.address(), &self.name);
+        let address = self.machine.address();
+        let name = &self.name;
         let own = format!(
             "[controller]\n{controller}link_address = \"{address}:6817\"\n[[node]]\nname = \"{name}\"\ncpus = 4\nmem = 2000\n"
         );
-        fs::write(self.dir().join("gpunion.toml"), format!("{toml}{own}")).expect("the folder takes a file");
+        fs::write(self.dir().join("gpunion.toml"), format!("{toml}{own}")).expect("gpunion.toml can be written");
         self.gpun("up");
     }
 
-    /// Joins by an invitation that `other` makes with this option.
+    /// Joins the cluster of `other`, which runs `gpun invite` with `option`. Returns the output of `gpun join`.
     pub fn join(&self, other: &Self, option: &str) -> String {
         let invitation = other.gpun(&format!("invite {option}"));
         let invitation = invitation.rsplit_once("gpun join ").expect("an invitation").1.trim();
-        self.gpun(&format!("join {invitation} --name {} {SIZE}", self.name))
+        self.gpun(&format!("join {invitation} --name {} {NODE_SIZE}", self.name))
     }
 
-    /// The number of its controller.
+    /// Returns the number of the machine's controller, or 0 if it has none.
     pub fn number(&self) -> u64 {
         gpun_proto::folders::first_controller(self.dir()).unwrap_or(0)
     }
 
-    /// Makes each sync of its daemons take a second, or not any more.
+    /// Makes each sync of the machine's daemons take a second, or restores the normal speed.
     pub fn slow_disk(&self, is_slow: bool) {
         if is_slow { self.touch("slow") } else { fs::remove_file(self.work().join("slow")).expect("it was slow") }
+    }
+
+    /// Runs one of our commands as root, and returns its standard output even if it fails.
+    fn query(&self, name: &str, args: &[&str]) -> String {
+        self.run(User::Root, name, args).out
+    }
+
+    /// Returns whether the condition of [`Campus::wait_whole`] holds, as seen from this machine.
+    fn sees_whole_campus(&self, controllers: usize) -> bool {
+        let members = self.query("gpun", &["controller", "list"]);
+        let answering = members.lines().filter(|line| line.contains(" leader ") || line.contains(" follower ")).count();
+        let nodes = self.query("sinfo", &["-hN", "-t", "idle,mixed,alloc", "-o", "%N"]);
+        answering == controllers && nodes.lines().count() == 4 && !self.query("gpun", &["machines"]).contains(" -\n")
     }
 }
 
@@ -78,29 +96,30 @@ impl Site {
 pub struct Campus(pub [Site; 4]);
 
 impl Campus {
-    /// Nothing runs on them yet. The calling thread gets a new network, which connects them.
+    /// Creates the machines, with nothing running on them. The calling thread moves into a new network that connects
+    /// them.
     pub fn empty() -> Self {
         let network = Network::new();
-        Self([1, 2, 3, 4].map(|at| Site {
+        Self([1, 2, 3, 4].map(|number| Site {
             cluster: Cluster::empty(),
-            name: format!("m{at}"),
-            machine: network.plug(at),
+            name: format!("m{number}"),
+            machine: network.plug(number),
         }))
     }
 
-    /// A cluster with these settings, made as the manual says.
+    /// Starts a cluster with these settings on all four machines, following the manual.
     pub fn up(toml: &str) -> Self {
         let campus = Self::empty();
         let [first, second, third, login] = &campus.0;
         first.begin(toml);
         login.join(first, "--submit");
         second.join(first, "--controller");
-        let said = third.join(second, "--controller");
-        assert!(said.contains("controller 3 runs; there are 3 now"), "{said}");
+        let printed = third.join(second, "--controller");
+        assert!(printed.contains("controller 3 runs; there are 3 now"), "{printed}");
         campus
     }
 
-    /// The machine of the controller that leads, as this one is told.
+    /// Waits until `asked` reports a leading controller, and returns that controller's machine.
     pub fn leader(&self, asked: &Site) -> &Site {
         asked.wait("somebody leads", || {
             let list = asked.run(User::Root, "gpun", &["controller", "list"]).out;
@@ -109,44 +128,49 @@ impl Campus {
         })
     }
 
-    /// A controller's machine other than this one.
+    /// Returns a machine other than `site` that has a controller.
     pub fn other_than(&self, site: &Site) -> &Site {
         self.0.iter().find(|other| other.name != site.name && other.number() > 0).expect("another controller")
     }
 
-    /// Lets these machines reach only each other; none: all reach all.
+    /// Partitions the network, so that the machines in `part` reach only each other. An empty `part` heals the network.
     pub fn split(&self, part: &[&Site]) {
         machines::run("iptables", "-F FORWARD");
-        for other in self.0.iter().filter(|site| part.iter().all(|one| one.name != site.name)) {
-            for (one, other) in part.iter().map(|one| (one.machine.address(), other.machine.address())) {
-                machines::run("iptables", &format!("-A FORWARD -s {one} -d {other} -j DROP"));
-                machines::run("iptables", &format!("-A FORWARD -s {other} -d {one} -j DROP"));
+        for outsider in &self.0 {
+            if part.iter().any(|member| member.name == outsider.name) {
+                continue;
+            }
+            for member in part {
+                let inside = member.machine.address();
+                let outside = outsider.machine.address();
+                machines::run("iptables", &format!("-A FORWARD -s {inside} -d {outside} -j DROP"));
+                machines::run("iptables", &format!("-A FORWARD -s {outside} -d {inside} -j DROP"));
             }
         }
     }
 
-    /// Waits until so many controllers answer the leader, and all nodes are attached to it.
+    /// Waits until exactly `controllers` controllers are the leader or its followers, and all nodes are attached to the
+    /// leader.
     #[track_caller]
     pub fn wait_whole(&self, controllers: usize) {
         let login = &self.0[3];
-        let list = |args: &[&str]| login.run(User::Root, "gpun", args).out;
-        let is_whole = || {
-            let members = list(&["controller", "list"]);
-            let answer =
-                members.lines().filter(|line| line.contains(" leader ") || line.contains(" follower ")).count();
-            let nodes = login.run(User::Root, "sinfo", &["-hN", "-t", "idle,mixed,alloc", "-o", "%N"]).out;
-            answer == controllers && nodes.lines().count() == 4 && !list(&["machines"]).contains(" -\n")
-        };
-        let whole = crate::poll(crate::DEADLINE, || is_whole().then_some(()));
-        let logs = || self.0.iter().map(|site| site.logs()).collect::<String>();
-        assert!(whole.is_some(), "{}{}{}", list(&["controller", "list"]), list(&["machines"]), logs());
+        if crate::poll(crate::DEADLINE, || login.sees_whole_campus(controllers).then_some(())).is_none() {
+            let members = login.query("gpun", &["controller", "list"]);
+            let machines = login.query("gpun", &["machines"]);
+            let logs: String = self.0.iter().map(|site| site.logs()).collect();
+            panic!("{members}{machines}{logs}");
+        }
     }
 }
 
 impl Drop for Campus {
     fn drop(&mut self) {
-        // Without a majority no job can be put back.
-        self.0.iter().for_each(|site| drop(site.try_gpun("down --keep-jobs")));
-        self.0.iter().for_each(|site| site.power_off());
+        // Keep the jobs, because they cannot be requeued once the controllers have lost their majority.
+        for site in &self.0 {
+            site.try_gpun("down --keep-jobs");
+        }
+        for site in &self.0 {
+            site.power_off();
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Wall clocks of daemons that are wrong.
+//! Makes the wall clock of daemons wrong, through the preloaded library `clock.c`.
 
 use std::{
     fs::{self, File},
@@ -9,8 +9,8 @@ use std::{
 
 use crate::{Cluster, User};
 
-/// Builds the library `src/NAME.c` into a folder, unless it is there.
-pub(crate) fn preload(folder: &Path, name: &str) -> PathBuf {
+/// Compiles `src/NAME.c` into a shared library in `folder`, unless that exists already. Returns the library's path.
+pub(crate) fn build_preload_library(folder: &Path, name: &str) -> PathBuf {
     let library = folder.join(format!("{name}.so"));
     if !library.exists() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/{name}.c"));
@@ -20,30 +20,32 @@ pub(crate) fn preload(folder: &Path, name: &str) -> PathBuf {
     library
 }
 
-/// A clock for some daemons of a cluster.
+/// An adjustable wall clock for the daemons that are started through it.
 pub struct Clock {
-    moved: PathBuf,
+    /// Holds the offset in seconds as a native-endian `i64`, which the library reads.
+    offset_file: PathBuf,
     library: PathBuf,
 }
 
 impl Clock {
-    /// A right one, called `name`.
+    /// Creates a clock that shows the correct time. `name` is the name of its file in the cluster's folder.
     pub fn new(cluster: &Cluster, name: &str) -> Self {
-        let clock = Self { moved: cluster.dir().join(name), library: preload(cluster.dir(), "clock") };
-        fs::write(&clock.moved, [0; 8]).expect("a file");
+        let clock =
+            Self { offset_file: cluster.dir().join(name), library: build_preload_library(cluster.dir(), "clock") };
+        fs::write(&clock.offset_file, [0; 8]).expect("a file");
         clock
     }
 
-    /// Moves it off the truth by so many seconds.
+    /// Sets the clock's offset from the correct time, in seconds.
     pub fn set(&self, off_s: i64) {
-        let file = File::options().write(true).open(&self.moved).expect("a file");
-        file.write_all_at(&off_s.to_ne_bytes(), 0).expect("the file takes it");
+        let file = File::options().write(true).open(&self.offset_file).expect("a file");
+        file.write_all_at(&off_s.to_ne_bytes(), 0).expect("the offset can be written");
     }
 
-    /// Starts what is not running of the cluster, with this clock.
+    /// Starts the cluster's daemons that are not running, with this clock.
     pub fn start(&self, cluster: &Cluster) {
         let mut command = cluster.command(User::Root, "gpun");
-        command.env("LD_PRELOAD", &self.library).env("GPUN_TEST_CLOCK", &self.moved);
+        command.env("LD_PRELOAD", &self.library).env("GPUN_TEST_CLOCK", &self.offset_file);
         let ran = command.args(cluster.up_args()).output().expect("gpun starts");
         assert!(ran.status.success(), "{ran:?}\n{}", cluster.logs());
     }

@@ -1,8 +1,9 @@
-//! A whole cluster on this machine, as `gpun up` makes it.
+//! Starts a whole cluster on this machine with `gpun up`, and runs users' commands against it.
 
 use std::{
     fs,
-    os::unix::process::CommandExt,
+    io::Write,
+    os::unix::{fs::PermissionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
 };
@@ -14,19 +15,18 @@ use nix::{
 
 use crate::{DEADLINE, Leftovers, poll, program, wait_until};
 
-/// Who runs a command.
+/// The user who runs a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum User {
-    /// The superuser.
     Root,
-    /// Somebody without an entry in the user directory.
+    /// A user with this uid and gid, who has no entry in the user database.
     Guest(u32),
 }
 
-/// A command that ended.
+/// The result of a command that has ended.
 #[derive(Debug)]
 pub struct Ran {
-    /// Exit status.
+    /// The exit code, or -1 if a signal ended the command.
     pub code: i32,
     /// Standard output.
     pub out: String,
@@ -34,74 +34,100 @@ pub struct Ran {
     pub err: String,
 }
 
-/// A cluster, its folder and a folder for files of jobs.
+/// A cluster in a temporary folder. On drop it is stopped with `gpun down`, and its files are removed.
 pub struct Cluster {
     dir: PathBuf,
     work: PathBuf,
+    /// The extra arguments of `gpun up`.
     args: Vec<String>,
-    /// The hard limit of open files of its daemons, if they have one of their own.
-    files: Option<u64>,
+    /// The daemons' limit of open files. `None` means that they inherit the test's.
+    open_files_limit: Option<u64>,
     _temp: tempfile::TempDir,
 }
 
+/// The folder in which clusters are created by default.
+const DEFAULT_PARENT: &str = "/var/tmp";
+
+/// The number of lines that [`Cluster::logs`] shows of each log.
+const LOG_TAIL_LINES: usize = 30;
+
+/// The settings with which a cluster is first started.
+struct ClusterSetup<'a> {
+    parent: &'a Path,
+    args: &'a [&'a str],
+    /// The text of `gpunion.toml`.
+    cluster_toml: &'a str,
+    /// The text of `gpund.toml`, if there is one.
+    machine_toml: Option<&'a str>,
+    open_files_limit: Option<u64>,
+}
+
+impl<'a> ClusterSetup<'a> {
+    fn new(args: &'a [&'a str], cluster_toml: &'a str) -> Self {
+        Self { parent: Path::new(DEFAULT_PARENT), args, cluster_toml, machine_toml: None, open_files_limit: None }
+    }
+}
+
 impl Cluster {
-    /// A cluster with these arguments of `gpun up` and this configuration.
+    /// Starts a cluster with `args` as arguments of `gpun up`, and `toml` as its `gpunion.toml`.
     pub fn up(args: &[&str], toml: &str) -> Self {
-        Self::up_limited(Path::new("/var/tmp"), args, (toml, None), None)
+        Self::up_with(&ClusterSetup::new(args, toml))
     }
 
-    /// The same, with all its files below this folder. What is there before `gpun up` is on the disk.
+    /// Starts a cluster like [`Cluster::up`], with all its files below `parent`. The files that are written before
+    /// `gpun up` are synced, so they survive a simulated power cut.
     pub fn up_in(parent: &Path, args: &[&str], toml: &str) -> Self {
-        Self::up_limited(parent, args, (toml, None), None)
+        Self::up_with(&ClusterSetup { parent, ..ClusterSetup::new(args, toml) })
     }
 
-    /// The same, with daemons that may open no more than this many files each.
+    /// Starts a cluster like [`Cluster::up`], whose daemons may each have at most `files` open files.
     pub fn up_with_files(args: &[&str], toml: &str, files: u64) -> Self {
-        Self::up_limited(Path::new("/var/tmp"), args, (toml, None), Some(files))
+        Self::up_with(&ClusterSetup { open_files_limit: Some(files), ..ClusterSetup::new(args, toml) })
     }
 
-    /// A cluster with this configuration, and this `gpund.toml`.
+    /// Starts a cluster with `toml` as its `gpunion.toml`, and `machine` as its `gpund.toml`.
     pub fn up_on(toml: &str, machine: &str) -> Self {
-        Self::up_limited(Path::new("/var/tmp"), &[], (toml, Some(machine)), None)
+        Self::up_with(&ClusterSetup { machine_toml: Some(machine), ..ClusterSetup::new(&[], toml) })
     }
 
-    /// The folders of a cluster, in which nothing was written or started.
+    /// Creates the folders of a cluster, without writing any settings or starting anything.
     pub fn empty() -> Self {
-        Self::folders(Path::new("/var/tmp"))
+        Self::create_folders(Path::new(DEFAULT_PARENT))
     }
 
-    fn folders(parent: &Path) -> Self {
+    fn create_folders(parent: &Path) -> Self {
         let temp = tempfile::Builder::new().prefix("gpe").tempdir_in(parent).expect("a temporary folder");
         let dir = temp.path().join("c");
         let work = temp.path().join("w");
         fs::create_dir(&dir).expect("a folder");
         fs::create_dir(&work).expect("a folder");
-        for path in [temp.path(), &dir, &work] {
-            open_up(path);
-        }
-        // Guests can't enter every target folder (such as one below root's home), so their commands are a copy.
+        set_mode(temp.path(), 0o755);
+        set_mode(&dir, 0o755);
+        set_mode(&work, 0o777);
+        // Guests run a copy of `gpun`, because the target folder may be closed to them, as it is below root's home.
         fs::copy(program("gpun"), temp.path().join("gpun")).expect("the program can be copied");
-        Self { dir, work, args: Vec::new(), files: None, _temp: temp }
+        Self { dir, work, args: Vec::new(), open_files_limit: None, _temp: temp }
     }
 
-    fn up_limited(parent: &Path, args: &[&str], (toml, machine): (&str, Option<&str>), files: Option<u64>) -> Self {
-        let mut cluster = Self::folders(parent);
-        (cluster.args, cluster.files) = (args.iter().map(|arg| (*arg).to_owned()).collect(), files);
-        fs::write(cluster.dir.join("gpunion.toml"), toml).expect("the folder takes a file");
-        machine
-            .iter()
-            .for_each(|toml| fs::write(cluster.dir.join("gpund.toml"), toml).expect("the folder takes a file"));
-        if parent != Path::new("/var/tmp") {
-            let folder = fs::File::open(parent).expect("a folder");
-            nix::unistd::syncfs(&folder).expect("the disk takes it");
+    fn up_with(setup: &ClusterSetup<'_>) -> Self {
+        let mut cluster = Self::create_folders(setup.parent);
+        cluster.args = setup.args.iter().map(|arg| (*arg).to_owned()).collect();
+        cluster.open_files_limit = setup.open_files_limit;
+        fs::write(cluster.dir.join("gpunion.toml"), setup.cluster_toml).expect("gpunion.toml can be written");
+        if let Some(toml) = setup.machine_toml {
+            fs::write(cluster.dir.join("gpund.toml"), toml).expect("gpund.toml can be written");
+        }
+        if setup.parent != Path::new(DEFAULT_PARENT) {
+            let folder = fs::File::open(setup.parent).expect("a folder");
+            nix::unistd::syncfs(&folder).expect("the disk can be synced");
         }
         cluster.start();
         cluster
     }
 
-    /// `gpun up` on the folder: starts what is not running.
+    /// Runs `gpun up` on the cluster's folder, which starts the daemons that are not running.
     pub fn start(&self) {
-        let mut command = match self.files {
+        let mut command = match self.open_files_limit {
             None => self.command(User::Root, "gpun"),
             Some(files) => {
                 let mut command = self.command_of(User::Root, Path::new("prlimit"));
@@ -114,13 +140,13 @@ impl Cluster {
         assert_eq!(ran.code, 0, "gpun up: {ran:?}\n{}", self.logs());
     }
 
-    /// What `gpun` gets to start it.
+    /// Returns the arguments of `gpun` that start this cluster.
     pub fn up_args(&self) -> Vec<String> {
         let first = ["up".to_owned(), "--dir".to_owned(), self.dir.to_string_lossy().into_owned()];
         first.into_iter().chain(self.args.iter().cloned()).collect()
     }
 
-    /// Ends all that runs, at once, as if the machine had lost its power.
+    /// Kills all daemons and jobs at once and removes their cgroups and mounts, as if the machine had lost power.
     pub fn power_off(&self) {
         let dir = self.dir.to_string_lossy().into_owned();
         wait_until("all its processes are gone", || {
@@ -142,37 +168,41 @@ impl Cluster {
         }
     }
 
-    /// The cluster's folder.
+    /// Returns the cluster's folder, which commands find through `GPUN_DIR`.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// A folder that jobs may write to; anyone may.
+    /// Returns the work folder, in which commands run. Every user and job may write to it.
     pub fn work(&self) -> &Path {
         &self.work
     }
 
-    /// Runs a command of ours in the work folder.
+    /// Runs one of our commands, such as `squeue`, in the work folder, and waits for its end.
     pub fn run(&self, user: User, name: &str, args: &[&str]) -> Ran {
         self.run_with(user, name, args, None)
     }
 
-    /// Runs a command of ours in the work folder with this standard input.
+    /// Runs one of our commands like [`Cluster::run`], with this standard input.
     pub fn run_with(&self, user: User, name: &str, args: &[&str], stdin: Option<&[u8]>) -> Ran {
         let mut command = self.command(user, name);
         command.args(args);
         run(command, stdin)
     }
 
-    /// The command, not yet started: `gpun` by another name, for the cluster.
+    /// Returns a command that runs `gpun` under the name `name`, for this cluster.
     pub fn command(&self, user: User, name: &str) -> Command {
-        let guests = self.dir.with_file_name("gpun");
-        let mut command = self.command_of(user, &if user == User::Root { program("gpun") } else { guests });
+        let gpun = match user {
+            User::Root => program("gpun"),
+            User::Guest(_) => self.dir.with_file_name("gpun"),
+        };
+        let mut command = self.command_of(user, &gpun);
         command.arg0(name);
         command
     }
 
-    /// A command of any program, not yet started, for the cluster.
+    /// Returns a command that runs any program in the work folder, with a minimal environment that points to this
+    /// cluster.
     pub fn command_of(&self, user: User, program: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.work).env_clear();
@@ -188,14 +218,14 @@ impl Cluster {
         command
     }
 
-    /// A line for a shell that finds our commands, not yet started.
+    /// Returns a command that runs a line in bash, with our commands on the PATH.
     pub fn shell(&self, user: User, line: &str) -> Command {
         let mut command = self.command_of(user, Path::new("/bin/bash"));
         command.env("PATH", format!("{}/bin:/usr/bin:/bin", self.dir.display())).arg("-c").arg(line);
         command
     }
 
-    /// Runs a shell line that has to succeed, and gives its output.
+    /// Runs a shell line that must succeed, and returns its standard output.
     #[track_caller]
     pub fn sh(&self, user: User, line: &str) -> String {
         let ran = run(self.shell(user, line), None);
@@ -203,34 +233,38 @@ impl Cluster {
         ran.out
     }
 
-    /// Submits and gives the job's number.
+    /// Runs `sbatch`, which must succeed, and returns the job's id.
     pub fn sbatch(&self, user: User, args: &[&str]) -> u32 {
-        let mut all = vec!["--parsable"];
-        all.extend(args);
-        let ran = self.run(user, "sbatch", &all);
-        ran.out.trim().parse().unwrap_or_else(|_| panic!("sbatch {args:?}: {ran:?}\n{}", self.logs()))
+        self.run_sbatch(user, args, None)
     }
 
-    /// Submits a script of this text and gives the job's number.
+    /// Runs `sbatch` with `script` on its standard input, and returns the job's id.
     pub fn sbatch_script(&self, user: User, args: &[&str], script: &[u8]) -> u32 {
+        self.run_sbatch(user, args, Some(script))
+    }
+
+    fn run_sbatch(&self, user: User, args: &[&str], stdin: Option<&[u8]>) -> u32 {
         let mut all = vec!["--parsable"];
         all.extend(args);
-        let ran = self.run_with(user, "sbatch", &all, Some(script));
+        let ran = self.run_with(user, "sbatch", &all, stdin);
         ran.out.trim().parse().unwrap_or_else(|_| panic!("sbatch {args:?}: {ran:?}\n{}", self.logs()))
     }
 
-    /// A field of a job, as `squeue -o` prints it; nothing for a job that is not known.
+    /// Returns what `squeue -o FORMAT` prints for a job, or `None` if the job is unknown or the output is empty.
     pub fn field(&self, job: u32, format: &str) -> Option<String> {
         let ran = self.run(User::Root, "squeue", &["-h", "-t", "all", "-j", &job.to_string(), "-o", format]);
-        (ran.code == 0 && !ran.out.trim().is_empty()).then(|| ran.out.trim_end().to_owned())
+        if ran.code != 0 || ran.out.trim().is_empty() {
+            return None;
+        }
+        Some(ran.out.trim_end().to_owned())
     }
 
-    /// The job's state, long.
+    /// Returns the job's state, such as `RUNNING`, or an empty string if the job is unknown.
     pub fn state(&self, job: u32) -> String {
         self.field(job, "%T").unwrap_or_default()
     }
 
-    /// [`wait_until`] that shows the queue and the logs as they are when it gives up.
+    /// Waits like [`wait_until`]. On a timeout, the panic also shows the queue, the leftovers and the logs.
     #[track_caller]
     pub fn wait<T>(&self, what: &str, done: impl FnMut() -> Option<T>) -> T {
         let Some(value) = poll(DEADLINE, done) else {
@@ -240,67 +274,67 @@ impl Cluster {
         value
     }
 
-    /// Waits until a file of the work folder has so many lines more than now.
+    /// Waits until a file in the work folder has grown by at least `more` lines.
     #[track_caller]
     pub fn wait_more_lines(&self, name: &str, more: usize) {
-        let lines = || self.read(name).lines().count();
-        let before = lines();
-        self.wait(&format!("{name} grows"), || (lines() >= before + more).then_some(()));
+        let wanted = self.read(name).lines().count() + more;
+        self.wait(&format!("{name} grows"), || (self.read(name).lines().count() >= wanted).then_some(()));
     }
 
-    /// Makes an empty file in the work folder, for a job that waits for it.
+    /// Creates an empty file in the work folder, to signal a job that waits for it.
     pub fn touch(&self, name: &str) {
-        fs::write(self.work.join(name), "").expect("the work folder takes a file");
+        fs::write(self.work.join(name), "").expect("the work folder is writable");
     }
 
-    /// Waits for a state.
+    /// Waits until the job is in this state, such as `RUNNING`.
     #[track_caller]
     pub fn wait_state(&self, job: u32, state: &str) {
         self.wait(&format!("job {job} is {state}"), || (self.state(job) == state).then_some(()));
     }
 
-    /// Waits until the job is over, whatever its end; gives its state.
+    /// Waits until the job has ended in any way, and returns its final state.
     #[track_caller]
     pub fn wait_over(&self, job: u32) -> String {
-        let state = || {
-            Some(self.state(job)).filter(|state| {
-                !matches!(state.as_str(), "PENDING" | "RUNNING" | "COMPLETING" | "SUSPENDED" | "CONFIGURING")
-            })
-        };
-        self.wait(&format!("job {job} ends"), state)
+        self.wait(&format!("job {job} ends"), || {
+            let state = self.state(job);
+            match state.as_str() {
+                "PENDING" | "RUNNING" | "COMPLETING" | "SUSPENDED" | "CONFIGURING" => None,
+                _ => Some(state),
+            }
+        })
     }
 
-    /// One key of `scontrol show job`.
+    /// Returns the value of one key in the output of `scontrol show job`.
     pub fn shown(&self, job: u32, key: &str) -> String {
         let ran = self.run(User::Root, "scontrol", &["show", "job", "-o", &job.to_string()]);
         let found = ran.out.split_whitespace().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
         found.unwrap_or_else(|| panic!("no {key} in {ran:?}")).to_owned()
     }
 
-    /// A file in the work folder; empty if it is not there.
+    /// Returns the text of a file in the work folder, or an empty string if it cannot be read.
     pub fn read(&self, name: &str) -> String {
         String::from_utf8_lossy(&fs::read(self.work.join(name)).unwrap_or_default()).into_owned()
     }
 
-    /// What is in a file of the work folder, if it is there.
+    /// Returns the text of a file in the work folder, or `None` if it cannot be read.
     pub fn read_if(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.work.join(name)).ok()
     }
 
-    /// The process in a pid file of the cluster's folder.
+    /// Returns the pid in a pid file, whose path is relative to the cluster's folder.
     pub fn pid(&self, file: &str) -> i32 {
         let text = fs::read_to_string(self.dir.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
         text.trim().parse().expect("a pid file holds a number")
     }
 
-    /// `kill -9` of the process in a pid file, and the wait for its end.
+    /// Sends SIGKILL to the process in a pid file, and waits until it has exited.
     pub fn kill(&self, file: &str) {
         let pid = self.pid(file);
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        wait_until("the process is gone", || gone(pid).then_some(()));
+        wait_until("the process is gone", || has_exited(pid).then_some(()));
     }
 
-    /// Waits until no job holds anything and nothing of any is left.
+    /// Waits until no job is running or completing and none has leftovers. Then checks that all CPUs are free.
     #[track_caller]
     pub fn wait_clean(&self) {
         let nothing = Leftovers::default();
@@ -312,19 +346,21 @@ impl Cluster {
         assert!(used.lines().all(|line| line.trim().starts_with("0/")), "CPUs are still taken: {used}");
     }
 
-    /// Cgroups and mounts of this cluster's jobs.
+    /// Returns the cgroups and mounts of this cluster's jobs that still exist.
     pub fn leftovers(&self) -> Leftovers {
         Leftovers::of(&self.dir)
     }
 
-    /// The daemons' logs, for a failing test.
+    /// Returns the end of each daemon's log, for the message of a failing test.
     pub fn logs(&self) -> String {
         let mut text = String::new();
         for entry in fs::read_dir(self.dir.join("log")).into_iter().flatten().flatten() {
             let log = fs::read_to_string(entry.path()).unwrap_or_default();
-            let tail: Vec<&str> = log.lines().rev().take(30).collect();
+            let tail: Vec<&str> = log.lines().rev().take(LOG_TAIL_LINES).collect();
             text += &format!("--- {}\n", entry.path().display());
-            tail.iter().rev().for_each(|line| text += &format!("{line}\n"));
+            for line in tail.iter().rev() {
+                text += &format!("{line}\n");
+            }
         }
         text
     }
@@ -341,12 +377,12 @@ impl Drop for Cluster {
     }
 }
 
+/// Runs a command to its end and captures its output. Without `stdin`, its input is `/dev/null`.
 pub(crate) fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
     command.stdin(if stdin.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
     if let (Some(bytes), Some(mut pipe)) = (stdin, child.stdin.take()) {
-        use std::io::Write;
         let _ = pipe.write_all(bytes);
     }
     let Output { status, stdout, stderr } = child.wait_with_output().expect("the command ends");
@@ -357,22 +393,23 @@ pub(crate) fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
     }
 }
 
-fn gone(pid: i32) -> bool {
-    // A zombie is dead enough: whoever started it may not have looked yet. But its other threads still hold its files.
+fn has_exited(pid: i32) -> bool {
+    // A zombie counts as exited, because its parent may not have reaped it yet. But while it has other threads, they
+    // still hold its files.
     if fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
         return false;
     }
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().and_then(|rest| rest.trim().chars().next()).is_none_or(|state| state == 'Z')
+    // The state follows the command name, which is in parentheses.
+    let state = stat.rsplit(')').next().and_then(|rest| rest.trim().chars().next());
+    matches!(state, None | Some('Z'))
 }
 
-fn open_up(path: &Path) {
-    use std::os::unix::fs::PermissionsExt;
-    let mode = if path.ends_with("w") { 0o777 } else { 0o755 };
+fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the folder is ours");
 }
 
-/// The processes whose command line has all of these words.
+/// Returns the pids of the processes whose command line contains all of these words.
 pub fn processes(words: &[&str]) -> Vec<i32> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {

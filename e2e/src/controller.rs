@@ -1,4 +1,4 @@
-//! A controller alone: started, killed, started again on the same folder.
+//! Runs a controller without nodes, which a test can kill and restart on the same folder.
 
 use std::{
     fs::File,
@@ -15,37 +15,37 @@ use gpun_proto::{
 
 use crate::{program, wait_until};
 
-/// A controller process and its folder.
+/// A `gpunctld` process and its folder. The process is killed on drop.
 pub struct Controller {
     dir: PathBuf,
     child: Option<Child>,
 }
 
 impl Controller {
-    /// A controller of the cluster in `dir`, serving.
+    /// Writes `toml` to `gpunion.toml` in `dir`, starts a controller there, and waits until it answers.
     pub fn start(dir: &Path, toml: &str) -> Self {
-        std::fs::write(dir.join("gpunion.toml"), toml).expect("the folder takes a file");
+        std::fs::write(dir.join("gpunion.toml"), toml).expect("gpunion.toml can be written");
         let mut controller = Self { dir: dir.to_path_buf(), child: None };
         controller.restart();
         controller
     }
 
-    /// Starts it again on its folder and waits until it serves.
+    /// Kills the controller if it runs, starts a new one, and waits until it answers.
     pub fn restart(&mut self) {
         self.spawn();
         self.wait_serving();
     }
 
-    /// Starts it again, without waiting.
+    /// Kills the controller if it runs, and starts a new one without waiting for it.
     pub fn spawn(&mut self) {
         self.spawn_with(&[]);
     }
 
-    /// Starts it again with more arguments, without waiting.
+    /// Restarts the controller like [`Controller::spawn`], with extra arguments.
     pub fn spawn_with(&mut self, args: &[&str]) {
         self.kill();
         let log = File::options().create(true).append(true).open(self.dir.join("ctl.log")).expect("a log");
-        // A limit of file sizes is an error for it, not a signal that ends it.
+        // With SIGXFSZ ignored, exceeding a limit on file sizes fails the write instead of killing the process.
         let child = Command::new("env")
             .arg("--ignore-signal=XFSZ")
             .arg(program("gpunctld"))
@@ -60,7 +60,7 @@ impl Controller {
         self.child = Some(child.expect("gpunctld starts"));
     }
 
-    /// Waits until it answers.
+    /// Waits until the controller answers a request. Panics with its log if it exits first.
     pub fn wait_serving(&mut self) {
         let child = self.child.as_mut().expect("it was started");
         let socket = self.dir.join(CONTROLLER_SOCKET);
@@ -73,7 +73,7 @@ impl Controller {
         });
     }
 
-    /// `kill -9`, at once.
+    /// Kills the controller with SIGKILL and reaps it.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -81,34 +81,32 @@ impl Controller {
         }
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status if the controller has exited by itself.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().expect("it is a child")
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("it was started").id()
     }
 
-    /// Its log so far.
+    /// Returns the log of all runs of the controller so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.join("ctl.log")).unwrap_or_default()
     }
 
-    /// A new connection.
+    /// Opens a new connection to the controller's socket.
     pub fn connect(&self) -> Result<Quick, CallError> {
         Quick::connect(&self.dir.join(CONTROLLER_SOCKET))
     }
 
-    /// All jobs that it knows.
+    /// Returns all jobs that the controller knows, in every state.
     pub fn jobs(&self) -> Vec<JobView> {
         let request = pb::ListJobsRequest { all_states: true, ..Default::default() };
         let mut jobs = Vec::new();
-        let listed = self.connect().and_then(|mut quick| {
-            quick.list_jobs(&request, |reply| {
-                jobs.extend(reply.jobs.iter().map(|job| decode::<JobView>(job).expect("a job can be read")));
-            })
+        let mut client = self.connect().expect("the controller accepts a connection");
+        let listed = client.list_jobs(&request, |reply| {
+            jobs.extend(reply.jobs.iter().map(|job| decode::<JobView>(job).expect("a job can be read")));
         });
         listed.expect("the controller lists jobs");
         jobs
@@ -121,7 +119,7 @@ impl Drop for Controller {
     }
 }
 
-/// One submission through the wire.
+/// Submits a job that runs `true`, directly through the protocol. Returns the job's id or the controller's refusal.
 pub fn submit(quick: &mut Quick, request: RequestId, spec: &JobSpec) -> Result<Result<u32, Refusal>, CallError> {
     let reply = quick.submit(&pb::SubmitRequest {
         request_id: request.0.to_vec(),

@@ -1,4 +1,4 @@
-//! A file system of its own, in a file, that fails as real ones do.
+//! Mounts an ext4 file system from a file, and makes it fail as real disks do.
 
 use std::{
     fs::{self, File},
@@ -9,68 +9,71 @@ use std::{
 
 use crate::wait_until;
 
-/// A file system in a file. It keeps what was synced, and of the rest what it happens to have written.
+/// A loop-mounted file system. After a failure it has all synced data, and an arbitrary part of the rest.
 pub struct Disk {
     file: PathBuf,
-    at: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl Disk {
-    /// Makes it and mounts it on a new folder `at`; its file stands beside that. It has room for this many MiB, and takes as much as
-    /// is written.
+    /// Creates a file system of `mib` MiB, and mounts it on the new folder `at`. It is backed by a sparse file beside
+    /// that folder.
     pub fn mount(at: &Path, mib: u64) -> Self {
-        let disk = Self { file: at.with_extension("disk"), at: at.to_owned() };
+        let disk = Self { file: at.with_extension("disk"), mount_point: at.to_owned() };
         File::create(&disk.file).and_then(|file| file.set_len(mib << 20)).expect("a file");
         fs::create_dir(at).expect("a folder");
         assert!(Command::new("mkfs.ext4").arg("-q").arg(&disk.file).status().expect("mkfs.ext4").success());
-        disk.again();
+        disk.mount_file();
         disk
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
-        &self.at
+        &self.mount_point
     }
 
-    fn again(&self) {
+    fn mount_file(&self) {
         let options = ["-o", "loop,errors=remount-ro"];
-        let mounted = Command::new("mount").args(options).arg(&self.file).arg(&self.at).status();
+        let mounted = Command::new("mount").args(options).arg(&self.file).arg(&self.mount_point).status();
         assert!(mounted.expect("mount").success());
     }
 
-    /// It finds an error in itself, and is read-only from now on.
+    /// Triggers an error in the file system, which makes it read-only.
     pub fn die(&self) {
-        let source = Command::new("findmnt").args(["-no", "SOURCE"]).arg(&self.at).output().expect("findmnt").stdout;
+        let source =
+            Command::new("findmnt").args(["-no", "SOURCE"]).arg(&self.mount_point).output().expect("findmnt").stdout;
         let device = String::from_utf8_lossy(&source).trim().trim_start_matches("/dev/").to_owned();
         fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "1").expect("ext4 takes errors");
     }
 
-    /// The power is cut: nothing more reaches the disk, not even what is in the journal's memory.
+    /// Simulates a power cut: nothing more reaches the disk, not even the part of the journal that is in memory.
     pub fn cut(&self) {
-        /// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`.
+        /// `EXT4_IOC_SHUTDOWN`.
         const SHUTDOWN: libc::c_ulong = 0x8004_587d;
-        let how: u32 = 2;
-        let root = File::open(&self.at).expect("it is mounted");
+        /// `EXT4_GOING_FLAGS_NOLOGFLUSH`.
+        const NO_LOG_FLUSH: u32 = 2;
+        let flags = NO_LOG_FLUSH;
+        let root = File::open(&self.mount_point).expect("it is mounted");
         // SAFETY: the call reads four bytes behind the pointer.
-        #[allow(unsafe_code)] // The kernel's way to test this, for which no library has a name.
-        let cut = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &raw const how) };
+        #[allow(unsafe_code)] // No library wraps this ioctl.
+        let cut = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &raw const flags) };
         assert_eq!(cut, 0, "{}", std::io::Error::last_os_error());
     }
 
-    /// Mounts it again, after all who used it are gone.
+    /// Waits until nothing uses the failed file system, and mounts it again.
     pub fn mend(&self) {
-        // Containers that were killed have it in name spaces of their own, which go a little later. Until the last has left, another
-        // mount would be the same dead file system.
+        // Killed containers keep it mounted in their own namespaces, which disappear a little later. Until the last one
+        // has, mounting it again would return the same failed file system.
         wait_until("nobody uses the disk any more", || {
-            let _ = Command::new("umount").arg(&self.at).output();
+            let _ = Command::new("umount").arg(&self.mount_point).output();
             let devices = Command::new("losetup").arg("-j").arg(&self.file).output().expect("losetup");
             devices.stdout.is_empty().then_some(())
         });
-        self.again();
+        self.mount_file();
     }
 
     fn unmount(&self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.at).status();
+        let _ = Command::new("umount").arg("-l").arg(&self.mount_point).status();
     }
 }
 

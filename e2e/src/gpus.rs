@@ -1,4 +1,4 @@
-//! Machines with GPUs that exist only for the doubles of NVIDIA's libraries; see `e2e/gpu/README.md`.
+//! Runs clusters whose GPUs are simulated by test doubles of NVIDIA's libraries. `e2e/gpu/README.md` describes them.
 
 use std::{
     fs,
@@ -12,24 +12,26 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use crate::{Cluster, User};
 
-/// A cluster with a node for each machine, and their hardware.
+/// A cluster with a node for each machine, and the folder that describes their simulated hardware.
+///
+/// On drop, it fails the test if the doubles have noticed a wrong use of the driver.
 pub struct World {
-    /// It ends first.
+    /// Declared before `folder`, so that the cluster stops before its hardware is removed.
     pub cluster: Cluster,
     folder: tempfile::TempDir,
 }
 
-/// A file of `e2e/gpu`.
+/// Returns the path of a file in `e2e/gpu`.
 pub fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("gpu").join(name)
 }
 
-/// The UUID of the GPU that [`gpu`] describes.
+/// Returns the UUID of the GPU that [`gpu`] describes for this minor number.
 pub fn uuid(minor: u32) -> String {
     format!("GPU-00000000-0000-0000-0000-{minor:012}")
 }
 
-/// The section of a GPU for a `machine.ini`; later lines may add to it. Its address is on that bus.
+/// Returns the section of a `machine.ini` for one GPU on the PCI bus `bus`. Lines that are appended extend the section.
 pub fn gpu(name: &str, memory_mib: u32, minor: u32, bus: u32) -> String {
     format!(
         "[gpu]\nuuid = {}\nname = NVIDIA {name}\nminor = {minor}\npci = 00000000:{bus:02X}:00.0\ndevice_id = 0x20B210DE\n\
@@ -39,9 +41,12 @@ pub fn gpu(name: &str, memory_mib: u32, minor: u32, bus: u32) -> String {
 }
 
 impl World {
-    /// Each machine has a name, more keys for its `[[node]]`, and its hardware: GPUs for a `machine.ini`, or AMD's topology.
+    /// Builds the doubles, and starts a cluster on them.
+    ///
+    /// Each of `machines` is a name, extra keys for its `[[node]]`, and its hardware. The hardware is either GPU
+    /// sections for a `machine.ini`, or an AMD topology.
     pub fn up(machines: &[(&str, &str, String)], cluster_toml: &str, machine_toml: &str) -> Self {
-        // Jobs have a `/var/tmp` of their own.
+        // The world cannot be in `/var/tmp`, because each job has a private one.
         let folder = tempfile::Builder::new().prefix("gpe").tempdir_in("/srv").unwrap();
         let world = folder.path();
         let built = Command::new(source("build")).arg(world).output().unwrap();
@@ -61,14 +66,16 @@ impl World {
         Self { cluster, folder }
     }
 
-    /// A file of the world, such as the CUDA program `program`.
+    /// Returns the path of a file in the world's folder, such as the CUDA program `program`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// The options for an image that has a shell and no more, and what starts a program in it. The C library comes from a mount.
+    /// Builds an image that has only a shell. Returns the options that run a job in it, and the command prefix that
+    /// starts a program there with the host's C library, which the options mount.
     pub fn image(&self) -> ([String; 2], String) {
-        let (world, libc) = (self.folder.path().display(), format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+        let world = self.folder.path().display();
+        let libc = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
         let options = [
             format!("--container-image={}", crate::small_image(&self.cluster)),
             format!("--container-mounts={world}:{world},{libc}:/libc:ro"),
@@ -76,67 +83,67 @@ impl World {
         (options, "/libc/ld-linux*.so.? --library-path $LD_LIBRARY_PATH:/libc".to_owned())
     }
 
-    /// Changes a machine's `machine.ini`.
+    /// Replaces a machine's `machine.ini` atomically by the result of `change`.
     pub fn edit(&self, machine: &str, change: impl FnOnce(String) -> String) {
         let file = self.path(&format!("machines/{machine}/machine.ini"));
         fs::write(file.with_extension("new"), change(fs::read_to_string(&file).unwrap())).unwrap();
         fs::rename(file.with_extension("new"), file).unwrap();
     }
 
-    /// Gives a machine one fault, such as `hang_in = lock`, in place of the one before.
+    /// Injects a fault, such as `hang_in = lock`, into a machine's driver. It replaces the previous fault, which is the
+    /// first line of `machine.ini`.
     pub fn fault(&self, machine: &str, line: &str) {
         let _ = fs::remove_file(self.path(&format!("machines/{machine}/died")));
         self.edit(machine, |ini| format!("{line}\n{}", ini.split_once('\n').unwrap().1));
     }
 
-    /// Has a GPU report an error.
+    /// Makes a GPU report an Xid error.
     pub fn xid(&self, machine: &str, minor: u32, xid: u32) {
         let mut file =
             fs::File::options().append(true).create(true).open(self.path(&format!("machines/{machine}/xids"))).unwrap();
         file.write_all(format!("{} {xid}\n", uuid(minor)).as_bytes()).unwrap();
     }
 
-    /// Runs a command of root's that has to succeed.
+    /// Runs `gpun` as root, checks that it succeeds, and returns its standard output.
     pub fn gpun(&self, args: &[&str]) -> String {
         let ran = self.cluster.run(User::Root, "gpun", args);
         assert_eq!(ran.code, 0, "{args:?}: {ran:?}\n{}", self.cluster.logs());
         ran.out
     }
 
-    /// Waits until such a command prints a text.
+    /// Repeats [`World::gpun`] until its output contains `text`, and returns that output.
     #[track_caller]
     pub fn until(&self, args: &[&str], text: &str) -> String {
-        let said = crate::poll(crate::DEADLINE, || Some(self.gpun(args)).filter(|out| out.contains(text)));
-        said.unwrap_or_else(|| panic!("no {text:?} in {args:?}:\n{}\n{}", self.gpun(args), self.cluster.logs()))
+        let printed = crate::poll(crate::DEADLINE, || Some(self.gpun(args)).filter(|out| out.contains(text)));
+        printed.unwrap_or_else(|| panic!("no {text:?} in {args:?}:\n{}\n{}", self.gpun(args), self.cluster.logs()))
     }
 }
 
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            return eprintln!("calls:\n{}", fs::read_to_string(self.path("calls")).unwrap_or_default());
+            eprintln!("calls:\n{}", fs::read_to_string(self.path("calls")).unwrap_or_default());
+            return;
         }
         assert_eq!(fs::read_to_string(self.path("violations")).unwrap_or_default(), "");
     }
 }
 
-/// As after a boot: there is no device file.
+/// Installs the doubles as a machine's NVIDIA driver. As after a boot, the device files do not exist yet.
 fn install_nvidia(world: &Path, root: &Path, gpus: &str) {
     let ini = format!("# no fault\ndriver = 595.45.04\ncuda = 13020\nuvm_major = 509\n{gpus}");
     let version = ini.lines().filter_map(|line| line.strip_prefix("driver = ")).next_back().unwrap();
-    let (libraries, capabilities) = (root.join("usr/lib"), root.join("proc/driver/nvidia-caps"));
-    [&libraries, &capabilities].iter().for_each(|folder| fs::create_dir_all(folder).unwrap());
+    let libraries = root.join("usr/lib");
+    let capabilities = root.join("proc/driver/nvidia-caps");
+    fs::create_dir_all(&libraries).unwrap();
+    fs::create_dir_all(&capabilities).unwrap();
     for name in ["libcuda.so", "libnvidia-ml.so"] {
         let real = format!("{name}.{version}");
         fs::copy(world.join(format!("{name}.1")), libraries.join(&real)).unwrap();
         fs::set_permissions(libraries.join(&real), fs::Permissions::from_mode(0o755)).unwrap();
         symlink(real, libraries.join(format!("{name}.1"))).unwrap();
     }
-    // As the driver numbers them.
-    let rows = (0..2).flat_map(|gpu| (0..15).map(move |instance| (gpu, instance, 3 + 135 * gpu + 9 * instance)));
-    let rows = rows
-        .map(|(gpu, gi, minor)| format!("gpu{gpu}/gi{gi}/access {minor}\ngpu{gpu}/gi{gi}/ci0/access {}\n", minor + 1));
-    fs::write(capabilities.join("mig-minors"), rows.collect::<String>()).unwrap();
+    fs::write(capabilities.join("mig-minors"), mig_minors()).unwrap();
     fs::write(
         root.join("proc/devices"),
         "Character devices:\n195 nvidia\n507 nvidia-caps-imex-channels\n508 nvidia-caps\n",
@@ -145,11 +152,27 @@ fn install_nvidia(world: &Path, root: &Path, gpus: &str) {
     fs::write(root.join("machine.ini"), ini).unwrap();
 }
 
+/// Returns the minor numbers of the MIG capabilities of two GPUs, numbered as the real driver does.
+fn mig_minors() -> String {
+    let mut table = String::new();
+    for gpu in 0..2 {
+        for instance in 0..15 {
+            let minor = 3 + 135 * gpu + 9 * instance;
+            table += &format!("gpu{gpu}/gi{instance}/access {minor}\n");
+            table += &format!("gpu{gpu}/gi{instance}/ci0/access {}\n", minor + 1);
+        }
+    }
+    table
+}
+
+/// Creates the files of AMD's driver. Each line of `topology` is a path in KFD's topology folder, followed by that
+/// file's keys and values. Lines that begin with `#` are comments.
 fn install_amd(root: &Path, topology: &str) {
     mknod(&root.join("dev/kfd"), SFlag::S_IFCHR, Mode::S_IRUSR, makedev(506, 0)).unwrap();
-    for (path, pairs) in topology.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(' '))
-    {
-        let (file, words) = (root.join("sys/class/kfd/kfd/topology").join(path), pairs.split(' ').collect::<Vec<_>>());
+    for line in topology.lines().filter(|line| !line.starts_with('#')) {
+        let Some((path, pairs)) = line.split_once(' ') else { continue };
+        let file = root.join("sys/class/kfd/kfd/topology").join(path);
+        let words: Vec<&str> = pairs.split(' ').collect();
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, words.chunks(2).map(|pair| pair.join(" ") + "\n").collect::<String>()).unwrap();
         for pair in words.chunks(2).filter(|pair| pair[0] == "drm_render_minor") {

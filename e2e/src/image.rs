@@ -1,13 +1,11 @@
-//! Images for containers, made here.
+//! Builds a container image for tests, without a registry.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use crate::Cluster;
 
-/// An image with a shell, and a copy of it that runs as root for whoever starts it.
-///
-/// # Panics
-/// It cannot be made.
+/// Writes an image to the work folder as `docker save` would, and returns its path. The image contains a shell, and a
+/// setuid-root copy of it, `/busybox-root`.
 pub fn small_image(cluster: &Cluster) -> String {
     let root = cluster.work().join("image");
     let shell = fs::read("/bin/busybox").expect("busybox-static is installed by `cargo xtask setup`");
@@ -17,26 +15,31 @@ pub fn small_image(cluster: &Cluster) -> String {
         fs::write(layer.join(name), &shell).unwrap();
         fs::set_permissions(layer.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
-    let tar = |from: &Path, to: &Path, names: &[&str]| {
-        let done = Command::new("tar").arg("-C").arg(from).arg("-cf").arg(to).args(names).status().unwrap();
-        assert!(done.success());
-    };
-    tar(&layer, &root.join("layer.tar"), &["bin", "busybox-root"]);
-    let sha256 = |name: &str| {
-        let sum = Command::new("sha256sum").arg(root.join(name)).output().unwrap().stdout;
-        String::from_utf8_lossy(&sum).split(' ').next().unwrap().to_owned()
-    };
-    let digest = sha256("layer.tar");
+
+    create_tar(&layer, &root.join("layer.tar"), &["bin", "busybox-root"]);
+
+    let digest = sha256_hex(&root.join("layer.tar"));
     let config = format!(
         r#"{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers","diff_ids":["sha256:{digest}"]}}}}"#
     );
     fs::write(root.join("config"), config).unwrap();
-    let config = format!("{}.json", sha256("config"));
+    let config = format!("{}.json", sha256_hex(&root.join("config")));
     fs::rename(root.join("config"), root.join(&config)).unwrap();
     let manifest = format!(r#"[{{"Config":"{config}","RepoTags":["e:1"],"Layers":["layer.tar"]}}]"#);
     fs::write(root.join("manifest.json"), manifest).unwrap();
     let image = cluster.work().join("e.tar");
-    tar(&root, &image, &["manifest.json", &config, "layer.tar"]);
+    create_tar(&root, &image, &["manifest.json", &config, "layer.tar"]);
     fs::set_permissions(&image, fs::Permissions::from_mode(0o644)).unwrap();
     image.to_string_lossy().into_owned()
+}
+
+/// Writes the files `names` of `folder` to the new file `archive`.
+fn create_tar(folder: &Path, archive: &Path, names: &[&str]) {
+    let status = Command::new("tar").arg("-C").arg(folder).arg("-cf").arg(archive).args(names).status().unwrap();
+    assert!(status.success());
+}
+
+fn sha256_hex(file: &Path) -> String {
+    let printed = Command::new("sha256sum").arg(file).output().unwrap().stdout;
+    String::from_utf8_lossy(&printed).split(' ').next().unwrap().to_owned()
 }

@@ -1,41 +1,42 @@
-//! What a job may leave on a machine and must not: cgroups, mounts, processes.
+//! Finds cgroups and mounts that a job left behind.
 
 use std::{fs, path::Path};
 
 use sha2::{Digest, Sha256};
 
-/// What is left below a node's cgroup and a cluster's folder.
+/// The job cgroups and the mounts that exist for one cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
-    /// Cgroup folders of jobs.
+    /// The paths of the jobs' cgroups, parents first.
     pub cgroups: Vec<String>,
-    /// Mount points.
+    /// The mount points below the cluster's folder.
     pub mounts: Vec<String>,
 }
 
 impl Leftovers {
-    /// Those of the cluster in `dir`.
+    /// Returns the leftovers of the cluster in `dir`.
     pub fn of(dir: &Path) -> Self {
         Self::find(&cgroup_prefix(dir), dir)
     }
 
-    /// All cgroups of the nodes of the cluster in `dir`, parents first.
+    /// Returns all cgroups of the nodes of the cluster in `dir`, parents first.
     pub fn node_cgroups(dir: &Path) -> Vec<String> {
-        cgroups(&cgroup_prefix(dir))
+        find_cgroups(&cgroup_prefix(dir))
     }
 
     /// Removes the empty cgroups that the nodes of a stopped cluster leave.
     pub fn remove_cgroups(dir: &Path) {
         for group in Self::node_cgroups(dir).iter().rev() {
-            // A test may have killed whoever froze it. In version 1 its processes cannot end then, and neither can the sandbox.
+            // A test may have killed the process that froze this cgroup. With cgroup v1, frozen processes cannot exit,
+            // and so the sandbox could not end either.
             let _ = fs::write(Path::new(group).join("freezer.state"), "THAWED");
             let _ = fs::remove_dir(group);
         }
     }
 
-    /// Looks for cgroups whose path has `cluster` in it and leads through a job, and for mounts below `dir`.
+    /// Finds the job cgroups whose path contains `cluster`, and the mounts below `dir`.
     pub fn find(cluster: &str, dir: &Path) -> Self {
-        let cgroups = cgroups(cluster).into_iter().filter(|path| path.contains("/job_")).collect();
+        let cgroups = find_cgroups(cluster).into_iter().filter(|path| path.contains("/job_")).collect();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let mounts = table.lines().filter_map(|line| line.split(' ').nth(4));
         let dir = dir.to_string_lossy();
@@ -44,26 +45,27 @@ impl Leftovers {
     }
 }
 
-/// How the cgroups of a cluster's nodes begin.
+/// Returns the text with which the names of a cluster's cgroups begin, including the slash before it.
 fn cgroup_prefix(dir: &Path) -> String {
     let digest = format!("{:x}", Sha256::digest(dir.as_os_str().as_encoded_bytes()));
     format!("/gpun_{}_", &digest[..8])
 }
 
-/// Cgroups whose path has this in it, parents first.
-fn cgroups(part: &str) -> Vec<String> {
+/// Returns the cgroups whose path contains `part`, parents first.
+fn find_cgroups(part: &str) -> Vec<String> {
     let mut found = Vec::new();
-    visit(Path::new("/sys/fs/cgroup"), 5, &mut |path| found.push(path.to_string_lossy().into_owned()));
+    collect_folders(Path::new("/sys/fs/cgroup"), 5, &mut found);
     found.retain(|path| path.contains(part));
     found
 }
 
-fn visit(dir: &Path, depth: usize, see: &mut dyn FnMut(&Path)) {
+/// Appends the folders in `dir` to `found`, each before its children. Descends at most `depth` further levels.
+fn collect_folders(dir: &Path, depth: usize, found: &mut Vec<String>) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        see(&entry.path());
+        found.push(entry.path().to_string_lossy().into_owned());
         if depth > 0 {
-            visit(&entry.path(), depth - 1, see);
+            collect_folders(&entry.path(), depth - 1, found);
         }
     }
 }

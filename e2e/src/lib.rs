@@ -1,10 +1,13 @@
-//! End-to-end tests: real daemons, real commands, real containers, killed at every moment.
+//! The harness of the end-to-end tests, which run real daemons, commands and containers, and kill them at any moment.
 //!
-//! [`Controller`] is a controller alone, for what concerns the log; [`Cluster`] is what `gpun up` makes. Both live in a folder
-//! of their own and stop what they started, by pid. The daemons are the ones in the target folder: `cargo xtask test` builds
-//! them first, and so does `cargo build --workspace`.
+//! [`Controller`] runs a controller alone, for tests of the log. [`Cluster`] is a whole cluster as `gpun up` creates
+//! it, and [`Campus`] spreads one over four simulated machines. Each lives in a folder of its own, and stops the
+//! processes that it started by pid. The daemons come from the target folder, so they must be built first, by `cargo
+//! xtask test` or `cargo build --workspace`.
+//!
+//! Helpers panic when something fails or a wait times out, which fails the test.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail.
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // Panicking is how a test fails.
 
 mod account;
 pub mod browser;
@@ -45,7 +48,7 @@ pub use machines::{CONTROLLER, Machine, Network};
 pub use registry::Registry;
 pub use terminal::Terminal;
 
-/// A program of ours, in the target folder of this test.
+/// Returns the path of one of our programs in this test's target folder. Panics if it has not been built.
 pub fn program(name: &str) -> PathBuf {
     let mut dir = std::env::current_exe().expect("this test has a path");
     dir.pop();
@@ -61,29 +64,24 @@ pub fn program(name: &str) -> PathBuf {
     path
 }
 
-/// How long a test waits for anything. It only ends a hang, and says nothing about speed.
+/// The default limit of every wait. It is generous, because it only has to end a hang and does not test speed.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Waits until `done` gives a value.
-///
-/// # Panics
-/// It did not by the [`DEADLINE`].
+/// Calls `done` until it returns a value. After [`DEADLINE`] it panics, with `what` in the message.
 #[track_caller]
 pub fn wait_until<T>(what: &str, done: impl FnMut() -> Option<T>) -> T {
     wait_for(what, DEADLINE, done)
 }
 
-/// [`wait_until`] for what may take longer.
-///
-/// # Panics
-/// It did not for `longest`.
+/// Waits like [`wait_until`], but with `longest` as the limit.
 #[track_caller]
 pub fn wait_for<T>(what: &str, longest: Duration, done: impl FnMut() -> Option<T>) -> T {
     let Some(value) = poll(longest, done) else { panic!("{what}: not after {} s", longest.as_secs()) };
     value
 }
 
-/// The first value that `done` gives within `longest`. The pauses grow, since most calls start a command.
+/// Calls `done` until it returns a value, or returns `None` after `longest`. The pauses between calls grow, because
+/// most calls start a command.
 pub fn poll<T>(longest: Duration, mut done: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {
@@ -107,7 +105,7 @@ pub fn assert_counted(output: &str) {
     assert!(last > 0, "it started again after it was told to stop");
 }
 
-/// Sets a flag when it is dropped, so that the threads of a test end also when it fails.
+/// A guard that sets a flag on drop, so that a test's threads stop even if the test panics.
 pub struct Stop<'a>(pub &'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -116,7 +114,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// How many rounds of a long proof: `short` in the tests, `GPUN_SOAK_ROUNDS` or `long` in the soak.
+/// Returns the number of rounds for a soak test. That is `short` in an ordinary run. With `GPUN_SOAK` set it is
+/// `GPUN_SOAK_ROUNDS`, or `long` by default.
 pub fn rounds(short: usize, long: usize) -> usize {
     if std::env::var_os("GPUN_SOAK").is_none() {
         return short;

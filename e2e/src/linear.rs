@@ -1,43 +1,44 @@
-//! Were the answers such as one machine would have given, doing one thing after another? A checker after Wing and Gong, for each job on
-//! its own: what holds for each object holds for all of them.
+//! Checks that a history of concurrent calls is linearisable: that a single machine, handling one call after another,
+//! could have produced the same answers.
+//!
+//! The method is Wing and Gong's. It searches depth first for an order of the calls that respects real time and
+//! explains every answer. A state of the search is the set of calls already placed, as a bit mask, together with the
+//! job's state after them. Each such state is visited only once.
+//!
+//! Each job is checked separately, which is enough: a history is linearisable if it is so for each object.
 
 use std::collections::HashSet;
 
-/// What may be known of a job that is submitted held, and perhaps cancelled.
+/// The state of a job that is submitted held, and may later be cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Seen {
-    /// It is not there.
+    /// The job does not exist.
     Nothing,
-    /// It waits.
+    /// The job is pending.
     Held,
-    /// It was cancelled.
     Cancelled,
 }
 
-/// What was asked for.
+/// An operation on one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// Make it.
     Submit,
-    /// End it.
     Cancel,
-    /// Say how it is; this was the answer.
+    /// A query, with the state that it returned.
     Read(Seen),
 }
 
-/// A call, from when it began to when it was answered.
+/// An operation, with the interval between its request and its answer. All calls must use the same clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Call {
-    /// What.
     pub what: What,
-    /// When it began.
     pub begun: u64,
-    /// When the answer came; `None`: never, and it may have been done at any time since, or not at all.
+    /// `None` means that no answer came. The call may then have taken effect at any time after `begun`, or not at all.
     pub ended: Option<u64>,
 }
 
 impl Call {
-    /// The job after it; `None`: this answer was impossible.
+    /// Returns the job's state after this call, or `None` if the call's answer is impossible in the state `job`.
     fn after(&self, job: Seen) -> Option<Seen> {
         match (self.what, job) {
             (What::Submit, Seen::Nothing) => Some(Seen::Held),
@@ -48,39 +49,67 @@ impl Call {
     }
 }
 
-/// True if the calls can be put into an order that explains all answers, and in which nothing comes before what had ended when it
-/// began. At most 128 calls.
+/// Returns whether some order of the calls explains all answers, and never puts a call before one that had ended when
+/// it began. Panics if there are more than 128 calls.
 pub fn is_linear(calls: &[Call]) -> bool {
     assert!(calls.len() <= 128, "more calls than the checker can hold");
-    // What was never answered need not have happened.
-    let must =
-        calls.iter().enumerate().filter(|(_, call)| call.ended.is_some()).fold(0_u128, |all, (at, _)| all | 1 << at);
-    let mut tried = HashSet::new();
-    let mut left = vec![(0_u128, Seen::Nothing)];
-    while let Some((done, job)) = left.pop() {
-        if done & must == must {
+    // Only answered calls must be placed. The others need not have happened.
+    let mut required = 0_u128;
+    for (index, call) in calls.iter().enumerate() {
+        if call.ended.is_some() {
+            required |= 1 << index;
+        }
+    }
+    let mut visited = HashSet::new();
+    let mut stack = vec![SearchState { placed: 0, job: Seen::Nothing }];
+    while let Some(state) = stack.pop() {
+        if state.placed & required == required {
             return true;
         }
-        if !tried.insert((done, job)) {
-            continue;
-        }
-        let open = || calls.iter().enumerate().filter(move |(at, _)| done & (1 << at) == 0);
-        let first_end = open().filter_map(|(_, call)| call.ended).min().unwrap_or(u64::MAX);
-        let may_be_next = || open().filter(|(_, call)| call.begun <= first_end);
-        let next = || may_be_next().filter_map(|(at, call)| Some((done | 1 << at, call.after(job)?)));
-        // What changes nothing can as well come now: without this there would be too many orders to try.
-        match next().find(|(_, after)| *after == job) {
-            Some(same) => left.push(same),
-            None => left.extend(next()),
+        if visited.insert(state) {
+            stack.extend(state.successors(calls));
         }
     }
     false
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct SearchState {
+    /// Bit `i` is set if call `i` has been placed in the order.
+    placed: u128,
+    /// The job's state after the placed calls.
+    job: Seen,
+}
+
+impl SearchState {
+    /// Returns the states that are worth trying next, each with one more call placed.
+    fn successors(self, calls: &[Call]) -> Vec<Self> {
+        let unplaced = calls.iter().enumerate().filter(|(index, _)| self.placed & (1 << index) == 0);
+        let first_end = unplaced.clone().filter_map(|(_, call)| call.ended).min().unwrap_or(u64::MAX);
+        let mut successors = Vec::new();
+        for (index, call) in unplaced {
+            // A call cannot come next if another unplaced call ended before it began.
+            if call.begun > first_end {
+                continue;
+            }
+            let Some(job) = call.after(self.job) else { continue };
+            let next = Self { placed: self.placed | (1 << index), job };
+            // A call that changes nothing can be placed at once, without trying the alternatives. Otherwise there
+            // would be too many orders to try.
+            if job == self.job {
+                return vec![next];
+            }
+            successors.push(next);
+        }
+        successors
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns a call. An `ended` of 0 means that it was never answered.
     fn call(what: What, begun: u64, ended: u64) -> Call {
         Call { what, begun, ended: Some(ended).filter(|ended| *ended > 0) }
     }
@@ -111,8 +140,8 @@ mod tests {
             (vec![submit, submit], false, "made twice"),
             (vec![call(Read(Nothing), 1, 2)], true, "never made"),
         ];
-        for (calls, right, why) in rows {
-            assert_eq!(is_linear(&calls), right, "{why}");
+        for (calls, expected, why) in rows {
+            assert_eq!(is_linear(&calls), expected, "{why}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! A real registry on loopback: Debian's `docker-registry`. Images are put straight into its folder.
+//! Runs Debian's `docker-registry` on a loopback port. Images are written directly into its storage folder.
 
 use std::{
     fs,
@@ -12,29 +12,31 @@ use sha2::{Digest, Sha256};
 
 use crate::{Cluster, wait_until};
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
-/// One that runs.
+/// A running registry, which is killed on drop.
 pub struct Registry {
     folder: PathBuf,
     server: Child,
 }
 
 impl Registry {
-    /// The password of `alice`, the only user of a private one.
+    /// The password of `alice`, the only user of a private registry.
     pub const PASSWORD: &str = "s3cret-of-alice";
 
-    /// Starts it on that port of this network.
+    /// Starts a registry on `port` in the calling thread's network, and waits until it listens. A private registry
+    /// requires a login.
     pub fn start(cluster: &Cluster, port: u16, is_private: bool) -> Self {
         let folder = cluster.work().join(format!("registry-{port}"));
-        let at = folder.display();
+        let dir = folder.display();
         let mut config = format!("version: 0.1\nhttp: {{addr: '127.0.0.1:{port}'}}\n");
-        config += &format!("log: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: '{at}'}}}}\n");
+        config += &format!("log: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: '{dir}'}}}}\n");
         if is_private {
-            config += &format!("auth: {{htpasswd: {{realm: test, path: '{at}/users'}}}}\n");
+            config += &format!("auth: {{htpasswd: {{realm: test, path: '{dir}/users'}}}}\n");
         }
-        fs::create_dir(&folder).and(fs::write(folder.join("config"), config)).expect("its settings");
+        fs::create_dir(&folder).expect("the folder can be created");
+        fs::write(folder.join("config"), config).expect("its settings");
         fs::write(folder.join("users"), "alice:$2b$04$abcdefghijklmnopqrstuu.nAnwVQSlYbksAEpmghvBEUhZkyFlcy\n")
             .expect("its users");
         let mut server = Command::new("docker-registry");
@@ -45,9 +47,11 @@ impl Registry {
         registry
     }
 
+    /// Writes a file in the registry's storage, and creates its folders.
     fn write(&self, path: &str, bytes: &[u8]) {
         let path = self.folder.join("docker/registry/v2").join(path);
-        fs::create_dir_all(path.parent().expect("a folder")).and(fs::write(path, bytes)).expect("the registry's file");
+        fs::create_dir_all(path.parent().expect("a folder")).expect("the folder can be created");
+        fs::write(path, bytes).expect("the registry's file");
     }
 
     /// Replaces the bytes of a blob.
@@ -56,38 +60,50 @@ impl Registry {
         self.write(&format!("blobs/sha256/{}/{hex}/data", &hex[..2]), bytes);
     }
 
-    /// Gives its descriptor.
-    fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
+    /// Stores a blob or a manifest in a repository, and returns its OCI descriptor.
+    fn put_bytes(&self, repository: &str, media_type: &str, bytes: &[u8]) -> Value {
         let hex = format!("{:x}", Sha256::digest(bytes));
         let digest = format!("sha256:{hex}");
         self.set_blob(&digest, bytes);
-        let list = if [MANIFEST, INDEX].contains(&kind) { "_manifests/revisions" } else { "_layers" };
+        let list = if [MANIFEST_TYPE, INDEX_TYPE].contains(&media_type) { "_manifests/revisions" } else { "_layers" };
         self.write(&format!("repositories/{repository}/{list}/sha256/{hex}/link"), digest.as_bytes());
-        json!({ "mediaType": kind, "digest": digest, "size": bytes.len() })
+        json!({ "mediaType": media_type, "digest": digest, "size": bytes.len() })
     }
 
-    /// Gives a tag to an image with a shell, and this text in `/mark`. Gives the digests of its index and of its layer.
+    fn put_json(&self, repository: &str, media_type: &str, value: Value) -> Value {
+        self.put_bytes(repository, media_type, value.to_string().as_bytes())
+    }
+
+    /// Stores and tags an image that contains a shell, and `mark` in the file `/mark`. Returns the digests of its index
+    /// and of its layer.
     pub fn push(&self, repository: &str, tag: &str, mark: &str) -> [String; 2] {
         let root = self.folder.join("root");
-        fs::create_dir_all(root.join("bin")).and(fs::write(root.join("mark"), mark)).expect("its files");
+        fs::create_dir_all(root.join("bin")).expect("the folder can be created");
+        fs::write(root.join("mark"), mark).expect("its files");
         fs::copy("/bin/busybox", root.join("bin/sh")).expect("busybox-static is installed by `cargo xtask setup`");
         let tar = Command::new("tar").arg("-C").arg(root).args(["-c", "bin", "mark"]).output().expect("tar").stdout;
-        let layer = self.put(repository, "application/vnd.oci.image.layer.v1.tar", &tar);
-        let put = |kind, value: Value| self.put(repository, kind, value.to_string().as_bytes());
+        let layer = self.put_bytes(repository, "application/vnd.oci.image.layer.v1.tar", &tar);
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let rootfs = json!({ "type": "layers", "diff_ids": [layer["digest"]] });
         let config = json!({ "architecture": architecture, "os": "linux", "rootfs": rootfs });
-        let config = put("application/vnd.oci.image.config.v1+json", config);
-        let mut manifest =
-            put(MANIFEST, json!({ "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer] }));
+        let config = self.put_json(repository, "application/vnd.oci.image.config.v1+json", config);
+        let mut manifest = self.put_json(
+            repository,
+            MANIFEST_TYPE,
+            json!({ "schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": [layer] }),
+        );
         manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
-        let index = put(INDEX, json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": [manifest] }));
-        let digests = [index, layer].map(|one| one["digest"].as_str().expect("a digest").to_owned());
+        let index = self.put_json(
+            repository,
+            INDEX_TYPE,
+            json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": [manifest] }),
+        );
+        let digests = [index, layer].map(|descriptor| descriptor["digest"].as_str().expect("a digest").to_owned());
         self.write(&format!("repositories/{repository}/_manifests/tags/{tag}/current/link"), digests[0].as_bytes());
         digests
     }
 
-    /// How often a blob was asked for.
+    /// Returns how often a blob has been requested.
     pub fn downloads(&self, digest: &str) -> usize {
         let requests = fs::read_to_string(self.folder.join("requests")).expect("its log");
         requests.lines().filter(|line| line.contains("\"GET ") && line.contains(&format!("/blobs/{digest}"))).count()

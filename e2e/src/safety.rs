@@ -1,7 +1,8 @@
-//! Assertions that get no second try: a lost job, a job that ran twice, a job that got past its isolation.
+//! Assertions for faults that a retry must not hide: a lost job, a job that ran twice, a job that escaped its
+//! isolation.
 //!
-//! Such a fault may show once in a hundred runs. `cargo xtask test` fails on the line that is printed here, even if the test passes
-//! when it is tried again.
+//! Such a fault may show only once in a hundred runs. `cargo xtask test` therefore fails when it sees the line that is
+//! printed here, even if the test passes when it is retried.
 
 use std::panic::{AssertUnwindSafe, Location, catch_unwind, resume_unwind};
 
@@ -14,13 +15,13 @@ pub fn check(assertion: impl FnOnce()) {
     }
 }
 
-/// `assert!` of a safety property.
+/// Asserts a safety property, with the arguments of `assert!`.
 #[macro_export]
 macro_rules! assert_safe {
     ($($arguments:tt)+) => { $crate::safety::check(|| assert!($($arguments)+)) };
 }
 
-/// `assert_eq!` of a safety property.
+/// Asserts a safety property, with the arguments of `assert_eq!`.
 #[macro_export]
 macro_rules! assert_safe_eq {
     ($($arguments:tt)+) => { $crate::safety::check(|| assert_eq!($($arguments)+)) };

@@ -1,10 +1,10 @@
-//! A crowd for tests: one user who holds many connections to a Unix socket, or to `HOST:PORT`. It says `ready` and stays until
-//! its input ends.
+//! A test helper that holds many connections of one user to a Unix socket or to `HOST:PORT`. It prints `ready`, and
+//! runs until its standard input ends.
 //!
-//! `gpun-crowd idle SOCKET COUNT` keeps so many open and is silent on them; those that are closed are opened again.
-//! `gpun-crowd unread SOCKET COUNT` asks for all jobs on each and never reads the answer.
+//! - `gpun-crowd idle SOCKET COUNT` sends nothing, and reopens the connections that the server closes.
+//! - `gpun-crowd unread SOCKET COUNT` asks for all jobs on each connection, and never reads the answer.
 
-#![allow(clippy::expect_used, clippy::panic)] // A test's way to fail.
+#![allow(clippy::expect_used, clippy::panic)] // Panicking is how a test fails.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -16,8 +16,7 @@ use std::{
 
 use gpun_proto::{admission::raise_file_limit, pb, quick::Quick};
 
-/// Between two looks for closed connections.
-const REOPEN_EVERY: Duration = Duration::from_millis(500);
+const REOPEN_INTERVAL: Duration = Duration::from_millis(500);
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -25,32 +24,37 @@ fn main() {
     let count = count.parse().expect("a number of connections");
     raise_file_limit().expect("more open files");
     let greeting = if kind == "unread" { listing_request() } else { Vec::new() };
-    let connect = || {
-        let mut stream = match socket.starts_with('/') {
-            true => UnixStream::connect(socket).ok()?,
-            // Both are read, written and closed alike.
-            false => OwnedFd::from(TcpStream::connect(socket).ok()?).into(),
-        };
-        stream.set_nonblocking(true).expect("a socket has options");
-        // Who is refused may find it closed.
-        let _ = stream.write_all(&greeting);
-        Some(stream)
-    };
-    let mut open: Vec<UnixStream> = (0..count).filter_map(|_| connect()).collect();
+
+    let mut open: Vec<UnixStream> = (0..count).filter_map(|_| connect(socket, &greeting)).collect();
     println!("ready");
-    let (ended, end) = channel();
+    let (sender, input_ended) = channel();
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
-        let _ = ended.send(());
+        let _ = sender.send(());
     });
-    while end.recv_timeout(REOPEN_EVERY) == Err(RecvTimeoutError::Timeout) {
+    while input_ended.recv_timeout(REOPEN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if kind == "idle" {
             open.retain_mut(is_open);
-            open.extend((open.len()..count).filter_map(|_| connect()));
+            open.extend((open.len()..count).filter_map(|_| connect(socket, &greeting)));
         }
     }
 }
 
+/// Opens a non-blocking connection and sends `greeting` on it. Returns `None` if it cannot connect.
+fn connect(address: &str, greeting: &[u8]) -> Option<UnixStream> {
+    let mut stream = if address.starts_with('/') {
+        UnixStream::connect(address).ok()?
+    } else {
+        // A TCP socket is read, written and closed with the same system calls, so one type serves for both.
+        OwnedFd::from(TcpStream::connect(address).ok()?).into()
+    };
+    stream.set_nonblocking(true).expect("a socket has options");
+    // The server may already have refused and closed the connection.
+    let _ = stream.write_all(greeting);
+    Some(stream)
+}
+
+/// Discards the pending input, and returns whether the connection is still open.
 fn is_open(stream: &mut UnixStream) -> bool {
     loop {
         match stream.read(&mut [0; 256]) {
@@ -61,11 +65,11 @@ fn is_open(stream: &mut UnixStream) -> bool {
     }
 }
 
-/// What `squeue -t all` sends.
+/// Returns the bytes that `squeue -t all` sends, recorded from the real client.
 fn listing_request() -> Vec<u8> {
     let (ours, mut peer) = UnixStream::pair().expect("a pair of sockets");
     ours.set_read_timeout(Some(Duration::from_millis(100))).expect("a socket has options");
-    // It sends all, and finds that no answer comes.
+    // The client sends the whole request, and then times out waiting for the answer.
     let request = pb::ListJobsRequest { all_states: true, ..Default::default() };
     Quick::over(ours).list_jobs(&request, |_| {}).expect_err("nobody answers");
     let mut sent = Vec::new();

@@ -1,9 +1,10 @@
-//! Asks a controller for its queue, again and again, until its input ends; then says how many microseconds the longest answer took.
+//! A test helper that asks a controller for its queue repeatedly until its standard input ends. It then prints the
+//! duration of the slowest answer in microseconds.
 //!
-//! A process of its own, which starts none: a fork waits for the kernel's locks on the files that others map too, and every thread
-//! of the process that forks waits with it.
+//! This is a separate process that starts no others, because forking would distort the measurement. A fork waits for
+//! the kernel's locks on files that other processes map too, and all threads of the forking process wait with it.
 
-#![allow(clippy::expect_used, clippy::panic)] // A test's way to fail.
+#![allow(clippy::expect_used, clippy::panic)] // Panicking is how a test fails.
 
 use std::{
     io::Read,
@@ -14,19 +15,19 @@ use std::{
 
 use gpun_proto::{pb, quick::Quick};
 
-static ENDED: AtomicBool = AtomicBool::new(false);
+static INPUT_ENDED: AtomicBool = AtomicBool::new(false);
 
 fn main() {
     let socket = std::env::args().nth(1).expect("usage: gpun-watch SOCKET");
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
-        ENDED.store(true, Ordering::Relaxed);
+        INPUT_ENDED.store(true, Ordering::Relaxed);
     });
     let mut longest = Duration::ZERO;
-    while !ENDED.load(Ordering::Relaxed) {
+    while !INPUT_ENDED.load(Ordering::Relaxed) {
         let asked = Instant::now();
-        let mut quick = Quick::connect(Path::new(&socket)).expect("connected");
-        quick.list_jobs(&pb::ListJobsRequest::default(), |_| {}).expect("answered");
+        let mut client = Quick::connect(Path::new(&socket)).expect("connected");
+        client.list_jobs(&pb::ListJobsRequest::default(), |_| {}).expect("answered");
         longest = longest.max(asked.elapsed());
         std::thread::sleep(Duration::from_millis(5));
     }
