@@ -1,7 +1,7 @@
 //! The keys of `gpunion.toml` that hold for the whole cluster, and how the files of two machines differ in them.
 //!
-//! Each controller's machine has its own file. Its *base* is what it said when it last agreed with the cluster. A file may replace
-//! the cluster's keys only if it has every change that was made since its base.
+//! Each controller's machine has its own file. Its *base* is what it said when it last agreed with the cluster. A file
+//! may replace the cluster's keys only if it has every change that was made since its base.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,13 +53,13 @@ fn show(value: &Option<Value>) -> String {
 }
 
 impl ClusterKeys {
-    /// Returns all that differs between this file and the cluster.
+    /// Returns every key whose value differs between this file and the cluster.
     pub fn differences(&self, cluster: &Self) -> Vec<Difference> {
         self.undone(cluster, None)
     }
 
-    /// Returns the changes that the cluster has had since `base`, and that this file would undo. Without a base, any difference
-    /// may be one.
+    /// Returns the changes that the cluster has had since `base`, and that this file would undo. Without a base, every
+    /// difference counts as one.
     pub fn undone(&self, cluster: &Self, base: Option<&Self>) -> Vec<Difference> {
         // A partition that was added or removed does not change the order of the others.
         let mut common: BTreeSet<&str> = self.partition_names().collect();

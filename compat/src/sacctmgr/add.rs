@@ -1,28 +1,24 @@
-//! `add` and `create`.
+//! `sacctmgr add`, also called `create`.
 
-use gpun_core::accounting::{Change, QosChange, RuleChange, change::Place};
+use gpun_core::accounting::{AdminLevel, Change, QosChange, ROOT, RuleChange, change::Place};
 
 use super::{
-    Proposal, Stop, World, association_line,
-    settings::{self, Taken},
+    Proposal, Stop, World, account_place, association_change, association_line, name_lines, settings,
     show::{admin_level, admin_name},
     words::{Entity, Word, clauses, entity},
 };
 
-/// What an `add` would do.
-///
-/// # Errors
-/// What is to be printed instead.
+/// Returns the changes that `add` with these words would make.
 pub fn add(world: &World, words: &[String]) -> Result<Proposal, Stop> {
-    let Some(what) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
+    let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let words = clauses(words.get(1..).unwrap_or_default());
     let words: Vec<Word> = words.condition.into_iter().chain(words.set).collect();
-    match what {
-        Entity::Account => account(world, &words),
-        Entity::User => user(world, &words),
-        Entity::Qos => qos(world, &words),
-        Entity::Coordinator => coordinator(world, &words),
-        Entity::Cluster => cluster(world, &words),
+    match entity {
+        Entity::Account => add_accounts(world, &words),
+        Entity::User => add_users(world, &words),
+        Entity::Qos => add_qos(world, &words),
+        Entity::Coordinator => add_coordinators(world, &words),
+        Entity::Cluster => add_cluster(world, &words),
         Entity::Federation | Entity::Resource | Entity::Wckey => Err(Stop::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),
@@ -38,33 +34,43 @@ fn no_entity() -> Stop {
     )
 }
 
-pub(super) fn unknown(word: &Word) -> Stop {
+pub(super) fn unknown_option(word: &Word) -> Stop {
     Stop::out(format!(" Unknown option: {}\n", word.text))
 }
 
-/// Names that words without a key give, and those of `names=`.
-fn take_names(word: &Word, names: &mut Vec<String>) -> bool {
-    let is_name = word.key.is_empty() || word.is("names", 1);
-    if is_name {
-        names.extend(word.names());
+pub(super) fn parse_admin_level(word: &Word) -> Result<AdminLevel, Stop> {
+    admin_level(&word.value).ok_or_else(|| Stop::out(format!(" Bad admin level: {}\n", word.value)))
+}
+
+/// Refuses a `cluster=` that names another cluster.
+fn check_cluster(world: &World, word: &Word) -> Result<(), Stop> {
+    match word.names().into_iter().find(|name| *name != world.cluster.to_lowercase()) {
+        Some(other) => {
+            Err(Stop::err(format!(" The cluster '{other}' doesn't exist. Please add cluster before adding to it.\n")))
+        }
+        None => Ok(()),
     }
-    is_name
 }
 
-fn is_other_cluster(world: &World, word: &Word) -> Option<Stop> {
-    let other = word.names().into_iter().find(|name| *name != world.cluster.to_lowercase())?;
-    Some(Stop::err(format!(" The cluster '{other}' doesn't exist. Please add cluster before adding to it.\n")))
+/// Refuses a parent account that does not exist.
+pub(super) fn check_parent(world: &World, parent: Option<&str>) -> Result<(), Stop> {
+    match parent {
+        Some(parent) if world.book.account(parent).is_none() => {
+            Err(Stop::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", world.cluster)))
+        }
+        _ => Ok(()),
+    }
 }
 
-fn cluster(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+/// Sets up accounting for this cluster. Limits given for the cluster are stored on the root account.
+fn add_cluster(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     let mut names = Vec::new();
     let mut change = RuleChange::default();
     for word in words {
-        match settings::rule(&world.book, word, &mut change) {
-            _ if take_names(word, &mut names) => {}
-            Taken::Yes => {}
-            Taken::No => return Err(unknown(word)),
-            Taken::Bad(text) => return Err(Stop::out(text)),
+        if word.gives_names() {
+            names.extend(word.names());
+        } else {
+            settings::rule(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
         }
     }
     if names.is_empty() {
@@ -80,10 +86,7 @@ fn cluster(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
         return Err(Stop::out(format!(" This cluster {} already exists.  Not adding.\n", world.cluster)));
     }
     let mut changes = vec![Change::Found];
-    if change != RuleChange::default() {
-        let place = Place { account: gpun_core::accounting::ROOT.to_owned(), ..Place::default() };
-        changes.push(Change::ChangeAssociation { place, change: Box::new(change.clone()) });
-    }
+    changes.extend(association_change(account_place(ROOT), &change));
     let mut text = format!(" Adding Cluster(s)\n  Name           = {}\n", world.cluster);
     let lines = settings::rule_lines(&change);
     if !lines.is_empty() {
@@ -92,232 +95,269 @@ fn cluster(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     Ok(Proposal { text, changes, trouble: " Problem adding clusters: " })
 }
 
-fn account(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let (mut names, mut parent, mut description, mut organization) = (Vec::new(), None, None, None);
-    let mut rules = RuleChange::default();
-    let mut says_more = false;
-    for word in words {
-        if take_names(word, &mut names) || word.is("accounts", 2) {
-            if !word.key.is_empty() && !word.is("names", 1) {
-                names.extend(word.names());
+/// The parsed arguments of `add account`.
+#[derive(Default)]
+struct NewAccounts {
+    names: Vec<String>,
+    parent: Option<String>,
+    description: Option<String>,
+    organization: Option<String>,
+    rules: RuleChange,
+    /// Whether any word specifies more than names and the cluster. Slurm then prints a second `Settings` heading.
+    has_settings: bool,
+}
+
+impl NewAccounts {
+    fn parse(world: &World, words: &[Word]) -> Result<Self, Stop> {
+        let mut new = Self::default();
+        for word in words {
+            if word.gives_names() || word.is("accounts", 2) {
+                new.names.extend(word.names());
+                continue;
             }
-            continue;
-        }
-        if word.is("clusters", 1) {
-            if let Some(stop) = is_other_cluster(world, word) {
-                return Err(stop);
+            if word.is("clusters", 1) {
+                check_cluster(world, word)?;
+                continue;
             }
-            continue;
-        }
-        says_more = true;
-        if word.is("parents", 1) && !word.is("partition", 4) {
-            parent = word.names().into_iter().next();
-        } else if word.is("description", 3) {
-            description = Some(word.value.clone());
-        } else if word.is("organization", 1) {
-            organization = Some(word.value.clone());
-        } else {
-            match settings::rule(&world.book, word, &mut rules) {
-                Taken::Yes => {}
-                Taken::No => return Err(unknown(word)),
-                Taken::Bad(text) => return Err(Stop::out(text)),
+            new.has_settings = true;
+            if word.is("parents", 1) && !word.is("partition", 4) {
+                new.parent = word.first_name();
+            } else if word.is("description", 3) {
+                new.description = Some(word.value.clone());
+            } else if word.is("organization", 1) {
+                new.organization = Some(word.value.clone());
+            } else {
+                settings::rule(&world.book, word, &mut new.rules).or_stop(|| unknown_option(word))?;
             }
         }
+        Ok(new)
     }
-    if names.is_empty() {
+
+    /// Returns the text that announces the accounts `added`.
+    fn describe(&self, cluster: &str, added: &[&String]) -> String {
+        let associations: String = added.iter().map(|name| association_line(cluster, name, None)).collect();
+        let mut text = format!(
+            " Adding Account(s)\n{} Settings\n  Description     = {}\n  Organization    = {}\n \
+             Associations =\n{associations}",
+            name_lines(added),
+            self.description.as_deref().unwrap_or("Account Name"),
+            self.organization.as_deref().unwrap_or("Parent/Account Name"),
+        );
+        if self.has_settings {
+            text.push_str(&format!(" Settings\n{}", settings::rule_lines(&self.rules)));
+            if let Some(parent) = &self.parent {
+                text.push_str(&format!("  {:<14}= {parent}\n", "Parent"));
+            }
+        }
+        text
+    }
+}
+
+fn add_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let new = NewAccounts::parse(world, words)?;
+    if new.names.is_empty() {
         return Err(Stop::err(" Need name of account to add.\n"));
     }
     if !world.is_operator && !world.is_coordinator() {
         return Err(Stop::err(" error: Only admins/operators/coordinators can add accounts\n"));
     }
-    if let Some(parent) = parent.as_ref().filter(|parent| world.book.account(parent).is_none()) {
-        return Err(Stop::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", world.cluster)));
-    }
-    let new: Vec<&String> = names.iter().filter(|name| world.book.account(name).is_none()).collect();
-    if new.is_empty() {
-        let line = |name: &String| format!(" Already existing account {name} on cluster {}\n", world.cluster);
-        return Err(Stop::out(names.iter().map(line).collect::<String>()));
-    }
-    let list: String = new.iter().map(|name| format!("  {name}\n")).collect();
-    let lines: String = new.iter().map(|name| association_line(&world.cluster, name, None)).collect();
-    let mut text = format!(
-        " Adding Account(s)\n{list} Settings\n  Description     = {}\n  Organization    = {}\n Associations =\n{lines}",
-        description.as_deref().unwrap_or("Account Name"),
-        organization.as_deref().unwrap_or("Parent/Account Name"),
-    );
-    if says_more {
-        text.push_str(&format!(" Settings\n{}", settings::rule_lines(&rules)));
-        if let Some(parent) = &parent {
-            text.push_str(&format!("  {:<14}= {parent}\n", "Parent"));
+    check_parent(world, new.parent.as_deref())?;
+    let added: Vec<&String> = new.names.iter().filter(|name| world.book.account(name).is_none()).collect();
+    if added.is_empty() {
+        let mut text = String::new();
+        for name in &new.names {
+            text.push_str(&format!(" Already existing account {name} on cluster {}\n", world.cluster));
         }
+        return Err(Stop::out(text));
     }
+    let text = new.describe(&world.cluster, &added);
     let mut changes = Vec::new();
-    for name in new {
+    for name in added {
         changes.push(Change::AddAccount {
             name: name.clone(),
-            description: description.clone().unwrap_or_else(|| name.clone()),
-            organization: organization.clone().or_else(|| parent.clone()).unwrap_or_else(|| name.clone()),
-            parent: parent.clone(),
+            description: new.description.as_ref().unwrap_or(name).clone(),
+            organization: new.organization.as_ref().or(new.parent.as_ref()).unwrap_or(name).clone(),
+            parent: new.parent.clone(),
         });
-        if rules != RuleChange::default() {
-            let place = Place { account: name.clone(), ..Place::default() };
-            changes.push(Change::ChangeAssociation { place, change: Box::new(rules.clone()) });
-        }
+        changes.extend(association_change(account_place(name), &new.rules));
     }
     Ok(Proposal { text, changes, trouble: " Problem adding accounts: " })
 }
 
-/// What is said when nothing could be added for a user.
-const NOTHING_FOR_USER: &str = "Nothing added.\n\
+const NO_USER_ADDED: &str = "Nothing added.\n\
     Make sure the accounts requested here have been added to the system/cluster. (sacctmgr add account...)\n";
 
+/// The parsed arguments of `add user`.
 #[derive(Default)]
-struct NewUser {
+struct NewUsers {
     names: Vec<String>,
+    /// The accounts to associate the users with, including the default account.
     accounts: Vec<String>,
+    /// Each partition gets an association of its own. Without any, the association covers all partitions.
     partitions: Vec<String>,
     default_account: Option<String>,
     default_wckey: Option<String>,
     has_wckey: bool,
-    admin: Option<gpun_core::accounting::AdminLevel>,
+    admin: Option<AdminLevel>,
     rules: RuleChange,
 }
 
-fn read_user(world: &World, words: &[Word]) -> Result<NewUser, Stop> {
-    let mut new = NewUser::default();
-    for word in words {
-        if take_names(word, &mut new.names) {
-        } else if word.is("accounts", 2) {
-            new.accounts.extend(word.names());
-        } else if word.is("adminlevel", 2) {
-            let bad = || Stop::out(format!(" Bad admin level: {}\n", word.value));
-            new.admin = Some(admin_level(&word.value).ok_or_else(bad)?);
-        } else if word.is("clusters", 1) {
-            if let Some(stop) = is_other_cluster(world, word) {
-                return Err(stop);
-            }
-        } else if word.is("defaultaccount", 8) {
-            new.default_account = word.names().into_iter().next();
-        } else if word.is("defaultwckey", 8) {
-            (new.default_wckey, new.has_wckey) = (word.names().into_iter().next(), true);
-        } else if word.is("partitions", 4) {
-            new.partitions.extend(word.value.split(',').map(str::to_owned));
-        } else if word.is("wckeys", 1) {
-            new.has_wckey = true;
-        } else {
-            match settings::rule(&world.book, word, &mut new.rules) {
-                Taken::Yes => {}
-                Taken::No => return Err(unknown(word)),
-                Taken::Bad(text) => return Err(Stop::out(text)),
+impl NewUsers {
+    fn parse(world: &World, words: &[Word]) -> Result<Self, Stop> {
+        let mut new = Self::default();
+        for word in words {
+            if word.gives_names() {
+                new.names.extend(word.names());
+            } else if word.is("accounts", 2) {
+                new.accounts.extend(word.names());
+            } else if word.is("adminlevel", 2) {
+                new.admin = Some(parse_admin_level(word)?);
+            } else if word.is("clusters", 1) {
+                check_cluster(world, word)?;
+            } else if word.is("defaultaccount", 8) {
+                new.default_account = word.first_name();
+            } else if word.is("defaultwckey", 8) {
+                new.default_wckey = word.first_name();
+                new.has_wckey = true;
+            } else if word.is("partitions", 4) {
+                new.partitions.extend(word.value.split(',').map(str::to_owned));
+            } else if word.is("wckeys", 1) {
+                new.has_wckey = true;
+            } else {
+                settings::rule(&world.book, word, &mut new.rules).or_stop(|| unknown_option(word))?;
             }
         }
+        if let Some(account) = &new.default_account
+            && !new.accounts.contains(account)
+        {
+            new.accounts.push(account.clone());
+        }
+        Ok(new)
     }
-    Ok(new)
+
+    /// Returns the associations that `user` still lacks: one for each of `accounts` and each requested partition.
+    fn missing_places(&self, world: &World, user: &str, accounts: &[&String]) -> Vec<Place> {
+        let mut places = Vec::new();
+        for account in accounts {
+            let place = Place { user: Some(user.to_owned()), ..account_place(account) };
+            for partition in &self.partitions {
+                places.push(Place { partition: Some(partition.clone()), ..place.clone() });
+            }
+            if self.partitions.is_empty() {
+                places.push(place);
+            }
+        }
+        places.retain(|place| world.book.at(place).is_none());
+        places
+    }
+
+    /// Returns the change to the record of `user`, if the command makes one. The default account is set only if it is
+    /// among `known_accounts`.
+    fn user_change(&self, user: &str, known_accounts: &[&String]) -> Option<Change> {
+        if self.default_account.is_none() && self.admin.is_none() && self.default_wckey.is_none() {
+            return None;
+        }
+        Some(Change::ChangeUser {
+            name: user.to_owned(),
+            uid: None,
+            default_account: self.default_account.clone().filter(|account| known_accounts.contains(&account)),
+            admin: self.admin,
+            default_wckey: self.default_wckey.clone(),
+        })
+    }
+
+    /// Returns the text that announces the users `added` and their associations.
+    fn describe(&self, added: &[&String], association_lines: &str) -> String {
+        let mut text = String::new();
+        if !added.is_empty() {
+            text.push_str(&format!(" Adding User(s)\n{} Settings\n", name_lines(added)));
+            if let Some(account) = &self.default_account {
+                text.push_str(&format!("  Default Account = {account}\n"));
+            }
+            if let Some(key) = &self.default_wckey {
+                text.push_str(&format!("  Default WCKey   = {key}\n"));
+            }
+            if let Some(level) = self.admin {
+                text.push_str(&format!("  Admin Level     = {}\n", admin_name(level)));
+            }
+        }
+        text.push_str(&format!(" Associations =\n{association_lines}"));
+        let rule_lines = settings::rule_lines(&self.rules);
+        if !rule_lines.is_empty() {
+            text.push_str(&format!(" Non Default Settings\n{rule_lines}"));
+        }
+        text
+    }
 }
 
-fn user(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let mut new = read_user(world, words)?;
+/// Adds users and their associations. A user is only created together with at least one association.
+fn add_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let new = NewUsers::parse(world, words)?;
     if new.names.is_empty() {
         return Err(Stop::err(" Need name of user to add.\n"));
     }
-    new.accounts
-        .extend(new.default_account.iter().filter(|one| !new.accounts.contains(one)).cloned().collect::<Vec<_>>());
     if new.accounts.is_empty() && !new.has_wckey {
         return Err(Stop::err(" Need name of account or wckey to add.\n"));
     }
     if !world.is_operator && !world.is_coordinator() {
         return Err(Stop::err(" error: Only admins/operators/coordinators can add users\n"));
     }
-    let mut said = String::new();
-    let (known, missing): (Vec<&String>, Vec<&String>) =
+    let (known_accounts, unknown_accounts): (Vec<&String>, Vec<&String>) =
         new.accounts.iter().partition(|name| world.book.account(name).is_some());
-    missing
-        .iter()
-        .for_each(|name| said.push_str(&format!("No account {name} on cluster {}, skipping.\n", world.cluster)));
+    let mut text = String::new();
+    for name in &unknown_accounts {
+        text.push_str(&format!("No account {name} on cluster {}, skipping.\n", world.cluster));
+    }
+
     let mut changes = Vec::new();
-    let (mut added, mut places) = (String::new(), String::new());
-    let partitions: Vec<Option<String>> =
-        if new.partitions.is_empty() { vec![None] } else { new.partitions.iter().cloned().map(Some).collect() };
+    let mut added_users = Vec::new();
+    let mut association_lines = String::new();
     for name in &new.names {
-        let is_new = world.book.user(name).is_none();
-        let mut first = is_new;
-        for account in &known {
-            for partition in &partitions {
-                let place =
-                    Place { account: (*account).clone(), user: Some(name.clone()), partition: partition.clone() };
-                if world.book.at(&place).is_some() {
-                    continue;
-                }
-                if std::mem::take(&mut first) {
-                    added.push_str(&format!("  {name}\n"));
-                    changes.push(Change::AddUser { name: name.clone(), uid: None });
-                }
-                places.push_str(&place_line(&world.cluster, &place));
-                changes.push(Change::AddAssociation { place: place.clone() });
-                if new.rules != RuleChange::default() {
-                    changes.push(Change::ChangeAssociation { place, change: Box::new(new.rules.clone()) });
-                }
+        let places = new.missing_places(world, name, &known_accounts);
+        if world.book.user(name).is_none() {
+            if places.is_empty() {
+                continue;
             }
+            added_users.push(name);
+            changes.push(Change::AddUser { name: name.clone(), uid: None });
         }
-        let more = new.default_account.is_some() || new.admin.is_some() || new.default_wckey.is_some();
-        if more && (!is_new || !first) {
-            changes.push(Change::ChangeUser {
-                name: name.clone(),
-                uid: None,
-                default_account: new.default_account.clone().filter(|account| known.contains(&account)),
-                admin: new.admin,
-                default_wckey: new.default_wckey.clone(),
-            });
+        for place in places {
+            association_lines.push_str(&place_line(&world.cluster, &place));
+            changes.push(Change::AddAssociation { place: place.clone() });
+            changes.extend(association_change(place, &new.rules));
         }
+        changes.extend(new.user_change(name, &known_accounts));
     }
-    if places.is_empty() {
-        if missing.is_empty() {
-            said.push_str("Request didn't affect anything\n");
+
+    if association_lines.is_empty() {
+        if unknown_accounts.is_empty() {
+            text.push_str("Request didn't affect anything\n");
         }
-        return Err(Stop::out(format!("{said}{NOTHING_FOR_USER}")));
+        return Err(Stop::out(format!("{text}{NO_USER_ADDED}")));
     }
-    let mut text = said;
-    if !added.is_empty() {
-        text.push_str(&format!(" Adding User(s)\n{added} Settings\n"));
-        if let Some(account) = &new.default_account {
-            text.push_str(&format!("  Default Account = {account}\n"));
-        }
-        if let Some(key) = &new.default_wckey {
-            text.push_str(&format!("  Default WCKey   = {key}\n"));
-        }
-        if let Some(level) = new.admin {
-            text.push_str(&format!("  Admin Level     = {}\n", admin_name(level)));
-        }
-    }
-    text.push_str(&format!(" Associations =\n{places}"));
-    let lines = settings::rule_lines(&new.rules);
-    if !lines.is_empty() {
-        text.push_str(&format!(" Non Default Settings\n{lines}"));
-    }
+    text.push_str(&new.describe(&added_users, &association_lines));
     Ok(Proposal { text, changes, trouble: " Problem adding users: " })
 }
 
-/// A user's association as changes print it.
+/// Formats an association, with its partition if it has one, as a line in the description of a change.
 pub(crate) fn place_line(cluster: &str, place: &Place) -> String {
     let mut line = association_line(cluster, &place.account, place.user.as_deref());
     if let Some(partition) = &place.partition {
-        line.truncate(line.len().saturating_sub(1));
+        // The partition goes before the final newline.
+        line.pop();
         line.push_str(&format!(" P = {partition:<9.9}\n"));
     }
     line
 }
 
-fn qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     let mut names = Vec::new();
     let mut change = QosChange::default();
     for word in words {
-        if take_names(word, &mut names) {
-            continue;
-        }
-        match settings::qos(&world.book, word, &mut change) {
-            Taken::Yes => {}
-            Taken::No => return Err(unknown(word)),
-            Taken::Bad(text) => return Err(Stop::out(text)),
+        if word.gives_names() {
+            names.extend(word.names());
+        } else {
+            settings::qos(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
         }
     }
     if names.is_empty() {
@@ -327,11 +367,9 @@ fn qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     if new.is_empty() {
         return Err(Stop::out(" Nothing new added.\n"));
     }
-    let list: String = new.iter().map(|name| format!("  {name}\n")).collect();
-    let description = |name: &String| change.description.clone().unwrap_or_else(|| name.clone());
-    let mut text = format!(" Adding QOS(s)\n{list} Settings\n");
+    let mut text = format!(" Adding QOS(s)\n{} Settings\n", name_lines(&new));
     if let Some(first) = new.first() {
-        text.push_str(&format!("  Description    = {}\n", description(first)));
+        text.push_str(&format!("  Description    = {}\n", change.description.as_ref().unwrap_or(first)));
     }
     text.push_str(&settings::qos_lines(&change));
     let mut changes = Vec::new();
@@ -344,13 +382,16 @@ fn qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     Ok(Proposal { text, changes, trouble: " Problem adding QOS: " })
 }
 
-fn coordinator(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let (mut names, mut accounts) = (Vec::new(), Vec::new());
+fn add_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let mut names = Vec::new();
+    let mut accounts = Vec::new();
     for word in words {
         if word.is("accounts", 2) {
             accounts.extend(word.names());
-        } else if !take_names(word, &mut names) {
-            return Err(unknown(word));
+        } else if word.gives_names() {
+            names.extend(word.names());
+        } else {
+            return Err(unknown_option(word));
         }
     }
     if names.is_empty() || accounts.is_empty() {
@@ -362,13 +403,16 @@ fn coordinator(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     if let Some(user) = names.iter().find(|name| world.book.user(name).is_none()) {
         return Err(Stop::err(format!(" You specified a bad user: {user}\n")));
     }
-    let lines = |names: &[String]| names.iter().map(|name| format!("  {name}\n")).collect::<String>();
     let text = format!(
         " Adding Coordinator User(s)\n{} To Account(s) and all sub-accounts\n{}",
-        lines(&names),
-        lines(&accounts)
+        name_lines(&names),
+        name_lines(&accounts)
     );
-    let pairs = accounts.iter().flat_map(|account| names.iter().map(move |user| (account.clone(), user.clone())));
-    let changes = pairs.map(|(account, user)| Change::AddCoordinator { account, user }).collect();
+    let mut changes = Vec::new();
+    for account in &accounts {
+        for user in &names {
+            changes.push(Change::AddCoordinator { account: account.clone(), user: user.clone() });
+        }
+    }
     Ok(Proposal { text, changes, trouble: " Problem adding coordinator: " })
 }

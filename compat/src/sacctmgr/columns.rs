@@ -1,10 +1,10 @@
-//! The columns that `format=` knows, and those that are shown where it is not given.
+//! The columns that `format=` can name, and the default format of each table.
 
 use gpun_core::accounting::Rule;
 
 use super::table::Column;
 
-/// What a column of accounts, users and associations shows.
+/// The content of a column in the tables of accounts, users, associations and the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
     Account,
@@ -20,13 +20,13 @@ pub enum Key {
     Partition,
     Share,
     Priority,
-    /// A rule, with all its resources.
+    /// The whole limit: its number, or the list of its resources.
     Limit(Rule),
-    /// CPUs of a rule.
+    /// Only the limit's number of CPUs.
     Cpus(Rule),
-    /// Memory of a rule.
+    /// Only the limit's memory.
     Memory(Rule),
-    /// Nodes of a rule.
+    /// Only the limit's number of nodes.
     Nodes(Rule),
     Qos,
     DefaultQos,
@@ -35,11 +35,11 @@ pub enum Key {
     Admin,
     Id,
     Lineage,
-    /// Always empty here.
+    /// A column of Slurm's that gpunion always leaves empty.
     Nothing,
 }
 
-const fn column(name: &'static str, least: usize, head: &'static str, width: i32, key: Key) -> Column<Key> {
+const fn column<K>(name: &'static str, least: usize, head: &'static str, width: i32, key: K) -> Column<K> {
     Column { name, least, head, width, key }
 }
 
@@ -95,26 +95,26 @@ pub const RECORDS: &[Column<Key>] = &[
     column("WCKeys", 2, "WCKeys", 20, Key::Nothing),
 ];
 
-/// Of `show association`.
+/// The default format of `show association`.
 pub const ASSOCIATION: &str = "cluster,account,user,partition,share,priority,grpjobs,grptres,grpsubmit,grpwall,grptresmins,\
     maxjobs,maxtres,maxtrespernode,maxsubmit,maxwall,maxtresmins,qos,defaultqos,grptresrunmins";
-/// Of `show association` without what accounts above say.
+/// The width of the account column with `tree`. It is left-aligned, so that the indentation shows.
 pub const TREE_ACCOUNT_WIDTH: i32 = -20;
-/// Of `show account`.
+/// The default format of `show account`.
 pub const ACCOUNT: &str = "account,descr,org";
-/// What `withassoc` adds to it.
+/// The columns that `withassoc` appends to [`ACCOUNT`].
 pub const ACCOUNT_ASSOCIATIONS: &str = "cluster,parentname,user,share,priority,grpjobs,grpnodes,grpcpus,grpmem,grpsubmit,\
     grpwall,grpcpumins,maxjobs,maxnodes,maxcpus,maxsubmit,maxwall,maxcpumins,qos,defaultqos";
-/// Of `show user`.
+/// The default format of `show user`.
 pub const USER: &str = "user,defaultaccount,adminlevel";
-/// What `withassoc` adds to it.
+/// The columns that `withassoc` appends to [`USER`].
 pub const USER_ASSOCIATIONS: &str = "cluster,account,partition,share,priority,maxjobs,maxnodes,maxcpus,maxsubmit,maxwall,\
     maxcpumins,qos,defaultqos";
-/// Of `show cluster`.
+/// The default format of `show cluster`.
 pub const CLUSTER: &str = "cluster,controlhost,controlport,rpc,share,grpjobs,grptres,grpsubmit,maxjobs,maxtres,maxsubmit,\
     maxwall,qos,defaultqos";
 
-/// What a column of qualities of service shows.
+/// The content of a column in the table of qualities of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QosKey {
     Name,
@@ -128,120 +128,123 @@ pub enum QosKey {
     Flags,
     UsageFactor,
     UsageThreshold,
-    /// A rule, with all its resources.
+    /// The whole limit: its number, or the list of its resources.
     Limit(Rule),
-    /// CPUs of a rule.
+    /// Only the limit's number of CPUs.
     Cpus(Rule),
-    /// Nodes of a rule.
+    /// Only the limit's number of nodes.
     Nodes(Rule),
-}
-
-const fn qos(name: &'static str, least: usize, head: &'static str, width: i32, key: QosKey) -> Column<QosKey> {
-    Column { name, least, head, width, key }
 }
 
 /// Columns of qualities of service.
 pub const QOS: &[Column<QosKey>] = &[
-    qos("Name", 1, "Name", 10, QosKey::Name),
-    qos("Description", 1, "Descr", 20, QosKey::Description),
-    qos("Flags", 2, "Flags", 20, QosKey::Flags),
-    qos("GraceTime", 3, "GraceTime", 10, QosKey::Grace),
-    qos("GrpCPUMins", 8, "GrpCPUMins", 11, QosKey::Cpus(Rule::GrpTresMin)),
-    qos("GrpCPURunMins", 7, "GrpCPURunMins", 13, QosKey::Cpus(Rule::GrpTresRunMin)),
-    qos("GrpCPUs", 4, "GrpCPUs", 8, QosKey::Cpus(Rule::GrpTres)),
-    qos("GrpJobs", 4, "GrpJobs", 7, QosKey::Limit(Rule::GrpJobs)),
-    qos("GrpJobsAccrue", 8, "GrpJobsAccrue", 13, QosKey::Limit(Rule::GrpJobsAccrue)),
-    qos("GrpNodes", 4, "GrpNodes", 8, QosKey::Nodes(Rule::GrpTres)),
-    qos("GrpSubmitJobs", 4, "GrpSubmit", 9, QosKey::Limit(Rule::GrpSubmit)),
-    qos("GrpTRES", 4, "GrpTRES", 13, QosKey::Limit(Rule::GrpTres)),
-    qos("GrpTRESMins", 8, "GrpTRESMins", 13, QosKey::Limit(Rule::GrpTresMin)),
-    qos("GrpTRESRunMins", 8, "GrpTRESRunMins", 13, QosKey::Limit(Rule::GrpTresRunMin)),
-    qos("GrpWall", 4, "GrpWall", 11, QosKey::Limit(Rule::GrpWallMin)),
-    qos("ID", 2, "ID", 6, QosKey::Id),
-    qos("MaxCPUMinsPerJob", 7, "MaxCPUMins", 11, QosKey::Cpus(Rule::MaxTresMin)),
-    qos("MaxCPUsPerJob", 7, "MaxCPUs", 8, QosKey::Cpus(Rule::MaxTres)),
-    qos("MaxCPUsPerUser", 11, "MaxCPUsPU", 9, QosKey::Cpus(Rule::MaxTresPerUser)),
-    qos("MaxJobsPU", 4, "MaxJobsPU", 9, QosKey::Limit(Rule::MaxJobsPerUser)),
-    qos("MaxJobsPerUser", 11, "MaxJobsPU", 9, QosKey::Limit(Rule::MaxJobsPerUser)),
-    qos("MaxJobsPA", 9, "MaxJobsPA", 9, QosKey::Limit(Rule::MaxJobsPerAccount)),
-    qos("MaxJobsPerAccount", 11, "MaxJobsPA", 9, QosKey::Limit(Rule::MaxJobsPerAccount)),
-    qos("MaxJobsAccruePU", 15, "MaxJobsAccruePU", 15, QosKey::Limit(Rule::MaxJobsAccruePerUser)),
-    qos("MaxJobsAccruePA", 15, "MaxJobsAccruePA", 15, QosKey::Limit(Rule::MaxJobsAccruePerAccount)),
-    qos("MaxNodesPerJob", 4, "MaxNodes", 8, QosKey::Nodes(Rule::MaxTres)),
-    qos("MaxNodesPerUser", 12, "MaxNodesPU", 10, QosKey::Nodes(Rule::MaxTresPerUser)),
-    qos("MaxSubmitPU", 4, "MaxSubmitPU", 11, QosKey::Limit(Rule::MaxSubmitPerUser)),
-    qos("MaxSubmitJobsPerUser", 10, "MaxSubmitPU", 11, QosKey::Limit(Rule::MaxSubmitPerUser)),
-    qos("MaxSubmitPA", 11, "MaxSubmitPA", 11, QosKey::Limit(Rule::MaxSubmitPerAccount)),
-    qos("MaxSubmitJobsPerAccount", 17, "MaxSubmitPA", 11, QosKey::Limit(Rule::MaxSubmitPerAccount)),
-    qos("MaxTRESPerJob", 7, "MaxTRES", 13, QosKey::Limit(Rule::MaxTres)),
-    qos("MaxTRESPerNode", 11, "MaxTRESPerNode", 14, QosKey::Limit(Rule::MaxTresPerNode)),
-    qos("MaxTRESMinsPerJob", 8, "MaxTRESMins", 13, QosKey::Limit(Rule::MaxTresMin)),
-    qos("MaxTRESPU", 9, "MaxTRESPU", 13, QosKey::Limit(Rule::MaxTresPerUser)),
-    qos("MaxTRESPerUser", 11, "MaxTRESPU", 13, QosKey::Limit(Rule::MaxTresPerUser)),
-    qos("MaxTRESPA", 9, "MaxTRESPA", 13, QosKey::Limit(Rule::MaxTresPerAccount)),
-    qos("MaxTRESPerAccount", 11, "MaxTRESPA", 13, QosKey::Limit(Rule::MaxTresPerAccount)),
-    qos("MaxTRESRunMinsPA", 15, "MaxTRESRunMinsPA", 22, QosKey::Limit(Rule::MaxTresRunMinPerAccount)),
-    qos("MaxTRESRunMinsPU", 15, "MaxTRESRunMinsPU", 22, QosKey::Limit(Rule::MaxTresRunMinPerUser)),
-    qos("MaxWallDurationPerJob", 4, "MaxWall", 11, QosKey::Limit(Rule::MaxWallMin)),
-    qos("MinPrioThreshold", 4, "MinPrioThres", 12, QosKey::Limit(Rule::MinPriority)),
-    qos("MinTRESPerJob", 4, "MinTRES", 13, QosKey::Limit(Rule::MinTres)),
-    qos("PreemptMode", 8, "PreemptMode", 11, QosKey::PreemptMode),
-    qos("PreemptExemptTime", 8, "PreemptExemptTime", 19, QosKey::PreemptExempt),
-    qos("Preempt", 3, "Preempt", 10, QosKey::Preempt),
-    qos("Priority", 3, "Priority", 10, QosKey::Priority),
-    qos("UsageFactor", 6, "UsageFactor", 11, QosKey::UsageFactor),
-    qos("UsageThreshold", 6, "UsageThres", 10, QosKey::UsageThreshold),
+    column("Name", 1, "Name", 10, QosKey::Name),
+    column("Description", 1, "Descr", 20, QosKey::Description),
+    column("Flags", 2, "Flags", 20, QosKey::Flags),
+    column("GraceTime", 3, "GraceTime", 10, QosKey::Grace),
+    column("GrpCPUMins", 8, "GrpCPUMins", 11, QosKey::Cpus(Rule::GrpTresMin)),
+    column("GrpCPURunMins", 7, "GrpCPURunMins", 13, QosKey::Cpus(Rule::GrpTresRunMin)),
+    column("GrpCPUs", 4, "GrpCPUs", 8, QosKey::Cpus(Rule::GrpTres)),
+    column("GrpJobs", 4, "GrpJobs", 7, QosKey::Limit(Rule::GrpJobs)),
+    column("GrpJobsAccrue", 8, "GrpJobsAccrue", 13, QosKey::Limit(Rule::GrpJobsAccrue)),
+    column("GrpNodes", 4, "GrpNodes", 8, QosKey::Nodes(Rule::GrpTres)),
+    column("GrpSubmitJobs", 4, "GrpSubmit", 9, QosKey::Limit(Rule::GrpSubmit)),
+    column("GrpTRES", 4, "GrpTRES", 13, QosKey::Limit(Rule::GrpTres)),
+    column("GrpTRESMins", 8, "GrpTRESMins", 13, QosKey::Limit(Rule::GrpTresMin)),
+    column("GrpTRESRunMins", 8, "GrpTRESRunMins", 13, QosKey::Limit(Rule::GrpTresRunMin)),
+    column("GrpWall", 4, "GrpWall", 11, QosKey::Limit(Rule::GrpWallMin)),
+    column("ID", 2, "ID", 6, QosKey::Id),
+    column("MaxCPUMinsPerJob", 7, "MaxCPUMins", 11, QosKey::Cpus(Rule::MaxTresMin)),
+    column("MaxCPUsPerJob", 7, "MaxCPUs", 8, QosKey::Cpus(Rule::MaxTres)),
+    column("MaxCPUsPerUser", 11, "MaxCPUsPU", 9, QosKey::Cpus(Rule::MaxTresPerUser)),
+    column("MaxJobsPU", 4, "MaxJobsPU", 9, QosKey::Limit(Rule::MaxJobsPerUser)),
+    column("MaxJobsPerUser", 11, "MaxJobsPU", 9, QosKey::Limit(Rule::MaxJobsPerUser)),
+    column("MaxJobsPA", 9, "MaxJobsPA", 9, QosKey::Limit(Rule::MaxJobsPerAccount)),
+    column("MaxJobsPerAccount", 11, "MaxJobsPA", 9, QosKey::Limit(Rule::MaxJobsPerAccount)),
+    column("MaxJobsAccruePU", 15, "MaxJobsAccruePU", 15, QosKey::Limit(Rule::MaxJobsAccruePerUser)),
+    column("MaxJobsAccruePA", 15, "MaxJobsAccruePA", 15, QosKey::Limit(Rule::MaxJobsAccruePerAccount)),
+    column("MaxNodesPerJob", 4, "MaxNodes", 8, QosKey::Nodes(Rule::MaxTres)),
+    column("MaxNodesPerUser", 12, "MaxNodesPU", 10, QosKey::Nodes(Rule::MaxTresPerUser)),
+    column("MaxSubmitPU", 4, "MaxSubmitPU", 11, QosKey::Limit(Rule::MaxSubmitPerUser)),
+    column("MaxSubmitJobsPerUser", 10, "MaxSubmitPU", 11, QosKey::Limit(Rule::MaxSubmitPerUser)),
+    column("MaxSubmitPA", 11, "MaxSubmitPA", 11, QosKey::Limit(Rule::MaxSubmitPerAccount)),
+    column("MaxSubmitJobsPerAccount", 17, "MaxSubmitPA", 11, QosKey::Limit(Rule::MaxSubmitPerAccount)),
+    column("MaxTRESPerJob", 7, "MaxTRES", 13, QosKey::Limit(Rule::MaxTres)),
+    column("MaxTRESPerNode", 11, "MaxTRESPerNode", 14, QosKey::Limit(Rule::MaxTresPerNode)),
+    column("MaxTRESMinsPerJob", 8, "MaxTRESMins", 13, QosKey::Limit(Rule::MaxTresMin)),
+    column("MaxTRESPU", 9, "MaxTRESPU", 13, QosKey::Limit(Rule::MaxTresPerUser)),
+    column("MaxTRESPerUser", 11, "MaxTRESPU", 13, QosKey::Limit(Rule::MaxTresPerUser)),
+    column("MaxTRESPA", 9, "MaxTRESPA", 13, QosKey::Limit(Rule::MaxTresPerAccount)),
+    column("MaxTRESPerAccount", 11, "MaxTRESPA", 13, QosKey::Limit(Rule::MaxTresPerAccount)),
+    column("MaxTRESRunMinsPA", 15, "MaxTRESRunMinsPA", 22, QosKey::Limit(Rule::MaxTresRunMinPerAccount)),
+    column("MaxTRESRunMinsPU", 15, "MaxTRESRunMinsPU", 22, QosKey::Limit(Rule::MaxTresRunMinPerUser)),
+    column("MaxWallDurationPerJob", 4, "MaxWall", 11, QosKey::Limit(Rule::MaxWallMin)),
+    column("MinPrioThreshold", 4, "MinPrioThres", 12, QosKey::Limit(Rule::MinPriority)),
+    column("MinTRESPerJob", 4, "MinTRES", 13, QosKey::Limit(Rule::MinTres)),
+    column("PreemptMode", 8, "PreemptMode", 11, QosKey::PreemptMode),
+    column("PreemptExemptTime", 8, "PreemptExemptTime", 19, QosKey::PreemptExempt),
+    column("Preempt", 3, "Preempt", 10, QosKey::Preempt),
+    column("Priority", 3, "Priority", 10, QosKey::Priority),
+    column("UsageFactor", 6, "UsageFactor", 11, QosKey::UsageFactor),
+    column("UsageThreshold", 6, "UsageThres", 10, QosKey::UsageThreshold),
 ];
 
-/// Of `show qos`.
+/// The default format of `show qos`.
 pub const QOS_ALL: &str = "name,priority,gracetime,preempt,preemptexempttime,preemptmode,flags%40,usagethres,usagefactor,\
     grptres,grptresmins,grptresrunmins,grpjobs,grpsubmit,grpwall,maxtres,maxtrespernode,maxtresmins,maxwall,maxtrespu,\
     maxjobspu,maxsubmitpu,maxtrespa,maxtresrunminspa,maxtresrunminspu,maxjobspa,maxsubmitpa,mintres";
 
-/// What a column of a table of texts shows: its place in the row.
-pub type Place = usize;
+/// The key of a column in a table whose rows are lists of strings: the index of its cell.
+pub type CellIndex = usize;
 
-const fn text(name: &'static str, head: &'static str, width: i32, key: Place) -> Column<Place> {
+#[doc(hidden)]
+pub type Place = CellIndex;
+
+const fn text_column(name: &'static str, head: &'static str, width: i32, key: CellIndex) -> Column<CellIndex> {
     Column { name, least: 1, head, width, key }
 }
 
-/// Of `show tres`.
-pub const TRES: &[Column<Place>] = &[text("Type", "Type", 8, 0), text("Name", "Name", 15, 1), text("ID", "ID", 6, 2)];
-/// Of `show wckey`.
-pub const WCKEY: &[Column<Place>] =
-    &[text("WCKey", "WCKey", 10, 0), text("Cluster", "Cluster", 10, 1), text("User", "User", 10, 2)];
-/// Of `show problem`.
-pub const PROBLEM: &[Column<Place>] = &[
-    text("Cluster", "Cluster", 10, 0),
-    text("Account", "Account", 10, 1),
-    text("User", "User", 10, 2),
-    text("Problem", "Problem", 40, 3),
+/// The columns of `show tres`.
+pub const TRES: &[Column<CellIndex>] =
+    &[text_column("Type", "Type", 8, 0), text_column("Name", "Name", 15, 1), text_column("ID", "ID", 6, 2)];
+/// The columns of `show wckey`.
+pub const WCKEY: &[Column<CellIndex>] = &[
+    text_column("WCKey", "WCKey", 10, 0),
+    text_column("Cluster", "Cluster", 10, 1),
+    text_column("User", "User", 10, 2),
 ];
-/// Of `show resource`.
-pub const RESOURCE: &[Column<Place>] = &[
-    text("Name", "Name", 10, 0),
-    text("Server", "Server", 10, 1),
-    text("Type", "Type", 8, 2),
-    text("Count", "Count", 6, 3),
-    text("LastConsumed", "LastConsumed", 12, 4),
-    text("Allocated", "Allocated", 9, 5),
-    text("ServerType", "ServerType", 10, 6),
-    text("Flags", "Flags", 20, 7),
+/// The columns of `show problem`.
+pub const PROBLEM: &[Column<CellIndex>] = &[
+    text_column("Cluster", "Cluster", 10, 0),
+    text_column("Account", "Account", 10, 1),
+    text_column("User", "User", 10, 2),
+    text_column("Problem", "Problem", 40, 3),
 ];
-/// Of `show reservation`.
-pub const RESERVATION: &[Column<Place>] = &[
-    text("Cluster", "Cluster", 10, 0),
-    text("Name", "Name", 15, 1),
-    text("TRES", "TRES", 30, 2),
-    text("TimeStart", "TimeStart", 19, 3),
-    text("TimeEnd", "TimeEnd", 19, 4),
-    text("UnusedWall", "UnusedWall", 10, 5),
+/// The columns of `show resource`.
+pub const RESOURCE: &[Column<CellIndex>] = &[
+    text_column("Name", "Name", 10, 0),
+    text_column("Server", "Server", 10, 1),
+    text_column("Type", "Type", 8, 2),
+    text_column("Count", "Count", 6, 3),
+    text_column("LastConsumed", "LastConsumed", 12, 4),
+    text_column("Allocated", "Allocated", 9, 5),
+    text_column("ServerType", "ServerType", 10, 6),
+    text_column("Flags", "Flags", 20, 7),
 ];
-/// Of `show federation`.
-pub const FEDERATION: &[Column<Place>] = &[
-    text("Federation", "Federation", 10, 0),
-    text("Cluster", "Cluster", 10, 1),
-    text("ID", "ID", 2, 2),
-    text("Features", "Features", 20, 3),
-    text("FedState", "FedState", 12, 4),
+/// The columns of `show reservation`.
+pub const RESERVATION: &[Column<CellIndex>] = &[
+    text_column("Cluster", "Cluster", 10, 0),
+    text_column("Name", "Name", 15, 1),
+    text_column("TRES", "TRES", 30, 2),
+    text_column("TimeStart", "TimeStart", 19, 3),
+    text_column("TimeEnd", "TimeEnd", 19, 4),
+    text_column("UnusedWall", "UnusedWall", 10, 5),
+];
+/// The columns of `show federation`.
+pub const FEDERATION: &[Column<CellIndex>] = &[
+    text_column("Federation", "Federation", 10, 0),
+    text_column("Cluster", "Cluster", 10, 1),
+    text_column("ID", "ID", 2, 2),
+    text_column("Features", "Features", 20, 3),
+    text_column("FedState", "FedState", 12, 4),
 ];

@@ -1,34 +1,32 @@
-//! `delete` and `remove`.
+//! `sacctmgr delete`, also called `remove`.
 
 use gpun_core::{
-    AssocId,
+    Shared,
     accounting::{Association, Book, Change, change::Place},
 };
 
 use super::{
     Proposal, Stop, World,
     add::place_line,
-    modify::{Condition, user_places},
-    words::{Entity, Word, clauses, entity, unknown_condition},
+    condition::{Condition, parse_qos_names, select_qos},
+    name_lines, passes_filter,
+    words::{Entity, Word, clauses, entity},
 };
 
-/// What a `delete` would do.
-///
-/// # Errors
-/// What is to be printed instead.
+/// Returns the changes that `delete` with these words would make.
 pub fn delete(world: &World, words: &[String]) -> Result<Proposal, Stop> {
-    let Some(what) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
+    let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let clauses = clauses(words.get(1..).unwrap_or_default());
     let words: Vec<Word> = clauses.condition.into_iter().chain(clauses.set).collect();
-    match what {
-        Entity::Account => accounts(world, &words),
-        Entity::User => users(world, &words),
-        Entity::Qos => qos(world, &words),
-        Entity::Coordinator => coordinators(world, &words),
+    match entity {
+        Entity::Account => delete_accounts(world, &words),
+        Entity::User => delete_users(world, &words),
+        Entity::Qos => delete_qos(world, &words),
+        Entity::Coordinator => delete_coordinators(world, &words),
         Entity::Cluster => Err(Stop::err(
             "sacctmgr: error: the controller keeps the accounting of its own cluster: it can't be deleted\n",
         )),
-        Entity::Federation | Entity::Resource | Entity::Wckey => Err(Stop::out(" Nothing deleted\n")),
+        Entity::Federation | Entity::Resource | Entity::Wckey => Err(nothing_deleted()),
         _ => Err(no_entity()),
     }
 }
@@ -41,30 +39,29 @@ fn no_entity() -> Stop {
     )
 }
 
-fn nothing() -> Stop {
+fn nothing_deleted() -> Stop {
     Stop::out(" Nothing deleted\n")
 }
 
-fn need_conditions(kind: &str) -> Stop {
+fn no_conditions(kind: &str) -> Stop {
     Stop::err(format!(" No conditions given to remove {kind}, not executing.\n"))
 }
 
-fn lines(names: &[&str]) -> String {
-    names.iter().map(|name| format!("  {name}\n")).collect()
-}
-
-/// An association in a refusal.
+/// Formats an association that prevents a deletion.
 fn refused_line(cluster: &str, account: &str, user: &str) -> String {
     format!("  C = {cluster:<15.15} A = {account:<10.10} U = {user:<9.9}\n")
 }
 
-/// Refuses to take away associations whose jobs have not ended.
-fn check_idle<'a>(world: &World, gone: impl Iterator<Item = &'a Association>) -> Result<(), Stop> {
-    let active = |id: AssocId| world.active.contains(&id);
-    let lines: String = gone
-        .filter(|one| one.user.is_some() && active(one.id))
-        .map(|one| refused_line(&world.cluster, &one.account, one.user.as_deref().unwrap_or_default()))
-        .collect();
+/// Refuses to remove the associations of users if any of them has unfinished jobs.
+fn check_idle<'a>(world: &World, removed: impl Iterator<Item = &'a Shared<Association>>) -> Result<(), Stop> {
+    let mut lines = String::new();
+    for association in removed {
+        if let Some(user) = &association.user
+            && world.active.contains(&association.id)
+        {
+            lines.push_str(&refused_line(&world.cluster, &association.account, user));
+        }
+    }
     if lines.is_empty() {
         return Ok(());
     }
@@ -73,171 +70,146 @@ fn check_idle<'a>(world: &World, gone: impl Iterator<Item = &'a Association>) ->
     )))
 }
 
-const DEFAULT_ACCOUNT: &str = " Error with request: You can not remove the default account of a user\n";
+const DEFAULT_ACCOUNT_ERROR: &str = " Error with request: You can not remove the default account of a user\n";
 
-fn accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let condition = Condition::read(world, words)?;
+/// Deletes the selected accounts with all their descendants, unless one of them is a user's default account.
+fn delete_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let condition = Condition::parse(world, words)?;
     if condition.is_empty() {
-        return Err(need_conditions("accounts"));
+        return Err(no_conditions("accounts"));
     }
     let book = &world.book;
-    let any = |list: &[String], name: &str| list.is_empty() || list.iter().any(|one| one == name);
-    let meant: Vec<&str> = book
-        .accounts()
-        .filter(|one| {
-            any(&condition.names, &one.name)
-                && any(&condition.accounts, &one.name)
-                && any(&condition.parents, one.parent.as_deref().unwrap_or_default())
-                && any(&condition.descriptions, &one.description.to_lowercase())
-                && any(&condition.organizations, &one.organization.to_lowercase())
-        })
-        .map(|one| one.name.as_str())
-        .collect();
-    if meant.is_empty() {
-        return Err(nothing());
+    let selected = condition.select_accounts(book);
+    if selected.is_empty() {
+        return Err(nothing_deleted());
     }
-    let gone: Vec<&str> = meant.iter().flat_map(|name| book.below(name)).collect();
-    let is_gone = |account: &Option<String>| account.as_deref().is_some_and(|one| gone.contains(&one));
-    let held: String = book
-        .users()
-        .filter(|user| is_gone(&user.default_account))
-        .map(|user| refused_line(&world.cluster, user.default_account.as_deref().unwrap_or_default(), &user.name))
-        .collect();
-    if !held.is_empty() {
+    let removed: Vec<&str> = selected.iter().flat_map(|name| book.below(name)).collect();
+    let mut defaults = String::new();
+    for user in book.users() {
+        if let Some(account) = user.default_account.as_deref()
+            && removed.contains(&account)
+        {
+            defaults.push_str(&refused_line(&world.cluster, account, &user.name));
+        }
+    }
+    if !defaults.is_empty() {
         return Err(Stop::err(format!(
-            "{DEFAULT_ACCOUNT}{held} Please either remove the accounts listed above from list and resubmit,\n \
-             or change these users' default accounts to remove the account(s).\n Changes Discarded\n"
+            "{DEFAULT_ACCOUNT_ERROR}{defaults} Please either remove the accounts listed above from list and \
+             resubmit,\n or change these users' default accounts to remove the account(s).\n Changes Discarded\n"
         )));
     }
-    check_idle(world, gone.iter().flat_map(|name| book.associations_in(name)).map(|one| &**one))?;
-    // One below another goes with it.
-    let below = |name: &str| meant.iter().any(|other| *other != name && book.below(other).contains(&name));
-    let changes =
-        meant.iter().filter(|name| !below(name)).map(|name| Change::RemoveAccount { name: (*name).to_owned() });
+    check_idle(world, removed.iter().flat_map(|name| book.associations_in(name)))?;
+    let mut changes = Vec::new();
+    for name in &selected {
+        // Removing an account removes its descendants, so those need no change of their own.
+        let has_selected_ancestor = selected.iter().any(|other| other != name && book.below(other).contains(name));
+        if !has_selected_ancestor {
+            changes.push(Change::RemoveAccount { name: (*name).to_owned() });
+        }
+    }
+    let text = format!(" Deleting accounts...\n{}", name_lines(&selected));
+    Ok(Proposal { text, changes, trouble: " Error with request: " })
+}
+
+/// Returns whether `user` still has an association with `account` once those at `removed` are deleted.
+fn keeps_account(book: &Book, user: &str, account: &str, removed: &[Place]) -> bool {
+    book.associations_of(user).filter(|association| association.account == account).any(|association| {
+        !removed.iter().any(|place| {
+            place.user.as_deref() == Some(user) && place.account == account && place.partition == association.partition
+        })
+    })
+}
+
+/// Deletes the selected users, or only some of their associations if the condition names accounts or partitions.
+fn delete_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let condition = Condition::parse(world, words)?;
+    if condition.is_empty() {
+        return Err(no_conditions("users"));
+    }
+    let book = &world.book;
+    let selected = condition.select_users(book);
+    if !condition.accounts.is_empty() || !condition.partitions.is_empty() {
+        return delete_associations(world, condition.select_associations(book, &selected));
+    }
+    if selected.is_empty() {
+        return Err(nothing_deleted());
+    }
+    check_idle(world, selected.iter().flat_map(|name| book.associations_of(name)))?;
     Ok(Proposal {
-        text: format!(" Deleting accounts...\n{}", lines(&meant)),
-        changes: changes.collect(),
+        text: format!(" Deleting users...\n{}", name_lines(&selected)),
+        changes: selected.iter().map(|name| Change::RemoveUser { name: (*name).to_owned() }).collect(),
         trouble: " Error with request: ",
     })
 }
 
-fn has_other_place(book: &Book, user: &str, account: &str, gone: &[Place]) -> bool {
-    book.associations_of(user).any(|one| {
-        one.account == account
-            && !gone.iter().any(|place| {
-                place.user.as_deref() == Some(user) && place.account == account && place.partition == one.partition
-            })
-    })
-}
-
-fn users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let condition = Condition::read(world, words)?;
-    if condition.is_empty() {
-        return Err(need_conditions("users"));
+/// Deletes associations of users, unless a user would lose the last one with their default account.
+fn delete_associations(world: &World, places: Vec<Place>) -> Result<Proposal, Stop> {
+    if places.is_empty() {
+        return Err(nothing_deleted());
     }
     let book = &world.book;
-    let names: Vec<&String> = condition.names.iter().chain(&condition.users).collect();
-    let default = |one: &gpun_core::accounting::User| {
-        let account = one.default_account.as_deref().unwrap_or_default();
-        condition.default_accounts.is_empty() || condition.default_accounts.iter().any(|name| name == account)
-    };
-    let meant: Vec<&str> = book
-        .users()
-        .filter(|one| (names.is_empty() || names.contains(&&one.name)) && default(one))
-        .map(|one| one.name.as_str())
-        .collect();
-    if condition.accounts.is_empty() && condition.partitions.is_empty() {
-        if meant.is_empty() {
-            return Err(nothing());
+    let mut defaults = String::new();
+    for place in &places {
+        let Some(user) = place.user.as_deref().and_then(|name| book.user(name)) else { continue };
+        let is_default = user.default_account.as_ref() == Some(&place.account);
+        if is_default && !keeps_account(book, &user.name, &place.account, &places) {
+            defaults.push_str(&refused_line(&world.cluster, &place.account, &user.name));
         }
-        check_idle(world, meant.iter().flat_map(|name| book.associations_of(name)).map(|one| &**one))?;
-        return Ok(Proposal {
-            text: format!(" Deleting users...\n{}", lines(&meant)),
-            changes: meant.iter().map(|name| Change::RemoveUser { name: (*name).to_owned() }).collect(),
-            trouble: " Error with request: ",
-        });
     }
-    let places = user_places(book, &meant, &condition);
-    if places.is_empty() {
-        return Err(nothing());
-    }
-    let held: String = places
-        .iter()
-        .filter_map(|place| {
-            let user = book.user(place.user.as_deref()?)?;
-            let is_default = user.default_account.as_ref() == Some(&place.account);
-            (is_default && !has_other_place(book, &user.name, &place.account, &places))
-                .then(|| refused_line(&world.cluster, &place.account, &user.name))
-        })
-        .collect();
-    if !held.is_empty() {
+    if !defaults.is_empty() {
         return Err(Stop::err(format!(
-            "{DEFAULT_ACCOUNT}{held} You must change the default account of these users or remove the users completely from \
-             the affected clusters to allow these changes.\n Changes Discarded\n"
+            "{DEFAULT_ACCOUNT_ERROR}{defaults} You must change the default account of these users or remove the users \
+             completely from the affected clusters to allow these changes.\n Changes Discarded\n"
         )));
     }
-    check_idle(world, places.iter().filter_map(|place| book.at(place)).map(|one| &**one))?;
-    let text: String = places.iter().map(|place| place_line(&world.cluster, place)).collect();
+    check_idle(world, places.iter().filter_map(|place| book.at(place)))?;
+    let lines: String = places.iter().map(|place| place_line(&world.cluster, place)).collect();
     Ok(Proposal {
-        text: format!(" Deleting user associations...\n{text}"),
+        text: format!(" Deleting user associations...\n{lines}"),
         changes: places.into_iter().map(|place| Change::RemoveAssociation { place }).collect(),
         trouble: " Error with request: ",
     })
 }
 
-fn qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let mut names = Vec::new();
-    for word in words {
-        if word.key.is_empty() || word.is("names", 1) {
-            names.extend(word.names());
-        } else {
-            return Err(unknown_condition(word));
-        }
-    }
+fn delete_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let names = parse_qos_names(words)?;
     if names.is_empty() {
-        return Err(need_conditions("qos"));
+        return Err(no_conditions("qos"));
     }
-    let meant: Vec<&str> =
-        world.book.all_qos().map(|one| one.name.as_str()).filter(|name| names.iter().any(|one| one == name)).collect();
-    if meant.is_empty() {
-        return Err(nothing());
+    let selected = select_qos(&world.book, &names);
+    if selected.is_empty() {
+        return Err(nothing_deleted());
     }
     Ok(Proposal {
-        text: format!(" Deleting QOS(s)...\n{}", lines(&meant)),
-        changes: meant.iter().map(|name| Change::RemoveQos { name: (*name).to_owned() }).collect(),
+        text: format!(" Deleting QOS(s)...\n{}", name_lines(&selected)),
+        changes: selected.iter().map(|name| Change::RemoveQos { name: (*name).to_owned() }).collect(),
         trouble: " Error with request: ",
     })
 }
 
-fn coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
-    let condition = Condition::read(world, words)?;
-    let names: Vec<&String> = condition.names.iter().chain(&condition.users).collect();
+fn delete_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+    let condition = Condition::parse(world, words)?;
+    let names = condition.user_names();
     if names.is_empty() && condition.accounts.is_empty() {
         return Err(Stop::err(" You need to specify a user or account to remove a coordinator\n"));
     }
     let mut changes = Vec::new();
-    for user in world.book.users().filter(|user| names.is_empty() || names.contains(&&user.name)) {
-        let of = |account: &&String| condition.accounts.is_empty() || condition.accounts.contains(account);
-        changes.extend(
-            user.coordinates
-                .iter()
-                .filter(of)
-                .map(|account| Change::RemoveCoordinator { account: account.clone(), user: user.name.clone() }),
-        );
+    for user in world.book.users().filter(|user| passes_filter(&names, &user.name)) {
+        for account in user.coordinates.iter().filter(|account| passes_filter(&condition.accounts, account)) {
+            changes.push(Change::RemoveCoordinator { account: account.clone(), user: user.name.clone() });
+        }
     }
     if changes.is_empty() {
-        return Err(nothing());
+        return Err(nothing_deleted());
     }
-    let list = |names: &[String]| names.iter().map(|name| format!("  {name}\n")).collect::<String>();
-    let users: Vec<String> = names.into_iter().cloned().collect();
-    let who = if users.is_empty() { "  All users\n".to_owned() } else { list(&users) };
-    let whence = if condition.accounts.is_empty() {
+    let users = if names.is_empty() { "  All users\n".to_owned() } else { name_lines(&names) };
+    let accounts = if condition.accounts.is_empty() {
         " From all accounts\n".to_owned()
     } else {
-        format!(" From Account(s)\n{}", list(&condition.accounts))
+        format!(" From Account(s)\n{}", name_lines(&condition.accounts))
     };
     Ok(Proposal {
-        text: format!(" Removing Coordinators with user name\n{who}{whence}"),
+        text: format!(" Removing Coordinators with user name\n{users}{accounts}"),
         changes,
         trouble: " Error with request: ",
     })

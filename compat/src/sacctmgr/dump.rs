@@ -1,15 +1,15 @@
-//! `dump`: all accounts, users and associations as a file that `load` reads.
+//! `sacctmgr dump`: writes all accounts, users and associations in the format that `load` reads.
 
-use gpun_core::accounting::{AdminLevel, Association, Book, Fairshare, ROOT, Rule, change::Place};
+use gpun_core::accounting::{Account, AdminLevel, Association, Book, Fairshare, ROOT, Rule};
 
 use super::{
-    limit,
+    account_place, limit,
     show::{admin_name, qos_names},
 };
 use crate::text::printable::printable;
 
-/// How such a file is written, for those who edit it.
-const HEAD: &str = "\
+/// Explains the format to people who edit the file.
+const HEADER_COMMENT: &str = "\
 # To edit this file start with a cluster line for the new cluster
 # Cluster - 'cluster_name':MaxTRESPerJob=node=50
 # Followed by Accounts you want in this fashion (root is created by default)...
@@ -24,7 +24,7 @@ const HEAD: &str = "\
 # User - 'lipari':MaxTRESPerJob=node=2:MaxJobs=3:MaxTRESMinsPerJob=cpu=4:FairShare=1:MaxWallDurationPerJob=1
 ";
 
-/// Names of limits in the file, in this order.
+/// The names of limits in the file, in the order in which they are written.
 const LIMITS: &[(&str, Rule)] = &[
     ("GrpTRESMins", Rule::GrpTresMin),
     ("GrpTRESRunMins", Rule::GrpTresRunMin),
@@ -43,39 +43,44 @@ const LIMITS: &[(&str, Rule)] = &[
     ("MinPrioThresh", Rule::MinPriority),
 ];
 
-/// The file's comment, and its lines.
+/// Returns the comment at the top of the file, and the file's lines. Each account comes before its descendants.
 pub fn dump(book: &Book, cluster: &str) -> (&'static str, Vec<String>) {
-    let mut lines = Vec::new();
-    let own = |account: &str| book.at(&Place { account: account.to_owned(), ..Place::default() });
-    let root = own(ROOT).map(|one| settings(book, one)).unwrap_or_default();
-    lines.push(format!("Cluster - '{cluster}'{root}"));
-    let mut open = vec![ROOT];
-    while let Some(parent) = open.pop() {
+    let mut lines = vec![format!("Cluster - '{cluster}'{}", account_settings(book, ROOT))];
+    let mut stack = vec![ROOT];
+    while let Some(parent) = stack.pop() {
         let mut block = Vec::new();
-        for one in book.associations_in(parent) {
-            if let Some(user) = one.user.as_deref() {
-                block.push(user_line(book, user, one));
+        for association in book.associations_in(parent) {
+            if let Some(user) = association.user.as_deref() {
+                block.push(user_line(book, user, association));
             }
         }
         let children: Vec<&str> = book.children(parent).collect();
-        for account in book.children(parent).filter_map(|name| book.account(name)) {
-            let rest = own(&account.name).map(|one| settings(book, one)).unwrap_or_default();
-            let (name, description, organization) = (&account.name, &account.description, &account.organization);
-            block.push(format!("Account - '{name}':Description='{description}':Organization='{organization}'{rest}"));
+        for account in children.iter().filter_map(|name| book.account(name)) {
+            block.push(account_line(book, account));
         }
         if !block.is_empty() {
             lines.push(format!("Parent - '{parent}'"));
             lines.append(&mut block);
         }
-        open.extend(children.into_iter().rev());
+        stack.extend(children.into_iter().rev());
     }
-    // A line more would be a setting more to whoever loads the file.
-    (HEAD, lines.iter().map(|line| printable(line).into_owned()).collect())
+    // A newline in a description must not reach the file: `load` would read what follows as another record.
+    (HEADER_COMMENT, lines.iter().map(|line| printable(line).into_owned()).collect())
 }
 
-fn user_line(book: &Book, name: &str, one: &Association) -> String {
+fn account_line(book: &Book, account: &Account) -> String {
+    let Account { name, description, organization, .. } = account;
+    let settings = account_settings(book, name);
+    format!("Account - '{name}':Description='{description}':Organization='{organization}'{settings}")
+}
+
+fn account_settings(book: &Book, account: &str) -> String {
+    book.at(&account_place(account)).map(|association| association_settings(book, association)).unwrap_or_default()
+}
+
+fn user_line(book: &Book, name: &str, association: &Association) -> String {
     let mut line = format!("User - '{name}'");
-    if let Some(partition) = &one.partition {
+    if let Some(partition) = &association.partition {
         line.push_str(&format!(":Partition='{partition}'"));
     }
     if let Some(user) = book.user(name) {
@@ -92,42 +97,42 @@ fn user_line(book: &Book, name: &str, one: &Association) -> String {
             line.push_str(&format!(":Coordinator='{}'", user.coordinates.join(",")));
         }
     }
-    line + &settings(book, one)
+    line + &association_settings(book, association)
 }
 
-fn settings(book: &Book, one: &Association) -> String {
+/// Returns the association's own settings, each as `:Key=Value`.
+fn association_settings(book: &Book, association: &Association) -> String {
     let mut out = String::new();
-    match one.fairshare {
+    match association.fairshare {
         Fairshare::Shares(shares) => out.push_str(&format!(":Fairshare={shares}")),
         Fairshare::Parent => out.push_str(":Fairshare=parent"),
     }
     for (name, rule) in LIMITS {
-        let shown = limit::show(&one.limits, *rule);
+        let shown = limit::show(&association.limits, *rule);
         if !shown.is_empty() {
             out.push_str(&format!(":{name}={}", quoted(&shown)));
         }
     }
-    if let Some(priority) = one.priority {
+    if let Some(priority) = association.priority {
         out.push_str(&format!(":Priority={priority}"));
     }
-    if let Some(qos) = one.default_qos.and_then(|id| book.qos(id)) {
+    if let Some(qos) = association.default_qos.and_then(|id| book.qos(id)) {
         out.push_str(&format!(":DefaultQOS='{}'", qos.name));
     }
-    let signed = |sign: &str, ids| -> Vec<String> {
-        qos_names(book, ids).into_iter().map(|name| format!("{sign}{name}")).collect()
-    };
-    let exactly = one.qos.exactly.as_deref().unwrap_or_default();
-    let (plus, minus) = if exactly.is_empty() { ("+", "-") } else { ("", "-") };
-    let mut names = signed("", exactly);
-    names.extend(signed(plus, &one.qos.added));
-    names.extend(signed(minus, &one.qos.removed));
+    let exactly = association.qos.exactly.as_deref().unwrap_or_default();
+    // After an explicit list, additions are written as part of that list.
+    let added_sign = if exactly.is_empty() { "+" } else { "" };
+    let mut names = Vec::new();
+    for (sign, ids) in [("", exactly), (added_sign, &association.qos.added), ("-", &association.qos.removed)] {
+        names.extend(qos_names(book, ids).into_iter().map(|name| format!("{sign}{name}")));
+    }
     if !names.is_empty() {
         out.push_str(&format!(":QOS='{}'", names.join(",")));
     }
     out
 }
 
-/// A colon ends a setting: a value with one stands in quotes.
+/// Quotes a value that contains a colon, which would otherwise end the setting.
 fn quoted(value: &str) -> String {
     if value.contains(':') { format!("'{value}'") } else { value.to_owned() }
 }

@@ -1,4 +1,4 @@
-//! Names of limits and of resources.
+//! Parses and prints the limits of associations and qualities of service, and the names of trackable resources.
 
 use gpun_core::accounting::{
     Limits, Rule, Tres,
@@ -7,15 +7,15 @@ use gpun_core::accounting::{
 
 use crate::text::{memory, time};
 
-/// An option that sets a limit: its name, the rule, and the resource where the name tells it.
-type Row = (&'static str, Rule, Option<Tres>);
+/// An option that sets a limit: its name, its rule, and the resource if the name implies one, as `grpcpus` does.
+type LimitOption = (&'static str, Rule, Option<Tres>);
 
 const CPU: Option<Tres> = Some(Tres::Cpu);
 const MEMORY: Option<Tres> = Some(Tres::Memory);
 const NODE: Option<Tres> = Some(Tres::Node);
 
-/// Limits of associations. Beginnings mean the first that fits.
-pub const ASSOCIATION: &[Row] = &[
+/// The limits of associations. An abbreviation means the first row that it matches.
+pub const ASSOCIATION: &[LimitOption] = &[
     ("grpcpumins", Rule::GrpTresMin, CPU),
     ("grpcpurunmins", Rule::GrpTresRunMin, CPU),
     ("grpcpus", Rule::GrpTres, CPU),
@@ -41,8 +41,8 @@ pub const ASSOCIATION: &[Row] = &[
     ("minpriothresh", Rule::MinPriority, None),
 ];
 
-/// Limits of qualities of service.
-pub const QOS: &[Row] = &[
+/// The limits of qualities of service. An abbreviation means the first row that it matches.
+pub const QOS: &[LimitOption] = &[
     ("grpcpumins", Rule::GrpTresMin, CPU),
     ("grpcpurunmins", Rule::GrpTresRunMin, CPU),
     ("grpcpus", Rule::GrpTres, CPU),
@@ -91,16 +91,15 @@ pub const QOS: &[Row] = &[
     ("minpriothreshold", Rule::MinPriority, None),
 ];
 
-/// The row that an option's name means: the whole name, or a beginning of one.
-pub fn named<'a>(rows: &'a [Row], key: &str) -> Option<&'a Row> {
-    // No beginning that is shorter names a limit and not a family of them.
-    const LEAST: usize = 4;
-    rows.iter()
-        .find(|row| row.0 == key)
-        .or_else(|| rows.iter().find(|row| key.len() >= LEAST && row.0.starts_with(key)))
+/// Returns the row that `key` names exactly, or else the first one that it abbreviates.
+pub fn named<'a>(rows: &'a [LimitOption], key: &str) -> Option<&'a LimitOption> {
+    // A shorter prefix, such as `max`, names a whole family of limits.
+    const MIN_PREFIX_LEN: usize = 4;
+    let exact = rows.iter().find(|(name, ..)| *name == key);
+    exact.or_else(|| rows.iter().find(|(name, ..)| key.len() >= MIN_PREFIX_LEN && name.starts_with(key)))
 }
 
-/// Reads a resource's name.
+/// Parses the name of a resource, such as `cpu` or `gres/gpu:a100`, ignoring case.
 pub fn tres(name: &str) -> Option<Tres> {
     let name = name.to_lowercase();
     Some(match name.as_str() {
@@ -123,7 +122,7 @@ pub fn tres(name: &str) -> Option<Tres> {
     })
 }
 
-/// A resource's name.
+/// Returns Slurm's name for a resource.
 pub fn tres_name(tres: &Tres) -> String {
     match tres {
         Tres::Cpu => "cpu".to_owned(),
@@ -140,68 +139,70 @@ pub fn tres_name(tres: &Tres) -> String {
     }
 }
 
-fn is_none(value: &str) -> bool {
+fn means_unlimited(value: &str) -> bool {
     matches!(value.to_lowercase().as_str(), "-1" | "none" | "unlimited" | "infinite")
 }
 
-fn amount(tres: &Tres, value: &str) -> Option<u64> {
-    match tres {
-        Tres::Memory | Tres::Vmem | Tres::Disk => memory::parse_mib(value).ok(),
-        _ => value.parse().ok(),
-    }
+/// Returns whether the resource is measured in MiB, and written with a unit such as `G`.
+fn is_size(tres: &Tres) -> bool {
+    matches!(tres, Tres::Memory | Tres::Vmem | Tres::Disk)
 }
 
-/// Reads the value of a limit; `-1` takes it away.
-///
-/// # Errors
-/// The lines to print.
-pub fn edits(row: &Row, text: &str, value: &str) -> Result<Vec<LimitEdit>, String> {
-    let (_, rule, of) = row;
-    let bad = || format!(" Bad {} value: {value}\n", text.split('=').next().unwrap_or_default());
-    let one = |tres: Option<Tres>, value| LimitEdit { limit: Limit { rule: *rule, tres }, value };
-    if let Some(tres) = of {
-        let value = if is_none(value) { None } else { Some(amount(tres, value).ok_or_else(bad)?) };
-        return Ok(vec![one(Some(tres.clone()), value)]);
+/// Parses the value of a limit. `-1` removes the limit. `text` is the whole argument, and an error is the message to
+/// print.
+pub fn edits(row: &LimitOption, text: &str, value: &str) -> Result<Vec<LimitEdit>, String> {
+    parse_edits(row, value)
+        .ok_or_else(|| format!(" Bad {} value: {value}\n", text.split('=').next().unwrap_or_default()))
+}
+
+fn parse_edits((_, rule, implied_tres): &LimitOption, value: &str) -> Option<Vec<LimitEdit>> {
+    if let Some(tres) = implied_tres {
+        return Some(vec![parse_tres_edit(*rule, tres.clone(), value)?]);
     }
-    if is_none(value) || (value.is_empty() && rule.of_tres()) {
-        return Ok(vec![one(None, None)]);
+    let limit = Limit { rule: *rule, tres: None };
+    if means_unlimited(value) || (value.is_empty() && rule.of_tres()) {
+        return Some(vec![LimitEdit { limit, value: None }]);
     }
     if !rule.of_tres() {
-        let number = match rule {
-            Rule::MaxWallMin | Rule::GrpWallMin => match time::Limit::parse(value).map_err(|_| bad())?.seconds() {
-                Some(seconds) => seconds.div_ceil(60),
-                None => return Ok(vec![one(None, None)]),
-            },
-            _ => value.parse().map_err(|_| bad())?,
+        let value = match rule {
+            Rule::MaxWallMin | Rule::GrpWallMin => {
+                time::Limit::parse(value).ok()?.seconds().map(|seconds| seconds.div_ceil(60))
+            }
+            _ => Some(value.parse().ok()?),
         };
-        return Ok(vec![one(None, Some(number))]);
+        return Some(vec![LimitEdit { limit, value }]);
     }
-    value
-        .split(',')
-        .filter(|part| !part.is_empty())
-        .map(|part| {
-            let (name, count) = part.split_once('=').ok_or_else(bad)?;
-            let tres = tres(name).ok_or_else(bad)?;
-            let count = if is_none(count) { None } else { Some(amount(&tres, count).ok_or_else(bad)?) };
-            Ok(one(Some(tres), count))
-        })
-        .collect()
+    let mut edits = Vec::new();
+    for part in value.split(',').filter(|part| !part.is_empty()) {
+        let (name, amount) = part.split_once('=')?;
+        edits.push(parse_tres_edit(*rule, tres(name)?, amount)?);
+    }
+    Some(edits)
 }
 
-/// The resources of a rule, as lists show them.
+fn parse_tres_edit(rule: Rule, tres: Tres, amount: &str) -> Option<LimitEdit> {
+    let value = if means_unlimited(amount) {
+        None
+    } else if is_size(&tres) {
+        Some(memory::parse_mib(amount).ok()?)
+    } else {
+        Some(amount.parse().ok()?)
+    };
+    Some(LimitEdit { limit: Limit { rule, tres: Some(tres) }, value })
+}
+
+/// Formats a limit on resources, as in `cpu=10,mem=1G`.
 pub fn show_tres(limits: &Limits, rule: Rule) -> String {
-    let shown = limits.of(rule).filter_map(|(tres, value)| {
-        let tres = tres?;
-        let value = match tres {
-            Tres::Memory | Tres::Vmem | Tres::Disk => memory::exact(value),
-            _ => value.to_string(),
-        };
-        Some(format!("{}={value}", tres_name(tres)))
-    });
-    shown.collect::<Vec<_>>().join(",")
+    let mut parts = Vec::new();
+    for (tres, value) in limits.of(rule) {
+        let Some(tres) = tres else { continue };
+        let value = if is_size(tres) { memory::exact(value) } else { value.to_string() };
+        parts.push(format!("{}={value}", tres_name(tres)));
+    }
+    parts.join(",")
 }
 
-/// The number of a rule, as lists show it.
+/// Formats a limit that is a single number or time. The result is empty if the limit is not set.
 pub fn show_plain(limits: &Limits, rule: Rule) -> String {
     match (rule, limits.plain(rule)) {
         (_, None) => String::new(),
@@ -210,7 +211,7 @@ pub fn show_plain(limits: &Limits, rule: Rule) -> String {
     }
 }
 
-/// Either.
+/// Formats a limit of either kind.
 pub fn show(limits: &Limits, rule: Rule) -> String {
     if rule.of_tres() { show_tres(limits, rule) } else { show_plain(limits, rule) }
 }
@@ -219,7 +220,7 @@ pub fn show(limits: &Limits, rule: Rule) -> String {
 mod tests {
     use super::*;
 
-    fn after(rows: &[Row], words: &[(&str, &str)], rule: Rule) -> String {
+    fn after(rows: &[LimitOption], words: &[(&str, &str)], rule: Rule) -> String {
         let mut limits = Limits::default();
         for (key, value) in words {
             let row = named(rows, key).unwrap();
@@ -230,7 +231,7 @@ mod tests {
 
     #[test]
     fn limits_are_set_and_taken_away() {
-        type Case<'a> = (&'a [Row], &'a [(&'a str, &'a str)], Rule, &'a str);
+        type Case<'a> = (&'a [LimitOption], &'a [(&'a str, &'a str)], Rule, &'a str);
         let rows: &[Case<'_>] = &[
             (ASSOCIATION, &[("grptres", "cpu=10,mem=1G")], Rule::GrpTres, "cpu=10,mem=1G"),
             (ASSOCIATION, &[("grptres", "cpu=10,mem=1G"), ("grptres", "cpu=-1")], Rule::GrpTres, "mem=1G"),

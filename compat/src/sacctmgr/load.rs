@@ -1,21 +1,28 @@
-//! `load`: reads what `dump` wrote, ours or Slurm's, and the table of `sacctmgr -P show qos`.
+//! `sacctmgr load`: reads the output of `dump`, gpunion's or Slurm's, or the table of `sacctmgr -P show qos`.
+//!
+//! Each change is tried on a copy of the records, so later lines see the effect of earlier ones, and a refusal is
+//! reported with its line number before anything is sent. The file is read in three passes: qualities of service are
+//! created first, then each line is applied in order, and default accounts and coordinators are set last, because they
+//! may name accounts further down.
 
 use std::collections::BTreeMap;
 
-use gpun_core::accounting::{Change, Fairshare, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit};
+use gpun_core::accounting::{
+    Book, Change, Fairshare, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit,
+};
 
 use super::{
-    Proposal, Stop, World,
+    Proposal, Stop, World, account_place,
     flat::{self, Line},
     settings::{self, Taken},
     show::admin_level,
     words::Word,
 };
 
-/// What Slurm's files may say and is not kept.
-const NOT_KEPT: &[&str] = &["classification", "comment", "flags", "limitfactor", "maxtresrunmins", "wckeys"];
+/// Keys in Slurm's files that gpunion does not store. They cause a note instead of an error.
+const DROPPED_KEYS: &[&str] = &["classification", "comment", "flags", "limitfactor", "maxtresrunmins", "wckeys"];
 
-/// Limits that are kept and shown, and hold no job back.
+/// Limits that are stored and shown, but not enforced.
 const NOT_ENFORCED: &[Rule] = &[
     Rule::GrpJobsAccrue,
     Rule::GrpTresMin,
@@ -29,76 +36,144 @@ const NOT_ENFORCED: &[Rule] = &[
     Rule::MinPriority,
 ];
 
-const LEFT_OUT: &str = "Not kept";
-const WITHOUT_EFFECT: &str = "Kept, but without effect on jobs";
+const DROPPED_HEADING: &str = "Not kept";
+const NO_EFFECT_HEADING: &str = "Kept, but without effect on jobs";
 
+/// The state of one `load`. Where a method's error is a `String`, the caller adds the line number.
 struct Loader<'a> {
     world: &'a World,
-    /// As the records will be.
-    after: gpun_core::accounting::Book,
+    /// The records with `changes` applied.
+    after: Book,
     changes: Vec<Change>,
-    accounts: String,
-    users: String,
-    associations: String,
-    qos: String,
-    /// The line that is being read.
-    number: usize,
-    /// Settings with their lines, by what is to be said of them.
+    added: AddedRecords,
+    /// The number of the line that is being applied.
+    line_number: usize,
+    /// Settings that the user is warned about, as lines of text under their headings.
     notes: BTreeMap<&'static str, String>,
 }
 
+/// The new records of each kind, as lines of text.
+#[derive(Default)]
+struct AddedRecords {
+    qos: String,
+    accounts: String,
+    users: String,
+    associations: String,
+}
+
+impl AddedRecords {
+    fn describe(&self) -> String {
+        let sections = [
+            ("QOS", &self.qos),
+            ("Accounts", &self.accounts),
+            ("Users", &self.users),
+            ("Associations", &self.associations),
+        ];
+        let mut text = String::new();
+        for (heading, lines) in sections {
+            if !lines.is_empty() {
+                text.push_str(&format!(" {heading}\n{lines}"));
+            }
+        }
+        text
+    }
+}
+
 impl Loader<'_> {
-    fn change(&mut self, change: Change) -> Result<(), String> {
+    fn load_lines(&mut self, lines: &[Line]) -> Result<(), Stop> {
+        if let Some(first) = lines.first()
+            && !self.after.is_founded()
+        {
+            self.apply(Change::Found).map_err(|reason| flat::line_error(first.number, &reason))?;
+        }
+        self.add_qos(lines)?;
+        self.check_qos_exist(lines)?;
+        let mut parent = ROOT.to_owned();
+        for line in lines {
+            self.line_number = line.number;
+            self.load_line(line, &mut parent).map_err(|reason| flat::line_error(line.number, &reason))?;
+        }
+        for line in lines.iter().filter(|line| line.kind == "user") {
+            self.line_number = line.number;
+            self.link_user_to_accounts(line).map_err(|reason| flat::line_error(line.number, &reason))?;
+        }
+        Ok(())
+    }
+
+    /// Applies one line. `parent` is the account of the last `Parent` line, to which accounts and users are added.
+    fn load_line(&mut self, line: &Line, parent: &mut String) -> Result<(), String> {
+        match line.kind.as_str() {
+            "cluster" => self.load_cluster(line),
+            "parent" if self.after.account(&line.name).is_none() => {
+                Err(format!("the parent {} has not been made before", line.name))
+            }
+            "parent" => {
+                parent.clone_from(&line.name);
+                Ok(())
+            }
+            "account" | "project" => self.load_account(parent, line),
+            "user" => self.load_user(parent, line),
+            "qos" => self.load_qos(line),
+            other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account, User or QOS")),
+        }
+    }
+
+    /// Applies `change` to the copy of the records, and adds it to the proposal.
+    fn apply(&mut self, change: Change) -> Result<(), String> {
         self.after.change(&change).map_err(|refusal| refusal.to_string())?;
         self.changes.push(change);
         Ok(())
     }
 
-    fn rules(&mut self, place: Place, rules: RuleChange) -> Result<(), String> {
+    fn apply_rules(&mut self, place: Place, rules: RuleChange) -> Result<(), String> {
         if rules == RuleChange::default() {
             return Ok(());
         }
-        self.change(Change::ChangeAssociation { place, change: Box::new(rules) })
+        self.apply(Change::ChangeAssociation { place, change: Box::new(rules) })
     }
 
-    fn note(&mut self, head: &'static str, word: &Word) {
-        self.notes.entry(head).or_default().push_str(&format!("  line {}: {}\n", self.number, word.text));
+    fn note(&mut self, heading: &'static str, word: &Word) {
+        self.notes.entry(heading).or_default().push_str(&format!("  line {}: {}\n", self.line_number, word.text));
     }
 
-    /// What follows from how a word was taken. `is_idle`: it was taken, and changes nothing for jobs.
-    fn taken(&mut self, word: &Word, taken: Taken, is_idle: bool) -> Result<(), String> {
-        match taken {
-            Taken::Yes if is_idle => self.note(WITHOUT_EFFECT, word),
+    /// Turns the result of parsing `word` into an error or a note, if it deserves one. `has_no_effect` means that the
+    /// setting is stored but does not affect jobs.
+    fn check_parsed(&mut self, word: &Word, parsed: Taken, has_no_effect: bool) -> Result<(), String> {
+        match parsed {
+            Taken::Yes if has_no_effect => self.note(NO_EFFECT_HEADING, word),
             Taken::Yes => {}
-            Taken::No if NOT_KEPT.contains(&word.key.as_str()) => self.note(LEFT_OUT, word),
+            Taken::No if DROPPED_KEYS.contains(&word.key.as_str()) => self.note(DROPPED_HEADING, word),
             Taken::No => return Err(format!("Unknown option: {}", word.text)),
             Taken::Bad(text) => return Err(text.trim().to_owned()),
         }
         Ok(())
     }
 
-    fn rule(&mut self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
-        let before = rules.limits.len();
-        let taken = settings::rule(&self.after, word, rules);
+    fn parse_rule(&mut self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
+        let earlier_edits = rules.limits.len();
+        let parsed = settings::rule(&self.after, word, rules);
         let has_shares = word.is("fairshare", 1) && rules.fairshare != Some(Fairshare::Shares(1));
-        self.taken(word, taken, has_shares || word.is("priority", 3) || is_not_enforced(&rules.limits, before))
+        let has_no_effect = has_shares || word.is("priority", 3) || sets_unenforced_limit(&rules.limits, earlier_edits);
+        self.check_parsed(word, parsed, has_no_effect)
     }
 
-    /// Makes the qualities of service that the file defines, and refuses it if it uses others that do not exist.
+    /// Creates the qualities of service that the file defines, still without their settings.
     fn add_qos(&mut self, lines: &[Line]) -> Result<(), Stop> {
         for line in lines.iter().filter(|line| line.kind == "qos") {
             if self.after.qos_named(&line.name).is_none() {
-                self.qos.push_str(&format!("  {}\n", line.name));
-                self.change(Change::AddQos { name: line.name.clone() })
-                    .map_err(|why| flat::failed(line.number, &why))?;
+                self.added.qos.push_str(&format!("  {}\n", line.name));
+                self.apply(Change::AddQos { name: line.name.clone() })
+                    .map_err(|reason| flat::line_error(line.number, &reason))?;
             }
         }
+        Ok(())
+    }
+
+    /// Refuses a file that uses qualities of service that neither exist nor are defined in it.
+    fn check_qos_exist(&self, lines: &[Line]) -> Result<(), Stop> {
         let mut missing: BTreeMap<String, usize> = BTreeMap::new();
         for line in lines {
-            let lists = line
-                .words
-                .iter()
-                .filter(|word| word.is("qoslevel", 1) || word.is("defaultqos", 8) || word.key == "preempt");
+            let lists = line.words.iter().filter(|word| names_qos(word));
             for name in lists.flat_map(Word::names).filter(|name| name != "-1") {
                 let name = name.trim_start_matches(['+', '-']);
                 if self.after.qos_named(name).is_none() {
@@ -117,23 +192,26 @@ impl Loader<'_> {
         )))
     }
 
-    fn qos(&mut self, line: &Line) -> Result<(), String> {
+    fn load_qos(&mut self, line: &Line) -> Result<(), String> {
         let mut change = QosChange::default();
         for word in &line.words {
-            let before = change.limits.len();
-            let taken = settings::qos(&self.after, word, &mut change);
-            let is_usual = matches!(word.value.as_str(), "0" | "00:00:00" | "1.000000" | "cluster" | "DenyOnLimit");
-            let weighs =
+            let earlier_edits = change.limits.len();
+            let parsed = settings::qos(&self.after, word, &mut change);
+            let is_default_value =
+                matches!(word.value.as_str(), "0" | "00:00:00" | "1.000000" | "cluster" | "DenyOnLimit");
+            let is_policy =
                 ["flags", "gracetime", "preempt", "priority", "usage"].iter().any(|key| word.key.starts_with(key));
-            self.taken(word, taken, (weighs && !is_usual) || is_not_enforced(&change.limits, before))?;
+            let has_no_effect =
+                (is_policy && !is_default_value) || sets_unenforced_limit(&change.limits, earlier_edits);
+            self.check_parsed(word, parsed, has_no_effect)?;
         }
         if change == QosChange::default() {
             return Ok(());
         }
-        self.change(Change::ChangeQos { name: line.name.clone(), change: Box::new(change) })
+        self.apply(Change::ChangeQos { name: line.name.clone(), change: Box::new(change) })
     }
 
-    fn cluster(&mut self, line: &Line) -> Result<(), String> {
+    fn load_cluster(&mut self, line: &Line) -> Result<(), String> {
         if line.name != self.world.cluster.to_lowercase() {
             return Err(format!(
                 "this is the accounting of cluster {}, the file is of {}",
@@ -141,12 +219,15 @@ impl Loader<'_> {
             ));
         }
         let mut rules = RuleChange::default();
-        line.words.iter().try_for_each(|word| self.rule(word, &mut rules))?;
-        self.rules(Place { account: ROOT.to_owned(), ..Place::default() }, rules)
+        for word in &line.words {
+            self.parse_rule(word, &mut rules)?;
+        }
+        self.apply_rules(account_place(ROOT), rules)
     }
 
-    fn account(&mut self, parent: &str, line: &Line) -> Result<(), String> {
-        let (mut description, mut organization) = (line.name.clone(), parent.to_owned());
+    fn load_account(&mut self, parent: &str, line: &Line) -> Result<(), String> {
+        let mut description = line.name.clone();
+        let mut organization = parent.to_owned();
         let mut rules = RuleChange::default();
         for word in &line.words {
             if word.is("description", 3) {
@@ -154,76 +235,78 @@ impl Loader<'_> {
             } else if word.is("organization", 1) {
                 organization.clone_from(&word.value);
             } else {
-                self.rule(word, &mut rules)?;
+                self.parse_rule(word, &mut rules)?;
             }
         }
         let name = line.name.clone();
         if self.after.account(&name).is_none() {
-            self.accounts.push_str(&format!("  {name}\n"));
+            self.added.accounts.push_str(&format!("  {name}\n"));
             let parent = Some(parent.to_owned());
-            self.change(Change::AddAccount { name: name.clone(), description, organization, parent })?;
+            self.apply(Change::AddAccount { name: name.clone(), description, organization, parent })?;
         }
-        self.rules(Place { account: name, ..Place::default() }, rules)
+        self.apply_rules(account_place(&name), rules)
     }
 
-    fn user(&mut self, parent: &str, line: &Line) -> Result<(), String> {
-        let (mut admin, mut wckey, mut partition) = (None, None, None);
+    fn load_user(&mut self, parent: &str, line: &Line) -> Result<(), String> {
+        let mut admin = None;
+        let mut wckey = None;
+        let mut partition = None;
         let mut rules = RuleChange::default();
         for word in &line.words {
             if word.is("adminlevel", 2) {
                 admin = Some(admin_level(&word.value).ok_or_else(|| format!("Bad admin level: {}", word.value))?);
             } else if word.is("defaultaccount", 8) || word.is("coordinator", 2) {
-                // See `accounts_of_user`.
+                // The last pass sets these, in `link_user_to_accounts`.
             } else if word.is("defaultwckey", 8) {
-                wckey = word.names().into_iter().next();
+                wckey = word.first_name();
             } else if word.is("partition", 4) {
                 partition = Some(word.value.clone());
             } else {
-                self.rule(word, &mut rules)?;
+                self.parse_rule(word, &mut rules)?;
             }
         }
         let name = line.name.clone();
         if self.after.user(&name).is_none() {
-            self.users.push_str(&format!("  {name}\n"));
-            self.change(Change::AddUser { name: name.clone(), uid: None })?;
+            self.added.users.push_str(&format!("  {name}\n"));
+            self.apply(Change::AddUser { name: name.clone(), uid: None })?;
         }
         let place = Place { account: parent.to_owned(), user: Some(name.clone()), partition };
         if self.after.at(&place).is_none() {
-            self.associations.push_str(&super::add::place_line(&self.world.cluster, &place));
-            self.change(Change::AddAssociation { place: place.clone() })?;
+            self.added.associations.push_str(&super::add::place_line(&self.world.cluster, &place));
+            self.apply(Change::AddAssociation { place: place.clone() })?;
         }
-        self.rules(place, rules)?;
-        let same = self.after.user(&name).is_some_and(|user| {
+        self.apply_rules(place, rules)?;
+        let is_unchanged = self.after.user(&name).is_some_and(|user| {
             admin.is_none_or(|level| level == user.admin)
                 && wckey.as_ref().is_none_or(|key| user.default_wckey.as_ref() == Some(key))
         });
-        if same {
+        if is_unchanged {
             return Ok(());
         }
-        self.change(Change::ChangeUser { name, uid: None, default_account: None, admin, default_wckey: wckey })
+        self.apply(Change::ChangeUser { name, uid: None, default_account: None, admin, default_wckey: wckey })
     }
 
-    /// A user's default account and those that the user coordinates. They may stand further down, so this comes last.
-    fn accounts_of_user(&mut self, line: &Line) -> Result<(), String> {
+    /// Sets a user's default account and the accounts that the user coordinates. Accounts that do not exist are noted
+    /// and skipped, as is a default account that the user has no association with.
+    fn link_user_to_accounts(&mut self, line: &Line) -> Result<(), String> {
         let name = &line.name;
         for word in line.words.iter().filter(|word| word.is("defaultaccount", 8) || word.is("coordinator", 2)) {
             for account in word.names() {
                 let Some(user) = self.after.user(name) else { continue };
                 let is_default = word.is("defaultaccount", 8);
-                let is_member = || self.after.associations_of(name).any(|one| one.account == account);
-                if self.after.account(&account).is_none() || (is_default && !is_member()) {
-                    self.note(LEFT_OUT, word);
+                let is_member = self.after.associations_of(name).any(|association| association.account == account);
+                if self.after.account(&account).is_none() || (is_default && !is_member) {
+                    self.note(DROPPED_HEADING, word);
                 } else if is_default && user.default_account.as_ref() != Some(&account) {
-                    let (name, default_account) = (name.clone(), Some(account));
-                    self.change(Change::ChangeUser {
-                        name,
+                    self.apply(Change::ChangeUser {
+                        name: name.clone(),
                         uid: None,
-                        default_account,
+                        default_account: Some(account),
                         admin: None,
                         default_wckey: None,
                     })?;
                 } else if !is_default && !user.coordinates.contains(&account) {
-                    self.change(Change::AddCoordinator { account, user: name.clone() })?;
+                    self.apply(Change::AddCoordinator { account, user: name.clone() })?;
                 }
             }
         }
@@ -231,69 +314,30 @@ impl Loader<'_> {
     }
 }
 
-/// True if one of the limits behind the first so many is set and holds no job back.
-fn is_not_enforced(limits: &[LimitEdit], before: usize) -> bool {
-    limits.iter().skip(before).any(|edit| edit.value.is_some() && NOT_ENFORCED.contains(&edit.limit.rule))
+/// Returns whether an edit after the first `earlier_edits` sets a limit that is not enforced.
+fn sets_unenforced_limit(limits: &[LimitEdit], earlier_edits: usize) -> bool {
+    limits.iter().skip(earlier_edits).any(|edit| edit.value.is_some() && NOT_ENFORCED.contains(&edit.limit.rule))
 }
 
-/// What loading a file would do.
-///
-/// # Errors
-/// The line that can't be read, and why.
+/// Returns the changes that loading the file `text` would make.
 pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
     let mut loader = Loader {
         world,
         after: world.book.clone(),
         changes: Vec::new(),
-        accounts: String::new(),
-        users: String::new(),
-        associations: String::new(),
-        qos: String::new(),
-        number: 0,
+        added: AddedRecords::default(),
+        line_number: 0,
         notes: BTreeMap::new(),
     };
-    let lines = flat::read(text)?;
-    if let Some(first) = lines.first().filter(|_| !loader.after.is_founded()) {
-        loader.change(Change::Found).map_err(|why| flat::failed(first.number, &why))?;
-    }
-    loader.add_qos(&lines)?;
-    let mut parent = ROOT.to_owned();
-    for line in &lines {
-        loader.number = line.number;
-        match line.kind.as_str() {
-            "cluster" => loader.cluster(line),
-            "parent" if loader.after.account(&line.name).is_none() => {
-                Err(format!("the parent {} has not been made before", line.name))
-            }
-            "parent" => {
-                parent.clone_from(&line.name);
-                Ok(())
-            }
-            "account" | "project" => loader.account(&parent, line),
-            "user" => loader.user(&parent, line),
-            "qos" => loader.qos(line),
-            other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account, User or QOS")),
-        }
-        .map_err(|why| flat::failed(line.number, &why))?;
-    }
-    for line in lines.iter().filter(|line| line.kind == "user") {
-        loader.number = line.number;
-        loader.accounts_of_user(line).map_err(|why| flat::failed(line.number, &why))?;
-    }
-    let notes: String = loader.notes.iter().map(|(head, lines)| format!(" {head}\n{lines}")).collect();
+    loader.load_lines(&flat::read(text)?)?;
+    let notes: String = loader.notes.iter().map(|(heading, lines)| format!(" {heading}\n{lines}")).collect();
     if loader.changes.is_empty() {
         return Err(Stop { out: notes + " Nothing new added.\n", err: String::new(), status: 0 });
     }
-    let mut text = String::new();
-    for (head, lines) in [
-        ("QOS", &loader.qos),
-        ("Accounts", &loader.accounts),
-        ("Users", &loader.users),
-        ("Associations", &loader.associations),
-    ] {
-        if !lines.is_empty() {
-            text.push_str(&format!(" {head}\n{lines}"));
-        }
-    }
-    Ok(Proposal { text: text + &notes, changes: loader.changes, trouble: " Problem with requests: " })
+    let text = loader.added.describe() + &notes;
+    Ok(Proposal { text, changes: loader.changes, trouble: " Problem with requests: " })
+}
+
+fn names_qos(word: &Word) -> bool {
+    word.is("qoslevel", 1) || word.is("defaultqos", 8) || word.key == "preempt"
 }

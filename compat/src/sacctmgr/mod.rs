@@ -1,18 +1,22 @@
-//! `sacctmgr` as text: its command lines, what each changes, and what is printed. Pure: the records come in as a [`Book`], and
-//! changes go out, so that what a command would do is known before anybody is asked.
+//! The text side of `sacctmgr`: parses its command lines, works out what they would change, and formats the output.
 //!
-//! | module | what it is |
+//! Nothing here does I/O. The records come in as a [`Book`]. A command that changes them returns a [`Proposal`], so
+//! the caller can show what would happen and ask for confirmation before it contacts the controller.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | [`words`] | command lines cut into verbs, entities and `name=value` words |
-//! | [`limit`] | names of limits and of resources, read and shown |
-//! | [`settings`] | what can be said of associations and qualities of service |
-//! | [`table`] | columns, widths, `format=` |
+//! | [`words`] | splits command lines into verbs, entities and `key=value` words |
+//! | `condition` | selects records by a `where` clause |
+//! | [`limit`] | parses and prints limits and the names of resources |
+//! | [`settings`] | parses and prints the settings of associations and qualities of service |
+//! | [`table`] | prints tables, and parses `format=` |
 //! | [`show`], [`columns`] | `show` and `list` |
-//! | [`add`], [`modify`], [`delete`] | what their names say |
-//! | [`dump`], [`load`], `flat` | all records as a file |
+//! | [`add`], [`modify`], [`delete`] | the commands of these names |
+//! | [`dump`], [`load`], `flat` | write all records to a file and read them back |
 
 pub mod add;
 pub mod columns;
+mod condition;
 pub mod delete;
 pub mod dump;
 mod flat;
@@ -24,22 +28,20 @@ pub mod show;
 pub mod table;
 pub mod words;
 
-use gpun_core::accounting::{Book, Change};
+use gpun_core::accounting::{Book, Change, RuleChange, change::Place};
 
-/// The records, with what the command has to know besides.
+/// The accounting records, and the facts about the cluster and the caller that a command needs.
 #[derive(Debug, Clone, Default)]
 pub struct World {
-    /// The records.
     pub book: Book,
-    /// The cluster's name.
     pub cluster: String,
-    /// The caller may change everything.
+    /// Whether the caller may change all records.
     pub is_operator: bool,
-    /// The caller's name.
+    /// The caller's user name, in lower case.
     pub caller: String,
-    /// Generic resources that nodes have.
+    /// The names of the generic resources that nodes have.
     pub gres: Vec<String>,
-    /// Associations with jobs that have not ended.
+    /// The associations that have unfinished jobs.
     pub active: Vec<gpun_core::AssocId>,
 }
 
@@ -57,20 +59,19 @@ impl From<gpun_core::accounting::book::BookView> for World {
 }
 
 impl World {
-    /// True if the caller coordinates an account.
+    /// Returns whether the caller coordinates at least one account.
     pub fn is_coordinator(&self) -> bool {
         self.book.user(&self.caller).is_some_and(|user| !user.coordinates.is_empty())
     }
 }
 
-/// A change that is ready to be made.
+/// The changes that a command would make, with the text that describes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Proposal {
-    /// For standard output, before anybody is asked; `-Q` leaves it out.
+    /// The description for standard output, printed before the user is asked to confirm. `-Q` suppresses it.
     pub text: String,
-    /// What is to be done.
     pub changes: Vec<Change>,
-    /// Said before a refusal of the controller, such as ` Problem adding QOS: `.
+    /// The prefix of the error message if the controller refuses, such as ` Problem adding QOS: `.
     pub trouble: &'static str,
 }
 
@@ -83,37 +84,59 @@ impl Proposal {
     }
 }
 
-/// What ends a command without a change.
+/// The output and exit status of a command that ends without a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stop {
-    /// For standard output.
+    /// The text for standard output.
     pub out: String,
-    /// For standard error.
+    /// The text for standard error.
     pub err: String,
-    /// Exit status.
     pub status: u8,
 }
 
 impl Stop {
-    /// With a text for standard output.
+    /// Returns a failure with status 1 that prints `text` to standard output.
     pub fn out(text: impl Into<String>) -> Self {
         Self { out: text.into(), err: String::new(), status: 1 }
     }
 
-    /// With a text for standard error.
+    /// Returns a failure with status 1 that prints `text` to standard error.
     pub fn err(text: impl Into<String>) -> Self {
         Self { out: String::new(), err: text.into(), status: 1 }
     }
 }
 
-/// What is asked before a change is made.
+/// The prompt that asks the user to confirm a proposal.
 pub const COMMIT_QUESTION: &str = "Would you like to commit changes? (You have 30 seconds to decide)\n(N/y): ";
-/// How long an answer is waited for, in seconds.
+/// How long the prompt waits for an answer.
 pub const COMMIT_WAIT_S: u64 = 30;
-/// What is said when it is not made.
+/// The message for a proposal that was not confirmed.
 pub const DISCARDED: &str = " Changes Discarded\n";
 
-/// An association as changes print it.
+/// Returns whether `filter` contains `value`. An empty filter lets every value pass.
+fn passes_filter(filter: &[String], value: &str) -> bool {
+    filter.is_empty() || filter.iter().any(|allowed| allowed == value)
+}
+
+/// Returns the place of an account's own association, which has no user.
+fn account_place(account: &str) -> Place {
+    Place { account: account.to_owned(), ..Place::default() }
+}
+
+/// Returns the change that applies `rules` to an association, or `None` if `rules` sets nothing.
+fn association_change(place: Place, rules: &RuleChange) -> Option<Change> {
+    if *rules == RuleChange::default() {
+        return None;
+    }
+    Some(Change::ChangeAssociation { place, change: Box::new(rules.clone()) })
+}
+
+/// Formats each name as an indented line.
+fn name_lines(names: &[impl std::fmt::Display]) -> String {
+    names.iter().map(|name| format!("  {name}\n")).collect()
+}
+
+/// Formats an association as a line in the description of a change.
 pub(crate) fn association_line(cluster: &str, account: &str, user: Option<&str>) -> String {
     match user {
         None => format!("  C = {cluster:<10.10} A = {account:<20.20}\n"),

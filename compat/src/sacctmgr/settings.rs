@@ -1,16 +1,18 @@
-//! What can be said of associations and of qualities of service: `fairshare=`, `qos+=`, `flags=`, limits.
+//! Parses and prints the settings of associations and qualities of service: `fairshare=`, `qos+=`, `flags=` and limits.
+
+use std::str::FromStr;
 
 use gpun_core::accounting::{
-    Book, Edit, Fairshare, Limits, PreemptMode, QosChange, QosFlag, QosListChange, Rule, RuleChange,
+    Book, Edit, Fairshare, Limits, PreemptMode, QosChange, QosFlag, QosListChange, Rule, RuleChange, limit::LimitEdit,
 };
 
 use super::{
-    limit,
+    Stop, limit,
     words::{Sign, Word},
 };
 use crate::text::time;
 
-/// Flags by name, in the order that Slurm lists them.
+/// The names of QOS flags, in the order in which Slurm lists them.
 pub const FLAGS: &[(&str, QosFlag)] = &[
     ("DenyOnLimit", QosFlag::DenyOnLimit),
     ("EnforceUsageThreshold", QosFlag::EnforceUsageThreshold),
@@ -25,7 +27,7 @@ pub const FLAGS: &[(&str, QosFlag)] = &[
     ("UsageFactorSafe", QosFlag::UsageFactorSafe),
 ];
 
-/// Modes of giving way by name.
+/// The names of preemption modes.
 pub const MODES: &[(&str, PreemptMode)] = &[
     ("cluster", PreemptMode::Cluster),
     ("off", PreemptMode::Off),
@@ -37,18 +39,43 @@ pub const MODES: &[(&str, PreemptMode)] = &[
     ("checkpoint", PreemptMode::Checkpoint),
 ];
 
-/// What a word was.
+/// The result of parsing a word as a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// A setting.
+    /// The word is a valid setting, and was recorded.
     Yes,
-    /// None.
+    /// The word's key is not a setting.
     No,
-    /// A setting with a value that makes no sense: the lines to print.
+    /// The value is invalid. The string is the message to print.
     Bad(String),
 }
 
-fn qos_names(book: &Book, word: &Word) -> Result<Vec<String>, String> {
+impl Taken {
+    /// Converts a failure into the end of the command. `unknown` builds the error for a key that is not a setting.
+    pub(super) fn or_stop(self, unknown: impl FnOnce() -> Stop) -> Result<(), Stop> {
+        match self {
+            Self::Yes => Ok(()),
+            Self::No => Err(unknown()),
+            Self::Bad(text) => Err(Stop::out(text)),
+        }
+    }
+}
+
+fn bad_value(word: &Word) -> String {
+    format!(" Bad {} value: {}\n", word.key, word.value)
+}
+
+fn parse_number<T: FromStr>(word: &Word) -> Result<T, String> {
+    word.value.parse().map_err(|_| bad_value(word))
+}
+
+/// Returns whether the word resets its setting, with `-1` or an empty value.
+fn is_reset(word: &Word) -> bool {
+    matches!(word.value.as_str(), "-1" | "")
+}
+
+/// Returns the names in the word's value, which must all be existing qualities of service.
+fn existing_qos_names(book: &Book, word: &Word) -> Result<Vec<String>, String> {
     let names = word.names();
     match names.iter().find(|name| book.qos_named(name).is_none()) {
         Some(name) => Err(format!(" You gave a bad qos '{name}'.  Use 'list qos' to get complete list.\n")),
@@ -56,10 +83,11 @@ fn qos_names(book: &Book, word: &Word) -> Result<Vec<String>, String> {
     }
 }
 
-/// The change that `qos=`, `qos+=` and `qos-=` make; `+x,-y` as a value does too.
-fn qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<QosListChange, String> {
+/// Parses `qos=`, `qos+=` or `qos-=`. Each name may carry its own sign, as in `qos=+x,-y`. Additions and removals are
+/// appended to those in `before`.
+fn parse_qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<QosListChange, String> {
     if word.sign == Sign::Is && !word.value.starts_with(['+', '-']) {
-        return Ok(QosListChange::Exactly(qos_names(book, word)?));
+        return Ok(QosListChange::Exactly(existing_qos_names(book, word)?));
     }
     let (mut add, mut remove) = match before {
         QosListChange::Differ { add, remove } => (add.clone(), remove.clone()),
@@ -71,75 +99,73 @@ fn qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<QosListC
             (_, Some(name)) => (Sign::Minus, name),
             _ => (word.sign, part),
         };
-        let named = qos_names(book, &Word { value: name.to_owned(), ..word.clone() })?;
+        let named = existing_qos_names(book, &Word { value: name.to_owned(), ..word.clone() })?;
         if sign == Sign::Minus { remove.extend(named) } else { add.extend(named) }
     }
     Ok(QosListChange::Differ { add, remove })
 }
 
-/// Reads a word as a setting of an association.
+/// Parses `word` as a setting of an association and records it in `into`, which is unchanged on failure.
 pub fn rule(book: &Book, word: &Word, into: &mut RuleChange) -> Taken {
-    let read = || -> Result<Option<RuleChange>, String> {
-        let mut new = into.clone();
-        let number = || word.value.parse::<u32>().map_err(|_| format!(" Bad {} value: {}\n", word.key, word.value));
-        let clears = matches!(word.value.as_str(), "-1" | "");
-        if word.is("fairshare", 1) || word.is("shares", 2) {
-            new.fairshare = Some(match word.value.to_lowercase().as_str() {
-                // Slurm's dump writes the number.
-                "parent" | "2147483647" => Fairshare::Parent,
-                "-1" => Fairshare::Shares(1),
-                _ => Fairshare::Shares(number()?),
-            });
-        } else if word.is("priority", 3) {
-            new.priority = if clears { Edit::Clear } else { Edit::To(number()?) };
-        } else if word.is("qoslevel", 1) {
-            new.qos = qos_list(book, word, &new.qos)?;
-        } else if word.is("defaultqos", 8) {
-            let names = qos_names(book, word)?;
-            new.default_qos = match names.first() {
-                Some(_) if clears => Edit::Clear,
-                Some(name) => Edit::To(name.clone()),
-                None => Edit::Clear,
-            };
-        } else if let Some(row) = limit::named(limit::ASSOCIATION, &word.key) {
-            new.limits.extend(limit::edits(row, &word.text, &word.value)?);
-        } else {
-            return Ok(None);
-        }
-        Ok(Some(new))
-    };
-    match read() {
-        Ok(Some(new)) => {
-            *into = new;
-            Taken::Yes
-        }
-        Ok(None) => Taken::No,
-        Err(text) => Taken::Bad(text),
-    }
+    try_rule(book, word, into).unwrap_or_else(Taken::Bad)
 }
 
-/// Seconds of a time such as `00:05:00`; a bare number is seconds.
-fn seconds(word: &Word) -> Result<u32, String> {
-    let bad = || format!(" Invalid time spec for {}: {}\n", word.key, word.value);
+fn try_rule(book: &Book, word: &Word, change: &mut RuleChange) -> Result<Taken, String> {
+    if word.is("fairshare", 1) || word.is("shares", 2) {
+        change.fairshare = Some(match word.value.to_lowercase().as_str() {
+            // Slurm's dump writes `parent` as this number.
+            "parent" | "2147483647" => Fairshare::Parent,
+            "-1" => Fairshare::Shares(1),
+            _ => Fairshare::Shares(parse_number(word)?),
+        });
+    } else if word.is("priority", 3) {
+        change.priority = if is_reset(word) { Edit::Clear } else { Edit::To(parse_number(word)?) };
+    } else if word.is("qoslevel", 1) {
+        change.qos = parse_qos_list(book, word, &change.qos)?;
+    } else if word.is("defaultqos", 8) {
+        change.default_qos = match existing_qos_names(book, word)?.first() {
+            Some(name) if !is_reset(word) => Edit::To(name.clone()),
+            _ => Edit::Clear,
+        };
+    } else if let Some(row) = limit::named(limit::ASSOCIATION, &word.key) {
+        change.limits.extend(limit::edits(row, &word.text, &word.value)?);
+    } else {
+        return Ok(Taken::No);
+    }
+    Ok(Taken::Yes)
+}
+
+/// Parses a time such as `00:05:00` into seconds. A bare number means seconds.
+fn parse_seconds(word: &Word) -> Result<u32, String> {
     if let Ok(seconds) = word.value.parse() {
         return Ok(seconds);
     }
-    let limit = time::Limit::parse(&word.value).map_err(|_| bad())?;
-    limit.seconds().and_then(|seconds| u32::try_from(seconds).ok()).ok_or_else(bad)
+    let seconds = time::Limit::parse(&word.value).ok().and_then(time::Limit::seconds);
+    seconds
+        .and_then(|seconds| u32::try_from(seconds).ok())
+        .ok_or_else(|| format!(" Invalid time spec for {}: {}\n", word.key, word.value))
 }
 
-/// Millionths of a number with a point.
-fn millionths(word: &Word) -> Result<u64, String> {
-    let bad = || format!(" Bad {} value: {}\n", word.key, word.value);
-    let (whole, part) = word.value.split_once('.').unwrap_or((&word.value, ""));
-    let digits: String = part.chars().chain("000000".chars()).take(6).collect();
-    let whole: u64 = whole.parse().map_err(|_| bad())?;
-    let part: u64 = digits.parse().map_err(|_| bad())?;
-    whole.checked_mul(1_000_000).and_then(|whole| whole.checked_add(part)).ok_or_else(bad)
+/// Parses a decimal number into millionths. Digits after the sixth decimal place are dropped.
+fn parse_millionths(word: &Word) -> Result<u64, String> {
+    let (whole, fraction) = word.value.split_once('.').unwrap_or((&word.value, ""));
+    let fraction: String = fraction.chars().chain("000000".chars()).take(6).collect();
+    let (Ok(whole), Ok(fraction)) = (whole.parse::<u64>(), fraction.parse::<u64>()) else {
+        return Err(bad_value(word));
+    };
+    whole.checked_mul(1_000_000).and_then(|whole| whole.checked_add(fraction)).ok_or_else(|| bad_value(word))
 }
 
-fn flags(word: &Word) -> Result<Vec<QosFlag>, String> {
-    let mut all = Vec::new();
+fn parse_preempt_mode(word: &Word) -> Result<PreemptMode, String> {
+    let prefix = word.value.to_lowercase();
+    match MODES.iter().find(|(name, _)| name.starts_with(&prefix)) {
+        Some((_, mode)) if !prefix.is_empty() => Ok(*mode),
+        _ => Err(format!(" Bad Preempt Mode given: {}\n", word.value)),
+    }
+}
+
+fn parse_flags(word: &Word) -> Result<Vec<QosFlag>, String> {
+    let mut flags = Vec::new();
     for name in word.names() {
         let found = FLAGS.iter().find(|(full, _)| full.to_lowercase().starts_with(&name));
         let Some((_, flag)) = found else {
@@ -150,61 +176,52 @@ fn flags(word: &Word) -> Result<Vec<QosFlag>, String> {
                 valid.join(",")
             ));
         };
-        all.push(*flag);
+        flags.push(*flag);
     }
-    Ok(all)
+    Ok(flags)
 }
 
-/// Reads a word as a setting of a quality of service.
+/// Parses `word` as a setting of a quality of service and records it in `into`, which is unchanged on failure.
 pub fn qos(book: &Book, word: &Word, into: &mut QosChange) -> Taken {
-    let read = || -> Result<Option<QosChange>, String> {
-        let mut new = into.clone();
-        let clears = matches!(word.value.as_str(), "-1" | "");
-        if word.is("description", 1) {
-            new.description = Some(word.value.clone());
-        } else if word.is("flags", 2) {
-            let named = if clears { Vec::new() } else { flags(word)? };
-            match word.sign {
-                Sign::Is => new.flags = Some(named),
-                Sign::Plus => new.flags_add.extend(named),
-                Sign::Minus => new.flags_remove.extend(named),
-            }
-        } else if word.is("gracetime", 3) {
-            new.grace_s = Some(if clears { 0 } else { seconds(word)? });
-        } else if word.is("preemptmode", 8) {
-            let mode = word.value.to_lowercase();
-            let found = MODES.iter().find(|(name, _)| name.starts_with(mode.as_str()) && !mode.is_empty());
-            new.preempt_mode = Some(found.ok_or_else(|| format!(" Bad Preempt Mode given: {}\n", word.value))?.1);
-        } else if word.is("preemptexempttime", 8) {
-            new.preempt_exempt_s = if clears { Edit::Clear } else { Edit::To(seconds(word)?) };
-        } else if word.is("preempt", 3) {
-            new.preempt = if clears { QosListChange::Exactly(Vec::new()) } else { qos_list(book, word, &new.preempt)? };
-        } else if word.is("priority", 3) {
-            let number = word.value.parse().map_err(|_| format!(" Bad {} value: {}\n", word.key, word.value));
-            new.priority = Some(if clears { 0 } else { number? });
-        } else if word.is("usagefactor", 6) {
-            new.usage_factor_millionths = Some(if clears { 1_000_000 } else { millionths(word)? });
-        } else if word.is("usagethreshold", 6) {
-            new.usage_threshold_millionths = if clears { Edit::Clear } else { Edit::To(millionths(word)?) };
-        } else if let Some(row) = limit::named(limit::QOS, &word.key) {
-            new.limits.extend(limit::edits(row, &word.text, &word.value)?);
-        } else {
-            return Ok(None);
-        }
-        Ok(Some(new))
-    };
-    match read() {
-        Ok(Some(new)) => {
-            *into = new;
-            Taken::Yes
-        }
-        Ok(None) => Taken::No,
-        Err(text) => Taken::Bad(text),
-    }
+    try_qos(book, word, into).unwrap_or_else(Taken::Bad)
 }
 
-/// Labels of limits as changes print them, in this order.
-const LABELS: &[(&str, Rule)] = &[
+fn try_qos(book: &Book, word: &Word, change: &mut QosChange) -> Result<Taken, String> {
+    let clears = is_reset(word);
+    if word.is("description", 1) {
+        change.description = Some(word.value.clone());
+    } else if word.is("flags", 2) {
+        let named = if clears { Vec::new() } else { parse_flags(word)? };
+        match word.sign {
+            Sign::Is => change.flags = Some(named),
+            Sign::Plus => change.flags_add.extend(named),
+            Sign::Minus => change.flags_remove.extend(named),
+        }
+    } else if word.is("gracetime", 3) {
+        change.grace_s = Some(if clears { 0 } else { parse_seconds(word)? });
+    } else if word.is("preemptmode", 8) {
+        change.preempt_mode = Some(parse_preempt_mode(word)?);
+    } else if word.is("preemptexempttime", 8) {
+        change.preempt_exempt_s = if clears { Edit::Clear } else { Edit::To(parse_seconds(word)?) };
+    } else if word.is("preempt", 3) {
+        change.preempt =
+            if clears { QosListChange::Exactly(Vec::new()) } else { parse_qos_list(book, word, &change.preempt)? };
+    } else if word.is("priority", 3) {
+        change.priority = Some(if clears { 0 } else { parse_number(word)? });
+    } else if word.is("usagefactor", 6) {
+        change.usage_factor_millionths = Some(if clears { 1_000_000 } else { parse_millionths(word)? });
+    } else if word.is("usagethreshold", 6) {
+        change.usage_threshold_millionths = if clears { Edit::Clear } else { Edit::To(parse_millionths(word)?) };
+    } else if let Some(row) = limit::named(limit::QOS, &word.key) {
+        change.limits.extend(limit::edits(row, &word.text, &word.value)?);
+    } else {
+        return Ok(Taken::No);
+    }
+    Ok(Taken::Yes)
+}
+
+/// The labels of an association's limits in the description of a change, in the order of printing.
+const ASSOCIATION_LABELS: &[(&str, Rule)] = &[
     ("GrpJobs", Rule::GrpJobs),
     ("GrpJobsAccrue", Rule::GrpJobsAccrue),
     ("GrpSubmitJobs", Rule::GrpSubmit),
@@ -222,7 +239,7 @@ const LABELS: &[(&str, Rule)] = &[
     ("MinPrioThresh", Rule::MinPriority),
 ];
 
-/// Labels of limits of qualities of service, in this order.
+/// The labels of the limits of a quality of service, in the order of printing.
 const QOS_LABELS: &[(&str, Rule)] = &[
     ("GrpJobs", Rule::GrpJobs),
     ("GrpJobsAccrue", Rule::GrpJobsAccrue),
@@ -249,7 +266,7 @@ const QOS_LABELS: &[(&str, Rule)] = &[
     ("MinPrioThreshold", Rule::MinPriority),
 ];
 
-fn list_text(change: &QosListChange) -> Option<String> {
+fn show_qos_list(change: &QosListChange) -> Option<String> {
     match change {
         QosListChange::Keep => None,
         QosListChange::Exactly(names) => Some(names.join(",")),
@@ -260,77 +277,74 @@ fn list_text(change: &QosListChange) -> Option<String> {
     }
 }
 
-/// The lines below `Settings` for an association.
+/// Returns the label and the value of each limit that `edits` set, in the order of `labels`.
+fn limit_rows(labels: &[(&'static str, Rule)], edits: &[LimitEdit]) -> Vec<(&'static str, String)> {
+    let mut limits = Limits::default();
+    limits.edit(edits);
+    let set = labels.iter().filter(|(_, rule)| limits.of(*rule).next().is_some());
+    set.map(|(label, rule)| (*label, limit::show(&limits, *rule))).collect()
+}
+
+/// Formats a change to an association as the lines below `Settings`.
 pub fn rule_lines(change: &RuleChange) -> String {
-    let mut out = String::new();
-    let mut line = |label: &str, value: String| out.push_str(&format!("  {label:<14}= {value}\n"));
+    let mut rows = Vec::new();
     match change.fairshare {
-        Some(Fairshare::Shares(shares)) => line("Fairshare", shares.to_string()),
-        Some(Fairshare::Parent) => line("Fairshare", "parent".to_owned()),
+        Some(Fairshare::Shares(shares)) => rows.push(("Fairshare", shares.to_string())),
+        Some(Fairshare::Parent) => rows.push(("Fairshare", "parent".to_owned())),
         None => {}
     }
-    let mut limits = Limits::default();
-    limits.edit(&change.limits);
-    for (label, rule) in LABELS.iter().filter(|(_, rule)| limits.of(*rule).next().is_some()) {
-        line(label, limit::show(&limits, *rule));
-    }
+    rows.extend(limit_rows(ASSOCIATION_LABELS, &change.limits));
     if let Edit::To(priority) = &change.priority {
-        line("Priority", priority.to_string());
+        rows.push(("Priority", priority.to_string()));
     }
-    if let Some(text) = list_text(&change.qos) {
-        line("QOS", text);
+    if let Some(text) = show_qos_list(&change.qos) {
+        rows.push(("QOS", text));
     }
     if let Edit::To(name) = &change.default_qos {
-        line("DefQOS", name.clone());
+        rows.push(("DefQOS", name.clone()));
     }
-    out
+    rows.iter().map(|(label, value)| format!("  {label:<14}= {value}\n")).collect()
 }
 
-/// The lines below `Settings` for a quality of service, after its description.
+/// Formats a change to a quality of service as the lines below `Settings`, without the description.
 pub fn qos_lines(change: &QosChange) -> String {
-    let mut out = String::new();
-    let mut line = |label: &str, value: String| out.push_str(&format!("  {label:<25}= {value}\n"));
+    let mut rows = Vec::new();
     if let Some(flags) = &change.flags {
-        line("Flags", flag_names(flags));
+        rows.push(("Flags", flag_names(flags)));
     }
     if let Some(grace_s) = change.grace_s {
-        line("GraceTime", time::long(u64::from(grace_s)));
+        rows.push(("GraceTime", time::long(u64::from(grace_s))));
     }
-    let mut limits = Limits::default();
-    limits.edit(&change.limits);
-    for (label, rule) in QOS_LABELS.iter().filter(|(_, rule)| limits.of(*rule).next().is_some()) {
-        line(label, limit::show(&limits, *rule));
-    }
-    if let Some(text) = list_text(&change.preempt) {
-        line("Preempt", text);
+    rows.extend(limit_rows(QOS_LABELS, &change.limits));
+    if let Some(text) = show_qos_list(&change.preempt) {
+        rows.push(("Preempt", text));
     }
     if let Some(mode) = change.preempt_mode {
-        line("PreemptMode", mode_name(mode).to_owned());
+        rows.push(("PreemptMode", mode_name(mode).to_owned()));
     }
     if let Some(priority) = change.priority {
-        line("Priority", priority.to_string());
+        rows.push(("Priority", priority.to_string()));
     }
     if let Some(factor) = change.usage_factor_millionths {
-        line("UsageFactor", decimal(factor));
+        rows.push(("UsageFactor", decimal(factor)));
     }
     if let Edit::To(threshold) = change.usage_threshold_millionths {
-        line("UsageThreshold", decimal(threshold));
+        rows.push(("UsageThreshold", decimal(threshold)));
     }
-    out
+    rows.iter().map(|(label, value)| format!("  {label:<25}= {value}\n")).collect()
 }
 
-/// Names of flags, with commas.
+/// Returns the names of `flags`, separated by commas, in Slurm's order.
 pub fn flag_names(flags: &[QosFlag]) -> String {
     let names = FLAGS.iter().filter(|(_, flag)| flags.contains(flag)).map(|(name, _)| *name);
     names.collect::<Vec<_>>().join(",")
 }
 
-/// The name of a mode.
 pub fn mode_name(mode: PreemptMode) -> &'static str {
-    MODES.iter().find(|(_, one)| *one == mode).map_or("cluster", |(name, _)| name)
+    MODES.iter().find(|(_, known)| *known == mode).map_or("cluster", |(name, _)| name)
 }
 
-/// Millionths as a number with six digits after the point.
+/// Formats millionths as a number with six decimal places.
 pub fn decimal(millionths: u64) -> String {
     format!("{}.{:06}", millionths / 1_000_000, millionths % 1_000_000)
 }

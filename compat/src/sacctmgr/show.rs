@@ -1,24 +1,22 @@
-//! `show` and `list`.
+//! `sacctmgr show`, also called `list`: filters the records and prints them as tables.
 
 use gpun_core::{
     QosId,
-    accounting::{
-        Account, AdminLevel, Association, Book, Fairshare, Limits, Qos, ROOT, Rule, Tres, User, change::Place,
-    },
+    accounting::{Account, AdminLevel, Association, Book, Fairshare, Limits, Qos, ROOT, Rule, Tres, User},
 };
 
 use super::{
-    Stop, World,
+    Stop, World, account_place,
     columns::{self, Key, QosKey},
-    limit, settings,
+    limit, passes_filter, settings,
     table::{self, Chosen, Column, Style},
     words::{Entity, Word, clauses, unknown_condition},
 };
 use crate::text::time;
 
-/// What a list is filtered by and how it is printed.
+/// The parsed arguments of `show`: filters, format and flags. An empty filter lets every record pass.
 #[derive(Debug, Clone, Default)]
-struct Asked {
+struct ShowQuery {
     accounts: Vec<String>,
     users: Vec<String>,
     partitions: Vec<String>,
@@ -34,23 +32,23 @@ struct Asked {
     associations: bool,
     coordinators: bool,
     tree: bool,
-    /// Without what is taken over from accounts above.
+    /// Show only an association's own limits, without inherited ones (`woplimits`).
     own_limits: bool,
     only_defaults: bool,
     clusters: Vec<String>,
 }
 
-/// What the options of the command say of lists.
+/// The command-line options that affect how tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Look {
-    /// Columns or parsable.
     pub style: Style,
-    /// Without headings.
+    /// Omit the headings.
     pub bare: bool,
-    /// `-s`: with associations.
+    /// List associations too (`-s`).
     pub associations: bool,
 }
 
+/// The words without a key that are not names, each with the length of its shortest abbreviation.
 const FLAGS: &[(&str, usize)] = &[
     ("tree", 4),
     ("withassocs", 5),
@@ -65,59 +63,66 @@ const FLAGS: &[(&str, usize)] = &[
     ("onlydefaults", 4),
 ];
 
-fn ask(words: &[String], entity: Entity, look: Look) -> Result<Asked, Stop> {
-    let mut asked = Asked { associations: look.associations, ..Asked::default() };
+fn parse_query(words: &[String], entity: Entity, look: Look) -> Result<ShowQuery, Stop> {
+    let mut query = ShowQuery { associations: look.associations, ..ShowQuery::default() };
     for word in clauses(words).condition {
         if word.key.is_empty() {
-            flag_or_name(&mut asked, &word, entity)?;
+            parse_flag_or_name(&mut query, &word, entity)?;
             continue;
         }
-        let names = word.names();
         let word = if word.key == "acct" { Word { key: "account".to_owned(), ..word } } else { word };
-        let list = [
-            ("accounts", 2, &mut asked.accounts),
-            ("users", 1, &mut asked.users),
-            ("partitions", 3, &mut asked.partitions),
-            ("parents", 4, &mut asked.parents),
-            ("clusters", 1, &mut asked.clusters),
-            ("ids", 1, &mut asked.ids),
-            ("qoslevel", 1, &mut asked.qos),
-            ("defaultaccounts", 8, &mut asked.default_accounts),
-            ("descriptions", 3, &mut asked.descriptions),
-            ("organizations", 1, &mut asked.organizations),
-            ("names", 1, &mut asked.names),
-        ];
         if word.is("format", 1) {
-            asked.format.clone_from(&word.value);
+            query.format.clone_from(&word.value);
         } else if word.is("adminlevel", 2) {
-            asked.admin = admin_level(&word.value);
-        } else if let Some((_, _, list)) = list.into_iter().find(|(name, least, _)| word.is(name, *least)) {
-            list.extend(names);
+            query.admin = admin_level(&word.value);
+        } else if let Some(filter) = filter_for(&mut query, &word) {
+            filter.extend(word.names());
         } else {
             return Err(unknown_condition(&word));
         }
     }
-    Ok(asked)
+    Ok(query)
 }
 
-fn flag_or_name(asked: &mut Asked, word: &Word, entity: Entity) -> Result<(), Stop> {
+/// Returns the filter that the key of `word` names.
+fn filter_for<'a>(query: &'a mut ShowQuery, word: &Word) -> Option<&'a mut Vec<String>> {
+    let filters = [
+        ("accounts", 2, &mut query.accounts),
+        ("users", 1, &mut query.users),
+        ("partitions", 3, &mut query.partitions),
+        ("parents", 4, &mut query.parents),
+        ("clusters", 1, &mut query.clusters),
+        ("ids", 1, &mut query.ids),
+        ("qoslevel", 1, &mut query.qos),
+        ("defaultaccounts", 8, &mut query.default_accounts),
+        ("descriptions", 3, &mut query.descriptions),
+        ("organizations", 1, &mut query.organizations),
+        ("names", 1, &mut query.names),
+    ];
+    let (.., filter) = filters.into_iter().find(|(name, min_len, _)| word.is(name, *min_len))?;
+    Some(filter)
+}
+
+/// Parses a word without a key: a flag such as `tree`, or else the names of records.
+fn parse_flag_or_name(query: &mut ShowQuery, word: &Word, entity: Entity) -> Result<(), Stop> {
     let text = word.value.to_lowercase();
-    match FLAGS.iter().find(|(name, least)| text.len() >= *least && name.starts_with(text.as_str())).map(|row| row.0) {
-        Some("tree") => asked.tree = true,
-        Some("withassocs") => asked.associations = true,
-        Some("withcoordinators") => asked.coordinators = true,
-        Some("woplimits") => asked.own_limits = true,
-        Some("onlydefaults") => asked.only_defaults = true,
+    let flag = FLAGS.iter().find(|(name, min_len)| text.len() >= *min_len && name.starts_with(&text));
+    match flag.map(|(name, _)| *name) {
+        Some("tree") => query.tree = true,
+        Some("withassocs") => query.associations = true,
+        Some("withcoordinators") => query.coordinators = true,
+        Some("woplimits") => query.own_limits = true,
+        Some("onlydefaults") => query.only_defaults = true,
         Some(_) => {}
         None if matches!(entity, Entity::Account | Entity::User | Entity::Qos | Entity::Cluster) => {
-            asked.names.extend(word.names());
+            query.names.extend(word.names());
         }
         None => return Err(unknown_condition(word)),
     }
     Ok(())
 }
 
-/// Reads an admin level.
+/// Parses an admin level or a prefix of one, ignoring case.
 pub fn admin_level(text: &str) -> Option<AdminLevel> {
     let text = text.to_lowercase();
     let levels =
@@ -125,7 +130,6 @@ pub fn admin_level(text: &str) -> Option<AdminLevel> {
     levels.into_iter().find(|(name, _)| !text.is_empty() && name.starts_with(text.as_str())).map(|(_, level)| level)
 }
 
-/// The name of an admin level.
 pub fn admin_name(level: AdminLevel) -> &'static str {
     match level {
         AdminLevel::None => "None",
@@ -134,48 +138,40 @@ pub fn admin_name(level: AdminLevel) -> &'static str {
     }
 }
 
-fn any(list: &[String], name: &str) -> bool {
-    list.is_empty() || list.iter().any(|one| one == name)
-}
-
-/// A row of a table of records.
+/// The records from which one row of a table takes its cells.
 #[derive(Clone, Copy, Default)]
-struct Row<'a> {
+struct RecordRow<'a> {
     account: Option<&'a Account>,
     user: Option<&'a User>,
     association: Option<&'a Association>,
+    /// The association's depth in the tree of accounts.
     depth: usize,
 }
 
-/// Where the controller is.
+/// The controller's address, for `show cluster`.
 #[derive(Debug, Clone, Default)]
 pub struct Controller {
-    /// Its host.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
-/// What `show` prints.
-///
-/// # Errors
-/// What is to be printed instead.
+/// Returns the table that `show` prints for these words.
 pub fn show(world: &World, words: &[String], look: Look, controller: &Controller) -> Result<String, Stop> {
     let entity = words.first().and_then(|word| super::words::entity(word)).ok_or_else(no_entity)?;
-    let asked = ask(words.get(1..).unwrap_or_default(), entity, look)?;
+    let query = parse_query(words.get(1..).unwrap_or_default(), entity, look)?;
     match entity {
-        Entity::Association => associations(world, &asked, look),
-        Entity::Account => accounts(world, &asked, look),
-        Entity::User => users(world, &asked, look),
-        Entity::Qos => qualities(world, &asked, look),
-        Entity::Cluster => clusters(world, &asked, look, controller),
-        Entity::Tres => texts(columns::TRES, &asked, look, tres_rows(world)),
-        Entity::Wckey => texts(columns::WCKEY, &asked, look, Vec::new()),
-        Entity::Problem => texts(columns::PROBLEM, &asked, look, problems(world)),
-        Entity::Resource => texts(columns::RESOURCE, &asked, look, Vec::new()),
-        Entity::Reservation => texts(columns::RESERVATION, &asked, look, Vec::new()),
-        Entity::Federation => texts(columns::FEDERATION, &asked, look, Vec::new()),
-        // There is one record of each job, the controller's own: none can be left over.
+        Entity::Association => show_associations(world, &query, look),
+        Entity::Account => show_accounts(world, &query, look),
+        Entity::User => show_users(world, &query, look),
+        Entity::Qos => show_qos(world, &query, look),
+        Entity::Cluster => show_clusters(world, &query, look, controller),
+        Entity::Tres => print_strings(columns::TRES, &query, look, tres_rows(world)),
+        Entity::Wckey => print_strings(columns::WCKEY, &query, look, Vec::new()),
+        Entity::Problem => print_strings(columns::PROBLEM, &query, look, problem_rows(world)),
+        Entity::Resource => print_strings(columns::RESOURCE, &query, look, Vec::new()),
+        Entity::Reservation => print_strings(columns::RESERVATION, &query, look, Vec::new()),
+        Entity::Federation => print_strings(columns::FEDERATION, &query, look, Vec::new()),
+        // The controller holds the only record of each job, so accounting cannot disagree with it.
         Entity::RunawayJobs => Ok(format!("Runaway Jobs: No runaway jobs found on cluster {}\n", world.cluster)),
         Entity::Configuration => Err(not_kept("the configuration: see `scontrol show config`")),
         Entity::Event => Err(not_kept("events of nodes")),
@@ -198,154 +194,166 @@ fn no_entity() -> Stop {
     )
 }
 
-fn chosen<K: Copy>(columns: &[Column<K>], asked: &Asked, default: &str) -> Result<Vec<Chosen<K>>, Stop> {
-    table::choose(columns, if asked.format.is_empty() { default } else { &asked.format })
+fn choose_columns<K: Copy>(columns: &[Column<K>], query: &ShowQuery, default: &str) -> Result<Vec<Chosen<K>>, Stop> {
+    table::choose(columns, if query.format.is_empty() { default } else { &query.format })
 }
 
-fn texts(columns: &[Column<usize>], asked: &Asked, look: Look, rows: Vec<Vec<String>>) -> Result<String, Stop> {
+fn print_strings(
+    columns: &[Column<usize>],
+    query: &ShowQuery,
+    look: Look,
+    rows: Vec<Vec<String>>,
+) -> Result<String, Stop> {
     let all: Vec<&str> = columns.iter().map(|column| column.name).collect();
-    let chosen = chosen(columns, asked, &all.join(","))?;
+    let chosen = choose_columns(columns, query, &all.join(","))?;
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, at| row.get(at).cloned().unwrap_or_default()))
 }
 
-fn is_meant(world: &World, asked: &Asked, one: &Association) -> bool {
+/// Returns whether an association passes the filters of `query`.
+fn is_selected_association(world: &World, query: &ShowQuery, association: &Association) -> bool {
     let book = &world.book;
-    let parent = book.account(&one.account).and_then(|account| account.parent.as_deref()).unwrap_or_default();
-    let default = || {
-        let user = one.user.as_deref().and_then(|user| book.user(user));
-        user.is_some_and(|user| user.default_account.as_ref() == Some(&one.account))
-    };
-    let has_qos = || {
-        let names = qos_names(book, &book.qos_of(one));
-        asked.qos.iter().any(|name| names.contains(name))
-    };
-    any(&asked.accounts, &one.account)
-        && any(&asked.clusters, &world.cluster.to_lowercase())
-        && (asked.users.is_empty() || one.user.as_ref().is_some_and(|user| asked.users.contains(user)))
-        && (asked.partitions.is_empty() || one.partition.as_ref().is_some_and(|name| asked.partitions.contains(name)))
-        && any(&asked.parents, parent)
-        && any(&asked.ids, &one.id.to_string())
-        && (asked.qos.is_empty() || has_qos())
-        && (!asked.only_defaults || default())
+    let parent = book.account(&association.account).and_then(|account| account.parent.as_deref()).unwrap_or_default();
+    passes_filter(&query.accounts, &association.account)
+        && passes_filter(&query.clusters, &world.cluster.to_lowercase())
+        && (query.users.is_empty() || association.user.as_ref().is_some_and(|user| query.users.contains(user)))
+        && (query.partitions.is_empty()
+            || association.partition.as_ref().is_some_and(|name| query.partitions.contains(name)))
+        && passes_filter(&query.parents, parent)
+        && passes_filter(&query.ids, &association.id.to_string())
+        && (query.qos.is_empty()
+            || qos_names(book, &book.qos_of(association)).iter().any(|name| query.qos.contains(name)))
+        && (!query.only_defaults || is_with_default_account(book, association))
 }
 
-fn associations(world: &World, asked: &Asked, look: Look) -> Result<String, Stop> {
-    let mut chosen = chosen(columns::RECORDS, asked, columns::ASSOCIATION)?;
-    if asked.tree {
-        chosen.iter_mut().filter(|column| column.key == Key::Account).for_each(|column| {
+fn is_with_default_account(book: &Book, association: &Association) -> bool {
+    let user = association.user.as_deref().and_then(|user| book.user(user));
+    user.is_some_and(|user| user.default_account.as_ref() == Some(&association.account))
+}
+
+fn show_associations(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+    let mut chosen = choose_columns(columns::RECORDS, query, columns::ASSOCIATION)?;
+    if query.tree {
+        for column in chosen.iter_mut().filter(|column| column.key == Key::Account) {
             column.width = columns::TREE_ACCOUNT_WIDTH;
-        });
+        }
     }
     let tree = world.book.tree();
-    let rows = tree.iter().filter(|(_, one)| is_meant(world, asked, one)).map(|(depth, one)| Row {
-        account: world.book.account(&one.account).map(|shared| &**shared),
-        association: Some(one),
-        depth: *depth,
-        user: None,
-    });
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, asked, row, key)))
+    let rows = tree.iter().filter(|(_, association)| is_selected_association(world, query, association)).map(
+        |(depth, association)| RecordRow {
+            account: world.book.account(&association.account).map(|shared| &**shared),
+            association: Some(association),
+            depth: *depth,
+            user: None,
+        },
+    );
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
 }
 
-/// True if a format asks for what only associations have.
-fn wants_associations(asked: &Asked, chosen: &[Chosen<Key>], plain: &[Key]) -> bool {
-    asked.associations || (!asked.format.is_empty() && chosen.iter().any(|column| !plain.contains(&column.key)))
+/// Returns whether the table needs a row for each association: because of `withassoc`, or because `format=` names a
+/// column outside `own_keys`.
+fn wants_associations(query: &ShowQuery, chosen: &[Chosen<Key>], own_keys: &[Key]) -> bool {
+    query.associations || (!query.format.is_empty() && chosen.iter().any(|column| !own_keys.contains(&column.key)))
 }
 
-fn accounts(world: &World, asked: &Asked, look: Look) -> Result<String, Stop> {
-    const PLAIN: &[Key] = &[Key::Account, Key::Description, Key::Organization, Key::Coordinators];
-    let mut default = columns::ACCOUNT.to_owned();
-    if asked.coordinators {
-        default.push_str(",coord");
+/// Returns the default format of the table of accounts or users, with the columns that the query's flags add.
+fn default_format(query: &ShowQuery, base: &str, association_columns: &str) -> String {
+    let mut format = base.to_owned();
+    if query.coordinators {
+        format.push_str(",coord");
     }
-    if asked.associations {
-        default = format!("{default},{}", columns::ACCOUNT_ASSOCIATIONS);
+    if query.associations {
+        format.push(',');
+        format.push_str(association_columns);
     }
-    let chosen = chosen(columns::RECORDS, asked, &default)?;
+    format
+}
+
+fn show_accounts(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+    const OWN_KEYS: &[Key] = &[Key::Account, Key::Description, Key::Organization, Key::Coordinators];
+    let default = default_format(query, columns::ACCOUNT, columns::ACCOUNT_ASSOCIATIONS);
+    let chosen = choose_columns(columns::RECORDS, query, &default)?;
+    let by_associations = wants_associations(query, &chosen, OWN_KEYS);
     let book = &world.book;
-    let meant = |account: &&gpun_core::Shared<Account>| {
-        any(&asked.names, &account.name)
-            && any(&asked.accounts, &account.name)
-            && any(&asked.descriptions, &account.description.to_lowercase())
-            && any(&asked.organizations, &account.organization.to_lowercase())
-    };
-    let all = book.accounts().filter(meant);
-    let rows: Vec<Row<'_>> = if wants_associations(asked, &chosen, PLAIN) {
-        let narrow = Asked { names: Vec::new(), ..asked.clone() };
-        let row = |account, one| Row { account: Some(account), association: Some(one), ..Row::default() };
-        all.flat_map(|account| {
-            let own = book.associations_in(&account.name).filter(|one| is_meant(world, &narrow, one));
-            own.map(move |one| row(&**account, &**one))
-        })
-        .collect()
-    } else {
-        all.map(|account| Row { account: Some(account), ..Row::default() }).collect()
-    };
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, asked, row, key)))
+    let mut rows = Vec::new();
+    for account in book.accounts() {
+        let is_selected = passes_filter(&query.names, &account.name)
+            && passes_filter(&query.accounts, &account.name)
+            && passes_filter(&query.descriptions, &account.description.to_lowercase())
+            && passes_filter(&query.organizations, &account.organization.to_lowercase());
+        if !is_selected {
+            continue;
+        }
+        let row = RecordRow { account: Some(account), ..RecordRow::default() };
+        if by_associations {
+            let selected = book
+                .associations_in(&account.name)
+                .filter(|association| is_selected_association(world, query, association));
+            rows.extend(selected.map(|association| RecordRow { association: Some(association), ..row }));
+        } else {
+            rows.push(row);
+        }
+    }
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
 }
 
-fn users(world: &World, asked: &Asked, look: Look) -> Result<String, Stop> {
-    const PLAIN: &[Key] =
+fn show_users(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+    const OWN_KEYS: &[Key] =
         &[Key::User, Key::Admin, Key::Coordinators, Key::DefaultAccount, Key::DefaultWckey, Key::Nothing];
-    let mut default = columns::USER.to_owned();
-    if asked.coordinators {
-        default.push_str(",coord");
-    }
-    if asked.associations {
-        default = format!("{default},{}", columns::USER_ASSOCIATIONS);
-    }
-    let chosen = chosen(columns::RECORDS, asked, &default)?;
+    let default = default_format(query, columns::USER, columns::USER_ASSOCIATIONS);
+    let chosen = choose_columns(columns::RECORDS, query, &default)?;
+    let by_associations = wants_associations(query, &chosen, OWN_KEYS);
+    // With one of these filters, a user is only listed if one of their associations passes.
+    let needs_association = !query.accounts.is_empty() || !query.partitions.is_empty() || !query.qos.is_empty();
     let book = &world.book;
-    let by_associations = wants_associations(asked, &chosen, PLAIN);
-    // The names of users are a filter of theirs, whatever the key is called.
-    let narrow = Asked { users: Vec::new(), only_defaults: asked.only_defaults, ..asked.clone() };
-    let filtered = !asked.accounts.is_empty() || !asked.partitions.is_empty() || !asked.qos.is_empty();
-    let meant = |user: &&gpun_core::Shared<User>| {
-        let default = user.default_account.as_deref().unwrap_or_default();
-        any(&asked.names, &user.name)
-            && any(&asked.users, &user.name)
-            && any(&asked.default_accounts, default)
-            && asked.admin.is_none_or(|level| level == user.admin)
-            && (!filtered || book.associations_of(&user.name).any(|one| is_meant(world, &narrow, one)))
-    };
-    let all = book.users().filter(meant);
-    let rows: Vec<Row<'_>> = if by_associations {
-        let row = |user, one| Row { user: Some(user), association: Some(one), ..Row::default() };
-        all.flat_map(|user| {
-            // By default in the order in which they were made.
-            let own = book.associations_of(&user.name).filter(|one| is_meant(world, &narrow, one));
-            own.map(move |one| row(&**user, &**one))
-        })
-        .collect()
-    } else {
-        all.map(|user| Row { user: Some(user), ..Row::default() }).collect()
-    };
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, asked, row, key)))
+    let mut rows = Vec::new();
+    for user in book.users() {
+        let is_selected = passes_filter(&query.names, &user.name)
+            && passes_filter(&query.users, &user.name)
+            && passes_filter(&query.default_accounts, user.default_account.as_deref().unwrap_or_default())
+            && query.admin.is_none_or(|level| level == user.admin);
+        if !is_selected {
+            continue;
+        }
+        let row = RecordRow { user: Some(user), ..RecordRow::default() };
+        // A user's associations are listed in the order in which they were created.
+        let mut selected =
+            book.associations_of(&user.name).filter(|association| is_selected_association(world, query, association));
+        if by_associations {
+            rows.extend(selected.map(|association| RecordRow { association: Some(association), ..row }));
+        } else if !needs_association || selected.next().is_some() {
+            rows.push(row);
+        }
+    }
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
 }
 
-fn clusters(world: &World, asked: &Asked, look: Look, controller: &Controller) -> Result<String, Stop> {
-    let chosen = chosen(columns::RECORDS, asked, columns::CLUSTER)?;
+fn show_clusters(world: &World, query: &ShowQuery, look: Look, controller: &Controller) -> Result<String, Stop> {
+    let chosen = choose_columns(columns::RECORDS, query, columns::CLUSTER)?;
     let cluster = world.cluster.to_lowercase();
-    let meant = any(&asked.names, &cluster) && any(&asked.clusters, &cluster);
-    let root = Place { account: ROOT.to_owned(), ..Place::default() };
-    let row = Row { association: world.book.at(&root).map(|shared| &**shared), ..Row::default() };
-    let value = |row: &Row<'_>, key| match key {
+    let mut rows = Vec::new();
+    if passes_filter(&query.names, &cluster) && passes_filter(&query.clusters, &cluster) {
+        // The cluster's limits are those of the root account.
+        let root = world.book.at(&account_place(ROOT));
+        rows.push(RecordRow { association: root.map(|shared| &**shared), ..RecordRow::default() });
+    }
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| match key {
         Key::ControlHost => controller.host.clone(),
         Key::ControlPort => controller.port.to_string(),
-        // The version of the protocol; nothing here speaks Slurm's.
+        // This is the version of Slurm's protocol, which gpunion does not speak.
         Key::Rpc => "0".to_owned(),
-        key => cell(world, asked, row, key),
-    };
-    Ok(table::print(&chosen, meant.then_some(row), look.style, !look.bare, value))
+        key => cell(world, query, row, key),
+    }))
 }
 
-/// Names of qualities of service, in the order of names.
+/// Returns the names of these qualities of service, sorted.
 pub fn qos_names(book: &Book, ids: &[QosId]) -> Vec<String> {
     let mut names: Vec<String> = ids.iter().filter_map(|id| book.qos(*id)).map(|qos| qos.name.clone()).collect();
     names.sort();
     names
 }
 
-fn number_of(limits: &Limits, rule: Rule, tres: &Tres) -> String {
+/// Formats the amount to which a rule limits one resource. The result is empty if there is no such limit.
+fn show_tres_amount(limits: &Limits, rule: Rule, tres: &Tres) -> String {
     let found = limits.of(rule).find(|(of, _)| *of == Some(tres)).map(|(_, value)| value);
     match (found, tres) {
         (None, _) => String::new(),
@@ -354,25 +362,33 @@ fn number_of(limits: &Limits, rule: Rule, tres: &Tres) -> String {
     }
 }
 
-fn cell(world: &World, asked: &Asked, row: &Row<'_>, key: Key) -> String {
+fn or_empty(text: Option<&str>) -> String {
+    text.unwrap_or_default().to_owned()
+}
+
+fn shown_limits(book: &Book, query: &ShowQuery, row: &RecordRow<'_>) -> Limits {
+    match row.association {
+        Some(association) if query.own_limits => association.limits.clone(),
+        Some(association) => book.limits_of(association),
+        None => Limits::default(),
+    }
+}
+
+fn cell(world: &World, query: &ShowQuery, row: &RecordRow<'_>, key: Key) -> String {
     let book = &world.book;
     let association = row.association;
-    let text = |text: Option<&str>| text.unwrap_or_default().to_owned();
-    let limits = || match association {
-        Some(one) if asked.own_limits => one.limits.clone(),
-        Some(one) => book.limits_of(one),
-        None => Limits::default(),
-    };
-    let user = || row.user.map(|user| user.name.as_str()).or_else(|| association?.user.as_deref());
-    let of_user = || row.user.or_else(|| book.user(association?.user.as_deref()?).map(|shared| &**shared));
+    let user_name = row.user.map(|user| user.name.as_str()).or_else(|| association?.user.as_deref());
+    let user = row.user.or_else(|| book.user(user_name?).map(|shared| &**shared));
     match key {
         Key::Account => {
-            let name = association.map(|one| one.account.as_str()).or_else(|| row.account.map(|one| one.name.as_str()));
-            let indent = if asked.tree { " ".repeat(row.depth) } else { String::new() };
+            let name = association
+                .map(|association| association.account.as_str())
+                .or(row.account.map(|account| account.name.as_str()));
+            let indent = if query.tree { " ".repeat(row.depth) } else { String::new() };
             format!("{indent}{}", name.unwrap_or_default())
         }
-        Key::Description => text(row.account.map(|one| one.description.as_str())),
-        Key::Organization => text(row.account.map(|one| one.organization.as_str())),
+        Key::Description => or_empty(row.account.map(|account| account.description.as_str())),
+        Key::Organization => or_empty(row.account.map(|account| account.organization.as_str())),
         Key::Coordinators => match (row.user, row.account) {
             (Some(user), _) => user.coordinates.join(","),
             (None, Some(account)) => {
@@ -383,74 +399,80 @@ fn cell(world: &World, asked: &Asked, row: &Row<'_>, key: Key) -> String {
         },
         Key::Cluster => world.cluster.clone(),
         Key::ParentName => match association {
-            Some(one) if one.user.is_none() => text(book.account(&one.account).and_then(|one| one.parent.as_deref())),
+            Some(association) if association.user.is_none() => {
+                or_empty(book.account(&association.account).and_then(|account| account.parent.as_deref()))
+            }
             _ => String::new(),
         },
-        Key::User => text(user()),
-        Key::Partition => text(association.and_then(|one| one.partition.as_deref())),
-        Key::Share => match association.map(|one| one.fairshare) {
+        Key::User => or_empty(user_name),
+        Key::Partition => or_empty(association.and_then(|association| association.partition.as_deref())),
+        Key::Share => match association.map(|association| association.fairshare) {
             Some(Fairshare::Shares(shares)) => shares.to_string(),
             Some(Fairshare::Parent) => "parent".to_owned(),
             None => String::new(),
         },
-        Key::Priority => association.and_then(|one| one.priority).map_or_else(String::new, |value| value.to_string()),
-        Key::Limit(rule) => limit::show(&limits(), rule),
-        Key::Cpus(rule) => number_of(&limits(), rule, &Tres::Cpu),
-        Key::Memory(rule) => number_of(&limits(), rule, &Tres::Memory),
-        Key::Nodes(rule) => number_of(&limits(), rule, &Tres::Node),
-        Key::Qos => association.map_or_else(String::new, |one| qos_names(book, &book.qos_of(one)).join(",")),
-        Key::DefaultQos => {
-            let default = association.and_then(|one| book.default_qos_of(one)).and_then(|id| book.qos(id));
-            text(default.map(|qos| qos.name.as_str()))
+        Key::Priority => {
+            association.and_then(|association| association.priority).map_or_else(String::new, |value| value.to_string())
         }
-        Key::DefaultAccount => text(of_user().and_then(|user| user.default_account.as_deref())),
-        Key::DefaultWckey => text(of_user().and_then(|user| user.default_wckey.as_deref())),
-        Key::Admin => text(of_user().map(|user| admin_name(user.admin))),
-        Key::Id => association.map_or_else(String::new, |one| one.id.to_string()),
-        Key::Lineage => association.map_or_else(String::new, |one| lineage(book, one)),
+        Key::Limit(rule) => limit::show(&shown_limits(book, query, row), rule),
+        Key::Cpus(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Cpu),
+        Key::Memory(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Memory),
+        Key::Nodes(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Node),
+        Key::Qos => {
+            association.map_or_else(String::new, |association| qos_names(book, &book.qos_of(association)).join(","))
+        }
+        Key::DefaultQos => {
+            let default =
+                association.and_then(|association| book.default_qos_of(association)).and_then(|id| book.qos(id));
+            or_empty(default.map(|qos| qos.name.as_str()))
+        }
+        Key::DefaultAccount => or_empty(user.and_then(|user| user.default_account.as_deref())),
+        Key::DefaultWckey => or_empty(user.and_then(|user| user.default_wckey.as_deref())),
+        Key::Admin => or_empty(user.map(|user| admin_name(user.admin))),
+        Key::Id => association.map_or_else(String::new, |association| association.id.to_string()),
+        Key::Lineage => association.map_or_else(String::new, |association| lineage(book, association)),
         Key::ControlHost | Key::ControlPort | Key::Rpc | Key::Nothing => String::new(),
     }
 }
 
-/// The accounts above an association as a path, such as `/physics/0-alice/`.
-pub(crate) fn lineage(book: &Book, one: &Association) -> String {
-    let mut line: Vec<&str> = book.line(&one.account).map(|account| account.name.as_str()).collect();
-    line.retain(|name| *name != ROOT);
-    line.reverse();
-    let mut path = format!("/{}", line.iter().map(|name| format!("{name}/")).collect::<String>());
-    if let Some(user) = &one.user {
+/// Returns the association's path from the root account, such as `/physics/0-alice/`.
+pub(crate) fn lineage(book: &Book, association: &Association) -> String {
+    let mut ancestors: Vec<&str> = book.line(&association.account).map(|account| account.name.as_str()).collect();
+    ancestors.retain(|name| *name != ROOT);
+    ancestors.reverse();
+    let mut path = format!("/{}", ancestors.iter().map(|name| format!("{name}/")).collect::<String>());
+    if let Some(user) = &association.user {
         path.push_str(&format!("0-{user}/"));
     }
     path
 }
 
-fn qualities(world: &World, asked: &Asked, look: Look) -> Result<String, Stop> {
-    let chosen = chosen(columns::QOS, asked, columns::QOS_ALL)?;
-    let meant = |one: &&gpun_core::Shared<Qos>| {
-        any(&asked.names, &one.name)
-            && any(&asked.ids, &one.id.to_string())
-            && any(&asked.descriptions, &one.description.to_lowercase())
-    };
-    let rows = world.book.all_qos().filter(meant);
-    Ok(table::print(&chosen, rows, look.style, !look.bare, |one, key| qos_cell(&world.book, one, key)))
+fn show_qos(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+    let chosen = choose_columns(columns::QOS, query, columns::QOS_ALL)?;
+    let rows = world.book.all_qos().filter(|qos| {
+        passes_filter(&query.names, &qos.name)
+            && passes_filter(&query.ids, &qos.id.to_string())
+            && passes_filter(&query.descriptions, &qos.description.to_lowercase())
+    });
+    Ok(table::print(&chosen, rows, look.style, !look.bare, |qos, key| qos_cell(&world.book, qos, key)))
 }
 
-fn qos_cell(book: &Book, one: &Qos, key: QosKey) -> String {
+fn qos_cell(book: &Book, qos: &Qos, key: QosKey) -> String {
     match key {
-        QosKey::Name => one.name.clone(),
-        QosKey::Id => one.id.to_string(),
-        QosKey::Description => one.description.clone(),
-        QosKey::Priority => one.priority.to_string(),
-        QosKey::Grace => time::long(u64::from(one.grace_s)),
-        QosKey::Preempt => qos_names(book, &one.preempt).join(","),
-        QosKey::PreemptMode => settings::mode_name(one.preempt_mode).to_owned(),
-        QosKey::PreemptExempt => one.preempt_exempt_s.map_or_else(String::new, |s| time::long(u64::from(s))),
-        QosKey::Flags => settings::flag_names(&one.flags),
-        QosKey::UsageFactor => settings::decimal(one.usage_factor_millionths),
-        QosKey::UsageThreshold => one.usage_threshold_millionths.map_or_else(String::new, settings::decimal),
-        QosKey::Limit(rule) => limit::show(&one.limits, rule),
-        QosKey::Cpus(rule) => number_of(&one.limits, rule, &Tres::Cpu),
-        QosKey::Nodes(rule) => number_of(&one.limits, rule, &Tres::Node),
+        QosKey::Name => qos.name.clone(),
+        QosKey::Id => qos.id.to_string(),
+        QosKey::Description => qos.description.clone(),
+        QosKey::Priority => qos.priority.to_string(),
+        QosKey::Grace => time::long(u64::from(qos.grace_s)),
+        QosKey::Preempt => qos_names(book, &qos.preempt).join(","),
+        QosKey::PreemptMode => settings::mode_name(qos.preempt_mode).to_owned(),
+        QosKey::PreemptExempt => qos.preempt_exempt_s.map_or_else(String::new, |s| time::long(u64::from(s))),
+        QosKey::Flags => settings::flag_names(&qos.flags),
+        QosKey::UsageFactor => settings::decimal(qos.usage_factor_millionths),
+        QosKey::UsageThreshold => qos.usage_threshold_millionths.map_or_else(String::new, settings::decimal),
+        QosKey::Limit(rule) => limit::show(&qos.limits, rule),
+        QosKey::Cpus(rule) => show_tres_amount(&qos.limits, rule, &Tres::Cpu),
+        QosKey::Nodes(rule) => show_tres_amount(&qos.limits, rule, &Tres::Node),
     }
 }
 
@@ -458,7 +480,8 @@ fn tres_rows(world: &World) -> Vec<Vec<String>> {
     counted(world).into_iter().map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
 }
 
-/// Resources that are counted: type, name and number. Numbers below 1000 are fixed; generic resources follow.
+/// Returns the type, name and id of each trackable resource. Slurm's built-in ones have fixed ids, and generic
+/// resources are numbered from 1001.
 pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
     const FIXED: [(&str, &str); 8] = [
         ("cpu", ""),
@@ -473,7 +496,7 @@ pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
     let mut gres = Vec::new();
     for name in &world.gres {
         gres.push(name.clone());
-        // Memory and use of GPUs are counted with them.
+        // Slurm tracks the memory and the utilisation of GPUs wherever it tracks GPUs.
         if name == "gpu" {
             gres.extend(["gpumem".to_owned(), "gpuutil".to_owned()]);
         }
@@ -483,18 +506,18 @@ pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
     fixed.chain(generic).collect()
 }
 
-fn problems(world: &World) -> Vec<Vec<String>> {
+/// Returns the rows of `show problem`: accounts without users or sub-accounts, and users without a uid.
+fn problem_rows(world: &World) -> Vec<Vec<String>> {
     let book = &world.book;
-    let row = |account: &str, user: &str, what: &str| {
-        vec![world.cluster.clone(), account.to_owned(), user.to_owned(), what.to_owned()]
-    };
-    let empty = book.accounts().filter(|account| {
-        book.children(&account.name).next().is_none()
-            && book.associations_in(&account.name).all(|one| one.user.is_none())
-    });
-    let mut rows: Vec<_> = empty.map(|account| row(&account.name, "", "Account has no users")).collect();
-    rows.extend(
-        book.users().filter(|user| user.uid.is_none()).map(|user| row("", &user.name, "User does not have a uid")),
-    );
+    let mut rows = Vec::new();
+    for account in book.accounts() {
+        let has_children = book.children(&account.name).next().is_some();
+        if !has_children && book.associations_in(&account.name).all(|association| association.user.is_none()) {
+            rows.push([&world.cluster, &account.name, "", "Account has no users"].map(str::to_owned).to_vec());
+        }
+    }
+    for user in book.users().filter(|user| user.uid.is_none()) {
+        rows.push([&world.cluster, "", &user.name, "User does not have a uid"].map(str::to_owned).to_vec());
+    }
     rows
 }

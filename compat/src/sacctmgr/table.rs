@@ -1,4 +1,4 @@
-//! Tables: columns with widths, `format=`, and the ways to print them.
+//! Parses `format=` and prints tables, aligned in columns or separated by `|`.
 
 use super::Stop;
 use crate::text::printable::printable;
@@ -6,7 +6,7 @@ use crate::text::printable::printable;
 /// How tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Style {
-    /// In columns.
+    /// Aligned in columns.
     #[default]
     Columns,
     /// With `|` after each field.
@@ -15,130 +15,124 @@ pub enum Style {
     Parsable2,
 }
 
-/// A column that can be asked for.
+/// A column that `format=` can name.
 #[derive(Debug, Clone, Copy)]
 pub struct Column<K> {
-    /// Its name in `format=`; beginnings mean the first that fits.
+    /// The name in `format=`. An abbreviation means the first column that it matches.
     pub name: &'static str,
-    /// The fewest letters.
+    /// The length of the shortest abbreviation.
     pub least: usize,
-    /// Its heading.
+    /// The heading.
     pub head: &'static str,
-    /// Its width; negative for text at the left.
+    /// The default width. A negative width aligns the text to the left.
     pub width: i32,
-    /// What it shows.
+    /// Identifies the column's content to the function that fills the cells.
     pub key: K,
 }
 
-/// A column of one table.
+/// A [`Column`] that was selected for a table, with the width that it has there.
 #[derive(Debug, Clone, Copy)]
 pub struct Chosen<K> {
-    /// Its heading.
     pub head: &'static str,
-    /// Its width.
     pub width: i32,
-    /// What it shows.
     pub key: K,
 }
 
 /// The greatest width that `format!` accepts.
 const MAX_WIDTH: i32 = 65_535;
 
-/// The columns that a `format=` names.
-///
-/// # Errors
-/// `Unknown field`.
+/// Returns the columns that `format` names, such as `name,maxjobs%-4`. The number after `%` overrides the width.
 pub fn choose<K: Copy>(columns: &[Column<K>], format: &str) -> Result<Vec<Chosen<K>>, Stop> {
-    let fields = format.split(',').filter(|field| !field.is_empty());
-    fields
-        .map(|field| {
-            let (name, width) = match field.split_once('%') {
-                Some((name, width)) => {
-                    (name, width.parse::<i32>().ok().map(|width| width.clamp(-MAX_WIDTH, MAX_WIDTH)))
-                }
-                None => (field, None),
-            };
-            let name = name.to_lowercase();
-            let fits = |column: &&Column<K>| {
-                name.len() >= column.least && column.name.to_lowercase().starts_with(name.as_str())
-            };
-            let exact = columns.iter().find(|column| column.name.to_lowercase() == name);
-            let column = exact.or_else(|| columns.iter().find(fits));
-            let column = column.ok_or_else(|| Stop::err(format!("Unknown field '{field}'\n")))?;
-            Ok(Chosen { head: column.head, width: width.unwrap_or(column.width), key: column.key })
-        })
-        .collect()
+    format.split(',').filter(|field| !field.is_empty()).map(|field| choose_column(columns, field)).collect()
 }
 
-/// A text cut to a width; what was cut off shows as `+`.
-fn cell(text: &str, width: i32) -> String {
-    let wide = width.unsigned_abs() as usize;
-    let cut: String = if text.chars().count() > wide && wide > 0 {
-        text.chars().take(wide - 1).chain(std::iter::once('+')).collect()
+fn choose_column<K: Copy>(columns: &[Column<K>], field: &str) -> Result<Chosen<K>, Stop> {
+    let (name, width) = field.split_once('%').unwrap_or((field, ""));
+    let name = name.to_lowercase();
+    let exact = columns.iter().find(|column| column.name.to_lowercase() == name);
+    let column = exact.or_else(|| {
+        columns.iter().find(|column| name.len() >= column.least && column.name.to_lowercase().starts_with(&name))
+    });
+    let Some(column) = column else { return Err(Stop::err(format!("Unknown field '{field}'\n"))) };
+    let width = match width.parse::<i32>() {
+        Ok(width) => width.clamp(-MAX_WIDTH, MAX_WIDTH),
+        Err(_) => column.width,
+    };
+    Ok(Chosen { head: column.head, width, key: column.key })
+}
+
+/// Pads or truncates `text` to `width`. A truncated text ends with `+`.
+fn fit_to_width(text: &str, width: i32) -> String {
+    let length = width.unsigned_abs() as usize;
+    let cut: String = if text.chars().count() > length && length > 0 {
+        text.chars().take(length - 1).chain(std::iter::once('+')).collect()
     } else {
         text.to_owned()
     };
-    if width < 0 { format!("{cut:<wide$}") } else { format!("{cut:>wide$}") }
+    if width < 0 { format!("{cut:<length$}") } else { format!("{cut:>length$}") }
 }
 
-/// Prints a table.
+/// Formats a table. `value` returns the cell of a row in the column with the given key.
 pub fn print<K: Copy, R>(
     columns: &[Chosen<K>],
     rows: impl IntoIterator<Item = R>,
     style: Style,
-    heads: bool,
+    with_headings: bool,
     value: impl Fn(&R, K) -> String,
 ) -> String {
-    let named: Vec<_> = columns.iter().map(|column| (column.head, column.width)).collect();
-    let one = |row: &R, key| {
-        let text = value(row, key);
-        if style == Style::Columns { text } else { printable(&text).trim_start().to_owned() }
-    };
-    let rows = rows.into_iter().map(|row| columns.iter().map(|column| one(&row, column.key)).collect());
-    print_cells(&named, rows, style, heads)
+    let headings: Vec<_> = columns.iter().map(|column| (column.head, column.width)).collect();
+    let rows = rows.into_iter().map(|row| {
+        let mut cells = Vec::new();
+        for column in columns {
+            let text = value(&row, column.key);
+            // Parsable output drops the indentation of a tree.
+            cells.push(if style == Style::Columns { text } else { printable(&text).trim_start().to_owned() });
+        }
+        cells
+    });
+    print_cells(&headings, rows, style, with_headings)
 }
 
-/// Prints a table whose columns are given as headings and widths, and whose rows are texts.
+/// Formats a table from the heading and width of each column, and rows of finished cells.
 pub(crate) fn print_cells(
     columns: &[(&str, i32)],
     rows: impl Iterator<Item = Vec<String>>,
     style: Style,
-    heads: bool,
+    with_headings: bool,
 ) -> String {
     let mut out = String::new();
-    let line = |out: &mut String, cells: Vec<String>| {
-        match style {
-            Style::Columns => cells.iter().for_each(|cell| {
-                out.push_str(cell);
-                out.push(' ');
-            }),
-            Style::Parsable => cells.iter().for_each(|cell| {
-                out.push_str(cell);
-                out.push('|');
-            }),
-            Style::Parsable2 => out.push_str(&cells.join("|")),
-        }
-        out.push('\n');
-    };
-    if heads {
-        let head = |&(head, width): &(&str, i32)| match style {
-            // Headings are cut without a sign.
-            Style::Columns => cell(&head.chars().take(width.unsigned_abs() as usize).collect::<String>(), width),
-            _ => head.to_owned(),
-        };
-        line(&mut out, columns.iter().map(head).collect());
+    if with_headings {
+        push_line(&mut out, columns.iter().map(|(head, width)| heading(head, *width, style)), style);
         if style == Style::Columns {
-            line(&mut out, columns.iter().map(|(_, width)| "-".repeat(width.unsigned_abs() as usize)).collect());
+            push_line(&mut out, columns.iter().map(|(_, width)| "-".repeat(width.unsigned_abs() as usize)), style);
         }
     }
     for row in rows {
-        let one = |(text, (_, width)): (&String, &(&str, i32))| {
+        let cells = row.iter().zip(columns).map(|(text, (_, width))| {
             let text = printable(text);
-            if style == Style::Columns { cell(&text, *width) } else { text.into_owned() }
-        };
-        line(&mut out, row.iter().zip(columns).map(one).collect());
+            if style == Style::Columns { fit_to_width(&text, *width) } else { text.into_owned() }
+        });
+        push_line(&mut out, cells, style);
     }
     out
+}
+
+/// Formats a heading. Unlike a cell, it is truncated without a `+`.
+fn heading(head: &str, width: i32, style: Style) -> String {
+    if style != Style::Columns {
+        return head.to_owned();
+    }
+    let truncated: String = head.chars().take(width.unsigned_abs() as usize).collect();
+    fit_to_width(&truncated, width)
+}
+
+fn push_line(out: &mut String, cells: impl Iterator<Item = String>, style: Style) {
+    match style {
+        Style::Columns => out.extend(cells.map(|cell| cell + " ")),
+        Style::Parsable => out.extend(cells.map(|cell| cell + "|")),
+        Style::Parsable2 => out.push_str(&cells.collect::<Vec<_>>().join("|")),
+    }
+    out.push('\n');
 }
 
 #[cfg(test)]
@@ -155,12 +149,12 @@ mod tests {
         let columns = choose(COLUMNS, "name,maxj%-4").unwrap();
         let value = |row: &(&str, u32), key| if key == 'n' { row.0.to_owned() } else { row.1.to_string() };
         let rows = [("ab", 3), ("abcdefg", 12345)];
-        for (style, heads, want) in [
+        for (style, with_headings, want) in [
             (Style::Columns, true, " Name MaxJ \n----- ---- \n   ab 3    \nabcd+ 123+ \n"),
             (Style::Parsable, false, "ab|3|\nabcdefg|12345|\n"),
             (Style::Parsable2, true, "Name|MaxJobs\nab|3\nabcdefg|12345\n"),
         ] {
-            assert_eq!(print(&columns, rows, style, heads, value), want);
+            assert_eq!(print(&columns, rows, style, with_headings, value), want);
         }
     }
 

@@ -1,8 +1,8 @@
-//! Command lines of `sacctmgr`: `verb entity name... key=value... where key=value... set key=value...`.
+//! Splits the command lines of `sacctmgr`: `verb entity name... key=value... where key=value... set key=value...`.
 
 use super::Stop;
 
-/// How a value is meant.
+/// The operator between a key and its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sign {
     /// `=`.
@@ -13,23 +13,21 @@ pub enum Sign {
     Minus,
 }
 
-/// One `key=value`.
+/// One argument: `key=value`, or a bare value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Word {
-    /// The key, in lower case; empty for a word without a sign.
+    /// The key in lower case. It is empty for a bare value.
     pub key: String,
-    /// The sign.
     pub sign: Sign,
     /// The value, without the quotes around it.
     pub value: String,
-    /// As it was written.
+    /// The whole argument as it was typed, for error messages.
     pub text: String,
 }
 
 impl Word {
-    /// Reads one.
+    /// Splits an argument at its first `=`.
     pub fn read(text: &str) -> Self {
-        let unquoted = |value: &str| value.trim_matches(|c| c == '"' || c == '\'').to_owned();
         let Some((key, value)) = text.split_once('=') else {
             return Self { key: String::new(), sign: Sign::Is, value: unquoted(text), text: text.to_owned() };
         };
@@ -41,65 +39,66 @@ impl Word {
         Self { key: key.to_lowercase(), sign, value: unquoted(value), text: text.to_owned() }
     }
 
-    /// The values of a list, in the order written, each once; lower case, as names are kept.
+    /// Splits the value at commas and drops duplicates. The names are in lower case, as they are stored.
     pub fn names(&self) -> Vec<String> {
-        let mut all = Vec::new();
-        for name in self.value.split(',').map(|name| name.trim().to_lowercase()).filter(|name| !name.is_empty()) {
-            if !all.contains(&name) {
-                all.push(name);
+        let mut names = Vec::new();
+        for part in self.value.split(',') {
+            let name = part.trim().to_lowercase();
+            if !name.is_empty() && !names.contains(&name) {
+                names.push(name);
             }
         }
-        all
+        names
     }
 
-    /// True if the key is a beginning of `name`, of at least `least` letters.
-    pub fn is(&self, name: &str, least: usize) -> bool {
-        self.key.len() >= least.min(name.len()) && !self.key.is_empty() && name.starts_with(self.key.as_str())
+    pub(super) fn first_name(&self) -> Option<String> {
+        self.names().into_iter().next()
+    }
+
+    /// Returns whether the word names records, either without a key or with `name=`.
+    pub(super) fn gives_names(&self) -> bool {
+        self.key.is_empty() || self.is("names", 1)
+    }
+
+    /// Returns whether the key is `name`, or a prefix of it with at least `min_len` letters.
+    pub fn is(&self, name: &str, min_len: usize) -> bool {
+        self.key.len() >= min_len.min(name.len()) && !self.key.is_empty() && name.starts_with(self.key.as_str())
     }
 }
 
-/// What a word names, read where no key says so.
+fn unquoted(value: &str) -> String {
+    value.trim_matches(['"', '\'']).to_owned()
+}
+
+/// The kind of record that a command is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entity {
-    /// Accounts.
     Account,
-    /// Associations.
     Association,
-    /// The cluster.
     Cluster,
-    /// The configuration.
     Configuration,
-    /// Coordinators.
     Coordinator,
-    /// Events of nodes.
     Event,
-    /// Federations.
     Federation,
-    /// Jobs.
     Job,
-    /// Problems.
     Problem,
-    /// Qualities of service.
     Qos,
-    /// Shared licences.
+    /// Licences that clusters share.
     Resource,
-    /// Reservations.
     Reservation,
-    /// Jobs that accounting alone believes in.
+    /// Jobs that still run according to accounting, but that the controller does not know.
     RunawayJobs,
-    /// Statistics.
     Stats,
-    /// Changes that were made.
+    /// Past changes to the records.
     Transaction,
-    /// Resources that are counted.
+    /// Trackable resources.
     Tres,
-    /// Users.
     User,
-    /// Workload keys.
+    /// Workload characterisation keys.
     Wckey,
 }
 
-/// Names with the fewest letters that mean them; the first that fits is meant.
+/// The name of each entity and the length of its shortest abbreviation. The first match wins.
 const ENTITIES: &[(&str, usize, Entity)] = &[
     ("accounts", 3, Entity::Account),
     ("associations", 2, Entity::Association),
@@ -122,41 +121,37 @@ const ENTITIES: &[(&str, usize, Entity)] = &[
     ("wckeys", 1, Entity::Wckey),
 ];
 
-/// The entity that a word means.
+/// Returns the entity that `word` spells or abbreviates, ignoring case.
 pub fn entity(word: &str) -> Option<Entity> {
     let word = word.to_lowercase();
-    let fits = |(name, least, _): &&(&str, usize, Entity)| {
-        word.len() >= *least && (name.starts_with(word.as_str()) || format!("{name}s") == word)
-    };
-    ENTITIES.iter().find(|row| row.0 == word).or_else(|| ENTITIES.iter().find(fits)).map(|row| row.2)
+    let exact = ENTITIES.iter().find(|(name, ..)| *name == word);
+    let (.., entity) = exact.or_else(|| {
+        ENTITIES.iter().find(|(name, min_len, _)| {
+            word.len() >= *min_len && (name.starts_with(&word) || word.strip_suffix('s') == Some(name))
+        })
+    })?;
+    Some(*entity)
 }
 
-/// What is to be done.
+/// The first word of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// `add`, `create`.
     Add,
-    /// `archive`.
     Archive,
-    /// `clear`.
     Clear,
     /// `delete`, `remove`.
     Delete,
-    /// `dump`.
     Dump,
-    /// `help`.
     Help,
-    /// `load`.
     Load,
     /// `modify`, `update`.
     Modify,
-    /// `ping`.
     Ping,
     /// `reconfigure`, `shutdown`.
     Daemon,
     /// `show`, `list`.
     Show,
-    /// `version`.
     Version,
 }
 
@@ -180,39 +175,43 @@ const VERBS: &[(&str, usize, Verb)] = &[
     ("version", 1, Verb::Version),
 ];
 
-/// The verb that a word means.
+/// Returns the verb that `word` spells or abbreviates, ignoring case.
 pub fn verb(word: &str) -> Option<Verb> {
     let word = word.to_lowercase();
-    VERBS.iter().find(|(name, least, _)| word.len() >= *least && name.starts_with(word.as_str())).map(|row| row.2)
+    let (.., verb) = VERBS.iter().find(|(name, min_len, _)| word.len() >= *min_len && name.starts_with(&word))?;
+    Some(*verb)
 }
 
-/// Words after the entity, by where they stand.
+/// The words after the entity, grouped by clause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clauses {
     /// Words before `where` and `set`, and after `where`.
     pub condition: Vec<Word>,
     /// Words after `set`.
     pub set: Vec<Word>,
-    /// There is a `set`.
+    /// Whether the keyword `set` occurs, even with no words after it.
     pub has_set: bool,
 }
 
-/// Sorts words into clauses.
+/// Groups `words` by the keywords `where` and `set`.
 pub fn clauses(words: &[String]) -> Clauses {
-    let mut all = Clauses::default();
+    let mut clauses = Clauses::default();
     let mut in_set = false;
     for word in words {
         match word.to_lowercase().as_str() {
             "where" => in_set = false,
-            "set" => (in_set, all.has_set) = (true, true),
-            _ if in_set => all.set.push(Word::read(word)),
-            _ => all.condition.push(Word::read(word)),
+            "set" => {
+                in_set = true;
+                clauses.has_set = true;
+            }
+            _ if in_set => clauses.set.push(Word::read(word)),
+            _ => clauses.condition.push(Word::read(word)),
         }
     }
-    all
+    clauses
 }
 
-/// A word that means nothing where it stands.
+/// Returns the error for a word that is not valid in a `where` clause.
 pub(crate) fn unknown_condition(word: &Word) -> Stop {
     Stop::out(format!(" Unknown condition: {}\n", word.text))
 }

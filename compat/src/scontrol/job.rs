@@ -1,8 +1,7 @@
 //! `scontrol show job`: a block of lines, or one line with `-o`.
 
 use gpun_core::{
-    job::{ArrayRole, ExitStatus, Hold, Job, JobState, NodeAlloc},
-    mail::Wanted,
+    job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc},
     view::JobView,
 };
 
@@ -19,34 +18,35 @@ use crate::{
     },
 };
 
-/// How much is shown.
+/// The options that decide how `scontrol show` lays out a record.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Detail {
-    /// One line a record (`-o`).
+    /// Print each record on one line (`-o`).
     pub one_line: bool,
-    /// CPUs and devices of each node (`-d`).
+    /// Print the CPUs and devices of each node too (`-d`).
     pub details: bool,
 }
 
-/// One job's block with its blank line, or its line.
+/// Formats a job as a block that ends with a blank line, or as one line.
 pub fn show(view: &JobView, detail: Detail, shown: &Shown<'_>) -> String {
     let row = JobRow::new(view);
-    let mut lines = vec![head(&row, shown)];
+    let mut lines = vec![id_line(&row, shown)];
     lines.extend(row.het_set().map(|set| format!("HetJobIdSet={set}")));
-    lines.extend(identity(&row, detail));
-    lines.extend(times(&row, shown));
-    lines.extend(place(&row));
-    lines.extend(resources(&row, detail, shown));
-    lines.extend(files(&row));
-    super::job::join(&lines, detail.one_line)
+    lines.extend(identity_lines(&row, detail));
+    lines.extend(time_lines(&row, shown));
+    lines.extend(placement_lines(&row));
+    lines.extend(resource_lines(&row, detail, shown));
+    lines.extend(file_lines(&row));
+    lines.extend(optional_lines(&row));
+    join(&lines, detail.one_line)
 }
 
-/// Joins the lines of a block: each after the first is indented; on one line they are parted by blanks.
+/// Joins the lines of a block. All but the first are indented, or with `one_line` they are separated by spaces.
 pub fn join(lines: &[String], one_line: bool) -> String {
     if one_line { block(lines, " ", " \n") } else { block(lines, "\n   ", "\n   \n\n") }
 }
 
-fn head(row: &JobRow<'_>, shown: &Shown<'_>) -> String {
+fn id_line(row: &JobRow<'_>, shown: &Shown<'_>) -> String {
     let job = &row.view.job;
     let array = match (&job.array, job.array_id()) {
         (Some(role), Some(id)) => {
@@ -65,7 +65,7 @@ fn head(row: &JobRow<'_>, shown: &Shown<'_>) -> String {
     format!("JobId={} {array}JobName={}", job.id, job.spec.name)
 }
 
-fn identity(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
+fn identity_lines(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
     let job = &row.view.job;
     let owner = &job.owner;
     let mut out = vec![
@@ -97,18 +97,21 @@ fn identity(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
     out
 }
 
-fn times(row: &JobRow<'_>, shown: &Shown<'_>) -> Vec<String> {
+fn time_lines(row: &JobRow<'_>, shown: &Shown<'_>) -> Vec<String> {
     let job = &row.view.job;
-    let waits = job.state == JobState::Pending;
-    // What runs has waited, even if it was held since.
-    let began = job.run.as_ref().filter(|_| !waits).map(|run| run.placed);
-    let accrue = job.eligible.filter(|e| !waits || (job.hold == Hold::None && *e <= shown.now())).or(began);
+    let is_pending = job.state == JobState::Pending;
+    let accrue = if is_pending {
+        job.eligible.filter(|eligible| job.hold == Hold::None && *eligible <= shown.now())
+    } else {
+        // A job that has started has an accrue time even if it was held afterwards.
+        job.eligible.or(job.run.as_ref().map(|run| run.placed))
+    };
     let mut out = vec![
         format!(
             "RunTime={} TimeLimit={} TimeMin={}",
             time::long(row.used_s(shown)),
             Limit::from(job.time_limit).long(),
-            job.spec.time_min.map_or_else(|| "N/A".to_owned(), |t| Limit::from(t).long())
+            job.spec.time_min.map_or_else(|| "N/A".to_owned(), |value| Limit::from(value).long())
         ),
         format!("SubmitTime={} EligibleTime={}", shown.time(job.submitted), shown.time_or(row.eligible(), "Unknown")),
         format!("AccrueTime={}", shown.time_or(accrue, "Unknown")),
@@ -119,26 +122,26 @@ fn times(row: &JobRow<'_>, shown: &Shown<'_>) -> Vec<String> {
             shown.time_or(job.spec.deadline, "N/A")
         ),
     ];
-    if !waits && !job.is_requeuing() {
-        let preempted = shown.time_or(job.preempted.map(|one| one.since), "None");
+    if !is_pending && !job.is_requeuing() {
+        let preempted = shown.time_or(job.preempted.map(|preemption| preemption.since), "None");
         out.push(format!("PreemptEligibleTime={} PreemptTime={preempted}", shown.time_or(row.start(), "Unknown")));
     }
-    let seen = row.view.last_evaluated.or(Some(job.submitted));
+    let last_evaluated = row.view.last_evaluated.or(Some(job.submitted));
     out.push(format!(
         "SuspendTime={} SecsPreSuspend={} LastSchedEval={} Scheduler=Main",
-        job.suspension.map_or_else(|| "None".to_owned(), |one| shown.time(one.changed)),
-        job.suspension.map_or(0, |one| one.ran_s),
-        shown.time_or(seen, "Unknown")
+        job.suspension.map_or_else(|| "None".to_owned(), |suspension| shown.time(suspension.changed)),
+        job.suspension.map_or(0, |suspension| suspension.ran_s),
+        shown.time_or(last_evaluated, "Unknown")
     ));
     out
 }
 
-fn place(row: &JobRow<'_>) -> Vec<String> {
+fn placement_lines(row: &JobRow<'_>) -> Vec<String> {
     let spec = &row.view.job.spec;
-    let list = |nodes: &[String]| or_null(Some(&hostlist::compress(nodes)));
-    let planned = match row.view.planned_nodes.is_empty() || row.has_run() {
-        true => String::new(),
-        false => format!(" SchedNodeList={}", hostlist::compress(&row.view.planned_nodes)),
+    let planned = if row.view.planned_nodes.is_empty() || row.has_run() {
+        String::new()
+    } else {
+        format!(" SchedNodeList={}", hostlist::compress(&row.view.planned_nodes))
     };
     let mut out = vec![
         format!(
@@ -147,16 +150,26 @@ fn place(row: &JobRow<'_>) -> Vec<String> {
             spec.submit_host.as_deref().unwrap_or("localhost"),
             spec.submit_sid.unwrap_or(0)
         ),
-        format!("ReqNodeList={} ExcNodeList={}", list(&spec.node_list), list(&spec.exclude)),
+        format!("ReqNodeList={} ExcNodeList={}", hosts_or_null(&spec.node_list), hosts_or_null(&spec.exclude)),
         format!("NodeList={}{planned}", row.node_list()),
     ];
-    out.extend(row.view.nodes.first().filter(|_| row.has_run()).map(|first| format!("BatchHost={first}")));
-    out.extend((!spec.batch_features.is_empty()).then(|| format!("BatchFeatures={}", spec.batch_features.join("&"))));
+    if row.has_run()
+        && let Some(first) = row.view.nodes.first()
+    {
+        out.push(format!("BatchHost={first}"));
+    }
+    if !spec.batch_features.is_empty() {
+        out.push(format!("BatchFeatures={}", spec.batch_features.join("&")));
+    }
     out
 }
 
-/// True for a job that was submitted held and says nothing that would make Slurm count its CPUs.
-fn never_looked_at(job: &Job) -> bool {
+fn hosts_or_null(nodes: &[String]) -> String {
+    or_null(Some(&hostlist::compress(nodes)))
+}
+
+/// Returns whether the job has been held since its submission and has no option that makes Slurm count its CPUs.
+fn is_never_evaluated(job: &Job) -> bool {
     let spec = &job.spec;
     let held_from_the_start = spec.hold && job.hold != Hold::None && job.attempt.0 == 0;
     held_from_the_start
@@ -174,13 +187,13 @@ fn node_range(row: &JobRow<'_>) -> String {
     let min = spec.nodes_min();
     match spec.nodes_max {
         Some(max) => format!("{min}-{max}"),
-        // A job that the scheduler never looked at still shows what its one task made of it.
-        None if never_looked_at(job) && min == 1 => "1-1".to_owned(),
+        // Until the scheduler evaluates a job, Slurm shows the range that follows from its single task.
+        None if is_never_evaluated(job) && min == 1 => "1-1".to_owned(),
         None => min.to_string(),
     }
 }
 
-fn resources(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String> {
+fn resource_lines(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String> {
     let job = &row.view.job;
     let spec = &job.spec;
     let tasks = if job.state.is_final() && !row.has_alloc() { "N/A".to_owned() } else { row.task_count().to_string() };
@@ -206,7 +219,7 @@ fn resources(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String>
         ),
     ];
     if detail.details && row.has_alloc() {
-        out.extend(allocations(row));
+        out.extend(allocation_lines(row));
     }
     let tmp_disk = memory::exact(spec.tmp_disk.map_or(0, |m| m.0));
     out.push(format!(
@@ -215,7 +228,9 @@ fn resources(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String>
         JobRow::size(memory_mib, shown)
     ));
     out.push(format!("Features={} DelayBoot=00:00:00", features(row)));
-    out.extend((!spec.prefer.is_empty()).then(|| format!("Prefer={}", spec.prefer.join("&"))));
+    if !spec.prefer.is_empty() {
+        out.push(format!("Prefer={}", spec.prefer.join("&")));
+    }
     out.extend(spec.reservation.as_deref().map(|r| format!("Reservation={r}")));
     out.push(format!(
         "OverSubscribe={} Contiguous={} Licenses={} Network={NULL}",
@@ -226,60 +241,87 @@ fn resources(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String>
     out
 }
 
-/// `JOB_GRES=` and a line for nodes with the same CPUs, memory and devices.
-fn allocations(row: &JobRow<'_>) -> Vec<String> {
-    let allocs: &[NodeAlloc] = row.view.job.run.as_ref().map_or(&[], |r| &r.allocs);
-    let mut totals: Vec<(String, u64)> = Vec::new();
-    for gres in allocs.iter().flat_map(|a| &a.gres) {
-        let name = gres.kind.as_deref().map_or_else(|| gres.name.clone(), |k| format!("{}:{k}", gres.name));
-        match totals.iter_mut().find(|(n, _)| *n == name) {
-            Some((_, total)) => *total += gres.indexes.len(),
-            None => totals.push((name, gres.indexes.len())),
-        }
-    }
-    let total = totals.iter().map(|(n, c)| format!("{n}:{c}")).collect::<Vec<_>>().join(",");
+/// Returns the `JOB_GRES=` line, and one line for each group of nodes with the same CPUs, memory and devices.
+fn allocation_lines(row: &JobRow<'_>) -> Vec<String> {
+    let allocs: &[NodeAlloc] = row.view.job.run.as_ref().map_or(&[], |run| &run.allocs);
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for (alloc, name) in allocs.iter().zip(&row.view.nodes) {
-        let one = |g: &gpun_core::job::GresAlloc| {
-            let kind = g.kind.as_deref().map_or_else(String::new, |k| format!(":{k}"));
-            format!("{}{kind}:{}(IDX:{})", g.name, g.indexes.len(), array::show(&g.indexes))
-        };
-        let gres = alloc.gres.iter().map(one).collect::<Vec<_>>().join(",");
+        let gres = alloc.gres.iter().map(gres_with_indexes).collect::<Vec<_>>().join(",");
         let text = format!("CPU_IDs={} Mem={} GRES={gres}", array::show(&alloc.cpus), alloc.memory.0);
-        match groups.iter_mut().find(|(t, _)| *t == text) {
+        match groups.iter_mut().find(|(group_text, _)| *group_text == text) {
             Some((_, names)) => names.push(name),
             None => groups.push((text, vec![name])),
         }
     }
-    let mut out = vec![format!("JOB_GRES={}", or_null(Some(&total)))];
-    out.extend(groups.into_iter().map(|(text, names)| format!("  Nodes={} {text}", hostlist::compress(names))));
+    let mut out = vec![format!("JOB_GRES={}", or_null(Some(&gres_totals(allocs))))];
+    for (text, names) in groups {
+        out.push(format!("  Nodes={} {text}", hostlist::compress(names)));
+    }
     out
 }
 
-fn files(row: &JobRow<'_>) -> Vec<String> {
+/// Sums each generic resource over all nodes, as in `gpu:a100:4`.
+fn gres_totals(allocs: &[NodeAlloc]) -> String {
+    let mut totals: Vec<(String, u64)> = Vec::new();
+    for gres in allocs.iter().flat_map(|alloc| &alloc.gres) {
+        let name = gres_name(gres);
+        match totals.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, total)) => *total += gres.indexes.len(),
+            None => totals.push((name, gres.indexes.len())),
+        }
+    }
+    totals.iter().map(|(name, count)| format!("{name}:{count}")).collect::<Vec<_>>().join(",")
+}
+
+fn gres_name(gres: &GresAlloc) -> String {
+    match &gres.kind {
+        Some(kind) => format!("{}:{kind}", gres.name),
+        None => gres.name.clone(),
+    }
+}
+
+fn gres_with_indexes(gres: &GresAlloc) -> String {
+    format!("{}:{}(IDX:{})", gres_name(gres), gres.indexes.len(), array::show(&gres.indexes))
+}
+
+fn file_lines(row: &JobRow<'_>) -> Vec<String> {
     let spec = &row.view.job.spec;
     let out_file = row.expanded(&row.std_out());
     let mut out = vec![format!("Command={}", row.command()), format!("WorkDir={}", spec.work_dir)];
-    out.extend(spec.admin_comment.as_deref().map(|c| format!("AdminComment={c} ")));
-    out.extend(spec.comment.as_deref().map(|c| format!("Comment={c} ")));
+    out.extend(spec.admin_comment.as_deref().map(|comment| format!("AdminComment={comment} ")));
+    out.extend(spec.comment.as_deref().map(|comment| format!("Comment={comment} ")));
     out.extend(spec.extra.as_deref().map(|e| format!("Extra={e} ")));
     out.push(format!("StdErr={}", row.std_err().map_or_else(|| out_file.clone(), |p| row.expanded(&p))));
     out.push(format!("StdIn={}", row.expanded(&row.std_in())));
     out.push(format!("StdOut={out_file}"));
-    out.extend(spec.spread.then(|| "SpreadJob=Yes".to_owned()));
-    let yes = |on: bool| if on { "Yes" } else { "No" };
-    out.extend(spec.gres_binding.map(|on| format!("GresEnforceBind={}", yes(on))));
-    out.extend(spec.kill_on_invalid_dep.map(|on| format!("KillOInInvalidDependent={}", yes(on))));
-    out.extend(row.cpus_per_tres().map(|t| format!("CpusPerTres={t}")));
-    out.extend(row.mem_per_tres().map(|t| format!("MemPerTres={t}")));
-    out.extend(spec.tres_bind.as_deref().map(|t| format!("TresBind={t}")));
-    out.extend(row.tres_per_job().map(|t| format!("TresPerJob={t}")));
-    out.extend(row.tres_per_node().map(|t| format!("TresPerNode={t}")));
-    out.extend(row.tres_per_socket().map(|t| format!("TresPerSocket={t}")));
-    out.extend(row.tres_per_task().map(|t| format!("TresPerTask={t}")));
+    out
+}
+
+fn yes_no(is_on: bool) -> &'static str {
+    if is_on { "Yes" } else { "No" }
+}
+
+/// Returns the lines at the end of the block. Each appears only if the job uses the option.
+fn optional_lines(row: &JobRow<'_>) -> Vec<String> {
+    let spec = &row.view.job.spec;
+    let mut out = Vec::new();
+    if spec.spread {
+        out.push("SpreadJob=Yes".to_owned());
+    }
+    out.extend(spec.gres_binding.map(|on| format!("GresEnforceBind={}", yes_no(on))));
+    out.extend(spec.kill_on_invalid_dep.map(|on| format!("KillOInInvalidDependent={}", yes_no(on))));
+    out.extend(row.cpus_per_tres().map(|value| format!("CpusPerTres={value}")));
+    out.extend(row.mem_per_tres().map(|value| format!("MemPerTres={value}")));
+    out.extend(spec.tres_bind.as_deref().map(|value| format!("TresBind={value}")));
+    out.extend(row.tres_per_job().map(|value| format!("TresPerJob={value}")));
+    out.extend(row.tres_per_node().map(|value| format!("TresPerNode={value}")));
+    out.extend(row.tres_per_socket().map(|value| format!("TresPerSocket={value}")));
+    out.extend(row.tres_per_task().map(|value| format!("TresPerTask={value}")));
     out.extend(spec.ntasks_per_gpu.map(|n| format!("NtasksPerTRES={n}")));
     out.extend(spec.container_image.as_deref().map(|i| format!("Container={i}")));
-    let to = |mail: &Wanted| mail.to.clone().unwrap_or_else(|| row.view.job.owner.user.clone());
-    out.extend(spec.mail.as_ref().map(|m| format!("MailUser={} MailType={}", to(m), mail::show(m))));
+    if let Some(wanted) = &spec.mail {
+        let recipient = wanted.to.as_ref().unwrap_or(&row.view.job.owner.user);
+        out.push(format!("MailUser={recipient} MailType={}", mail::show(wanted)));
+    }
     out
 }

@@ -2,12 +2,12 @@
 
 use gpun_core::view::LicenseView;
 
-/// One licence in a block of two lines, or in one line.
+/// Formats a licence as a block of two lines, or as one line.
 pub fn show(license: &LicenseView, one_line: bool) -> String {
     let LicenseView { name, total, used } = license;
     let free = total.saturating_sub(*used);
-    let joint = if one_line { " " } else { "\n    " };
-    format!("LicenseName={name}{joint}Total={total} Used={used} Free={free} Reserved=0 Remote=no\n")
+    let separator = if one_line { " " } else { "\n    " };
+    format!("LicenseName={name}{separator}Total={total} Used={used} Free={free} Reserved=0 Remote=no\n")
 }
 
 #[cfg(test)]

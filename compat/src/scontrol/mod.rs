@@ -1,4 +1,4 @@
-//! `scontrol`: its options, the blocks of `show`, and `update` as data.
+//! The text side of `scontrol`: its options, the blocks that `show` prints, and the parsers of `update` and `create`.
 
 pub mod config;
 pub mod job;

@@ -8,102 +8,133 @@ use super::job::Detail;
 use crate::{
     format::{
         Shown, block,
+        job::or_null,
         node::{gres, gres_used},
     },
     names::node_state,
     text::{printable::printable, tres::Tres},
 };
 
-/// One node's block with its blank line, or its line. `planned` names the nodes that the plan keeps for waiting jobs.
+/// Formats a node as a block that ends with a blank line, or as one line. `planned` names the nodes that are reserved
+/// for pending jobs.
 pub fn show(view: &NodeView, planned: &BTreeSet<String>, detail: Detail, shown: &Shown<'_>) -> String {
+    let mut lines = inventory_lines(view, detail);
+    lines.extend(state_lines(view, planned, shown));
+    lines.push(String::new());
+    lines.extend(remark_lines(view, shown));
+    if detail.one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
+}
+
+fn inventory_lines(view: &NodeView, detail: Detail) -> Vec<String> {
     let node = &view.node;
-    let inv = &node.inventory;
-    let state = node_state::of(view, planned.contains(&node.name));
-    let word = |name: &str, value: &str| if value.is_empty() { String::new() } else { format!("{name}={value} ") };
-    let features = crate::format::job::or_null(Some(&inv.features.join(",")));
-    let available = crate::format::job::or_null(Some(&node.features_available().join(",")));
-    let or_name = |text: &str| if text.is_empty() { node.name.clone() } else { text.to_owned() };
+    let inventory = &node.inventory;
+    let arch = if inventory.arch.is_empty() { String::new() } else { format!("Arch={} ", inventory.arch) };
+    let features = or_null(Some(&inventory.features.join(",")));
+    let available = or_null(Some(&node.features_available().join(",")));
     let mut lines = vec![
-        format!("NodeName={} {}CoresPerSocket={} ", node.name, word("Arch", &inv.arch), inv.cores_per_socket),
+        format!("NodeName={} {arch}CoresPerSocket={} ", node.name, inventory.cores_per_socket),
         format!(
             "CPUAlloc={} CPUEfctv={} CPUTot={} CPULoad={}",
             view.cpus_taken,
-            inv.cpus,
-            inv.cpus,
-            view.load_hundredths.map_or_else(|| "0.00".to_owned(), |h| format!("{}.{:02}", h / 100, h % 100))
+            inventory.cpus,
+            inventory.cpus,
+            view.load_hundredths.map_or_else(|| "0.00".to_owned(), |load| format!("{}.{:02}", load / 100, load % 100))
         ),
         format!("AvailableFeatures={available}"),
         format!("ActiveFeatures={features}"),
-        format!("Gres={}", gres(&inv.gres)),
+        format!("Gres={}", gres(&inventory.gres)),
     ];
     if detail.details {
         lines.push("GresDrain=N/A".to_owned());
         lines.push(format!("GresUsed={}", gres_used(view)));
     }
-    let version = if inv.version.is_empty() { " ".to_owned() } else { format!(" Version={}", inv.version) };
-    lines.push(format!("NodeAddr={} NodeHostName={} Port=0{version}", or_name(&inv.address), or_name(&inv.host_name)));
-    if !inv.os.is_empty() {
-        lines.push(format!("OS={} ", inv.os));
+    let version = if inventory.version.is_empty() { " ".to_owned() } else { format!(" Version={}", inventory.version) };
+    lines.push(format!(
+        "NodeAddr={} NodeHostName={} Port=0{version}",
+        or_node_name(&inventory.address, view),
+        or_node_name(&inventory.host_name, view)
+    ));
+    if !inventory.os.is_empty() {
+        lines.push(format!("OS={} ", inventory.os));
     }
     lines.push(format!(
         "RealMemory={} AllocMem={} FreeMem={} Sockets={} Boards={}",
-        inv.memory.0,
+        inventory.memory.0,
         view.memory_taken.0,
         view.memory_unused.map_or_else(|| "N/A".to_owned(), |m| m.0.to_string()),
-        inv.sockets,
-        inv.boards.max(1)
+        inventory.sockets,
+        inventory.boards.max(1)
     ));
-    lines.push(format!(
+    lines
+}
+
+fn state_lines(view: &NodeView, planned: &BTreeSet<String>, shown: &Shown<'_>) -> Vec<String> {
+    let node = &view.node;
+    let inventory = &node.inventory;
+    let state = node_state::of(view, planned.contains(&node.name));
+    let mut lines = vec![format!(
         "State={} ThreadsPerCore={} TmpDisk={} Weight={} Owner=N/A MCS_label=N/A",
         state.flags(),
-        inv.threads_per_core,
-        inv.tmp_disk.0,
-        inv.weight
-    ));
+        inventory.threads_per_core,
+        inventory.tmp_disk.0,
+        inventory.weight
+    )];
     lines.push(format!("Partitions={} ", view.partitions.join(",")));
     lines.push(format!(
         "BootTime={} SlurmdStartTime={}",
-        shown.time_or(Some(inv.boot_time), "None"),
-        shown.time_or(Some(inv.daemon_start), "None")
+        shown.time_or(Some(inventory.boot_time), "None"),
+        shown.time_or(Some(inventory.daemon_start), "None")
     ));
-    let busy = node.last_busy.or(Some(inv.daemon_start));
-    lines.push(format!("LastBusyTime={} ResumeAfterTime=None", shown.time_or(busy, "Unknown")));
-    let (has, used) = totals(view);
-    lines.push(format!("CfgTRES={}", has.show()));
-    lines.push(format!("AllocTRES={}", used.show()));
+    let last_busy = node.last_busy.or(Some(inventory.daemon_start));
+    lines.push(format!("LastBusyTime={} ResumeAfterTime=None", shown.time_or(last_busy, "Unknown")));
+    lines.push(format!("CfgTRES={}", configured_tres(view).show()));
+    lines.push(format!("AllocTRES={}", allocated_tres(view).show()));
     lines.push("CurrentWatts=0 AveWatts=0".to_owned());
-    finish(view, lines, detail, shown)
+    lines
 }
 
-/// The reason and the reservation stand after an empty line.
-fn finish(view: &NodeView, mut lines: Vec<String>, detail: Detail, shown: &Shown<'_>) -> String {
-    let mark = node_state::mark(view);
-    let reason = mark.map(|m| format!("Reason={} [{}@{}]", m.reason, shown.user(m.uid), shown.time(m.since)));
-    let reservation = view.reservation.as_ref().map(|name| format!("ReservationName={name}"));
-    lines.push(String::new());
-    let text = |name: &str, text: &str| (!text.is_empty()).then(|| format!("{name}={text}"));
-    lines.extend(text("Comment", &view.node.comment));
-    lines.extend(text("Extra", &view.node.extra));
-    lines.extend(reason);
-    lines.extend(reservation);
-    match detail.one_line {
-        true => block(&lines, " ", "\n"),
-        false => block(&lines, "\n   ", "\n\n"),
+/// Returns the optional lines that Slurm prints after an empty line at the end of the block.
+fn remark_lines(view: &NodeView, shown: &Shown<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !view.node.comment.is_empty() {
+        lines.push(format!("Comment={}", view.node.comment));
     }
+    if !view.node.extra.is_empty() {
+        lines.push(format!("Extra={}", view.node.extra));
+    }
+    if let Some(mark) = node_state::mark(view) {
+        lines.push(format!("Reason={} [{}@{}]", mark.reason, shown.user(mark.uid), shown.time(mark.since)));
+    }
+    if let Some(name) = &view.reservation {
+        lines.push(format!("ReservationName={name}"));
+    }
+    lines
 }
 
-/// What the node has and what is in use.
-pub(super) fn totals(view: &NodeView) -> (Tres, Tres) {
-    let inv = &view.node.inventory;
-    let cpus = u64::from(inv.cpus);
-    let mut has = Tres { cpus, memory_mib: inv.memory.0, nodes: 0, billing: Some(cpus), gres: Vec::new() };
-    inv.gres.iter().for_each(|g| has.add_gres(&g.name, u64::from(g.count)));
-    let mut used = Tres { cpus: u64::from(view.cpus_taken), memory_mib: view.memory_taken.0, ..Tres::default() };
-    view.gres_taken.iter().for_each(|g| used.add_gres(&g.name, g.indexes.len()));
-    (has, used)
+/// Returns `value`, or the node's name if `value` is empty.
+pub(super) fn or_node_name<'a>(value: &'a str, view: &'a NodeView) -> &'a str {
+    if value.is_empty() { &view.node.name } else { value }
 }
 
-/// What `scontrol show node` prints for a name that is none.
+pub(super) fn configured_tres(view: &NodeView) -> Tres {
+    let inventory = &view.node.inventory;
+    let cpus = u64::from(inventory.cpus);
+    let mut tres = Tres { cpus, memory_mib: inventory.memory.0, nodes: 0, billing: Some(cpus), gres: Vec::new() };
+    for gres in &inventory.gres {
+        tres.add_gres(&gres.name, u64::from(gres.count));
+    }
+    tres
+}
+
+pub(super) fn allocated_tres(view: &NodeView) -> Tres {
+    let mut tres = Tres { cpus: u64::from(view.cpus_taken), memory_mib: view.memory_taken.0, ..Tres::default() };
+    for gres in &view.gres_taken {
+        tres.add_gres(&gres.name, gres.indexes.len());
+    }
+    tres
+}
+
+/// Returns the message for a node that does not exist.
 pub fn not_found(name: &str) -> String {
     format!("Node {} not found\n", printable(name))
 }

@@ -11,26 +11,25 @@ use crate::{
     },
 };
 
-/// What stands before the keyword.
+/// The parsed command line of `scontrol`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Hidden partitions and jobs in them too.
+    /// Show hidden partitions and their jobs too.
     pub all: bool,
-    /// Cluster; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// Print a document instead of lines.
+    /// Print JSON or YAML instead of text.
     pub document: Option<Syntax>,
-    /// How often `-d` was said.
+    /// How many times `-d` was given.
     pub details: u32,
-    /// One line a record.
     pub one_line: bool,
-    /// No messages but errors.
+    /// Print no messages except errors.
     pub quiet: bool,
-    /// How often `-v` was said.
+    /// How many times `-v` was given.
     pub verbose: u32,
-    /// Print something else and do nothing.
+    /// Print the help, the usage or the version, and do nothing else.
     pub show: Option<Show>,
-    /// The keyword and what follows it.
+    /// The keyword and its arguments.
     pub words: Vec<String>,
 }
 
@@ -38,7 +37,7 @@ define_row!(Options, man::SCONTROL);
 
 const NO_FEDERATION: &str = "there is one cluster";
 
-/// How `scontrol` reads its command line.
+/// The syntax of the command line.
 pub const COMMAND: Command<Options> =
     Command { program: "scontrol", rows: ROWS, bad_option_status: 1, options_first: false };
 
@@ -64,10 +63,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(yaml, document),
 ];
 
-/// Reads a command line with its environment.
-///
-/// # Errors
-/// What is refused, as `scontrol` prints it.
+/// Parses the command line and the environment. An error holds the text that `scontrol` prints.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
@@ -81,11 +77,11 @@ pub fn parse(
     Ok(out)
 }
 
-/// A word with the least number of letters that stands for it.
-type Word = (&'static str, usize);
+/// A word and the length of its shortest accepted abbreviation.
+type Abbreviable = (&'static str, usize);
 
-/// What `scontrol` can be told to do. Those that are not offered yet are known by name, so that the message can say so.
-pub const KEYWORDS: &[Word] = &[
+/// The keywords of `scontrol`. Unimplemented ones are listed too, so that the error message can name them as such.
+pub const KEYWORDS: &[Abbreviable] = &[
     ("all", 3),
     ("cancel_reboot", 3),
     ("cluster", 2),
@@ -133,8 +129,8 @@ pub const KEYWORDS: &[Word] = &[
     ("write", 1),
 ];
 
-/// What `scontrol show` can be asked for.
-pub const ENTITIES: &[Word] = &[
+/// The entities that may follow `scontrol show`.
+pub const ENTITIES: &[Abbreviable] = &[
     ("aliases", 2),
     ("assoc_mgr", 2),
     ("bbstat", 2),
@@ -156,14 +152,14 @@ pub const ENTITIES: &[Word] = &[
     ("topology", 1),
 ];
 
-/// The keyword that a word stands for, in any case: the word itself or a long enough beginning.
+/// Returns the keyword that `word` spells or abbreviates, ignoring case.
 pub fn keyword(word: &str) -> Option<&'static str> {
-    find(KEYWORDS, word)
+    look_up(KEYWORDS, word)
 }
 
-/// The entity that a word stands for; without a plural, as messages name it.
+/// Returns the entity that `word` spells or abbreviates. Kinds of records are in the singular, as in messages.
 pub fn entity(word: &str) -> Option<&'static str> {
-    find(ENTITIES, word).map(|e| match e {
+    look_up(ENTITIES, word).map(|entity| match entity {
         "jobs" => "job",
         "nodes" => "node",
         "partitions" => "partition",
@@ -173,30 +169,35 @@ pub fn entity(word: &str) -> Option<&'static str> {
     })
 }
 
-fn find(words: &[Word], word: &str) -> Option<&'static str> {
-    let low = word.to_ascii_lowercase();
-    let exact = words.iter().find(|(w, _)| *w == low);
-    exact.or_else(|| words.iter().find(|(w, least)| low.len() >= *least && w.starts_with(&low))).map(|(w, _)| *w)
+/// Looks `word` up, ignoring case. An exact match wins over the first entry that it abbreviates.
+fn look_up(words: &[Abbreviable], word: &str) -> Option<&'static str> {
+    let word = word.to_ascii_lowercase();
+    if let Some((name, _)) = words.iter().find(|(name, _)| *name == word) {
+        return Some(name);
+    }
+    let (name, _) = words.iter().find(|(name, min_len)| word.len() >= *min_len && name.starts_with(&word))?;
+    Some(name)
 }
 
-/// Messages of `scontrol` about its own words; each goes to standard error with exit status 1.
+/// Messages about a wrong command line. Each goes to standard error, and the exit status is 1.
 pub mod message {
-    /// An unknown keyword.
     pub fn invalid_keyword(word: &str) -> String {
         format!("invalid keyword: {word}\n")
     }
-    /// An unknown entity behind `show`.
+
     pub fn invalid_entity(word: &str) -> String {
         format!("invalid entity:{word} for keyword:show \n")
     }
-    /// Something is missing behind a keyword.
+
+    /// Returns the message for a keyword that lacks arguments.
     pub fn too_few(keyword: &str) -> String {
         match keyword {
             "update" => "too few arguments for update keyword\n".to_owned(),
-            k => format!("too few arguments for keyword:{k}\n"),
+            _ => format!("too few arguments for keyword:{keyword}\n"),
         }
     }
-    /// Too much stands behind a keyword.
+
+    /// Returns the message for a keyword that has too many arguments.
     pub fn too_many(keyword: &str) -> String {
         format!("too many arguments for keyword:{keyword}\n")
     }

@@ -1,7 +1,8 @@
 //! `scontrol show partition`.
 
 use gpun_core::{
-    partition::{MemoryLimit, PartitionState},
+    partition::{MemoryLimit, Partition, PartitionState},
+    settings::GpuDefaults,
     view::{NodeView, PartitionView},
 };
 
@@ -11,99 +12,139 @@ use crate::{
     text::{checkpoint, hostlist, preempt, printable::printable, time::Limit, tres::Tres, weights},
 };
 
-/// One partition's block with its blank line, or its line. `nodes` are all nodes, for what they have.
+/// Formats a partition as a block that ends with a blank line, or as one line. `nodes` are all nodes of the cluster;
+/// they supply the generic resources.
 pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String {
-    let p = &view.partition;
-    let yes = |on: bool| if on { "YES" } else { "NO" };
-    let count = |n: Option<u32>| n.map_or_else(|| "UNLIMITED".to_owned(), |n| n.to_string());
-    let accounts = match (p.allow_accounts.is_empty(), p.deny_accounts.is_empty()) {
-        (true, false) => format!("DenyAccounts={}", p.deny_accounts.join(",")),
-        (true, true) => "AllowAccounts=ALL".to_owned(),
-        (false, _) => format!("AllowAccounts={}", p.allow_accounts.join(",")),
-    };
-    let names = |all: &[String]| if all.is_empty() { "ALL".to_owned() } else { all.join(",") };
-    let groups: Vec<String> = p.allow_groups.iter().map(|(name, _)| name.clone()).collect();
-    let qos = if p.allow_qos.is_empty() && !p.deny_qos.is_empty() {
-        format!("DenyQos={}", p.deny_qos.join(","))
-    } else {
-        format!("AllowQos={}", names(&p.allow_qos))
-    };
-    let default = match (p.def_mem_per_node, p.def_mem_per_cpu) {
-        (Some(m), _) => format!("DefMemPerNode={}", m.0),
-        (None, Some(m)) => format!("DefMemPerCPU={}", m.0),
-        (None, None) => "DefMemPerNode=UNLIMITED".to_owned(),
-    };
-    let most = match p.max_mem {
-        Some(MemoryLimit::PerNode(m)) => format!("MaxMemPerNode={}", m.0),
-        Some(MemoryLimit::PerCpu(m)) => format!("MaxMemPerCPU={}", m.0),
-        None => "MaxMemPerNode=UNLIMITED".to_owned(),
-    };
-    let memory = format!("{default} {most}");
-    let state = match p.state {
-        PartitionState::Up => "UP",
-        PartitionState::Down => "DOWN",
-        PartitionState::Drain => "DRAIN",
-        PartitionState::Inactive => "INACTIVE",
-    };
-    let or_null = |text: String| if text.is_empty() { "(null)".to_owned() } else { text };
+    let partition = &view.partition;
+    let groups: Vec<String> = partition.allow_groups.iter().map(|(name, _)| name.clone()).collect();
+    let accounts = access_list("Accounts", &partition.allow_accounts, &partition.deny_accounts);
+    let qos = access_list("Qos", &partition.allow_qos, &partition.deny_qos);
+    let state = state_name(partition.state);
     let mut lines = vec![
-        format!("PartitionName={}", p.name),
-        format!("AllowGroups={} {accounts} {qos}", names(&groups)),
-        format!("AllocNodes=ALL Default={} QoS={}", yes(p.is_default), p.qos.as_deref().unwrap_or("N/A")),
+        format!("PartitionName={}", partition.name),
+        format!("AllowGroups={} {accounts} {qos}", names_or_all(&groups)),
+        format!(
+            "AllocNodes=ALL Default={} QoS={}",
+            yes_no(partition.is_default),
+            partition.qos.as_deref().unwrap_or("N/A")
+        ),
         format!(
             "DefaultTime={} DisableRootJobs={} ExclusiveUser=NO ExclusiveTopo=NO GraceTime={} Hidden={}",
-            p.default_time.map_or_else(|| "NONE".to_owned(), |t| Limit::from(t).long()),
-            yes(p.no_root),
-            p.grace_s.unwrap_or(0),
-            yes(p.hidden)
+            partition.default_time.map_or_else(|| "NONE".to_owned(), |limit| Limit::from(limit).long()),
+            yes_no(partition.no_root),
+            partition.grace_s.unwrap_or(0),
+            yes_no(partition.hidden)
         ),
         format!(
             "MaxNodes={} MaxTime={} MinNodes={} LLN=NO MaxCPUsPerNode=UNLIMITED MaxCPUsPerSocket=UNLIMITED",
-            count(p.max_nodes),
-            Limit::from(p.max_time).long(),
-            p.min_nodes.unwrap_or(0)
+            partition.max_nodes.map_or_else(|| "UNLIMITED".to_owned(), |count| count.to_string()),
+            Limit::from(partition.max_time).long(),
+            partition.min_nodes.unwrap_or(0)
         ),
         format!("Nodes={}", or_null(hostlist::compress(&view.nodes))),
         format!(
             "PriorityJobFactor={} PriorityTier={} RootOnly={} ReqResv={} OverSubscribe={}",
-            p.priority_job_factor.unwrap_or(1),
-            p.priority_tier.unwrap_or(1),
-            yes(p.root_only),
-            yes(p.needs_reservation),
-            if p.exclusive { "EXCLUSIVE" } else { "NO" }
+            partition.priority_job_factor.unwrap_or(1),
+            partition.priority_tier.unwrap_or(1),
+            yes_no(partition.root_only),
+            yes_no(partition.needs_reservation),
+            if partition.exclusive { "EXCLUSIVE" } else { "NO" }
         ),
-        format!("OverTimeLimit=NONE PreemptMode={}", preempt::show(p.preempt_mode)),
+        format!("OverTimeLimit=NONE PreemptMode={}", preempt::show(partition.preempt_mode)),
         format!("State={state} TotalCPUs={} TotalNodes={} SelectTypeParameters=NONE", view.cpus, view.nodes.len()),
-        format!("JobDefaults={}", job_defaults(p.for_gpus)),
-        memory,
-        format!("TRES={}", if view.nodes.is_empty() { "(null)".to_owned() } else { totals(view, nodes).show() }),
+        format!("JobDefaults={}", job_defaults(partition.for_gpus)),
+        memory_line(partition),
+        format!(
+            "TRES={}",
+            if view.nodes.is_empty() { "(null)".to_owned() } else { configured_tres(view, nodes).show() }
+        ),
     ];
-    lines.extend(p.billing.as_ref().map(|billing| format!("TRESBillingWeights={}", weights::show_billing(billing))));
-    lines.extend(p.checkpoint.map(|wanted| format!("Checkpoint={}", checkpoint::show(wanted))));
-    lines.extend(p.seals.then(|| "Workspace=SYNC".to_owned()));
+    if let Some(billing) = &partition.billing {
+        lines.push(format!("TRESBillingWeights={}", weights::show_billing(billing)));
+    }
+    if let Some(wanted) = partition.checkpoint {
+        lines.push(format!("Checkpoint={}", checkpoint::show(wanted)));
+    }
+    if partition.seals {
+        lines.push("Workspace=SYNC".to_owned());
+    }
     if detail.one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
 }
 
-pub(super) fn job_defaults(defaults: gpun_core::settings::GpuDefaults) -> String {
-    let cpus = defaults.cpus.map(|cpus| format!("DefCpuPerGPU={cpus}"));
-    let memory = defaults.memory.map(|memory| format!("DefMemPerGPU={}", memory.0));
-    cpus.into_iter().chain(memory).reduce(|a, b| format!("{a},{b}")).unwrap_or_else(|| "(null)".to_owned())
+fn yes_no(is_on: bool) -> &'static str {
+    if is_on { "YES" } else { "NO" }
 }
 
-pub(super) fn totals(view: &PartitionView, nodes: &[NodeView]) -> Tres {
-    let mut out = Tres {
+fn or_null(text: String) -> String {
+    if text.is_empty() { "(null)".to_owned() } else { text }
+}
+
+fn names_or_all(names: &[String]) -> String {
+    if names.is_empty() { "ALL".to_owned() } else { names.join(",") }
+}
+
+/// Returns `Allow{kind}=…`, or `Deny{kind}=…` if only the deny list is set.
+fn access_list(kind: &str, allowed: &[String], denied: &[String]) -> String {
+    if allowed.is_empty() && !denied.is_empty() {
+        format!("Deny{kind}={}", denied.join(","))
+    } else {
+        format!("Allow{kind}={}", names_or_all(allowed))
+    }
+}
+
+fn memory_line(partition: &Partition) -> String {
+    let default = match (partition.def_mem_per_node, partition.def_mem_per_cpu) {
+        (Some(memory), _) => format!("DefMemPerNode={}", memory.0),
+        (None, Some(memory)) => format!("DefMemPerCPU={}", memory.0),
+        (None, None) => "DefMemPerNode=UNLIMITED".to_owned(),
+    };
+    let max = match partition.max_mem {
+        Some(MemoryLimit::PerNode(memory)) => format!("MaxMemPerNode={}", memory.0),
+        Some(MemoryLimit::PerCpu(memory)) => format!("MaxMemPerCPU={}", memory.0),
+        None => "MaxMemPerNode=UNLIMITED".to_owned(),
+    };
+    format!("{default} {max}")
+}
+
+pub(super) fn state_name(state: PartitionState) -> &'static str {
+    match state {
+        PartitionState::Up => "UP",
+        PartitionState::Down => "DOWN",
+        PartitionState::Drain => "DRAIN",
+        PartitionState::Inactive => "INACTIVE",
+    }
+}
+
+/// Returns the value of `JobDefaults=`.
+pub(super) fn job_defaults(defaults: GpuDefaults) -> String {
+    let mut parts = Vec::new();
+    if let Some(cpus) = defaults.cpus {
+        parts.push(format!("DefCpuPerGPU={cpus}"));
+    }
+    if let Some(memory) = defaults.memory {
+        parts.push(format!("DefMemPerGPU={}", memory.0));
+    }
+    or_null(parts.join(","))
+}
+
+/// Sums the resources of the partition's nodes. `nodes` are all nodes of the cluster.
+pub(super) fn configured_tres(view: &PartitionView, nodes: &[NodeView]) -> Tres {
+    let mut tres = Tres {
         cpus: view.cpus,
         memory_mib: view.memory.0,
         nodes: view.nodes.len() as u64,
         billing: Some(view.cpus),
         gres: Vec::new(),
     };
-    let members = nodes.iter().filter(|n| view.nodes.contains(&n.node.name));
-    members.flat_map(|n| &n.node.inventory.gres).for_each(|g| out.add_gres(&g.name, u64::from(g.count)));
-    out
+    for member in nodes.iter().filter(|candidate| view.nodes.contains(&candidate.node.name)) {
+        for gres in &member.node.inventory.gres {
+            tres.add_gres(&gres.name, u64::from(gres.count));
+        }
+    }
+    tres
 }
 
-/// What `scontrol show partition` prints for a name that is none.
+/// Returns the message for a partition that does not exist.
 pub fn not_found(name: &str) -> String {
     format!("Partition {} not found\n", printable(name))
 }

@@ -8,69 +8,67 @@ use crate::{
     text::{hostlist::compress, printable::printable, time},
 };
 
-/// One reservation in a block, or in one line.
+/// Formats a reservation as a block, or as one line.
 pub fn show(view: &ReservationView, one_line: bool, shown: &Shown<'_>) -> String {
-    let one = &view.reservation;
-    let (joint, end) = if one_line { (" ", "\n") } else { ("\n   ", "\n\n") };
-    let or_null = |list: &[String]| if list.is_empty() { "(null)".to_owned() } else { list.join(",") };
+    let reservation = &view.reservation;
     let lines = [
         format!(
             "ReservationName={} StartTime={} EndTime={} Duration={}",
-            one.name,
-            shown.time(one.start),
-            shown.time(one.end),
+            reservation.name,
+            shown.time(reservation.start),
+            shown.time(reservation.end),
             duration(view)
         ),
         format!(
             "Nodes={} NodeCnt={} CoreCnt={} Features=(null) PartitionName={} Flags={}",
-            compress(one.nodes.iter().map(String::as_str)),
-            one.nodes.len(),
+            compress(reservation.nodes.iter().map(String::as_str)),
+            reservation.nodes.len(),
             view.cores,
-            one.partition.as_deref().unwrap_or("(null)"),
-            flag_names(&one.flags)
+            reservation.partition.as_deref().unwrap_or("(null)"),
+            flag_names(&reservation.flags)
         ),
         format!("TRES=cpu={}", view.cpus),
         format!(
             "Users={} Groups=(null) Accounts={} Licenses=(null) State={} BurstBuffer=(null)",
-            or_null(&one.users),
-            or_null(&one.accounts),
+            list_or_null(&reservation.users),
+            list_or_null(&reservation.accounts),
             state(view, shown)
         ),
         "MaxStartDelay=(null)".to_owned(),
     ];
-    block(&lines, joint, end)
+    if one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
 }
 
-/// What is said of one that is not there.
+/// Returns the message for a reservation that does not exist.
 pub fn not_found(name: &str) -> String {
     format!("Reservation {} not found\n", printable(name))
 }
 
-/// The lines of `sinfo --reservation`.
+/// Returns the output of `sinfo --reservation`.
 pub fn table(views: &[ReservationView], no_header: bool, shown: &Shown<'_>) -> String {
-    let width = views
-        .iter()
-        .map(|view| printable(&view.reservation.name).chars().count())
-        .max()
-        .unwrap_or(0)
-        .max("RESV_NAME".len());
+    let longest_name = views.iter().map(|view| printable(&view.reservation.name).chars().count()).max();
+    let name_width = longest_name.unwrap_or(0).max("RESV_NAME".len());
     let mut out = String::new();
-    let mut line = |name: &str, rest: [&str; 5]| {
-        let [state, start, end, duration, nodes] = rest;
-        out.push_str(&format!("{name:<width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n"));
-    };
     if !no_header {
-        line("RESV_NAME", ["STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"]);
+        out.push_str(&table_line(name_width, ["RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"]));
     }
     for view in views {
-        let one = &view.reservation;
-        let nodes = compress(one.nodes.iter().map(String::as_str));
-        line(
-            &printable(&one.name),
-            [state(view, shown), &shown.time(one.start), &shown.time(one.end), &duration(view), &nodes],
-        );
+        let reservation = &view.reservation;
+        let name = printable(&reservation.name);
+        let start = shown.time(reservation.start);
+        let end = shown.time(reservation.end);
+        let nodes = compress(reservation.nodes.iter().map(String::as_str));
+        out.push_str(&table_line(name_width, [&name, state(view, shown), &start, &end, &duration(view), &nodes]));
     }
     out
+}
+
+fn table_line(name_width: usize, [name, state, start, end, duration, nodes]: [&str; 6]) -> String {
+    format!("{name:<name_width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n")
+}
+
+fn list_or_null(list: &[String]) -> String {
+    if list.is_empty() { "(null)".to_owned() } else { list.join(",") }
 }
 
 fn state(view: &ReservationView, shown: &Shown<'_>) -> &'static str {
@@ -78,8 +76,8 @@ fn state(view: &ReservationView, shown: &Shown<'_>) -> &'static str {
 }
 
 fn duration(view: &ReservationView) -> String {
-    let one = &view.reservation;
-    time::long(one.end.0.saturating_sub(one.start.0) / 1_000)
+    let reservation = &view.reservation;
+    time::long(reservation.end.0.saturating_sub(reservation.start.0) / 1_000)
 }
 
 #[cfg(test)]
@@ -96,7 +94,7 @@ mod tests {
     const START: TimeMs = TimeMs(1_796_128_916_000);
 
     fn views() -> Vec<ReservationView> {
-        let one = Reservation {
+        let reservation = Reservation {
             name: "alice_5".into(),
             start: START,
             end: START.plus_s(1800),
@@ -113,13 +111,15 @@ mod tests {
             accounts: vec!["chem".into(), "bio".into()],
             partition: Some("debug".into()),
             flags: Vec::new(),
-            ..one.clone()
+            ..reservation.clone()
         };
-        [(one, 16), (year, 8)].map(|(reservation, cpus)| ReservationView { reservation, cpus, cores: cpus }).to_vec()
+        [(reservation, 16), (year, 8)]
+            .map(|(reservation, cpus)| ReservationView { reservation, cpus, cores: cpus })
+            .to_vec()
     }
 
-    fn with_shown(now: TimeMs, look: impl FnOnce(&Shown<'_>)) {
-        look(&Shown {
+    fn with_shown(now: TimeMs, check: impl FnOnce(&Shown<'_>)) {
+        check(&Shown {
             now_s: (now.0 / 1_000) as i64,
             zone: &TimeZone::UTC,
             style: Style::Standard,

@@ -9,15 +9,16 @@ use gpun_core::{
     view::ReservationView,
 };
 
+use super::update::abbreviates;
 use crate::{
     option::Context,
     text::{hostlist, moment, time::Limit},
 };
 
-/// A year, which is what an unlimited length becomes.
+/// The longest duration. An unlimited reservation lasts a year too.
 const YEAR_S: u64 = 365 * 86_400;
 
-/// Names of flags that are known, with what they mean; those without a meaning here are refused.
+/// Slurm's flags, in the order in which it prints them. Those with `None` are not implemented, and are refused.
 const FLAGS: &[(&str, Option<Flag>)] = &[
     ("MAINT", Some(Flag::Maint)),
     ("IGNORE_JOBS", Some(Flag::IgnoreJobs)),
@@ -44,71 +45,80 @@ const FLAGS: &[(&str, Option<Flag>)] = &[
     ("WEEKEND", None),
 ];
 
-/// How flags are named, in Slurm's order.
+/// Keys that Slurm accepts and gpunion refuses.
+const UNIMPLEMENTED_KEYS: &[&str] = &[
+    "Features",
+    "Licenses",
+    "BurstBuffer",
+    "CoreCnt",
+    "CoreCount",
+    "Groups",
+    "MaxStartDelay",
+    "TRES",
+    "TRESPerNode",
+    "Watts",
+];
+
+/// Returns the names of `flags`, separated by commas, in Slurm's order.
 pub fn flag_names(flags: &[Flag]) -> String {
     let named = FLAGS.iter().filter(|(_, flag)| flag.is_some_and(|flag| flags.contains(&flag)));
     named.map(|(name, _)| *name).collect::<Vec<_>>().join(",")
 }
 
-/// The names of all flags, those that are refused too.
+/// Returns the names of all flags, including those that are refused.
 pub(crate) fn known_flags() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().map(|(name, _)| *name)
 }
 
-/// What a list of users or accounts is changed to.
+/// A change to a list of users or accounts, written with `=`, `+=` or `-=`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListChange {
-    /// These.
     Set(Vec<String>),
-    /// These too.
     Add(Vec<String>),
-    /// Without these.
     Remove(Vec<String>),
 }
 
 impl ListChange {
-    /// The list after the change.
+    /// Returns the list that results from applying the change to `before`.
     pub fn applied(&self, before: &[String]) -> Vec<String> {
         match self {
             Self::Set(list) => list.clone(),
-            Self::Add(more) => {
-                let new = more.iter().filter(|one| !before.contains(one));
+            Self::Add(added) => {
+                let new = added.iter().filter(|name| !before.contains(name));
                 before.iter().chain(new).cloned().collect()
             }
-            Self::Remove(less) => before.iter().filter(|one| !less.contains(one)).cloned().collect(),
+            Self::Remove(removed) => before.iter().filter(|name| !removed.contains(name)).cloned().collect(),
         }
     }
 }
 
-/// A change of a reservation, as it was written.
+/// A parsed `update reservation`. Its lists may be relative to the reservation's current ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Change {
-    /// Which.
     pub name: String,
-    /// All but users and accounts.
+    /// All changes except those to users and accounts.
     pub change: ReservationChange,
-    /// Users by name.
     pub users: Option<ListChange>,
-    /// Accounts.
     pub accounts: Option<ListChange>,
 }
 
 impl Change {
-    /// What to ask of the controller. `views` are needed only if users or accounts change.
+    /// Returns the request for the controller. `views` supplies the current lists of users and accounts, and may be
+    /// empty if neither changes.
     pub fn act(self, views: &[ReservationView]) -> Act {
         let Self { name, mut change, users, accounts } = self;
         if let Some(view) = views.iter().find(|view| view.reservation.name == name) {
-            let named = |users: Vec<String>| users.into_iter().map(|name| (name, 0)).collect();
-            change.users = users.map(|users| named(users.applied(&view.reservation.users)));
+            let names = users.map(|users| users.applied(&view.reservation.users));
+            change.users = names.map(|names| names.into_iter().map(|name| (name, 0)).collect());
             change.accounts = accounts.map(|accounts| accounts.applied(&view.reservation.accounts));
         }
         Act::UpdateReservation { name, change: Box::new(change) }
     }
 }
 
-/// What was read of the words.
+/// The settings that a command line names. Those that it omits are `None`.
 #[derive(Default)]
-struct Read {
+struct ReservationKeys {
     name: Option<String>,
     start: Option<TimeMs>,
     end: Option<TimeMs>,
@@ -122,137 +132,126 @@ struct Read {
     accounts: Option<ListChange>,
 }
 
-/// Reads `create reservation` behind its two words.
-///
-/// # Errors
-/// The line for standard error, in Slurm's words; the exit status is 1.
+/// Parses the words after `create reservation`. An error is Slurm's line for standard error; the exit status is 1.
 pub fn create(words: &[String], context: &Context<'_>) -> Result<Reservation, String> {
-    const NONE: &str = "No reservation created.";
-    let read = read(words, context, NONE)?;
-    let missing = |what: &str| Err(format!("scontrol: error: {what}  {NONE}"));
-    let Some(start) = read.start else { return missing("A start time must be given.") };
-    let end = match (read.end, read.duration_s) {
+    parse_keys(words, context)
+        .and_then(new_reservation)
+        .map_err(|reason| format!("scontrol: error: {reason}  No reservation created."))
+}
+
+/// Checks that `keys` describe a complete reservation, and builds it.
+fn new_reservation(keys: ReservationKeys) -> Result<Reservation, String> {
+    let start = keys.start.ok_or("A start time must be given.")?;
+    let end = match (keys.end, keys.duration_s) {
         (Some(end), _) => end,
         (None, Some(seconds)) => start.plus_s(seconds),
-        (None, None) => return missing("An end time or duration must be given."),
+        (None, None) => return Err("An end time or duration must be given.".to_owned()),
     };
     if end < start {
-        return missing("Start time cannot be after end time.");
+        return Err("Start time cannot be after end time.".to_owned());
     }
-    let list = |change: Option<ListChange>| change.map(|change| change.applied(&[])).unwrap_or_default();
-    let (users, accounts) = (list(read.users), list(read.accounts));
+    let users = keys.users.map(|change| change.applied(&[])).unwrap_or_default();
+    let accounts = keys.accounts.map(|change| change.applied(&[])).unwrap_or_default();
     if users.is_empty() && accounts.is_empty() {
-        return missing("Either Users/Groups and/or Accounts must be specified.");
+        return Err("Either Users/Groups and/or Accounts must be specified.".to_owned());
     }
-    let mut flags = read.flags.unwrap_or_default();
-    if read.all_nodes {
+    let mut flags = keys.flags.unwrap_or_default();
+    if keys.all_nodes {
         flags.extend([Flag::AllNodes, Flag::SpecNodes]);
     }
-    if read.nodes.is_none() && read.node_count.is_none() && !read.all_nodes {
-        return missing("CoreCnt, Nodes, NodeCnt, TRES or Watts must be specified.");
+    if keys.nodes.is_none() && keys.node_count.is_none() && !keys.all_nodes {
+        return Err("CoreCnt, Nodes, NodeCnt, TRES or Watts must be specified.".to_owned());
     }
     Ok(Reservation {
-        name: read.name.unwrap_or_default(),
+        name: keys.name.unwrap_or_default(),
         start,
         end,
-        nodes: read.nodes.unwrap_or_default(),
+        nodes: keys.nodes.unwrap_or_default(),
         users,
         accounts,
-        partition: read.partition,
+        partition: keys.partition,
         flags,
-        node_count: read.node_count,
+        node_count: keys.node_count,
         ..Reservation::default()
     })
 }
 
-/// Reads `update reservation=NAME`.
-///
-/// # Errors
-/// As [`create`].
+/// Parses the words of `update reservation=NAME`. Errors are as in [`create`].
 pub fn update(words: &[String], context: &Context<'_>) -> Result<Change, String> {
-    let read = read(words, context, "No reservation update.")?;
-    let name =
-        read.name.ok_or_else(|| "scontrol: error: Reservation must be given.  No reservation update.".to_owned())?;
-    let change = ReservationChange {
-        start: read.start,
-        end: read.end,
-        duration_s: read.duration_s,
-        nodes: read.nodes,
-        users: None,
-        accounts: None,
-        flags: read.flags,
-    };
-    Ok(Change { name, change, users: read.users, accounts: read.accounts })
+    parse_keys(words, context)
+        .and_then(reservation_change)
+        .map_err(|reason| format!("scontrol: error: {reason}  No reservation update."))
 }
 
-fn read(words: &[String], context: &Context<'_>, tail: &str) -> Result<Read, String> {
-    let mut read = Read::default();
+fn reservation_change(keys: ReservationKeys) -> Result<Change, String> {
+    let name = keys.name.ok_or("Reservation must be given.")?;
+    let change = ReservationChange {
+        start: keys.start,
+        end: keys.end,
+        duration_s: keys.duration_s,
+        nodes: keys.nodes,
+        users: None,
+        accounts: None,
+        flags: keys.flags,
+    };
+    Ok(Change { name, change, users: keys.users, accounts: keys.accounts })
+}
+
+/// Parses `key=value` words. An error is the reason alone, without the text that Slurm puts around it.
+fn parse_keys(words: &[String], context: &Context<'_>) -> Result<ReservationKeys, String> {
+    let mut keys = ReservationKeys::default();
     for word in words {
-        let bad = |what: &str| format!("scontrol: error: {what}  {tail}");
-        let unknown = || bad(&format!("Unknown parameter {word}."));
-        let (key, value) = word.split_once('=').ok_or_else(unknown)?;
-        let (key, sign) = match key.strip_suffix(['+', '-']) {
-            Some(front) => (front, key.chars().last()),
-            None => (key, None),
-        };
-        let is = |name: &str, least: usize| {
-            key.len() >= least && name.get(..key.len()).is_some_and(|front| front.eq_ignore_ascii_case(key))
-        };
-        let time = || -> Result<TimeMs, String> {
-            let at = moment::parse(value, context.now_s, context.zone)
-                .map_err(|_| bad(&format!("Invalid time {value}.")))?;
-            Ok(TimeMs(u64::try_from(at).unwrap_or(0).saturating_mul(1_000)))
-        };
-        if is("ReservationName", 1) {
-            read.name = Some(value.to_owned());
-        } else if is("StartTime", 1) {
-            read.start = Some(time()?);
-        } else if is("EndTime", 1) {
-            read.end = Some(time()?);
-        } else if is("Duration", 1) {
-            let limit = Limit::parse(value).map_err(|_| bad(&format!("Invalid duration {value}.")))?;
-            read.duration_s = Some(limit.seconds().unwrap_or(YEAR_S).min(YEAR_S));
-        } else if is("NodeCnt", 5) || is("NodeCount", 5) {
-            read.node_count = Some(value.parse().map_err(|_| bad(&format!("Invalid node count {value}.")))?);
-        } else if is("Nodes", 5) || is("NodeList", 5) {
-            if value.eq_ignore_ascii_case("ALL") {
-                read.all_nodes = true;
-            } else {
-                read.nodes = Some(hostlist::expand(value).map_err(|_| bad(&format!("Invalid node list {value}.")))?);
-            }
-        } else if is("PartitionName", 1) {
-            read.partition = Some(value.to_owned());
-        } else if is("Users", 1) {
-            read.users = Some(list_change(value, sign));
-        } else if is("Accounts", 1) {
-            read.accounts = Some(list_change(value, sign));
-        } else if is("Flags", 2) {
-            read.flags = Some(flags(value).map_err(|what| bad(&what))?);
-        } else if [
-            "Features",
-            "Licenses",
-            "BurstBuffer",
-            "CoreCnt",
-            "CoreCount",
-            "Groups",
-            "MaxStartDelay",
-            "TRES",
-            "TRESPerNode",
-            "Watts",
-        ]
-        .iter()
-        .any(|name| is(name, 2))
-        {
-            return Err(bad(&format!("{key} comes with a later version of gpunion.")));
-        } else {
-            return Err(unknown());
-        }
+        parse_word(&mut keys, word, context)?;
     }
-    Ok(read)
+    Ok(keys)
+}
+
+fn parse_word(keys: &mut ReservationKeys, word: &str, context: &Context<'_>) -> Result<(), String> {
+    let Some((key, value)) = word.split_once('=') else { return Err(format!("Unknown parameter {word}.")) };
+    let (key, sign) = match key.strip_suffix(['+', '-']) {
+        Some(unsigned) => (unsigned, key.chars().last()),
+        None => (key, None),
+    };
+    if abbreviates(key, "ReservationName", 1) {
+        keys.name = Some(value.to_owned());
+    } else if abbreviates(key, "StartTime", 1) {
+        keys.start = Some(parse_time(value, context)?);
+    } else if abbreviates(key, "EndTime", 1) {
+        keys.end = Some(parse_time(value, context)?);
+    } else if abbreviates(key, "Duration", 1) {
+        let limit = Limit::parse(value).map_err(|_| format!("Invalid duration {value}."))?;
+        keys.duration_s = Some(limit.seconds().unwrap_or(YEAR_S).min(YEAR_S));
+    } else if abbreviates(key, "NodeCnt", 5) || abbreviates(key, "NodeCount", 5) {
+        keys.node_count = Some(value.parse().map_err(|_| format!("Invalid node count {value}."))?);
+    } else if abbreviates(key, "Nodes", 5) || abbreviates(key, "NodeList", 5) {
+        if value.eq_ignore_ascii_case("ALL") {
+            keys.all_nodes = true;
+        } else {
+            keys.nodes = Some(hostlist::expand(value).map_err(|_| format!("Invalid node list {value}."))?);
+        }
+    } else if abbreviates(key, "PartitionName", 1) {
+        keys.partition = Some(value.to_owned());
+    } else if abbreviates(key, "Users", 1) {
+        keys.users = Some(list_change(value, sign));
+    } else if abbreviates(key, "Accounts", 1) {
+        keys.accounts = Some(list_change(value, sign));
+    } else if abbreviates(key, "Flags", 2) {
+        keys.flags = Some(parse_flags(value)?);
+    } else if UNIMPLEMENTED_KEYS.iter().any(|name| abbreviates(key, name, 2)) {
+        return Err(format!("{key} comes with a later version of gpunion."));
+    } else {
+        return Err(format!("Unknown parameter {word}."));
+    }
+    Ok(())
+}
+
+fn parse_time(value: &str, context: &Context<'_>) -> Result<TimeMs, String> {
+    let seconds = moment::parse(value, context.now_s, context.zone).map_err(|_| format!("Invalid time {value}."))?;
+    Ok(TimeMs(u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000)))
 }
 
 fn list_change(value: &str, sign: Option<char>) -> ListChange {
-    let list: Vec<String> = value.split(',').filter(|one| !one.is_empty()).map(str::to_owned).collect();
+    let list: Vec<String> = value.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
     match sign {
         Some('+') => ListChange::Add(list),
         Some('-') => ListChange::Remove(list),
@@ -260,7 +259,7 @@ fn list_change(value: &str, sign: Option<char>) -> ListChange {
     }
 }
 
-fn flags(value: &str) -> Result<Vec<Flag>, String> {
+fn parse_flags(value: &str) -> Result<Vec<Flag>, String> {
     let mut flags = Vec::new();
     for word in value.split(',').filter(|word| !word.is_empty()) {
         match FLAGS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)) {

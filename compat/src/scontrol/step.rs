@@ -1,9 +1,9 @@
-//! Which steps run, and how `scontrol show step` shows them.
+//! Selects the running steps of jobs, and formats them for `scontrol show step`.
 
 use gpun_core::{
     TimeLimit,
     history::{Record, StepId, StepRecord},
-    job::{ExitStatus, JobState, Usage},
+    job::{ExitStatus, Job, JobState, Usage},
 };
 
 use crate::{
@@ -15,15 +15,20 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::step_table as table;
 
-/// A step that runs, with its job's record and its id.
+/// A running step: the record of its job, the step, and its full id such as `17.0`.
 pub type Running<'a> = (&'a Record, &'a StepRecord, String);
 
-/// Puts a running job's batch script before its other steps.
+/// Inserts a step for the batch script before the job's other steps, if the script is running.
 pub fn add_batch(record: &mut Record) {
     let job = &record.view.job;
-    let run =
-        job.run.as_ref().filter(|run| job.has_batch_script() && job.holds_resources() && run.script_end().is_none());
-    let Some((run, alloc)) = run.and_then(|run| Some((run, run.allocs.first()?))) else { return };
+    if !job.has_batch_script() || !job.holds_resources() {
+        return;
+    }
+    let Some(run) = &job.run else { return };
+    if run.script_end().is_some() {
+        return;
+    }
+    let Some(alloc) = run.allocs.first() else { return };
     let batch = StepRecord {
         id: StepId::Batch,
         name: "batch".to_owned(),
@@ -44,37 +49,50 @@ pub fn add_batch(record: &mut Record) {
     record.steps.insert(0, batch);
 }
 
-/// A step's own time limit.
+/// Returns the step's own time limit, regardless of the job's.
 pub(crate) fn limit(step: &StepRecord) -> Limit {
     Limit::from(step.limit_s.map_or(TimeLimit::Infinite, TimeLimit::Seconds))
 }
 
-/// The steps of these records that have not ended and are meant; all if none is named.
+/// Returns the steps that have not ended and match one of the selectors in `named`. An empty `named` matches all.
 pub fn running<'a>(records: &'a [Record], named: &[Selector]) -> Vec<Running<'a>> {
-    let steps = records.iter().flat_map(|record| record.steps.iter().map(move |step| (record, step)));
-    let live = steps.filter(|(_, step)| step.ended.is_none());
-    live.filter_map(|(record, step)| {
+    let mut found = Vec::new();
+    for record in records {
         let job = &record.view.job;
-        let name = step_name(step.id);
-        let is_meant =
-            |one: &Selector| one.reference().means(job) && one.step.as_ref().is_none_or(|step| *step == name);
-        let id = match (job.array_id().zip(job.array_task()), job.het) {
-            (Some((array, task)), _) => format!("{array}_{task}.{name}"),
-            (_, Some(het)) => format!("{}+{}.{name}", het.leader, het.offset),
-            _ => format!("{}.{name}", job.id),
-        };
-        (named.is_empty() || named.iter().any(is_meant)).then_some((record, step, id))
-    })
-    .collect()
+        for step in record.steps.iter().filter(|step| step.ended.is_none()) {
+            let name = step_name(step.id);
+            if named.is_empty() || named.iter().any(|selector| selects(selector, job, &name)) {
+                found.push((record, step, full_step_id(job, &name)));
+            }
+        }
+    }
+    found
 }
 
-/// The block of `scontrol show step`.
+fn selects(selector: &Selector, job: &Job, step_name: &str) -> bool {
+    selector.reference().means(job) && selector.step.as_deref().is_none_or(|step| step == step_name)
+}
+
+/// Returns `17.0`, or `17_3.0` for an array task, or `17+1.0` for a component of a heterogeneous job.
+fn full_step_id(job: &Job, step_name: &str) -> String {
+    if let (Some(array), Some(task)) = (job.array_id(), job.array_task()) {
+        format!("{array}_{task}.{step_name}")
+    } else if let Some(het) = job.het {
+        format!("{}+{}.{step_name}", het.leader, het.offset)
+    } else {
+        format!("{}.{step_name}", job.id)
+    }
+}
+
+/// Formats a step for `scontrol show step`, as a block or as one line.
 pub fn block((record, step, id): &Running<'_>, one_line: bool, shown: &Shown<'_>) -> String {
     let job = &record.view.job;
     let partition = job.run.as_ref().map_or("", |run| run.partition.as_str());
     let mut tres =
         Tres { cpus: step.cpus, memory_mib: step.memory.0, nodes: step.nodes.len() as u64, ..Tres::default() };
-    step.gres.iter().for_each(|(name, count)| tres.add_gres(name, *count));
+    for (name, count) in &step.gres {
+        tres.add_gres(name, *count);
+    }
     let lines = [
         format!(
             "StepId={id} UserId={} StartTime={} TimeLimit={}",

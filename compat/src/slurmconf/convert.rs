@@ -1,4 +1,4 @@
-//! slurm.conf and gres.conf as a `gpunion.toml`.
+//! Runs the conversion, and writes its result as a `gpunion.toml` and a report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,68 +14,97 @@ use super::{
 };
 use crate::text::{hostlist, printable::printable};
 
-/// A cluster's shape, as read.
+/// The result of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Imported {
-    /// Keys of the tables of which there is one, such as `[cluster]`, with their values as TOML writes them.
+    /// The keys of the tables that occur once, such as `[cluster]`, with their values in TOML syntax.
     pub cluster: Vec<(&'static str, String)>,
-    /// Partitions in order.
+    /// The partitions, in the order of slurm.conf.
     pub partitions: Vec<Partition>,
-    /// Nodes in order.
+    /// The nodes with their names, in the order of slurm.conf.
     pub nodes: Vec<(String, Node)>,
-    /// Where a job that asks for no memory takes all of its node's: the default for each CPU that would end this, in MiB.
+    /// A suggestion for `def_mem_per_cpu`, in MiB. It is set if a job that asks for no memory would otherwise take all
+    /// the memory of its node.
     pub memory_each: Option<u64>,
-    /// What became of each setting.
+    /// The outcome for each setting, sorted by file and line.
     pub notes: Vec<Note>,
 }
 
-/// Makes a cluster of what slurm.conf and gres.conf say.
+/// Converts the lines of slurm.conf and gres.conf.
 pub fn import(conf: &[Line], gres: &[Line]) -> Imported {
     let mut notes = Vec::new();
     let nodes = nodes::nodes(conf, gres, &mut notes);
     let sets = partitions::node_sets(conf, &nodes, &mut notes);
     let mut partitions = partitions::partitions(conf, &|name| sets.get(name).cloned(), &mut notes);
-    let keys = cluster::keys(conf, &nodes, &mut notes);
+    let keys = cluster::convert(conf, &nodes, &mut notes);
     if partitions.is_empty() {
-        let (file, line) = conf.last().map_or(("slurm.conf", 1), |line| (&line.file, line.number));
-        let (setting, text) =
-            ("PartitionName".to_owned(), "there is none: one partition of all nodes is made".to_owned());
-        notes.push(Note { file: file.to_owned(), line, setting, fate: Fate::Wrong, text });
+        notes.push(no_partition_note(conf));
         partitions.push(("main".to_owned(), Vec::new()));
     }
-    let (of_partitions, keys): (Vec<_>, Vec<_>) =
+    let (partition_defaults, keys): (Vec<_>, Vec<_>) =
         keys.into_iter().partition(|(key, _)| cluster::table(key) == "partition");
-    for (key, value) in of_partitions {
-        let lacking = partitions.iter_mut().filter(|(_, own)| own.iter().all(|(has, _)| *has != key));
-        if lacking.map(|(_, own)| own.push((key, value.clone()))).count() == 0 {
-            let unused = notes.iter_mut().filter(|note| note.text == cluster::place(key));
-            unused.for_each(|note| (note.fate, note.text) = (Fate::NotNeeded, REPLACED.to_owned()));
-        }
+    for (key, value) in partition_defaults {
+        apply_partition_default(key, &value, &mut partitions, &mut notes);
     }
-    // A default is noted for each line that uses it.
+    // A setting on a `DEFAULT` line was noted once for each line that uses it.
     let mut seen = BTreeSet::new();
     notes.retain(|note| seen.insert(note.clone()));
     notes.sort_by_cached_key(|note| {
-        (gres.first().is_some_and(|line| line.file == note.file), note.file.clone(), note.line)
+        let is_from_gres_conf = gres.first().is_some_and(|line| line.file == note.file);
+        (is_from_gres_conf, note.file.clone(), note.line)
     });
-    let memory_each = memory_each(&keys, &partitions, &nodes);
-    let cluster = keys.iter().map(|(key, value)| (*key, shown(value))).collect();
+    let memory_each = suggest_memory_per_cpu(&keys, &partitions, &nodes);
+    let cluster = keys.iter().map(|(key, value)| (*key, toml_value(value))).collect();
     Imported { cluster, partitions, nodes, memory_each, notes }
 }
 
-/// See [`Imported::memory_each`].
-fn memory_each(keys: &[(&str, Value)], partitions: &[Partition], nodes: &[(String, Node)]) -> Option<u64> {
-    let settles = |keys: &[(&str, Value)]| {
-        keys.iter()
-            .any(|(key, _)| matches!(*key, "def_mem_per_cpu" | "def_mem_per_node" | "count_memory" | "exclusive"))
-    };
-    let each = |(_, node): &(String, Node)| Some(node.memory_mib? / u64::from(node.cpus?.max(1)));
-    let is_settled = settles(keys) || partitions.iter().all(|(_, keys)| settles(keys));
-    nodes.iter().filter_map(each).min().filter(|mib| *mib > 0 && !is_settled)
+fn no_partition_note(conf: &[Line]) -> Note {
+    let (file, line) = conf.last().map_or(("slurm.conf", 1), |line| (&line.file, line.number));
+    Note {
+        file: file.to_owned(),
+        line,
+        setting: "PartitionName".to_owned(),
+        fate: Fate::Wrong,
+        text: "there is none: one partition of all nodes is made".to_owned(),
+    }
+}
+
+/// Copies a setting that is cluster-wide in Slurm into each partition that lacks `key`. If all partitions have their
+/// own value, the setting's note is changed to say that it is not needed.
+fn apply_partition_default(key: &'static str, value: &Value, partitions: &mut [Partition], notes: &mut [Note]) {
+    let mut is_used = false;
+    for (_, keys) in partitions {
+        if keys.iter().all(|(own_key, _)| *own_key != key) {
+            keys.push((key, value.clone()));
+            is_used = true;
+        }
+    }
+    if is_used {
+        return;
+    }
+    let location = cluster::key_location(key);
+    for note in notes.iter_mut().filter(|note| note.text == location) {
+        note.fate = Fate::NotNeeded;
+        note.text = REPLACED.to_owned();
+    }
+}
+
+/// Computes [`Imported::memory_each`]: the least memory per CPU of any node.
+fn suggest_memory_per_cpu(keys: &[(&str, Value)], partitions: &[Partition], nodes: &[(String, Node)]) -> Option<u64> {
+    if decides_default_memory(keys) || partitions.iter().all(|(_, keys)| decides_default_memory(keys)) {
+        return None;
+    }
+    let per_cpu = nodes.iter().filter_map(|(_, node)| Some(node.memory_mib? / u64::from(node.cpus?.max(1))));
+    per_cpu.min().filter(|mib| *mib > 0)
+}
+
+/// Returns whether the keys set a default for memory, or make one unnecessary.
+fn decides_default_memory(keys: &[(&str, Value)]) -> bool {
+    keys.iter().any(|(key, _)| matches!(*key, "def_mem_per_cpu" | "def_mem_per_node" | "count_memory" | "exclusive"))
 }
 
 impl Imported {
-    /// As `gpunion.toml`; `from` names the file that it was made from.
+    /// Returns the text of `gpunion.toml`. `from` names the source file in the opening comment.
     pub fn to_toml(&self, from: &str) -> String {
         let mut out = format!("# Made from {} by `gpun import`.\n", printable(from));
         if self.nodes.is_empty() {
@@ -86,48 +115,55 @@ impl Imported {
             if table == "cluster" || !keys.is_empty() {
                 let _ = writeln!(out, "\n[{table}]");
             }
-            keys.into_iter().for_each(|(key, value)| line(&mut out, key, value));
-            if let Some(mib) = self.memory_each.filter(|_| table == "cluster") {
-                out.push_str("# As in Slurm, a job that asks for no memory takes all of its node's. This would let jobs share nodes:\n");
+            for (key, value) in keys {
+                write_key(&mut out, key, value);
+            }
+            if table == "cluster"
+                && let Some(mib) = self.memory_each
+            {
+                out.push_str(
+                    "# As in Slurm, a job that asks for no memory takes all of its node's. \
+                     This would let jobs share nodes:\n",
+                );
                 let _ = writeln!(out, "# def_mem_per_cpu = \"{mib}M\"");
             }
         }
         for (name, keys) in &self.partitions {
             out.push_str("\n[[partition]]\n");
-            line(&mut out, "name", &text(name));
+            write_key(&mut out, "name", &toml_string(name));
             for (key, value) in keys {
-                line(&mut out, key, &shown(value));
+                write_key(&mut out, key, &toml_value(value));
             }
         }
         out + &self.nodes_toml()
     }
 
-    /// Its `[[node]]` tables alone.
+    /// Returns only the `[[node]]` tables.
     pub fn nodes_toml(&self) -> String {
         let mut out = String::new();
-        for (hosts, node) in grouped(&self.nodes) {
+        for (hosts, node) in group_equal_nodes(&self.nodes) {
             out.push_str("\n[[node]]\n");
-            line(&mut out, "name", &text(&hosts));
+            write_key(&mut out, "name", &toml_string(&hosts));
             write_node(&mut out, node);
         }
         out
     }
 
-    /// What the user is told: what became of each setting, and what to do.
+    /// Returns the report for the user: the settings that were not carried over with the reasons, then the totals.
     pub fn report(&self) -> String {
         let mut out = String::new();
-        let heads = [
+        let headings = [
             (Fate::Wrong, "not understood"),
             (Fate::NotCarried, "not carried over"),
             (Fate::NotNeeded, "not needed here"),
         ];
-        for (fate, head) in heads {
+        for (fate, heading) in headings {
             let notes: Vec<&Note> = self.notes.iter().filter(|note| note.fate == fate).collect();
             if notes.is_empty() {
                 continue;
             }
-            let _ = writeln!(out, "{head}:");
-            for (text, settings) in by_text(&notes) {
+            let _ = writeln!(out, "{heading}:");
+            for (text, settings) in group_by_text(&notes) {
                 let _ = writeln!(out, "  {}:", printable(text));
                 for setting in settings {
                     let _ = writeln!(out, "    {setting}");
@@ -137,40 +173,46 @@ impl Imported {
         if let Some(mib) = self.memory_each {
             let _ = writeln!(
                 out,
-                "as in Slurm, a job without --mem takes all memory of its node; def_mem_per_cpu = \"{mib}M\" would let jobs share nodes"
+                "as in Slurm, a job without --mem takes all memory of its node; \
+                 def_mem_per_cpu = \"{mib}M\" would let jobs share nodes"
             );
         }
-        let count = |fate: Fate| self.notes.iter().filter(|note| note.fate == fate).count();
         let _ = writeln!(
             out,
-            "{} nodes, {} partitions and {} settings carried over; {} settings not carried over, {} not needed, {} not understood",
+            "{} nodes, {} partitions and {} settings carried over; \
+             {} settings not carried over, {} not needed, {} not understood",
             self.nodes.len(),
             self.partitions.len(),
             self.cluster.len(),
-            count(Fate::NotCarried),
-            count(Fate::NotNeeded),
-            count(Fate::Wrong),
+            self.count_notes(Fate::NotCarried),
+            self.count_notes(Fate::NotNeeded),
+            self.count_notes(Fate::Wrong),
         );
         out
     }
-}
 
-/// Settings of which the same is to be said, each with its place.
-fn by_text<'a>(notes: &[&'a Note]) -> Vec<(&'a str, Vec<String>)> {
-    let (mut texts, mut places) = (Vec::<(&str, Vec<String>)>::new(), BTreeMap::new());
-    for note in notes {
-        let at = *places.entry(&note.text).or_insert_with(|| {
-            texts.push((&note.text, Vec::new()));
-            texts.len() - 1
-        });
-        let shown = printable(&format!("{}:{}: {}", note.file, note.line, note.setting)).into_owned();
-        texts.get_mut(at).into_iter().for_each(|(_, settings)| settings.push(shown.clone()));
+    fn count_notes(&self, fate: Fate) -> usize {
+        self.notes.iter().filter(|note| note.fate == fate).count()
     }
-    texts
 }
 
-/// Neighbours that have the same, as one host list.
-fn grouped(nodes: &[(String, Node)]) -> Vec<(String, &Node)> {
+/// Groups notes by their text, in the order of first appearance. Each note becomes `FILE:LINE: SETTING`.
+fn group_by_text<'a>(notes: &[&'a Note]) -> Vec<(&'a str, Vec<String>)> {
+    let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
+    let mut index_of_text = BTreeMap::new();
+    for note in notes {
+        let index = *index_of_text.entry(&note.text).or_insert(groups.len());
+        if index == groups.len() {
+            groups.push((&note.text, Vec::new()));
+        }
+        let (_, settings) = &mut groups[index];
+        settings.push(printable(&format!("{}:{}: {}", note.file, note.line, note.setting)).into_owned());
+    }
+    groups
+}
+
+/// Merges each run of consecutive equal nodes into one host list.
+fn group_equal_nodes(nodes: &[(String, Node)]) -> Vec<(String, &Node)> {
     let mut groups: Vec<(Vec<&str>, &Node)> = Vec::new();
     for (host, node) in nodes {
         match groups.last_mut() {
@@ -182,40 +224,46 @@ fn grouped(nodes: &[(String, Node)]) -> Vec<(String, &Node)> {
 }
 
 fn write_node(out: &mut String, node: &Node) {
-    let number = |value: Option<u64>| value.map(|value| value.to_string());
-    let rows = [
-        ("cpus", number(node.cpus.map(u64::from))),
-        ("sockets", number(node.sockets.map(u64::from))),
-        ("cores", number(node.cores.map(u64::from))),
-        ("threads", number(node.threads.map(u64::from))),
-        ("mem", number(node.memory_mib)),
-        ("tmp_disk", number(node.tmp_disk_mib)),
-        ("gres", (!node.gres.is_empty()).then(|| shown(&Value::List(node.gres.clone())))),
-        ("features", (!node.features.is_empty()).then(|| shown(&Value::List(node.features.clone())))),
-        ("weight", number(node.weight.map(u64::from))),
-    ];
-    for (key, value) in rows {
-        if let Some(value) = value {
-            line(out, key, &value);
+    write_number(out, "cpus", node.cpus);
+    write_number(out, "sockets", node.sockets);
+    write_number(out, "cores", node.cores);
+    write_number(out, "threads", node.threads);
+    write_number(out, "mem", node.memory_mib);
+    write_number(out, "tmp_disk", node.tmp_disk_mib);
+    write_list(out, "gres", &node.gres);
+    write_list(out, "features", &node.features);
+    write_number(out, "weight", node.weight);
+}
+
+fn write_number(out: &mut String, key: &str, number: Option<impl Into<u64>>) {
+    if let Some(number) = number {
+        write_key(out, key, &toml_value(&Value::Count(number.into())));
+    }
+}
+
+fn write_list(out: &mut String, key: &str, items: &[String]) {
+    if !items.is_empty() {
+        write_key(out, key, &toml_value(&Value::List(items.to_vec())));
+    }
+}
+
+fn write_key(out: &mut String, key: &str, value: &str) {
+    let _ = writeln!(out, "{key} = {value}");
+}
+
+fn toml_value(value: &Value) -> String {
+    match value {
+        Value::Text(value) => toml_string(value),
+        Value::Flag(value) => value.to_string(),
+        Value::Count(value) => value.to_string(),
+        Value::List(values) => {
+            format!("[{}]", values.iter().map(|value| toml_string(value)).collect::<Vec<_>>().join(", "))
         }
     }
 }
 
-fn line(out: &mut String, key: &str, value: &str) {
-    let _ = writeln!(out, "{key} = {value}");
-}
-
-fn shown(value: &Value) -> String {
-    match value {
-        Value::Text(value) => text(value),
-        Value::Flag(value) => value.to_string(),
-        Value::Count(value) => value.to_string(),
-        Value::List(values) => format!("[{}]", values.iter().map(|value| text(value)).collect::<Vec<_>>().join(", ")),
-    }
-}
-
-/// A text as TOML's basic string.
-fn text(value: &str) -> String {
+/// Quotes `value` as a basic string of TOML.
+fn toml_string(value: &str) -> String {
     let mut out = String::from('"');
     for c in value.chars() {
         match c {
@@ -235,7 +283,7 @@ mod tests {
     use super::*;
     use crate::slurmconf::read;
 
-    fn made(conf: &str, gres: &str) -> Imported {
+    fn import_texts(conf: &str, gres: &str) -> Imported {
         let lines = |file: &str, text: &str| read(file, text, &mut |_| Err("none".to_owned())).unwrap();
         import(&lines("slurm.conf", conf), &lines("gres.conf", gres))
     }
@@ -265,13 +313,16 @@ PartitionName=priv Nodes=fast AllowAccounts=chem,physics MaxNodes=1 OverSubscrib
 
     #[test]
     fn files_of_a_resource_without_a_type() {
-        let made = made("NodeName=n1 Gres=gpu:2,gpu:x:1\n", "Name=gpu File=/dev/g[0-1]\nName=gpu Type=x File=/dev/x\n");
+        let made = import_texts(
+            "NodeName=n1 Gres=gpu:2,gpu:x:1\n",
+            "Name=gpu File=/dev/g[0-1]\nName=gpu Type=x File=/dev/x\n",
+        );
         assert_eq!(made.nodes[0].1.gres, ["gpu::2:/dev/g[0-1]", "gpu:x:1:/dev/x"]);
     }
 
     #[test]
     fn a_whole_cluster() {
-        let made = made(
+        let made = import_texts(
             CONF,
             "NodeName=n[1-2] Name=gpu Type=a100 File=/dev/g[0-3]\nNodeName=n4 Name=gpu Type=v100 File=/dev/v0,/dev/v1\n",
         );
@@ -383,7 +434,7 @@ weight = 10
             ("SlurmUser=slurm", false),
         ];
         for (conf, is_carried) in rows {
-            let toml = made(conf, "").to_toml("slurm.conf");
+            let toml = import_texts(conf, "").to_toml("slurm.conf");
             assert_eq!(toml.contains("[controller]\nrest_slurm_user = \"slurm\"\n"), is_carried, "{toml}");
             assert_eq!(toml.contains("[controller]"), is_carried, "{toml}");
         }
@@ -416,7 +467,7 @@ weight = 10
             ),
         ];
         for (conf, needle) in rows {
-            let report = made(conf, "").report();
+            let report = import_texts(conf, "").report();
             assert!(report.contains(needle), "{conf}: {report}");
         }
     }
@@ -432,7 +483,7 @@ weight = 10
             ("NodeName=a Procs=3", "cpus = 3"),
         ];
         for (conf, needle) in rows {
-            let toml = made(conf, "").to_toml("x");
+            let toml = import_texts(conf, "").to_toml("x");
             assert!(toml.contains(needle), "{conf}: {toml}");
         }
     }

@@ -1,4 +1,8 @@
-//! A node's `Gres` in slurm.conf, with the device files that gres.conf names for it.
+//! Combines a node's `Gres` in slurm.conf with the device files that gres.conf lists for it.
+//!
+//! slurm.conf decides which resources a node has and how many. gres.conf only adds their device files. If it lists
+//! fewer files than slurm.conf counts, the count is lowered; surplus files are left out. A line of gres.conf gets its
+//! notes last, when it is known whether any node used it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +12,17 @@ use super::{
     Fate, Note,
     lines::Line,
     nodes::NODES_MAX,
-    setting::{self, REPLACED, Setting, row},
+    setting::{self, REPLACED, Setting, look_up},
 };
 use crate::text::{hostlist, jobid};
 
-/// Names of nodes and files in all the lines of gres.conf together.
+/// The most names of nodes and files in all lines of gres.conf together.
 const NAMES_MAX: u64 = 16 * NODES_MAX;
 
-/// Device files of one resource on one node: as many as Slurm takes.
+/// The most device files of one resource on one node. This is Slurm's limit.
 const FILES_MAX: usize = 1024;
 
-/// Keys of gres.conf that are not carried, and what differs.
+/// Keys of gres.conf that have no equivalent, each with what gpunion does instead.
 const NOT_CARRIED: &[(&str, &str)] = &[
     ("Cores", "devices are not tied to cores"),
     ("CPUs", "devices are not tied to cores"),
@@ -27,229 +31,303 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("MultipleFiles", "a resource has one device file; the node finds MIG instances by itself"),
 ];
 
-/// The keys that say which files a node has.
-const READ: [&str; 5] = ["NodeName", "Name", "Type", "File", "Count"];
+/// The keys of gres.conf that assign device files to nodes.
+const DEVICE_KEYS: [&str; 5] = ["NodeName", "Name", "Type", "File", "Count"];
 
-/// One part of `Gres=`.
+/// One comma-separated part of `Gres=`.
 struct Resource {
     name: String,
     kind: Option<String>,
     count: u32,
 }
 
-/// One line of gres.conf.
-struct Entry<'a> {
+impl Resource {
+    /// Formats the resource for `[[node]]`, without device files.
+    fn without_files(&self) -> String {
+        match &self.kind {
+            Some(kind) => format!("{}:{kind}:{}", self.name, self.count),
+            None => format!("{}:{}", self.name, self.count),
+        }
+    }
+
+    /// Formats the resource for `[[node]]`, with one unit for each file. A missing type leaves an empty field, so that
+    /// the fields after it keep their positions.
+    fn with_files(&self, files: Vec<&String>) -> String {
+        let kind = self.kind.as_deref().unwrap_or_default();
+        format!("{}:{kind}:{}:{}", self.name, files.len(), hostlist::compress(files))
+    }
+}
+
+/// A valid line of gres.conf that names a resource.
+struct GresLine<'a> {
     line: &'a Line,
-    /// In lower case.
+    /// The resource's name in lower case.
     name: String,
     kind: Option<&'a str>,
     files: Vec<String>,
-    /// How many nodes it names; `None`: it is for all.
-    nodes: Option<usize>,
-    /// How many nodes have its resource.
+    /// The number of nodes that the line names. `None` means that it applies to all nodes.
+    node_count: Option<usize>,
+    /// The number of nodes whose `Gres` has matched the line so far.
     uses: usize,
 }
 
-/// What gres.conf says.
-#[derive(Default)]
-pub(super) struct Devices<'a> {
-    entries: Vec<Entry<'a>>,
-    /// Their places, by node and name; no node for those of all nodes.
-    places: BTreeMap<(Option<String>, String), Vec<usize>>,
+impl GresLine<'_> {
+    /// Returns the note for one of the line's settings. All nodes must have been converted.
+    fn note(&self, setting: Setting<'_>) -> Note {
+        // Comparing addresses tells the last occurrence of a key from an earlier one with the same value.
+        let is_overridden = self.line.get(setting.key).is_some_and(|last| !std::ptr::eq(last, setting.value));
+        if is_overridden {
+            setting.note(Fate::NotNeeded, REPLACED)
+        } else if self.uses == 0 || (setting.is("NodeName") && self.node_count > Some(self.uses)) {
+            setting.note(
+                Fate::NotCarried,
+                "a node that it is for has no Gres of this name and type in slurm.conf, and does not offer it",
+            )
+        } else if setting.is("Count") {
+            setting.note(Fate::NotNeeded, "the number in slurm.conf counts")
+        } else if setting.is("Type") {
+            setting.note(Fate::NotNeeded, "jobs can ask for the type that slurm.conf names")
+        } else if is_shared(&self.name) {
+            setting.note(Fate::NotCarried, "shards are spread evenly over a node's GPUs, and mps is only counted")
+        } else if self.files.is_empty() {
+            setting.note(Fate::NotNeeded, "the line names no device file")
+        } else {
+            setting.note(Fate::Carried, "node.gres")
+        }
+    }
 }
 
-impl<'a> Devices<'a> {
+/// The parsed gres.conf.
+#[derive(Default)]
+pub(super) struct GresConf<'a> {
+    lines: Vec<GresLine<'a>>,
+    /// Indexes into `lines`, by node and resource name. Lines for all nodes are under the node `None`.
+    index: BTreeMap<(Option<String>, String), Vec<usize>>,
+}
+
+impl<'a> GresConf<'a> {
     pub fn read(lines: &'a [Line], notes: &mut Vec<Note>) -> Self {
-        let (mut devices, mut left) = (Self::default(), NAMES_MAX);
+        let mut conf = Self::default();
+        let mut budget = NAMES_MAX;
         for line in lines {
-            let (read, others): (Vec<_>, Vec<_>) =
-                setting::of(line).partition(|one| READ.iter().any(|key| one.is(key)));
-            notes.extend(others.iter().map(|other| match row(NOT_CARRIED, other) {
-                Some(advice) => other.left_out(advice),
-                None if other.is("AutoDetect") => {
-                    other.note(
-                        Fate::NotNeeded,
-                        "each node finds its GPUs by itself, and offers those that its Gres names",
-                    )
-                }
-                None => other.note(Fate::Wrong, "gres.conf has no such parameter"),
-            }));
-            let Some(name) = line.get("Name").map(str::to_lowercase) else {
-                let only_detects = read.iter().all(|one| one.is("NodeName"));
-                let (fate, text) = if only_detects {
-                    (Fate::NotNeeded, "the line names no resource")
-                } else {
-                    (Fate::Wrong, "the line has no Name")
-                };
-                notes.extend(read.iter().map(|one| one.note(fate, text)));
+            let (settings, others): (Vec<_>, Vec<_>) = setting::of(line).partition(is_device_key);
+            notes.extend(others.iter().map(other_key_note));
+            let Some(name) = line.get("Name") else {
+                note_nameless_line(&settings, notes);
                 continue;
             };
-            let get = |key: &str| read.iter().rev().find(|one| one.is(key));
-            let hosts = get("NodeName").map(|one| one.hosts(&mut left).map_err(|why| one.note(Fate::Wrong, why)));
-            let files = get("File").map(|one| files(one, &mut left).map_err(|why| one.note(Fate::Wrong, why)));
-            match hosts.transpose().and_then(|hosts| Ok((hosts, files.transpose()?.unwrap_or_default()))) {
-                Ok((hosts, files)) => {
-                    let hosts: Option<BTreeSet<String>> = hosts.map(BTreeSet::from_iter);
-                    let nodes = hosts.as_ref().map(BTreeSet::len);
-                    for host in hosts.map_or(vec![None], |hosts| hosts.into_iter().map(Some).collect()) {
-                        devices.places.entry((host, name.clone())).or_default().push(devices.entries.len());
-                    }
-                    devices.entries.push(Entry { line, name, kind: line.get("Type"), files, nodes, uses: 0 });
-                }
-                Err(note) => {
-                    notes.push(note);
-                    notes.extend(read.iter().map(|one| one.note(Fate::NotCarried, "its line is left out")));
-                }
+            if let Err(note) = conf.add_line(line, name.to_lowercase(), &mut budget) {
+                notes.push(note);
+                notes.extend(settings.iter().map(|setting| setting.note(Fate::NotCarried, "its line is left out")));
             }
         }
-        devices
+        conf
     }
 
-    /// What `[[node]]` says of each of these nodes, which have this `Gres`.
-    pub fn resources(&mut self, gres: &Setting<'_>, hosts: &[String], notes: &mut Vec<Note>) -> Vec<Vec<String>> {
-        let stated = stated(gres, notes);
-        hosts.iter().map(|host| self.of_host(host, &stated, gres, notes)).collect()
-    }
-
-    /// `NAME[:TYPE]:COUNT[:FILES]` for each resource of a node.
-    fn of_host(&mut self, host: &str, stated: &[Resource], gres: &Setting<'_>, notes: &mut Vec<Note>) -> Vec<String> {
-        let (mut all, mut used) = (Vec::new(), BTreeSet::new());
-        let (mut named, mut given) = (BTreeSet::new(), BTreeSet::new());
-        let mut differs = |how: &str| {
-            notes.push(gres.note(
-                Fate::NotCarried,
-                format!("gres.conf names {how} device files than it counts; the smaller number holds"),
-            ));
+    /// Expands the nodes and files of a line, and stores it. An error is the note for the invalid setting.
+    fn add_line(&mut self, line: &'a Line, name: String, budget: &mut u64) -> Result<(), Note> {
+        let hosts = expand_last(line, "NodeName", |setting| setting.hosts(budget));
+        let files = expand_last(line, "File", |setting| device_files(setting, budget));
+        let hosts: Option<BTreeSet<String>> = hosts?.map(BTreeSet::from_iter);
+        let files = files?.unwrap_or_default();
+        let node_count = hosts.as_ref().map(BTreeSet::len);
+        let index_hosts = match hosts {
+            Some(hosts) => hosts.into_iter().map(Some).collect(),
+            None => vec![None],
         };
-        for one @ Resource { name, kind, count } in stated {
-            let entries = self.entries_of(host, one);
-            used.extend(entries.iter().map(|(at, _)| *at));
-            let files =
-                entries.into_iter().flat_map(|(_, entry)| &entry.files).take(FILES_MAX).filter(|_| !is_shared(name));
-            let files: Vec<&String> = files.collect();
-            named.extend(files.iter().copied());
-            let own: Vec<&String> =
-                files.iter().copied().filter(|file| given.insert(*file)).take(*count as usize).collect();
-            if !files.is_empty() && own.len() < *count as usize {
-                differs("fewer");
+        for host in index_hosts {
+            self.index.entry((host, name.clone())).or_default().push(self.lines.len());
+        }
+        self.lines.push(GresLine { line, name, kind: line.get("Type"), files, node_count, uses: 0 });
+        Ok(())
+    }
+
+    /// Returns the `gres` list of `[[node]]` for each of `hosts`, which share the setting `gres`.
+    pub fn resources(&mut self, gres: &Setting<'_>, hosts: &[String], notes: &mut Vec<Note>) -> Vec<Vec<String>> {
+        let resources = parse_gres(gres, notes);
+        hosts.iter().map(|host| self.resources_of_host(host, &resources, gres, notes)).collect()
+    }
+
+    /// Returns `NAME[:TYPE]:COUNT[:FILES]` for each resource of one node. No device file is assigned twice.
+    fn resources_of_host(
+        &mut self,
+        host: &str,
+        resources: &[Resource],
+        gres: &Setting<'_>,
+        notes: &mut Vec<Note>,
+    ) -> Vec<String> {
+        let mut formatted = Vec::new();
+        let mut used_lines = BTreeSet::new();
+        let mut listed_files = BTreeSet::new();
+        let mut assigned_files = BTreeSet::new();
+        for resource in resources {
+            let indexes = self.matching_lines(host, resource);
+            let files: Vec<&String> =
+                indexes.iter().flat_map(|index| &self.lines[*index].files).take(FILES_MAX).collect();
+            used_lines.extend(indexes);
+            if files.is_empty() || is_shared(&resource.name) {
+                formatted.push(resource.without_files());
+                continue;
             }
-            all.extend(match (kind.as_deref(), files.is_empty()) {
-                (None, true) => Some(format!("{name}:{count}")),
-                (Some(kind), true) => Some(format!("{name}:{kind}:{count}")),
-                _ if own.is_empty() => None,
-                // One without a type has a place for it, so that the files are not taken for one.
-                (kind, false) => {
-                    Some(format!("{name}:{}:{}:{}", kind.unwrap_or_default(), own.len(), hostlist::compress(own)))
-                }
-            });
+            listed_files.extend(files.iter().copied());
+            let count = resource.count as usize;
+            let own: Vec<&String> = files.into_iter().filter(|file| assigned_files.insert(*file)).take(count).collect();
+            if own.len() < count {
+                notes.push(count_mismatch_note(gres, "fewer"));
+            }
+            if !own.is_empty() {
+                formatted.push(resource.with_files(own));
+            }
         }
-        if named.len() > given.len() {
-            differs("more");
+        if listed_files.len() > assigned_files.len() {
+            notes.push(count_mismatch_note(gres, "more"));
         }
-        used.into_iter().for_each(|at| self.entries.get_mut(at).into_iter().for_each(|entry| entry.uses += 1));
-        all
+        for index in used_lines {
+            self.lines[index].uses += 1;
+        }
+        formatted
     }
 
-    /// The lines for a node's resource, with their places: those of its type, or else those where one of the two has no type.
-    fn entries_of(&self, host: &str, one: &Resource) -> Vec<(usize, &Entry<'a>)> {
-        let of = |host: Option<&str>| self.places.get(&(host.map(str::to_owned), one.name.to_lowercase()));
-        let lists = of(Some(host)).into_iter().chain(of(None));
-        let places: BTreeSet<usize> = lists.flat_map(|places| places.iter().take(FILES_MAX)).copied().collect();
-        let entries = places.into_iter().filter_map(|at| Some((at, self.entries.get(at)?)));
-        let kind = one.kind.as_deref().map(str::to_lowercase);
-        let (same, others): (Vec<_>, Vec<_>) =
-            entries.partition(|(_, entry)| entry.kind.map(str::to_lowercase) == kind);
-        if same.is_empty() {
-            others.into_iter().filter(|(_, entry)| kind.is_none() || entry.kind.is_none()).collect()
-        } else {
-            same
+    /// Returns the indexes of the lines that describe a node's resource: those with the same type, or if there are
+    /// none, those where the line or the resource has no type.
+    fn matching_lines(&self, host: &str, resource: &Resource) -> Vec<usize> {
+        let mut candidates = BTreeSet::new();
+        for host in [Some(host.to_owned()), None] {
+            if let Some(indexes) = self.index.get(&(host, resource.name.to_lowercase())) {
+                candidates.extend(indexes.iter().take(FILES_MAX).copied());
+            }
         }
+        let kind = resource.kind.as_deref().map(str::to_lowercase);
+        let (same_type, mut others): (Vec<usize>, Vec<usize>) =
+            candidates.into_iter().partition(|index| self.lines[*index].kind.map(str::to_lowercase) == kind);
+        if !same_type.is_empty() {
+            return same_type;
+        }
+        others.retain(|index| kind.is_none() || self.lines[*index].kind.is_none());
+        others
     }
 
-    /// Notes what became of each line, once all nodes are known.
-    pub fn note_unused(&self, notes: &mut Vec<Note>) {
-        for entry in &self.entries {
-            let note = |one: Setting<'_>| match () {
-                () if entry.line.get(one.key).is_some_and(|last| !std::ptr::eq(last, one.value)) => {
-                    one.note(Fate::NotNeeded, REPLACED)
-                }
-                () if entry.uses == 0 || (one.is("NodeName") && entry.nodes > Some(entry.uses)) => one.note(
-                    Fate::NotCarried,
-                    "a node that it is for has no Gres of this name and type in slurm.conf, and does not offer it",
-                ),
-                () if one.is("Count") => one.note(Fate::NotNeeded, "the number in slurm.conf counts"),
-                () if one.is("Type") => one.note(Fate::NotNeeded, "jobs can ask for the type that slurm.conf names"),
-                () if is_shared(&entry.name) => {
-                    one.note(Fate::NotCarried, "shards are spread evenly over a node's GPUs, and mps is only counted")
-                }
-                () if entry.files.is_empty() => one.note(Fate::NotNeeded, "the line names no device file"),
-                () => one.note(Fate::Carried, "node.gres"),
-            };
-            notes.extend(setting::of(entry.line).filter(|one| READ.iter().any(|key| one.is(key))).map(note));
+    /// Adds the notes for the stored lines. Call it after all nodes have been converted.
+    pub fn note_outcomes(&self, notes: &mut Vec<Note>) {
+        for gres_line in &self.lines {
+            notes.extend(setting::of(gres_line.line).filter(is_device_key).map(|setting| gres_line.note(setting)));
         }
     }
 }
 
-/// True for resources that are parts of GPUs. Their files are the GPUs'.
+fn is_device_key(setting: &Setting<'_>) -> bool {
+    DEVICE_KEYS.iter().any(|key| setting.is(key))
+}
+
+fn other_key_note(setting: &Setting<'_>) -> Note {
+    if let Some(advice) = look_up(NOT_CARRIED, setting) {
+        setting.left_out(advice)
+    } else if setting.is("AutoDetect") {
+        setting.note(Fate::NotNeeded, "each node finds its GPUs by itself, and offers those that its Gres names")
+    } else {
+        setting.note(Fate::Wrong, "gres.conf has no such parameter")
+    }
+}
+
+/// Adds the notes for a line without `Name`. That is valid for a line such as `NodeName=n1 AutoDetect=nvml`.
+fn note_nameless_line(settings: &[Setting<'_>], notes: &mut Vec<Note>) {
+    let (fate, text) = if settings.iter().all(|setting| setting.is("NodeName")) {
+        (Fate::NotNeeded, "the line names no resource")
+    } else {
+        (Fate::Wrong, "the line has no Name")
+    };
+    notes.extend(settings.iter().map(|setting| setting.note(fate, text)));
+}
+
+fn count_mismatch_note(gres: &Setting<'_>, more_or_fewer: &str) -> Note {
+    let text = format!("gres.conf names {more_or_fewer} device files than it counts; the smaller number holds");
+    gres.note(Fate::NotCarried, text)
+}
+
+/// Calls `expand` on the line's last setting of `key`, if it has one. An error becomes that setting's note.
+fn expand_last(
+    line: &Line,
+    key: &str,
+    expand: impl FnOnce(&Setting<'_>) -> Result<Vec<String>, String>,
+) -> Result<Option<Vec<String>>, Note> {
+    let Some(setting) = setting::of(line).filter(|setting| setting.is(key)).last() else { return Ok(None) };
+    expand(&setting).map(Some).map_err(|reason| setting.note(Fate::Wrong, reason))
+}
+
+/// Returns whether the resource is a share of a GPU. Its device files belong to the GPUs.
 fn is_shared(name: &str) -> bool {
     [SHARD, "mps"].iter().any(|shared| shared.eq_ignore_ascii_case(name))
 }
 
-fn files(file: &Setting<'_>, left: &mut u64) -> Result<Vec<String>, String> {
-    let files = file.hosts(left)?;
-    let is_device = |file: &String| {
-        let below = file.strip_prefix("/dev/").filter(|below| !below.contains(['[', ']']));
-        below.is_some_and(|below| below.split('/').all(|part| !matches!(part, "" | "." | "..")))
-    };
-    if files.iter().all(is_device) { Ok(files) } else { Err("device files have to be below /dev".to_owned()) }
+/// Expands `File=`, which has the syntax of a host list.
+fn device_files(setting: &Setting<'_>, budget: &mut u64) -> Result<Vec<String>, String> {
+    let files = setting.hosts(budget)?;
+    if !files.iter().all(|file| is_below_dev(file)) {
+        return Err("device files have to be below /dev".to_owned());
+    }
+    Ok(files)
 }
 
-/// The parts of `gpu:a100:2(S:0,1),bandwidth:no_consume:4K`.
-fn stated(gres: &Setting<'_>, notes: &mut Vec<Note>) -> Vec<Resource> {
+fn is_below_dev(path: &str) -> bool {
+    let Some(relative) = path.strip_prefix("/dev/") else { return false };
+    !relative.contains(['[', ']']) && relative.split('/').all(|part| !matches!(part, "" | "." | ".."))
+}
+
+/// Parses a value such as `gpu:a100:2(S:0,1),bandwidth:no_consume:4K`. Resources with a count of 0 are dropped.
+fn parse_gres(gres: &Setting<'_>, notes: &mut Vec<Note>) -> Vec<Resource> {
+    // `jobid::split` keeps commas inside square brackets, so the parentheses are turned into those.
     let bracketed = gres.value.replace('(', "[").replace(')', "]");
-    let parts = jobid::split(&bracketed).filter(|part| !part.eq_ignore_ascii_case("[null]"));
-    let parts = parts.map(|part| part.split('[').next().unwrap_or_default().trim());
-    let mut all = Vec::new();
+    let mut resources = Vec::new();
     notes.push(gres.note(Fate::Carried, "node.gres"));
-    for part in parts {
-        let (kept, words): (Vec<&str>, Vec<&str>) =
-            part.split(':').partition(|word| word.eq_ignore_ascii_case("no_consume"));
-        if !kept.is_empty() {
-            notes.push(
-                gres.note(
-                    Fate::NotCarried,
-                    "no_consume is left out: a job takes what it asks for; use a feature instead",
-                ),
-            );
+    for part in jobid::split(&bracketed).filter(|part| !part.eq_ignore_ascii_case("[null]")) {
+        let part = part.split('[').next().unwrap_or_default().trim();
+        let (no_consume, fields): (Vec<&str>, Vec<&str>) =
+            part.split(':').partition(|field| field.eq_ignore_ascii_case("no_consume"));
+        if !no_consume.is_empty() {
+            let text = "no_consume is left out: a job takes what it asks for; use a feature instead";
+            notes.push(gres.note(Fate::NotCarried, text));
         }
-        match resource(&words) {
-            Some(one) => all.extend((one.count > 0).then_some(one)),
-            None => notes
-                .push(gres.note(Fate::Wrong, format!("`{part}` has to be NAME[:TYPE][:COUNT], with a count below 4G"))),
+        match parse_resource(&fields) {
+            Some(resource) if resource.count == 0 => {}
+            Some(resource) => resources.push(resource),
+            None => {
+                let text = format!("`{part}` has to be NAME[:TYPE][:COUNT], with a count below 4G");
+                notes.push(gres.note(Fate::Wrong, text));
+            }
         }
     }
-    all
+    resources
 }
 
-fn resource(words: &[&str]) -> Option<Resource> {
-    let count = |text: &str| {
-        let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-        let power = ["", "K", "M", "G", "T", "P"].iter().position(|one| one.eq_ignore_ascii_case(unit))?;
-        Some(digits.parse::<u64>().ok()?.saturating_mul(1 << (10 * power)))
-    };
-    let (name, kind, count) = match *words {
+/// Parses the fields of `NAME[:TYPE][:COUNT]`.
+fn parse_resource(fields: &[&str]) -> Option<Resource> {
+    let (name, kind, count) = match *fields {
         [name] => (name, None, 1),
-        [name, last] => count(last).map_or((name, Some(last), 1), |count| (name, None, count)),
-        [name, kind, last] => (name, Some(kind), count(last)?),
+        [name, count_or_kind] => match parse_count(count_or_kind) {
+            Some(count) => (name, None, count),
+            None => (name, Some(count_or_kind), 1),
+        },
+        [name, kind, count] => (name, Some(kind), parse_count(count)?),
         _ => return None,
     };
-    let is_word =
-        |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
-    let known = [gpun_core::layout::GPU, SHARD].into_iter().find(|known| known.eq_ignore_ascii_case(name));
-    let one = Resource {
-        name: known.unwrap_or(name).to_owned(),
+    if !is_valid_name(name) || !kind.is_none_or(is_valid_name) {
+        return None;
+    }
+    let built_in = [gpun_core::layout::GPU, SHARD].into_iter().find(|known| known.eq_ignore_ascii_case(name));
+    Some(Resource {
+        name: built_in.unwrap_or(name).to_owned(),
         kind: kind.map(str::to_owned),
         count: count.try_into().ok()?,
-    };
-    (is_word(name) && kind.is_none_or(is_word)).then_some(one)
+    })
+}
+
+/// Parses a count with an optional binary suffix, such as `4K`.
+fn parse_count(text: &str) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let power = ["", "K", "M", "G", "T", "P"].iter().position(|suffix| suffix.eq_ignore_ascii_case(unit))?;
+    Some(digits.parse::<u64>().ok()?.saturating_mul(1 << (10 * power)))
+}
+
+fn is_valid_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
 }

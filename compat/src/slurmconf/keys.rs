@@ -1,13 +1,13 @@
-//! Every parameter of slurm.conf(5) that stands for itself, and what becomes of it.
+//! Lists the cluster-wide parameters of slurm.conf(5), and how each is converted.
 
-/// What becomes of a parameter.
+/// How a parameter is converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Becomes {
-    /// A key of `gpunion.toml`.
+    /// The parameter becomes this key of `gpunion.toml`.
     Key(&'static str),
-    /// Nothing has to be said for it here; why.
+    /// The parameter needs no equivalent, for this reason.
     NotNeeded(&'static str),
-    /// It changes what users see, and is not there; what to do.
+    /// The parameter affects users and has no equivalent. The text is the advice for the report.
     NotCarried(&'static str),
 }
 
@@ -31,7 +31,7 @@ const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
 const MESSAGES: &str = "messages need no such tuning";
 
-/// All of them.
+/// All cluster-wide parameters, each listed once.
 pub const KEYS: &[(&str, Becomes)] = &[
     ("AccountingStorageBackupHost", NotNeeded(OWN_ACCOUNTING)),
     ("AccountingStorageEnforce", Key("enforce")),
@@ -273,10 +273,11 @@ pub const KEYS: &[(&str, Becomes)] = &[
     ("X11Parameters", NotCarried("X11 is not forwarded")),
 ];
 
-/// What is said of a setting that asks for what happens without it.
+/// The note for a setting that asks for gpunion's default behaviour.
 pub(super) const ANYWAY: &str = "gpunion does this anyway";
 
-/// Values with which a parameter that is not carried, of the cluster, a node or a partition, asks for nothing else.
+/// For parameters without an equivalent, the values that describe what gpunion does anyway. The table covers parameters
+/// of the cluster, of nodes and of partitions.
 const USUAL: &[(&str, &[&str])] = &[
     ("AcctGatherEnergyType", &["acct_gather_energy/none"]),
     ("AcctGatherFilesystemType", &["acct_gather_filesystem/none"]),
@@ -311,13 +312,13 @@ const USUAL: &[(&str, &[&str])] = &[
     ("WaitTime", &["0"]),
 ];
 
-/// True if a parameter that is not carried asks for what happens anyway.
+/// Returns whether a parameter without an equivalent has a value that describes what gpunion does anyway.
 pub fn is_usual(key: &str, value: &str) -> bool {
     let mut values = USUAL.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key)).flat_map(|(_, values)| *values);
     values.any(|usual| usual.eq_ignore_ascii_case(value))
 }
 
-/// What becomes of a parameter, in whatever case it is written.
+/// Returns how a parameter is converted, ignoring case, or `None` if Slurm has no such parameter.
 pub fn becomes(key: &str) -> Option<Becomes> {
     KEYS.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, becomes)| *becomes)
 }

@@ -1,74 +1,50 @@
-//! The text of slurm.conf and gres.conf: `Key=Value` pairs, line by line.
+//! Parses the text of slurm.conf and gres.conf into lines of `Key=Value` pairs.
 
 use thiserror::Error;
 
-/// Included files within included files, at most.
+/// The deepest nesting of included files.
 const DEPTH_MAX: usize = 16;
-/// Included files in all: a file that includes itself twice would be read for ever.
+/// The most files that are included in total. Without it, files that each include the next several times would take
+/// exponential time.
 const INCLUDES_MAX: usize = 1000;
 
-/// A line that says something.
+/// A line with at least one setting, joined with its continuation lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// The file.
+    /// The name of the file that contains the line.
     pub file: String,
-    /// The number of its first line, from 1.
+    /// The number of its first physical line, counted from 1.
     pub number: usize,
-    /// Keys and values in order; keys as written.
+    /// The keys and values in order. Keys keep their case.
     pub pairs: Vec<(String, String)>,
 }
 
 impl Line {
-    /// The value of a key, in whatever case it is written; the last one if it is there more than once.
+    /// Returns the last value of `key`, ignoring the key's case.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.pairs.iter().rev().find(|(have, _)| have.eq_ignore_ascii_case(key)).map(|(_, value)| value.as_str())
+        self.pairs.iter().rev().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, value)| value.as_str())
     }
 
-    /// True if the line begins with this key.
+    /// Returns whether the line's first key is `key`, ignoring case.
     pub fn is(&self, key: &str) -> bool {
-        self.pairs.first().is_some_and(|(have, _)| have.eq_ignore_ascii_case(key))
+        self.pairs.first().is_some_and(|(name, _)| name.eq_ignore_ascii_case(key))
     }
 }
 
-/// The text can't be read.
+/// A syntax error or a failed `Include`. `file` and `line` give its position.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReadError {
-    /// A word that is no pair.
     #[error("{file}:{line}: `{word}` is not KEY=VALUE")]
-    NoPair {
-        /// The file.
-        file: String,
-        /// The line.
-        line: usize,
-        /// The word.
-        word: String,
-    },
-    /// A quote without its end.
+    NoPair { file: String, line: usize, word: String },
     #[error("{file}:{line}: a quote has no end")]
-    OpenQuote {
-        /// The file.
-        file: String,
-        /// The line.
-        line: usize,
-    },
-    /// A file that can't be read.
+    OpenQuote { file: String, line: usize },
+    /// The included file `path` cannot be read.
     #[error("{file}:{line}: cannot include {path}: {why}")]
-    Include {
-        /// The file that includes.
-        file: String,
-        /// The line.
-        line: usize,
-        /// The one that can't be read.
-        path: String,
-        /// Why.
-        why: String,
-    },
+    Include { file: String, line: usize, path: String, why: String },
 }
 
-/// Reads a text and all that it includes; `load` gives an included file's text, or says why it can't.
-///
-/// # Errors
-/// See [`ReadError`].
+/// Parses `text` and the files that it includes. `load` returns the text of an included file, or the reason why it
+/// cannot be read.
 pub fn read(
     file: &str,
     text: &str,
@@ -87,24 +63,21 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn read(&mut self, file: &str, text: &str, depth: usize) -> Result<(), ReadError> {
-        for (number, line) in joined(text) {
+        for (number, line) in logical_lines(text) {
             let trimmed = line.trim();
             let (word, rest) = trimmed.split_once(char::is_whitespace).unwrap_or((trimmed, ""));
             if word.eq_ignore_ascii_case("include") && !rest.trim_start().starts_with('=') {
-                let cluster =
-                    || self.lines.iter().rev().find_map(|line| line.get("ClusterName")).map(str::to_lowercase);
-                let path = match rest.trim() {
-                    path if path.contains("%c") => &path.replace("%c", &cluster().unwrap_or_default()),
-                    path => path,
-                };
-                let text = self.included(path, depth).map_err(|why| {
-                    let (file, path) = (file.to_owned(), path.to_owned());
-                    ReadError::Include { file, line: number, path, why }
+                let path = self.expand_cluster_name(rest.trim());
+                let text = self.load_include(&path, depth).map_err(|why| ReadError::Include {
+                    file: file.to_owned(),
+                    line: number,
+                    path: path.clone(),
+                    why,
                 })?;
-                self.read(path, &text, depth + 1)?;
+                self.read(&path, &text, depth + 1)?;
                 continue;
             }
-            let pairs = pairs(file, number, trimmed)?;
+            let pairs = parse_pairs(file, number, trimmed)?;
             if !pairs.is_empty() {
                 self.lines.push(Line { file: file.to_owned(), number, pairs });
             }
@@ -112,7 +85,16 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn included(&mut self, path: &str, depth: usize) -> Result<String, String> {
+    /// Replaces `%c` in the path of an `Include` with the last cluster name that was read.
+    fn expand_cluster_name(&self, path: &str) -> String {
+        if !path.contains("%c") {
+            return path.to_owned();
+        }
+        let name = self.lines.iter().rev().find_map(|line| line.get("ClusterName")).unwrap_or_default();
+        path.replace("%c", &name.to_lowercase())
+    }
+
+    fn load_include(&mut self, path: &str, depth: usize) -> Result<String, String> {
         if depth >= DEPTH_MAX {
             return Err("files include each other too deeply".to_owned());
         }
@@ -124,28 +106,28 @@ impl Reader<'_> {
     }
 }
 
-/// Lines without their comments and with their continuations, each with the number of its first.
-fn joined(text: &str) -> Vec<(usize, String)> {
+/// Removes comments and joins continued lines. Each result carries the number of its first line.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut out: Vec<(usize, String)> = Vec::new();
-    let mut open = false;
+    let mut is_continuation = false;
     for (number, line) in (1..).zip(text.lines()) {
-        let line = uncommented(line.trim_start_matches('\u{feff}'));
+        let line = strip_comment(line.trim_start_matches('\u{feff}'));
         let line = line.trim_end();
-        let (body, goes_on) = match line.strip_suffix('\\') {
+        let (body, continues) = match line.strip_suffix('\\') {
             Some(body) => (body, true),
             None => (line, false),
         };
         match out.last_mut() {
-            Some((_, last)) if open => last.push_str(body),
+            Some((_, last)) if is_continuation => last.push_str(body),
             _ => out.push((number, body.to_owned())),
         }
-        open = goes_on;
+        is_continuation = continues;
     }
     out
 }
 
-/// Without its comment; `\#` is a sign like any other.
-fn uncommented(line: &str) -> String {
+/// Removes everything from the first `#`. An escaped `\#` becomes a literal `#`.
+fn strip_comment(line: &str) -> String {
     let mut out = String::new();
     let mut escaped = false;
     for c in line.chars() {
@@ -162,16 +144,19 @@ fn uncommented(line: &str) -> String {
     out
 }
 
-fn pairs(file: &str, line: usize, text: &str) -> Result<Vec<(String, String)>, ReadError> {
+fn parse_pairs(file: &str, line: usize, text: &str) -> Result<Vec<(String, String)>, ReadError> {
     let mut pairs = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let end = rest.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(rest.len());
         let (key, after) = rest.split_at(end);
-        // Blanks may stand around the equals sign.
-        let Some(value) = after.trim_start().strip_prefix('=').map(str::trim_start).filter(|_| !key.is_empty()) else {
-            let word = rest.split_whitespace().next().unwrap_or_default().to_owned();
-            return Err(ReadError::NoPair { file: file.to_owned(), line, word });
+        // Spaces may surround the equals sign.
+        let value = match after.trim_start().strip_prefix('=') {
+            Some(value) if !key.is_empty() => value.trim_start(),
+            _ => {
+                let word = rest.split_whitespace().next().unwrap_or_default().to_owned();
+                return Err(ReadError::NoPair { file: file.to_owned(), line, word });
+            }
         };
         let (value, after) = match value.strip_prefix('"') {
             Some(quoted) => {
@@ -239,8 +224,8 @@ mod tests {
             ("Include none.conf", Err("slurm.conf:1: cannot include none.conf: no such file")),
             ("Include round.conf", Err("round.conf:1: cannot include round.conf: files include each other too deeply")),
         ];
-        for (text, right) in rows {
-            assert_eq!(shown(text), right.map(str::to_owned).map_err(str::to_owned), "{text}");
+        for (text, expected) in rows {
+            assert_eq!(shown(text), expected.map(str::to_owned).map_err(str::to_owned), "{text}");
         }
     }
 

@@ -1,17 +1,18 @@
-//! Slurm's configuration read, and made into ours.
+//! Converts `slurm.conf` and `gres.conf` into a `gpunion.toml`, for `gpun import`.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`lines`] | the text: comments, continuations, quotes, included files |
-//! | [`keys`] | every parameter of slurm.conf(5) and what becomes of it |
-//! | `setting` | one `Key=Value` with its line, and lines with their defaults |
-//! | `cluster` | the parameters that stand for themselves |
-//! | [`nodes`] | `NodeName` lines |
-//! | `gres` | `Gres` of those lines, and `gres.conf` |
-//! | [`partitions`] | `PartitionName` and `NodeSet` lines |
-//! | [`convert`] | all together, as a `gpunion.toml` and a report |
+//! | [`lines`] | parses the text: comments, continuations, quotes, included files |
+//! | [`keys`] | lists the cluster-wide parameters of slurm.conf(5), and how each is converted |
+//! | `setting` | parses the value of one `Key=Value`, and applies `DEFAULT` lines |
+//! | `cluster` | converts the cluster-wide parameters |
+//! | [`nodes`] | converts `NodeName` lines |
+//! | `gres` | combines the `Gres` of those lines with `gres.conf` |
+//! | [`partitions`] | converts `PartitionName` and `NodeSet` lines |
+//! | [`convert`] | runs the conversion, and writes the `gpunion.toml` and the report |
 //!
-//! Every setting gets at least one [`Note`]. One that is carried over in part gets a second that says what differs.
+//! Only a syntax error or a failed `Include` stops an import. Otherwise every setting gets at least one [`Note`], so
+//! that nothing is dropped silently. A setting that is carried over only in part gets a second note on the difference.
 //!
 //! Source: slurm.conf(5) and gres.conf(5) of Slurm 24.11.
 
@@ -27,30 +28,29 @@ mod setting;
 pub use convert::{Imported, import};
 pub use lines::{Line, ReadError, read};
 
-/// What became of a setting.
+/// The outcome of converting a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fate {
-    /// It stands in the new file.
+    /// The new file has an equivalent.
     Carried,
-    /// Nothing has to be said for it here.
+    /// The new file needs no equivalent.
     NotNeeded,
-    /// It changes what users see, and is not there.
+    /// The setting affects users, and gpunion has no equivalent.
     NotCarried,
-    /// There is no such parameter, or its value makes no sense.
+    /// The parameter does not exist, or its value is invalid.
     Wrong,
 }
 
-/// What the report says of one setting.
+/// The report's entry for one setting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
-    /// The file, as it was named.
+    /// The name of the file, as it was given.
     pub file: String,
-    /// The line, from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// The parameter, as written, with its value where that says more.
+    /// The parameter as it was written, usually with its value.
     pub setting: String,
-    /// What became of it.
     pub fate: Fate,
-    /// Why, or what to do.
+    /// The reason or an advice. For [`Fate::Carried`], the key that the setting became.
     pub text: String,
 }

@@ -1,40 +1,34 @@
-//! `NodeName` lines of slurm.conf, as `[[node]]`s.
+//! Converts the `NodeName` lines of slurm.conf into `[[node]]` tables.
 
 use std::collections::BTreeSet;
 
 use super::{
     Fate, Note,
-    gres::Devices,
+    gres::GresConf,
     lines::Line,
-    setting::{REPLACED, Record, Setting, records, row},
+    setting::{REPLACED, Record, Setting, look_up, records},
 };
 use crate::text::hostlist;
 
-/// What a node has, as `[[node]]` says it.
+/// The keys of a `[[node]]` table. A key with `None` or an empty list is not written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Node {
-    /// CPUs.
     pub cpus: Option<u32>,
-    /// Sockets.
     pub sockets: Option<u32>,
-    /// Cores of a socket.
+    /// The cores per socket.
     pub cores: Option<u32>,
-    /// Threads of a core.
+    /// The threads per core.
     pub threads: Option<u32>,
-    /// Memory in MiB.
     pub memory_mib: Option<u64>,
-    /// Temporary disk in MiB.
     pub tmp_disk_mib: Option<u64>,
-    /// `NAME[:TYPE]:COUNT[:FILES]`.
+    /// The generic resources, each as `NAME[:TYPE]:COUNT[:FILES]`.
     pub gres: Vec<String>,
-    /// Features.
     pub features: Vec<String>,
-    /// Weight.
     pub weight: Option<u32>,
 }
 
-/// Keys of a node that are read, and what they set.
-const READ: &[(&str, &str)] = &[
+/// Slurm's keys of a node that are converted, each with the name under which it is stored.
+const CARRIED: &[(&str, &str)] = &[
     ("Boards", "boards"),
     ("CoresPerSocket", "cores"),
     ("CPUs", "cpus"),
@@ -50,7 +44,7 @@ const READ: &[(&str, &str)] = &[
     ("Weight", "weight"),
 ];
 
-/// Keys of a node that need no counterpart, and why.
+/// Slurm's keys of a node that need no equivalent, each with the reason.
 const NOT_NEEDED: &[(&str, &str)] = &[
     ("NodeHostname", "a node is named by its own daemon"),
     ("NodeAddr", "a node dials the controller, not the other way"),
@@ -61,7 +55,7 @@ const NOT_NEEDED: &[(&str, &str)] = &[
 pub(super) const DRAIN: &str =
     "a node takes jobs while its daemon runs; use `scontrol update nodename=... state=drain reason=...`";
 
-/// Keys of a node that are there in Slurm and not here, and what to do.
+/// Slurm's keys of a node that have no equivalent, each with advice.
 const NOT_CARRIED: &[(&str, &str)] = &[
     ("CoreSpecCount", "cores cannot be set aside for the system: state fewer CPUs"),
     ("CpuSpecList", "CPUs cannot be set aside for the system: state fewer CPUs"),
@@ -75,65 +69,94 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("TRESWeights", "a job is billed for its CPUs alone"),
 ];
 
-/// Nodes of a cluster, named twice or not: as many as Slurm can have.
+/// The most node names in all `NodeName` lines, including repeated ones. This is Slurm's limit on nodes.
 pub(super) const NODES_MAX: u64 = 65_536;
 
-/// Reads the nodes, in the order of the file, and notes what became of each setting.
+/// Returns the nodes in the order of the file, and adds a note for each of their settings and each one in `gres`.
 pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<Note>) -> Vec<(String, Node)> {
-    let (mut out, mut names, mut left) = (Vec::new(), BTreeSet::new(), NODES_MAX);
-    let mut devices = Devices::read(gres, notes);
-    for record in records(lines, "NodeName", sets, notes) {
-        let hosts = record.name.carry("node.name", record.name.hosts(&mut left), notes).unwrap_or_default();
-        let (new, again): (Vec<String>, Vec<String>) = hosts.into_iter().partition(|host| names.insert(host.clone()));
-        if !again.is_empty() {
-            let twice = Setting { value: &hostlist::compress(again), ..record.name };
-            notes.push(twice.note(Fate::Wrong, "it is named twice; the first counts"));
+    let mut nodes = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut budget = NODES_MAX;
+    let mut gres_conf = GresConf::read(gres, notes);
+    for record in records(lines, "NodeName", target_of, notes) {
+        let hosts = record.name.carry("node.name", record.name.hosts(&mut budget), notes).unwrap_or_default();
+        let (hosts, repeated): (Vec<String>, Vec<String>) =
+            hosts.into_iter().partition(|host| seen.insert(host.clone()));
+        if !repeated.is_empty() {
+            let setting = Setting { value: &hostlist::compress(repeated), ..record.name };
+            notes.push(setting.note(Fate::Wrong, "it is named twice; the first counts"));
         }
-        let node = node(&record, notes);
-        let gres = record.settings.get("gres").map(|gres| devices.resources(gres, &new, notes));
-        let gres = gres.into_iter().flatten().chain(std::iter::repeat(Vec::new()));
-        out.extend(new.into_iter().zip(gres).map(|(host, gres)| (host, Node { gres, ..node.clone() })));
+        let node = convert_node(&record, notes);
+        let gres_of_hosts = match record.settings.get("gres") {
+            Some(gres) => gres_conf.resources(gres, &hosts, notes),
+            None => vec![Vec::new(); hosts.len()],
+        };
+        for (host, gres) in hosts.into_iter().zip(gres_of_hosts) {
+            nodes.push((host, Node { gres, ..node.clone() }));
+        }
     }
-    devices.note_unused(notes);
-    out
+    gres_conf.note_outcomes(notes);
+    nodes
 }
 
-fn sets(setting: &Setting<'_>) -> Result<&'static str, Note> {
-    row(READ, setting).copied().ok_or_else(|| match (row(NOT_NEEDED, setting), row(NOT_CARRIED, setting)) {
-        (Some(why), _) => setting.note(Fate::NotNeeded, *why),
-        (_, Some(advice)) => setting.left_out(advice),
-        _ => setting.note(Fate::Wrong, "a node has no such parameter"),
-    })
+/// Returns the name under which [`records`] stores a node's setting, or the note for one that is not converted.
+fn target_of(setting: &Setting<'_>) -> Result<&'static str, Note> {
+    if let Some(target) = look_up(CARRIED, setting) {
+        Ok(target)
+    } else if let Some(reason) = look_up(NOT_NEEDED, setting) {
+        Err(setting.note(Fate::NotNeeded, *reason))
+    } else if let Some(advice) = look_up(NOT_CARRIED, setting) {
+        Err(setting.left_out(advice))
+    } else {
+        Err(setting.note(Fate::Wrong, "a node has no such parameter"))
+    }
 }
 
-fn node(record: &Record<'_>, notes: &mut Vec<Note>) -> Node {
-    let get = |key: &str| record.settings.get(key);
-    let is_of_all_boards = get("sockets").is_some_and(|sockets| sockets.is("Sockets"));
-    notes.extend(get("boards").filter(|_| is_of_all_boards).map(|boards| boards.note(Fate::NotNeeded, REPLACED)));
-    let mut number = |key: &str, least: u32| {
-        let read = get(key)?
-            .number()
-            .and_then(|n| if n < least { Err(format!("it has to be at least {least}")) } else { Ok(n) });
-        get(key)?.carry(&format!("node.{key}"), read, notes)
-    };
-    let boards = if is_of_all_boards { None } else { number("boards", 1) };
-    let sockets = number("sockets", 1).into_iter().chain(boards).reduce(u32::saturating_mul);
-    let (cores, threads) = (number("cores", 1), number("threads", 1));
+/// Converts everything on a `NodeName` line except its names and `Gres`.
+fn convert_node(record: &Record<'_>, notes: &mut Vec<Note>) -> Node {
+    let sockets = total_sockets(record, notes);
+    let cores = carry_number(record, "cores", 1, notes);
+    let threads = carry_number(record, "threads", 1, notes);
+    // Without `CPUs`, Slurm counts one CPU for each thread.
+    let total_threads = [sockets, cores, threads].into_iter().flatten().reduce(u32::saturating_mul);
     let mut node = Node {
-        // Slurm counts one CPU for each thread where no number is said.
-        cpus: number("cpus", 1).or([sockets, cores, threads].into_iter().flatten().reduce(u32::saturating_mul)),
+        cpus: carry_number(record, "cpus", 1, notes).or(total_threads),
         sockets,
         cores,
         threads,
-        // 1 is what Slurm takes for a node that does not say.
-        memory_mib: number("mem", 1).filter(|mib| *mib > 1).map(u64::from),
-        tmp_disk_mib: number("tmp_disk", 0).map(u64::from),
-        weight: number("weight", 0),
+        // `RealMemory=1` is Slurm's default, so it says nothing about the node.
+        memory_mib: carry_number(record, "mem", 1, notes).filter(|mib| *mib > 1).map(u64::from),
+        tmp_disk_mib: carry_number(record, "tmp_disk", 0, notes).map(u64::from),
+        weight: carry_number(record, "weight", 0, notes),
         ..Node::default()
     };
-    if let Some(features) = get("features") {
+    if let Some(features) = record.settings.get("features") {
         notes.push(features.note(Fate::Carried, "node.features"));
         node.features = features.list().map(str::to_owned).collect();
     }
     node
+}
+
+/// Returns `Sockets`, which covers all boards, or else `SocketsPerBoard` times `Boards`.
+fn total_sockets(record: &Record<'_>, notes: &mut Vec<Note>) -> Option<u32> {
+    if record.settings.get("sockets").is_some_and(|sockets| sockets.is("Sockets")) {
+        if let Some(boards) = record.settings.get("boards") {
+            notes.push(boards.note(Fate::NotNeeded, REPLACED));
+        }
+        return carry_number(record, "sockets", 1, notes);
+    }
+    let boards = carry_number(record, "boards", 1, notes);
+    let per_board = carry_number(record, "sockets", 1, notes);
+    per_board.into_iter().chain(boards).reduce(u32::saturating_mul)
+}
+
+/// Parses the setting stored under `key` as a number of at least `min`, and adds its note. Returns `None` if the
+/// setting is absent or invalid.
+fn carry_number(record: &Record<'_>, key: &str, min: u32, notes: &mut Vec<Note>) -> Option<u32> {
+    let setting = record.settings.get(key)?;
+    let parsed = match setting.number::<u32>() {
+        Ok(number) if number < min => Err(format!("it has to be at least {min}")),
+        other => other,
+    };
+    setting.carry(&format!("node.{key}"), parsed, notes)
 }

@@ -1,4 +1,4 @@
-//! `PartitionName` and `NodeSet` lines, as `[[partition]]`s.
+//! Converts the `PartitionName` and `NodeSet` lines of slurm.conf into `[[partition]]` tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,51 +7,54 @@ use super::{
     keys::{ANYWAY, NO_POWER_SAVING, NO_TOPOLOGY, PER_CPU_LIMIT},
     lines::Line,
     nodes::{NODES_MAX, Node},
-    setting::{self, REPLACED, Setting, records, row},
+    setting::{self, REPLACED, Record, Setting, look_up, records},
 };
 use crate::text::{hostlist, preempt, time::Limit, weights};
 
-/// Keys that are carried: Slurm's, ours, and how the value is written. In the order in which they are written.
-const CARRIED: &[(&str, (&str, Form))] = &[
-    ("Nodes", ("nodes", Form::Nodes)),
-    ("Default", ("default", Form::Flag)),
-    ("MaxTime", ("max_time", Form::Time)),
-    ("DefaultTime", ("default_time", Form::Time)),
-    ("State", ("state", Form::State)),
-    ("MinNodes", ("min_nodes", Form::Amount)),
-    ("MaxNodes", ("max_nodes", Form::Amount)),
-    ("RootOnly", ("root_only", Form::Flag)),
-    ("AllowAccounts", ("allow_accounts", Form::Names)),
-    ("DenyAccounts", ("deny_accounts", Form::Names)),
-    ("AllowGroups", ("allow_groups", Form::Groups)),
-    ("AllowQos", ("allow_qos", Form::Names)),
-    ("DenyQos", ("deny_qos", Form::Names)),
-    ("Priority", (PRIORITY, Form::Count)),
-    ("PriorityJobFactor", ("priority_job_factor", Form::Count)),
-    ("PriorityTier", ("priority_tier", Form::Count)),
-    ("DefMemPerCPU", ("def_mem_per_cpu", Form::Memory)),
-    ("DefMemPerNode", ("def_mem_per_node", Form::Memory)),
-    ("DefMemPerGPU", ("def_mem_per_gpu", Form::Memory)),
-    ("DefCpuPerGPU", ("def_cpus_per_gpu", Form::Amount)),
-    ("MaxMemPerNode", ("max_mem_per_node", Form::Memory)),
-    ("OverSubscribe", ("exclusive", Form::Sharing)),
-    ("Shared", ("exclusive", Form::Sharing)),
-    ("Hidden", ("hidden", Form::Flag)),
-    ("DisableRootJobs", ("disable_root_jobs", Form::Flag)),
-    ("ReqResv", ("needs_reservation", Form::Flag)),
-    ("QOS", ("qos", Form::Name)),
-    ("PreemptMode", ("preempt_mode", Form::PreemptMode)),
-    ("GraceTime", ("grace_s", Form::Amount)),
-    ("TRESBillingWeights", ("billing", Form::Billing)),
+/// Slurm's keys of a partition that are converted, each with gpunion's key and the kind of its value. Keys are written
+/// in this order.
+const CARRIED: &[(&str, (&str, ValueKind))] = &[
+    ("Nodes", ("nodes", ValueKind::Nodes)),
+    ("Default", ("default", ValueKind::Flag)),
+    ("MaxTime", ("max_time", ValueKind::Time)),
+    ("DefaultTime", ("default_time", ValueKind::Time)),
+    ("State", ("state", ValueKind::State)),
+    ("MinNodes", ("min_nodes", ValueKind::Amount)),
+    ("MaxNodes", ("max_nodes", ValueKind::Amount)),
+    ("RootOnly", ("root_only", ValueKind::Flag)),
+    ("AllowAccounts", ("allow_accounts", ValueKind::Names)),
+    ("DenyAccounts", ("deny_accounts", ValueKind::Names)),
+    ("AllowGroups", ("allow_groups", ValueKind::Groups)),
+    ("AllowQos", ("allow_qos", ValueKind::Names)),
+    ("DenyQos", ("deny_qos", ValueKind::Names)),
+    ("Priority", (PRIORITY, ValueKind::Count)),
+    ("PriorityJobFactor", ("priority_job_factor", ValueKind::Count)),
+    ("PriorityTier", ("priority_tier", ValueKind::Count)),
+    ("DefMemPerCPU", ("def_mem_per_cpu", ValueKind::Memory)),
+    ("DefMemPerNode", ("def_mem_per_node", ValueKind::Memory)),
+    ("DefMemPerGPU", ("def_mem_per_gpu", ValueKind::Memory)),
+    ("DefCpuPerGPU", ("def_cpus_per_gpu", ValueKind::Amount)),
+    ("MaxMemPerNode", ("max_mem_per_node", ValueKind::Memory)),
+    ("OverSubscribe", ("exclusive", ValueKind::Sharing)),
+    ("Shared", ("exclusive", ValueKind::Sharing)),
+    ("Hidden", ("hidden", ValueKind::Flag)),
+    ("DisableRootJobs", ("disable_root_jobs", ValueKind::Flag)),
+    ("ReqResv", ("needs_reservation", ValueKind::Flag)),
+    ("QOS", ("qos", ValueKind::Name)),
+    ("PreemptMode", ("preempt_mode", ValueKind::PreemptMode)),
+    ("GraceTime", ("grace_s", ValueKind::Amount)),
+    ("TRESBillingWeights", ("billing", ValueKind::Billing)),
 ];
 
-/// It stands for both `priority_job_factor` and `priority_tier`, and goes before them.
+/// The target of Slurm's `Priority`, which sets both `priority_job_factor` and `priority_tier`, and overrides their own
+/// settings.
 const PRIORITY: &str = "priority";
 
-/// The two defaults of memory exclude each other, so a line's own replaces a default of either kind.
+/// The common target of `DefMemPerCPU` and `DefMemPerNode`. They exclude each other, so either one on a line replaces
+/// either one from a `DEFAULT` line.
 const DEFAULT_MEMORY: &str = "def_mem";
 
-/// Keys that are not carried, and what to do.
+/// Slurm's keys of a partition that have no equivalent, each with advice.
 const NOT_CARRIED: &[(&str, &str)] = &[
     ("AllocNodes", "jobs may be submitted from everywhere"),
     ("Alternate", "name several partitions with --partition"),
@@ -72,15 +75,15 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("Topology", NO_TOPOLOGY),
 ];
 
-/// How a value is written in ours.
+/// Selects how a value is parsed and written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum ValueKind {
     Time,
     Flag,
     Count,
-    /// A number, where 0 and UNLIMITED mean none.
+    /// A number, where 0 and `UNLIMITED` mean that the key is not written.
     Amount,
-    /// Of accounts or qualities of service, which are kept in lower case.
+    /// Names of accounts or qualities of service, which are stored in lower case.
     Names,
     Name,
     PreemptMode,
@@ -95,126 +98,161 @@ enum Form {
 /// The value of a key in TOML.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// A text.
     Text(String),
-    /// True or false.
     Flag(bool),
-    /// A number.
     Count(u64),
-    /// Texts.
     List(Vec<String>),
 }
 
-/// A partition: its name, and keys with their values.
+/// A partition's name, and its other keys with their values.
 pub type Partition = (String, Vec<(&'static str, Value)>);
 
-/// Names of nodes in all partitions and sets together.
+/// The most node names in all partitions together. The same limit applies to all sets together.
 const NAMES_MAX: u64 = 64 * NODES_MAX;
 
-/// Reads the partitions in the order of the file; `sets` gives the nodes of a `NodeSet`.
+/// Returns the partitions in the order of the file. `sets` returns the host list of the `NodeSet` with a given name.
 pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: &mut Vec<Note>) -> Vec<Partition> {
-    let records = records(lines, "PartitionName", what_it_sets, notes);
-    let is_default = |setting: &Setting<'_>| setting.flag() == Ok(true);
-    let default = records.iter().rposition(|record| record.settings.get("default").is_some_and(is_default));
-    if let (None, Some(first)) = (default, records.first()) {
+    let records = records(lines, "PartitionName", target_of, notes);
+    // If several partitions claim to be the default, the last one is.
+    let default_index = records.iter().rposition(|record| record.settings.get("default").is_some_and(is_yes));
+    if default_index.is_none()
+        && let Some(first) = records.first()
+    {
         let text = "no partition is the default, so jobs that name none go to this one, where Slurm refuses them";
         notes.push(first.name.note(Fate::NotCarried, text));
     }
-    let (mut out, mut names, mut left) = (Vec::new(), BTreeSet::new(), NAMES_MAX);
-    for (at, record) in records.iter().enumerate() {
-        let mut keys = Vec::new();
-        if !record.settings.contains_key("nodes") {
-            keys.push(("nodes", Value::List(Vec::new())));
-        }
-        let in_order = |(key, _): &(&str, _)| record.settings.values().find(|setting| setting.is(key));
-        for (setting, (_, (ours, form))) in CARRIED.iter().filter_map(|row| Some((in_order(row)?, row))) {
-            let is_replaced = match *ours {
-                "default" => is_default(setting) && default != Some(at),
-                "priority_job_factor" | "priority_tier" => record.settings.contains_key(PRIORITY),
-                _ => false,
-            };
-            if is_replaced {
-                notes.push(setting.note(Fate::NotNeeded, REPLACED));
-            } else if *form == Form::Sharing && !setting.says(&["EXCLUSIVE"]) {
-                notes.push(setting.left_out("CPUs are not shared between jobs"));
-            } else {
-                match value_of(*form, setting, sets, &mut left).transpose() {
-                    None => notes.push(setting.note(Fate::NotNeeded, ANYWAY)),
-                    Some(value) => {
-                        let all =
-                            if *ours == PRIORITY { vec!["priority_job_factor", "priority_tier"] } else { vec![*ours] };
-                        let value = setting.carry(&format!("partition.{}", all.join(" and ")), value, notes);
-                        // Nodes that cannot be read must not become all nodes.
-                        let value = value.or((*form == Form::Nodes).then(|| Value::List(Vec::new())));
-                        keys.extend(all.into_iter().filter_map(|key| Some((key, value.clone()?))));
-                    }
-                }
-            }
-        }
-        let new = if names.insert(record.name.value) {
-            Ok(())
+    let mut expander = HostExpander { sets, budget: NAMES_MAX };
+    let mut partitions = Vec::new();
+    let mut seen = BTreeSet::new();
+    for (index, record) in records.iter().enumerate() {
+        let keys = convert_partition(record, default_index == Some(index), &mut expander, notes);
+        if seen.insert(record.name.value) {
+            notes.push(record.name.note(Fate::Carried, "partition.name"));
+            partitions.push((record.name.value.to_owned(), keys));
         } else {
-            Err("it is named twice; the first counts".to_owned())
-        };
-        out.extend(record.name.carry("partition.name", new, notes).map(|()| (record.name.value.to_owned(), keys)));
+            notes.push(record.name.note(Fate::Wrong, "it is named twice; the first counts"));
+        }
     }
-    out
+    partitions
 }
 
-fn what_it_sets(setting: &Setting<'_>) -> Result<&'static str, Note> {
-    match (row(CARRIED, setting), row(NOT_CARRIED, setting)) {
+fn is_yes(setting: &Setting<'_>) -> bool {
+    setting.flag() == Ok(true)
+}
+
+/// Returns the keys of one `[[partition]]` table, and adds a note for each setting.
+fn convert_partition(
+    record: &Record<'_>,
+    is_default: bool,
+    expander: &mut HostExpander<'_>,
+    notes: &mut Vec<Note>,
+) -> Vec<(&'static str, Value)> {
+    let mut keys = Vec::new();
+    // A partition without `Nodes` has no nodes in Slurm, but would have all of them in gpunion.
+    if !record.settings.contains_key("nodes") {
+        keys.push(("nodes", Value::List(Vec::new())));
+    }
+    for &(slurm_key, (key, kind)) in CARRIED {
+        let Some(setting) = record.settings.values().find(|setting| setting.is(slurm_key)) else { continue };
+        let is_replaced = match key {
+            "default" => is_yes(setting) && !is_default,
+            "priority_job_factor" | "priority_tier" => record.settings.contains_key(PRIORITY),
+            _ => false,
+        };
+        if is_replaced {
+            notes.push(setting.note(Fate::NotNeeded, REPLACED));
+            continue;
+        }
+        if kind == ValueKind::Sharing && !setting.says(&["EXCLUSIVE"]) {
+            notes.push(setting.left_out("CPUs are not shared between jobs"));
+            continue;
+        }
+        let Some(converted) = convert_value(kind, setting, expander).transpose() else {
+            notes.push(setting.note(Fate::NotNeeded, ANYWAY));
+            continue;
+        };
+        let targets = if key == PRIORITY { vec!["priority_job_factor", "priority_tier"] } else { vec![key] };
+        match setting.carry(&format!("partition.{}", targets.join(" and ")), converted, notes) {
+            Some(value) => keys.extend(targets.into_iter().map(|target| (target, value.clone()))),
+            // An invalid list of nodes must not turn into all nodes.
+            None if kind == ValueKind::Nodes => keys.push((key, Value::List(Vec::new()))),
+            None => {}
+        }
+    }
+    keys
+}
+
+/// Returns the name under which [`records`] stores a partition's setting, or the note for one that is not converted.
+fn target_of(setting: &Setting<'_>) -> Result<&'static str, Note> {
+    match (look_up(CARRIED, setting), look_up(NOT_CARRIED, setting)) {
         (Some(("def_mem_per_cpu" | "def_mem_per_node", _)), _) => Ok(DEFAULT_MEMORY),
-        (Some((ours, _)), _) => Ok(ours),
+        (Some((key, _)), _) => Ok(key),
         (_, Some(advice)) => Err(setting.left_out(advice)),
         _ => Err(setting.note(Fate::Wrong, "a partition has no such parameter")),
     }
 }
 
-/// `None`: it says what is so anyhow.
-fn value_of(
-    form: Form,
+/// Converts the value of a setting. Returns `None` if it is gpunion's default, so that no key is needed.
+fn convert_value(
+    kind: ValueKind,
     setting: &Setting<'_>,
-    sets: &dyn Fn(&str) -> Option<String>,
-    left: &mut u64,
+    expander: &mut HostExpander<'_>,
 ) -> Result<Option<Value>, String> {
-    let list = |item: fn(&str) -> String| Some(Value::List(setting.list().map(item).collect()));
-    Ok(match form {
-        Form::Time if setting.says(&["NONE"]) => None,
-        Form::Time => match Limit::parse(setting.value).map_err(|error| error.to_string())?.seconds() {
+    Ok(match kind {
+        ValueKind::Time if setting.says(&["NONE"]) => None,
+        ValueKind::Time => match Limit::parse(setting.value).map_err(|error| error.to_string())?.seconds() {
             Some(0) => return Err("a limit of zero lets no job run".to_owned()),
             _ => Some(Value::Text(setting.value.to_uppercase())),
         },
-        Form::Flag => setting.flag()?.then_some(Value::Flag(true)),
-        Form::Sharing => Some(Value::Flag(true)),
-        Form::Count => Some(Value::Count(setting.number()?)),
-        Form::Amount => setting.amount()?.map(Value::Count),
-        Form::Memory => setting.amount()?.map(|mib| Value::Text(format!("{mib}M"))),
-        Form::Names | Form::Groups | Form::Nodes if setting.says(&["ALL"]) => None,
-        Form::Names => list(str::to_lowercase),
-        Form::Name => Some(Value::Text(setting.value.to_lowercase())),
-        Form::PreemptMode => Some(preempt_mode(setting.value)?),
-        Form::Billing => {
+        ValueKind::Flag => setting.flag()?.then_some(Value::Flag(true)),
+        ValueKind::Sharing => Some(Value::Flag(true)),
+        ValueKind::Count => Some(Value::Count(setting.number()?)),
+        ValueKind::Amount => setting.amount()?.map(Value::Count),
+        ValueKind::Memory => setting.amount()?.map(|mib| Value::Text(format!("{mib}M"))),
+        ValueKind::Names | ValueKind::Groups | ValueKind::Nodes if setting.says(&["ALL"]) => None,
+        ValueKind::Names => Some(Value::List(setting.list().map(str::to_lowercase).collect())),
+        ValueKind::Name => Some(Value::Text(setting.value.to_lowercase())),
+        ValueKind::PreemptMode => Some(preempt_mode(setting.value)?),
+        ValueKind::Billing => {
             weights::parse_billing(setting.value).map_err(|error| error.to_string())?;
             Some(Value::Text(setting.value.to_owned()))
         }
-        Form::Groups => list(str::to_owned),
-        Form::Nodes => {
-            let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
-            for name in setting.hosts(left)? {
-                match sets(&name) {
-                    Some(value) => hosts.extend(Setting { value: &value, ..*setting }.hosts(left)?),
-                    None => hosts.push(name),
-                }
-            }
-            hosts.retain(|host| seen.insert(host.clone()));
+        ValueKind::Groups => Some(Value::List(setting.list().map(str::to_owned).collect())),
+        ValueKind::Nodes => {
+            let hosts = expander.expand(setting)?;
             Some(if hosts.is_empty() { Value::List(hosts) } else { Value::Text(hostlist::compress(hosts)) })
         }
-        Form::State => match ["up", "down", "drain", "inactive"].into_iter().find(|state| setting.says(&[state])) {
-            Some("up") => None,
-            Some(state) => Some(Value::Text(state.to_owned())),
-            None => return Err("it has to be UP, DOWN, DRAIN or INACTIVE".to_owned()),
-        },
+        ValueKind::State => {
+            match ["up", "down", "drain", "inactive"].into_iter().find(|state| setting.says(&[state])) {
+                Some("up") => None,
+                Some(state) => Some(Value::Text(state.to_owned())),
+                None => return Err("it has to be UP, DOWN, DRAIN or INACTIVE".to_owned()),
+            }
+        }
     })
+}
+
+/// Expands the `Nodes` of partitions, which may name a `NodeSet` in place of a node.
+struct HostExpander<'a> {
+    sets: &'a dyn Fn(&str) -> Option<String>,
+    /// How many more names may be expanded, over all partitions.
+    budget: u64,
+}
+
+impl HostExpander<'_> {
+    /// Returns the nodes that `setting` names, each once.
+    fn expand(&mut self, setting: &Setting<'_>) -> Result<Vec<String>, String> {
+        let mut hosts = Vec::new();
+        for name in setting.hosts(&mut self.budget)? {
+            match (self.sets)(&name) {
+                Some(members) => hosts.extend(Setting { value: &members, ..*setting }.hosts(&mut self.budget)?),
+                None => hosts.push(name),
+            }
+        }
+        let mut seen = BTreeSet::new();
+        hosts.retain(|host| seen.insert(host.clone()));
+        Ok(hosts)
+    }
 }
 
 pub(super) fn preempt_mode(text: &str) -> Result<Value, String> {
@@ -222,7 +260,7 @@ pub(super) fn preempt_mode(text: &str) -> Result<Value, String> {
     Ok(Value::Text(preempt::show(Some(mode)).to_lowercase()))
 }
 
-/// The nodes of each `NodeSet`, as a host list: those that it names, and those with its feature.
+/// Returns the host list of each `NodeSet`: the nodes that it names, and those that have its feature.
 pub(super) fn node_sets<'a>(
     lines: &'a [Line],
     nodes: &[(String, Node)],
@@ -230,31 +268,34 @@ pub(super) fn node_sets<'a>(
 ) -> BTreeMap<&'a str, String> {
     let mut by_feature: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (host, node) in nodes {
-        node.features.iter().for_each(|feature| by_feature.entry(feature).or_default().push(host));
-    }
-    let (mut sets, mut left) = (BTreeMap::<&str, Vec<String>>::new(), NAMES_MAX);
-    for line in lines.iter().filter(|line| line.is("NodeSet")) {
-        let set = sets.entry(line.get("NodeSet").unwrap_or_default()).or_default();
-        for setting in setting::of(line) {
-            let named =
-                |hosts: &[&str], left: &mut u64| Setting { value: &hostlist::compress(hosts), ..setting }.hosts(left);
-            let hosts = match () {
-                () if setting.is("NodeSet") => Ok(Vec::new()),
-                () if setting.is("Nodes") && setting.says(&["ALL"]) => {
-                    named(&nodes.iter().map(|(host, _)| host.as_str()).collect::<Vec<_>>(), &mut left)
-                }
-                () if setting.is("Nodes") => setting.hosts(&mut left),
-                () if setting.is("Feature") => {
-                    named(by_feature.get(setting.value).map_or(&[], Vec::as_slice), &mut left)
-                }
-                () => Err("a set of nodes has no such parameter".to_owned()),
-            };
-            set.extend(setting.carry("partition.nodes", hosts, notes).into_iter().flatten());
+        for feature in &node.features {
+            by_feature.entry(feature).or_default().push(host);
         }
-        let name = setting::of(line).take(1);
-        notes.extend(
-            name.map(|name| name.note(Fate::NotNeeded, "partitions list its nodes; commands do not know its name")),
-        );
+    }
+    let mut sets: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut budget = NAMES_MAX;
+    for line in lines.iter().filter(|line| line.is("NodeSet")) {
+        let members = sets.entry(line.get("NodeSet").unwrap_or_default()).or_default();
+        for setting in setting::of(line) {
+            // Known nodes go through a host list too, so that they count against the budget.
+            let hosts = if setting.is("NodeSet") {
+                Ok(Vec::new())
+            } else if setting.is("Nodes") && setting.says(&["ALL"]) {
+                let all = hostlist::compress(nodes.iter().map(|(host, _)| host.as_str()));
+                Setting { value: &all, ..setting }.hosts(&mut budget)
+            } else if setting.is("Nodes") {
+                setting.hosts(&mut budget)
+            } else if setting.is("Feature") {
+                let with_feature = hostlist::compress(by_feature.get(setting.value).into_iter().flatten());
+                Setting { value: &with_feature, ..setting }.hosts(&mut budget)
+            } else {
+                Err("a set of nodes has no such parameter".to_owned())
+            };
+            members.extend(setting.carry("partition.nodes", hosts, notes).unwrap_or_default());
+        }
+        if let Some(name) = setting::of(line).next() {
+            notes.push(name.note(Fate::NotNeeded, "partitions list its nodes; commands do not know its name"));
+        }
     }
     sets.into_iter().map(|(name, hosts)| (name, hostlist::compress(hosts))).collect()
 }

@@ -1,11 +1,11 @@
-//! One `Key=Value` with the line on which it stands, and lines of nodes or partitions with their defaults filled in.
+//! Parses the value of one `Key=Value`, and applies `DEFAULT` lines to the lines of nodes and partitions.
 
 use std::collections::BTreeMap;
 
 use super::{Fate, Note, keys, lines::Line};
 use crate::text::hostlist::Hostlist;
 
-/// One pair of a line.
+/// One `Key=Value`, with the line that contains it. Errors of its methods are texts for the report.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setting<'a> {
     pub line: &'a Line,
@@ -13,10 +13,10 @@ pub(super) struct Setting<'a> {
     pub value: &'a str,
 }
 
-/// What is said of a setting that has no effect in Slurm either.
+/// The note for a setting that has no effect in Slurm either.
 pub(super) const REPLACED: &str = "another setting takes its place, or no line uses it";
 
-/// The settings of a line.
+/// Returns the settings of a line, in order.
 pub(super) fn of(line: &Line) -> impl Iterator<Item = Setting<'_>> {
     line.pairs.iter().map(move |(key, value)| Setting { line, key, value })
 }
@@ -26,43 +26,46 @@ impl Setting<'_> {
         self.key.eq_ignore_ascii_case(key)
     }
 
-    /// True if the value is one of these words, in any case.
+    /// Returns whether the value is one of `words`, ignoring case.
     pub fn says(&self, words: &[&str]) -> bool {
         words.iter().any(|word| word.eq_ignore_ascii_case(self.value))
     }
 
-    /// The parts of a value with commas.
+    /// Splits the value at commas.
     pub fn list(&self) -> impl Iterator<Item = &str> {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
-    /// A number as Slurm reads it: also in hexadecimal, and with `k` for 1024.
+    /// Parses a number of at most 32 bits as Slurm does: decimal or hexadecimal, with an optional `k` for 1024.
     pub fn number<T: TryFrom<u64>>(&self) -> Result<T, String> {
         let text = self.value.to_ascii_lowercase();
         let (digits, factor) = text.strip_suffix('k').map_or((text.as_str(), 1), |digits| (digits, 1024));
         let (digits, radix) = digits.strip_prefix("0x").map_or((digits, 10), |digits| (digits, 16));
         let number = u64::from_str_radix(digits, radix).map_err(|_| "it has to be a number")?;
-        let fits = number.checked_mul(factor).filter(|number| *number <= u64::from(u32::MAX));
-        fits.and_then(|number| number.try_into().ok()).ok_or_else(|| "the number is too large".to_owned())
+        let scaled = number.checked_mul(factor).filter(|number| *number <= u64::from(u32::MAX));
+        scaled.and_then(|number| number.try_into().ok()).ok_or_else(|| "the number is too large".to_owned())
     }
 
-    /// A limit or a default; `None` where there is none.
+    /// Parses a limit or a default. Zero and `UNLIMITED` become `None`.
     pub fn amount(&self) -> Result<Option<u64>, String> {
         if self.says(&["UNLIMITED", "INFINITE"]) { Ok(None) } else { Ok(Some(self.number()?).filter(|n| *n > 0)) }
     }
 
     pub fn flag(&self) -> Result<bool, String> {
-        match () {
-            () if self.says(&["YES", "TRUE", "UP", "1"]) => Ok(true),
-            () if self.says(&["NO", "FALSE", "DOWN", "0"]) => Ok(false),
-            () => Err("it has to be YES or NO".to_owned()),
+        if self.says(&["YES", "TRUE", "UP", "1"]) {
+            Ok(true)
+        } else if self.says(&["NO", "FALSE", "DOWN", "0"]) {
+            Ok(false)
+        } else {
+            Err("it has to be YES or NO".to_owned())
         }
     }
 
-    /// The names in a host list, taken from how many may still be named.
-    pub fn hosts(&self, left: &mut u64) -> Result<Vec<String>, String> {
+    /// Expands a host list, and subtracts its length from `budget`. The budget bounds the memory that a short file with
+    /// large ranges can take.
+    pub fn hosts(&self, budget: &mut u64) -> Result<Vec<String>, String> {
         let hosts = Hostlist::parse(self.value).map_err(|error| error.to_string())?;
-        *left = left.checked_sub(hosts.len()).ok_or("too many nodes are named")?;
+        *budget = budget.checked_sub(hosts.len()).ok_or("too many nodes are named")?;
         Ok(hosts.iter().collect())
     }
 
@@ -71,59 +74,85 @@ impl Setting<'_> {
         Note { file: self.line.file.clone(), line: self.line.number, setting, fate, text: text.into() }
     }
 
-    /// Notes that it goes to this key of ours, or why it cannot.
-    pub fn carry<T>(&self, to: &str, read: Result<T, String>, notes: &mut Vec<Note>) -> Option<T> {
-        notes.push(read.as_ref().map_or_else(|why| self.note(Fate::Wrong, why), |_| self.note(Fate::Carried, to)));
-        read.ok()
+    /// Adds a note that the setting became the key `target`, or that it is wrong if `parsed` is an error. Returns the
+    /// parsed value.
+    pub fn carry<T>(&self, target: &str, parsed: Result<T, String>, notes: &mut Vec<Note>) -> Option<T> {
+        match parsed {
+            Ok(value) => {
+                notes.push(self.note(Fate::Carried, target));
+                Some(value)
+            }
+            Err(reason) => {
+                notes.push(self.note(Fate::Wrong, reason));
+                None
+            }
+        }
     }
 
-    /// The note of a setting that has no counterpart: with this advice, unless its value asks for what happens anyway.
+    /// Returns the note for a setting without an equivalent: `advice`, unless the value describes what gpunion does
+    /// anyway.
     pub fn left_out(&self, advice: &str) -> Note {
         let is_usual = keys::is_usual(self.key, self.value);
         if is_usual { self.note(Fate::NotNeeded, keys::ANYWAY) } else { self.note(Fate::NotCarried, advice) }
     }
 }
 
-/// The row of a table whose key a setting has.
-pub(super) fn row<'t, T>(table: &'t [(&str, T)], setting: &Setting<'_>) -> Option<&'t T> {
-    table.iter().find(|(key, _)| setting.is(key)).map(|(_, row)| row)
+/// Returns the entry of `table` for the setting's key, ignoring case.
+pub(super) fn look_up<'t, T>(table: &'t [(&str, T)], setting: &Setting<'_>) -> Option<&'t T> {
+    table.iter().find(|(key, _)| setting.is(key)).map(|(_, value)| value)
 }
 
-/// A line of nodes or of a partition.
+/// A `NodeName` or `PartitionName` line.
 pub(super) struct Record<'a> {
-    /// Its first setting.
+    /// The first setting of the line, which holds the name.
     pub name: Setting<'a>,
-    /// Its own settings and the defaults before it, by what they set.
+    /// The line's own settings and the defaults that it inherits, by their target.
     pub settings: BTreeMap<&'static str, Setting<'a>>,
 }
 
-/// Reads the lines that begin with `kind`. `sets` tells what a setting sets, or gives its note if it is not read.
+/// Returns the lines that begin with the key `kind`, each with the settings of the `DEFAULT` lines before it.
+///
+/// `target_of` returns the name under which a setting is stored, so that synonyms replace each other, or else the note
+/// for a setting that is not converted.
 pub(super) fn records<'a>(
     lines: &'a [Line],
     kind: &str,
-    sets: impl Fn(&Setting<'a>) -> Result<&'static str, Note>,
+    target_of: impl Fn(&Setting<'a>) -> Result<&'static str, Note>,
     notes: &mut Vec<Note>,
 ) -> Vec<Record<'a>> {
-    let (mut records, mut defaults) = (Vec::new(), BTreeMap::new());
-    // Defaults that no line has taken yet.
-    let mut unused: BTreeMap<&str, Setting<'a>> = BTreeMap::new();
+    let mut records = Vec::new();
+    let mut defaults = BTreeMap::new();
+    let mut unused_defaults: BTreeMap<&str, Setting<'a>> = BTreeMap::new();
     for line in lines.iter().filter(|line| line.is(kind)) {
-        let (mut settings, mut own) = (of(line), BTreeMap::new());
+        let mut settings = of(line);
         let Some(name) = settings.next() else { continue };
+        let mut own = BTreeMap::new();
         for setting in settings {
-            let note = sets(&setting).map(|key| own.insert(key, setting));
-            notes.extend(note.map_or_else(Some, |before| Some(before?.note(Fate::NotNeeded, REPLACED))));
+            match target_of(&setting) {
+                Ok(target) => {
+                    if let Some(replaced) = own.insert(target, setting) {
+                        notes.push(replaced.note(Fate::NotNeeded, REPLACED));
+                    }
+                }
+                Err(note) => notes.push(note),
+            }
         }
         if name.says(&["DEFAULT"]) {
             notes.push(name.note(Fate::Carried, "the lines that follow"));
-            let replaced = own.iter().filter_map(|(key, setting)| unused.insert(key, *setting));
-            notes.extend(replaced.map(|before| before.note(Fate::NotNeeded, REPLACED)));
+            for (target, setting) in &own {
+                if let Some(replaced) = unused_defaults.insert(target, *setting) {
+                    notes.push(replaced.note(Fate::NotNeeded, REPLACED));
+                }
+            }
             defaults.extend(own);
         } else {
-            unused.retain(|key, _| own.contains_key(key));
-            records.push(Record { name, settings: defaults.clone().into_iter().chain(own).collect() });
+            // This line uses every default that it does not override.
+            unused_defaults.retain(|target, _| own.contains_key(target));
+            let mut settings = defaults.clone();
+            settings.extend(own);
+            records.push(Record { name, settings });
         }
     }
-    notes.extend(unused.values().map(|setting| setting.note(Fate::NotNeeded, REPLACED)));
+    notes.extend(unused_defaults.values().map(|setting| setting.note(Fate::NotNeeded, REPLACED)));
     records
 }

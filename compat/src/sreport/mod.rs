@@ -1,11 +1,11 @@
 //! `sreport`: usage over a period, added up from the records of jobs.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`options`] | the options |
-//! | [`query`] | the words behind them: which report, of whom, and of which period |
-//! | [`usage`] | records and nodes added up |
-//! | [`report`] | the sums as tables |
+//! | [`options`] | parses the options |
+//! | [`query`] | parses the operands: the report, its filters and its period |
+//! | [`usage`] | sums the records of jobs and the capacity of nodes |
+//! | [`report`] | prints the sums as tables |
 
 pub mod options;
 pub mod query;

@@ -1,4 +1,4 @@
-//! `sreport`: options.
+//! The options of `sreport`.
 
 use gpun_core::accounting::Tres;
 
@@ -16,9 +16,9 @@ use crate::{
 /// How times are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimeFormat {
-    /// The unit's name and its seconds; none if only the percentage is printed.
+    /// The unit's name and its length in seconds. `None` prints only the percentage.
     pub unit: Option<(&'static str, u32)>,
-    /// With the percentage of the total.
+    /// Print the percentage of the total.
     pub percent: bool,
 }
 
@@ -38,34 +38,30 @@ pub enum Resources {
     /// CPUs, without a column for the resource's name.
     #[default]
     Usual,
-    /// All that the cluster counts.
+    /// CPUs, memory, billing and all generic resources.
     All,
-    /// These.
     Named(Vec<Tres>),
 }
 
-/// What was asked for.
+/// The parsed command line of `sreport`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// The clusters that are meant.
+    /// The value of `--cluster`, unparsed.
     pub clusters: Option<String>,
-    /// No title and no header lines.
+    /// Omit the title and the headings.
     pub no_header: bool,
-    /// The resources.
     pub resources: Resources,
-    /// Columns or delimiters.
     pub style: Style,
-    /// How times are printed.
     pub time: TimeFormat,
-    /// The operands, for [`super::query::Query::read`].
+    /// The operands, which [`super::query::Query::read`] parses.
     pub words: Vec<String>,
-    /// Print something else and do nothing.
+    /// Print the help, the usage or the version, and do nothing else.
     pub show: Option<Show>,
 }
 
 define_row!(Options, man::SREPORT);
 
-/// How `sreport` reads its command line.
+/// The syntax of the command line.
 pub const COMMAND: Command<Options> =
     Command { program: "sreport", rows: ROWS, bad_option_status: 1, options_first: false };
 
@@ -81,14 +77,14 @@ pub static ROWS: &[Row<Options>] = &[
     row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable; Ok(()) }, "a `|` behind each field"),
     row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable2; Ok(()) }, "a `|` between fields"),
     row("quiet", Some('Q'), Nothing, &[], Harmless("only reports and errors are printed"), |_, _| Ok(()), "no messages but errors"),
-    row("time", Some('t'), Value("format"), &[], Done, time, "Seconds, Minutes, Hours, Percent, SecPer, MinPer or HourPer"),
-    row("tres", Some('T'), Value("names"), &["SREPORT_TRES"], Done, resources, "resources, such as cpu,mem,gres/gpu, or ALL"),
+    row("time", Some('t'), Value("format"), &[], Done, set_time_format, "Seconds, Minutes, Hours, Percent, SecPer, MinPer or HourPer"),
+    row("tres", Some('T'), Value("names"), &["SREPORT_TRES"], Done, set_resources, "resources, such as cpu,mem,gres/gpu, or ALL"),
     common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
     common!(version, show),
 ];
 
-fn time(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_time_format(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     let formats = [
         ("minutes", MINUTES, false),
         ("seconds", SECONDS, false),
@@ -104,28 +100,33 @@ fn time(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     Ok(())
 }
 
-fn resources(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_resources(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    const NO_VALID_TRES: &str = "No valid TRES given";
     if given.value.eq_ignore_ascii_case("all") {
         options.resources = Resources::All;
         return Ok(());
     }
-    let invalid = || Bad::Fatal("No valid TRES given".to_owned());
-    let one = |name: &String| match limit::tres(name).ok_or_else(invalid)? {
-        tres @ (Tres::Cpu | Tres::Memory | Tres::Node | Tres::Billing | Tres::Gres { .. }) => Ok(tres),
-        _ => Err(Bad::Plain(format!("{name} is not supported: reports have cpu, mem, node, billing and gres/NAME"))),
-    };
-    let named = list(given.value).iter().map(one).collect::<Result<Vec<_>, _>>()?;
+    let mut named = Vec::new();
+    for name in list(given.value) {
+        match limit::tres(&name) {
+            Some(tres @ (Tres::Cpu | Tres::Memory | Tres::Node | Tres::Billing | Tres::Gres { .. })) => {
+                named.push(tres)
+            }
+            Some(_) => {
+                let text = format!("{name} is not supported: reports have cpu, mem, node, billing and gres/NAME");
+                return Err(Bad::Plain(text));
+            }
+            None => return Err(Bad::Fatal(NO_VALID_TRES.to_owned())),
+        }
+    }
     if named.is_empty() {
-        return Err(invalid());
+        return Err(Bad::Fatal(NO_VALID_TRES.to_owned()));
     }
     options.resources = Resources::Named(named);
     Ok(())
 }
 
-/// Reads a command line; `env` gives the value of a variable.
-///
-/// # Errors
-/// What is refused, as `sreport` prints it.
+/// Parses the command line and the environment. An error holds the text that `sreport` prints.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,

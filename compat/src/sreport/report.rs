@@ -1,16 +1,19 @@
-//! What `sreport` prints. `Down`, `Planned`, `Overcommitted` and `Energy` are not measured, and are 0; `Proper` is empty.
+//! Prints the reports of `sreport`.
+//!
+//! gpunion does not measure `Down`, `Planned`, `Overcommitted` and `Energy`, so these columns are 0. `Proper` is empty.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
 
+use gpun_core::accounting::Tres;
 use jiff::tz::TimeZone;
 
 use super::{
     options::{Options, Resources, TimeFormat},
     query::Kind,
-    usage::{Times, Usage, add_times},
+    usage::{Capacity, ResourceSeconds, Usage, add_times},
 };
 use crate::{
     sacctmgr::{
@@ -28,11 +31,11 @@ enum Field {
     Login,
     Proper,
     Resource,
-    Time(Time),
+    Time(TimeKind),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Time {
+enum TimeKind {
     Used,
     Idle,
     PlannedDown,
@@ -44,42 +47,42 @@ const fn column(name: &'static str, least: usize, head: &'static str, width: i32
     Column { name, least, head, width, key }
 }
 
-/// The width of a column of times is set from its values.
-const fn time(name: &'static str, least: usize, head: &'static str, key: Time) -> Column<Field> {
+/// Defines a column of times. Its width of 0 lets [`column_width`] fit it to the values.
+const fn time_column(name: &'static str, least: usize, head: &'static str, key: TimeKind) -> Column<Field> {
     column(name, least, head, 0, Field::Time(key))
 }
 
 const CLUSTER: Column<Field> = column("Clusters", 2, "Cluster", 9, Field::Cluster);
 const RESOURCE: Column<Field> = column("TresName", 1, "TRES Name", 14, Field::Resource);
 
-const OF_CLUSTER: &[Column<Field>] = &[
-    time("Allocated", 1, "Allocated", Time::Used),
+const CLUSTER_COLUMNS: &[Column<Field>] = &[
+    time_column("Allocated", 1, "Allocated", TimeKind::Used),
     CLUSTER,
     column("Count", 2, "TRES Count", 10, Field::Count),
     column("TresCount", 5, "TRES Count", 10, Field::Count),
-    time("Down", 1, "Down", Time::Unmeasured),
-    time("Idle", 1, "Idle", Time::Idle),
-    time("Overcommitted", 1, "Over Comm", Time::Unmeasured),
-    time("Planned", 1, "Planned", Time::Unmeasured),
-    time("PlannedDown", 8, "PLND Down", Time::PlannedDown),
-    time("Reported", 3, "Reported", Time::Reported),
-    time("Reserved", 3, "Planned", Time::Unmeasured),
+    time_column("Down", 1, "Down", TimeKind::Unmeasured),
+    time_column("Idle", 1, "Idle", TimeKind::Idle),
+    time_column("Overcommitted", 1, "Over Comm", TimeKind::Unmeasured),
+    time_column("Planned", 1, "Planned", TimeKind::Unmeasured),
+    time_column("PlannedDown", 8, "PLND Down", TimeKind::PlannedDown),
+    time_column("Reported", 3, "Reported", TimeKind::Reported),
+    time_column("Reserved", 3, "Planned", TimeKind::Unmeasured),
     RESOURCE,
 ];
 
-const OF_USERS: &[Column<Field>] = &[
+const USER_COLUMNS: &[Column<Field>] = &[
     column("Accounts", 1, "Account", 15, Field::Account),
     CLUSTER,
-    time("Energy", 1, "Energy", Time::Unmeasured),
+    time_column("Energy", 1, "Energy", TimeKind::Unmeasured),
     column("Login", 1, "Login", 9, Field::Login),
     column("Proper", 1, "Proper Name", 15, Field::Proper),
     RESOURCE,
-    time("Used", 1, "Used", Time::Used),
+    time_column("Used", 1, "Used", TimeKind::Used),
 ];
 
-const OF_SIZES: &[Column<Field>] = &[column("Accounts", 1, "Account", 9, Field::Account), CLUSTER];
+const SIZE_COLUMNS: &[Column<Field>] = &[column("Accounts", 1, "Account", 9, Field::Account), CLUSTER];
 
-/// What a percentage in brackets adds to a width.
+/// The extra width of a time that is followed by a percentage.
 const PERCENT_WIDTH: usize = "(100.00%)".len();
 
 impl TimeFormat {
@@ -88,7 +91,7 @@ impl TimeFormat {
         self.unit.map(|(name, _)| name).into_iter().chain(percent).collect::<Vec<_>>().join("/")
     }
 
-    fn has_both(self) -> bool {
+    fn has_unit_and_percent(self) -> bool {
         self.percent && self.unit.is_some()
     }
 
@@ -103,175 +106,240 @@ fn percent(part: u64, total: u64) -> String {
     format!("{:.2}%", if total == 0 { 0.0 } else { part as f64 / total as f64 * 100.0 })
 }
 
-fn width(characters: usize) -> i32 {
+fn to_width(characters: usize) -> i32 {
     i32::try_from(characters).unwrap_or(i32::MAX)
 }
 
-/// The cluster, an account or a user, with a line for each resource.
+/// The usage of the cluster, an account or a user. It is printed as one line for each resource.
 #[derive(Default)]
-struct Entry {
+struct UsageEntry {
     account: String,
     login: String,
-    used: Times,
+    used: ResourceSeconds,
 }
 
-/// Each account before its users, and those before the accounts below it.
-fn accounts(usage: &Usage<'_>) -> Vec<Entry> {
+/// Returns the entries of `AccountUtilizationByUser`: each account, then its users, then the accounts below it.
+fn account_entries(usage: &Usage<'_>) -> Vec<UsageEntry> {
     let query = usage.query;
-    let mut tree: BTreeMap<(Vec<String>, &str), Times> = BTreeMap::new();
+    // The key is the account's path and the user. An account's total has the empty user, so it sorts first.
+    let mut tree: BTreeMap<(Vec<String>, &str), ResourceSeconds> = BTreeMap::new();
     for ((account, user), times) in &usage.used {
         let mut path = usage.path(account);
         add_times(tree.entry((path.clone(), user)).or_default(), times);
-        let is_asked =
-            |path: &[String]| query.accounts.is_empty() || path.iter().any(|one| query.accounts.contains(one));
-        while query.users.is_empty() && !path.is_empty() && is_asked(&path) {
+        // With a filter on users, totals of accounts are left out.
+        if !query.users.is_empty() {
+            continue;
+        }
+        while path.iter().any(|name| query.accounts.is_empty() || query.accounts.contains(name)) {
             add_times(tree.entry((path.clone(), "")).or_default(), times);
             path.pop();
         }
     }
-    let entry = |((mut path, user), used): ((Vec<String>, &str), Times)| {
+    let mut entries = Vec::new();
+    for ((mut path, user), used) in tree {
         let name = path.pop().unwrap_or_default();
-        let indent = if query.tree { path.len() + usize::from(!user.is_empty()) } else { 0 };
-        Entry { account: " ".repeat(indent) + &name, login: user.to_owned(), used }
-    };
-    tree.into_iter().map(entry).collect()
+        let depth = if user.is_empty() { path.len() } else { path.len() + 1 };
+        let account = if query.tree { " ".repeat(depth) + &name } else { name };
+        entries.push(UsageEntry { account, login: user.to_owned(), used });
+    }
+    entries
 }
 
-/// Users, with the greatest usage of the first resource first.
-fn users(usage: &Usage<'_>) -> Vec<Entry> {
-    let mut all: BTreeMap<(&str, &str), Entry> = BTreeMap::new();
+/// Returns the entries of users, in descending order of their usage of the first resource.
+fn user_entries(usage: &Usage<'_>) -> Vec<UsageEntry> {
+    let mut entries: BTreeMap<(&str, &str), UsageEntry> = BTreeMap::new();
     for ((account, user), times) in &usage.used {
-        let entry = all.entry((user, if usage.query.group { "" } else { account })).or_default();
+        let entry = entries.entry((user, if usage.query.group { "" } else { account })).or_default();
         entry.account =
             if entry.account.is_empty() { account.clone() } else { format!("{}, {account}", entry.account) };
         entry.login.clone_from(user);
         add_times(&mut entry.used, times);
     }
-    let mut all: Vec<Entry> = all.into_values().collect();
-    all.sort_by_key(|entry| Reverse(entry.used.first().copied()));
-    all
+    let mut entries: Vec<UsageEntry> = entries.into_values().collect();
+    entries.sort_by_key(|entry| Reverse(entry.used.first().copied()));
+    entries
 }
 
-fn entries(usage: &Usage<'_>) -> Vec<Entry> {
-    let mut all = match usage.query.kind {
+fn entries(usage: &Usage<'_>) -> Vec<UsageEntry> {
+    let mut entries = match usage.query.kind {
         Kind::Utilization => {
             let mut used = vec![0; usage.resources.len()];
-            usage.used.values().for_each(|times| add_times(&mut used, times));
-            return vec![Entry { used, ..Entry::default() }];
+            for times in usage.used.values() {
+                add_times(&mut used, times);
+            }
+            return vec![UsageEntry { used, ..UsageEntry::default() }];
         }
-        Kind::AccountsByUser => accounts(usage),
-        _ => users(usage),
+        Kind::AccountsByUser => account_entries(usage),
+        _ => user_entries(usage),
     };
-    all.retain(|entry| entry.used.iter().any(|time| *time > 0));
+    entries.retain(|entry| entry.used.iter().any(|time| *time > 0));
     if usage.query.kind == Kind::Top {
-        all.truncate(usage.query.top_count);
+        entries.truncate(usage.query.top_count);
     }
-    all
+    entries
 }
 
-/// The fields of a report, as `format=` names them or as they usually are.
-fn chosen(asked: &Options, usage: &Usage<'_>) -> Result<Vec<Chosen<Field>>, String> {
+/// Returns the columns that `format=` names, or else the report's default ones.
+fn choose_columns(options: &Options, usage: &Usage<'_>) -> Result<Vec<Chosen<Field>>, String> {
     let query = usage.query;
-    let (name, used) =
-        if asked.resources == Resources::Usual { ("", "Used,Energy") } else { ("TresName,", "TresName,Used") };
-    let (columns, usual) = match query.kind {
+    let is_usual = options.resources == Resources::Usual;
+    let name = if is_usual { "" } else { "TresName," };
+    let used = if is_usual { "Used,Energy" } else { "TresName,Used" };
+    let (columns, default_format) = match query.kind {
         // Slurm 24.11 has `Planned` twice.
-        Kind::Utilization => (OF_CLUSTER, format!("Cluster,{name}Allocated,Down,Planned,Idle,Planned,Reported")),
+        Kind::Utilization => (CLUSTER_COLUMNS, format!("Cluster,{name}Allocated,Down,Planned,Idle,Planned,Reported")),
         Kind::AccountsByUser => {
-            (OF_USERS, format!("Cluster,Account{},Login,Proper,{used}", if query.tree { "%-20" } else { "" }))
+            (USER_COLUMNS, format!("Cluster,Account{},Login,Proper,{used}", if query.tree { "%-20" } else { "" }))
         }
-        Kind::UsersByAccount | Kind::Top => (OF_USERS, format!("Cluster,Login,Proper,Account,{used}")),
-        Kind::Sizes => (OF_SIZES, "Cluster,Account".to_owned()),
+        Kind::UsersByAccount | Kind::Top => (USER_COLUMNS, format!("Cluster,Login,Proper,Account,{used}")),
+        Kind::Sizes => (SIZE_COLUMNS, "Cluster,Account".to_owned()),
     };
-    choose(columns, query.format.as_ref().unwrap_or(&usual)).map_err(|stop| format!(" {}", stop.err.trim_end()))
+    choose(columns, query.format.as_ref().unwrap_or(&default_format))
+        .map_err(|stop| format!(" {}", stop.err.trim_end()))
 }
 
-/// The table of every report but that of sizes.
-fn times(asked: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
-    let entries = entries(usage);
-    let lines = || entries.iter().flat_map(|entry| (0..entry.used.len()).map(move |at| (entry, at)));
-    // Jobs may have run on nodes that are gone.
-    let reported = |entry: &Entry, at: usize| usage.capacity[at].reported.max(entry.used[at]);
-    let seconds = |entry: &Entry, at: usize, time| {
-        let unused = reported(entry, at) - entry.used[at];
-        let planned_down = usage.capacity[at].planned_down.min(unused);
+/// One line of a usage table: an entry and one of the report's resources.
+struct UsageRow<'a> {
+    entry: &'a UsageEntry,
+    resource: &'a Tres,
+    capacity: Capacity,
+    /// The entry's usage of the resource, in resource-seconds.
+    used: u64,
+}
+
+impl UsageRow<'_> {
+    fn seconds(&self, time: TimeKind) -> u64 {
+        // Usage can exceed the capacity, because jobs may have run on nodes that have since been removed.
+        let reported = self.capacity.reported.max(self.used);
+        let unused = reported - self.used;
+        let planned_down = self.capacity.planned_down.min(unused);
         match time {
-            Time::Used => entry.used[at],
-            Time::Idle => unused - planned_down,
-            Time::PlannedDown => planned_down,
-            Time::Reported => reported(entry, at),
-            Time::Unmeasured => 0,
+            TimeKind::Used => self.used,
+            TimeKind::Idle => unused - planned_down,
+            TimeKind::PlannedDown => planned_down,
+            TimeKind::Reported => reported,
+            TimeKind::Unmeasured => 0,
         }
-    };
-    let text = |entry: &Entry, at: usize, field| match field {
-        Field::Account => entry.account.clone(),
-        Field::Cluster => usage.cluster.to_owned(),
-        Field::Count => usage.capacity[at].count.to_string(),
-        Field::Login => entry.login.clone(),
-        Field::Proper => String::new(),
-        Field::Resource => tres_name(&usage.resources[at]),
-        Field::Time(time) => asked.time.show(seconds(entry, at, time), reported(entry, at)),
-    };
-    let head = |column: &Chosen<Field>| match column.key {
+    }
+
+    fn cell(&self, field: Field, cluster: &str, format: TimeFormat) -> String {
+        match field {
+            Field::Account => self.entry.account.clone(),
+            Field::Cluster => cluster.to_owned(),
+            Field::Count => self.capacity.count.to_string(),
+            Field::Login => self.entry.login.clone(),
+            Field::Proper => String::new(),
+            Field::Resource => tres_name(self.resource),
+            Field::Time(time) => format.show(self.seconds(time), self.seconds(TimeKind::Reported)),
+        }
+    }
+}
+
+/// Prints the table of any report except `SizesByAccount`.
+fn usage_table(options: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
+    let entries = entries(usage);
+    let mut rows = Vec::new();
+    for entry in &entries {
+        for (index, &used) in entry.used.iter().enumerate() {
+            rows.push(UsageRow { entry, resource: &usage.resources[index], capacity: usage.capacity[index], used });
+        }
+    }
+    let headings: Vec<_> =
+        columns.iter().map(|column| (column.head, column_width(column, &rows, options.time))).collect();
+    let cells =
+        rows.iter().map(|row| columns.iter().map(|column| row.cell(column.key, usage.cluster, options.time)).collect());
+    print_cells(&headings, cells, options.style, !options.no_header)
+}
+
+/// Returns the width of a column. A column of times without a width fits its largest value in seconds, whatever unit
+/// is printed.
+fn column_width(column: &Chosen<Field>, rows: &[UsageRow<'_>], format: TimeFormat) -> i32 {
+    const MIN_DIGITS: usize = 8;
+    match column.key {
         Field::Time(time) if column.width == 0 => {
-            let digits = lines().map(|(entry, at)| seconds(entry, at, time).to_string().len()).fold(8, usize::max);
-            (column.head, width(digits + if asked.time.has_both() { PERCENT_WIDTH } else { 0 }))
+            let digits = rows.iter().map(|row| row.seconds(time).to_string().len()).fold(MIN_DIGITS, usize::max);
+            to_width(if format.has_unit_and_percent() { digits + PERCENT_WIDTH } else { digits })
         }
-        _ => (column.head, column.width),
-    };
-    let heads: Vec<_> = columns.iter().map(head).collect();
-    let rows = lines().map(|(entry, at)| columns.iter().map(|column| text(entry, at, column.key)).collect());
-    print_cells(&heads, rows, asked.style, !asked.no_header)
+        _ => column.width,
+    }
 }
 
-/// The account in whose line of the report of sizes the jobs of this one count.
-fn line_of(usage: &Usage<'_>, account: &str) -> String {
-    let (query, path) = (usage.query, usage.path(account));
-    let named = path.iter().rposition(|name| query.accounts.contains(name)).unwrap_or(0);
-    let found = path.get(named + usize::from(query.as_parent)).filter(|_| !query.flat);
-    found.map_or(account, String::as_str).to_owned()
+/// Returns the account in whose line of `SizesByAccount` the jobs of `account` count.
+fn summary_account(usage: &Usage<'_>, account: &str) -> String {
+    let query = usage.query;
+    if query.flat {
+        return account.to_owned();
+    }
+    let path = usage.path(account);
+    // Without a named account on the path, the jobs count for `root`.
+    let named_depth = path.iter().rposition(|name| query.accounts.contains(name)).unwrap_or(0);
+    let depth = if query.as_parent { named_depth + 1 } else { named_depth };
+    path.get(depth).map_or(account, String::as_str).to_owned()
 }
 
-/// The least size and the heading of each column of sizes.
-fn size_columns(asked: &Options, usage: &Usage<'_>) -> Vec<(u64, String)> {
-    let unit = if asked.resources == Resources::Usual { "CPUs" } else { "TRES" };
+/// Returns the smallest job size and the heading of each column of `SizesByAccount`.
+fn size_columns(options: &Options, usage: &Usage<'_>) -> Vec<(u64, String)> {
+    let unit = if options.resources == Resources::Usual { "CPUs" } else { "TRES" };
     let bounds = &usage.query.grouping;
     let Some(last) = bounds.last() else {
         let found: BTreeSet<u64> = usage.sizes.keys().map(|(_, size)| *size).collect();
         return found.into_iter().map(|size| (size, format!("{size} {unit}"))).collect();
     };
-    let ranges = std::iter::once(&0).chain(bounds).zip(bounds);
-    let ranges = ranges.map(|(from, next)| (*from, format!("{from}-{} {unit}", next.saturating_sub(1))));
-    ranges.chain([(*last, format!(">= {last} {unit}"))]).collect()
+    let mut columns = Vec::new();
+    let mut from = 0;
+    for &next in bounds {
+        columns.push((from, format!("{from}-{} {unit}", next.saturating_sub(1))));
+        from = next;
+    }
+    columns.push((*last, format!(">= {last} {unit}")));
+    columns
 }
 
-fn sizes(asked: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
-    let groups = size_columns(asked, usage);
-    let mut lines: BTreeMap<String, Times> = BTreeMap::new();
+/// Prints the table of `SizesByAccount`.
+fn sizes_table(options: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
+    let groups = size_columns(options, usage);
+    let mut by_account: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for ((account, size), amount) in &usage.sizes {
-        let sums = lines.entry(line_of(usage, account)).or_insert_with(|| vec![0; groups.len()]);
+        let sums = by_account.entry(summary_account(usage, account)).or_insert_with(|| vec![0; groups.len()]);
         let sum = &mut sums[groups.partition_point(|(from, _)| from <= size) - 1];
         *sum = sum.saturating_add(*amount);
     }
-    let sum = |sums: &Times| sums.iter().copied().fold(0, u64::saturating_add);
-    let all = lines.values().map(sum).fold(0, u64::saturating_add);
-    let counts = usage.query.job_count;
-    let show = |amount: u64, total| if counts { amount.to_string() } else { asked.time.show(amount, total) };
-    let row = |(account, sums): (&String, &Times)| {
-        let name = |column: &Chosen<Field>| if column.key == Field::Account { account } else { usage.cluster };
-        let total = sum(sums);
-        let amounts = sums.iter().map(|amount| show(*amount, total)).chain([show(total, total), percent(total, all)]);
-        columns.iter().map(|column| name(column).to_owned()).chain(amounts).collect()
-    };
-    let (of_group, of_total) = if asked.time.has_both() && !counts { (20, 20) } else { (13, 11) };
-    let heads = columns.iter().map(|column| (column.head, column.width));
-    let heads = heads.chain(groups.iter().map(|(_, head)| (head.as_str(), width(head.len().max(of_group)))));
-    let heads: Vec<_> = heads.chain([("Total Count", of_total), ("% of cluster", 12)]).collect();
-    print_cells(&heads, lines.iter().map(row), asked.style, !asked.no_header)
+    let cluster_total = saturating_sum(by_account.values().flatten());
+
+    let mut rows = Vec::new();
+    for (account, sums) in &by_account {
+        let total = saturating_sum(sums);
+        let mut cells = Vec::new();
+        for column in columns {
+            cells.push(if column.key == Field::Account { account.clone() } else { usage.cluster.to_owned() });
+        }
+        for &amount in sums.iter().chain([&total]) {
+            cells.push(if usage.query.job_count { amount.to_string() } else { options.time.show(amount, total) });
+        }
+        cells.push(percent(total, cluster_total));
+        rows.push(cells);
+    }
+
+    let has_percentages = options.time.has_unit_and_percent() && !usage.query.job_count;
+    let group_width = if has_percentages { 20 } else { 13 };
+    let total_width = if has_percentages { 20 } else { 11 };
+    let mut headings: Vec<_> = columns.iter().map(|column| (column.head, column.width)).collect();
+    headings.extend(groups.iter().map(|(_, heading)| (heading.as_str(), to_width(heading.len().max(group_width)))));
+    headings.extend([("Total Count", total_width), ("% of cluster", 12)]);
+    print_cells(&headings, rows.into_iter(), options.style, !options.no_header)
 }
 
-fn title(asked: &Options, usage: &Usage<'_>, zone: &TimeZone) -> String {
-    let (query, rule) = (usage.query, "-".repeat(80));
+fn saturating_sum<'a>(amounts: impl IntoIterator<Item = &'a u64>) -> u64 {
+    amounts.into_iter().copied().fold(0, u64::saturating_add)
+}
+
+fn show_time(time_s: u64, zone: &TimeZone) -> String {
+    moment::show(i64::try_from(time_s).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard)
+}
+
+fn title(options: &Options, usage: &Usage<'_>, zone: &TimeZone) -> String {
+    let query = usage.query;
+    let rule = "-".repeat(80);
     let name = match query.kind {
         Kind::Utilization => "Cluster Utilization",
         Kind::AccountsByUser => "Cluster/Account/User Utilization",
@@ -279,31 +347,36 @@ fn title(asked: &Options, usage: &Usage<'_>, zone: &TimeZone) -> String {
         Kind::Top => &format!("Top {} Users", query.top_count),
         Kind::Sizes => "Job Sizes",
     };
-    let show = |at_s: u64| moment::show(i64::try_from(at_s).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard);
-    let (start, end) = (show(query.period.start), show(query.period.end.saturating_sub(1)));
+    let start = show_time(query.period.start, zone);
+    let end = show_time(query.period.end.saturating_sub(1), zone);
     let length = match query.kind {
         Kind::Utilization => String::new(),
         _ => format!(" ({} secs)", query.period.end.saturating_sub(query.period.start)),
     };
-    let (is_usual, time) = (asked.resources == Resources::Usual, asked.time.name());
-    let resource = usage.resources.first().filter(|_| query.kind == Kind::Sizes && !is_usual);
-    let resource = resource.map_or_else(String::new, |tres| format!("TRES type is {}\n", printable(&tres_name(tres))));
+    let is_usual = options.resources == Resources::Usual;
+    let time = options.time.name();
+    let resource = match usage.resources.first() {
+        Some(tres) if query.kind == Kind::Sizes && !is_usual => {
+            format!("TRES type is {}\n", printable(&tres_name(tres)))
+        }
+        _ => String::new(),
+    };
     let unit = match query.kind {
         Kind::Sizes if query.job_count => "Units are in number of jobs ran".to_owned(),
         Kind::Sizes => format!("Time reported in {time}"),
-        _ if asked.time.unit.is_none() => format!("Usage reported in {time}"),
+        _ if options.time.unit.is_none() => format!("Usage reported in {time}"),
         _ => format!("Usage reported in {} {time}", if is_usual { "CPU" } else { "TRES" }),
     };
     format!("{rule}\n{name} {start} - {end}{length}\n{resource}{unit}\n{rule}\n")
 }
 
-/// The report.
-///
-/// # Errors
-/// The line for a field that does not exist.
-pub fn text(asked: &Options, usage: &Usage<'_>, zone: &TimeZone) -> Result<String, String> {
-    let columns = chosen(asked, usage)?;
-    let table = if usage.query.kind == Kind::Sizes { sizes } else { times };
-    let title = if asked.no_header { String::new() } else { title(asked, usage, zone) };
-    Ok(title + &table(asked, usage, &columns))
+/// Returns the whole report. An error is the message for an unknown field in `format=`.
+pub fn text(options: &Options, usage: &Usage<'_>, zone: &TimeZone) -> Result<String, String> {
+    let columns = choose_columns(options, usage)?;
+    let title = if options.no_header { String::new() } else { title(options, usage, zone) };
+    let table = match usage.query.kind {
+        Kind::Sizes => sizes_table(options, usage, &columns),
+        _ => usage_table(options, usage, &columns),
+    };
+    Ok(title + &table)
 }

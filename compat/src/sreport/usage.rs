@@ -1,4 +1,5 @@
-//! Adds up records. The sums grow with the number of users, accounts and job sizes, not with the number of jobs.
+//! Sums the records of jobs for a report. Memory grows with the number of users, accounts and job sizes, not with the
+//! number of jobs.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -18,22 +19,24 @@ use super::{
 };
 use crate::sacctmgr::limit;
 
-/// An amount times seconds, for each resource of the report.
-pub(super) type Times = Vec<u64>;
+/// For each resource of the report, its amount multiplied by the seconds for which it was used.
+pub(super) type ResourceSeconds = Vec<u64>;
 
 /// Adds `more` to `sum`, which may still be empty.
-pub(super) fn add_times(sum: &mut Times, more: &[u64]) {
+pub(super) fn add_times(sum: &mut ResourceSeconds, more: &[u64]) {
     sum.resize(more.len(), 0);
-    sum.iter_mut().zip(more).for_each(|(sum, more)| *sum = sum.saturating_add(*more));
+    for (total, added) in sum.iter_mut().zip(more) {
+        *total = total.saturating_add(*added);
+    }
 }
 
-/// What the cluster has of one resource.
+/// The cluster's supply of one resource.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Capacity {
     pub count: u64,
-    /// The count times the seconds of the period that have passed.
+    /// `count` multiplied by the seconds of the period that have elapsed.
     pub reported: u64,
-    /// The part of that in reservations for maintenance.
+    /// The part of `reported` that falls into maintenance reservations.
     pub planned_down: u64,
 }
 
@@ -42,9 +45,10 @@ pub struct Usage<'a> {
     pub(super) query: &'a Query,
     pub(super) cluster: &'a str,
     pub(super) resources: Vec<Tres>,
+    /// One entry for each of `resources`.
     pub(super) capacity: Vec<Capacity>,
-    /// By account and user.
-    pub(super) used: BTreeMap<(String, String), Times>,
+    /// The usage by account and user, for all reports except [`Kind::Sizes`].
+    pub(super) used: BTreeMap<(String, String), ResourceSeconds>,
     /// For [`Kind::Sizes`]: time or number of jobs, by account and size.
     pub(super) sizes: BTreeMap<(String, u64), u64>,
     book: Book,
@@ -52,9 +56,9 @@ pub struct Usage<'a> {
 }
 
 impl<'a> Usage<'a> {
-    /// Without any job or node.
-    pub fn new(asked: &Options, query: &'a Query, accounting: &'a BookView, now: TimeMs) -> Self {
-        let resources = match &asked.resources {
+    /// Returns empty sums, to which the caller adds nodes and jobs.
+    pub fn new(options: &Options, query: &'a Query, accounting: &'a BookView, now: TimeMs) -> Self {
+        let resources = match &options.resources {
             Resources::Usual => vec![Tres::Cpu],
             Resources::Named(named) => named.clone(),
             Resources::All => {
@@ -76,21 +80,26 @@ impl<'a> Usage<'a> {
 
     /// Counts a node for the whole period, because the history of nodes is not kept.
     pub fn add_node(&mut self, node: &Node, reservations: &[Reservation]) {
-        let holds = |one: &&Reservation| one.has(Flag::Maint) && one.nodes.contains(&node.name);
-        let mut closed: Vec<_> = reservations.iter().filter(holds).map(|one| (one.start, one.end)).collect();
-        closed.sort_unstable();
-        // Reservations may overlap.
-        let (mut closed_s, mut counted) = (0, TimeMs(0));
-        for (start, end) in closed {
-            closed_s += self.within_s(start.max(counted).as_s()..end.as_s());
-            counted = counted.max(end);
+        let mut maintenance = Vec::new();
+        for reservation in reservations {
+            if reservation.has(Flag::Maint) && reservation.nodes.contains(&node.name) {
+                maintenance.push((reservation.start, reservation.end));
+            }
         }
-        let passed_s = self.within_s(0..u64::MAX);
+        maintenance.sort_unstable();
+        // Reservations may overlap, so each one counts only from where the earlier ones end.
+        let mut maintenance_s = 0;
+        let mut counted_until = TimeMs(0);
+        for (start, end) in maintenance {
+            maintenance_s += self.seconds_in_period(start.max(counted_until).as_s()..end.as_s());
+            counted_until = counted_until.max(end);
+        }
+        let elapsed_s = self.seconds_in_period(0..u64::MAX);
         for (tres, capacity) in self.resources.iter().zip(&mut self.capacity) {
-            let count = of_node(node, tres);
+            let count = node_amount(node, tres);
             capacity.count = capacity.count.saturating_add(count);
-            capacity.reported = capacity.reported.saturating_add(count.saturating_mul(passed_s));
-            capacity.planned_down = capacity.planned_down.saturating_add(count.saturating_mul(closed_s));
+            capacity.reported = capacity.reported.saturating_add(count.saturating_mul(elapsed_s));
+            capacity.planned_down = capacity.planned_down.saturating_add(count.saturating_mul(maintenance_s));
         }
     }
 
@@ -104,20 +113,20 @@ impl<'a> Usage<'a> {
         if !wanted.is_empty() && !self.path(account).iter().any(|name| wanted.contains(name)) {
             return;
         }
-        let amount = |tres| run.allocs.iter().map(|alloc| of_alloc(alloc, tres)).sum::<u64>();
         if self.query.kind == Kind::Sizes {
-            let size = self.resources.first().map_or(0, amount);
+            let size = self.resources.first().map_or(0, |tres| run_amount(run, tres));
             let sum = self.sizes.entry((account.to_owned(), size)).or_default();
             *sum = sum.saturating_add(if self.query.job_count { 1 } else { size.saturating_mul(ran_s) });
         } else {
-            let times: Times = self.resources.iter().map(|tres| amount(tres).saturating_mul(ran_s)).collect();
+            let times: ResourceSeconds =
+                self.resources.iter().map(|tres| run_amount(run, tres).saturating_mul(ran_s)).collect();
             add_times(self.used.entry((account.to_owned(), job.owner.user.clone())).or_default(), &times);
         }
     }
 
-    /// The accounts from `root` down to this one. An account that does not exist is directly below `root`.
+    /// Returns the accounts from `root` down to `account`. An account that does not exist counts as a child of `root`.
     pub(super) fn path(&self, account: &str) -> Vec<String> {
-        let mut path: Vec<String> = self.book.line(account).map(|one| one.name.clone()).collect();
+        let mut path: Vec<String> = self.book.line(account).map(|ancestor| ancestor.name.clone()).collect();
         if path.is_empty() {
             path = vec![account.to_owned(), ROOT.to_owned()];
             path.dedup();
@@ -126,29 +135,39 @@ impl<'a> Usage<'a> {
         path
     }
 
-    /// How many of these seconds are in the period and have passed.
-    fn within_s(&self, span: Range<u64>) -> u64 {
+    /// Returns how many seconds of `span` are in the period and have elapsed.
+    fn seconds_in_period(&self, span: Range<u64>) -> u64 {
         let period = &self.query.period;
         span.end.min(period.end).min(self.now.as_s()).saturating_sub(span.start.max(period.start))
     }
 
-    /// How long a run ran in the period; none if it is wholly outside.
+    /// Returns how long `run` was active in the period, or `None` if it lies entirely outside.
     fn ran_s(&self, record: &Record, run: &Run) -> Option<u64> {
         let job = &record.view.job;
-        let (since, paused_ms) = job.suspension.as_ref().map_or((None, 0), |one| (one.since, one.total_ms));
+        let suspended_since = job.suspension.as_ref().and_then(|suspension| suspension.since);
+        let suspended_s = job.suspension.as_ref().map_or(0, |suspension| suspension.total_ms / 1000);
         let start_s = run.launched.unwrap_or(run.placed).as_s();
         // The record of an attempt whose node was lost may have no end. It must not count as still running.
         let is_over = record.end != AttemptEnd::WithJob;
-        let last = if is_over { job.end_order.map_or(run.placed, |order| order.since) } else { self.now };
-        let end_s = since.or(job.ended).unwrap_or(last).as_s();
-        let (within_s, whole_s) = (self.within_s(start_s..end_s), end_s.saturating_sub(start_s));
+        let fallback_end = if is_over { job.end_order.map_or(run.placed, |order| order.since) } else { self.now };
+        let end_s = suspended_since.or(job.ended).unwrap_or(fallback_end).as_s();
+        let in_period_s = self.seconds_in_period(start_s..end_s);
+        if in_period_s == 0 && !self.query.period.contains(&start_s) {
+            return None;
+        }
         // Only the sum of the earlier suspensions is known, so it is spread evenly over the run.
-        let ran_s = within_s.saturating_mul(whole_s.saturating_sub(paused_ms / 1000)).checked_div(whole_s);
-        (within_s > 0 || self.query.period.contains(&start_s)).then_some(ran_s.unwrap_or(0))
+        let total_s = end_s.saturating_sub(start_s);
+        let active_s = total_s.saturating_sub(suspended_s);
+        Some(in_period_s.saturating_mul(active_s).checked_div(total_s).unwrap_or(0))
     }
 }
 
-fn of_node(node: &Node, tres: &Tres) -> u64 {
+/// Returns the amount of a resource that a run holds on all its nodes.
+fn run_amount(run: &Run, tres: &Tres) -> u64 {
+    run.allocs.iter().map(|alloc| alloc_amount(alloc, tres)).sum()
+}
+
+fn node_amount(node: &Node, tres: &Tres) -> u64 {
     match tres {
         Tres::Cpu | Tres::Billing => node.inventory.cpus.into(),
         Tres::Memory => node.inventory.memory.0,
@@ -157,7 +176,7 @@ fn of_node(node: &Node, tres: &Tres) -> u64 {
     }
 }
 
-fn of_alloc(alloc: &NodeAlloc, tres: &Tres) -> u64 {
+fn alloc_amount(alloc: &NodeAlloc, tres: &Tres) -> u64 {
     match tres {
         Tres::Cpu | Tres::Billing => alloc.cpus.len(),
         Tres::Memory => alloc.memory.0,

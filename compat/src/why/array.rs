@@ -1,4 +1,4 @@
-//! The answers about the tasks of an array: in order, and with equal outcomes summarised.
+//! Explains the tasks of an array in order, and summarises tasks that ended the same way.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use super::{clock, outcome, sentences};
 use crate::text::{array, printable::printable};
 
-/// Fewer tasks with the same outcome are told one by one.
+/// The fewest tasks with the same outcome that are summarised. Fewer are described one by one.
 const SUMMARISED_MIN: usize = 3;
 
 /// Sorts answers by job and task number. The tasks that have no record of their own yet come last.
@@ -19,8 +19,8 @@ pub fn sort(answers: &mut [WhyView]) {
     });
 }
 
-/// Returns the sentences of all answers, with one paragraph for the ended tasks that have the same outcome. `more_lines` gives what
-/// the caller has to add about a job.
+/// Returns the sentences of all answers, with one paragraph for the ended tasks that have the same outcome.
+/// `more_lines` returns the lines that the caller wants to add about a job.
 pub fn summary(answers: &[WhyView], zone: &TimeZone, more_lines: impl Fn(&Job) -> Vec<String>) -> String {
     let mut paragraphs = Vec::new();
     let mut groups: BTreeMap<_, Vec<usize>> = BTreeMap::new();
@@ -59,6 +59,7 @@ fn headline(tasks: &[&Job], zone: &TimeZone) -> String {
     let ids = format!("{}_[{}]", first.array_id().unwrap_or(first.id), array::show(&numbers));
     let last_end = tasks.iter().filter_map(|task| task.ended).max();
     let when = last_end.map(|at| format!("; the last ended at {}", clock(at, zone))).unwrap_or_default();
-    let (name, user) = (&first.spec.name, &first.owner.user);
+    let name = &first.spec.name;
+    let user = &first.owner.user;
     format!("Each of the {} tasks {ids} ({name}) of {user} {}{when}.", tasks.len(), outcome(first))
 }

@@ -1,4 +1,4 @@
-//! The figures behind two causes that the controller only names: nodes that are too small, and limits of accounting.
+//! Adds the figures to two causes that the controller only names: nodes that are too small, and accounting limits.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Resource {
     }
 }
 
-/// What a job needs of a resource on one node, and what that node offers when it is empty.
+/// The amount of a resource that a job needs on one node, and the amount that the node offers when it is empty.
 struct Demand {
     resource: Resource,
     needed: u64,
@@ -50,12 +50,12 @@ fn size_cause(answer: &WhyView) -> Option<(usize, &str)> {
     })
 }
 
-/// True if [`add_sizes`] has something to explain.
+/// Returns whether [`add_sizes`] has something to explain.
 pub fn lacks_sizes(answer: &WhyView) -> bool {
     size_cause(answer).is_some()
 }
 
-/// Adds of what the nodes that are too small have too little. `nodes` are those of the job's partitions.
+/// Adds a cause for each resource of which nodes have too little. `nodes` are those of the job's partitions.
 pub fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
     let Some((index, names)) = size_cause(answer) else { return };
     let named = hostlist::expand(names).unwrap_or_default();
@@ -80,7 +80,7 @@ pub fn add_sizes(answer: &mut WhyView, nodes: &[&Node]) {
     }
 }
 
-/// Returns the least that a job needs of a node that takes part in it.
+/// Returns the smallest amounts that the job would need on `node` if it ran there.
 fn demands(view: &JobView, node: &Node) -> Vec<Demand> {
     let spec = &view.job.spec;
     let inventory = &node.inventory;
@@ -112,12 +112,12 @@ fn demands(view: &JobView, node: &Node) -> Vec<Demand> {
     demands
 }
 
-/// True if [`add_limit`] has something to explain.
+/// Returns whether [`add_limit`] has something to explain.
 pub fn lacks_limit(answer: &WhyView) -> bool {
     matches!(answer.job.reason, Reason::Policy(_))
 }
 
-/// Adds the value of the limit that a job waits at, and who sets it. `partitions` are the job's.
+/// Adds the value of the limit that holds the job back, and who sets it. `partitions` are the job's.
 pub fn add_limit(answer: &mut WhyView, book: &Book, partitions: &[&Partition]) {
     let Reason::Policy(policy) = answer.job.reason else { return };
     let Some(charge) = answer.job.job.charge else { return };
@@ -127,7 +127,7 @@ pub fn add_limit(answer: &mut WhyView, book: &Book, partitions: &[&Partition]) {
     all_qos.dedup_by_key(|qos| qos.id);
 
     let mut setters = Vec::new();
-    // A time that is suggested has to be within every limit, not only the first that was passed.
+    // A suggested time must be within every limit, not only the first one that the job exceeded.
     let is_time = policy.rule == Rule::MaxWallMin;
     if policy.of_qos || is_time {
         for qos in &all_qos {
@@ -151,6 +151,7 @@ pub fn add_limit(answer: &mut WhyView, book: &Book, partitions: &[&Partition]) {
     answer.causes.extend(lines.into_iter().map(|what| Cause::Limit { what }));
 }
 
+/// Describes the shortest time limit of all `setters`, which are pairs of a description and its limits.
 fn time_limit(setters: &[(String, Limits)]) -> Option<String> {
     let limits = setters.iter().filter_map(|(setter, limits)| Some((limits.plain(Rule::MaxWallMin)?, setter)));
     let (minutes, setter) = limits.min()?;
@@ -161,6 +162,7 @@ fn time_limit(setters: &[(String, Limits)]) -> Option<String> {
     Some(format!("{setter} allows a job at most {most}; with --time={most} it is within that limit"))
 }
 
+/// Describes each limit of `setters` that has the rule and the resource of `policy`.
 fn other_limits(setters: &[(String, Limits)], policy: Policy) -> Vec<String> {
     let mut lines = Vec::new();
     for (setter, limits) in setters {

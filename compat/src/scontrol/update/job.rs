@@ -1,34 +1,45 @@
-//! Keys of a job.
+//! Parses the keys of `scontrol update jobid=…`.
 
 use gpun_core::{MemoryMib, TimeMs, command::JobChange, dependency::Dependency, spec::GresRequest};
 
-use super::{JobsMeant, Update, UpdateError, hosts, key_is, list, pair, refuse, time_limit, unsupported, yes_or_no};
+use super::{
+    Assignment, FixedKey, JobsMeant, Update, UpdateError, abbreviates, parse_hosts, parse_time_limit, parse_yes_no,
+    refuse, refuse_unsupported, split_list,
+};
 use crate::{
     option::Context,
     text::{constraint, count, gres, license, memory, moment},
 };
 
-/// Reads the words of a change of jobs.
+/// The nice value of `Nice=` without a number.
+const DEFAULT_NICE: i32 = 100;
+
+/// Parses an update of jobs. `JobName` renames the jobs if `JobId` is given, and otherwise selects them.
 pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, UpdateError> {
-    let named = words.iter().filter_map(|word| word.split_once('=')).find(|(key, _)| key_is(key, "JobId", 3));
+    let id_pair = words.iter().filter_map(|word| word.split_once('=')).find(|(key, _)| abbreviates(key, "JobId", 3));
     let mut change = JobChange::default();
-    let (mut by_s, mut name) = (None, None);
+    let mut time_limit_by_s = None;
+    let mut name = None;
     for word in words {
-        let (key, value) = pair(word)?;
-        match key {
-            // As Slurm: nobody can change whose job it is, and nothing is said about it.
-            _ if key_is(key, "JobId", 3) || key_is(key, "UserID", 4) => {}
-            _ if key_is(key, "JobName", 4) || key_is(key, "Name", 4) => name = Some(value.to_owned()),
-            _ if let Some((sign, amount)) = relative_time_limit(key, value) => {
-                let limit = time_limit(amount).map_err(|_| bad_time())?;
-                let seconds = limit.seconds().and_then(|s| i64::try_from(s).ok()).ok_or_else(bad_time)?;
-                by_s = Some(sign * seconds);
-            }
-            _ if key_is(key, "TimeLimit", 5) => change.time_limit = Some(time_limit(value).map_err(|_| bad_time())?),
-            _ => set_job(&mut change, key, value, word, context)?,
+        let arg = Assignment::parse(word)?;
+        if arg.is("JobId", 3) || arg.is("UserID", 4) {
+            // The owner of a job cannot be changed. Slurm ignores the attempt silently too.
+            continue;
+        }
+        if arg.is("JobName", 4) || arg.is("Name", 4) {
+            name = Some(arg.value.to_owned());
+        } else if let Some((sign, amount)) = relative_time_limit(arg.key, arg.value) {
+            let limit = parse_time_limit(amount).map_err(|_| invalid_time_limit())?;
+            let seconds =
+                limit.seconds().and_then(|seconds| i64::try_from(seconds).ok()).ok_or_else(invalid_time_limit)?;
+            time_limit_by_s = Some(sign * seconds);
+        } else if arg.is("TimeLimit", 5) {
+            change.time_limit = Some(parse_time_limit(arg.value).map_err(|_| invalid_time_limit())?);
+        } else {
+            apply_key(&mut change, arg, context)?;
         }
     }
-    let jobs = match (named, &name) {
+    let jobs = match (id_pair, &name) {
         (Some((_, ids)), _) => {
             change.name = name;
             JobsMeant::Ids(ids.to_owned())
@@ -36,19 +47,20 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
         (None, Some(name)) => JobsMeant::Named(name.clone()),
         (None, None) => return refuse("No changes specified"),
     };
-    if change == JobChange::default() && by_s.is_none() {
+    if change == JobChange::default() && time_limit_by_s.is_none() {
         return refuse("No changes specified");
     }
-    Ok(Update::Jobs { jobs, change: Box::new(change), time_limit_by_s: by_s })
+    Ok(Update::Jobs { jobs, change: Box::new(change), time_limit_by_s })
 }
 
-/// Returns the sign and the amount of `TimeLimit=+5` or `TimeLimit+=5`. `TimeLimit=-1` is no such change: it means no limit.
+/// Returns the sign and the amount of `TimeLimit=+5` or `TimeLimit+=5`. `TimeLimit=-1` is not relative: it means
+/// unlimited.
 fn relative_time_limit<'a>(key: &str, value: &'a str) -> Option<(i64, &'a str)> {
     for (symbol, sign) in [('+', 1), ('-', -1)] {
-        if key.strip_suffix(symbol).is_some_and(|key| key_is(key, "TimeLimit", 5)) {
+        if key.strip_suffix(symbol).is_some_and(|key| abbreviates(key, "TimeLimit", 5)) {
             return Some((sign, value));
         }
-        if key_is(key, "TimeLimit", 5)
+        if abbreviates(key, "TimeLimit", 5)
             && value != "-1"
             && let Some(amount) = value.strip_prefix(symbol)
         {
@@ -58,12 +70,11 @@ fn relative_time_limit<'a>(key: &str, value: &'a str) -> Option<(i64, &'a str)> 
     None
 }
 
-fn bad_time() -> UpdateError {
+fn invalid_time_limit() -> UpdateError {
     UpdateError("scontrol: error: Invalid TimeLimit value".to_owned())
 }
 
-/// Keys that Slurm knows and that cannot be changed, and why.
-const NOT_HERE: &[(&str, usize, &str)] = &[
+const FIXED_KEYS: &[FixedKey] = &[
     ("ClusterFeatures", 8, "there is one cluster"),
     ("CoreSpec", 4, "cores are not kept for the system"),
     ("DelayBoot", 5, "nodes are not booted for jobs"),
@@ -79,143 +90,135 @@ const NOT_HERE: &[(&str, usize, &str)] = &[
     ("wait-for-switch", 4, "nodes have no switches here"),
 ];
 
-fn set_job(
-    change: &mut JobChange,
-    key: &str,
-    value: &str,
-    word: &str,
-    context: &Context<'_>,
-) -> Result<(), UpdateError> {
-    let is = |name, least| key_is(key, name, least);
-    let number = |what: &str| {
-        value.parse::<u32>().or_else(|_| refuse(format!("scontrol: error: Invalid {what} value: {value}")))
-    };
-    let text = || Some(value.to_owned());
+/// Records one assignment in `change`.
+fn apply_key(change: &mut JobChange, arg: Assignment<'_>, context: &Context<'_>) -> Result<(), UpdateError> {
+    let Assignment { key, value, word } = arg;
     match key {
-        _ if is("Licenses", 3) => {
-            change.licenses = Some(license::parse(value).map_err(|e| UpdateError(e.to_string()))?);
+        _ if arg.is("Licenses", 3) => {
+            change.licenses = Some(license::parse(value).map_err(|error| UpdateError(error.to_string()))?);
         }
-        _ if is("Dependency", 3) => change.dependency = Some(dependency(value)?),
-        _ if is("Account", 3) => change.account = text(),
-        _ if is("ArrayTaskThrottle", 10) => change.array_max_running = Some(number("ArrayTaskThrottle")?),
-        _ if is("Comment", 3) => change.comment = text(),
-        _ if is("CPUsPerTask", 4) => change.cpus_per_task = Some(number("CPUsPerTask")?),
-        _ if is("Deadline", 3) => change.deadline = Some(moment_ms(value, context)?),
-        _ if is("EligibleTime", 4) || is("StartTime", 3) => change.begin = Some(moment_ms(value, context)?),
-        _ if is("ExcNodeList", 3) => change.exclude = Some(hosts(value)?),
-        _ if is("ReqNodeList", 8) || is("NodeList", 8) => change.node_list = Some(hosts(value)?),
-        _ if is("Features", 1) => {
-            let asked =
-                constraint::parse(value).map_err(|_| UpdateError("Invalid feature specification".to_owned()))?;
-            if asked.same {
-                return refuse("scontrol: error: features in brackets cannot be changed to: submit the job again");
-            }
-            (change.features, change.feature_sets, change.features_text) =
-                (Some(asked.all), Some(asked.any).filter(|any| !any.is_empty()), asked.text);
-        }
-        _ if is("WCKey", 1) => change.wckey = text(),
-        _ if is("Contiguous", 3) => {
+        _ if arg.is("Dependency", 3) => change.dependency = Some(parse_dependency(value)?),
+        _ if arg.is("Account", 3) => change.account = Some(value.to_owned()),
+        _ if arg.is("ArrayTaskThrottle", 10) => change.array_max_running = Some(arg.number("ArrayTaskThrottle")?),
+        _ if arg.is("Comment", 3) => change.comment = Some(value.to_owned()),
+        _ if arg.is("CPUsPerTask", 4) => change.cpus_per_task = Some(arg.number("CPUsPerTask")?),
+        _ if arg.is("Deadline", 3) => change.deadline = Some(parse_moment(value, context)?),
+        _ if arg.is("EligibleTime", 4) || arg.is("StartTime", 3) => change.begin = Some(parse_moment(value, context)?),
+        _ if arg.is("ExcNodeList", 3) => change.exclude = Some(parse_hosts(value)?),
+        _ if arg.is("ReqNodeList", 8) || arg.is("NodeList", 8) => change.node_list = Some(parse_hosts(value)?),
+        _ if arg.is("Features", 1) => set_features(change, value)?,
+        _ if arg.is("WCKey", 1) => change.wckey = Some(value.to_owned()),
+        _ if arg.is("Contiguous", 3) => {
             change.contiguous = Some(match value.to_ascii_lowercase().as_str() {
                 "yes" | "1" => true,
                 "no" | "0" => false,
                 _ => return refuse(format!("Invalid input: {word}\nRequest aborted")),
             });
         }
-        _ if is("MinMemoryNode", 10) => change.memory_per_node = Some(mib(value)?),
-        _ if is("MinMemoryCPU", 10) => change.memory_per_cpu = Some(mib(value)?),
-        _ if is("Nice", 2) => change.nice = Some(nice(value)?),
-        _ if is("NumNodes", 4) || is("ReqNodes", 8) => {
-            let range = count::nodes(value).map_err(|e| UpdateError(format!("scontrol: error: {e}")))?;
-            (change.nodes_min, change.nodes_max) = (Some(range.min), Some(range.max));
+        _ if arg.is("MinMemoryNode", 10) => change.memory_per_node = Some(parse_mib(value)?),
+        _ if arg.is("MinMemoryCPU", 10) => change.memory_per_cpu = Some(parse_mib(value)?),
+        _ if arg.is("Nice", 2) => change.nice = Some(parse_nice(value)?),
+        _ if arg.is("NumNodes", 4) || arg.is("ReqNodes", 8) => {
+            let range = count::nodes(value).map_err(|error| UpdateError(format!("scontrol: error: {error}")))?;
+            change.nodes_min = Some(range.min);
+            change.nodes_max = Some(range.max);
         }
-        _ if is("NumTasks", 4) || is("ReqProcs", 4) => change.ntasks = Some(number("NumTasks")?),
-        _ if is("Partition", 2) => change.partitions = Some(list(value)),
-        _ if is("Priority", 2) => change.priority = Some(number("Priority")?),
-        _ if is("QOS", 3) => change.qos = text(),
-        _ if is("Requeue", 4) => change.requeue = Some(number("Requeue")? > 0),
-        _ if is("StdErr", 4) => change.std_err = text(),
-        _ if is("StdOut", 4) => change.std_out = text(),
-        _ if is("WorkDir", 5) => change.work_dir = text(),
-        _ if is("Gres", 2) || is("TresPerNode", 8) => change.gres = Some(resources(value)?),
-        _ if is("TresPerTask", 8) => change.gres_per_task = Some(resources(value)?),
-        _ if is("MinCPUsNode", 4) => change.mincpus = Some(number("MinCPUsNode")?),
-        _ if is("MinTmpDiskNode", 5) => change.tmp_disk = Some(MemoryMib(u64::from(number("MinTmpDiskNode")?))),
-        _ if is("Prefer", 3) => {
-            let asked = constraint::parse(value);
-            let all = asked.ok().filter(|asked| asked.any.is_empty()).map(|asked| asked.all);
-            change.prefer = Some(all.ok_or_else(|| UpdateError("Invalid preferred feature specification".to_owned()))?);
+        _ if arg.is("NumTasks", 4) || arg.is("ReqProcs", 4) => change.ntasks = Some(arg.number("NumTasks")?),
+        _ if arg.is("Partition", 2) => change.partitions = Some(split_list(value)),
+        _ if arg.is("Priority", 2) => change.priority = Some(arg.number("Priority")?),
+        _ if arg.is("QOS", 3) => change.qos = Some(value.to_owned()),
+        _ if arg.is("Requeue", 4) => change.requeue = Some(arg.number("Requeue")? > 0),
+        _ if arg.is("StdErr", 4) => change.std_err = Some(value.to_owned()),
+        _ if arg.is("StdOut", 4) => change.std_out = Some(value.to_owned()),
+        _ if arg.is("WorkDir", 5) => change.work_dir = Some(value.to_owned()),
+        _ if arg.is("Gres", 2) || arg.is("TresPerNode", 8) => change.gres = Some(parse_gres(value)?),
+        _ if arg.is("TresPerTask", 8) => change.gres_per_task = Some(parse_gres(value)?),
+        _ if arg.is("MinCPUsNode", 4) => change.mincpus = Some(arg.number("MinCPUsNode")?),
+        _ if arg.is("MinTmpDiskNode", 5) => change.tmp_disk = Some(MemoryMib(u64::from(arg.number("MinTmpDiskNode")?))),
+        _ if arg.is("Prefer", 3) => match constraint::parse(value) {
+            Ok(features) if features.any.is_empty() => change.prefer = Some(features.all),
+            _ => return refuse("Invalid preferred feature specification"),
+        },
+        _ if arg.is("TimeMin", 5) => {
+            change.time_min =
+                Some(parse_time_limit(value).or_else(|_| refuse("scontrol: error: Invalid TimeMin value"))?);
         }
-        _ if is("TimeMin", 5) => {
-            let least = time_limit(value).map_err(|_| UpdateError("scontrol: error: Invalid TimeMin value".to_owned()));
-            change.time_min = Some(least?);
+        _ if arg.is("Extra", 2) => change.extra = Some(value.to_owned()),
+        _ if arg.is("AdminComment", 3) => change.admin_comment = Some(value.to_owned()),
+        _ if arg.is("ReservationName", 3) => change.reservation = Some(value.to_owned()),
+        _ if arg.is("OverSubscribe", 2) || arg.is("Shared", 2) => {
+            change.oversubscribe = Some(parse_yes_no(value).ok_or_else(|| arg.invalid_value("OverSubscribe"))?);
         }
-        _ if is("Extra", 2) => change.extra = text(),
-        _ if is("AdminComment", 3) => change.admin_comment = text(),
-        _ if is("ReservationName", 3) => change.reservation = text(),
-        _ if is("OverSubscribe", 2) || is("Shared", 2) => {
-            let shared = yes_or_no(value).map_or_else(
-                || refuse(format!("scontrol: error: Invalid OverSubscribe value: {value}")),
-                |shared| Ok(Some(shared)),
-            );
-            change.oversubscribe = shared?;
+        _ if arg.is("EndTime", 2) => change.end_time = Some(parse_moment(value, context)?),
+        _ if arg.is("StdIn", 4) => change.std_in = Some(value.to_owned()),
+        _ if arg.is("TasksPerNode", 3) || arg.is("NtasksPerNode", 3) => {
+            change.ntasks_per_node = Some(arg.number("TasksPerNode")?);
         }
-        _ if is("EndTime", 2) => change.end_time = Some(moment_ms(value, context)?),
-        _ if is("StdIn", 4) => change.std_in = text(),
-        _ if is("TasksPerNode", 3) || is("NtasksPerNode", 3) => {
-            change.ntasks_per_node = Some(number("TasksPerNode")?);
-        }
-        _ if is("NumCPUs", 4) || is("ReqCPUs", 4) => {
-            let least = value.split_once('-').map_or(value, |(least, _)| least);
-            change.cpus = Some(least.parse().or_else(|_| {
-                refuse(format!(
-                    "scontrol: error: Invalid numeric value \"{value}\" for NumCPUs.\nscontrol: error: Invalid NumCPUs \
-                     value: {value}"
-                ))
-            })?);
-        }
-        _ if is("BurstBuffer", 2) => return refuse("Requested operation not supported on this system"),
-        _ => match NOT_HERE.iter().find(|(name, least, _)| key_is(key, name, *least)) {
-            Some((name, _, why)) => return refuse(format!("scontrol: error: {name} cannot be changed: {why}")),
-            None => return unsupported(word),
+        _ if arg.is("NumCPUs", 4) || arg.is("ReqCPUs", 4) => change.cpus = Some(parse_min_cpus(value)?),
+        _ if arg.is("BurstBuffer", 2) => return refuse("Requested operation not supported on this system"),
+        _ => match arg.find_in(FIXED_KEYS) {
+            Some((name, _, reason)) => return refuse(format!("scontrol: error: {name} cannot be changed: {reason}")),
+            None => return refuse_unsupported(word),
         },
     }
     Ok(())
 }
 
-/// Generic resources of each node or task.
-fn resources(value: &str) -> Result<Vec<GresRequest>, UpdateError> {
-    let bad = || UpdateError("Invalid generic resource (gres) specification".to_owned());
-    let parsed = gres::parse(value).map_err(|_| bad())?;
-    let one = |one: gres::Gres| {
-        let count = u32::try_from(one.count).map_err(|_| bad())?;
-        Ok(GresRequest { name: one.name, kind: one.kind, count, bare: one.bare })
-    };
-    parsed.into_iter().map(one).collect()
+fn set_features(change: &mut JobChange, value: &str) -> Result<(), UpdateError> {
+    let features = constraint::parse(value).or_else(|_| refuse("Invalid feature specification"))?;
+    if features.same {
+        return refuse("scontrol: error: features in brackets cannot be changed to: submit the job again");
+    }
+    change.features = Some(features.all);
+    change.feature_sets = if features.any.is_empty() { None } else { Some(features.any) };
+    change.features_text = features.text;
+    Ok(())
 }
 
-fn dependency(value: &str) -> Result<Dependency, UpdateError> {
+/// Parses `MIN` or `MIN-MAX`. The maximum is ignored.
+fn parse_min_cpus(value: &str) -> Result<u32, UpdateError> {
+    let min = value.split_once('-').map_or(value, |(min, _)| min);
+    min.parse().or_else(|_| {
+        refuse(format!(
+            "scontrol: error: Invalid numeric value \"{value}\" for NumCPUs.\n\
+             scontrol: error: Invalid NumCPUs value: {value}"
+        ))
+    })
+}
+
+fn parse_gres(value: &str) -> Result<Vec<GresRequest>, UpdateError> {
+    const INVALID: &str = "Invalid generic resource (gres) specification";
+    let mut requests = Vec::new();
+    for gres in gres::parse(value).or_else(|_| refuse(INVALID))? {
+        let count = u32::try_from(gres.count).or_else(|_| refuse(INVALID))?;
+        requests.push(GresRequest { name: gres.name, kind: gres.kind, count, bare: gres.bare });
+    }
+    Ok(requests)
+}
+
+fn parse_dependency(value: &str) -> Result<Dependency, UpdateError> {
     if value.is_empty() {
         return Ok(Dependency::default());
     }
-    crate::text::dependency::parse(value).map_err(|e| UpdateError(e.to_string()))
+    crate::text::dependency::parse(value).map_err(|error| UpdateError(error.to_string()))
 }
 
-fn mib(value: &str) -> Result<MemoryMib, UpdateError> {
+fn parse_mib(value: &str) -> Result<MemoryMib, UpdateError> {
     memory::parse_mib(value)
         .map(MemoryMib)
         .or_else(|_| refuse(format!("scontrol: error: Invalid memory value: {value}")))
 }
 
-fn nice(value: &str) -> Result<i32, UpdateError> {
+fn parse_nice(value: &str) -> Result<i32, UpdateError> {
     if value.is_empty() {
-        return Ok(100);
+        return Ok(DEFAULT_NICE);
     }
     value
         .parse()
         .or_else(|_| refuse(format!("Invalid nice value, must be between -2147483645 and 2147483645: {value}")))
 }
 
-fn moment_ms(value: &str, context: &Context<'_>) -> Result<TimeMs, UpdateError> {
-    let at = moment::parse(value, context.now_s, context.zone).map_err(|e| UpdateError(e.to_string()))?;
-    Ok(TimeMs(u64::try_from(at).unwrap_or(0).saturating_mul(1000)))
+fn parse_moment(value: &str, context: &Context<'_>) -> Result<TimeMs, UpdateError> {
+    let seconds = moment::parse(value, context.now_s, context.zone).map_err(|error| UpdateError(error.to_string()))?;
+    Ok(TimeMs(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)))
 }

@@ -1,4 +1,8 @@
-//! `scontrol update`: `jobid=17 timelimit=5`, `nodename=n[1-4] state=drain reason="bad fan"`, `partition=debug state=down`.
+//! Parses `scontrol update`, such as `jobid=17 timelimit=5`, `nodename=n[1-4] state=drain reason="bad fan"` or
+//! `partition=debug state=down`.
+//!
+//! The first key that names an entity selects the parser. Keys ignore case and may be abbreviated, each to its own
+//! minimum length. The parsers try keys from top to bottom, so their order decides what a short key means.
 
 mod job;
 mod node;
@@ -17,46 +21,38 @@ use crate::{
     text::{hostlist, time::Limit},
 };
 
-/// Which jobs are to be changed.
+/// The jobs that an update applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobsMeant {
-    /// A list of ids, as it was written.
+    /// A list of job ids, unparsed.
     Ids(String),
-    /// Every job of this name.
+    /// All jobs with this name.
     Named(String),
 }
 
-/// What is to be changed.
+/// A parsed `scontrol update`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Update {
-    /// Jobs.
     Jobs {
-        /// Which.
         jobs: JobsMeant,
-        /// How.
         change: Box<JobChange>,
-        /// The time limit by this many seconds more or less, instead of to a value.
+        /// Seconds to add to the time limit, from `TimeLimit+=` or, as a negative number, from `TimeLimit-=`.
         time_limit_by_s: Option<i64>,
     },
-    /// Nodes; the names as they were written.
     Nodes {
-        /// Which.
+        /// A host list, unparsed.
         names: String,
-        /// How, one after the other.
+        /// The changes, to be applied in order.
         changes: Vec<NodeChange>,
     },
-    /// A reservation.
     Reservation(Box<reservation_keys::Change>),
-    /// A partition.
     Partition {
-        /// Which.
         name: String,
-        /// How.
         change: Box<PartitionChange>,
     },
 }
 
-/// The line for standard error, without its end; the exit status is 1.
+/// The text for standard error, without a final newline. The exit status is 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct UpdateError(pub String);
@@ -65,37 +61,62 @@ fn refuse<T>(text: impl Into<String>) -> Result<T, UpdateError> {
     Err(UpdateError(text.into()))
 }
 
-/// A key with its value.
-type Pair<'a> = (&'a str, &'a str);
+/// One `key=value` word of the command line.
+#[derive(Clone, Copy)]
+struct Assignment<'a> {
+    key: &'a str,
+    value: &'a str,
+    /// The whole word, for error messages.
+    word: &'a str,
+}
 
-/// Reads the words behind `update`.
-///
-/// # Errors
-/// [`UpdateError`] in Slurm's words.
+impl<'a> Assignment<'a> {
+    fn parse(word: &'a str) -> Result<Self, UpdateError> {
+        match word.split_once('=') {
+            Some((key, value)) => Ok(Self { key, value, word }),
+            None => refuse(format!("Invalid input: {word}\nRequest aborted")),
+        }
+    }
+
+    /// Returns whether the key is `name`, or an abbreviation of it with at least `min_len` letters.
+    fn is(self, name: &str, min_len: usize) -> bool {
+        abbreviates(self.key, name, min_len)
+    }
+
+    /// Returns the entry of `keys` that the key names.
+    fn find_in(self, keys: &[FixedKey]) -> Option<&FixedKey> {
+        keys.iter().find(|(name, min_len, _)| self.is(name, *min_len))
+    }
+
+    fn number(self, name: &str) -> Result<u32, UpdateError> {
+        self.value.parse().map_err(|_| self.invalid_value(name))
+    }
+
+    fn invalid_value(self, name: &str) -> UpdateError {
+        UpdateError(format!("scontrol: error: Invalid {name} value: {}", self.value))
+    }
+}
+
+/// A key that Slurm can change and gpunion cannot: its name, the length of its shortest abbreviation, and the reason.
+type FixedKey = (&'static str, usize, &'static str);
+
+/// Parses the words after `update`.
 pub fn parse(words: &[String], context: &Context<'_>) -> Result<Update, UpdateError> {
     if words.is_empty() {
         return refuse("too few arguments for update keyword");
     }
-    // `update job 17 timelimit=5` is the same as `update job=17 timelimit=5`.
-    let glued = match words {
-        [entity, id, rest @ ..] if !entity.contains('=') && !id.contains('=') && entity_of(entity).is_some() => {
-            let mut all = vec![format!("{entity}={id}")];
-            all.extend_from_slice(rest);
-            all
-        }
-        _ => words.to_vec(),
-    };
-    let first = glued.iter().filter_map(|word| word.split_once('=')).find_map(|(key, _)| entity_of(key));
-    match first {
-        Some(Entity::Job) => job::parse(&glued, context),
-        Some(Entity::Node) => node::parse(&glued),
-        Some(Entity::Partition) => partition::parse(&glued),
-        Some(Entity::Reservation) => reservation_keys::update(&glued, context)
+    let words = join_entity_and_id(words);
+    let entity = words.iter().filter_map(|word| word.split_once('=')).find_map(|(key, _)| entity_of(key));
+    match entity {
+        Some(Entity::Job) => job::parse(&words, context),
+        Some(Entity::Node) => node::parse(&words),
+        Some(Entity::Partition) => partition::parse(&words),
+        Some(Entity::Reservation) => reservation_keys::update(&words, context)
             .map(|change| Update::Reservation(Box::new(change)))
             .map_err(UpdateError),
-        Some(Entity::Later(what)) => refuse(format!("scontrol: error: {what} come with a later version")),
-        None if glued.iter().any(|word| key_is(word.split('=').next().unwrap_or(""), "JobName", 4)) => {
-            job::parse(&glued, context)
+        Some(Entity::Unimplemented(what)) => refuse(format!("scontrol: error: {what} come with a later version")),
+        None if words.iter().any(|word| abbreviates(word.split('=').next().unwrap_or(""), "JobName", 4)) => {
+            job::parse(&words, context)
         }
         None => refuse(
             "No valid entity in update command\nInput line must include \"NodeName\", \"PartitionName\", \"Reservation\", \
@@ -109,45 +130,55 @@ enum Entity {
     Node,
     Partition,
     Reservation,
-    Later(&'static str),
+    Unimplemented(&'static str),
 }
 
-fn entity_of(key: &str) -> Option<Entity> {
-    let is = |name, least| key_is(key, name, least);
-    match key {
-        _ if is("JobId", 3) => Some(Entity::Job),
-        _ if is("NodeName", 4) && !is("NodeList", 5) => Some(Entity::Node),
-        _ if is("PartitionName", 4) => Some(Entity::Partition),
-        _ if is("ReservationName", 4) => Some(Entity::Reservation),
-        _ if is("StepId", 4) => Some(Entity::Later("steps")),
-        _ => None,
+/// Rewrites `job 17 timelimit=5` to the equivalent `job=17 timelimit=5`.
+fn join_entity_and_id(words: &[String]) -> Vec<String> {
+    match words {
+        [entity, id, rest @ ..] if !entity.contains('=') && !id.contains('=') && entity_of(entity).is_some() => {
+            let mut joined = vec![format!("{entity}={id}")];
+            joined.extend_from_slice(rest);
+            joined
+        }
+        _ => words.to_vec(),
     }
 }
 
-/// Whether `key` stands for `name`: the name itself or a beginning of it of at least `least` letters, in any case.
-fn key_is(key: &str, name: &str, least: usize) -> bool {
-    key.len() >= least
-        && key.len() <= name.len()
-        && name.get(..key.len()).is_some_and(|start| start.eq_ignore_ascii_case(key))
+fn entity_of(key: &str) -> Option<Entity> {
+    if abbreviates(key, "JobId", 3) {
+        Some(Entity::Job)
+    } else if abbreviates(key, "NodeName", 4) && !abbreviates(key, "NodeList", 5) {
+        Some(Entity::Node)
+    } else if abbreviates(key, "PartitionName", 4) {
+        Some(Entity::Partition)
+    } else if abbreviates(key, "ReservationName", 4) {
+        Some(Entity::Reservation)
+    } else if abbreviates(key, "StepId", 4) {
+        Some(Entity::Unimplemented("steps"))
+    } else {
+        None
+    }
 }
 
-fn pair(word: &str) -> Result<Pair<'_>, UpdateError> {
-    word.split_once('=').map_or_else(|| refuse(format!("Invalid input: {word}\nRequest aborted")), Ok)
+/// Returns whether `key` is `name` or a prefix of it with at least `min_len` letters, ignoring case.
+pub(super) fn abbreviates(key: &str, name: &str, min_len: usize) -> bool {
+    key.len() >= min_len && name.get(..key.len()).is_some_and(|prefix| prefix.eq_ignore_ascii_case(key))
 }
 
-fn unsupported<T>(word: &str) -> Result<T, UpdateError> {
+fn refuse_unsupported<T>(word: &str) -> Result<T, UpdateError> {
     refuse(format!("Update of this parameter is not supported: {word}\nRequest aborted"))
 }
 
-fn list(value: &str) -> Vec<String> {
+fn split_list(value: &str) -> Vec<String> {
     value.split(',').filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
-fn hosts(value: &str) -> Result<Vec<String>, UpdateError> {
+fn parse_hosts(value: &str) -> Result<Vec<String>, UpdateError> {
     hostlist::expand(value).or_else(|_| refuse("Invalid node name specified"))
 }
 
-fn time_limit(value: &str) -> Result<TimeLimit, UpdateError> {
+fn parse_time_limit(value: &str) -> Result<TimeLimit, UpdateError> {
     match Limit::parse(value) {
         Ok(Limit::Seconds(s)) => Ok(TimeLimit::Seconds(s)),
         Ok(Limit::Infinite) => Ok(TimeLimit::Infinite),
@@ -155,8 +186,7 @@ fn time_limit(value: &str) -> Result<TimeLimit, UpdateError> {
     }
 }
 
-/// Yes or no, in any case.
-fn yes_or_no(value: &str) -> Option<bool> {
+fn parse_yes_no(value: &str) -> Option<bool> {
     match value.to_ascii_uppercase().as_str() {
         "YES" => Some(true),
         "NO" => Some(false),

@@ -1,11 +1,10 @@
-//! Keys of nodes.
+//! Parses the keys of `scontrol update nodename=…`.
 
 use gpun_core::command::{NodeChange, NodeSettings};
 
-use super::{Update, UpdateError, key_is, list, pair, refuse, unsupported};
+use super::{Assignment, FixedKey, Update, UpdateError, refuse, refuse_unsupported, split_list};
 
-/// Keys that Slurm knows and that cannot be changed, and why.
-const NOT_HERE: &[(&str, usize, &str)] = &[
+const FIXED_KEYS: &[FixedKey] = &[
     ("CertToken", 2, "nodes show themselves with their own key"),
     ("CpuBind", 3, "tasks are not bound by node"),
     ("InstanceId", 9, "the node's daemon states what it is"),
@@ -14,31 +13,35 @@ const NOT_HERE: &[(&str, usize, &str)] = &[
     ("NodeHostName", 5, "the node's daemon states its name"),
 ];
 
-/// Reads the words of a change of nodes.
 pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
-    let (mut names, mut state, mut reason) = (String::new(), None, None);
+    let mut names = String::new();
+    let mut state = None;
+    let mut reason = None;
     let mut settings = NodeSettings::default();
     for word in words {
-        let (key, value) = pair(word)?;
-        let is = |name, least| key_is(key, name, least);
+        let arg = Assignment::parse(word)?;
+        let Assignment { key, value, .. } = arg;
         match key {
-            _ if is("NodeName", 4) && !is("NodeAddr", 5) && !is("NodeHostName", 5) => value.clone_into(&mut names),
-            _ if is("State", 1) => state = Some(value),
-            _ if is("Reason", 1) && !is("ResumeAfter", 4) => reason = Some(value.to_owned()),
-            _ if is("Weight", 1) => {
-                let weight = value.parse();
-                let wrong = |_| refuse(format!("scontrol: error: Invalid value {word} for Weight"));
-                settings.weight = Some(weight.or_else(wrong)?);
+            _ if arg.is("NodeName", 4) && !arg.is("NodeAddr", 5) && !arg.is("NodeHostName", 5) => {
+                value.clone_into(&mut names)
             }
-            _ if is("Features", 1) || is("AvailableFeatures", 2) => settings.available_features = Some(list(value)),
-            _ if is("ActiveFeatures", 2) => settings.active_features = Some(list(value)),
-            _ if is("Comment", 2) => settings.comment = Some(value.to_owned()),
-            _ if is("Extra", 1) => settings.extra = Some(value.to_owned()),
-            // What a node has is what its daemon finds.
-            _ if is("Gres", 1) => {
+            _ if arg.is("State", 1) => state = Some(value),
+            _ if arg.is("Reason", 1) && !arg.is("ResumeAfter", 4) => reason = Some(value.to_owned()),
+            _ if arg.is("Weight", 1) => match value.parse() {
+                Ok(weight) => settings.weight = Some(weight),
+                Err(_) => return refuse(format!("scontrol: error: Invalid value {word} for Weight")),
+            },
+            _ if arg.is("Features", 1) || arg.is("AvailableFeatures", 2) => {
+                settings.available_features = Some(split_list(value))
+            }
+            _ if arg.is("ActiveFeatures", 2) => settings.active_features = Some(split_list(value)),
+            _ if arg.is("Comment", 2) => settings.comment = Some(value.to_owned()),
+            _ if arg.is("Extra", 1) => settings.extra = Some(value.to_owned()),
+            // Only the node's daemon sets generic resources, from the devices that it discovers.
+            _ if arg.is("Gres", 1) => {
                 return refuse("slurm_update error: Invalid generic resource (gres) specification");
             }
-            _ if is("ResumeAfter", 4) => {
+            _ if arg.is("ResumeAfter", 4) => {
                 return refuse(match value.parse::<u32>() {
                     Ok(_) if state.is_none() => {
                         "You can only specify a resume time when DOWNING or DRAINING a node. Request denied".to_owned()
@@ -47,9 +50,9 @@ pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
                     Err(_) => format!("scontrol: error: Invalid value {word} for ResumeAfter"),
                 });
             }
-            _ => match NOT_HERE.iter().find(|(name, least, _)| key_is(key, name, *least)) {
+            _ => match arg.find_in(FIXED_KEYS) {
                 Some((name, _, why)) => return refuse(format!("scontrol: error: {name} cannot be changed: {why}")),
-                None => return unsupported(word),
+                None => return refuse_unsupported(word),
             },
         }
     }
@@ -58,7 +61,7 @@ pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
         changes.push(NodeChange::Set(Box::new(settings)));
     }
     match state {
-        Some(state) => changes.push(change(state, reason)?),
+        Some(state) => changes.push(state_change(state, reason)?),
         None => changes.extend(reason.map(|reason| NodeChange::Reason { reason })),
     }
     if changes.is_empty() {
@@ -67,21 +70,23 @@ pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
     Ok(Update::Nodes { names, changes })
 }
 
-/// What a state means.
-fn change(state: &str, reason: Option<String>) -> Result<NodeChange, UpdateError> {
-    let because = || {
-        reason
-            .filter(|text| !text.is_empty())
-            .map_or_else(|| refuse("You must specify a reason when DOWNING or DRAINING a node. Request denied"), Ok)
-    };
+fn required_reason(reason: Option<String>) -> Result<String, UpdateError> {
+    match reason {
+        Some(reason) if !reason.is_empty() => Ok(reason),
+        _ => refuse("You must specify a reason when DOWNING or DRAINING a node. Request denied"),
+    }
+}
+
+/// Returns the change that `State=` requests.
+fn state_change(state: &str, reason: Option<String>) -> Result<NodeChange, UpdateError> {
     Ok(match state.to_ascii_uppercase().as_str() {
-        "DRAIN" => NodeChange::Drain { reason: because()? },
-        "FAIL" => NodeChange::Fail { reason: because()? },
-        "DOWN" => NodeChange::Down { reason: because()? },
+        "DRAIN" => NodeChange::Drain { reason: required_reason(reason)? },
+        "FAIL" => NodeChange::Fail { reason: required_reason(reason)? },
+        "DOWN" => NodeChange::Down { reason: required_reason(reason)? },
         "RESUME" => NodeChange::Resume,
         "UNDRAIN" => NodeChange::Undrain,
         "IDLE" => NodeChange::Idle,
-        // Nodes are neither switched on and off nor kept for later, and only the controller says who is silent.
+        // There is no power management and there are no future nodes. Only the controller marks a node as silent.
         "ALLOC" | "ALLOCATED" | "CANCEL_REBOOT" | "FUTURE" | "MIXED" | "NORESP" | "POWER_DOWN" | "POWER_DOWN_ASAP"
         | "POWER_DOWN_FORCE" | "POWER_UP" | "UNKNOWN" => {
             return refuse("slurm_update error: Invalid node state specified");
