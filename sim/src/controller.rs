@@ -1,5 +1,7 @@
-//! The controller: the real state and the real leader, and around them what `gpunctld` is in truth: a mirror on disk, streams of
-//! nodes, a clock.
+//! The simulated controller.
+//!
+//! The state and the leader are the real ones. The rest stands in for `gpunctld`: its mirror on disk, its streams to
+//! the nodes and its clock.
 
 use std::collections::BTreeMap;
 
@@ -18,17 +20,17 @@ use crate::{
     message::{Launch, Ms, Session},
 };
 
-/// A mirror in memory.
+/// An in-memory stand-in for the controller's mirror of the state on disk.
 #[derive(Debug, Clone, Default)]
 pub struct Mirror {
     records: BTreeMap<(u8, Vec<u8>), (Table, Vec<u8>)>,
-    /// Records of jobs go astray.
-    misses: bool,
+    /// Whether job records are dropped, for [`Break::LosesRecords`].
+    drops_jobs: bool,
 }
 
 impl MirrorSink for Mirror {
     fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>) {
-        if !(self.misses && table == Table::Job) {
+        if !(self.drops_jobs && table == Table::Job) {
             self.records.insert((table as u8, key.to_vec()), (table, value));
         }
     }
@@ -39,10 +41,7 @@ impl MirrorSink for Mirror {
 }
 
 impl Mirror {
-    /// The state that a restart reads.
-    ///
-    /// # Errors
-    /// A record that can't be read.
+    /// Loads the state as a restarted controller would.
     pub fn load(&self) -> Result<State, String> {
         let mut state = State::default();
         let loaded = self.records.iter().filter(|(_, (table, _))| Table::LOADED.contains(table));
@@ -53,159 +52,160 @@ impl Mirror {
         Ok(state)
     }
 
-    /// How many steps have a record.
+    /// Returns the number of steps that have a record.
     pub fn step_records(&self) -> usize {
         self.records.values().filter(|(table, _)| *table == Table::StepRecord).count()
     }
 
-    /// Jobs that have ended.
-    ///
-    /// # Errors
-    /// A record that can't be read.
+    /// Returns the jobs that have ended, from their history records.
     pub fn history(&self) -> Result<Vec<Job>, String> {
-        let values = self.records.values().filter(|(table, _)| *table == Table::Record);
-        let records = values.map(|(_, value)| decode::<Record>(value).map_err(|error| error.to_string()));
-        let ended = |record: Record| (record.end == AttemptEnd::WithJob).then(|| (*record.view.job).clone());
-        records.filter_map(|record| record.map(ended).transpose()).collect()
+        let mut jobs = Vec::new();
+        for (_, value) in self.records.values().filter(|(table, _)| *table == Table::Record) {
+            let record = decode::<Record>(value).map_err(|error| error.to_string())?;
+            if record.end == AttemptEnd::WithJob {
+                jobs.push((*record.view.job).clone());
+            }
+        }
+        Ok(jobs)
     }
 }
 
-/// A node's stream.
+/// The controller's end of a node's stream.
 #[derive(Debug, Clone, Copy)]
-pub struct Attached {
-    /// Which of the simulated nodes.
+pub struct NodeStream {
+    /// The node's index among the simulated nodes.
     pub at: usize,
-    /// The stream.
     pub session: Session,
 }
 
 /// A plan whose placements are on their way into the log.
 #[derive(Debug, Clone)]
-pub struct Planned {
-    /// Its number.
+pub struct PendingPlan {
+    /// The number under which the leader asked for the plan.
     pub number: u64,
     /// Jobs that took too much work.
     pub costly: Vec<JobId>,
-    /// It did not look at all jobs.
+    /// Whether planning stopped before it had looked at all jobs.
     pub unfinished: bool,
 }
 
-/// The controller and what it keeps.
+/// The controller process, together with its disk and a second replica.
 #[derive(Debug, Default)]
 pub struct Controller {
-    /// The state.
     pub state: State,
     /// A second replica, fed the same encoded entries.
     pub replica: State,
-    /// The mirror on disk.
     pub mirror: Mirror,
-    /// Runs now.
+    /// Whether the controller is running.
     pub up: bool,
-    /// Since when.
+    /// When the controller was last started.
     pub up_since: Ms,
-    /// How often it was started.
+    /// Counts the controller's deaths. Events that are meant for an earlier life are dropped.
     pub life: u64,
-    /// Nodes' streams.
-    pub attached: BTreeMap<NodeId, Attached>,
-    /// What decides.
+    /// The current stream of each node.
+    pub attached: BTreeMap<NodeId, NodeStream>,
     pub leader: Leader,
-    /// When the leader is woken.
+    /// When the leader's timer fires next.
     pub wake: Option<Ms>,
     /// The plan under way.
-    pub planned: Option<Planned>,
-    /// The plan before, for its promises.
+    pub planned: Option<PendingPlan>,
+    /// The previous plan, whose promises the next one must keep.
     pub last_plan: gpun_sched::Plan,
     /// How far the wall clock is off, in milliseconds.
     pub clock_off: i64,
-    /// What stamps entries.
+    /// The clock that stamps log entries.
     pub log_clock: LogClock,
     broken: Option<Break>,
 }
 
 impl Controller {
-    /// A controller that has not been started yet.
+    /// Creates a controller that has not been started yet.
     pub fn new(broken: Option<Break>) -> Self {
         Self { broken, ..Self::default() }
     }
 
-    /// What its clock says.
+    /// Returns the controller's wall clock at virtual time `now`.
     pub fn wall(&self, now: Ms) -> TimeMs {
         TimeMs((START.0 + now).saturating_add_signed(self.clock_off))
     }
 
-    /// Its clocks.
+    /// Returns the controller's monotonic and wall clocks at virtual time `now`.
     pub fn clock(&self, now: Ms) -> Now {
         Now { ms: now, wall: self.wall(now) }
     }
 
-    /// The second replica starts again from the mirror.
-    ///
-    /// # Errors
-    /// The mirror can't be read or does not hold the state.
+    /// Reloads the second replica from the mirror, and checks that it equals the state.
     pub fn restart_replica(&mut self) -> Result<(), String> {
         self.replica = self.mirror.load()?;
         if self.replica == self.state { Ok(()) } else { Err("the mirror does not hold the state".to_owned()) }
     }
 
-    /// Applies one entry to both replicas and the mirror.
+    /// Applies one entry to both replicas and the mirror, and checks that the outcomes agree.
     ///
-    /// # Errors
-    /// An entry that does not survive the way through bytes, or outcomes that differ.
+    /// The entry is encoded and decoded on the way, as it is in the real log.
     pub fn apply(&mut self, stamp: TimeMs, command: Command) -> Result<Outcome, String> {
         let bytes = encode(&Entry { version: ENTRY_VERSION, stamp, commands: vec![command] });
-        let read = || decode::<Entry>(&bytes).map_err(|error| format!("an entry can't be read: {error}"));
-        self.mirror.misses = self.broken == Some(Break::LosesRecords) && stamp.0.is_multiple_of(16);
-        let outcomes = self.state.apply(read()?, &mut self.mirror);
-        let mut again = read()?;
+        self.mirror.drops_jobs = self.broken == Some(Break::LosesRecords) && stamp.0.is_multiple_of(16);
+        let outcomes = self.state.apply(decode_entry(&bytes)?, &mut self.mirror);
+        let mut replica_entry = decode_entry(&bytes)?;
         if self.broken == Some(Break::ReplicaClock) {
-            again.stamp.0 += 1;
+            replica_entry.stamp.0 += 1;
         }
-        let other = self.replica.apply(again, &mut Mirror::default());
-        if outcomes != other {
-            return Err(format!("replicas answer differently: {outcomes:?} and {other:?}"));
+        let replica_outcomes = self.replica.apply(replica_entry, &mut Mirror::default());
+        if outcomes != replica_outcomes {
+            return Err(format!("replicas answer differently: {outcomes:?} and {replica_outcomes:?}"));
         }
         outcomes.into_iter().next().ok_or_else(|| "no outcome".to_owned())
     }
 
-    /// What is only in memory is gone.
+    /// Stops the controller and forgets its streams, plans and timer.
+    ///
+    /// The state is kept, so that [`Self::start`] can compare the mirror with it.
     pub fn die(&mut self) {
         self.up = false;
         self.life += 1;
         self.attached.clear();
         self.last_plan = gpun_sched::Plan::default();
-        (self.planned, self.wake) = (None, None);
+        self.planned = None;
+        self.wake = None;
     }
 
-    /// Starts from the mirror.
-    ///
-    /// # Errors
-    /// The mirror can't be read or does not hold the state.
+    /// Starts the controller from the mirror, and checks that the mirror holds the state.
     pub fn start(&mut self, now: Ms) -> Result<(), String> {
         let loaded = self.mirror.load()?;
         if loaded != self.state {
             return Err("the mirror does not hold the state".to_owned());
         }
         self.state = loaded;
-        (self.up, self.up_since) = (true, now);
+        self.up = true;
+        self.up_since = now;
         self.leader = Leader::new(self.clock(now));
         self.log_clock = LogClock::new(self.state.now(), self.clock(now));
         Ok(())
     }
 
-    /// The node of a stream, if that is its present one.
+    /// Returns the id of the node with index `at`, if `session` is its current stream.
     pub fn node_of(&self, at: usize, session: Session) -> Option<NodeId> {
-        self.attached.iter().find(|(_, have)| have.at == at && have.session == session).map(|(node, _)| *node)
+        self.attached.iter().find(|(_, stream)| stream.at == at && stream.session == session).map(|(node, _)| *node)
     }
 
-    /// What a node needs to start its part of an attempt.
+    /// Returns the data that `node` needs to start its part of an attempt.
     pub fn launch(&self, job: JobId, attempt: Attempt, node: NodeId) -> Option<Launch> {
         let job = self.state.job(job)?;
         let run = job.run.as_ref()?;
         let alloc = run.allocs.iter().find(|alloc| alloc.node == node)?;
-        let held = (run.script_node() != Some(node) || job.spec.client.is_some()).then_some(node);
+        let runs_script = run.script_node() == Some(node);
+        let held = (!runs_script || job.spec.client.is_some()).then_some(node);
         let origin = job.array_id().unwrap_or(job.id);
         let key = Key { job: job.id, attempt };
-        let resume = job.checkpoint.as_ref().filter(|_| run.script_node() == Some(node)).map(|saved| saved.manifest);
+        let resume = if runs_script { job.checkpoint.as_ref().map(|saved| saved.manifest) } else { None };
         Some(Launch { resume, key, cpus: alloc.cpus.clone(), task: job.array_task().unwrap_or(0), origin, held })
     }
 }
+
+fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
+    decode(bytes).map_err(|error| format!("cannot decode a log entry: {error}"))
+}
+
+#[doc(hidden)]
+pub use self::{NodeStream as Attached, PendingPlan as Planned};

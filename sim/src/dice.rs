@@ -1,16 +1,15 @@
-//! Chance from a seed: the same seed gives the same run, on every machine.
+//! A seeded random number generator that yields the same numbers on every machine.
 
-/// Numbers that look like chance (SplitMix64).
+/// A SplitMix64 generator. Every method that returns a value consumes exactly one number of the sequence.
 #[derive(Debug, Clone)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// Dice with a seed.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Any number.
+    /// Returns the next number of the sequence.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -19,19 +18,19 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number from `low` to `high`, both included.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.number() % (high.saturating_sub(low) + 1)
     }
 
-    /// True this many times in a hundred.
+    /// Returns true with a probability of `chance` percent.
     pub fn percent(&mut self, chance: u64) -> bool {
         self.number() % 100 < chance
     }
 
-    /// One of these.
-    pub fn choose<T: Copy>(&mut self, of: &[T]) -> Option<T> {
-        let at = (self.number() % (of.len() as u64).max(1)) as usize;
-        of.get(at).copied()
+    /// Returns one of `items`, or `None` if there are none.
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> Option<T> {
+        let index = (self.number() % (items.len() as u64).max(1)) as usize;
+        items.get(index).copied()
     }
 }

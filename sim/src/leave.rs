@@ -1,24 +1,24 @@
-//! Jobs that leave a node and go on elsewhere, as a job's supervisor does it. The vault is never needed: the name of a checkpoint says
-//! all that is in it.
+//! Simulates how a job's supervisor saves a job, so that the job can resume on another node.
+//!
+//! The simulation needs no vault, because a checkpoint's digest encodes its whole content: a [`Progress`].
 
 use gpun_core::{Digest, JobId};
 use gpun_node::{agent::Key, phase::Leaving};
 
 use crate::{dice::Dice, message::Ms};
 
-/// How far a script had come.
+/// The content of a simulated checkpoint: how far a script had come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Of this job.
     pub job: JobId,
-    /// The attempt that began it.
+    /// The attempt that first started the script.
     pub begun: u32,
-    /// How long it had run by then.
+    /// How long the script had run, over all attempts.
     pub ran: Ms,
 }
 
 impl Progress {
-    /// The checkpoint's name.
+    /// Encodes the checkpoint as its digest.
     pub fn digest(self) -> Digest {
         let mut bytes = [1; 32];
         bytes[..4].copy_from_slice(&self.job.0.to_be_bytes());
@@ -27,43 +27,54 @@ impl Progress {
         Digest(bytes)
     }
 
-    /// Reads a checkpoint by its name.
+    /// Decodes a digest that [`Self::digest`] made.
     pub fn read(digest: &Digest) -> Self {
-        let number =
-            |from: usize, to: usize| digest.0[from..to].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-        Self { job: JobId(number(0, 4) as u32), begun: number(4, 8) as u32, ran: number(8, 16) }
+        let bytes = &digest.0;
+        Self {
+            job: JobId(read_big_endian(&bytes[0..4]) as u32),
+            begun: read_big_endian(&bytes[4..8]) as u32,
+            ran: read_big_endian(&bytes[8..16]),
+        }
     }
 
-    /// What the supervisor says of it.
+    /// Returns the supervisor's report that this checkpoint was taken at `at_ms`.
     pub fn saved(self, at_ms: u64) -> Leaving {
         let name = self.digest().0.iter().map(|byte| format!("{byte:02x}")).collect();
         Leaving::Saved { manifest: name, bytes: 1, at_ms, steps: Vec::new(), gpus: None }
     }
 }
 
-/// What becomes of a job that is to be saved.
+fn read_big_endian(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+}
+
+/// The result of an order to save a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    /// It is saved, and gone.
+pub enum SaveOutcome {
+    /// The job is saved and exits.
     Saved,
-    /// It can't be, and runs on.
+    /// The job cannot be saved and keeps running.
     Refused,
-    /// Whoever saves it hangs.
+    /// Saving hangs for ever.
     Stuck,
 }
 
-/// How that goes, and how long it takes.
-pub fn fate(seed: u64, key: Key, now: Ms) -> (Fate, Ms) {
+/// Returns how a save that begins at `now` ends, and how long it takes.
+pub fn fate(seed: u64, key: Key, now: Ms) -> (SaveOutcome, Ms) {
     let mut dice = Dice::new(seed ^ (u64::from(key.job.0) << 32) ^ (u64::from(key.attempt.0) << 16) ^ now);
     let fate = match dice.range(0, 19) {
-        0..=14 => Fate::Saved,
-        15..=18 => Fate::Refused,
-        _ => Fate::Stuck,
+        0..=14 => SaveOutcome::Saved,
+        15..=18 => SaveOutcome::Refused,
+        _ => SaveOutcome::Stuck,
     };
-    (fate, dice.choose(&[100, 1_000, 8_000]).unwrap_or(100) + dice.range(0, 500))
+    let duration = dice.choose(&[100, 1_000, 8_000]).unwrap_or(100) + dice.range(0, 500);
+    (fate, duration)
 }
 
-/// True if a job can't go on from its checkpoint here.
+/// Returns true if this attempt fails to restore its checkpoint.
 pub fn is_refused(seed: u64, key: Key) -> bool {
     Dice::new(seed ^ 0x9e57 ^ (u64::from(key.job.0) << 32) ^ u64::from(key.attempt.0)).percent(10)
 }
+
+#[doc(hidden)]
+pub use self::SaveOutcome as Fate;

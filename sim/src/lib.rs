@@ -1,17 +1,21 @@
-//! The real core, scheduler and agent on virtual time with one seed and injected faults.
+//! A deterministic simulation of a cluster.
 //!
-//! | module | noun |
+//! The real state machine, scheduler, leader and node agent run on virtual time, while the network, the disks and the
+//! jobs' processes are simulated. A run injects faults and checks invariants after every event.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | [`world`] | everything together: the queue of events, the network, the log |
-//! | [`controller`] | the state, a second replica, the mirror, and the leader's duties |
-//! | [`node`] | a machine: the real agent and outbox over processes that are only told of |
-//! | [`leave`] | jobs that are saved and go on elsewhere |
-//! | [`load`] | the cluster's shape, submissions and wishes, all from the seed |
-//! | [`message`] | what is said, and what can happen |
+//! | [`world`] | the event queue, the network and the log, which connect all other parts |
+//! | [`controller`] | the state, a second replica, the mirror and the leader |
+//! | [`node`] | a machine: the real agent and outbox over simulated processes |
+//! | [`leave`] | simulated checkpoints |
+//! | [`load`] | the cluster's shape, the submissions and the users' requests, all derived from the seed |
+//! | [`message`] | the messages, faults and events |
 //! | [`campus`] | weeks of a campus with a given load, without faults of the network or the controller |
-//! | [`invariant`] | what must hold, one to a file |
+//! | [`invariant`] | the invariants, one in each file |
 //!
-//! A run is a function of its [`Plan`]: the same one gives the same trace, whose digest is part of the [`Report`].
+//! A run is a function of its [`Plan`]: the same plan produces the same trace, whose digest is part of the [`Report`].
+//! Adding, removing or reordering a random draw therefore changes the run that each seed stands for.
 
 pub mod campus;
 pub mod controller;
@@ -28,41 +32,41 @@ use gpun_core::TimeMs;
 /// Wall-clock time at the start of a run.
 pub const START: TimeMs = TimeMs(1_800_000_000_000);
 
-/// A rule that is broken on purpose, to see that a run notices.
+/// A bug to inject, which proves that the invariants would catch it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Break {
-    /// A client hears of its job before that is in the log.
+    /// A client is told its job id before the job is in the log.
     AnswersBeforeCommit,
     /// A node's daemon forgets on a restart what it has started.
     ForgetsLedger,
-    /// A node starts what it started before.
+    /// A node launches an attempt that it has launched before.
     LaunchesAgain,
-    /// A node goes on with what it is no longer wanted for.
+    /// A node does not kill an attempt that has left its desired document.
     KeepsUnwanted,
     /// The mirror misses some records.
     LosesRecords,
     /// A node reports success whatever the exit was.
     LiesAboutExit,
-    /// A killed daemon takes its reports with it.
+    /// A restarted daemon never reports the attempts that it finds ended.
     ForgetsReports,
     /// The second replica is fed an entry with another time.
     ReplicaClock,
-    /// The leader sends a node its document when that attaches, and no changes of it.
+    /// The leader sends a node its document when the node attaches, but no later changes.
     SendsOnce,
     /// A node holds on to the container of a job whose script ran on another node.
     HoldsOn,
     /// The leader is not told when the client of an allocation dies.
     MissesDeaths,
-    /// A node that nobody answers lets its jobs run.
+    /// A node that gets no answer from the controller lets its jobs run instead of freezing them.
     GoesOnAlone,
-    /// A node does not do what its owner says.
+    /// A node does not evict its jobs when its owner takes it back.
     IgnoresOwner,
     /// A node does not tell the controller that it has sent a part of a job away.
     HidesDrain,
 }
 
 impl Break {
-    /// All of them.
+    /// Every bug that can be injected.
     pub const ALL: [Self; 14] = [
         Self::AnswersBeforeCommit,
         Self::ForgetsLedger,
@@ -81,27 +85,27 @@ impl Break {
     ];
 }
 
-/// What to run.
+/// The input of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
-    /// Where all chance comes from.
+    /// The seed of all random draws.
     pub seed: u64,
-    /// A rule to break.
+    /// The bug to inject, if any.
     pub broken: Option<Break>,
 }
 
-/// What a run saw.
+/// The counters of a run in which all invariants held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Report {
-    /// Events.
+    /// Events that were handled.
     pub events: u64,
-    /// Entries of the log.
+    /// Log entries that were applied.
     pub entries: u64,
     /// Submissions that were acknowledged.
     pub acknowledged: u64,
     /// Containers that were started.
     pub launches: u64,
-    /// Scripts that went on from a checkpoint.
+    /// Scripts that resumed from a checkpoint.
     pub moves: u64,
     /// Faults that were injected.
     pub faults: u64,
@@ -112,16 +116,13 @@ pub struct Report {
 /// A run that broke an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Which invariant, and how.
+    /// The time, the invariant and a description of the violation.
     pub what: String,
-    /// The last events before it.
+    /// The last events before the violation, oldest first.
     pub last: Vec<String>,
 }
 
-/// Runs one plan to its end.
-///
-/// # Errors
-/// An invariant does not hold.
+/// Runs a plan until the cluster is at rest or an invariant is violated.
 pub fn run(plan: Plan) -> Result<Report, Box<Failure>> {
     world::World::new(plan).run()
 }

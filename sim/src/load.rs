@@ -1,4 +1,7 @@
-//! The cluster and its users: nodes, submissions and wishes, all from the seed.
+//! Generates the cluster and its load from the seed: nodes, submissions, users' requests and the behaviour of scripts.
+//!
+//! The fields of a struct literal are evaluated in the order in which they are written, so that order is the order of
+//! the random draws.
 
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, RequestId, TimeLimit,
@@ -22,10 +25,10 @@ use gpun_node::agent::Key;
 
 use crate::{START, dice::Dice, message::Ms};
 
-/// Who may do everything.
+/// The identity that is allowed to do everything.
 pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
 
-/// Settings with short times, so that much happens in a short run.
+/// Returns settings with short timeouts, so that much happens in a short run.
 pub fn settings(dice: &mut Dice) -> Settings {
     let modes =
         [PreemptMode::Off, PreemptMode::Cancel, PreemptMode::Requeue, PreemptMode::Suspend, PreemptMode::Checkpoint];
@@ -43,7 +46,7 @@ pub fn settings(dice: &mut Dice) -> Settings {
     }
 }
 
-/// Two partitions over the same nodes, one of them before the other.
+/// Returns two partitions: `batch` has all nodes, and `side` has the first half, sometimes in a higher priority tier.
 pub fn partitions(nodes: usize, seed: u64) -> Vec<Partition> {
     let mut dice = Dice::new(seed);
     let side = Partition {
@@ -55,12 +58,12 @@ pub fn partitions(nodes: usize, seed: u64) -> Vec<Partition> {
     vec![Partition { grace_s: dice.percent(50).then_some(10), ..Partition::all_nodes("batch") }, side]
 }
 
-/// The name of a node.
+/// Returns the name of the node with index `at`.
 pub fn node_name(at: usize) -> String {
     format!("n{}", at + 1)
 }
 
-/// What a node has.
+/// Returns a random inventory of 2 to 8 CPUs and at most 2 GPUs.
 pub fn inventory(dice: &mut Dice) -> Inventory {
     let cpus = dice.range(2, 8) as u32;
     let gpu = GresInventory { name: "gpu".into(), kind: None, count: dice.range(0, 2) as u32, files: Vec::new() };
@@ -75,7 +78,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
     }
 }
 
-/// Seals some of the jobs that can be sealed.
+/// Makes the job a sealed one, with a probability of 60%, if it has one node and no client.
 pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
     if spec.nodes_max.is_none() && spec.client.is_none() && dice.percent(60) {
         let digest = Digest([1; 32]);
@@ -86,15 +89,13 @@ pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
     }
 }
 
-/// A submission of a job that the cluster can run, of one of three users.
+/// Returns a random submission by one of three users, for a cluster of `nodes` nodes.
+///
+/// `number` is the submission's index, which bounds the job ids that it may depend on.
 pub fn submission(request: RequestId, nodes: usize, number: u32, dice: &mut Dice) -> Submit {
     let uid = 1000 + dice.range(0, 2) as u32;
-    let blob = |number: u64| {
-        let mut digest = [0; 32];
-        digest[0] = number as u8;
-        Blob { digest: Digest(digest), bytes: vec![number as u8; 4] }
-    };
-    let (script, environment) = (blob(dice.range(1, 9)), blob(u64::from(uid)));
+    let script = blob(dice.range(1, 9));
+    let environment = blob(u64::from(uid));
     Submit {
         request,
         owner: Owner { uid, gid: uid, user: format!("u{uid}"), ..Owner::default() },
@@ -107,22 +108,32 @@ pub fn submission(request: RequestId, nodes: usize, number: u32, dice: &mut Dice
     }
 }
 
+/// Returns a tiny blob. Equal numbers produce equal blobs, so that jobs share them.
+fn blob(number: u64) -> Blob {
+    let mut digest = [0; 32];
+    digest[0] = number as u8;
+    Blob { digest: Digest(digest), bytes: vec![number as u8; 4] }
+}
+
 fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
-    let several = (nodes >= 2 && dice.percent(35)).then(|| dice.range(2, nodes.min(3) as u64) as u32);
+    let node_count = (nodes >= 2 && dice.percent(35)).then(|| dice.range(2, nodes.min(3) as u64) as u32);
     let array = dice.percent(20).then(|| ArrayRequest {
         tasks: (0..dice.range(1, 8) as u32).collect(),
         max_running: dice.percent(40).then(|| dice.range(1, 3) as u32),
     });
-    let client = dice.choose(&[Client::Srun, Client::Salloc]).filter(|_| array.is_none() && dice.percent(20));
+    let client_kind = dice.choose(&[Client::Srun, Client::Salloc]);
+    let client = if array.is_none() && dice.percent(20) { client_kind } else { None };
     let gpu = GresRequest { name: "gpu".into(), kind: None, count: 1, bare: false };
     JobSpec {
         name: "sim".into(),
-        partitions: dice.choose(&[vec![], vec!["side"], vec!["side", "batch"]].each_ref()).map_or(Vec::new(), names),
+        partitions: dice
+            .choose(&[vec![], vec!["side"], vec!["side", "batch"]].each_ref())
+            .map_or(Vec::new(), to_strings),
         time_limit: dice.choose(&[30, 60, 120, 300]).map(TimeLimit::Seconds),
-        nodes_min: several,
-        nodes_max: several,
+        nodes_min: node_count,
+        nodes_max: node_count,
         no_kill: dice.percent(20).then_some(true),
-        ntasks: Some(several.unwrap_or_else(|| dice.range(1, 2) as u32)),
+        ntasks: Some(node_count.unwrap_or_else(|| dice.range(1, 2) as u32)),
         memory: if dice.percent(20) {
             MemoryRequest::PerNode(MemoryMib(dice.range(0, 600)))
         } else {
@@ -154,23 +165,26 @@ fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
     }
 }
 
-/// A wait for jobs that may or may not be there.
+/// Returns a dependency on jobs that may or may not exist.
 fn dependency(number: u32, dice: &mut Dice) -> Dependency {
+    let count = dice.range(1, 2);
+    let conditions = (0..count).map(|_| dependency_condition(number, dice)).collect();
+    Dependency { conditions, any: dice.percent(30) }
+}
+
+fn dependency_condition(number: u32, dice: &mut Dice) -> Condition {
     let kinds = [Kind::After, Kind::AfterAny, Kind::AfterOk, Kind::AfterNotOk, Kind::Singleton];
-    let one = |dice: &mut Dice| {
-        let kind = dice.choose(&kinds).unwrap_or(Kind::AfterAny);
-        let job = if kind == Kind::Singleton { 0 } else { dice.range(1, u64::from(number) + 1) as u32 };
-        Condition::new(kind, JobId(job))
-    };
-    Dependency { conditions: (0..dice.range(1, 2)).map(|_| one(dice)).collect(), any: dice.percent(30) }
+    let kind = dice.choose(&kinds).unwrap_or(Kind::AfterAny);
+    let job = if kind == Kind::Singleton { 0 } else { dice.range(1, u64::from(number) + 1) as u32 };
+    Condition::new(kind, JobId(job))
 }
 
-fn names(of: &Vec<&str>) -> Vec<String> {
-    of.iter().map(|name| (*name).to_owned()).collect()
+fn to_strings(names: &Vec<&str>) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// A wish of somebody for something, which may well be refused.
-pub fn wish(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
+/// Returns a random request and its sender. The job ids go up to `newest`, and the request may well be refused.
+pub fn user_request(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
     let who = if dice.percent(40) { ROOT } else { Identity { uid: 1000 + dice.range(0, 2) as u32, gid: 1000 } };
     let job = JobId(dice.range(1, u64::from(newest.max(1))) as u32);
     let tasks = dice.percent(20).then(|| (0..dice.range(1, 4) as u32).collect());
@@ -206,7 +220,7 @@ pub fn wish(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
     (who, act)
 }
 
-/// A reservation of one node for somebody, or the end of one.
+/// Returns a request to reserve one node for one user, or to delete a reservation.
 fn reservation(nodes: usize, dice: &mut Dice) -> Act {
     let name = format!("r{}", dice.range(1, 3));
     if dice.percent(30) {
@@ -226,7 +240,7 @@ fn reservation(nodes: usize, dice: &mut Dice) -> Act {
     }))
 }
 
-/// A step of some job, which may not run or may have too few CPUs.
+/// Returns a step for a random job, which may not be running or may have too few CPUs.
 pub fn step(number: u64, newest: u32, dice: &mut Dice) -> NewStep {
     let mut id = [0xff; 16];
     id[8..].copy_from_slice(&number.to_be_bytes());
@@ -243,38 +257,38 @@ pub fn step(number: u64, newest: u32, dice: &mut Dice) -> NewStep {
     NewStep { job, request: RequestId(id), spec, token: Digest([7; 32]) }
 }
 
-/// How long a step runs on a node.
+/// Returns how long a step runs on a node.
 pub fn step_runs(seed: u64, key: Key, step: u32) -> Ms {
     let mut dice = Dice::new(seed ^ (u64::from(key.job.0) << 32) ^ (u64::from(key.attempt.0) << 16) ^ u64::from(step));
     dice.choose(&[0, 100, 3_000, 30_000]).unwrap_or(0) + dice.range(0, 3_000)
 }
 
-/// How long the client of an allocation lives, and whether it ends as it should.
+/// Returns how long the client of an allocation lives, and whether it then finishes the job instead of dying.
 pub fn client(seed: u64, job: JobId) -> (Ms, bool) {
     let mut dice = Dice::new(seed ^ (u64::from(job.0) << 24) ^ 0xc11e);
     (dice.choose(&[500, 20_000, 120_000]).unwrap_or(500) + dice.range(0, 10_000), dice.percent(60))
 }
 
-/// What a script does when it is left alone: how long it runs, how it ends, and how it takes SIGTERM.
+/// The behaviour of a simulated script: how long it runs, how it ends, and how it reacts to SIGTERM.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
-    /// How long it takes to be started.
+    /// The delay between the launch and the script's start.
     pub start: Ms,
-    /// How long it runs.
+    /// How long the script runs if nothing stops it.
     pub runs: Ms,
     /// Exit code and signal.
     pub exit: (u8, u8),
-    /// How long it goes on after SIGTERM; `None` if it does not care.
+    /// How long the script takes to exit after SIGTERM. `None` means that it ignores the signal.
     pub after_term: Option<Ms>,
-    /// It never starts: the image is missing.
+    /// Whether the launch fails, as it does when the image is missing.
     pub broken: bool,
-    /// Its supervisor dies before it starts.
+    /// Whether the supervisor dies before the script starts.
     pub lost: bool,
-    /// There is none: its container is held until it is told to end.
+    /// Whether this stands for a container without a script, which is held until it is ordered to end.
     pub held: bool,
 }
 
-/// The script of an attempt.
+/// Returns the script of an attempt. The same arguments always produce the same script.
 pub fn script(seed: u64, job: u32, task: u32, attempt: u32) -> Script {
     let mut dice = Dice::new(seed ^ (u64::from(job) << 40) ^ (u64::from(task) << 20) ^ u64::from(attempt));
     let slowest = dice.choose(&[800, 800, 5_000]).unwrap_or(800);
@@ -289,8 +303,11 @@ pub fn script(seed: u64, job: u32, task: u32, attempt: u32) -> Script {
     }
 }
 
-/// The container that a node holds for an attempt whose script runs on another.
+/// Returns the stand-in for a container that `node` holds without running the attempt's script.
 pub fn held(seed: u64, key: Key, node: NodeId) -> Script {
-    let like = script(seed ^ (u64::from(node.0) << 60), key.job.0, 0, key.attempt.0);
-    Script { runs: Ms::MAX / 2, exit: (0, 0), after_term: Some(like.start), held: true, ..like }
+    let base = script(seed ^ (u64::from(node.0) << 60), key.job.0, 0, key.attempt.0);
+    Script { runs: Ms::MAX / 2, exit: (0, 0), after_term: Some(base.start), held: true, ..base }
 }
+
+#[doc(hidden)]
+pub use self::user_request as wish;

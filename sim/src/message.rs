@@ -1,4 +1,7 @@
-//! What is said between clients, controller and nodes, and everything that can happen.
+//! The messages between clients, controller and nodes, and the events of a run.
+//!
+//! The `Debug` output of every [`Event`] goes into the digest of the trace, so renaming a variant or a field changes
+//! the digest. A `usize` in a variant is an index into [`World::nodes`](crate::world::World::nodes).
 
 use gpun_core::{
     Command, Digest, IndexSet, JobId, NodeId, RequestId, TimeMs,
@@ -11,91 +14,89 @@ use gpun_node::agent::{Eviction, Key};
 /// Virtual time, in milliseconds since the start of a run.
 pub type Ms = u64;
 
-/// A stream between a node and the controller.
+/// Identifies a stream between a node and the controller. Later streams have higher numbers.
 pub type Session = u64;
 
-/// What a node needs to start an attempt.
+/// The data that a node needs to start an attempt.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// The attempt.
     pub key: Key,
-    /// Its CPUs on the node.
+    /// The attempt's CPUs on this node.
     pub cpus: IndexSet,
-    /// The array's task or 0, so that each task has a script of its own.
+    /// The array task's index, or 0. It gives each task a script of its own.
     pub task: u32,
-    /// The job's or array's number.
+    /// The id of the array, or of the job if it is in none.
     pub origin: JobId,
-    /// There is no script: this node, of several, holds a container.
+    /// Names this node if it only holds a container: the script runs on another node, or the job has a client instead.
     pub held: Option<NodeId>,
-    /// The checkpoint from which it goes on.
+    /// The checkpoint from which the attempt resumes.
     pub resume: Option<Digest>,
 }
 
-/// From a node.
+/// A message from a node to the controller.
 #[derive(Debug, Clone)]
 pub enum FromNode {
     /// Opens a stream.
     Hello,
-    /// Still here; asks for an echo.
+    /// A heartbeat, which the controller answers with [`ToNode::Echo`].
     Beat {
-        /// When it was sent.
+        /// When the node sent the heartbeat.
         sent: Ms,
     },
-    /// Reports, with the message's number and what the node's clock says.
+    /// The message's number, the node's wall clock and the reports.
     Reports(u64, TimeMs, Vec<JobReport>),
 }
 
-/// To a node.
+/// A message from the controller to a node.
 #[derive(Debug, Clone)]
 pub enum ToNode {
     /// The stream is open.
     Welcome,
-    /// The desired document, with launches that the stream has not carried.
+    /// The desired document, with the launches that this stream has not carried yet.
     Sync(Desired, Vec<Launch>),
-    /// Reports up to this message are in the log.
+    /// The reports up to the message with this number are in the log.
     Taken(u64),
-    /// The answer to a beat: until some time after it was sent, the controller gives the node up not.
+    /// Answers a heartbeat. It promises that the controller does not mark the node down until some time after `sent`.
     Echo {
-        /// When the beat was sent.
+        /// When the node sent the heartbeat.
         sent: Ms,
     },
 }
 
-/// Who waits for the outcome of a proposal.
+/// The party that waits for the outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waits {
-    /// Nobody.
+pub enum Waiter {
     Nobody,
-    /// The client that submitted this.
+    /// The client that submitted this request.
     Client(RequestId),
     /// A node that opens a stream.
     Hello(usize, Session),
-    /// A node's reports.
+    /// A node that has sent the reports with this message number.
     Reports(usize, Session, u64),
-    /// The planner, with the last placement of a plan.
+    /// The planner, which waits for the last placement of a plan.
     Planner,
 }
 
-/// Something that breaks, or is put right.
+/// A fault to inject. The [`Ms`] in a variant is how long the fault lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// A node's network is cut for so long.
+    /// A node's network is cut.
     Unplug(usize, Ms),
-    /// A machine loses its power for so long.
+    /// A machine loses its power.
     Crash(usize, Ms),
-    /// A node's daemon is killed and comes back after so long; its jobs go on.
+    /// A node's daemon is killed, while its jobs keep running.
     KillDaemon(usize, Ms),
-    /// A machine's owner takes it back for so long.
+    /// A machine's owner takes it back. With `None`, the running jobs may stay.
     Owner(usize, Option<Eviction>, Ms),
-    /// The controller is killed and comes back after so long.
+    /// The controller is killed.
     KillController(Ms),
-    /// The leader's wall clock jumps to this many milliseconds off the truth.
+    /// The leader's wall clock jumps, so that it is off by this many milliseconds.
     Clock(i64),
     /// The second replica starts again from the mirror.
     Snapshot,
 }
 
-/// Something that happens.
+/// An entry of the simulation's event queue.
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A client sends a submission, perhaps again.
@@ -104,26 +105,24 @@ pub enum Event {
     SubmitArrives(RequestId),
     /// The answer reaches the client.
     Answer(RequestId, JobId),
-    /// A user or operator wishes something.
+    /// A user or operator sends a request.
     Wish(Identity, Box<Act>),
-    /// Somebody wants a step.
+    /// Root asks for a new step.
     Step(Box<NewStep>),
-    /// The client of an allocation does what it is there for, or dies.
+    /// The client of an allocation takes its next action, or dies.
     Client(JobId),
-    /// The log takes a command.
+    /// A proposed command is committed to the log.
     Commit {
-        /// The controller's life that proposed it.
+        /// Which run of the controller proposed it. A later run drops it, as if it had never reached the disk.
         life: u64,
-        /// What.
         command: Box<Command>,
-        /// Who waits.
-        waits: Waits,
+        waits: Waiter,
     },
     /// A message from a node arrives.
     FromNode(usize, Session, FromNode),
     /// A message to a node arrives.
     ToNode(usize, Session, ToNode),
-    /// A node has something to do, or looks whether it has.
+    /// A node does whatever is due.
     Turn(usize),
     /// A node's machine or daemon is back.
     NodeBack(usize),
@@ -131,14 +130,17 @@ pub enum Event {
     Lent(usize),
     /// The controller is back.
     ControllerBack,
-    /// The leader is woken.
+    /// The leader's timer fires. This and the next two carry the [`life`](crate::controller::Controller::life) of the
+    /// controller that they are meant for.
     Wake(u64),
     /// All placements of a plan are in the log.
     Planned(u64),
     /// A second has passed for the controller.
     Second(u64),
-    /// Something breaks.
     Fault(Fault),
-    /// From now on nothing breaks any more.
+    /// All faults end, and no new ones are injected.
     Heal,
 }
+
+#[doc(hidden)]
+pub use self::Waiter as Waits;

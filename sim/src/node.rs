@@ -1,6 +1,11 @@
-//! A node: gpund's real decisions ([`gpun_node`]) over processes that are only told of, and a disk in memory.
+//! A simulated machine: the real decisions of `gpund` ([`gpun_node`]) over simulated processes and an in-memory disk.
 //!
-//! A node that is cut off goes on with what it runs, as `gpund` does.
+//! The machine has three layers that fail separately. The daemon's memory is lost when the daemon is killed. Processes
+//! and their supervisors outlive the daemon, but not a loss of power. The attempts' folders and the owner's decision
+//! are on disk and survive both.
+//!
+//! The world calls [`SimNode::hear`] for each message and [`SimNode::turn`] whenever something may be due, and then
+//! collects the outgoing messages from [`SimNode::says`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,139 +27,148 @@ use gpun_node::{
 
 use crate::{
     Break,
-    leave::{self, Fate, Progress},
+    leave::{self, Progress, SaveOutcome},
     load::Script,
     message::{FromNode, Launch, Ms, Session, ToNode},
 };
 
-/// How often a node shows itself.
-const BEAT: Ms = 5_000;
-/// A stream on which nothing was heard for this long is given up.
-const DEAD_STREAM: Ms = 15_000;
+/// The time between two heartbeats, and the longest time between two turns.
+const HEARTBEAT_INTERVAL: Ms = 5_000;
+/// A stream on which the controller has not answered for this long is closed.
+const STREAM_TIMEOUT: Ms = 15_000;
+/// The time between two attempts to open a stream.
+const DIAL_INTERVAL: Ms = 3_000;
 /// How long SIGKILL takes.
-const KILL: Ms = 100;
-/// Launches in the making at once.
+const KILL_DELAY: Ms = 100;
+/// The most launches that may be in progress at once.
 const LAUNCHES_MAX: usize = 4;
+
+pub(crate) const SIGKILL: u8 = 9;
+pub(crate) const SIGTERM: u8 = 15;
 
 /// A container with a script in it.
 #[derive(Debug, Clone)]
 pub struct Process {
-    /// Its CPUs.
     pub cpus: IndexSet,
-    /// When it was made.
+    /// When the container was created.
     pub made: Ms,
     /// When the script starts.
     pub starts: Ms,
+    /// When the script ends, unless it is frozen.
     ends: Ms,
     kind: ExitKind,
+    /// The exit code and signal with which the script ends.
     exit: (u8, u8),
     script: Script,
-    /// Since when it stands still.
+    /// Since when the container is frozen.
     pub frozen: Option<Ms>,
-    /// It was killed while it stood still: it does nothing any more.
-    dead: bool,
-    /// How far it had come when it began here.
-    before: Progress,
-    /// It is being saved, until then.
-    leaving: Option<(Fate, Ms)>,
-    /// It could not be saved, and its daemon does not know yet.
-    refused: bool,
-    /// It can't go on here from its checkpoint.
-    is_refused: bool,
+    /// Whether the container was killed while it was frozen, so that its script never runs again.
+    killed_while_frozen: bool,
+    /// The progress from which this attempt resumed.
+    resumed_from: Progress,
+    /// The outcome of the save that is in progress, and when that is done.
+    leaving: Option<(SaveOutcome, Ms)>,
+    /// Whether a save has failed and the daemon has not been told yet.
+    save_failed: bool,
+    /// Whether the restore of the checkpoint fails on this node.
+    restore_fails: bool,
 }
 
 impl Process {
-    /// True if its script is at work.
+    /// Returns true if the script is running and not frozen.
     pub fn is_live(&self, now: Ms) -> bool {
-        self.starts <= now && now < self.ends && self.frozen.is_none() && !self.dead && !self.script.held
+        self.starts <= now && now < self.ends && self.frozen.is_none() && !self.killed_while_frozen && !self.script.held
     }
 
-    /// How far it is; it has all that is missing still before it.
+    /// Returns the script's progress, which is its total run time less the time that it has left.
     fn progress(&self, now: Ms) -> Progress {
         let left = self.ends.saturating_sub(self.frozen.unwrap_or(now));
-        Progress { ran: self.script.runs.max(1).saturating_sub(left), ..self.before }
+        Progress { ran: self.script.runs.max(1).saturating_sub(left), ..self.resumed_from }
     }
 
     fn freeze(&mut self, on: bool, now: Ms) {
         match (on, self.frozen) {
             (true, None) => self.frozen = Some(now),
-            // It has all its time still before it.
-            (false, Some(since)) => (self.frozen, self.ends) = (None, self.ends + (now - since)),
+            (false, Some(since)) => {
+                // The time spent frozen does not count as run time.
+                self.frozen = None;
+                self.ends += now - since;
+            }
             _ => {}
         }
     }
 }
 
-/// An attempt's folder.
+/// An attempt's folder on the node's disk.
 #[derive(Debug, Clone)]
-struct Folder {
+struct AttemptFolder {
     record: Record,
     /// When the script started.
     started: Option<TimeMs>,
     exit: Option<ExitRecord>,
-    /// For a daemon that forgets that it has started it.
+    /// The launch, kept for [`Break::LaunchesAgain`].
     launch: Option<Launch>,
 }
 
-/// A node.
+/// A simulated machine with its daemon, processes and disk.
 #[derive(Debug)]
 pub struct SimNode {
-    /// Its name.
     pub name: String,
-    /// What it has.
     pub inventory: Inventory,
-    /// Its network works.
+    /// Whether the network works.
     pub plugged: bool,
-    /// Its daemon runs.
+    /// Whether the daemon is running.
     pub daemon: bool,
-    /// Containers that live.
+    /// The containers that exist.
     pub processes: BTreeMap<Key, Process>,
     /// The stream, once it is open.
     pub session: Option<Session>,
     /// The stream that is being opened.
     pub dialled: Option<Session>,
-    /// Its power is on.
-    power: bool,
+    /// Whether the power is on.
+    powered: bool,
     booted: Ms,
-    /// How far its wall clock is off.
+    /// How far the wall clock is off, in milliseconds.
     skew: i64,
-    /// What decides; lost with the daemon.
+    /// The daemon's decision logic, which is lost with the daemon.
     node: Node<Launch>,
-    /// What is not.
-    folders: BTreeMap<Key, Folder>,
+    /// The attempts' folders, which survive every fault.
+    folders: BTreeMap<Key, AttemptFolder>,
+    /// The latest time as of which an attempt was forgotten. It is on disk.
     floor: TimeMs,
-    /// When the steps that were begun here end.
+    /// When each step that was started here ends.
     steps: BTreeMap<StepKey, Ms>,
-    /// Which of their ends were told; lost with the daemon.
+    /// The ends of steps that were reported. This is lost with the daemon.
     told: Told,
-    /// Ends that a broken daemon never tells.
-    silent: BTreeSet<Key>,
+    /// The attempts that are never reported, for [`Break::ForgetsReports`].
+    unreported: BTreeSet<Key>,
+    /// When the latest message that the controller has answered was sent.
     answered: Ms,
-    /// What its owner said last, and when; on disk.
+    /// How and when the owner took the machine back. It is on disk. `None` means that the machine is lent.
     owner: Option<(Option<Eviction>, Ms)>,
-    /// Since when its daemon runs.
+    /// When the daemon was last started.
     daemon_since: Ms,
-    /// When it last asked to be taken in.
-    hello: Ms,
+    /// When the last [`FromNode::Hello`] was sent.
+    hello_sent: Ms,
     next_beat: Ms,
     next_dial: Ms,
-    /// What it said since it was last asked.
+    /// Outgoing messages that the world has not collected yet.
     pub says: Vec<FromNode>,
-    /// How many scripts went on here from a checkpoint.
+    /// How many scripts resumed from a checkpoint here.
     pub moves: u64,
-    /// What it started since it was last asked.
+    /// The launches that the invariants have not collected yet, each with its [`Launch::held`].
     pub launched: Vec<(Key, Option<NodeId>)>,
-    /// What ended on it since it was last asked, and how in truth.
+    /// The true ends that the invariants have not collected yet: attempt, kind, exit code and signal, and run time.
     pub ended: Vec<(Key, ExitKind, (u8, u8), Ms)>,
-    /// The parts without a script that it has sent away since it was last asked.
+    /// The parts without a script that the node has sent away, and that the world has not collected yet.
     pub(crate) sent_away: Vec<Key>,
     broken: Option<Break>,
-    /// The run's, from which scripts are made.
+    /// The run's seed, from which the scripts are derived.
     seed: u64,
 }
 
 impl SimNode {
-    /// A node that is switched on at the start.
+    /// Creates a node that is switched on at the start of the run.
     pub fn new(name: String, inventory: Inventory, skew: i64, broken: Option<Break>, seed: u64) -> Self {
         Self {
             name,
@@ -164,7 +178,7 @@ impl SimNode {
             processes: BTreeMap::new(),
             session: None,
             dialled: None,
-            power: true,
+            powered: true,
             booted: 0,
             skew,
             node: Node::new(LAUNCHES_MAX, TimeMs(0), Vec::new(), 0),
@@ -172,11 +186,11 @@ impl SimNode {
             floor: TimeMs(0),
             steps: BTreeMap::new(),
             told: Told::default(),
-            silent: BTreeSet::new(),
+            unreported: BTreeSet::new(),
             answered: 0,
             owner: None,
             daemon_since: 0,
-            hello: 0,
+            hello_sent: 0,
             next_beat: 0,
             next_dial: 0,
             says: Vec::new(),
@@ -189,7 +203,7 @@ impl SimNode {
         }
     }
 
-    /// True if nothing of any attempt is left.
+    /// Returns true if nothing of any attempt is left.
     pub fn is_empty(&self) -> bool {
         self.processes.is_empty() && self.node.ledger.keys().is_empty()
     }
@@ -202,35 +216,35 @@ impl SimNode {
         TimeMs((crate::START.0 + now).saturating_add_signed(self.skew))
     }
 
-    // Breaking and mending
+    // Faults and recovery
 
-    /// The stream is gone.
+    /// Closes the stream and drops the messages that were not sent yet.
     pub fn unlink(&mut self) {
         self.session = None;
         self.dialled = None;
         self.says.clear();
         self.told.nothing_taken();
-        // Nothing is to be done for that.
+        // This event needs no action, so its time does not matter.
         self.node.on(Event::Unlinked, Now { boot_ms: 0, wall: TimeMs(0) });
     }
 
-    /// The daemon is killed; containers and their supervisors go on.
+    /// Kills the daemon. Containers and their supervisors keep running.
     pub fn kill_daemon(&mut self) {
         self.daemon = false;
         self.unlink();
     }
 
-    /// The power goes.
+    /// Cuts the power, which ends the daemon and all containers.
     pub fn crash(&mut self) {
         self.kill_daemon();
-        self.power = false;
+        self.powered = false;
         self.processes.clear();
     }
 
-    /// The machine, if it was off, and the daemon start.
+    /// Boots the machine if it is off, and starts the daemon if it is not running.
     pub fn back(&mut self, now: Ms) {
-        if !self.power {
-            self.power = true;
+        if !self.powered {
+            self.powered = true;
             self.booted = now;
         }
         if self.daemon {
@@ -245,34 +259,36 @@ impl SimNode {
         self.node.ledger.view.answered_ms = self.answered.saturating_sub(self.booted);
         self.node.ledger.view.leave = self.owner.and_then(|(leave, _)| leave);
         if self.broken == Some(Break::LaunchesAgain) {
-            self.start_again(now);
+            self.relaunch_ended(now);
         }
     }
 
-    /// What is found on disk: everything that was started.
+    /// Returns the attempts that a starting daemon finds on disk.
     fn load(&mut self, now: Ms) -> Vec<Saved> {
         let wall = self.wall(now);
         let broken = self.broken;
-        self.folders.retain(|_, folder| broken != Some(Break::ForgetsLedger) || folder.exit.is_some());
+        if broken == Some(Break::ForgetsLedger) {
+            self.folders.retain(|_, folder| folder.exit.is_some());
+        }
         let mut saved = Vec::new();
         for (key, folder) in &mut self.folders {
             if folder.exit.is_none() && !self.processes.contains_key(key) {
-                // Its supervisor died with the machine.
+                // The attempt's supervisor died with the machine.
                 folder.exit = Some(exit_record(*key, ExitKind::NodeFailed, (0, 0), folder.started, wall));
             }
             if folder.exit.is_some() && broken == Some(Break::ForgetsReports) {
-                self.silent.insert(*key);
+                self.unreported.insert(*key);
             }
-            let again = folder.exit.is_some() && broken == Some(Break::LaunchesAgain);
-            if !again {
+            let is_relaunched = folder.exit.is_some() && broken == Some(Break::LaunchesAgain);
+            if !is_relaunched {
                 saved.push(Saved { key: *key, record: folder.record.clone(), exit: folder.exit.clone() });
             }
         }
         saved
     }
 
-    /// A daemon that takes what it finds to be over for something that it never started.
-    fn start_again(&mut self, now: Ms) {
+    /// Launches every attempt that has ended a second time, for [`Break::LaunchesAgain`].
+    fn relaunch_ended(&mut self, now: Ms) {
         let over: Vec<Key> =
             self.folders.iter().filter(|(_, folder)| folder.exit.is_some()).map(|(key, _)| *key).collect();
         for key in over {
@@ -282,80 +298,86 @@ impl SimNode {
         }
     }
 
-    /// What its owner said last, and since when the daemon could obey.
+    /// Returns how the owner took the machine back, and since when a daemon has been running to obey.
     pub fn taken_back(&self) -> Option<(Option<Eviction>, Ms)> {
         self.owner.map(|(leave, since)| (leave, since.max(self.daemon_since)))
     }
 
-    /// Its owner takes it back, or lends it again.
-    pub fn hear_owner(&mut self, word: Option<Option<Eviction>>, now: Ms) {
-        self.owner = word.map(|leave| (leave, now));
-        self.node.ledger.view.leave = word.flatten().filter(|_| self.broken != Some(Break::IgnoresOwner));
-        let taken = |_| EvictionNotice {
-            since: TimeMs(now),
-            until: None,
-            uid: 0,
-            reason: String::new(),
-            gpus: IndexSet::new(),
-        };
-        self.inventory.taken_back = word.map(taken).map(Box::new);
+    /// Takes the machine back (`Some`) or lends it again (`None`). With `Some(None)`, the running jobs may stay.
+    ///
+    /// The node then dials again, because the controller learns of the change from the registration.
+    pub fn hear_owner(&mut self, decision: Option<Option<Eviction>>, now: Ms) {
+        self.owner = decision.map(|leave| (leave, now));
+        let ignores_owner = self.broken == Some(Break::IgnoresOwner);
+        self.node.ledger.view.leave = if ignores_owner { None } else { decision.flatten() };
+        self.inventory.taken_back = decision.is_some().then(|| eviction_notice(TimeMs(now)));
         self.unlink();
         self.next_dial = now;
     }
 
-    // Hearing
+    // Messages from the controller
 
-    /// Takes in what the controller says.
+    /// Handles a message from the controller.
     pub fn hear(&mut self, message: ToNode, now: Ms) {
         match message {
             ToNode::Welcome => {
                 self.answered = self.answered.max(now.saturating_sub(1));
                 self.next_beat = now;
-                self.tell(Event::Answered(self.hello.saturating_sub(self.booted)), now);
-                self.tell(Event::Linked, now);
+                self.handle(Event::Answered(self.hello_sent.saturating_sub(self.booted)), now);
+                self.handle(Event::Linked, now);
             }
             ToNode::Echo { sent } => {
                 self.answered = self.answered.max(sent);
-                self.tell(Event::Answered(sent.saturating_sub(self.booted)), now);
+                self.handle(Event::Answered(sent.saturating_sub(self.booted)), now);
             }
-            ToNode::Taken(number) => self.tell(Event::Taken(number), now),
+            ToNode::Taken(number) => self.handle(Event::Taken(number), now),
             ToNode::Sync(desired, launches) => {
-                let arrived = |launch: Launch| {
-                    let (key, notices) = (launch.key, Notices::default());
-                    Arrived { key, warning: None, notices, launch }
-                };
-                self.tell(Event::Sync(desired, launches.into_iter().map(arrived).collect()), now);
+                let arrived = launches
+                    .into_iter()
+                    .map(|launch| Arrived { key: launch.key, warning: None, notices: Notices::default(), launch })
+                    .collect();
+                self.handle(Event::Sync(desired, arrived), now);
             }
         }
     }
 
-    /// Tells the node of an event and does what it wants, as `gpund` does.
-    fn tell(&mut self, event: Event<Launch>, now: Ms) {
+    /// Passes an event to the decision logic and carries out the resulting actions, as `gpund` does.
+    fn handle(&mut self, event: Event<Launch>, now: Ms) {
         let acts = self.node.on(event, self.clock(now));
-        acts.into_iter().for_each(|act| self.carry_out(act, now));
-    }
-
-    // Doing
-
-    /// Does what is due; gives when to look again.
-    pub fn turn(&mut self, now: Ms) -> Ms {
-        self.processes_go_on(now);
-        let mut next = now + BEAT;
-        if self.daemon {
-            next = next.min(self.act(now)).min(self.steps_go_on(now));
-            self.link(now);
+        for act in acts {
+            self.carry_out(act, now);
         }
-        let done = |process: &Process| process.leaving.map_or(0, |(_, done)| done);
-        let moments = self.processes.values().flat_map(|process| [process.starts, process.ends, done(process)]);
-        moments.filter(|at| *at > now).chain([next]).min().unwrap_or(next)
     }
 
-    fn processes_go_on(&mut self, now: Ms) {
+    // Turns
+
+    /// Does whatever is due, and returns the time of the next turn.
+    pub fn turn(&mut self, now: Ms) -> Ms {
+        self.advance_processes(now);
+        let mut next = now + HEARTBEAT_INTERVAL;
+        if self.daemon {
+            next = next.min(self.run_agent(now)).min(self.advance_steps(now));
+            self.serve_stream(now);
+        }
+        for process in self.processes.values() {
+            let save_done = process.leaving.map_or(0, |(_, done)| done);
+            for moment in [process.starts, process.ends, save_done] {
+                if moment > now {
+                    next = next.min(moment);
+                }
+            }
+        }
+        next
+    }
+
+    /// Starts, saves and ends the processes whose time has come. A daemon that is not running finds the ends in the
+    /// folders later.
+    fn advance_processes(&mut self, now: Ms) {
         let keys: Vec<Key> = self.processes.keys().copied().collect();
         for key in keys {
             let Some(process) = self.processes.get(&key).cloned() else { continue };
             if process.leaving.is_some_and(|(_, done)| done <= now) {
-                self.leaves(key, now);
+                self.finish_save(key, now);
                 continue;
             }
             let started = now >= process.starts && process.starts < process.ends;
@@ -364,60 +386,71 @@ impl SimNode {
                 folder.started.get_or_insert(at);
             }
             if now >= process.ends && process.frozen.is_none() {
-                self.processes.remove(&key);
-                if !process.script.held {
-                    self.ended.push((key, process.kind, process.exit, now.saturating_sub(process.starts)));
-                }
-                let told = if self.broken == Some(Break::LiesAboutExit) { (0, 0) } else { process.exit };
-                let ended = self.end_of(key, &process, now);
-                if let Some(folder) = self.folders.get_mut(&key) {
-                    let exit = exit_record(key, process.kind, told, folder.started, ended);
-                    let leaving = process.is_refused.then_some(Leaving::NotRestored);
-                    folder.exit = Some(ExitRecord { leaving, ..exit });
-                }
+                self.record_exit(key, &process, now);
             }
             if self.daemon {
-                self.learn(key, &process, started, now);
+                self.report_phase(key, &process, started, now);
             }
         }
-        // What ended while the daemon was away is found in the folders.
     }
 
-    /// When an attempt ends by its supervisor's clock, which no jump of the machine's moves.
-    fn end_of(&self, key: Key, process: &Process, now: Ms) -> TimeMs {
+    /// Removes a process that has ended, and writes its exit record into its folder.
+    fn record_exit(&mut self, key: Key, process: &Process, now: Ms) {
+        self.processes.remove(&key);
+        if !process.script.held {
+            self.ended.push((key, process.kind, process.exit, now.saturating_sub(process.starts)));
+        }
+        let reported = if self.broken == Some(Break::LiesAboutExit) { (0, 0) } else { process.exit };
+        let ended = self.end_time(key, process, now);
+        if let Some(folder) = self.folders.get_mut(&key) {
+            let exit = exit_record(key, process.kind, reported, folder.started, ended);
+            let leaving = process.restore_fails.then_some(Leaving::NotRestored);
+            folder.exit = Some(ExitRecord { leaving, ..exit });
+        }
+    }
+
+    /// Returns an attempt's end by its supervisor's clock, which a jump of the machine's clock does not move.
+    fn end_time(&self, key: Key, process: &Process, now: Ms) -> TimeMs {
         let started = self.folders.get(&key).and_then(|folder| folder.started);
         started.map_or(self.wall(now), |started| TimeMs(started.0 + now.saturating_sub(process.starts)))
     }
 
-    /// The daemon learns from the supervisor how far an attempt is.
-    fn learn(&mut self, key: Key, process: &Process, started: bool, now: Ms) {
-        self.tell(Event::Creating(key), now);
+    /// Reports an attempt's phase to the daemon, as its supervisor would.
+    fn report_phase(&mut self, key: Key, process: &Process, started: bool, now: Ms) {
+        self.handle(Event::Creating(key), now);
         let folder = self.folders.get(&key).cloned();
-        if let Some(at) = folder.as_ref().and_then(|folder| folder.started).filter(|_| started) {
+        if started && let Some(at) = folder.as_ref().and_then(|folder| folder.started) {
             let since_ms = process.starts.saturating_sub(self.booted);
             if !self.node.runs(key) {
-                self.tell(Event::Running { key, started: at, since_ms }, now);
+                self.handle(Event::Running { key, started: at, since_ms }, now);
             }
         }
-        let refused = self.processes.get_mut(&key).map(|process| std::mem::take(&mut process.refused));
-        if refused == Some(true) {
-            self.tell(Event::NotSaved(key), now);
+        if let Some(process) = self.processes.get_mut(&key)
+            && process.save_failed
+        {
+            process.save_failed = false;
+            self.handle(Event::NotSaved(key), now);
         }
         if let Some(exit) = folder.and_then(|folder| folder.exit) {
-            self.tell(Event::Ended(key, exit), now);
-            self.tell(Event::Closed(key), now);
+            self.handle(Event::Ended(key, exit), now);
+            self.handle(Event::Closed(key), now);
         }
     }
 
-    /// Begins the steps that are wanted, as their clients ask at once, and reports those that ended; gives when the next one does.
-    fn steps_go_on(&mut self, now: Ms) -> Ms {
-        let jobs = self.node.desired().into_iter().flat_map(|desired| &desired.jobs);
-        let wanted: BTreeSet<StepKey> = jobs
-            .flat_map(|job| {
-                let key = Key { job: job.job, attempt: job.attempt };
-                job.steps.iter().map(move |step| (key, step.step))
-            })
-            .collect();
+    fn desired_steps(&self) -> BTreeSet<StepKey> {
+        let mut steps = BTreeSet::new();
+        for job in self.node.desired().into_iter().flat_map(|desired| &desired.jobs) {
+            let key = Key { job: job.job, attempt: job.attempt };
+            steps.extend(job.steps.iter().map(|step| (key, step.step)));
+        }
+        steps
+    }
+
+    /// Starts the desired steps, as if their clients asked at once, and reports those that have ended.
+    ///
+    /// Returns when the next step ends.
+    fn advance_steps(&mut self, now: Ms) -> Ms {
+        let wanted = self.desired_steps();
         for (key, step) in &wanted {
             if self.node.runs(*key) && !self.steps.contains_key(&(*key, *step)) {
                 self.steps.insert((*key, *step), now + crate::load::step_runs(self.seed, *key, *step));
@@ -426,10 +459,10 @@ impl SimNode {
         for settled in self.told.settle(|step| wanted.contains(step)) {
             self.steps.remove(&settled);
         }
-        let (steps, processes, at) = (&self.steps, &self.processes, self.wall(now));
+        let at = self.wall(now);
         let reports = self.told.tell(wanted, |(key, step)| {
-            // With its container every step ends.
-            let over = *steps.get(&(key, step))? <= now || !processes.contains_key(&key);
+            // Every step ends with its container.
+            let over = *self.steps.get(&(key, step))? <= now || !self.processes.contains_key(&key);
             let exit = ExitStatus { code: (step % 3) as u8, signal: 0 };
             over.then(|| StepEnded {
                 step,
@@ -443,18 +476,21 @@ impl SimNode {
             })
         });
         if !reports.is_empty() {
-            self.tell(Event::Reports(reports), now);
+            self.handle(Event::Reports(reports), now);
         }
         self.steps.values().copied().filter(|end| *end > now).min().unwrap_or(Ms::MAX)
     }
 
-    fn act(&mut self, now: Ms) -> Ms {
+    /// Runs the decision logic until it has no actions left, and returns when it wants to run again.
+    fn run_agent(&mut self, now: Ms) -> Ms {
         for _ in 0..1000 {
             let (acts, wake_ms) = self.node.turn(self.clock(now));
             if acts.is_empty() {
-                return wake_ms.map_or(now + BEAT, |wake| (wake + self.booted).max(now + 1));
+                return wake_ms.map_or(now + HEARTBEAT_INTERVAL, |wake| (wake + self.booted).max(now + 1));
             }
-            acts.into_iter().for_each(|act| self.carry_out(act, now));
+            for act in acts {
+                self.carry_out(act, now);
+            }
         }
         now + 1
     }
@@ -468,115 +504,122 @@ impl SimNode {
                 }
             }
             Act::SaveEnd(key, exit, record) => {
-                self.folders.insert(key, Folder { record, started: None, exit: Some(exit), launch: None });
+                self.folders.insert(key, AttemptFolder { record, started: None, exit: Some(exit), launch: None });
             }
-            Act::Order(key, ShimCommand::Kill) => {
+            Act::Order(key, command) => self.obey(key, command, now),
+            Act::Forget(key, as_of) => {
+                self.floor = self.floor.max(as_of);
+                self.folders.remove(&key);
+                self.handle(Event::Forgotten(key, as_of), now);
+            }
+        }
+    }
+
+    /// Carries out a command to an attempt's supervisor.
+    fn obey(&mut self, key: Key, command: ShimCommand, now: Ms) {
+        match command {
+            ShimCommand::Kill => {
                 let wanted = self.node.desired().is_none_or(|desired| {
                     desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt)
                 });
                 if wanted || self.broken != Some(Break::KeepsUnwanted) {
-                    self.end_process(key, now + KILL, (0, 9));
+                    self.end_process(key, now + KILL_DELAY, (0, SIGKILL));
                 }
             }
-            Act::Order(key, ShimCommand::Signal { signal: 15, to: Target::All }) => {
+            ShimCommand::Signal { signal, to: Target::All } if signal == i32::from(SIGTERM) => {
                 if let Some(after) = self.processes.get(&key).and_then(|process| process.script.after_term) {
-                    self.end_process(key, now + after, (0, 15));
+                    self.end_process(key, now + after, (0, SIGTERM));
                 }
             }
-            Act::Order(_, ShimCommand::Freeze { .. }) if self.broken == Some(Break::GoesOnAlone) => {}
-            Act::Order(key, ShimCommand::Freeze { on }) => {
+            ShimCommand::Freeze { .. } if self.broken == Some(Break::GoesOnAlone) => {}
+            ShimCommand::Freeze { on } => {
                 if let Some(process) = self.processes.get_mut(&key) {
                     process.freeze(on, now);
                 }
             }
-            Act::Order(key, ShimCommand::Release { within_s }) if within_s > 0 => {
+            ShimCommand::Release { within_s } if within_s > 0 => {
                 let seed = self.seed;
                 if let Some(process) = self.processes.get_mut(&key).filter(|process| process.leaving.is_none()) {
-                    let (fate, long) = leave::fate(seed, key, now);
-                    // Its client is outside of it, or other nodes have a part of it.
-                    let fate = if process.script.held { Fate::Refused } else { fate };
+                    let (fate, duration) = leave::fate(seed, key, now);
+                    // A held container cannot be saved: its client is outside, or other nodes have a part of the job.
+                    let fate = if process.script.held { SaveOutcome::Refused } else { fate };
                     process.freeze(true, now);
-                    process.leaving = Some((fate, if fate == Fate::Stuck { Ms::MAX } else { now + long }));
+                    process.leaving = Some((fate, if fate == SaveOutcome::Stuck { Ms::MAX } else { now + duration }));
                 }
             }
-            Act::Order(key, ShimCommand::Stay) => {
+            ShimCommand::Stay => {
                 if let Some(process) = self.processes.get_mut(&key)
                     && process.leaving.take().is_some()
                 {
                     process.freeze(false, now);
                 }
             }
-            Act::Order(key, ShimCommand::SendAway) => {
-                if self.processes.get(&key).is_some_and(|process| process.script.held) {
-                    self.sent_away.push(key);
-                }
+            ShimCommand::SendAway if self.processes.get(&key).is_some_and(|process| process.script.held) => {
+                self.sent_away.push(key);
             }
-            Act::Order(key, ShimCommand::Save) => self.keep(key, now),
-            // No load of the simulation waits for other signals.
-            Act::Order(..) => {}
-            Act::Forget(key, as_of) => {
-                self.floor = self.floor.max(as_of);
-                self.folders.remove(&key);
-                self.tell(Event::Forgotten(key, as_of), now);
-            }
+            ShimCommand::Save => self.take_checkpoint(key, now),
+            // No simulated script reacts to the other commands and signals.
+            _ => {}
         }
     }
 
-    /// A job that was to be saved is, and is gone; or it can't be, and goes on.
-    fn leaves(&mut self, key: Key, now: Ms) {
+    /// Completes a save: the job either exits with a checkpoint, or keeps running because it cannot be saved.
+    fn finish_save(&mut self, key: Key, now: Ms) {
         let wall = self.wall(now);
         let Some(process) = self.processes.get(&key) else { return };
-        let ended = self.end_of(key, process, now);
+        let ended = self.end_time(key, process, now);
         let Some(process) = self.processes.get_mut(&key) else { return };
-        if let Some((Fate::Saved, _)) = process.leaving.take() {
+        if let Some((SaveOutcome::Saved, _)) = process.leaving.take() {
             let saved = process.progress(now).saved(wall.0);
             self.processes.remove(&key);
             if let Some(folder) = self.folders.get_mut(&key) {
-                let exit = exit_record(key, ExitKind::Exited, (0, 9), folder.started, ended);
+                let exit = exit_record(key, ExitKind::Exited, (0, SIGKILL), folder.started, ended);
                 folder.exit = Some(ExitRecord { leaving: Some(saved), ..exit });
             }
         } else {
             process.freeze(false, now);
-            process.refused = true;
+            process.save_failed = true;
         }
         if self.daemon
             && let Some(exit) = self.folders.get(&key).and_then(|folder| folder.exit.clone())
         {
-            self.tell(Event::Ended(key, exit), now);
-            self.tell(Event::Closed(key), now);
+            self.handle(Event::Ended(key, exit), now);
+            self.handle(Event::Closed(key), now);
         }
     }
 
-    /// Takes a checkpoint of a job that runs on.
-    fn keep(&mut self, key: Key, now: Ms) {
+    /// Takes a checkpoint of a job that keeps running.
+    fn take_checkpoint(&mut self, key: Key, now: Ms) {
         let started = self.folders.get(&key).and_then(|folder| folder.started).map_or(0, |at| at.0);
         let wall = self.wall(now);
         let Some(process) = self.processes.get(&key).filter(|process| process.is_live(now)) else { return };
         let saved = gpun_node::ledger::checkpoint(&process.progress(now).saved(wall.0), started, &[]);
         if let Some(event) = saved.map(JobEvent::Saved) {
-            self.tell(Event::Kept(key, event), now);
+            self.handle(Event::Kept(key, event), now);
         }
     }
 
     fn launch(&mut self, key: Key, launch: Launch, record: Record, now: Ms) {
         self.launched.push((key, launch.held));
-        let new = Progress { job: key.job, begun: key.attempt.0, ran: 0 };
-        let before = launch.resume.as_ref().map_or(new, Progress::read);
-        self.moves += u64::from(before.ran > 0);
-        let is_refused = launch.resume.is_some() && leave::is_refused(self.seed, key);
+        let from_scratch = Progress { job: key.job, begun: key.attempt.0, ran: 0 };
+        let resumed_from = launch.resume.as_ref().map_or(from_scratch, Progress::read);
+        if resumed_from.ran > 0 {
+            self.moves += 1;
+        }
+        let restore_fails = launch.resume.is_some() && leave::is_refused(self.seed, key);
         let script = match launch.held {
-            None => crate::load::script(self.seed, launch.origin.0, launch.task, before.begun),
+            None => crate::load::script(self.seed, launch.origin.0, launch.task, resumed_from.begun),
             Some(node) => crate::load::held(self.seed, key, node),
         };
         let starts = now + script.start;
         let (ends, kind) = match script {
             Script { broken: true, .. } => (starts, ExitKind::LaunchFailed),
             Script { lost: true, .. } => (starts, ExitKind::NodeFailed),
-            _ if is_refused => (starts, ExitKind::NodeFailed),
-            _ => (starts + script.runs.max(1).saturating_sub(before.ran), ExitKind::Exited),
+            _ if restore_fails => (starts, ExitKind::NodeFailed),
+            _ => (starts + script.runs.max(1).saturating_sub(resumed_from.ran), ExitKind::Exited),
         };
         let cpus = launch.cpus.clone();
-        self.folders.insert(key, Folder { record, started: None, exit: None, launch: Some(launch) });
+        self.folders.insert(key, AttemptFolder { record, started: None, exit: None, launch: Some(launch) });
         self.processes.insert(
             key,
             Process {
@@ -588,16 +631,18 @@ impl SimNode {
                 exit: script.exit,
                 script,
                 frozen: None,
-                dead: false,
-                before,
+                killed_while_frozen: false,
+                resumed_from,
                 leaving: None,
-                refused: false,
-                is_refused,
+                save_failed: false,
+                restore_fails,
             },
         );
     }
 
-    /// Has a script exit with 0 at once, as one does whose tasks all stop when one of them is told to. Returns false if none runs here.
+    /// Makes a script exit with 0 at once, as one does whose tasks all stop when one of them is told to.
+    ///
+    /// Returns false if the script does not run here.
     pub(crate) fn cut_script_short(&mut self, key: Key, now: Ms) -> bool {
         let runs = self.processes.get(&key).is_some_and(|process| process.is_live(now));
         if runs {
@@ -606,6 +651,7 @@ impl SimNode {
         runs
     }
 
+    /// Makes a process end at `at` with this exit code and signal, unless it ends earlier by itself.
     fn end_process(&mut self, key: Key, at: Ms, exit: (u8, u8)) {
         if let Some(process) = self.processes.get_mut(&key)
             && (at < process.ends || process.frozen.is_some())
@@ -613,46 +659,51 @@ impl SimNode {
         {
             process.ends = at;
             process.leaving = None;
-            process.dead |= process.frozen.take().is_some() && exit.1 == 9;
+            let was_frozen = process.frozen.take().is_some();
+            let (_, signal) = exit;
+            if was_frozen && signal == SIGKILL {
+                process.killed_while_frozen = true;
+            }
             process.exit = exit;
             process.kind = ExitKind::Exited;
         }
     }
 
-    /// Speaks on the stream, or dials.
-    fn link(&mut self, now: Ms) {
-        if self.session.is_some() && now > self.answered + DEAD_STREAM {
+    /// Sends reports and heartbeats on the stream, or dials if there is none.
+    fn serve_stream(&mut self, now: Ms) {
+        if self.session.is_some() && now > self.answered + STREAM_TIMEOUT {
             self.unlink();
         }
         if self.session.is_none() {
             if now >= self.next_dial {
-                self.next_dial = now + 3_000;
-                self.hello = now;
+                self.next_dial = now + DIAL_INTERVAL;
+                self.hello_sent = now;
                 self.says.push(FromNode::Hello);
             }
             return;
         }
         while let Some((number, mut reports)) = self.node.next_message() {
-            reports
-                .retain(|report: &JobReport| !self.silent.contains(&Key { job: report.job, attempt: report.attempt }));
+            reports.retain(|report: &JobReport| {
+                !self.unreported.contains(&Key { job: report.job, attempt: report.attempt })
+            });
             if self.broken == Some(Break::HidesDrain) {
                 hide_drain(&mut reports);
             }
             self.says.push(FromNode::Reports(number, self.wall(now), reports));
         }
         if now >= self.next_beat {
-            self.next_beat = now + BEAT;
+            self.next_beat = now + HEARTBEAT_INTERVAL;
             self.says.push(FromNode::Beat { sent: now });
         }
     }
 
-    /// Until when the controller has answered.
+    /// Records that the controller has answered a message that was sent at `at`.
     pub fn answered(&mut self, at: Ms) {
         self.answered = self.answered.max(at);
     }
 }
 
-/// See [`Break::HidesDrain`].
+/// Removes every sign of a drain from the reports, for [`Break::HidesDrain`].
 fn hide_drain(reports: &mut Vec<JobReport>) {
     reports.retain(|report| !matches!(report.event, JobEvent::Leaving { .. }));
     for report in reports {
@@ -665,6 +716,7 @@ fn hide_drain(reports: &mut Vec<JobReport>) {
     }
 }
 
+/// Returns the record that a supervisor leaves for an attempt that ended at `at`.
 pub(crate) fn exit_record(
     key: Key,
     kind: ExitKind,
@@ -679,4 +731,9 @@ pub(crate) fn exit_record(
         started_ms: started.map_or(0, |at| at.0),
         ..ExitRecord::unstarted(key, kind, String::new(), at.0)
     }
+}
+
+/// Returns the notice that a machine's owner took it back at `since`.
+pub(crate) fn eviction_notice(since: TimeMs) -> Box<EvictionNotice> {
+    Box::new(EvictionNotice { since, until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() })
 }

@@ -1,4 +1,4 @@
-//! A campus as the commands that set its cluster up, and its work as submissions.
+//! Translates a campus into the commands that set up its cluster and submit its jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,81 +18,91 @@ use gpun_core::{
 
 use super::{Arm, Campus, Machine, Work};
 
-/// The commands of a campus in one arm.
-pub(super) struct Cluster<'a> {
+/// Builds the commands for a campus in one arm.
+pub(super) struct CommandBuilder<'a> {
     campus: &'a Campus,
     arm: Arm,
     uids: BTreeMap<&'a str, u32>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> CommandBuilder<'a> {
     pub fn new(campus: &'a Campus, arm: Arm) -> Self {
         let users: BTreeSet<&str> = campus.work.iter().map(|work| work.user.as_str()).collect();
         Self { campus, arm, uids: users.into_iter().zip(1000..).collect() }
     }
 
-    /// Settings, partitions, accounts and users.
+    /// Returns the commands that create the settings, partitions, accounts and users.
     pub fn set_up(&self) -> Vec<Command> {
         let Campus { machines, work, max_gpus, .. } = self.campus;
-        let of_machines = machines.iter().filter_map(|machine| machine.lab.as_deref());
-        let labs: BTreeSet<&str> = work.iter().map(|work| work.lab.as_str()).chain(of_machines).collect();
-        let own = |lab: &&str| {
-            let open = machines.iter().filter(|machine| machine.lab.as_deref().is_none_or(|owner| owner == *lab));
-            let nodes: Vec<String> = open.map(|machine| machine.name.clone()).collect();
-            Partition { is_default: false, no_nodes: nodes.is_empty(), nodes, ..Partition::all_nodes(lab) }
+        let mut labs: BTreeSet<&str> = work.iter().map(|work| work.lab.as_str()).collect();
+        labs.extend(machines.iter().filter_map(|machine| machine.lab.as_deref()));
+        let partitions = match self.arm {
+            Arm::Alone => labs.iter().map(|lab| self.lab_partition(lab)).collect(),
+            Arm::Requeue | Arm::Gpunion => vec![Partition::all_nodes("all")],
         };
-        let partitions =
-            if self.arm == Arm::Alone { labs.iter().map(own).collect() } else { vec![Partition::all_nodes("all")] };
         let enforce = Enforce { associations: true, limits: !max_gpus.is_empty(), qos: false };
         let settings = Settings { enforce, max_job_count: u32::MAX, ..Settings::default() };
-
-        let account = |lab: &&str| Change::AddAccount {
-            name: (*lab).to_owned(),
-            description: String::new(),
-            organization: String::new(),
-            parent: None,
-        };
-        let place = |lab: &str, user: Option<String>| Place { account: lab.to_owned(), user, partition: None };
-        let members: BTreeSet<(&str, u32)> = work.iter().map(|work| (work.lab.as_str(), self.uid(work))).collect();
-        let limit = |(lab, most): &(String, u32)| {
-            let limit = Limit { rule: Rule::GrpTres, tres: Some(Tres::Gres { name: GPU.to_owned(), kind: None }) };
-            let limits = vec![LimitEdit { limit, value: Some((*most).into()) }];
-            Change::ChangeAssociation {
-                place: place(lab, None),
-                change: Box::new(RuleChange { limits, ..RuleChange::default() }),
-            }
-        };
-        let changes = std::iter::once(Change::Found)
-            .chain(labs.iter().filter(|lab| **lab != gpun_core::accounting::ROOT).map(account))
-            .chain(self.uids.values().map(|uid| Change::AddUser { name: user_name(*uid), uid: Some(*uid) }))
-            .chain(
-                members
-                    .into_iter()
-                    .map(|(lab, uid)| Change::AddAssociation { place: place(lab, Some(user_name(uid))) }),
-            )
-            .chain(max_gpus.iter().filter(|(lab, _)| labs.contains(lab.as_str())).map(limit));
         vec![
             Command::Configure { settings: Box::new(settings), partitions },
-            Command::Act { who: Identity::ROOT, act: Act::Account(changes.collect()) },
+            Command::Act { who: Identity::ROOT, act: Act::Account(self.accounting_changes(&labs)) },
         ]
+    }
+
+    /// Returns a partition with the machines of `lab` and those that have no lab.
+    fn lab_partition(&self, lab: &str) -> Partition {
+        let mut nodes = Vec::new();
+        for machine in &self.campus.machines {
+            if machine.lab.as_deref().is_none_or(|owner| owner == lab) {
+                nodes.push(machine.name.clone());
+            }
+        }
+        Partition { is_default: false, no_nodes: nodes.is_empty(), nodes, ..Partition::all_nodes(lab) }
+    }
+
+    /// Returns the changes that create an account for each lab, its users and its limit.
+    fn accounting_changes(&self, labs: &BTreeSet<&str>) -> Vec<Change> {
+        let mut changes = vec![Change::Found];
+        for lab in labs.iter().filter(|lab| **lab != gpun_core::accounting::ROOT) {
+            changes.push(Change::AddAccount {
+                name: (*lab).to_owned(),
+                description: String::new(),
+                organization: String::new(),
+                parent: None,
+            });
+        }
+        for uid in self.uids.values() {
+            changes.push(Change::AddUser { name: user_name(*uid), uid: Some(*uid) });
+        }
+        let members: BTreeSet<(&str, u32)> =
+            self.campus.work.iter().map(|work| (work.lab.as_str(), self.uid(work))).collect();
+        for (lab, uid) in members {
+            let place = Place { account: lab.to_owned(), user: Some(user_name(uid)), partition: None };
+            changes.push(Change::AddAssociation { place });
+        }
+        for (lab, max_gpus) in &self.campus.max_gpus {
+            if labs.contains(lab.as_str()) {
+                changes.push(gpu_limit(lab, *max_gpus));
+            }
+        }
+        changes
     }
 
     fn uid(&self, work: &Work) -> u32 {
         self.uids.get(work.user.as_str()).copied().unwrap_or_default()
     }
 
-    /// The submission of the work with this number.
+    /// Returns the command that submits `work`. `number` makes its request id unique.
     pub fn submit(&self, number: usize, work: &Work) -> Command {
-        let holds = |machine: &Machine| machine.cpus >= work.cpus && machine.gpus >= work.gpus;
-        let is_single = self.campus.machines.iter().any(holds);
+        let fits_one_node =
+            self.campus.machines.iter().any(|machine| machine.cpus >= work.cpus && machine.gpus >= work.gpus);
         let gpus =
             (work.gpus > 0).then(|| GresRequest { name: GPU.to_owned(), kind: None, count: work.gpus, bare: false });
-        let (gres, gres_total) = if is_single { (gpus, None) } else { (None, gpus) };
+        let (gres, gres_total) = if fits_one_node { (gpus, None) } else { (None, gpus) };
         let spec = JobSpec {
             account: Some(work.lab.clone()),
-            partitions: (self.arm == Arm::Alone).then(|| work.lab.clone()).into_iter().collect(),
+            partitions: if self.arm == Arm::Alone { vec![work.lab.clone()] } else { Vec::new() },
             ntasks: Some(work.cpus.max(1)),
-            nodes_max: is_single.then_some(1),
+            nodes_max: fits_one_node.then_some(1),
             memory: MemoryRequest::PerCpu(work.memory.max(gpun_core::MemoryMib(1))),
             gres: gres.into_iter().collect(),
             gres_total: gres_total.into_iter().collect(),
@@ -100,7 +110,8 @@ impl<'a> Cluster<'a> {
             checkpoint: (self.arm != Arm::Gpunion).then(|| Wanted { by_itself: true, ..Wanted::default() }),
             ..JobSpec::default()
         };
-        let (uid, digest) = (self.uid(work), Digest([0; 32]));
+        let uid = self.uid(work);
+        let digest = Digest([0; 32]);
         Command::Submit(Box::new(Submit {
             request: RequestId((number as u128).to_be_bytes()),
             owner: Owner { uid, gid: uid, user: user_name(uid), ..Owner::default() },
@@ -114,13 +125,23 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// A trace may call its users anything.
+/// Returns the change that limits the running jobs of `lab` to `max_gpus` GPUs.
+fn gpu_limit(lab: &str, max_gpus: u32) -> Change {
+    let limit = Limit { rule: Rule::GrpTres, tres: Some(Tres::Gres { name: GPU.to_owned(), kind: None }) };
+    let limits = vec![LimitEdit { limit, value: Some(max_gpus.into()) }];
+    Change::ChangeAssociation {
+        place: Place { account: lab.to_owned(), user: None, partition: None },
+        change: Box::new(RuleChange { limits, ..RuleChange::default() }),
+    }
+}
+
+/// Returns a valid user name for a uid. The names in a trace can be any text.
 fn user_name(uid: u32) -> String {
     format!("u{uid}")
 }
 
 impl Machine {
-    /// What its node says that it has.
+    /// Returns the inventory with which the machine registers.
     pub fn inventory(&self) -> Inventory {
         let gpu = Gpu { model: Model { name: self.gpu.clone(), ..Model::default() }, ..Gpu::default() };
         let gres = (self.gpus > 0).then(|| GresInventory {

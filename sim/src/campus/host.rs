@@ -1,4 +1,4 @@
-//! A machine of a campus: the real node over processes that only count their time.
+//! A machine of a campus: the real node logic over processes that only count their run time.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,34 @@ use gpun_node::{
     shimlink::ShimCommand,
 };
 
-use crate::{START, leave::Progress, message::Ms, node::exit_record};
+use crate::{
+    START,
+    leave::Progress,
+    message::Ms,
+    node::{SIGKILL, SIGTERM, exit_record},
+};
 
-/// What a process is made from.
+/// The data from which a process is started.
 #[derive(Debug, Clone)]
 pub(super) struct Launch {
-    /// How long the job computes; none for a container that is only held.
+    /// How long the job computes. `None` means a container that is only held.
     pub runs: Option<Ms>,
     /// See [`super::Work::save_takes`].
     pub save_takes: Option<Ms>,
     pub resume: Option<Digest>,
     pub gpus: u32,
-    /// What a millisecond of it counts in [`super::Outcome::saving_ms`].
+    /// The factor with which the process's pauses count in [`super::Outcome::saving_ms`].
     pub weight: u64,
 }
 
-/// What a process waits for while it stands still.
+/// The reason why a process stands still.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
+    /// The process is starting, which takes time only if it restores a checkpoint.
     Restore,
+    /// The process is being saved and will keep running.
     Save,
+    /// The process is being saved and will then exit.
     Leave,
 }
 
@@ -38,28 +46,32 @@ enum Pause {
 struct Process {
     launch: Launch,
     started: Option<Ms>,
-    /// How long it had computed at `since`.
+    /// How long the process had computed at `since`.
     done: Ms,
+    /// When the current pause or stretch of computing began.
     since: Ms,
-    /// Why it stands still, and until when.
+    /// Why the process stands still, and until when.
     pause: Option<(Pause, Ms)>,
 }
 
 impl Process {
-    fn next(&self) -> Option<Ms> {
-        let ends = || Some(self.since + self.launch.runs?.saturating_sub(self.done));
-        self.pause.map(|(_, until)| until).or_else(ends)
+    /// Returns when the pause ends, or else the work. A held container that is not paused has no such time.
+    fn next_change(&self) -> Option<Ms> {
+        match self.pause {
+            Some((_, until)) => Some(until),
+            None => Some(self.since + self.launch.runs?.saturating_sub(self.done)),
+        }
     }
 }
 
-/// A machine that has its power.
+/// A machine whose power is on.
 pub(super) struct Host {
     pub node: Node<Launch>,
     gpu: String,
     processes: BTreeMap<Key, Process>,
-    /// When to look at it again.
+    /// When the machine needs its next turn.
     pub wake: Ms,
-    /// Since it was last taken.
+    /// The part of [`super::Outcome::saving_ms`] that the run has not collected yet.
     pub saving_ms: u64,
 }
 
@@ -73,35 +85,42 @@ impl Host {
         Self { node, gpu: gpu.to_owned(), processes: BTreeMap::new(), wake: now, saving_ms: 0 }
     }
 
-    pub fn tell(&mut self, event: Event<Launch>, now: Ms) {
+    /// Passes an event to the node, carries out the resulting actions and asks for a turn.
+    pub fn handle(&mut self, event: Event<Launch>, now: Ms) {
         let acts = self.node.on(event, Now { boot_ms: now, wall: wall(now) });
-        acts.into_iter().for_each(|act| self.carry_out(act, now));
+        for act in acts {
+            self.carry_out(act, now);
+        }
         self.wake = now;
     }
 
-    /// Does all that is due.
+    /// Does everything that is due at `now`, and sets [`Self::wake`].
     pub fn turn(&mut self, now: Ms) {
-        self.tell(Event::Answered(now), now);
+        self.handle(Event::Answered(now), now);
         loop {
-            let due = self.processes.iter().find(|(_, process)| process.next().is_some_and(|next| next <= now));
+            let due = self.processes.iter().find(|(_, process)| process.next_change().is_some_and(|next| next <= now));
             if let Some(key) = due.map(|(key, _)| *key) {
-                self.go_on(key, now);
+                self.advance(key, now);
                 continue;
             }
             let (acts, wake) = self.node.turn(Now { boot_ms: now, wall: wall(now) });
             if acts.is_empty() {
-                self.wake = self.processes.values().filter_map(Process::next).chain(wake).min().unwrap_or(Ms::MAX);
+                self.wake =
+                    self.processes.values().filter_map(Process::next_change).chain(wake).min().unwrap_or(Ms::MAX);
                 return;
             }
-            acts.into_iter().for_each(|act| self.carry_out(act, now));
+            for act in acts {
+                self.carry_out(act, now);
+            }
         }
     }
 
-    /// A process has come to the end of its pause, or of its work.
-    fn go_on(&mut self, key: Key, now: Ms) {
+    /// Handles a process that has reached the end of its pause or of its work.
+    fn advance(&mut self, key: Key, now: Ms) {
         let Some(process) = self.processes.get_mut(&key) else { return };
         let Some((pause, _)) = process.pause.take() else { return self.end(key, 0, None, now) };
-        let (since, started) = (std::mem::replace(&mut process.since, now), *process.started.get_or_insert(now));
+        let since = std::mem::replace(&mut process.since, now);
+        let started = *process.started.get_or_insert(now);
         self.saving_ms += (now - since) * process.launch.weight;
         let mut saved = Progress { job: key.job, begun: key.attempt.0, ran: process.done }.saved(wall(since).0);
         if let Leaving::Saved { gpus, .. } = &mut saved {
@@ -109,11 +128,12 @@ impl Host {
             *gpus = (process.launch.gpus > 0).then(|| Box::new((chip, process.launch.gpus)));
         }
         match pause {
-            Pause::Restore => self.tell(Event::Running { key, started: wall(now), since_ms: now }, now),
-            Pause::Leave => self.end(key, 9, Some(saved), now),
+            Pause::Restore => self.handle(Event::Running { key, started: wall(now), since_ms: now }, now),
+            Pause::Leave => self.end(key, SIGKILL, Some(saved), now),
             Pause::Save => {
-                let kept = ledger::checkpoint(&saved, wall(started).0, &[]).map(JobEvent::Saved);
-                kept.into_iter().for_each(|kept| self.tell(Event::Kept(key, kept), now));
+                if let Some(checkpoint) = ledger::checkpoint(&saved, wall(started).0, &[]) {
+                    self.handle(Event::Kept(key, JobEvent::Saved(checkpoint)), now);
+                }
             }
         }
     }
@@ -121,23 +141,25 @@ impl Host {
     fn end(&mut self, key: Key, signal: u8, leaving: Option<Leaving>, now: Ms) {
         let Some(process) = self.processes.remove(&key) else { return };
         let exit = exit_record(key, ExitKind::Exited, (0, signal), process.started.map(wall), wall(now));
-        self.tell(Event::Ended(key, ExitRecord { leaving, ..exit }), now);
-        self.tell(Event::Closed(key), now);
+        self.handle(Event::Ended(key, ExitRecord { leaving, ..exit }), now);
+        self.handle(Event::Closed(key), now);
     }
 
-    fn save(&mut self, key: Key, why: Pause, now: Ms) {
+    /// Pauses a process for a checkpoint, or reports that it cannot be saved.
+    fn save(&mut self, key: Key, reason: Pause, now: Ms) {
         let Some(process) = self.processes.get_mut(&key) else { return };
         match (process.launch.save_takes, process.pause) {
             (None, _) => {
-                self.tell(Event::Kept(key, JobEvent::NotSaved { why: "it cannot be saved".to_owned() }), now);
-                self.tell(Event::NotSaved(key), now);
+                self.handle(Event::Kept(key, JobEvent::NotSaved { why: "it cannot be saved".to_owned() }), now);
+                self.handle(Event::NotSaved(key), now);
             }
             (Some(takes), None) => {
-                process.done += now - std::mem::replace(&mut process.since, now);
-                process.pause = Some((why, now + takes));
+                process.done += now - process.since;
+                process.since = now;
+                process.pause = Some((reason, now + takes));
             }
             // The checkpoint that is being taken serves for both.
-            (_, Some((_, until))) if why == Pause::Leave => process.pause = Some((why, until)),
+            (_, Some((_, until))) if reason == Pause::Leave => process.pause = Some((reason, until)),
             (_, Some(_)) => {}
         }
     }
@@ -150,15 +172,20 @@ impl Host {
                 let pause = Some((Pause::Restore, now + takes));
                 self.processes.insert(key, Process { launch, started: None, done, since: now, pause });
             }
-            Act::Order(key, ShimCommand::Kill) => self.end(key, 9, None, now),
-            Act::Order(key, ShimCommand::Signal { signal: 15, .. }) => self.end(key, 15, None, now),
+            Act::Order(key, ShimCommand::Kill) => self.end(key, SIGKILL, None, now),
+            Act::Order(key, ShimCommand::Signal { signal, .. }) if signal == i32::from(SIGTERM) => {
+                self.end(key, SIGTERM, None, now)
+            }
             Act::Order(key, ShimCommand::Save) => self.save(key, Pause::Save, now),
             Act::Order(key, ShimCommand::Release { within_s }) if within_s > 0 => self.save(key, Pause::Leave, now),
             Act::Order(key, ShimCommand::Stay) => {
-                let leaving = self.processes.get_mut(&key).and_then(|process| process.pause.as_mut());
-                leaving.into_iter().for_each(|(pause, _)| *pause = Pause::Save);
+                if let Some(process) = self.processes.get_mut(&key)
+                    && let Some((pause, _)) = &mut process.pause
+                {
+                    *pause = Pause::Save;
+                }
             }
-            Act::Forget(key, as_of) => self.tell(Event::Forgotten(key, as_of), now),
+            Act::Forget(key, as_of) => self.handle(Event::Forgotten(key, as_of), now),
             Act::Order(..) | Act::Save(..) | Act::SaveEnd(..) => {}
         }
     }

@@ -1,6 +1,7 @@
-//! Weeks of a campus: a given load on machines that leave and come back, under the real state, planner, leader and nodes.
+//! Simulates weeks of a campus: a given load on machines that leave and come back.
 //!
-//! Messages and the log take no time here, and nothing is done between two events. So a month takes seconds.
+//! The state, the planner, the leader and the nodes' decisions are the real ones. Unlike in [`crate::world`], messages
+//! and the log take no time and never fail, and time jumps from one event to the next. A month therefore takes seconds.
 
 mod cluster;
 mod host;
@@ -10,114 +11,103 @@ use gpun_core::{MemoryMib, history::Record};
 
 use crate::{invariant::Broken, message::Ms};
 
-/// A machine.
+/// A machine of the campus.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Machine {
-    /// Its name.
     pub name: String,
     /// The lab that owns it, if one does.
     pub lab: Option<String>,
-    /// CPUs.
     pub cpus: u32,
-    /// Memory.
     pub memory: MemoryMib,
-    /// How many GPUs.
     pub gpus: u32,
-    /// Their model.
+    /// The model name of the GPUs.
     pub gpu: String,
-    /// When it is not there, in order and without overlap.
+    /// The times in which the machine is away, in order and without overlap.
     pub absences: Vec<Absence>,
 }
 
 /// A time in which a machine runs no jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absence {
-    /// From then.
     pub from: Ms,
-    /// Until then.
     pub until: Ms,
-    /// Its owner drains it; else it loses its power.
+    /// Whether the owner drains the machine. Otherwise it loses its power.
     pub with_notice: bool,
 }
 
-/// A job.
+/// A job of the load.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Work {
-    /// When it is submitted.
     pub submitted: Ms,
-    /// By whom.
     pub user: String,
-    /// In which lab.
     pub lab: String,
-    /// CPUs over all its nodes.
+    /// The number of CPUs, over all nodes of the job.
     pub cpus: u32,
-    /// GPUs over all its nodes.
+    /// The number of GPUs, over all nodes of the job.
     pub gpus: u32,
-    /// Memory for each CPU.
+    /// The memory for each CPU.
     pub memory: MemoryMib,
-    /// How long it computes.
+    /// How long the job computes, without pauses.
     pub runs: Ms,
-    /// Its time limit, in seconds.
     pub limit_s: Option<u64>,
-    /// How long a checkpoint or a restore of it takes; none if it cannot be saved.
+    /// How long a checkpoint or a restore takes. `None` means that the job cannot be saved.
     pub save_takes: Option<Ms>,
-    /// It is an interactive session, whose user gives up after waiting so long.
+    /// For an interactive session, how long its user waits before giving up. `None` means a batch job.
     pub patience: Option<Ms>,
 }
 
-/// All that a run depends on.
+/// The whole input of a campus run.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Campus {
-    /// Its machines.
     pub machines: Vec<Machine>,
-    /// Its jobs, in the order of their submission.
+    /// The jobs, in the order of their submission.
     pub work: Vec<Work>,
-    /// Labs whose running jobs may have no more than so many GPUs.
+    /// The labs that have a limit, each with the most GPUs that its running jobs may have.
     pub max_gpus: Vec<(String, u32)>,
-    /// How long it is watched.
+    /// The length of the simulated period.
     pub length: Ms,
-    /// What an owner who drains a machine allows for checkpoints, in seconds.
+    /// How many seconds an owner who drains a machine allows for checkpoints.
     pub grace_s: u64,
-    /// Breaks a rule on purpose, to see that a run notices: no plan is told what the one before has promised.
+    /// Injects a bug to prove that a run would catch it: no plan learns what the previous one has promised.
     pub forgets_promises: bool,
 }
 
-/// How the campus is run.
+/// The policy under which a campus runs. A study compares the arms on the same load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arm {
-    /// Each lab has its own machines and those of no lab. No job is saved.
+    /// Each lab uses its own machines and those without a lab. No job is saved.
     Alone,
-    /// All share all machines. No job is saved: one that has to leave starts again.
+    /// All labs share all machines. No job is saved, so one that has to leave starts again.
     Requeue,
-    /// All share all machines, and jobs are saved.
+    /// All labs share all machines, and jobs are saved.
     Gpunion,
 }
 
-/// What a run leaves besides the records of its jobs.
+/// The results of a run that the records of its jobs do not show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Outcome {
     /// Jobs that no machine could ever run.
     pub refused: u64,
     /// Interactive sessions that were asked for.
     pub sessions: u64,
-    /// Those that started in time.
+    /// Interactive sessions that started before their user gave up.
     pub sessions_served: u64,
-    /// Time in which jobs stood still to be saved or restored, times their GPUs; or their CPUs, on a campus without any.
+    /// The time in which jobs stood still to be saved or restored, multiplied by their GPUs. On a campus without GPUs
+    /// it is multiplied by their CPUs.
     pub saving_ms: u64,
     /// Starts that were promised.
     pub promises: u64,
 }
 
-/// Runs a campus. `each` gets the record of every attempt when that ends, and at last those of the jobs that have not ended.
-/// `progress` hears of the time now and then.
+/// Runs a campus to the end of its period, or until an invariant is violated.
 ///
-/// # Errors
-/// An invariant does not hold.
+/// `on_record` receives the record of every attempt when that ends, and finally those of the jobs that have not ended.
+/// `progress` receives the virtual time every ten simulated minutes.
 pub fn run(
     campus: &Campus,
     arm: Arm,
-    each: &mut dyn FnMut(Record),
+    on_record: &mut dyn FnMut(Record),
     progress: &mut dyn FnMut(Ms),
 ) -> Result<Outcome, Broken> {
-    run::Run::new(campus, arm, each).finish(progress)
+    run::CampusRun::new(campus, arm, on_record).finish(progress)
 }

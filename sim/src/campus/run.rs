@@ -1,11 +1,13 @@
-//! The events of a campus, one after the other.
+//! The event loop of a campus run.
+//!
+//! At each point in time the loop handles the events of the agenda, and then lets the leader and the nodes act until
+//! neither has anything left to do. Time then jumps to the next event or timer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gpun_control::{self as control, Leader, Now, StreamId};
 use gpun_core::{
-    Attempt, Command, Entry, IndexSet, JobId, NodeId, Outcome as Answer, State, TimeMs,
-    checkpoint::EvictionNotice,
+    Attempt, Command, Entry, JobId, NodeId, Outcome as CommandOutcome, State, TimeMs,
     command::{Act, ENTRY_VERSION, Identity, JobRef},
     history::{self, Record},
     job::JobState,
@@ -20,56 +22,70 @@ use gpun_node::{
 use gpun_sched::{Plan, PlanLimits};
 
 use super::{
-    Arm, Campus, Outcome, Work,
-    cluster::Cluster,
+    Arm, Campus, Machine, Outcome, Work,
+    cluster::CommandBuilder,
     host::{Host, Launch},
 };
 use crate::{
     START,
     invariant::{Broken, limits, promises::Promises},
     message::Ms,
+    node::eviction_notice,
 };
 
-/// The leader looks at the time so often, where the real one does each second; and whenever something is known to be due.
+/// The time between two checks of the leader's deadlines. The real leader checks every second; to save time, this one
+/// checks only this often and whenever something is known to be due.
 const TICK: Ms = 600_000;
 
+/// An entry of the agenda. Entries with the same time are handled in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Happening {
+enum CampusEvent {
+    /// The machine with this index is switched on or lent again.
     Arrives(usize),
-    Leaves { machine: usize, with_notice: bool },
+    Leaves {
+        machine: usize,
+        with_notice: bool,
+    },
+    /// The job with this index in the load is submitted.
     Submitted(usize),
+    /// The user of an interactive session stops waiting for it.
     GivesUp(JobId),
+    /// Another [`TICK`] has passed.
     Tick,
+    /// The leader hears from all machines that have power, and checks its deadlines.
     Due,
 }
 
-/// Hands on the records of the history, and keeps nothing.
-struct Records<'a>(&'a mut dyn FnMut(Record));
+/// A mirror that passes history records to a callback and stores nothing.
+struct RecordSink<'a>(&'a mut dyn FnMut(Record));
 
-impl MirrorSink for Records<'_> {
+impl MirrorSink for RecordSink<'_> {
     fn put(&mut self, table: Table, _: &[u8], value: Vec<u8>) {
-        if table == Table::Record {
-            decode(&value).into_iter().for_each(&mut *self.0);
+        if table == Table::Record
+            && let Ok(record) = decode(&value)
+        {
+            (self.0)(record);
         }
     }
 
     fn delete(&mut self, _: Table, _: &[u8]) {}
 }
 
-pub(super) struct Run<'a> {
+/// The state of one run of a campus.
+pub(super) struct CampusRun<'a> {
     campus: &'a Campus,
-    cluster: Cluster<'a>,
-    records: Records<'a>,
+    commands: CommandBuilder<'a>,
+    records: RecordSink<'a>,
     now: Ms,
-    agenda: BTreeSet<(Ms, Happening)>,
+    agenda: BTreeSet<(Ms, CampusEvent)>,
     state: State,
     leader: Leader,
     wake: Option<Ms>,
-    /// What the leader wants, and is not done yet.
+    /// The leader's actions that are not carried out yet.
     acts: VecDeque<control::Act>,
     last_plan: Plan,
     promises: Promises,
-    /// The machines that have their power. Node numbers follow the order of the machines.
+    /// The machines whose power is on. Node ids follow the order of the machines.
     hosts: BTreeMap<NodeId, Host>,
     work: BTreeMap<JobId, &'a Work>,
     outcome: Outcome,
@@ -79,21 +95,21 @@ fn node_of(machine: usize) -> NodeId {
     NodeId(machine as u32 + 1)
 }
 
-impl<'a> Run<'a> {
-    pub fn new(campus: &'a Campus, arm: Arm, each: &'a mut dyn FnMut(Record)) -> Self {
-        let mut agenda = BTreeSet::from([(TICK, Happening::Tick)]);
-        agenda.extend(campus.work.iter().enumerate().map(|(at, work)| (work.submitted, Happening::Submitted(at))));
-        for (machine, one) in campus.machines.iter().enumerate() {
-            agenda.insert((0, Happening::Arrives(machine)));
-            for absence in &one.absences {
-                agenda.insert((absence.from, Happening::Leaves { machine, with_notice: absence.with_notice }));
-                agenda.insert((absence.until, Happening::Arrives(machine)));
+impl<'a> CampusRun<'a> {
+    pub fn new(campus: &'a Campus, arm: Arm, on_record: &'a mut dyn FnMut(Record)) -> Self {
+        let mut agenda = BTreeSet::from([(TICK, CampusEvent::Tick)]);
+        agenda.extend(campus.work.iter().enumerate().map(|(at, work)| (work.submitted, CampusEvent::Submitted(at))));
+        for (machine, Machine { absences, .. }) in campus.machines.iter().enumerate() {
+            agenda.insert((0, CampusEvent::Arrives(machine)));
+            for absence in absences {
+                agenda.insert((absence.from, CampusEvent::Leaves { machine, with_notice: absence.with_notice }));
+                agenda.insert((absence.until, CampusEvent::Arrives(machine)));
             }
         }
         Self {
             campus,
-            cluster: Cluster::new(campus, arm),
-            records: Records(each),
+            commands: CommandBuilder::new(campus, arm),
+            records: RecordSink(on_record),
             now: 0,
             agenda,
             state: State::default(),
@@ -108,19 +124,22 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Runs to the end of the period.
     pub fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<Outcome, Broken> {
-        if let Some(Answer::Refused(why)) =
-            self.apply(self.cluster.set_up()).iter().find(|one| matches!(one, Answer::Refused(_)))
-        {
-            return Err(Broken::new("the campus can be set up", why.to_string()));
+        for outcome in self.apply(self.commands.set_up()) {
+            if let CommandOutcome::Refused(why) = outcome {
+                return Err(Broken::new("the campus can be set up", why.to_string()));
+            }
         }
         while self.now < self.campus.length {
-            while let Some(&(_, happening)) = self.agenda.first().filter(|(when, _)| *when <= self.now) {
+            while let Some(&(when, event)) = self.agenda.first()
+                && when <= self.now
+            {
                 self.agenda.pop_first();
-                self.happen(happening, progress);
+                self.handle(event, progress);
             }
             if self.wake.is_some_and(|wake| wake <= self.now) {
-                self.lead(control::Event::Wake);
+                self.notify_leader(control::Event::Wake);
             }
             self.settle()?;
             let hosts = self.hosts.values().map(|host| host.wake);
@@ -138,22 +157,22 @@ impl<'a> Run<'a> {
         TimeMs(START.0 + self.now)
     }
 
-    fn happen(&mut self, happening: Happening, progress: &mut dyn FnMut(Ms)) {
-        match happening {
-            Happening::Arrives(machine) => self.register(machine, None),
-            Happening::Leaves { machine, with_notice: true } => {
+    fn handle(&mut self, event: CampusEvent, progress: &mut dyn FnMut(Ms)) {
+        match event {
+            CampusEvent::Arrives(machine) => self.register(machine, None),
+            CampusEvent::Leaves { machine, with_notice: true } => {
                 self.promises.excuse();
                 self.register(machine, Some(Eviction::Saved { within_s: self.campus.grace_s }));
             }
-            Happening::Leaves { machine, with_notice: false } => {
+            CampusEvent::Leaves { machine, with_notice: false } => {
                 let node = node_of(machine);
                 self.promises.excuse();
                 self.hosts.remove(&node);
-                self.lead(control::Event::Heard { node });
-                self.agenda.insert((self.now + self.state.settings().node_down_s * 1000, Happening::Due));
+                self.notify_leader(control::Event::Heard { node });
+                self.agenda.insert((self.now + self.state.settings().node_down_s * 1000, CampusEvent::Due));
             }
-            Happening::Submitted(at) => self.submit(at),
-            Happening::GivesUp(job) => {
+            CampusEvent::Submitted(at) => self.submit(at),
+            CampusEvent::GivesUp(job) => {
                 if self.state.job(job).is_some_and(|job| job.state == JobState::Pending && job.attempt == Attempt(0)) {
                     let act = Act::Cancel(JobRef { job, tasks: None, component: None });
                     self.apply(vec![Command::Act { who: Identity::ROOT, act }]);
@@ -161,60 +180,68 @@ impl<'a> Run<'a> {
                     self.outcome.sessions_served += 1;
                 }
             }
-            Happening::Tick => {
+            CampusEvent::Tick => {
                 progress(self.now);
-                self.agenda.extend([(self.now, Happening::Due), (self.now + TICK, Happening::Tick)]);
+                self.agenda.extend([(self.now, CampusEvent::Due), (self.now + TICK, CampusEvent::Tick)]);
             }
-            Happening::Due => {
+            CampusEvent::Due => {
                 let heard: Vec<NodeId> = self.hosts.keys().copied().collect();
-                heard.into_iter().for_each(|node| self.lead(control::Event::Heard { node }));
-                self.lead(control::Event::Second);
+                for node in heard {
+                    self.notify_leader(control::Event::Heard { node });
+                }
+                self.notify_leader(control::Event::Second);
             }
         }
     }
 
-    /// A machine is switched on, lent again, or taken back.
-    fn register(&mut self, machine: usize, leave: Option<Eviction>) {
-        let (one, node, now) = (&self.campus.machines[machine], node_of(machine), self.now);
-        let notice =
-            EvictionNotice { since: self.wall(), until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() };
-        let inventory = Inventory { taken_back: leave.map(|_| Box::new(notice)), ..one.inventory() };
-        let host = self.hosts.entry(node).or_insert_with(|| Host::new(&one.gpu, now));
+    /// Registers a machine that is switched on, lent again or, with an eviction, taken back.
+    fn register(&mut self, index: usize, leave: Option<Eviction>) {
+        let node = node_of(index);
+        let machine = &self.campus.machines[index];
+        let now = self.now;
+        let taken_back = leave.is_some().then(|| eviction_notice(self.wall()));
+        let inventory = Inventory { taken_back, ..machine.inventory() };
+        let host = self.hosts.entry(node).or_insert_with(|| Host::new(&machine.gpu, now));
         host.node.ledger.view.leave = leave;
-        host.tell(Event::Answered(now), now);
-        host.tell(Event::Linked, now);
-        self.apply(vec![Command::RegisterNode { name: one.name.clone(), inventory: Box::new(inventory) }]);
-        self.lead(control::Event::Attached { node, stream: StreamId(now) });
+        host.handle(Event::Answered(now), now);
+        host.handle(Event::Linked, now);
+        self.apply(vec![Command::RegisterNode { name: machine.name.clone(), inventory: Box::new(inventory) }]);
+        self.notify_leader(control::Event::Attached { node, stream: StreamId(now) });
     }
 
     fn submit(&mut self, at: usize) {
         let work = &self.campus.work[at];
-        self.outcome.sessions += u64::from(work.patience.is_some());
-        match self.apply(vec![self.cluster.submit(at, work)]).pop() {
-            Some(Answer::Submitted { job }) => {
+        if work.patience.is_some() {
+            self.outcome.sessions += 1;
+        }
+        match self.apply(vec![self.commands.submit(at, work)]).pop() {
+            Some(CommandOutcome::Submitted { job }) => {
                 self.work.insert(job, work);
-                self.agenda.extend(work.patience.map(|patience| (self.now + patience, Happening::GivesUp(job))));
+                if let Some(patience) = work.patience {
+                    self.agenda.insert((self.now + patience, CampusEvent::GivesUp(job)));
+                }
             }
             _ => self.outcome.refused += 1,
         }
     }
 
-    fn apply(&mut self, commands: Vec<Command>) -> Vec<Answer> {
+    /// Applies commands as one log entry, and notifies the leader.
+    fn apply(&mut self, commands: Vec<Command>) -> Vec<CommandOutcome> {
         let entry = Entry { version: ENTRY_VERSION, stamp: self.wall(), commands };
-        let answers = self.state.apply(entry, &mut self.records);
-        let due = self.state.preempted().filter_map(|job| job.preempted).map(|one| one.due().0 - START.0);
-        self.agenda.extend(due.filter(|due| *due > self.now).map(|due| (due, Happening::Due)));
-        self.lead(control::Event::Applied);
-        answers
+        let outcomes = self.state.apply(entry, &mut self.records);
+        let due = self.state.preempted().filter_map(|job| job.preempted).map(|preemption| preemption.due().0 - START.0);
+        self.agenda.extend(due.filter(|due| *due > self.now).map(|due| (due, CampusEvent::Due)));
+        self.notify_leader(control::Event::Applied);
+        outcomes
     }
 
-    fn lead(&mut self, event: control::Event) {
+    fn notify_leader(&mut self, event: control::Event) {
         let step = self.leader.step(&self.state, event, Now { ms: self.now, wall: self.wall() });
         self.wake = step.wake_ms;
         self.acts.extend(step.acts);
     }
 
-    /// Lets leader and nodes go on until neither has anything to do at this time.
+    /// Lets the leader and the nodes act until neither has anything left to do at this time.
     fn settle(&mut self) -> Result<(), Broken> {
         let now = self.now;
         loop {
@@ -225,7 +252,7 @@ impl<'a> Run<'a> {
             host.turn(now);
             self.outcome.saving_ms += std::mem::take(&mut host.saving_ms);
             if let Some((number, reports)) = host.node.next_message() {
-                host.tell(Event::Taken(number), now);
+                host.handle(Event::Taken(number), now);
                 self.apply(vec![Command::Report { node, reports }]);
             }
         }
@@ -233,50 +260,58 @@ impl<'a> Run<'a> {
 
     fn carry_out(&mut self, act: control::Act) -> Result<(), Broken> {
         match act {
-            control::Act::Propose(command) => drop(self.apply(vec![*command])),
-            control::Act::Plan { number, aside } => {
-                let last = std::mem::take(&mut self.last_plan);
-                let last = if self.campus.forgets_promises { Plan::default() } else { last };
-                let mut plan = gpun_sched::plan_after(
-                    &last,
-                    &self.state,
-                    self.wall(),
-                    &PlanLimits::default(),
-                    &aside,
-                    &mut |_| true,
-                );
-                let commands = plan.take_commands();
-                if !commands.is_empty() {
-                    self.apply(commands);
-                    limits::hold(&self.state, &self.campus.max_gpus)?;
-                }
-                if self.hosts.len() < self.campus.machines.len() {
-                    // The planner may still count on one that has lost its power.
-                    self.promises.excuse();
-                }
-                self.promises.are_kept(&self.state, &plan)?;
-                self.lead(control::Event::Planned { number, costly: plan.costly.clone(), unfinished: plan.unfinished });
-                self.last_plan = plan;
+            control::Act::Propose(command) => {
+                self.apply(vec![*command]);
             }
+            control::Act::Plan { number, aside } => self.make_plan(number, &aside)?,
             control::Act::Send { node, document, launches, .. } => {
                 let launches = launches
                     .iter()
                     .filter_map(|(job, attempt)| self.launch(Key { job: *job, attempt: *attempt }, node));
                 let sync = Event::Sync(*document, launches.collect());
-                self.hosts.get_mut(&node).into_iter().zip([sync]).for_each(|(host, sync)| host.tell(sync, self.now));
+                if let Some(host) = self.hosts.get_mut(&node) {
+                    host.handle(sync, self.now);
+                }
             }
             control::Act::NothingToPlan | control::Act::Post | control::Act::GiveUpPlan { .. } => {}
         }
         Ok(())
     }
 
+    /// Makes a plan, applies its placements, and checks the limits and the promises.
+    fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Broken> {
+        let last = std::mem::take(&mut self.last_plan);
+        let last = if self.campus.forgets_promises { Plan::default() } else { last };
+        let mut plan =
+            gpun_sched::plan_after(&last, &self.state, self.wall(), &PlanLimits::default(), aside, &mut |_| true);
+        let commands = plan.take_commands();
+        if !commands.is_empty() {
+            self.apply(commands);
+            limits::hold(&self.state, &self.campus.max_gpus)?;
+        }
+        if self.hosts.len() < self.campus.machines.len() {
+            // The planner may still count on a machine that has lost its power.
+            self.promises.excuse();
+        }
+        self.promises.are_kept(&self.state, &plan)?;
+        self.notify_leader(control::Event::Planned {
+            number,
+            costly: plan.costly.clone(),
+            unfinished: plan.unfinished,
+        });
+        self.last_plan = plan;
+        Ok(())
+    }
+
+    /// Returns the data that `node` needs to start its part of an attempt.
     fn launch(&self, key: Key, node: NodeId) -> Option<Arrived<Launch>> {
-        let (job, work) = (self.state.job(key.job)?, self.work.get(&key.job)?);
+        let job = self.state.job(key.job)?;
+        let work = self.work.get(&key.job)?;
         let run = job.run.as_ref()?;
         let has_gpus = self.campus.machines.iter().any(|machine| machine.gpus > 0);
         let launch = Launch {
             runs: (run.script_node() == Some(node)).then_some(work.runs),
-            save_takes: work.save_takes.filter(|_| run.allocs.len() == 1),
+            save_takes: if run.allocs.len() == 1 { work.save_takes } else { None },
             resume: job.checkpoint.as_ref().map(|saved| saved.manifest),
             gpus: work.gpus,
             weight: if has_gpus { work.gpus } else { work.cpus }.into(),

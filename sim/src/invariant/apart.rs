@@ -1,12 +1,9 @@
-//! A job that needs its home is never on a machine that is apart.
+//! Invariant: a job that needs its user's home directory never runs on a machine that is apart.
 
 use super::Broken;
 use crate::world::World;
 
-/// All jobs that have such a node are sealed.
-///
-/// # Errors
-/// One is not.
+/// Checks that every job with such a machine among its nodes is sealed.
 pub fn has_only_sealed_jobs(world: &World) -> Result<(), Broken> {
     let state = &world.controller.state;
     for job in state.jobs().filter(|job| !job.spec.is_sealed()) {

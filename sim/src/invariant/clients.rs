@@ -1,21 +1,19 @@
-//! An allocation lives no longer than its client, and every step leaves a record.
+//! Invariant: an allocation ends soon after its client, and every step leaves a record.
 
 use super::Broken;
 use crate::{message::Ms, world::World};
 
-/// How long the controller may take to end an allocation whose client is gone: a minute for one that never called, and some
-/// seconds until the next look.
-const WHILE: Ms = 70_000;
+/// How long the controller may take to end an allocation whose client has died. It waits a minute for a client that has
+/// never called, and needs some seconds until its next check.
+const END_TIMEOUT: Ms = 70_000;
 
-/// Every allocation ends soon after its client.
-///
-/// # Errors
-/// One does not.
+/// Checks that no allocation outlives its client by more than `END_TIMEOUT`. A restart of the controller resets the
+/// count.
 pub fn end_their_allocations(world: &World) -> Result<(), Broken> {
     for (job, client) in &world.clients {
-        let open = world.controller.state.job(*job).is_some_and(|job| job.needs_client());
-        let Some(gone) = client.gone.filter(|_| open && world.controller.up) else { continue };
-        if world.now > gone.max(world.controller.up_since) + WHILE {
+        let is_open = world.controller.state.job(*job).is_some_and(|job| job.needs_client());
+        let Some(gone) = client.gone else { continue };
+        if is_open && world.controller.up && world.now > gone.max(world.controller.up_since) + END_TIMEOUT {
             return Err(Broken::new(
                 "an allocation ends with its client",
                 format!("{job} lost its client at {gone} ms"),
@@ -25,12 +23,10 @@ pub fn end_their_allocations(world: &World) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Each step that was made has its record.
-///
-/// # Errors
-/// The numbers differ.
+/// Checks that there are as many step records as steps were created.
 pub fn steps_are_remembered(world: &World) -> Result<(), Broken> {
-    let (made, kept) = (world.steps_made.len(), world.controller.mirror.step_records());
+    let made = world.steps_made.len();
+    let kept = world.controller.mirror.step_records();
     if made == kept {
         Ok(())
     } else {

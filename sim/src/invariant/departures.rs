@@ -9,8 +9,9 @@ use gpun_node::agent::Key;
 use super::Broken;
 use crate::world::World;
 
-/// Checks the scripts that exited with 0 only because another node had ended its part. A node that was given up before it could report
-/// that does not count, and neither does a heterogeneous job.
+/// Checks the scripts that exited with 0 only because another node had ended its part.
+///
+/// Two cases are exempt: a node that was marked down before it could report the end, and a heterogeneous job.
 pub(crate) fn leave_nothing_half_done(world: &World) -> Result<(), Broken> {
     let name = "a drain ends no job half done";
     let state = &world.controller.state;

@@ -1,12 +1,9 @@
-//! The script of an attempt is started once, and so is the container of each of its other nodes.
+//! Invariant: an attempt's script is started at most once, and so is its container on each of its other nodes.
 
 use super::Broken;
 use crate::world::World;
 
-/// Takes note of what was started.
-///
-/// # Errors
-/// An attempt was started a second time.
+/// Collects the nodes' new launches, and checks that none repeats an earlier one.
 pub fn once(world: &mut World) -> Result<(), Broken> {
     for (at, node) in world.nodes.iter_mut().enumerate() {
         for (key, held) in node.launched.drain(..) {

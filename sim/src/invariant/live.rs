@@ -1,4 +1,4 @@
-//! Of two runs of a job only one lives: a node that may have been given up stops what it runs.
+//! Invariant: at most one attempt of a job is running, because a node that may have been marked down freezes its jobs.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,8 @@ use gpun_core::JobId;
 use super::Broken;
 use crate::world::World;
 
-/// No two attempts of a job run at the same time. A node whose daemon is dead stops nothing.
-///
-/// # Errors
-/// Two do.
+/// Checks that no two attempts of a job run at the same time. Nodes without a daemon are exempt, as they cannot freeze
+/// anything.
 pub fn only_one(world: &World) -> Result<(), Broken> {
     let mut live: BTreeMap<JobId, (usize, u32)> = BTreeMap::new();
     for (at, node) in world.nodes.iter().enumerate().filter(|(_, node)| node.daemon) {

@@ -1,4 +1,8 @@
-//! What must hold, one to a file.
+//! The invariants of a run, one in each file.
+//!
+//! The functions of this module list those that are checked after every event, after every log entry and at the end of
+//! a run. The planner's invariants are checked wherever a plan is made. A check that needs to know the past keeps its
+//! observations in the [`Witness`]. Tests match the names of the invariants.
 
 pub mod acknowledged;
 pub mod apart;
@@ -28,17 +32,16 @@ use gpun_node::{agent::Key, phase::ExitKind};
 
 use crate::{message::Ms, world::World};
 
-/// An invariant that does not hold.
+/// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Broken {
-    /// Which.
+    /// The name of the invariant.
     pub name: &'static str,
-    /// What was seen.
+    /// A description of the violation.
     pub how: String,
 }
 
 impl Broken {
-    /// This invariant, seen so.
     pub fn new(name: &'static str, how: impl Into<String>) -> Self {
         Self { name, how: how.into() }
     }
@@ -50,29 +53,36 @@ impl fmt::Display for Broken {
     }
 }
 
-/// What was seen so far.
+/// The observations that the invariants keep between checks. A `usize` is a node's index in the world.
 #[derive(Debug, Default)]
 pub struct Witness {
     accepted: BTreeMap<RequestId, JobId>,
     taken_ids: BTreeSet<JobId>,
+    /// A description of the latest reuse of a job id or a request id.
     reused: Option<String>,
+    /// The node of each launch, by attempt and [`Launch::held`](crate::message::Launch::held).
     launched: BTreeMap<(Key, Option<NodeId>), usize>,
+    /// How each attempt's script really ended, with its exit code and signal.
     ended: BTreeMap<Key, (ExitKind, (u8, u8))>,
     /// When each attempt's script began, and how long it ran.
     ran: BTreeMap<Key, (Ms, Ms)>,
+    /// When the controller last marked each node down.
     given_up: BTreeMap<usize, Ms>,
+    /// For each container that the controller does not know of, since when its node has been able to learn that.
     orphans: BTreeMap<(usize, Key), Ms>,
+    /// For each container whose job was ordered to end, since when its node has been able to learn that.
     ending: BTreeMap<(usize, Key), Ms>,
     /// Attempts that a preemption has suspended.
     lenders: BTreeSet<Key>,
     /// Attempts whose script exited because a node had sent its part away, with that node's name.
     cut_short: BTreeMap<Key, String>,
+    /// The state's count of time after the previous entry.
     latest: TimeMs,
     entries: u64,
 }
 
 impl Witness {
-    /// The log has accepted a submission as this job.
+    /// Records that the log has accepted a submission as `job`.
     pub fn accepted(&mut self, request: RequestId, job: JobId) {
         match self.accepted.get(&request) {
             Some(before) if *before != job => {
@@ -88,26 +98,23 @@ impl Witness {
         }
     }
 
-    /// The controller has given a node up.
+    /// Records that the controller has marked a node down.
     pub fn given_up(&mut self, node: usize, now: Ms) {
         self.given_up.insert(node, now);
     }
 
-    /// A script exits because this node has sent its part away.
+    /// Records that a script exits because `node` has sent its part away.
     pub(crate) fn cut_short(&mut self, key: Key, node: &str) {
         self.cut_short.entry(key).or_insert_with(|| node.to_owned());
     }
 
-    /// How many containers were started.
+    /// Returns the number of containers that were started.
     pub fn launches(&self) -> u64 {
         self.launched.len() as u64
     }
 }
 
-/// What can be told after each event.
-///
-/// # Errors
-/// The first invariant that does not hold.
+/// Checks the invariants that must hold after every event, and returns the first violation.
 pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
     launches::once(world)?;
     live::only_one(world)?;
@@ -119,10 +126,7 @@ pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
     parts::end_with_their_job(world)
 }
 
-/// What can be told after each entry of the log.
-///
-/// # Errors
-/// The first invariant that does not hold.
+/// Checks the invariants that must hold after every log entry, and returns the first violation.
 pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
     soundness::holds(world)?;
     resources::witness(world);
@@ -131,10 +135,7 @@ pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
     acknowledged::ids_are_unique(world)
 }
 
-/// What can be told when all is over.
-///
-/// # Errors
-/// The first invariant that does not hold.
+/// Checks the invariants that must hold at the end of a run, and returns the first violation.
 pub fn at_the_end(world: &mut World) -> Result<(), Broken> {
     replicas::mirror_holds_the_state(world)?;
     acknowledged::all_exist(world)?;

@@ -1,26 +1,19 @@
-//! What runs is what the controller believes to run, but for nodes that it had given up, and there not for long after they
-//! are back.
+//! Invariant: the controller knows of every container that runs.
+//!
+//! The exception is a node that the controller has marked down. Such a node must end its orphans soon after it is back
+//! in contact.
 
 use gpun_node::agent::Key;
 
 use super::Broken;
 use crate::{message::Ms, world::World};
 
-/// How long a node that is in contact may take to end what it is no longer wanted for.
-const WHILE: Ms = 20_000;
+/// How long a node that is in contact may take to end an attempt that is no longer desired.
+const END_TIMEOUT: Ms = 20_000;
 
-/// No attempt runs unknown to the controller on a node that it never gave up, and none for long on one in contact.
-///
-/// # Errors
-/// One does.
+/// Checks that only nodes that were marked down have orphans, and that none keeps one for long while it is in contact.
 pub fn only_for_a_while(world: &mut World) -> Result<(), Broken> {
-    let mut orphans = Vec::new();
-    for (at, node) in world.nodes.iter().enumerate() {
-        let id = world.controller.state.node_named(&node.name).map(|node| node.id);
-        let believed =
-            |key: &Key| id.and_then(|id| world.controller.state.attempt_on(key.job, id)) == Some(key.attempt);
-        orphans.extend(node.processes.keys().filter(|key| !believed(key)).map(|key| (at, *key)));
-    }
+    let orphans = find_orphans(world);
     world.witness.orphans.retain(|orphan, _| orphans.contains(orphan));
     for (at, key) in orphans {
         if !world.witness.given_up.contains_key(&at) {
@@ -32,10 +25,26 @@ pub fn only_for_a_while(world: &mut World) -> Result<(), Broken> {
         if !attached {
             *since = world.now;
         }
-        if world.now - *since > WHILE {
+        if world.now - *since > END_TIMEOUT {
             let how = format!("{key} still runs on node {at}, which is in contact and was told otherwise");
             return Err(Broken::new("what is not wanted ends", how));
         }
     }
     Ok(())
+}
+
+/// Returns the containers that the controller's state does not have on their node, each with the node's index.
+fn find_orphans(world: &World) -> Vec<(usize, Key)> {
+    let state = &world.controller.state;
+    let mut orphans = Vec::new();
+    for (at, node) in world.nodes.iter().enumerate() {
+        let id = state.node_named(&node.name).map(|node| node.id);
+        for key in node.processes.keys() {
+            let known_attempt = id.and_then(|id| state.attempt_on(key.job, id));
+            if known_attempt != Some(key.attempt) {
+                orphans.push((at, *key));
+            }
+        }
+    }
+    orphans
 }

@@ -1,23 +1,20 @@
-//! No part of a job outlives it for long.
+//! Invariant: no part of a job outlives the job for long.
 
+use gpun_core::State;
 use gpun_node::agent::Key;
 
 use super::Broken;
 use crate::{message::Ms, world::World};
 
-/// How long a node in contact may take to end its part: SIGKILL comes 20 s after SIGTERM at the latest.
-const WHILE: Ms = 40_000;
+/// How long a node that is in contact may take to end its part. SIGKILL follows SIGTERM after at most 20 seconds.
+const END_TIMEOUT: Ms = 40_000;
 
-/// Every node in contact ends its part soon after the end of the job was ordered.
-///
-/// # Errors
-/// One does not.
+/// Checks that every node that is in contact ends its part soon after the job was ordered to end.
 pub fn end_with_their_job(world: &mut World) -> Result<(), Broken> {
     let state = &world.controller.state;
-    let ends = |key: &Key| state.job(key.job).is_some_and(|job| job.attempt == key.attempt && job.end_order.is_some());
     let mut ending = Vec::new();
     for (at, node) in world.nodes.iter().enumerate() {
-        ending.extend(node.processes.keys().filter(|key| ends(key)).map(|key| (at, *key)));
+        ending.extend(node.processes.keys().filter(|key| is_ordered_to_end(state, key)).map(|key| (at, *key)));
     }
     world.witness.ending.retain(|part, _| ending.contains(part));
     for (at, key) in ending {
@@ -26,10 +23,14 @@ pub fn end_with_their_job(world: &mut World) -> Result<(), Broken> {
         if !attached {
             *since = world.now;
         }
-        if world.now - *since > WHILE {
+        if world.now - *since > END_TIMEOUT {
             let how = format!("{key} still runs on node {at}, which is in contact, though the job was to end");
             return Err(Broken::new("all nodes end a job", how));
         }
     }
     Ok(())
+}
+
+fn is_ordered_to_end(state: &State, key: &Key) -> bool {
+    state.job(key.job).is_some_and(|job| job.attempt == key.attempt && job.end_order.is_some())
 }

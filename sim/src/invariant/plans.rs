@@ -1,4 +1,4 @@
-//! A plan is a function of the state, the time and the promises of the plan before.
+//! Invariant: a plan is a function of the state, the time and the promises of the previous plan.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +7,12 @@ use gpun_sched::{Plan, PlanLimits};
 
 use super::Broken;
 
-/// Planning again gives the same plan.
-///
-/// # Errors
-/// It does not.
+/// Checks that planning again, without a previous plan, produces `plan`.
 pub fn same_again(state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
     same_after(&Plan::default(), state, now, plan)
 }
 
-/// The same, with the promises of the plan before.
-///
-/// # Errors
-/// It does not.
+/// Checks that planning again after `last` produces `plan`.
 pub fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
     let again =
         gpun_sched::plan_after(last, &state.clone(), now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);

@@ -1,4 +1,7 @@
-//! A start that was promised is never delayed, unless a machine leaves or a lab wants its own.
+//! Invariant: a promised start is never delayed.
+//!
+//! A promise lapses when a machine leaves or an account's limit holds the job back. Nothing is checked on a cluster
+//! with labs, because a lab may reclaim its machines.
 
 use std::collections::BTreeMap;
 
@@ -7,33 +10,29 @@ use gpun_sched::Plan;
 
 use super::Broken;
 
-/// A job that reaches its limit takes a moment to end, and the next plan a moment to come; in seconds.
+/// How many seconds a start may slip. A job that reaches its limit takes a moment to end, and so does the next plan to
+/// come.
 const SLACK_S: u64 = 2;
 
-/// The promises that are open.
+/// The promised starts of jobs that are still waiting.
 #[derive(Debug, Default)]
 pub struct Promises {
     open: BTreeMap<(JobId, Attempt), TimeMs>,
-    /// How many there have been.
+    /// How many promises were made in all.
     pub made: u64,
 }
 
 impl Promises {
-    /// A machine leaves: nobody could have known that.
+    /// Drops all open promises, because a machine has left, which the planner could not foresee.
     pub fn excuse(&mut self) {
         self.open.clear();
     }
 
-    /// Looks at a plan whose placements are applied.
+    /// Checks that `plan` expects every job with an open promise in time, and records the plan's new promises.
     ///
-    /// # Errors
-    /// It expects a job later than was promised, or the time has passed.
+    /// The plan's placements must already be applied to `state`.
     pub fn are_kept(&mut self, state: &State, plan: &Plan) -> Result<(), Broken> {
-        // A limit of its account goes before a promise.
-        let verdict = |job: &JobId| plan.verdict(state, state.job(*job)?);
-        let is_limited = |job: &JobId| verdict(job).is_some_and(|one| matches!(one.reason, Reason::Policy(_)));
-        let waits = |job: &JobId, attempt| state.job(*job).is_some_and(|job| job.is_ready() && job.attempt == attempt);
-        self.open.retain(|(job, attempt), _| waits(job, *attempt) && !is_limited(job) && !state.has_labs());
+        self.open.retain(|(job, attempt), _| is_binding(state, plan, *job, *attempt));
         for ((job, _), promised) in &self.open {
             let expected = plan.verdicts.get(job).and_then(|verdict| verdict.start_estimate);
             if expected.is_none_or(|expected| expected > promised.plus_s(SLACK_S)) {
@@ -42,9 +41,23 @@ impl Promises {
                 return Err(Broken::new("a promise is never delayed", how));
             }
         }
-        for (job, at) in plan.promises.iter().filter_map(|(id, at)| Some((state.job(*id)?, *at))) {
-            self.made += u64::from(self.open.insert((job.id, job.attempt), at).is_none());
+        for (id, start) in &plan.promises {
+            let Some(job) = state.job(*id) else { continue };
+            if self.open.insert((job.id, job.attempt), *start).is_none() {
+                self.made += 1;
+            }
         }
         Ok(())
     }
+}
+
+/// Returns true if a promise to this attempt must still be kept.
+fn is_binding(state: &State, plan: &Plan, job: JobId, attempt: Attempt) -> bool {
+    let Some(job) = state.job(job) else { return false };
+    if !job.is_ready() || job.attempt != attempt {
+        return false;
+    }
+    // An account's limit takes precedence over a promise.
+    let is_limited = plan.verdict(state, job).is_some_and(|verdict| matches!(verdict.reason, Reason::Policy(_)));
+    !is_limited && !state.has_labs()
 }

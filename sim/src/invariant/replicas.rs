@@ -1,19 +1,16 @@
-//! Replicas that were fed the same log are equal, and the mirror holds the state.
+//! Invariant: replicas that applied the same log are equal, and the mirror holds the state.
 
 use super::Broken;
 use crate::world::World;
 
-/// The whole states are compared after every so many entries.
-const EVERY: u64 = 8;
+/// The number of log entries between two comparisons of the whole states.
+const COMPARE_INTERVAL: u64 = 8;
 
-/// Both replicas are the same.
-///
-/// # Errors
-/// They are not.
+/// Counts an entry and, every `COMPARE_INTERVAL` entries, checks that both replicas are equal.
 pub fn agree(world: &mut World) -> Result<(), Broken> {
     world.witness.entries += 1;
     let name = "replicas agree";
-    if !world.witness.entries.is_multiple_of(EVERY) {
+    if !world.witness.entries.is_multiple_of(COMPARE_INTERVAL) {
         return Ok(());
     }
     if world.controller.state != world.controller.replica {
@@ -22,16 +19,13 @@ pub fn agree(world: &mut World) -> Result<(), Broken> {
     Ok(())
 }
 
-/// A restart would read what is in memory, byte by byte.
-///
-/// # Errors
-/// It would not.
+/// Checks that the mirror and the second replica have the same fingerprint as the state in memory.
 pub fn mirror_holds_the_state(world: &World) -> Result<(), Broken> {
     let name = "the mirror holds the state";
     let loaded = world.controller.mirror.load().map_err(|how| Broken::new(name, how))?;
     for (what, other) in [("the mirror", &loaded), ("the second replica", &world.controller.replica)] {
         if other.fingerprint() != world.controller.state.fingerprint() {
-            return Err(Broken::new(name, format!("{what} is not what is in memory")));
+            return Err(Broken::new(name, format!("{what} differs from the state in memory")));
         }
     }
     Ok(())

@@ -1,16 +1,13 @@
-//! The state's own invariants hold, and its time never runs backwards by itself.
+//! Invariant: the state passes its own check, and its time never runs backwards.
 
 use super::Broken;
 use crate::world::World;
 
-/// After each entry.
-///
-/// # Errors
-/// They do not, or it does.
+/// Checks the state after a log entry.
 pub fn holds(world: &mut World) -> Result<(), Broken> {
     let state = &world.controller.state;
     state.check().map_err(|how| Broken::new("the state is sound", how.to_string()))?;
-    // A clock that was wrong is set back, which this count does not see.
+    // Unlike the state's wall time, this count is not affected when a wrong clock is set back.
     let now = state.count_of_time();
     if now < world.witness.latest {
         return Err(Broken::new("time runs forwards", format!("{now:?} after {:?}", world.witness.latest)));
