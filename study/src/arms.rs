@@ -1,4 +1,4 @@
-//! One campus, run in several ways.
+//! Runs one campus under several policies, the arms of a study, so that their figures can be compared.
 
 pub use gpun_sim::campus::Arm;
 use gpun_sim::{
@@ -8,25 +8,24 @@ use gpun_sim::{
 
 use crate::figures::{Figures, Sum};
 
-/// The arms by their names.
+/// Every arm, with the name that users call it by.
 pub const ARMS: [(&str, Arm); 3] = [("alone", Arm::Alone), ("requeue", Arm::Requeue), ("gpunion", Arm::Gpunion)];
 
-/// What came out in one arm.
+/// The results of simulating one arm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     /// The arm's name.
     pub name: &'static str,
-    /// What `gpun report` would show.
+    /// The figures that `gpun report` would show.
     pub figures: Figures,
-    /// What only a simulation knows.
+    /// The results that only a simulation can know.
     pub outcome: Outcome,
 }
 
 impl Run {
-    /// Runs one of [`ARMS`]. `progress` hears which part of the time is over.
+    /// Simulates one of the [`ARMS`]. `progress` receives the fraction of the period that is over.
     ///
-    /// # Errors
-    /// The simulator has found an invariant that does not hold.
+    /// An error means that the simulator found a violated invariant, which is a bug.
     pub fn new(
         campus: &Campus,
         (name, arm): (&'static str, Arm),
@@ -42,10 +41,10 @@ impl Run {
         Ok(Self { name, figures: sum.finish(), outcome })
     }
 
-    /// The utilisation without the time that was lost or went into checkpoints.
+    /// Returns the utilisation without the time that was lost or went into checkpoints.
     pub fn useful(&self) -> Option<f64> {
-        let mut all = self.figures.total.clone();
-        all.busy_ms = all.busy_ms.saturating_sub(all.lost_ms + self.outcome.saving_ms);
-        self.figures.utilisation(&all)
+        let mut total = self.figures.total.clone();
+        total.busy_ms = total.busy_ms.saturating_sub(total.lost_ms + self.outcome.saving_ms);
+        self.figures.utilisation(&total)
     }
 }

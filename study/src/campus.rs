@@ -1,6 +1,13 @@
-//! A campus as a file describes it, and the departures and jobs that follow from that and a seed.
+//! Reads the description of a campus, and generates from it the machines' absences and the labs' jobs.
+//!
+//! Absences and submissions come at exponentially distributed intervals, and run times are log-normal. The machines,
+//! each lab and the checkpoint costs draw from separate generators, which all derive from the seed. Times are
+//! milliseconds in an `f64` unless a name says otherwise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use gpun_compat::text::{hostlist, memory};
 use gpun_core::{MemoryMib, layout::GPU, machine::is_name, node::Inventory};
@@ -13,7 +20,7 @@ use serde::Deserialize;
 
 use crate::trace::JOBS_MAX;
 
-/// The campus of the documentation.
+/// The example campus that `gpun sim --example` prints.
 pub const EXAMPLE: &str = include_str!("../../examples/campus.toml");
 
 const HOUR: f64 = 3_600_000.0;
@@ -22,25 +29,26 @@ const WEEK: f64 = 7.0 * DAY;
 const DAYS_MAX: f64 = 3660.0;
 const MACHINES_MAX: usize = 10_000;
 
-/// The file. Keys are explained in [`EXAMPLE`].
+/// The contents of a campus file. [`EXAMPLE`] explains the keys.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Description {
-    /// For so long it is run. Without it: as long as a trace, else a month.
+    /// The length of the simulated period. `None` means the length of the trace, or 30 days without one.
     pub days: Option<f64>,
-    /// Where all chance comes from.
+    /// The seed of all random draws.
     pub seed: u64,
-    load: Load,
-    checkpoint: Costs,
+    load: LoadModel,
+    checkpoint: CheckpointCosts,
     #[serde(rename = "lab")]
-    labs: Vec<Lab>,
+    labs: Vec<LabDescription>,
     #[serde(rename = "machine")]
-    machines: Vec<Machines>,
+    machines: Vec<MachineGroup>,
 }
 
+/// The `[load]` table: the distributions from which jobs are drawn.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Load {
+#[serde(deny_unknown_fields, default, expecting = "struct Load")]
+struct LoadModel {
     median_hours: f64,
     sigma: f64,
     max_hours: f64,
@@ -51,7 +59,43 @@ struct Load {
     session_patience_minutes: u32,
 }
 
-impl Default for Load {
+impl LoadModel {
+    fn check(&self) -> Result<(), String> {
+        check_range("load.median_hours", self.median_hours, 0.001, 10_000.0)?;
+        check_range("load.sigma", self.sigma, 0.0, 5.0)?;
+        check_range("load.max_hours", self.max_hours, 0.001, 10_000.0)?;
+        check_range("load.session_hours", self.session_hours, 0.001, 10_000.0)?;
+        for gb in &self.state_gb {
+            check_range("load.state_gb", *gb, 0.0, 10_000.0)?;
+        }
+        for gpus in &self.gpus {
+            check_range("load.gpus", (*gpus).into(), 1.0, 256.0)?;
+        }
+        Ok(())
+    }
+
+    /// Draws a batch job of at most `max_gpus` GPUs.
+    fn draw_job(&self, max_gpus: u32, dice: &mut Dice) -> JobSize {
+        let gpus = dice.choose(&self.gpus).unwrap_or(1).min(max_gpus);
+        // The Box-Muller transform makes a normally distributed number from two uniform ones.
+        let normal = (-2.0 * uniform(dice).ln()).sqrt() * (std::f64::consts::TAU * uniform(dice)).cos();
+        let hours = (self.median_hours * (self.sigma * normal).exp()).min(self.max_hours);
+        JobSize { gpus, hours }
+    }
+
+    /// Estimates the mean GPU hours of a batch job from a sample.
+    fn mean_gpu_hours(&self, max_gpus: u32, dice: &mut Dice) -> f64 {
+        const SAMPLE_SIZE: u32 = 10_000;
+        let mut sum = 0.0;
+        for _ in 0..SAMPLE_SIZE {
+            let job = self.draw_job(max_gpus, dice);
+            sum += f64::from(job.gpus) * job.hours;
+        }
+        sum / f64::from(SAMPLE_SIZE)
+    }
+}
+
+impl Default for LoadModel {
     fn default() -> Self {
         Self {
             median_hours: 4.0,
@@ -66,23 +110,30 @@ impl Default for Load {
     }
 }
 
+struct JobSize {
+    gpus: u32,
+    hours: f64,
+}
+
+/// The `[checkpoint]` table: how long it takes to save or restore a job.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Costs {
+#[serde(deny_unknown_fields, default, expecting = "struct Costs")]
+struct CheckpointCosts {
     fixed_s: u32,
     mb_per_s: u32,
     grace_s: u32,
 }
 
-impl Default for Costs {
+impl Default for CheckpointCosts {
     fn default() -> Self {
         Self { fixed_s: 5, mb_per_s: 500, grace_s: 60 }
     }
 }
 
+/// A `[[lab]]` table: the lab's users and its demand.
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Lab {
+#[serde(deny_unknown_fields, default, expecting = "struct Lab")]
+struct LabDescription {
     name: String,
     users: u32,
     gpu_hours_per_day: Vec<f64>,
@@ -90,10 +141,27 @@ struct Lab {
     max_gpus: Option<u32>,
 }
 
-/// One machine, or several that are alike.
+impl LabDescription {
+    fn check(&self) -> Result<(), String> {
+        for hours in &self.gpu_hours_per_day {
+            check_range(&format!("gpu_hours_per_day of {}", self.name), *hours, 0.0, 1e6)?;
+        }
+        check_range(&format!("sessions_per_day of {}", self.name), self.sessions_per_day, 0.0, 1e6)
+    }
+
+    /// Returns the GPU hours that the lab asks for on each day of a week. The list of weeks repeats.
+    fn daily_demand(&self, week: usize) -> f64 {
+        match week.checked_rem(self.gpu_hours_per_day.len()) {
+            Some(index) => self.gpu_hours_per_day[index],
+            None => 0.0,
+        }
+    }
+}
+
+/// A `[[machine]]` table. Its name is a hostlist, so it may describe several equal machines.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Machines {
+#[serde(deny_unknown_fields, default, expecting = "struct Machines")]
+struct MachineGroup {
     name: String,
     lab: Option<String>,
     gpus: u32,
@@ -105,16 +173,66 @@ struct Machines {
     away_hours: f64,
 }
 
-impl Default for Machines {
-    fn default() -> Self {
-        let (name, gpu, memory) = (String::new(), String::new(), "64G".to_owned());
+impl MachineGroup {
+    fn from_node(name: &str, inventory: &Inventory) -> Self {
+        let gpus: u32 = inventory.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).sum();
         Self {
-            name,
+            name: name.to_owned(),
+            lab: inventory.lab.clone(),
+            gpus: gpus.min(256),
+            gpu: inventory.gpus.first().map(|gpu| gpu.model.name.clone()).unwrap_or_default(),
+            cpus: inventory.cpus,
+            memory: format!("{}M", inventory.memory.0),
+            ..Self::default()
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        self.check_key("cpus", self.cpus.into(), 1.0, 65_536.0)?;
+        self.check_key("gpus", self.gpus.into(), 0.0, 256.0)?;
+        self.check_key("drains_per_week", self.drains_per_week, 0.0, 200.0)?;
+        self.check_key("crashes_per_week", self.crashes_per_week, 0.0, 200.0)?;
+        self.check_key("away_hours", self.away_hours, 0.0, 10_000.0)
+    }
+
+    fn check_key(&self, key: &str, value: f64, min: f64, max: f64) -> Result<(), String> {
+        check_range(&format!("{key} of the machine {:?}", self.name), value, min, max)
+    }
+
+    /// Returns an error message that names this group.
+    fn error(&self, problem: impl Display) -> String {
+        format!("the machine {:?}: {problem}", self.name)
+    }
+
+    /// Draws the absences of one machine that begin within `length`.
+    ///
+    /// A machine stays for at least a second, and is away for at least a minute.
+    fn draw_absences(&self, length: f64, dice: &mut Dice) -> Vec<Absence> {
+        let rate = self.drains_per_week + self.crashes_per_week;
+        let mut absences = Vec::new();
+        let mut until = 0.0;
+        loop {
+            // With a rate of 0 the wait is infinite, so the machine never leaves.
+            let from = until + 1000.0 + exponential(dice, WEEK / rate);
+            if from >= length {
+                return absences;
+            }
+            until = from + 60_000.0 + exponential(dice, self.away_hours * HOUR);
+            let with_notice = uniform(dice) * rate < self.drains_per_week;
+            absences.push(Absence { from: from as Ms, until: until as Ms, with_notice });
+        }
+    }
+}
+
+impl Default for MachineGroup {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
             lab: None,
             gpus: 0,
-            gpu,
+            gpu: String::new(),
             cpus: 16,
-            memory,
+            memory: "64G".to_owned(),
             drains_per_week: 0.0,
             crashes_per_week: 0.0,
             away_hours: 3.0,
@@ -122,105 +240,82 @@ impl Default for Machines {
     }
 }
 
-/// Evenly between 0 and 1, and neither.
+/// Returns a uniformly distributed number that is strictly between 0 and 1.
 fn uniform(dice: &mut Dice) -> f64 {
     ((dice.number() >> 12) as f64 + 0.5) / (1_u64 << 52) as f64
 }
 
-/// The time to the next of events that come at random, `mean` apart.
-fn gap(dice: &mut Dice, mean: f64) -> f64 {
+/// Returns the time to the next event of a Poisson process whose events are `mean` apart on average.
+fn exponential(dice: &mut Dice, mean: f64) -> f64 {
     -mean * uniform(dice).ln()
 }
 
-fn within(what: &str, value: f64, least: f64, most: f64) -> Result<(), String> {
-    if (least..=most).contains(&value) {
+fn check_range(what: &str, value: f64, min: f64, max: f64) -> Result<(), String> {
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
-        Err(format!("{what} is {value}: it has to be from {least} to {most}"))
+        Err(format!("{what} is {value}: it inventory to be from {min} to {max}"))
     }
 }
 
+/// Converts a lab's name to lower case, and checks that it is valid.
+fn normalize_lab_name(name: &mut String) -> Result<(), String> {
+    *name = name.to_lowercase();
+    if !is_name(name) {
+        return Err(format!("a lab is called {name:?}: use letters, digits, - and _"));
+    }
+    Ok(())
+}
+
 impl Description {
-    /// Reads a file's text.
-    ///
-    /// # Errors
-    /// What is wrong, with its line or its key.
+    /// Parses and checks the text of a campus file. An error names the line or the key.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut all: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
-        let load = &all.load;
-        within("load.median_hours", load.median_hours, 0.001, 10_000.0)?;
-        within("load.sigma", load.sigma, 0.0, 5.0)?;
-        within("load.max_hours", load.max_hours, 0.001, 10_000.0)?;
-        within("load.session_hours", load.session_hours, 0.001, 10_000.0)?;
-        load.state_gb.iter().try_for_each(|gb| within("load.state_gb", *gb, 0.0, 10_000.0))?;
-        load.gpus.iter().try_for_each(|gpus| within("load.gpus", (*gpus).into(), 1.0, 256.0))?;
-        within("checkpoint.mb_per_s", all.checkpoint.mb_per_s.into(), 1.0, 1e6)?;
-        for name in
-            all.labs.iter_mut().map(|lab| &mut lab.name).chain(all.machines.iter_mut().flat_map(|one| &mut one.lab))
-        {
-            *name = name.to_lowercase();
-            is_name(name)
-                .then_some(())
-                .ok_or_else(|| format!("a lab is called {name:?}: use letters, digits, - and _"))?;
+        let mut description: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+        description.load.check()?;
+        check_range("checkpoint.mb_per_s", description.checkpoint.mb_per_s.into(), 1.0, 1e6)?;
+        for lab in &mut description.labs {
+            normalize_lab_name(&mut lab.name)?;
         }
-        for lab in &all.labs {
-            let rates = lab.gpu_hours_per_day.iter().map(|hours| ("gpu_hours_per_day", *hours));
-            rates
-                .chain([("sessions_per_day", lab.sessions_per_day)])
-                .try_for_each(|(key, rate)| within(&format!("{key} of {}", lab.name), rate, 0.0, 1e6))?;
+        for group in &mut description.machines {
+            if let Some(lab) = &mut group.lab {
+                normalize_lab_name(lab)?;
+            }
         }
-        for one in &all.machines {
-            let of = |key: &str| format!("{key} of the machine {:?}", one.name);
-            within(&of("cpus"), one.cpus.into(), 1.0, 65_536.0)?;
-            within(&of("gpus"), one.gpus.into(), 0.0, 256.0)?;
-            within(&of("drains_per_week"), one.drains_per_week, 0.0, 200.0)?;
-            within(&of("crashes_per_week"), one.crashes_per_week, 0.0, 200.0)?;
-            within(&of("away_hours"), one.away_hours, 0.0, 10_000.0)?;
+        for lab in &description.labs {
+            lab.check()?;
         }
-        if all.machines.is_empty() {
+        for group in &description.machines {
+            group.check()?;
+        }
+        if description.machines.is_empty() {
             return Err("it has no [[machine]]: `gpun sim --example` prints a file to begin with".to_owned());
         }
-        Ok(all)
+        Ok(description)
     }
 
-    /// The machines of a real cluster, which never leave.
+    /// Describes the machines of a real cluster, which never leave.
     pub fn of_nodes(nodes: &[(String, Inventory)]) -> Self {
-        let machine = |(name, has): &(String, Inventory)| Machines {
-            name: name.clone(),
-            lab: has.lab.clone(),
-            gpus: has.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).sum::<u32>().min(256),
-            gpu: has.gpus.first().map(|gpu| gpu.model.name.clone()).unwrap_or_default(),
-            cpus: has.cpus,
-            memory: format!("{}M", has.memory.0),
-            ..Machines::default()
-        };
-        Self { machines: nodes.iter().map(machine).collect(), ..Self::default() }
+        let machines = nodes.iter().map(|(name, inventory)| MachineGroup::from_node(name, inventory)).collect();
+        Self { machines, ..Self::default() }
     }
 
-    /// The campus with a trace, or else with the load of its labs.
+    /// Builds the campus to simulate, with the jobs of `trace` or else with jobs generated for the labs.
     ///
-    /// # Errors
-    /// It cannot be read, has no jobs, or is beyond a limit.
+    /// Fails if a machine's name or memory is invalid, if there are no jobs, or if a limit is exceeded.
     pub fn campus(&self, trace: Option<Vec<Work>>) -> Result<Campus, String> {
-        let of_trace = trace.iter().flatten().map(|work| work.submitted.saturating_add(work.runs)).max();
-        let days = self.days.or(of_trace.map(|ms| (ms + 1000) as f64 / DAY)).unwrap_or(30.0);
-        within("the number of days", days, 1e-5, DAYS_MAX)?;
-        let machines = self.machines(days * DAY)?;
+        let trace_length = trace.iter().flatten().map(|work| work.submitted.saturating_add(work.runs)).max();
+        let days = self.days.or(trace_length.map(|ms| (ms + 1000) as f64 / DAY)).unwrap_or(30.0);
+        check_range("the number of days", days, 1e-5, DAYS_MAX)?;
+        let machines = self.generate_machines(days * DAY)?;
         let mut work = match trace {
-            Some(trace) => self.in_labs(trace, &machines),
-            None => self.load(&machines, days * DAY)?,
+            Some(trace) => self.assign_labs(trace, &machines),
+            None => self.generate_jobs(&machines, days * DAY)?,
         };
         if work.is_empty() {
             return Err("there are no jobs: give a trace, or gpu_hours_per_day in a [[lab]] of the campus".to_owned());
         }
         work.sort_by_key(|work| work.submitted);
-        let mut dice = Dice::new(self.seed ^ 0x5a7e);
-        for one in &mut work {
-            let gb = dice.choose(&self.load.state_gb).unwrap_or(0.0) * f64::from(one.gpus.max(1));
-            let takes_s = f64::from(self.checkpoint.fixed_s) + gb * 1000.0 / f64::from(self.checkpoint.mb_per_s);
-            one.save_takes = (!dice.percent(self.load.unsavable_percent)).then_some((takes_s * 1000.0) as Ms);
-            one.patience = one.patience.map(|_| Ms::from(self.load.session_patience_minutes.max(1)) * 60_000);
-        }
+        self.set_save_times_and_patience(&mut work);
         Ok(Campus {
             machines,
             work,
@@ -231,104 +326,137 @@ impl Description {
         })
     }
 
-    fn machines(&self, length: f64) -> Result<Vec<Machine>, String> {
-        let (mut all, mut names, mut dice) = (Vec::new(), BTreeSet::new(), Dice::new(self.seed));
+    /// Draws how long a checkpoint of each job takes, and gives the interactive sessions their patience.
+    fn set_save_times_and_patience(&self, jobs: &mut [Work]) {
+        let mut dice = Dice::new(self.seed ^ 0x5a7e);
+        for job in jobs {
+            let gb = dice.choose(&self.load.state_gb).unwrap_or(0.0) * f64::from(job.gpus.max(1));
+            let takes_s = f64::from(self.checkpoint.fixed_s) + gb * 1000.0 / f64::from(self.checkpoint.mb_per_s);
+            let is_unsavable = dice.percent(self.load.unsavable_percent);
+            job.save_takes = if is_unsavable { None } else { Some((takes_s * 1000.0) as Ms) };
+            // So far, `Some(0)` only marks a job as interactive.
+            if job.patience.is_some() {
+                job.patience = Some(Ms::from(self.load.session_patience_minutes.max(1)) * 60_000);
+            }
+        }
+    }
+
+    /// Expands the groups into single machines, each with its absences within `length`.
+    fn generate_machines(&self, length: f64) -> Result<Vec<Machine>, String> {
+        let mut machines = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut dice = Dice::new(self.seed);
         let mut departures = 0;
-        for one in &self.machines {
-            let wrong = |what: String| format!("the machine {:?}: {what}", one.name);
-            let memory = MemoryMib(memory::parse_mib(&one.memory).map_err(|error| wrong(error.to_string()))?);
-            let hosts = hostlist::expand(&one.name).map_err(|error| wrong(error.to_string()))?;
-            if hosts.is_empty() || all.len() + hosts.len() > MACHINES_MAX {
-                return Err(wrong(format!("each needs a name, and there may be {MACHINES_MAX}")));
+        for group in &self.machines {
+            let memory = MemoryMib(memory::parse_mib(&group.memory).map_err(|error| group.error(error))?);
+            let hosts = hostlist::expand(&group.name).map_err(|error| group.error(error))?;
+            if hosts.is_empty() || machines.len() + hosts.len() > MACHINES_MAX {
+                return Err(group.error(format!("each needs a name, and there may be at most {MACHINES_MAX} machines")));
             }
             for name in hosts {
-                names.insert(name.clone()).then_some(()).ok_or_else(|| wrong(format!("{name} is named twice")))?;
-                let (rate, mut at, mut absences) = (one.drains_per_week + one.crashes_per_week, 0.0, Vec::new());
-                loop {
-                    let from = at + 1000.0 + gap(&mut dice, WEEK / rate);
-                    if from >= length {
-                        break;
-                    }
-                    at = from + 60_000.0 + gap(&mut dice, one.away_hours * HOUR);
-                    let with_notice = uniform(&mut dice) * rate < one.drains_per_week;
-                    absences.push(Absence { from: from as Ms, until: at as Ms, with_notice });
+                if !names.insert(name.clone()) {
+                    return Err(group.error(format!("{name} is named twice")));
                 }
+                let absences = group.draw_absences(length, &mut dice);
                 departures += absences.len();
-                within("the number of departures", departures as f64, 0.0, JOBS_MAX as f64)?;
-                all.push(Machine {
+                check_range("the number of departures", departures as f64, 0.0, JOBS_MAX as f64)?;
+                machines.push(Machine {
                     name,
-                    lab: one.lab.clone(),
-                    cpus: one.cpus,
+                    lab: group.lab.clone(),
+                    cpus: group.cpus,
                     memory,
-                    gpus: one.gpus,
-                    gpu: one.gpu.clone(),
+                    gpus: group.gpus,
+                    gpu: group.gpu.clone(),
                     absences,
                 });
             }
         }
-        Ok(all)
+        Ok(machines)
     }
 
-    /// Groups of a trace that are not labs of this campus are dealt out to its labs, in the order in which they appear.
-    fn in_labs(&self, mut trace: Vec<Work>, machines: &[Machine]) -> Vec<Work> {
-        let of_machines = machines.iter().filter_map(|machine| machine.lab.as_ref());
+    /// Assigns each job of a trace to a lab.
+    ///
+    /// A job keeps its group if that is a lab of this campus or a usable name. Other groups, such as the numbers of an
+    /// SWF trace, are dealt out to the labs in turn, in the order in which they appear. A job without a group is dealt
+    /// out by its user.
+    fn assign_labs(&self, mut trace: Vec<Work>, machines: &[Machine]) -> Vec<Work> {
+        let machine_labs = machines.iter().filter_map(|machine| machine.lab.as_ref());
         let labs: Vec<&String> =
-            self.labs.iter().map(|lab| &lab.name).chain(of_machines).collect::<BTreeSet<_>>().into_iter().collect();
+            self.labs.iter().map(|lab| &lab.name).chain(machine_labs).collect::<BTreeSet<_>>().into_iter().collect();
         let mut dealt: BTreeMap<String, usize> = BTreeMap::new();
         for work in &mut trace {
             let name = work.lab.to_lowercase();
             let is_number = name.is_empty() || name.parse::<i64>().is_ok();
-            work.lab = if labs.contains(&&name) || (is_name(&name) && (labs.is_empty() || !is_number)) {
-                name
-            } else {
-                let next = dealt.len();
-                let at = *dealt.entry(if name.is_empty() { work.user.clone() } else { name }).or_insert(next);
-                at.checked_rem(labs.len()).map_or_else(|| "campus".to_owned(), |at| labs[at].clone())
+            if labs.contains(&&name) || (is_name(&name) && (labs.is_empty() || !is_number)) {
+                work.lab = name;
+                continue;
+            }
+            let group = if name.is_empty() { work.user.clone() } else { name };
+            let next_turn = dealt.len();
+            let turn = *dealt.entry(group).or_insert(next_turn);
+            work.lab = match turn.checked_rem(labs.len()) {
+                Some(index) => labs[index].clone(),
+                None => "campus".to_owned(),
             };
         }
         trace
     }
 
-    fn load(&self, machines: &[Machine], length: f64) -> Result<Vec<Work>, String> {
-        let (load, mut all) = (&self.load, Vec::new());
-        let runs = |dice: &mut Dice| {
-            let normal = (-2.0 * uniform(dice).ln()).sqrt() * (std::f64::consts::TAU * uniform(dice)).cos();
-            (load.median_hours * (load.sigma * normal).exp()).min(load.max_hours)
-        };
-        for (at, lab) in (1..).zip(&self.labs) {
+    /// Generates the jobs that all labs submit within `length`.
+    fn generate_jobs(&self, machines: &[Machine], length: f64) -> Result<Vec<Work>, String> {
+        let mut jobs = Vec::new();
+        for (number, lab) in (1..).zip(&self.labs) {
+            // No job is larger than its lab's largest machine.
             let own = machines.iter().filter(|machine| machine.lab.as_ref() == Some(&lab.name));
-            let most = own.map(|machine| machine.gpus).max().unwrap_or(1).max(1);
-            let job = |dice: &mut Dice| (dice.choose(&load.gpus).unwrap_or(1).min(most), runs(dice));
-            let mut dice = Dice::new(self.seed.wrapping_mul(1000).wrapping_add(at));
-            let mean = (0..10_000).map(|_| job(&mut dice)).map(|(gpus, hours)| f64::from(gpus) * hours).sum::<f64>()
-                / 10_000.0;
-            for week in 0..(length / WEEK).ceil() as usize {
-                let demand = week.checked_rem(lab.gpu_hours_per_day.len()).map_or(0.0, |at| lab.gpu_hours_per_day[at]);
-                let (rate, mut now) = (demand / mean + lab.sessions_per_day, week as f64 * WEEK);
-                loop {
-                    now += gap(&mut dice, DAY / rate);
-                    if now >= length.min((week + 1) as f64 * WEEK) {
-                        break;
-                    }
-                    let is_session = uniform(&mut dice) * rate < lab.sessions_per_day;
-                    let (gpus, hours) = if is_session { (1, load.session_hours) } else { job(&mut dice) };
-                    all.push(Work {
-                        submitted: now as Ms,
-                        user: format!("{}{}", lab.name, dice.range(1, lab.users.max(1).into())),
-                        lab: lab.name.clone(),
-                        cpus: gpus,
-                        gpus,
-                        runs: (hours * HOUR) as Ms,
-                        limit_s: Some((hours * 7200.0) as u64 + 60),
-                        patience: is_session.then_some(0),
-                        ..Work::default()
-                    });
-                    if all.len() > JOBS_MAX {
-                        return Err(format!("its labs ask for more than {JOBS_MAX} jobs"));
-                    }
+            let max_gpus = own.map(|machine| machine.gpus).max().unwrap_or(1).max(1);
+            let dice = Dice::new(self.seed.wrapping_mul(1000).wrapping_add(number));
+            self.generate_lab_jobs(lab, max_gpus, length, dice, &mut jobs)?;
+        }
+        Ok(jobs)
+    }
+
+    /// Appends the batch jobs and interactive sessions of one lab to `jobs`, week by week.
+    fn generate_lab_jobs(
+        &self,
+        lab: &LabDescription,
+        max_gpus: u32,
+        length: f64,
+        mut dice: Dice,
+        jobs: &mut Vec<Work>,
+    ) -> Result<(), String> {
+        let mean_gpu_hours = self.load.mean_gpu_hours(max_gpus, &mut dice);
+        for week in 0..(length / WEEK).ceil() as usize {
+            let jobs_per_day = lab.daily_demand(week) / mean_gpu_hours + lab.sessions_per_day;
+            let end = length.min((week + 1) as f64 * WEEK);
+            let mut now = week as f64 * WEEK;
+            loop {
+                now += exponential(&mut dice, DAY / jobs_per_day);
+                if now >= end {
+                    break;
+                }
+                let is_session = uniform(&mut dice) * jobs_per_day < lab.sessions_per_day;
+                let JobSize { gpus, hours } = if is_session {
+                    JobSize { gpus: 1, hours: self.load.session_hours }
+                } else {
+                    self.load.draw_job(max_gpus, &mut dice)
+                };
+                jobs.push(Work {
+                    submitted: now as Ms,
+                    user: format!("{}{}", lab.name, dice.range(1, lab.users.max(1).into())),
+                    lab: lab.name.clone(),
+                    cpus: gpus,
+                    gpus,
+                    runs: (hours * HOUR) as Ms,
+                    // The limit is twice the run time plus a minute.
+                    limit_s: Some((hours * 7200.0) as u64 + 60),
+                    patience: is_session.then_some(0),
+                    ..Work::default()
+                });
+                if jobs.len() > JOBS_MAX {
+                    return Err(format!("its labs ask for more than {JOBS_MAX} jobs"));
                 }
             }
         }
-        Ok(all)
+        Ok(())
     }
 }

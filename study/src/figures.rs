@@ -1,4 +1,9 @@
-//! Sums over the records of jobs within a period.
+//! Adds up the records of jobs into the figures of a period.
+//!
+//! A unit is a GPU, or a CPU on a campus without GPUs. Every time is multiplied by the units that the job had.
+//!
+//! A move takes two records to count. The record of the attempt that had to end says when and why, and the job's next
+//! record says how it continued and how much work was lost.
 
 use std::collections::BTreeMap;
 
@@ -12,51 +17,51 @@ use gpun_core::{
     run::Run,
 };
 
-/// Into so many parts the period is divided for a plot.
+/// The number of equal parts into which the period is divided for a plot.
 const PARTS: usize = 120;
 /// The row of machines without a lab, and of jobs without an account.
 pub const NO_LAB: &str = "(none)";
 
-/// What one lab has and did. Times are multiplied by GPUs, or by CPUs on a campus without GPUs.
+/// The figures of one lab. Times are multiplied by GPUs, or by CPUs on a campus without GPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lab {
-    /// The GPUs of its machines.
+    /// The number of GPUs, or CPUs, in the lab's machines.
     pub owned: u64,
-    /// The time of all jobs on them, in milliseconds.
+    /// The time of all jobs on the lab's machines.
     pub busy_ms: u64,
-    /// Of that, the time of guests.
+    /// The part of `busy_ms` that the jobs of other labs used.
     pub lent_ms: u64,
-    /// The time of its jobs, wherever they ran.
+    /// The time of the lab's jobs, wherever they ran.
     pub used_ms: u64,
-    /// Of that, on the machines of other labs.
+    /// The part of `used_ms` that was on the machines of other labs.
     pub borrowed_ms: u64,
-    /// How long each job waited that first started in the period, in seconds; ascending.
+    /// The wait of each job that first started in the period, in ascending order.
     pub waits_s: Vec<u64>,
     /// Jobs that completed.
     pub completed: u64,
-    /// Jobs that had never started by the end, and still waited.
+    /// Jobs that had never started and were still waiting at the end.
     pub waiting: u64,
     /// How often a job had to leave its node.
     pub moves: Moves,
-    /// The time that was computed in vain because of that.
+    /// The time whose work was lost in those moves.
     pub lost_ms: u64,
 }
 
-/// Moves by how the job went on.
+/// Counts moves by how the job continued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Moves {
-    /// Where it was.
+    /// Moves after which the job continued where it had stopped.
     pub continued: u64,
-    /// From an earlier checkpoint.
+    /// Moves after which the job resumed from an earlier checkpoint.
     pub went_back: u64,
-    /// From its beginning, or not at all.
+    /// Moves after which the job started from its beginning, or not at all.
     pub restarted: u64,
-    /// Of all these, the ones of which there was notice: a drain or a preemption.
+    /// Moves of any of these kinds that came with notice: a drain or a preemption.
     pub with_notice: u64,
 }
 
 impl Moves {
-    /// How many in all.
+    /// Returns the number of all moves.
     pub fn count(self) -> u64 {
         self.continued + self.went_back + self.restarted
     }
@@ -67,190 +72,246 @@ impl Moves {
 pub struct Figures {
     /// The beginning of the period.
     pub from: TimeMs,
-    /// Its end.
+    /// The end of the period, which is not part of it.
     pub until: TimeMs,
-    /// GPUs are counted; else CPUs.
+    /// Whether the figures count GPUs instead of CPUs.
     pub counts_gpus: bool,
-    /// By name.
+    /// The figures of each lab, by its name.
     pub labs: BTreeMap<String, Lab>,
     /// All labs together.
     pub total: Lab,
     /// The time of all jobs in each part of the period.
     pub parts_ms: Vec<u64>,
-    /// The time of the jobs whose GPUs were measured, and the same times their utilisation in percent.
+    /// The time of the jobs whose GPUs were measured, and that time multiplied by their utilisation in percent.
     pub measured_ms: (u64, u64),
 }
 
-/// `part` of `whole`; none of nothing.
+/// Returns `part` divided by `whole`, or `None` if `whole` is 0.
 pub fn ratio(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part as f64 / whole as f64)
 }
 
 impl Lab {
-    /// So long or shorter was the wait of this part of its jobs, in seconds.
+    /// Returns a quantile of the waits in seconds, such as the median for 0.5. Returns `None` if no job started.
     pub fn wait_s(&self, part: f64) -> Option<u64> {
-        self.waits_s.get(((self.waits_s.len() as f64 * part).ceil() as usize).saturating_sub(1)).copied()
+        let rank = (self.waits_s.len() as f64 * part).ceil() as usize;
+        self.waits_s.get(rank.saturating_sub(1)).copied()
     }
 }
 
 impl Figures {
-    /// `GPU` or `CPU`.
+    /// Returns `GPU` or `CPU`.
     pub fn unit(&self) -> &'static str {
         if self.counts_gpus { "GPU" } else { "CPU" }
     }
 
-    /// The part of the period in which jobs had a lab's GPUs. Time in which a machine was away counts as idle.
+    /// Returns the fraction of the period in which jobs had a lab's GPUs. Time in which a machine was away counts as
+    /// idle.
     pub fn utilisation(&self, lab: &Lab) -> Option<f64> {
         ratio(lab.busy_ms, lab.owned.saturating_mul(self.until.0 - self.from.0))
     }
 
-    /// The same of the campus, for each part of the period.
+    /// Returns the utilisation of the whole campus in each part of the period.
     pub fn utilisation_over_time(&self) -> Vec<f64> {
         let whole = self.total.owned.saturating_mul(self.until.0 - self.from.0);
         self.parts_ms.iter().map(|ms| ratio(*ms, whole).unwrap_or(0.0) * PARTS as f64).collect()
     }
 
-    /// How busy the GPUs were while jobs had them, as far as that was measured.
+    /// Returns how busy the GPUs were while jobs had them, as a fraction. Returns `None` if nothing was measured.
     pub fn measured(&self) -> Option<f64> {
-        ratio(self.measured_ms.1, self.measured_ms.0).map(|percent| percent / 100.0)
+        let (time, weighted_time) = self.measured_ms;
+        ratio(weighted_time, time).map(|percent| percent / 100.0)
     }
 }
 
-/// An attempt that had to end. What became of it stands in the job's next record.
-struct Ended {
+/// An attempt that had to end before its job was done.
+struct InterruptedAttempt {
     lab: String,
     units: u64,
     with_notice: bool,
-    then: Option<(Course, u64)>,
+    /// How the job continued, once a later record has said so.
+    sequel: Option<Sequel>,
 }
 
-/// Adds records up. Those of one job have to come in order.
+/// How a job continued after an interrupted attempt.
+struct Sequel {
+    course: Course,
+    lost_s: u64,
+}
+
+/// Adds up records into [`Figures`]. The records of one job must be added in order.
 pub struct Sum {
     figures: Figures,
-    /// The labs of the machines as they are now.
+    /// The lab that each machine belongs to at present, by the machine's name.
     owners: BTreeMap<String, String>,
-    ended: BTreeMap<(JobId, Attempt), Ended>,
+    interrupted: BTreeMap<(JobId, Attempt), InterruptedAttempt>,
 }
 
 impl Sum {
-    /// For these machines and this period, which must not be empty.
+    /// Creates an empty sum for these machines and this period, which must not be empty.
     pub fn new(machines: &[(String, Inventory)], from: TimeMs, until: TimeMs) -> Self {
-        let gpus = |has: &Inventory| {
-            has.gres.iter().filter(|gres| gres.name == GPU).map(|gres| u64::from(gres.count)).sum::<u64>()
+        let counts_gpus = machines.iter().any(|(_, inventory)| gpu_count(inventory) > 0);
+        let figures = Figures {
+            from,
+            until,
+            counts_gpus,
+            labs: BTreeMap::new(),
+            total: Lab::default(),
+            parts_ms: vec![0; PARTS],
+            measured_ms: (0, 0),
         };
-        let counts_gpus = machines.iter().any(|(_, has)| gpus(has) > 0);
-        let (labs, total, parts_ms) = (BTreeMap::new(), Lab::default(), vec![0; PARTS]);
-        let figures = Figures { from, until, counts_gpus, labs, total, parts_ms, measured_ms: (0, 0) };
-        let mut sum = Self { figures, owners: BTreeMap::new(), ended: BTreeMap::new() };
-        for (name, has) in machines {
-            let lab = has.lab.as_deref().unwrap_or(NO_LAB);
-            sum.change(lab, |lab| lab.owned += if counts_gpus { gpus(has) } else { has.cpus.into() });
+        let mut sum = Self { figures, owners: BTreeMap::new(), interrupted: BTreeMap::new() };
+        for (name, inventory) in machines {
+            let lab = inventory.lab.as_deref().unwrap_or(NO_LAB);
+            let units = if counts_gpus { gpu_count(inventory) } else { inventory.cpus.into() };
+            sum.update_lab(lab, |row| row.owned += units);
             sum.owners.insert(name.clone(), lab.to_owned());
         }
         sum
     }
 
-    /// Changes a lab's row, and the total.
-    fn change(&mut self, lab: &str, how: impl Fn(&mut Lab)) {
-        how(self.figures.labs.entry(lab.to_owned()).or_default());
-        how(&mut self.figures.total);
+    /// Applies `update` to a lab's row and to the total.
+    fn update_lab(&mut self, lab: &str, update: impl Fn(&mut Lab)) {
+        update(self.figures.labs.entry(lab.to_owned()).or_default());
+        update(&mut self.figures.total);
     }
 
     fn units(&self, alloc: &NodeAlloc) -> u64 {
         if self.figures.counts_gpus { alloc.gpus().into() } else { alloc.cpus.len() }
     }
 
-    /// Takes in one attempt of a job.
+    /// Adds the record of one attempt of a job.
     pub fn add(&mut self, record: &Record) {
         let job = &*record.view.job;
-        let of_bill = job.run.as_ref().and_then(|run| run.bill.as_ref()?.lab.as_deref());
-        let lab = of_bill.or(job.spec.account.as_deref()).unwrap_or(NO_LAB);
-        let period = self.figures.from..self.figures.until;
-        match &job.run {
-            Some(run) => {
-                // Earlier versions did not note when a node was lost.
-                let ended = job.ended.or((record.end != AttemptEnd::WithJob).then_some(run.placed));
-                self.add_run(record, run, lab, ended);
-                if period.contains(&run.placed) && job.attempt == Attempt(1) {
-                    self.change(lab, |lab| lab.waits_s.push(run.placed.since_s(job.eligible.unwrap_or(job.submitted))));
-                }
-                if ended.is_some_and(|at| period.contains(&at)) && run.launched.is_some() {
-                    self.change(lab, |lab| lab.completed += u64::from(job.state == JobState::Completed));
-                    if record.end != AttemptEnd::WithJob
-                        || matches!(job.state, JobState::Preempted | JobState::NodeFail)
-                    {
-                        let with_notice = job.state == JobState::Preempted;
-                        let units = run.allocs.iter().map(|alloc| self.units(alloc)).sum();
-                        self.ended.insert(
-                            (job.id, job.attempt),
-                            Ended { lab: lab.to_owned(), units, with_notice, then: None },
-                        );
-                    }
-                }
-            }
-            None if job.state == JobState::Pending && job.attempt == Attempt(0) && job.submitted < period.end => {
-                self.change(lab, |lab| lab.waiting += tasks(job));
-            }
-            None => {}
+        let billed_lab = job.run.as_ref().and_then(|run| run.bill.as_ref()?.lab.as_deref());
+        let lab = billed_lab.or(job.spec.account.as_deref()).unwrap_or(NO_LAB);
+        if let Some(run) = &job.run {
+            self.add_run(record, run, lab);
+        } else if job.state == JobState::Pending && job.attempt == Attempt(0) && job.submitted < self.figures.until {
+            self.update_lab(lab, |row| row.waiting += waiting_tasks(job));
         }
-        if let Some((moved, ended)) =
-            job.moved.as_ref().and_then(|moved| Some((moved, self.ended.get_mut(&(job.id, moved.attempt))?)))
-        {
-            // A record that tells of its own end is the job's last.
-            let is_lost = job.attempt == moved.attempt
-                && job.run.is_some()
-                && record.end == AttemptEnd::WithJob
-                && job.state.is_final();
-            ended.then = Some(if is_lost { (Course::StartsAgain, moved.ran_s) } else { (moved.course, moved.lost_s) });
+        self.add_sequel(record);
+    }
+
+    /// Adds an attempt that was placed: its time, its wait and its end.
+    fn add_run(&mut self, record: &Record, run: &Run, lab: &str) {
+        let job = &*record.view.job;
+        let period = self.figures.from..self.figures.until;
+        let job_continues = record.end != AttemptEnd::WithJob;
+        // Records of earlier versions do not say when a node was lost.
+        let ended = job.ended.or(job_continues.then_some(run.placed));
+        self.add_time(record, run, lab, ended);
+        if period.contains(&run.placed) && job.attempt == Attempt(1) {
+            let wait_s = run.placed.since_s(job.eligible.unwrap_or(job.submitted));
+            self.update_lab(lab, |row| row.waits_s.push(wait_s));
+        }
+        let ended_in_period = ended.is_some_and(|at| period.contains(&at));
+        if !ended_in_period || run.launched.is_none() {
+            return;
+        }
+        // This also creates the lab's row if the job did not complete.
+        self.update_lab(lab, |row| row.completed += u64::from(job.state == JobState::Completed));
+        if job_continues || matches!(job.state, JobState::Preempted | JobState::NodeFail) {
+            let attempt = InterruptedAttempt {
+                lab: lab.to_owned(),
+                units: run.allocs.iter().map(|alloc| self.units(alloc)).sum(),
+                with_notice: job.state == JobState::Preempted,
+                sequel: None,
+            };
+            self.interrupted.insert((job.id, job.attempt), attempt);
         }
     }
 
-    fn add_run(&mut self, record: &Record, run: &Run, lab: &str, ended: Option<TimeMs>) {
+    /// Notes how the job continued, if the record refers to an interrupted attempt.
+    fn add_sequel(&mut self, record: &Record) {
+        let job = &*record.view.job;
+        let Some(moved) = &job.moved else { return };
+        let Some(attempt) = self.interrupted.get_mut(&(job.id, moved.attempt)) else { return };
+        // If the job ended with the interrupted attempt itself, all of that attempt's work is lost.
+        let is_lost = job.attempt == moved.attempt
+            && job.run.is_some()
+            && record.end == AttemptEnd::WithJob
+            && job.state.is_final();
+        attempt.sequel = Some(if is_lost {
+            Sequel { course: Course::StartsAgain, lost_s: moved.ran_s }
+        } else {
+            Sequel { course: moved.course, lost_s: moved.lost_s }
+        });
+    }
+
+    /// Adds the part of a run that lies in the period, to the job's lab and to the labs that own its machines.
+    fn add_time(&mut self, record: &Record, run: &Run, lab: &str, ended: Option<TimeMs>) {
         let Figures { from, until, .. } = self.figures;
-        let (start, end) = (run.placed.max(from).0, ended.unwrap_or(until).min(until).0);
+        let start = run.placed.max(from).0;
+        let end = ended.unwrap_or(until).min(until).0;
+        if start >= end {
+            return;
+        }
         let lenders = run.bill.as_ref().map(|bill| bill.lenders.as_slice()).unwrap_or_default();
-        for (alloc, node) in run.allocs.iter().zip(&record.view.nodes).filter(|_| start < end) {
+        // For a job on one node, the bill says who owned the machine at the time.
+        let billed_owner = if run.allocs.len() == 1 { lenders.first().map(|(lab, _)| lab) } else { None };
+        for (alloc, node) in run.allocs.iter().zip(&record.view.nodes) {
             let units = self.units(alloc);
             let ms = units * (end - start);
-            // The bill knows whose the machine was at the time.
-            let then = lenders.first().map(|(lab, _)| lab).filter(|_| run.allocs.len() == 1);
-            let owner = then.or(self.owners.get(node)).map_or(NO_LAB, String::as_str).to_owned();
+            let owner = billed_owner.or(self.owners.get(node)).map_or(NO_LAB, String::as_str).to_owned();
             let lent = if lenders.iter().any(|(lab, _)| *lab == owner) { ms } else { 0 };
-            self.change(&owner, |lab| (lab.busy_ms, lab.lent_ms) = (lab.busy_ms + ms, lab.lent_ms + lent));
-            self.change(lab, |lab| (lab.used_ms, lab.borrowed_ms) = (lab.used_ms + ms, lab.borrowed_ms + lent));
+            self.update_lab(&owner, |row| {
+                row.busy_ms += ms;
+                row.lent_ms += lent;
+            });
+            self.update_lab(lab, |row| {
+                row.used_ms += ms;
+                row.borrowed_ms += lent;
+            });
             if let Some(percent) = run.usage.gpu.and_then(|gpu| gpu.percent) {
-                self.figures.measured_ms.0 += ms;
-                self.figures.measured_ms.1 += ms * u64::from(percent.min(100));
+                let (time, weighted_time) = &mut self.figures.measured_ms;
+                *time += ms;
+                *weighted_time += ms * u64::from(percent.min(100));
             }
-            let border = |part: u64| from.0 + (until.0 - from.0) * part / PARTS as u64;
             for (part, sum) in (0..).zip(&mut self.figures.parts_ms) {
-                *sum += units * end.min(border(part + 1)).saturating_sub(start.max(border(part)));
+                let overlap =
+                    end.min(part_start(from, until, part + 1)).saturating_sub(start.max(part_start(from, until, part)));
+                *sum += units * overlap;
             }
         }
     }
 
-    /// The figures of all that was added.
+    /// Returns the figures of all records that were added.
     pub fn finish(mut self) -> Figures {
-        for ended in std::mem::take(&mut self.ended).into_values() {
-            // A requeue that somebody asked for is no move.
-            let Some((course, lost_s)) = ended.then else { continue };
-            self.change(&ended.lab, |lab| {
-                *match course {
-                    Course::Continues => &mut lab.moves.continued,
-                    Course::GoesBack => &mut lab.moves.went_back,
-                    Course::StartsAgain => &mut lab.moves.restarted,
-                } += 1;
-                lab.moves.with_notice += u64::from(ended.with_notice);
-                lab.lost_ms += lost_s * 1000 * ended.units;
+        for attempt in std::mem::take(&mut self.interrupted).into_values() {
+            // A requeue that somebody asked for is not a move.
+            let Some(Sequel { course, lost_s }) = attempt.sequel else { continue };
+            self.update_lab(&attempt.lab, |row| {
+                match course {
+                    Course::Continues => row.moves.continued += 1,
+                    Course::GoesBack => row.moves.went_back += 1,
+                    Course::StartsAgain => row.moves.restarted += 1,
+                }
+                if attempt.with_notice {
+                    row.moves.with_notice += 1;
+                }
+                row.lost_ms += lost_s * 1000 * attempt.units;
             });
         }
-        let Figures { labs, total, .. } = &mut self.figures;
-        labs.values_mut().chain([total]).for_each(|lab| lab.waits_s.sort_unstable());
+        for row in self.figures.labs.values_mut() {
+            row.waits_s.sort_unstable();
+        }
+        self.figures.total.waits_s.sort_unstable();
         self.figures
     }
 }
 
-fn tasks(job: &Job) -> u64 {
+/// Returns the time in milliseconds at which one of the [`PARTS`] of a period begins.
+fn part_start(from: TimeMs, until: TimeMs, part: u64) -> u64 {
+    from.0 + (until.0 - from.0) * part / PARTS as u64
+}
+
+fn gpu_count(inventory: &Inventory) -> u64 {
+    inventory.gres.iter().filter(|gres| gres.name == GPU).map(|gres| u64::from(gres.count)).sum()
+}
+
+/// Returns how many jobs a pending record stands for: the waiting tasks of an array, or else one.
+fn waiting_tasks(job: &Job) -> u64 {
     match &job.array {
         Some(gpun_core::job::ArrayRole::Waiting { tasks }) => tasks.len(),
         _ => 1,

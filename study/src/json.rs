@@ -1,4 +1,4 @@
-//! Figures for programs. Fields are added, never changed.
+//! Renders figures as JSON. Programs read it, so fields may be added but never changed.
 
 use serde_json::{Value, json};
 
@@ -28,31 +28,32 @@ fn lab(figures: &Figures, name: Option<&str>, lab: &Lab) -> Value {
     })
 }
 
-/// Those of one campus.
+/// Returns the figures of one campus.
 pub fn figures(figures: &Figures) -> Value {
     json!({
         "from_ms": figures.from.0,
         "until_ms": figures.until.0,
         "unit": figures.unit().to_lowercase(),
         "total": lab(figures, None, &figures.total),
-        "labs": figures.labs.iter().map(|(name, one)| lab(figures, Some(name), one)).collect::<Vec<_>>(),
+        "labs": figures.labs.iter().map(|(name, row)| lab(figures, Some(name), row)).collect::<Vec<_>>(),
         "measured_gpu_utilisation": figures.measured(),
         "utilisation_over_time": figures.utilisation_over_time(),
     })
 }
 
-/// Those of each arm of a simulation.
+/// Returns the results of each arm of a simulation.
 pub fn arms(runs: &[Run]) -> Value {
-    let arm = |run: &Run| {
-        json!({
-            "arm": run.name,
-            "useful_utilisation": run.useful(),
-            "refused": run.outcome.refused,
-            "sessions": run.outcome.sessions,
-            "sessions_served": run.outcome.sessions_served,
-            "checkpoint_hours": hours(run.outcome.saving_ms),
-            "figures": figures(&run.figures),
-        })
-    };
     json!({ "simulated": true, "arms": runs.iter().map(arm).collect::<Vec<_>>() })
+}
+
+fn arm(run: &Run) -> Value {
+    json!({
+        "arm": run.name,
+        "useful_utilisation": run.useful(),
+        "refused": run.outcome.refused,
+        "sessions": run.outcome.sessions,
+        "sessions_served": run.outcome.sessions_served,
+        "checkpoint_hours": hours(run.outcome.saving_ms),
+        "figures": figures(&run.figures),
+    })
 }

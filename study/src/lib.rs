@@ -1,13 +1,15 @@
-//! Figures of a campus: what each lab lent and borrowed, utilisation, waits, moves and lost work. They are computed from the
-//! records of jobs in the same way for a real cluster (`gpun report`) and for a simulated one (`gpun sim`).
+//! Computes the figures of a campus: what each lab lent and borrowed, utilisation, waits, moves and lost work.
 //!
-//! | module | noun |
+//! The figures come from the records of jobs, in the same way for a real cluster (`gpun report`) and for a simulated
+//! one (`gpun sim`).
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | [`figures`] | the sums over records |
-//! | [`text`], [`json`], [`svg`] | how they are shown |
-//! | [`campus`] | a described campus, and the load that it makes |
-//! | [`trace`] | recorded loads |
-//! | [`arms`] | one campus, run in several ways |
+//! | [`figures`] | adds up the records |
+//! | [`text`], [`json`], [`svg`] | render the figures |
+//! | [`campus`] | reads the description of a campus and generates its load |
+//! | [`trace`] | reads recorded loads |
+//! | [`arms`] | runs one campus under several policies |
 
 #![warn(missing_docs)]
 

@@ -1,4 +1,4 @@
-//! Figures as tables for a terminal.
+//! Renders figures as tables for a terminal.
 
 use gpun_compat::text::{printable::printable, time};
 
@@ -7,13 +7,15 @@ use crate::{
     figures::{Figures, Lab, ratio},
 };
 
-/// Milliseconds as hours.
+/// Converts milliseconds to hours.
 pub(crate) fn hours(ms: u64) -> f64 {
     ms as f64 / 3_600_000.0
 }
 
-fn shown_hours(ms: u64) -> String {
-    format!("{:.*}", if ms < 36_000_000 && ms > 0 { 2 } else { 0 }, hours(ms))
+/// Formats a time in hours, with two decimals if it is above zero and below ten hours.
+fn format_hours(ms: u64) -> String {
+    let decimals = if ms > 0 && ms < 36_000_000 { 2 } else { 0 };
+    format!("{:.decimals$}", hours(ms))
 }
 
 fn percent(part: Option<f64>) -> String {
@@ -24,42 +26,33 @@ fn wait(lab: &Lab, part: f64) -> String {
     lab.wait_s(part).map_or_else(|| "-".to_owned(), time::short)
 }
 
-/// The first column to the left, the others to the right.
+/// Lays out a table whose first column is aligned to the left, and the others to the right.
 fn table(rows: &[Vec<String>]) -> String {
-    let width =
-        |at: usize| rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cell = |(at, (cell, width)): (usize, (&String, &usize))| {
-            if at == 0 { format!("{cell:<width$}") } else { format!("  {cell:>width$}") }
-        };
-        row.iter().zip(&widths).enumerate().map(cell).collect::<String>() + "\n"
-    };
-    rows.iter().map(line).collect()
+    let columns = rows.first().map_or(0, Vec::len);
+    let widths: Vec<usize> = (0..columns).map(|column| column_width(rows, column)).collect();
+    let mut text = String::new();
+    for row in rows {
+        for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
+            let padded = if column == 0 { format!("{cell:<width$}") } else { format!("  {cell:>width$}") };
+            text.push_str(&padded);
+        }
+        text.push('\n');
+    }
+    text
 }
 
-/// A row for each lab, and what there is to say of the moves.
+fn column_width(rows: &[Vec<String>], column: usize) -> usize {
+    rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
+}
+
+/// Returns a table with a row for each lab, followed by a legend and a summary of the moves.
 pub fn labs(figures: &Figures) -> String {
     let unit = figures.unit();
-    let head =
+    let header =
         ["LAB", &format!("{unit}S"), "UTILISATION", "USED", "LENT", "BORROWED", "STARTED", "WAIT", "MOVES", "LOST"];
-    let row = |name: &str, lab: &Lab| {
-        vec![
-            printable(name).into_owned(),
-            lab.owned.to_string(),
-            percent(figures.utilisation(lab)),
-            shown_hours(lab.used_ms),
-            shown_hours(lab.lent_ms),
-            shown_hours(lab.borrowed_ms),
-            lab.waits_s.len().to_string(),
-            wait(lab, 0.5),
-            lab.moves.count().to_string(),
-            shown_hours(lab.lost_ms),
-        ]
-    };
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(figures.labs.iter().map(|(name, lab)| row(name, lab)));
-    rows.push(row("total", &figures.total));
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(figures.labs.iter().map(|(name, lab)| lab_row(figures, name, lab)));
+    rows.push(lab_row(figures, "total", &figures.total));
     let moves = figures.total.moves;
     let measured = figures
         .measured()
@@ -75,28 +68,49 @@ pub fn labs(figures: &Figures) -> String {
     )
 }
 
-/// A column for each arm.
+fn lab_row(figures: &Figures, name: &str, lab: &Lab) -> Vec<String> {
+    vec![
+        printable(name).into_owned(),
+        lab.owned.to_string(),
+        percent(figures.utilisation(lab)),
+        format_hours(lab.used_ms),
+        format_hours(lab.lent_ms),
+        format_hours(lab.borrowed_ms),
+        lab.waits_s.len().to_string(),
+        wait(lab, 0.5),
+        lab.moves.count().to_string(),
+        format_hours(lab.lost_ms),
+    ]
+}
+
+/// Returns a table that compares the arms of a simulation, with a column for each.
 pub fn arms(runs: &[Run]) -> String {
     let unit = runs.first().map_or("GPU", |run| run.figures.unit());
-    let row = |name: &str, cell: &dyn Fn(&Run, &Lab) -> String| {
-        std::iter::once(name.to_owned()).chain(runs.iter().map(|run| cell(run, &run.figures.total))).collect()
-    };
     table(&[
-        row("SIMULATED", &|run, _| run.name.to_owned()),
-        row(&format!("{unit} utilisation"), &|run, all| percent(run.figures.utilisation(all))),
-        row("  without lost work and checkpoints", &|run, _| percent(run.useful())),
-        row("jobs completed", &|_, all| all.completed.to_string()),
-        row("jobs still waiting", &|_, all| all.waiting.to_string()),
-        row("jobs refused", &|run, _| run.outcome.refused.to_string()),
-        row("median wait", &|_, all| wait(all, 0.5)),
-        row("95th percentile of waits", &|_, all| wait(all, 0.95)),
-        row("interactive sessions served", &|run, _| {
+        arm_row(runs, "SIMULATED", |run, _| run.name.to_owned()),
+        arm_row(runs, &format!("{unit} utilisation"), |run, total| percent(run.figures.utilisation(total))),
+        arm_row(runs, "  without lost work and checkpoints", |run, _| percent(run.useful())),
+        arm_row(runs, "jobs completed", |_, total| total.completed.to_string()),
+        arm_row(runs, "jobs still waiting", |_, total| total.waiting.to_string()),
+        arm_row(runs, "jobs refused", |run, _| run.outcome.refused.to_string()),
+        arm_row(runs, "median wait", |_, total| wait(total, 0.5)),
+        arm_row(runs, "95th percentile of waits", |_, total| wait(total, 0.95)),
+        arm_row(runs, "interactive sessions served", |run, _| {
             format!("{} of {}", run.outcome.sessions_served, run.outcome.sessions)
         }),
-        row("moves", &|_, all| all.moves.count().to_string()),
-        row("  with notice", &|_, all| all.moves.with_notice.to_string()),
-        row("  of those, without loss", &|_, all| percent(ratio(all.moves.continued, all.moves.with_notice))),
-        row(&format!("{unit} hours lost"), &|_, all| shown_hours(all.lost_ms)),
-        row(&format!("{unit} hours for checkpoints"), &|run, _| shown_hours(run.outcome.saving_ms)),
+        arm_row(runs, "moves", |_, total| total.moves.count().to_string()),
+        arm_row(runs, "  with notice", |_, total| total.moves.with_notice.to_string()),
+        arm_row(runs, "  of those, without loss", |_, total| {
+            percent(ratio(total.moves.continued, total.moves.with_notice))
+        }),
+        arm_row(runs, &format!("{unit} hours lost"), |_, total| format_hours(total.lost_ms)),
+        arm_row(runs, &format!("{unit} hours for checkpoints"), |run, _| format_hours(run.outcome.saving_ms)),
     ])
+}
+
+/// Returns a row with a cell for each arm. `cell` receives the arm and the total of its labs.
+fn arm_row(runs: &[Run], name: &str, cell: impl Fn(&Run, &Lab) -> String) -> Vec<String> {
+    let mut row = vec![name.to_owned()];
+    row.extend(runs.iter().map(|run| cell(run, &run.figures.total)));
+    row
 }
