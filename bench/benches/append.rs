@@ -1,4 +1,6 @@
-//! How long a durable proposal takes: 300-byte entries, each acknowledged after its fsync, with so many waiting at a time.
+//! Benchmarks durable proposals: 300-byte entries from 1, 8, 64 and 512 concurrent tasks.
+//!
+//! Each entry is acknowledged only after its fsync.
 
 #![allow(clippy::expect_used, reason = "a measurement stops at the first error")]
 
@@ -10,10 +12,10 @@ use tokio::runtime::Runtime;
 
 const ENTRY_BYTES: usize = 300;
 
-/// Counts entries, and mirrors the last one.
-struct Count(u64);
+/// A state machine that counts entries and mirrors the last one.
+struct EntryCounter(u64);
 
-impl Apply for Count {
+impl Apply for EntryCounter {
     type Response = u64;
     type View = u64;
 
@@ -33,8 +35,8 @@ impl Apply for Count {
     }
 }
 
-/// Proposes `total` entries from `waiting` tasks.
-async fn propose(store: &Store<Count>, waiting: u64, total: u64) {
+/// Proposes `total` entries, shared evenly among `waiting` concurrent tasks.
+async fn propose(store: &Store<EntryCounter>, waiting: u64, total: u64) {
     let tasks: Vec<_> = (0..waiting)
         .map(|task| {
             let store = store.clone();
@@ -42,23 +44,25 @@ async fn propose(store: &Store<Count>, waiting: u64, total: u64) {
             tokio::spawn(async move {
                 let entry = Bytes::from(vec![7; ENTRY_BYTES]);
                 for _ in 0..share {
-                    store.propose(entry.clone()).await.expect("the store takes it");
+                    store.propose(entry.clone()).await.expect("the store accepts the entry");
                 }
             })
         })
         .collect();
     for task in tasks {
-        task.await.expect("the task ends");
+        task.await.expect("the task does not panic");
     }
 }
 
 fn append(criterion: &mut Criterion) {
-    let runtime = Runtime::new().expect("a runtime");
-    let dir = tempfile::tempdir().expect("a folder");
+    let runtime = Runtime::new().expect("the runtime starts");
+    let dir = tempfile::tempdir().expect("a temporary folder can be created");
     let store = runtime.block_on(async {
-        let store = Store::open(Config::new(dir.path(), 1), Count(0), Arc::new(NoTransport)).await.expect("opens");
-        store.initialize_single("here").await.expect("a single member");
-        store.propose(vec![0; ENTRY_BYTES]).await.expect("it leads");
+        let store = Store::open(Config::new(dir.path(), 1), EntryCounter(0), Arc::new(NoTransport))
+            .await
+            .expect("the store opens");
+        store.initialize_single("here").await.expect("the store becomes the only member");
+        store.propose(vec![0; ENTRY_BYTES]).await.expect("the only member is the leader");
         store
     });
     let mut group = criterion.benchmark_group("append");

@@ -1,4 +1,4 @@
-//! How long applying takes: entries decoded, applied and mirrored into a counting sink.
+//! Benchmarks the state machine: entries are decoded, applied, and mirrored into a sink that only counts.
 
 use std::hint::black_box;
 
@@ -11,15 +11,18 @@ use gpun_core::{
 };
 use gpun_sched::PlanLimits;
 
-/// Submissions of one job each, in entries of so many, encoded.
+/// Returns encoded entries that submit `jobs` jobs, with `batch` submissions in each entry.
 fn entries(jobs: u64, batch: u64) -> Vec<Vec<u8>> {
     let mut dice = Dice::new(7);
-    let command = |number| Command::Submit(Box::new(submission(number, mixed_job(number, &mut dice))));
-    let commands: Vec<Command> = (1..=jobs).map(command).collect();
-    let entry = |commands: &[Command]| {
-        encode(&Entry { version: ENTRY_VERSION, stamp: gpun_bench::START, commands: commands.to_vec() })
-    };
-    commands.chunks(batch as usize).map(entry).collect()
+    let mut commands = Vec::new();
+    for number in 1..=jobs {
+        commands.push(Command::Submit(Box::new(submission(number, mixed_job(number, &mut dice)))));
+    }
+    commands.chunks(batch as usize).map(encode_entry).collect()
+}
+
+fn encode_entry(commands: &[Command]) -> Vec<u8> {
+    encode(&Entry { version: ENTRY_VERSION, stamp: gpun_bench::START, commands: commands.to_vec() })
 }
 
 fn submit(criterion: &mut Criterion) {

@@ -1,4 +1,4 @@
-//! How long reading Slurm's texts takes: directives, hostlists, times, and the squeue line of a format.
+//! Benchmarks the parsers of Slurm's texts: directives, hostlists, arrays and time limits.
 
 use std::hint::black_box;
 

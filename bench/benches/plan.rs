@@ -1,4 +1,4 @@
-//! How long a plan takes: `plan/NODESxWAITING` on a busy cluster, `plan-empty/…` on a free one.
+//! Benchmarks the planner: `plan/NODESxWAITING` on a busy cluster, and `plan-empty/NODESxWAITING` on an idle one.
 
 use std::{cell::OnceCell, hint::black_box};
 
@@ -6,8 +6,9 @@ use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use gpun_bench::Load;
 use gpun_sched::{PlanLimits, plan};
 
+/// The numbers of nodes and of waiting jobs.
 const SIZES: &[(u32, u64)] = if cfg!(debug_assertions) {
-    // The tests only see to it that the benches run; without optimisation, a large load takes minutes to make.
+    // The tests only check that the benchmarks run. Without optimisation, a large load takes minutes to build.
     &[(100, 1_000), (1_000, 10_000)]
 } else {
     &[(100, 1_000), (1_000, 10_000), (10_000, 100_000), (10_000, 1_000_000)]
@@ -17,7 +18,7 @@ fn busy(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("plan");
     group.sample_size(10);
     for (nodes, waiting) in SIZES {
-        // Made once, and only where it is run.
+        // The load is built lazily, so a benchmark that is filtered out costs nothing.
         let load = OnceCell::new();
         group.bench_function(BenchmarkId::from_parameter(format!("{nodes}x{waiting}")), |bencher| {
             let load = load.get_or_init(|| Load::busy(*nodes, *waiting));

@@ -1,7 +1,9 @@
-//! Criterion benches and side-by-side loads. This library makes the clusters and queues that they run on.
+//! Builds the clusters and queues on which the benchmarks run.
+//!
+//! The Criterion benchmarks are in `benches/`. The loads on real daemons are in the program `gpun-load`.
 
 use gpun_core::{
-    Command, Digest, Entry, JobId, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
+    Command, Digest, Entry, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
     command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobRef, JobReport, Submit},
     job::{ExitStatus, JobState, Owner, Usage},
     mirror::{MirrorSink, Table},
@@ -16,7 +18,7 @@ use gpun_sched::PlanLimits;
 /// The time at which every load begins.
 pub const START: TimeMs = TimeMs(1_800_000_000_000);
 
-/// Counts what the mirror would have to write.
+/// A mirror that only counts what it would have to write.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct CountingSink {
     /// Records written.
@@ -38,17 +40,16 @@ impl MirrorSink for CountingSink {
     }
 }
 
-/// Numbers that look like chance and are the same on every run (xorshift).
+/// A xorshift generator, which yields the same numbers on every run.
 #[derive(Debug, Clone)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// Dice with a seed.
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// A number from 0 to `below` − 1.
+    /// Returns a number from 0 to `below` − 1.
     pub fn roll(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -56,20 +57,23 @@ impl Dice {
         (self.0 >> 11) % below.max(1)
     }
 
-    /// One of these.
-    pub fn choose<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.roll(of.len() as u64) as usize]
+    /// Returns one of `items`. Panics if there are none.
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.roll(items.len() as u64) as usize]
     }
 }
 
-/// A submission like those of `sbatch`: a script of its own, an environment shared by its user's jobs.
+/// Returns a submission like those of `sbatch`, by one of 50 users.
+///
+/// Each job has a script digest of its own, and the jobs of a user share their environment.
 pub fn submission(number: u64, spec: JobSpec) -> Submit {
     let user = number % 50;
     let mut script = [0; 32];
     script[..8].copy_from_slice(&number.to_be_bytes());
     let mut environment = [1; 32];
     environment[..8].copy_from_slice(&user.to_be_bytes());
-    let (script, environment) = (Digest(script), Digest(environment));
+    let script = Digest(script);
+    let environment = Digest(environment);
     let mut request = [0; 16];
     request[..8].copy_from_slice(&number.to_be_bytes());
     Submit {
@@ -94,7 +98,7 @@ pub fn submission(number: u64, spec: JobSpec) -> Submit {
     }
 }
 
-/// A job of a mixed campus load: mostly small, some wide, limits from minutes to days.
+/// Returns a job of a mixed campus load. Most are small and some span many nodes; limits range from minutes to days.
 pub fn mixed_job(number: u64, dice: &mut Dice) -> JobSpec {
     let minutes = dice.choose(&[5, 10, 30, 60, 60, 120, 240, 480, 1440, 2880]) + dice.roll(5);
     let cpus = dice.choose(&[1, 1, 1, 2, 4, 4, 8, 8, 16, 32, 64]);
@@ -123,28 +127,27 @@ pub fn mixed_job(number: u64, dice: &mut Dice) -> JobSpec {
     }
 }
 
-/// A cluster with a queue, grown by the real commands.
+/// A cluster with a queue, built by applying the real commands.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// The state.
     pub state: State,
-    /// Its time.
+    /// Virtual time, stamped on every entry.
     pub now: TimeMs,
     dice: Dice,
     submitted: u64,
 }
 
 impl Load {
-    /// So many nodes of 64 CPUs and 256 GB, all free.
+    /// Creates an idle cluster of `count` nodes, each with 64 CPUs and 256 GB.
     pub fn nodes(count: u32) -> Self {
         let mut load = Self { state: State::default(), now: START, dice: Dice::new(1), submitted: 0 };
         let settings = Settings { max_job_count: u32::MAX, ..Settings::default() };
         let partitions = vec![Partition::all_nodes("batch")];
         let mut commands = vec![Command::Configure { settings: Box::new(settings), partitions }];
         let inventory = Inventory { cpus: 64, memory: MemoryMib(256_000), ..Inventory::default() };
-        let register =
-            |number| Command::RegisterNode { name: format!("n{number}"), inventory: Box::new(inventory.clone()) };
-        commands.extend((1..=count).map(register));
+        for number in 1..=count {
+            commands.push(Command::RegisterNode { name: format!("n{number}"), inventory: Box::new(inventory.clone()) });
+        }
         load.apply(commands);
         load
     }
@@ -154,7 +157,7 @@ impl Load {
         self.state.apply(Entry { version: ENTRY_VERSION, stamp: self.now, commands }, &mut CountingSink::default())
     }
 
-    /// Puts so many jobs into the queue.
+    /// Submits `count` jobs of the mixed load.
     pub fn submit(&mut self, count: u64) {
         for _ in 0..count {
             self.submitted += 1;
@@ -164,7 +167,7 @@ impl Load {
         }
     }
 
-    /// Plans and starts until nothing starts any more.
+    /// Plans and applies the placements, until a plan has looked at the whole queue.
     pub fn fill(&mut self) {
         loop {
             let plan = gpun_sched::plan(&self.state, self.now, &PlanLimits::default());
@@ -175,40 +178,42 @@ impl Load {
         }
     }
 
-    /// Ends one in `each` of the running jobs.
+    /// Ends one in every `each` running jobs.
     pub fn end_one_in(&mut self, each: usize) {
         let running = self.state.jobs().filter(|job| job.state == JobState::Running);
-        let parts = running
-            .step_by(each.max(1))
-            .flat_map(|job| job.run.iter().flat_map(Run::held).map(move |alloc| (job, alloc.node)));
-        let reports = parts.map(|(job, node)| {
-            let ended = Ended {
-                at: self.now,
-                how: EndedHow::Exited,
-                exit: ExitStatus::default(),
-                text: None,
-                usage: Usage::default(),
-                drain: None,
-                checkpoint: None,
-                ran_ms: None,
-            };
-            let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
-            Command::Report { node, reports: vec![report] }
-        });
-        let reports = reports.collect();
+        let mut reports = Vec::new();
+        for job in running.step_by(each.max(1)) {
+            for alloc in job.run.iter().flat_map(Run::held) {
+                let ended = Ended {
+                    at: self.now,
+                    how: EndedHow::Exited,
+                    exit: ExitStatus::default(),
+                    text: None,
+                    usage: Usage::default(),
+                    drain: None,
+                    checkpoint: None,
+                    ran_ms: None,
+                };
+                let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
+                reports.push(Command::Report { node: alloc.node, reports: vec![report] });
+            }
+        }
         self.apply(reports);
     }
 
-    /// Takes everything that waits out of the queue.
+    /// Cancels all waiting jobs.
     pub fn cancel_waiting(&mut self) {
-        let who = Identity::ROOT;
-        let waiting: Vec<JobId> = self.state.queue().map(|job| job.id).collect();
-        let cancel =
-            |job| Command::Act { who: who.clone(), act: Act::Cancel(JobRef { job, tasks: None, component: None }) };
-        self.apply(waiting.into_iter().map(cancel).collect());
+        let mut commands = Vec::new();
+        for job in self.state.queue() {
+            let act = Act::Cancel(JobRef { job: job.id, tasks: None, component: None });
+            commands.push(Command::Act { who: Identity::ROOT, act });
+        }
+        self.apply(commands);
     }
 
-    /// A cluster in the middle of its day: full, an hour in, one in a hundred jobs just ended, so many waiting.
+    /// Creates a cluster in the middle of its day, with `waiting` jobs in the queue.
+    ///
+    /// The nodes were filled four minutes ago, and one in a hundred running jobs has just ended.
     pub fn busy(nodes: u32, waiting: u64) -> Self {
         let mut load = Self::nodes(nodes);
         load.submit(u64::from(nodes) * 12);

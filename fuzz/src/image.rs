@@ -1,20 +1,24 @@
-//! Container images: what a stranger made.
+//! Targets for container images, which may come from anybody.
 
-use std::fs;
+use std::{fs, io::Read as _};
 
 use gpund::{
     container::image::{compression::Compression, manifest},
     sys::{budget::Budget, layer},
 };
 
-/// Bytes that a layer may unfold to here: decompression is bounded by the reader's disk, not by the input.
-const UNFOLDED_MAX: u64 = 1 << 20;
+/// The most bytes that a layer may unpack to here. Without it, only the disk would bound the decompression.
+const UNPACKED_MAX: u64 = 1 << 20;
 
-/// Index, manifest and configuration, with a line `---` between them.
+/// Parses an index or a manifest, and an image configuration.
+///
+/// A line `---` separates the two. Without one, the whole input serves as both.
 pub fn manifest(data: &[u8]) {
-    let cut: &[u8] = b"\n---\n";
-    let place = data.windows(cut.len()).position(|part| part == cut);
-    let (first, second) = place.map_or((data, data), |at| (&data[..at], &data[at + cut.len()..]));
+    let separator: &[u8] = b"\n---\n";
+    let (first, second) = match data.windows(separator.len()).position(|part| part == separator) {
+        Some(at) => (&data[..at], &data[at + separator.len()..]),
+        None => (data, data),
+    };
     for tag in [None, Some("latest")] {
         let _ = manifest::choose(first, tag);
         if let Ok((config, layers)) = manifest::saved_config(first, tag) {
@@ -23,31 +27,30 @@ pub fn manifest(data: &[u8]) {
     }
     let _ = manifest::config_digest(first);
     let Ok(image) = manifest::from_oci("sha256:0", first, second) else { return };
-    // Names of blobs are paths below the layout, and nothing else.
-    assert!(
-        image
-            .layers
-            .iter()
-            .all(|layer| manifest::blob_path(layer.blob.as_deref().unwrap_or("")).as_ref() == Ok(&layer.name))
-    );
+    // A layer's name must be the path of its blob below the layout, and nothing else.
+    for layer in &image.layers {
+        let path = manifest::blob_path(layer.blob.as_deref().unwrap_or(""));
+        assert!(path.as_ref() == Ok(&layer.name));
+    }
 }
 
-/// A layer, unpacked into a folder next to which nothing may appear, and copied onto another.
+/// Unpacks a layer and copies it to a second folder, and checks that nothing outside the two has changed.
 pub fn layer(data: &[u8]) {
-    use std::io::Read as _;
     let Ok(dir) = tempfile::tempdir() else { return };
-    let (root, copy) = (dir.path().join("root"), dir.path().join("copy"));
+    let root = dir.path().join("root");
+    let copy = dir.path().join("copy");
     let canary = dir.path().join("canary");
-    let made = fs::create_dir(&root).and_then(|()| fs::create_dir(&copy)).and_then(|()| fs::write(&canary, "whole"));
-    if made.is_err() {
+    let prepared =
+        fs::create_dir(&root).and_then(|()| fs::create_dir(&copy)).and_then(|()| fs::write(&canary, "whole"));
+    if prepared.is_err() {
         return;
     }
     let Ok(stream) = Compression::of(data).decoder(data) else { return };
-    let budget = Budget::new(UNFOLDED_MAX, UNFOLDED_MAX);
-    let unpacked = layer::unpack(&mut stream.take(UNFOLDED_MAX), &root, &budget);
+    let budget = Budget::new(UNPACKED_MAX, UNPACKED_MAX);
+    let unpacked = layer::unpack(&mut stream.take(UNPACKED_MAX), &root, &budget);
     if unpacked.is_ok() {
         let _ = layer::copy_layer(&root, &copy);
     }
     assert_eq!(fs::read_to_string(&canary).ok().as_deref(), Some("whole"));
-    assert_eq!(fs::read_dir(dir.path()).map(Iterator::count).ok(), Some(3), "something was made outside the layer");
+    assert_eq!(fs::read_dir(dir.path()).map(Iterator::count).ok(), Some(3), "something was created outside the layer");
 }

@@ -1,7 +1,10 @@
-//! Whatever reads what others wrote, as targets: a name, seeds in `corpus/NAME/`, and a function of bytes that must end
-//! soon, must not panic, and checks what it can of the result.
+//! Fuzz targets for the parsers of untrusted input.
 //!
-//! `cargo xtask fuzz` runs them under libFuzzer; `tests/targets.rs` runs the seeds and what is near them in every test run.
+//! Each target has a name, seeds in `corpus/NAME/`, and a function that parses bytes and asserts what must hold for the
+//! result. For any input, that function must return soon and must not panic.
+//!
+//! `cargo xtask fuzz` runs the targets under libFuzzer. `tests/targets.rs` runs the seeds, and small variations of
+//! them, in every test run.
 
 mod config;
 mod image;
@@ -10,16 +13,16 @@ mod rest;
 mod text;
 mod wire;
 
-/// One reader of outside input.
+/// A fuzz target for one parser or a few related ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// Its name, which is its folder's below `corpus/` too.
+    /// The target's name, which is also the name of its folder in `corpus/`.
     pub name: &'static str,
-    /// Reads the bytes. Panics when a promise is broken.
+    /// Parses the bytes, and panics if the parser breaks one of its guarantees.
     pub run: fn(&[u8]),
 }
 
-/// Every target, by name.
+/// Every target, sorted by name.
 pub const TARGETS: &[Target] = &[
     Target { name: "array", run: text::array },
     Target { name: "cbor", run: record::cbor },
@@ -52,7 +55,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "update", run: text::update },
 ];
 
-/// The target of that name.
+/// Returns the target with this name.
 pub fn find(name: &str) -> Option<Target> {
     TARGETS.iter().copied().find(|target| target.name == name)
 }

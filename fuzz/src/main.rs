@@ -1,4 +1,6 @@
-//! libFuzzer around one target, which `GPUN_FUZZ_TARGET` names. One program for all: they link the same crates.
+//! Runs the target that `GPUN_FUZZ_TARGET` names under libFuzzer.
+//!
+//! One program serves all targets, because they link the same crates.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! What lies on disk or in the log, and may be torn, old, or written by a job.
+//! Targets for data on disk or in the log, which may be torn, old, or written by a job.
 
 use std::fmt::Debug;
 
@@ -16,26 +16,26 @@ use gpun_node::{
 };
 use minicbor::{Decode, Encode};
 
-fn again<T: PartialEq + Debug + Encode<()> + for<'b> Decode<'b, ()>>(data: &[u8]) {
+/// Checks that a value which decodes from `data` is the same after it is encoded and decoded again.
+fn check_round_trip<T: PartialEq + Debug + Encode<()> + for<'b> Decode<'b, ()>>(data: &[u8]) {
     let Ok(value) = decode::<T>(data) else { return };
     let mut bytes = Vec::new();
     assert!(minicbor::encode(&value, &mut bytes).is_ok());
     assert_eq!(decode::<T>(&bytes).ok().as_ref(), Some(&value));
 }
 
-/// Entries of the log, and what nodes are told.
+/// Decodes log entries, job specifications and desired documents.
 pub fn cbor(data: &[u8]) {
-    again::<Entry>(data);
-    again::<JobSpec>(data);
-    again::<Desired>(data);
+    check_round_trip::<Entry>(data);
+    check_round_trip::<JobSpec>(data);
+    check_round_trip::<Desired>(data);
 }
 
-/// A whole state: a table's number, the key's length, the value's length in two bytes, key and value, and so on.
+/// Loads a whole state from a sequence of mirror records, and runs the state's own check on it.
 pub fn state(data: &[u8]) {
     let mut state = State::default();
     let mut rest = data;
-    while let Some((table, key, value, after)) = record(rest) {
-        rest = after;
+    while let Some(MirrorRecord { table, key, value }) = take_record(&mut rest) {
         if state.load_record(table, key, value).is_err() {
             return;
         }
@@ -44,18 +44,29 @@ pub fn state(data: &[u8]) {
     let _ = state.check();
 }
 
-fn record(data: &[u8]) -> Option<(Table, &[u8], &[u8], &[u8])> {
-    let (&[table, key, low, high], rest) = data.split_first_chunk()?;
-    let table = *Table::LOADED.get(usize::from(table))?;
-    let (key, rest) = rest.split_at_checked(usize::from(key))?;
-    let (value, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes([low, high])))?;
-    Some((table, key, value, rest))
+struct MirrorRecord<'a> {
+    table: Table,
+    key: &'a [u8],
+    value: &'a [u8],
 }
 
-/// A supervisor's records, and how process 1 says it ended, over which the job may have written.
+/// Removes a record from the front of `data`. Returns `None` if the record is incomplete or its table is unknown.
+///
+/// A record consists of the table's index (one byte), the key's length (one byte), the value's length (two bytes,
+/// little endian), the key and the value.
+fn take_record<'a>(data: &mut &'a [u8]) -> Option<MirrorRecord<'a>> {
+    let (&[table, key_length, low, high], rest) = data.split_first_chunk()?;
+    let table = *Table::LOADED.get(usize::from(table))?;
+    let (key, rest) = rest.split_at_checked(usize::from(key_length))?;
+    let (value, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes([low, high])))?;
+    *data = rest;
+    Some(MirrorRecord { table, key, value })
+}
+
+/// Decodes the records of a supervisor and of a container's process 1, which the job may have overwritten.
 pub fn shim(data: &[u8]) {
     if let Some(end) = End::decode(data) {
-        // The reason is cut at the file's size, so a second writing changes nothing more.
+        // The first encoding may truncate the reason to the file's size, but a second one must change nothing.
         let written = end.encode();
         assert_eq!(End::decode(&written).map(|again| again.encode()), Some(written));
     }

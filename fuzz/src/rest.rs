@@ -1,4 +1,4 @@
-//! What clients of the REST interface send.
+//! Targets for the requests of clients of the REST interface.
 
 use gpun_compat::{
     option::Context,
@@ -12,10 +12,13 @@ use gpun_compat::{
 use gpun_proto::token;
 use jiff::tz::TimeZone;
 
-/// As a path with its query, and as a body.
+use crate::text::NOW_S;
+
+/// Parses the input both as a path with a query and as the body of each kind of request.
 pub fn request(data: &[u8]) {
-    let (text, warnings) = (String::from_utf8_lossy(data), Warnings::default());
-    let context = Context { now_s: 1_796_097_884, zone: &TimeZone::UTC, is_root: true };
+    let text = String::from_utf8_lossy(data);
+    let warnings = Warnings::default();
+    let context = Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: true };
     let (path, query) = text.split_once('?').unwrap_or((&text, ""));
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let query = Query(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
@@ -29,13 +32,14 @@ pub fn request(data: &[u8]) {
     }
     let _ = update::selector("7").map(|job| update::job(&job.reference(), body.clone(), &context, &warnings));
     let _ = update::nodes(None, body.clone(), &context, &warnings);
-    if let Ok(asked) = update::signal_many(body.clone(), &context, &warnings) {
-        assert!(asked.has_filter() || !asked.jobs.is_empty());
+    if let Ok(request) = update::signal_many(body.clone(), &context, &warnings) {
+        assert!(request.has_filter() || !request.jobs.is_empty());
     }
     let _ = reservation::acts(body, &[], &context, &warnings);
 }
 
-/// As a token of somebody without the key, and as the claims of somebody with it.
+/// Checks that the input is refused as a token, and that claims made from it pass the signature check once they are
+/// signed.
 pub fn token(data: &[u8]) {
     assert_eq!(token::verify(b"key", &String::from_utf8_lossy(data), 10), Err(token::Invalid::Signature));
     if let Ok(claims) = serde_json::from_slice(data) {

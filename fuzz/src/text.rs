@@ -1,6 +1,6 @@
-//! Slurm's small languages: what users type, and what stands in scripts.
+//! Targets for Slurm's small languages, which users type on command lines and write in scripts.
 //!
-//! What is read and written again must be read as the same; lists say how many they are before they are spelled out.
+//! Where a value can be formatted, parsing the formatted text must return the same value.
 
 use gpun_compat::{
     format::{sort_fields, template::Template},
@@ -15,27 +15,27 @@ use gpun_compat::{
 };
 use jiff::tz::TimeZone;
 
-/// 2026-12-01T04:04:44 UTC.
-const NOW_S: i64 = 1_796_097_884;
-/// Names that are spelled out, at most: a list may stand for far more.
-const SPELLED_MAX: usize = 2000;
+/// The present for parsers that need one: 2026-12-01T04:04:44 UTC.
+pub(crate) const NOW_S: i64 = 1_796_097_884;
+/// The most names of a hostlist that are expanded. A short list may stand for far more.
+const EXPANDED_MAX: usize = 2000;
 
-fn text(data: &[u8]) -> std::borrow::Cow<'_, str> {
+fn lossy_text(data: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(data)
 }
 
-/// `--array`.
+/// Checks that an `--array` value survives formatting, and that its short form keeps to its width.
 pub fn array(data: &[u8]) {
-    let Ok(spec) = array::parse(&text(data)) else { return };
+    let Ok(spec) = array::parse(&lossy_text(data)) else { return };
     let shown = array::show(&spec.tasks);
-    let again = array::parse(&shown).map(|again| again.tasks.same_members(&spec.tasks));
-    assert!(spec.tasks.is_empty() || again == Ok(true), "{shown} is not what was read");
+    let reparsed = array::parse(&shown).map(|reparsed| reparsed.tasks.same_members(&spec.tasks));
+    assert!(spec.tasks.is_empty() || reparsed == Ok(true), "{shown} does not parse to the original value");
     assert!(array::show_short(&spec.tasks, 64).len() <= 64 + "...".len());
 }
 
-/// `--constraint`, and `--licenses` and counts, which are as short.
+/// Parses `--constraint`, and the other short values: licences, counts and signals.
 pub fn constraint(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     let _ = constraint::parse(&text);
     let _ = license::parse(&text).map(|licenses| license::text(&licenses));
     let _ = license::parse_totals(&text);
@@ -45,34 +45,34 @@ pub fn constraint(data: &[u8]) {
     let _ = signal::parse_warning(&text);
 }
 
-/// `--dependency`.
+/// Checks that a `--dependency` value survives formatting.
 pub fn dependency(data: &[u8]) {
-    let Ok(read) = dependency::parse(&text(data)) else { return };
-    let _ = dependency::show(&read);
-    let written = dependency::text(&read);
-    assert_eq!(dependency::parse(&written), Ok(read), "{written} is not what was read");
+    let Ok(parsed) = dependency::parse(&lossy_text(data)) else { return };
+    let _ = dependency::show(&parsed);
+    let written = dependency::text(&parsed);
+    assert_eq!(dependency::parse(&written), Ok(parsed), "{written} does not parse to the original value");
 }
 
-/// A batch script's directives, and what sbatch makes of them.
+/// Extracts the directives of a batch script, with and without those of PBS.
 pub fn directive(data: &[u8]) {
     for ignore_pbs in [false, true] {
         let _ = directive::extract(data, "job.sh", ignore_pbs);
     }
 }
 
-/// sbatch's options, one argument a line.
+/// Parses the options of `sbatch`, with one argument on each line.
 pub fn sbatch(data: &[u8]) {
-    let args: Vec<String> = text(data).lines().map(str::to_owned).collect();
+    let args: Vec<String> = lossy_text(data).lines().map(str::to_owned).collect();
     let Ok(line) = sbatch::Line::parse(&args) else { return };
     let _ = line.peek(&Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: false });
 }
 
-/// `-o` and `-O`.
+/// Parses the formats of `-o` and `-O` and a sort order, and renders a line with each format.
 pub fn format(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     for template in [Template::letters(&text, fields::by_letter), Template::names(&text, fields::by_name)] {
         let mut line = String::new();
-        // Widths are bounded, so a line is by its number of columns.
+        // Widths are bounded, so limiting the columns limits the length of the line.
         if template.columns.len() <= 16 {
             template.line(&mut line, |_| "value".to_owned());
             assert!(line.ends_with('\n'));
@@ -82,30 +82,30 @@ pub fn format(data: &[u8]) {
     let _ = sort_fields(&text);
 }
 
-/// `--gres` and the lists of GPUs.
+/// Parses a list of GPUs, and checks that a `--gres` value survives formatting.
 pub fn gres(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     let _ = gres::parse_of("gpu", &text);
     let Ok(list) = gres::parse(&text) else { return };
     let shown = gres::show(&list);
     // A list of one resource that is named `none` is written as no list at all.
     if !list.is_empty() && !shown.eq_ignore_ascii_case("none") {
-        assert_eq!(gres::parse(&shown), Ok(list), "{shown} is not what was read");
+        assert_eq!(gres::parse(&shown), Ok(list), "{shown} does not parse to the original value");
     }
 }
 
-/// Hostlists.
+/// Checks that a hostlist's length, formatting, membership test and sorting agree with its expanded names.
 pub fn hostlist(data: &[u8]) {
-    let Ok(mut list) = Hostlist::parse(&text(data)) else { return };
-    let names: Vec<String> = list.iter().take(SPELLED_MAX + 1).collect();
-    if names.len() > SPELLED_MAX {
+    let Ok(mut list) = Hostlist::parse(&lossy_text(data)) else { return };
+    let names: Vec<String> = list.iter().take(EXPANDED_MAX + 1).collect();
+    if names.len() > EXPANDED_MAX {
         return;
     }
     assert_eq!(list.len(), names.len() as u64);
     let written = list.to_string();
-    let again = Hostlist::parse(&written).map(|again| again.iter().collect::<Vec<_>>());
-    assert_eq!(again.as_ref(), Ok(&names), "{written} is not what was read");
-    assert!(names.iter().all(|name| list.contains(name)), "{written} lacks a name of its own");
+    let reparsed = Hostlist::parse(&written).map(|reparsed| reparsed.iter().collect::<Vec<_>>());
+    assert_eq!(reparsed.as_ref(), Ok(&names), "{written} does not parse to the original value");
+    assert!(names.iter().all(|name| list.contains(name)), "{written} does not contain one of its own names");
     list.sort_unique();
     let mut sorted: Vec<String> = list.iter().collect();
     sorted.sort();
@@ -115,24 +115,24 @@ pub fn hostlist(data: &[u8]) {
     assert_eq!(sorted, unique);
 }
 
-/// Job ids.
+/// Parses a list of job ids.
 pub fn jobid(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     for part in jobid::split(&text) {
         let _ = jobid::parse(part).map(|selector| selector.reference());
     }
 }
 
-/// Memory sizes.
+/// Checks that a memory size survives formatting.
 pub fn memory(data: &[u8]) {
-    let Ok(mib) = memory::parse_mib(&text(data)) else { return };
-    // Slurm writes P and E, and reads neither.
+    let Ok(mib) = memory::parse_mib(&lossy_text(data)) else { return };
+    // Slurm prints the suffixes P and E, but parses neither.
     assert!(mib >= 1 << 30 || memory::parse_mib(&memory::exact(mib)) == Ok(mib));
 }
 
-/// Points in time.
+/// Parses the input as a time format and as a point in time, and formats the result.
 pub fn moment(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     let style = moment::Style::from_env(Some(&text));
     let _ = moment::show(NOW_S, NOW_S, &TimeZone::UTC, &style);
     let Ok(at_s) = moment::parse(&text, NOW_S, &TimeZone::UTC) else { return };
@@ -142,9 +142,9 @@ pub fn moment(data: &[u8]) {
     let _ = moment::headline(at_s, &TimeZone::UTC);
 }
 
-/// File-name patterns.
+/// Expands a file name pattern, and checks that the result's length is bounded.
 pub fn pattern(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     let values = pattern::Values {
         job: 7,
         array_job: Some(5),
@@ -156,32 +156,32 @@ pub fn pattern(data: &[u8]) {
         task: 0,
         step: "batch",
     };
-    // The longest that one sign and its letter can become is a padded number or a name.
+    // A `%` with its letter expands to at most a padded number or a name.
     assert!(pattern::expand(&text, &values).len() <= text.len() * 10 + 10);
     let _ = pattern::expand_shown(&text, &values);
 }
 
-/// Time limits.
+/// Checks that a time limit survives formatting.
 pub fn time(data: &[u8]) {
-    let text = text(data);
+    let text = lossy_text(data);
     let _ = time::Limit::parse_zero_infinite(&text);
     let Ok(limit) = time::Limit::parse(&text) else { return };
     assert_eq!(time::Limit::parse(&limit.long()), Ok(limit.shown()));
     let _ = limit.short();
 }
 
-/// Trackable resources.
+/// Parses a list of trackable resources.
 pub fn tres(data: &[u8]) {
-    let _ = tres::parse(&text(data));
+    let _ = tres::parse(&lossy_text(data));
 }
 
-/// What follows `scontrol update`, one word a line.
+/// Parses the arguments of `scontrol update`, with one on each line.
 pub fn update(data: &[u8]) {
-    let words: Vec<String> = text(data).lines().map(str::to_owned).collect();
+    let words: Vec<String> = lossy_text(data).lines().map(str::to_owned).collect();
     let _ = update::parse(&words, &Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: true });
 }
 
-/// The file of `srun --multi-prog`; the first byte is the number of tasks.
+/// Checks that a file for `srun --multi-prog` yields a command for each task. The first byte is the number of tasks.
 pub fn multi_prog(data: &[u8]) {
     let Some((count, text)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(text);

@@ -1,4 +1,4 @@
-//! The wire, as the commands' client and srun read it.
+//! Targets for the wire formats that the commands' client and `srun` read.
 
 use std::{
     io::{Read as _, Write as _},
@@ -12,10 +12,11 @@ use gpun_proto::{
     step::{BadFrame, Frames, frame},
 };
 
-/// Larger inputs might not fit into a socket's buffer, and nobody reads the other end.
+/// The most bytes that the fake server sends. More might not fit into the socket's buffer once the client stops
+/// reading.
 const SENT_MAX: usize = 32 << 10;
 
-/// Compressed headers.
+/// Decodes HPACK headers, and checks that their size is bounded by that of the input.
 pub fn hpack(data: &[u8]) {
     let mut total = 0;
     let _ = gpun_proto::hpack::read(data, |name, value| total += name.len() + value.len());
@@ -23,13 +24,14 @@ pub fn hpack(data: &[u8]) {
     assert!(total <= data.len() * 64);
 }
 
-/// All that a server may send: the first byte chooses the call.
+/// Feeds the input to the blocking client as a server's reply. The first byte chooses the call.
 pub fn quick(data: &[u8]) {
     let Some((call, frames)) = data.split_first() else { return };
     let Ok((ours, mut peer)) = UnixStream::pair() else { return };
     let frames = &frames[..frames.len().min(SENT_MAX)];
     std::thread::scope(|scope| {
-        // The byte after the preface comes with the request: an answer before that would be refused unread.
+        // Wait for the first byte after the 24-byte preface, which comes with the request. The client would refuse an
+        // earlier reply without reading it.
         scope.spawn(|| {
             let _ = peer.read_exact(&mut [0; 25]).and_then(|()| peer.write_all(frames));
             let _ = peer.shutdown(Shutdown::Write);
@@ -43,29 +45,40 @@ pub fn quick(data: &[u8]) {
     });
 }
 
-/// What srun and a step's node say to each other, in pieces of a size that the first byte chooses: however it is cut, the same
-/// messages come out, and they are written as they were read.
+/// Decodes the messages from `srun` to a step's node, in pieces whose size the first byte chooses.
+///
+/// The messages must not depend on the size of the pieces, and each must survive being encoded again.
 pub fn step(data: &[u8]) {
     let Some((size, bytes)) = data.split_first() else { return };
-    let whole = messages(bytes, bytes.len().max(1));
-    assert_eq!(messages(bytes, usize::from(*size) + 1), whole, "in pieces of {size} and one");
-    for message in whole.0 {
-        assert_eq!(messages(&frame(&message), usize::MAX), (vec![message], false));
+    let whole = decode_stream(bytes, bytes.len().max(1));
+    assert_eq!(decode_stream(bytes, usize::from(*size) + 1), whole, "in pieces of {size} + 1 bytes");
+    for message in whole.messages {
+        assert_eq!(
+            decode_stream(&frame(&message), usize::MAX),
+            DecodedStream { messages: vec![message], has_bad_frame: false }
+        );
     }
 }
 
-/// The messages up to the first that is none, and whether there is one.
-fn messages(bytes: &[u8], size: usize) -> (Vec<pb::ToStep>, bool) {
-    let (mut frames, mut found) = (Frames::default(), Vec::new());
+#[derive(Debug, PartialEq)]
+struct DecodedStream {
+    messages: Vec<pb::ToStep>,
+    has_bad_frame: bool,
+}
+
+/// Decodes messages from pieces of `size` bytes, up to the first invalid frame.
+fn decode_stream(bytes: &[u8], size: usize) -> DecodedStream {
+    let mut frames = Frames::default();
+    let mut messages = Vec::new();
     for piece in bytes.chunks(size) {
         frames.push(piece);
         loop {
             match frames.next_message() {
-                Ok(Some(message)) => found.push(message),
+                Ok(Some(message)) => messages.push(message),
                 Ok(None) => break,
-                Err(BadFrame) => return (found, true),
+                Err(BadFrame) => return DecodedStream { messages, has_bad_frame: true },
             }
         }
     }
-    (found, false)
+    DecodedStream { messages, has_bad_frame: false }
 }

@@ -1,5 +1,6 @@
-//! Loads on real daemons, for `cargo xtask compare` and `cargo xtask scale`. Results go to standard output as Markdown, progress to
-//! standard error.
+//! Puts loads on real daemons, for `cargo xtask compare` and `cargo xtask scale`.
+//!
+//! Results go to standard output as Markdown, and progress goes to standard error.
 
 mod cluster;
 mod compare;
@@ -13,7 +14,7 @@ use clap::Parser;
 
 /// Measures the programs that lie beside this one. Needs root.
 #[derive(Parser)]
-enum Load {
+enum LoadCommand {
     /// Run one load through gpunion and through a Slurm, in turns, and print the ratios
     Compare(compare::Options),
     /// Fill the queue with pending jobs, list them and cancel them
@@ -26,10 +27,10 @@ enum Load {
 }
 
 fn main() -> Result<()> {
-    match Load::parse() {
-        Load::Compare(options) => compare::run(&options),
-        Load::Queue(options) => queue::run(&options),
-        Load::Nodes(options) => nodes::run(&options),
-        Load::Row(options) => rows::run(&options),
+    match LoadCommand::parse() {
+        LoadCommand::Compare(options) => compare::run(&options),
+        LoadCommand::Queue(options) => queue::run(&options),
+        LoadCommand::Nodes(options) => nodes::run(&options),
+        LoadCommand::Row(options) => rows::run(&options),
     }
 }

@@ -1,5 +1,7 @@
-//! A real controller with simulated nodes. Each has its own certificate and TLS connection, and reports that a job has started and ended
-//! as soon as it gets it. No container runs.
+//! Measures a real controller with many simulated nodes.
+//!
+//! Each node has its own certificate and TLS connection. It runs no containers: as soon as it receives a job, it
+//! reports that the job has started and ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,12 +16,15 @@ use gpun_core::{Attempt, JobId, MemoryMib, TimeMs};
 use gpun_proto::pb::{self, from_node, to_node};
 use gpun_proto::trust::{Key, PublicKey, Role, Tls};
 use gpun_proto::{WIRE_VERSION, client, encode, folders};
-use tokio::sync::mpsc::unbounded_channel;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::cluster::{Cluster, timed, until};
 
-/// How many.
+/// The options of `gpun-load nodes`.
 #[derive(Args)]
 pub struct Options {
     /// Simulated nodes, of 8 CPUs each
@@ -33,30 +38,49 @@ pub struct Options {
     idle_seconds: u64,
 }
 
+/// The tasks that act as nodes.
+struct SimulatedNodes<'a> {
+    runtime: &'a Runtime,
+    tasks: Vec<JoinHandle<Result<()>>>,
+}
+
+impl SimulatedNodes<'_> {
+    /// Waits until `condition` holds, and fails early if a node has failed.
+    fn wait_until(&mut self, what: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
+        until(what, || {
+            let Some(task) = self.tasks.iter_mut().find(|task| task.is_finished()) else { return condition() };
+            self.runtime.block_on(task)?.context("a simulated node has failed")?;
+            Ok(false)
+        })
+    }
+}
+
 pub fn run(options: &Options) -> Result<()> {
     let Options { nodes, jobs, idle_seconds } = *options;
-    let (_, most) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)?;
-    nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, most, most)?;
+    // Every node needs a socket, in this process and in the controller that inherits the limit.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let settings = format!("max_job_count = 10000000\nmax_array_size = {}\n", jobs + 1);
     let cluster = Cluster::up(&settings, &["--nodes", "1"])?;
     let address = folders::link_address(cluster.dir(), 1).context("the controller has no address")?;
-    let (runtime, started, mut quick) =
-        (tokio::runtime::Runtime::new()?, Arc::new(AtomicUsize::new(0)), cluster.connect()?);
+    let runtime = Runtime::new()?;
+    let started = Arc::new(AtomicUsize::new(0));
+    let mut client = cluster.connect()?;
     eprintln!("attaching {nodes} simulated nodes");
-    let mut all = Vec::new();
+    let mut tasks = Vec::new();
     for number in 0..nodes {
-        let (key, name, role) = (Key::new()?, format!("simulated{number}"), Role::Submit.name().to_owned());
-        let given = quick.admit(&pb::AdmitRequest { name, role, key: key.public()?.0.to_vec() })?;
-        let tls = key.certified(PublicKey(given.cluster.as_slice().try_into()?), given.certificate).tls()?;
-        all.push(runtime.spawn(node(address.clone(), tls, started.clone())));
+        let key = Key::new()?;
+        let name = format!("simulated{number}");
+        let role = Role::Submit.name().to_owned();
+        let admitted = client.admit(&pb::AdmitRequest { name, role, key: key.public()?.0.to_vec() })?;
+        let tls = key.certified(PublicKey(admitted.cluster.as_slice().try_into()?), admitted.certificate).tls()?;
+        tasks.push(runtime.spawn(run_node(address.clone(), tls, started.clone())));
     }
-    let mut wait = |what, holds: &dyn Fn() -> Result<bool>| {
-        until(what, || match all.iter_mut().find(|node| node.is_finished()) {
-            Some(node) => runtime.block_on(node)?.context("a simulated node has failed").map(|()| false),
-            None => holds(),
-        })
-    };
-    wait("all nodes are idle", &|| Ok(cluster.ask("sinfo", &["-h", "-N", "-t", "idle"])?.lines().count() > nodes))?;
+    let mut simulated = SimulatedNodes { runtime: &runtime, tasks };
+    // The cluster also has one real node.
+    simulated.wait_until("all nodes are idle", || {
+        Ok(cluster.ask("sinfo", &["-h", "-N", "-t", "idle"])?.lines().count() > nodes)
+    })?;
     let before = cluster.processor_time()?;
     std::thread::sleep(Duration::from_secs(idle_seconds));
     let idle = (cluster.processor_time()? - before).as_secs_f64() / idle_seconds as f64;
@@ -64,8 +88,8 @@ pub fn run(options: &Options) -> Result<()> {
     let array = format!("--array=1-{jobs}");
     let seconds = timed(|| {
         cluster.ask("sbatch", &[&array, "-C", "simulated", "--mem=100", "-o", "/dev/null", "--wrap", "true"])?;
-        wait("all jobs have started", &|| Ok(started.load(Ordering::Relaxed) >= jobs))?;
-        wait("all jobs have ended", &|| Ok(cluster.ask("squeue", &["-h"])?.is_empty()))
+        simulated.wait_until("all jobs have started", || Ok(started.load(Ordering::Relaxed) >= jobs))?;
+        simulated.wait_until("all jobs have ended", || Ok(cluster.ask("squeue", &["-h"])?.is_empty()))
     })?;
     println!("| a real controller with {nodes} simulated nodes | result |\n| --- | --- |");
     println!("| its processor time when idle | {:.1} % of a core |", idle * 100.0);
@@ -73,48 +97,65 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Runs until its stream breaks.
-async fn node(address: String, tls: Tls, started: Arc<AtomicUsize>) -> Result<()> {
-    let (out, outbound) = unbounded_channel();
-    let send = |message| out.send(pb::FromNode { message: Some(message) }).ok().context("the stream is closed");
+/// Acts as one node until its stream breaks, and adds the launches that it receives to `started`.
+async fn run_node(address: String, tls: Tls, started: Arc<AtomicUsize>) -> Result<()> {
+    let (sender, outbound) = unbounded_channel();
     let inventory =
         Inventory { cpus: 8, memory: MemoryMib(64_000), features: vec!["simulated".into()], ..Inventory::default() };
-    let (inventory, version) = (encode(&inventory), ENTRY_VERSION.into());
-    send(from_node::Message::Hello(pb::Hello {
-        inventory,
-        wire_version: WIRE_VERSION,
-        version,
-        ..pb::Hello::default()
-    }))?;
+    send(
+        &sender,
+        from_node::Message::Hello(pb::Hello {
+            inventory: encode(&inventory),
+            wire_version: WIRE_VERSION,
+            version: ENTRY_VERSION.into(),
+            ..pb::Hello::default()
+        }),
+    )?;
     let mut link = client::connect_link(&address, &tls).await?;
     let mut inbound = link.attach(UnboundedReceiverStream::new(outbound)).await?.into_inner();
     let Some(to_node::Message::Welcome(welcome)) = inbound.message().await?.and_then(|first| first.message) else {
         bail!("the controller sent no welcome");
     };
-    let (mut beats, mut number) = (tokio::time::interval(Duration::from_millis(welcome.beat_ms.into())), 0);
+    let mut beats = tokio::time::interval(Duration::from_millis(welcome.beat_ms.into()));
+    let mut number = 0;
     loop {
         tokio::select! {
-            _ = beats.tick() => send(from_node::Message::Health(pb::Health::default()))?,
+            _ = beats.tick() => send(&sender, from_node::Message::Health(pb::Health::default()))?,
             message = inbound.message() => {
-                let Some(to_node::Message::Sync(sync)) = message?.context("the stream has ended")?.message else { continue };
+                let message = message?.context("the stream has ended")?;
+                let Some(to_node::Message::Sync(sync)) = message.message else { continue };
                 if !sync.launches.is_empty() {
                     started.fetch_add(sync.launches.len(), Ordering::Relaxed);
                     number += 1;
-                    send(from_node::Message::Reports(reports(number, &sync.launches)?))?;
+                    send(&sender, from_node::Message::Reports(reports(number, &sync.launches)?))?;
                 }
             }
         }
     }
 }
 
+fn send(sender: &UnboundedSender<pb::FromNode>, message: from_node::Message) -> Result<()> {
+    sender.send(pb::FromNode { message: Some(message) }).ok().context("the stream is closed")
+}
+
+/// Returns a message which reports that each launched job has started and exited with 0.
 fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
     let at = TimeMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64);
-    let (how, exit, usage) = (EndedHow::Exited, ExitStatus::default(), Usage::default());
-    let ended = Ended { at, how, exit, text: None, usage, drain: None, checkpoint: None, ran_ms: None };
-    let of = |launch: &pb::Launch| {
-        let (job, attempt) = (JobId(launch.job_id), Attempt(launch.attempt));
-        [JobEvent::Launched { at }, JobEvent::Ended(ended.clone())]
-            .map(|event| encode(&JobReport { job, attempt, event }))
+    let ended = Ended {
+        at,
+        how: EndedHow::Exited,
+        exit: ExitStatus::default(),
+        text: None,
+        usage: Usage::default(),
+        drain: None,
+        checkpoint: None,
+        ran_ms: None,
     };
-    Ok(pb::Reports { number, reports: launches.iter().flat_map(of).collect(), sent_ms: at.0 })
+    let mut reports = Vec::new();
+    for launch in launches {
+        for event in [JobEvent::Launched { at }, JobEvent::Ended(ended.clone())] {
+            reports.push(encode(&JobReport { job: JobId(launch.job_id), attempt: Attempt(launch.attempt), event }));
+        }
+    }
+    Ok(pb::Reports { number, reports, sent_ms: at.0 })
 }

@@ -1,4 +1,4 @@
-//! How time and memory grow with the queue.
+//! Measures how the commands' times and the controller's memory grow with the length of the queue.
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, in_parallel, timed};
 use crate::report::median;
 use crate::rows::CLIENTS;
 
-/// How long.
+/// The options of `gpun-load queue`.
 #[derive(Args)]
 pub struct Options {
     /// Pending jobs. A tenth of them is measured too, on another controller
@@ -18,10 +18,12 @@ pub struct Options {
     distinct: bool,
 }
 
+/// The labels of the values that [`measure`] returns.
 const FIGURES: [&str; 4] = ["submitting them, s", "`squeue`, s", "`scancel -u`, s", "the controller's memory, MB"];
 
 pub fn run(options: &Options) -> Result<()> {
-    let (few, many) = (measure(options.jobs / 10, options.distinct)?, measure(options.jobs, options.distinct)?);
+    let few = measure(options.jobs / 10, options.distinct)?;
+    let many = measure(options.jobs, options.distinct)?;
     let kind = if options.distinct { "distinct" } else { "equal" };
     println!(
         "| {kind} jobs | {} pending | {} pending | ratio |\n| --- | --- | --- | --- |",
@@ -35,20 +37,35 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// [`FIGURES`]. The jobs are not held, so the planner looks at them: they wait for the only CPU.
+/// Measures the [`FIGURES`] on a new controller with `jobs` pending jobs.
+///
+/// The jobs are not held, so the planner looks at them. They wait for the only CPU, which another job occupies.
 fn measure(jobs: usize, distinct: bool) -> Result<[f64; 4]> {
     eprintln!("measuring: {jobs} pending jobs");
     let cluster = Cluster::up("max_job_count = 10000000\n", &["--nodes", "1", "--cpus", "1"])?;
-    let sbatch = |script: &str| cluster.ask("sbatch", &["-D", "/", "-o", "/dev/null", "--wrap", script]).map(drop);
-    sbatch("sleep 100000")?;
-    let submit =
-        timed(|| in_parallel(CLIENTS, jobs, |job| sbatch(&format!("echo {}", if distinct { job } else { 0 }))))?;
-    let list = || timed(|| cluster.ask("squeue", &[]).map(drop));
-    let listed = median(&(0..5).map(|_| list()).collect::<Result<Vec<_>>>()?);
-    let count = || cluster.ask("squeue", &["-h"]).map(|text| text.lines().filter(|line| line.contains(" PD ")).count());
-    ensure!(count()? == jobs, "not all jobs are pending");
+    submit(&cluster, "sleep 100000")?;
+    let submit_s = timed(|| {
+        in_parallel(CLIENTS, jobs, |job| {
+            let word = if distinct { job } else { 0 };
+            submit(&cluster, &format!("echo {word}"))
+        })
+    })?;
+    let mut list_times = Vec::new();
+    for _ in 0..5 {
+        list_times.push(timed(|| cluster.ask("squeue", &[]).map(drop))?);
+    }
+    ensure!(count_pending(&cluster)? == jobs, "not all jobs are pending");
     let memory = cluster.memory().context("cannot read the controller's memory")?;
-    let cancel = timed(|| cluster.ask("scancel", &["-u", "root"]).map(drop))?;
-    ensure!(count()? == 0, "scancel has left jobs");
-    Ok([submit, listed, cancel, memory])
+    let cancel_s = timed(|| cluster.ask("scancel", &["-u", "root"]).map(drop))?;
+    ensure!(count_pending(&cluster)? == 0, "jobs are still pending after scancel");
+    Ok([submit_s, median(&list_times), cancel_s, memory])
+}
+
+fn submit(cluster: &Cluster, script: &str) -> Result<()> {
+    cluster.ask("sbatch", &["-D", "/", "-o", "/dev/null", "--wrap", script]).map(drop)
+}
+
+fn count_pending(cluster: &Cluster) -> Result<usize> {
+    let listing = cluster.ask("squeue", &["-h"])?;
+    Ok(listing.lines().filter(|line| line.contains(" PD ")).count())
 }
