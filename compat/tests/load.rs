@@ -1,7 +1,7 @@
 //! `sacctmgr load` of what Slurm 24.11 writes.
 
 use gpun_compat::{
-    sacctmgr::{World, dump::dump, load::load},
+    sacctmgr::{World, delete::delete, dump::dump, load::load},
     text::saved::decode,
 };
 
@@ -35,6 +35,29 @@ user - 'bob':WCKeys='k,l':Comment='hi':MaxWallDurationPerJob=1:00:00:QOS='+high'
 ";
 
 #[test]
+fn a_condition_that_does_not_apply_deletes_nothing() {
+    let mut world = world();
+    apply(&mut world, QOS);
+    apply(&mut world, &decode(DUMP));
+    apply(&mut world, "Cluster - 'ref'\nParent - 'root'\nAccount - 'empty'\n");
+    let rows = [
+        ("user bob", true),
+        ("user bob cluster=ref", true),
+        ("user bob cluster=other", false),
+        ("user description=x", false),
+        ("account empty", true),
+        ("account empty cluster=other", false),
+        ("account user=bob", false),
+        ("coordinator bob", true),
+        ("coordinator bob cluster=other", false),
+    ];
+    for (line, deletes) in rows {
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        assert_eq!(delete(&world, &words).is_ok(), deletes, "{line}");
+    }
+}
+
+#[test]
 fn all_missing_qualities_of_service_are_named_with_the_way_to_bring_them() {
     let said = load(&world(), &decode(DUMP)).unwrap_err().err;
     assert!(said.contains("does not define: high (line 7), low (line 4)\n"), "{said}");
@@ -45,13 +68,10 @@ fn all_missing_qualities_of_service_are_named_with_the_way_to_bring_them() {
 fn a_dump_is_loaded_and_what_differs_is_named_with_its_line() {
     let mut world = world();
     let said = apply(&mut world, QOS);
-    assert_eq!(
-        said,
-        " QOS\n  high\n  low\n Kept, but without effect on jobs\n  line 3: Priority=100\n  line 3: Preempt=low\n"
-    );
+    assert_eq!(said, " QOS\n  high\n  low\n", "priorities and preemption are in force, so they get no note");
     assert_eq!(world.book.qos_named("low").unwrap().limits.plain(gpun_core::accounting::Rule::MaxWallMin), Some(5));
     let said = apply(&mut world, &decode(DUMP));
-    let notes = " Kept, but without effect on jobs\n  line 5: Fairshare=2147483647\n  line 5: GrpWall=90\n \
+    let notes = " Kept, but without effect on jobs\n  line 5: GrpWall=90\n \
         Not kept\n  line 5: MaxTRESRunMins=cpu=5\n  line 7: WCKeys=k,l\n  line 7: Comment=hi\n  line 4: Coordinator=lab,gone\n";
     assert!(said.ends_with(notes), "{said}");
     let (_, lines) = dump(&world.book, "ref");

@@ -23,7 +23,7 @@ use crate::{
 pub struct JobChange {
     #[n(0)]
     pub name: Option<String>,
-    /// Only an operator may raise the time limit.
+    /// A user may raise the limit only while the job waits, up to the maximum of one of its partitions.
     #[n(1)]
     pub time_limit: Option<TimeLimit>,
     #[n(2)]

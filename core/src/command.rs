@@ -595,8 +595,8 @@ pub enum Command {
     /// Deletes the history records that the leader has found to be past their retention time.
     #[n(40)]
     ForgetHistory(#[n(0)] Vec<Forget>),
-    /// Does the work that depends only on time: removes ended jobs, forgets request ids and lets begin times take
-    /// effect.
+    /// Does the work that depends only on time: purges ended jobs and request ids, and handles delays of dependencies,
+    /// reservations, deadlines, waits for GPUs and letters about time limits.
     #[n(7)]
     Tick,
     /// Creates a step in a running job.

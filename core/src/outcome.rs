@@ -102,7 +102,7 @@ pub enum Refusal {
     #[n(12)]
     #[error("more memory than a node has")]
     Memory,
-    /// The time limit is missing, zero, or longer than allowed.
+    /// The time limit is zero.
     #[n(13)]
     #[error("the time limit is not valid")]
     TimeLimit,

@@ -95,7 +95,7 @@ impl State {
     pub(crate) fn limit_to_end_at(&self, job: &Job, end: TimeMs) -> Option<TimeLimit> {
         let since_start = job.limit_to_end_at(end)?;
         let TimeLimit::Seconds(since_start_s) = since_start else { return Some(since_start) };
-        if self.entry_version() < version::EXACT_TIMES {
+        if self.entry_version() < version::STRICT_CHANGES {
             return Some(since_start);
         }
         let suspended_s = job.suspension.map_or(0, |suspension| suspension.total_ms / 1000);

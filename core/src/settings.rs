@@ -37,7 +37,7 @@ pub struct Settings {
     /// The time for which request ids are remembered.
     #[n(9)]
     pub request_memory_s: u64,
-    /// The uids of the users, besides root, who may do everything.
+    /// The uids of the operators, besides root.
     #[cbor(n(10), default)]
     pub operators: Vec<u32>,
     /// A job is held once this many of its runs were lost to faults of their nodes, with no new checkpoint in between.

@@ -86,8 +86,9 @@ pub const CALLERS: u16 = 23;
 pub const SETTINGS_SOURCE: u16 = CALLERS;
 
 /// A new end time of a job allows for the time that it was suspended or ran before a restore. A new reservation is
-/// compared with every reservation that it overlaps, not only with the first.
-pub(crate) const EXACT_TIMES: u16 = CALLERS;
+/// compared with every reservation that it overlaps, not only with the first. A refused restore of a waiting array task
+/// does not give that task a record.
+pub(crate) const STRICT_CHANGES: u16 = CALLERS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.

@@ -349,8 +349,8 @@ impl Site {
     }
 
     fn mount(&self, mount: &pb::Mount) -> Result<Mount, BadLaunch> {
-        // The cluster's folder is the only mount that the controller adds itself. All others are opened with the
-        // user's rights.
+        // The cluster's folder is the only mount that the controller adds itself. All others are the user's,
+        // and are checked as such.
         let source = if mount.cluster { self.cluster_dir.as_os_str().as_encoded_bytes() } else { &mount.source };
         let source = absolute("a mount's source", source)?;
         let target = absolute("a mount's target", &mount.target)?;

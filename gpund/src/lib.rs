@@ -5,7 +5,7 @@
 //!
 //! | module | duty |
 //! | --- | --- |
-//! | [`daemon`], [`doctor`], [`launcher`], [`config`], [`policy`] | the daemon itself |
+//! | [`daemon`], [`doctor`], [`launcher`], [`config`] | the daemon itself |
 //! | [`watch`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
 //! | [`output`], [`porters`] | children that work as a user |
@@ -13,6 +13,7 @@
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
 //! | [`container`] | from a launch to a bundle, and its start |
+//! | [`policy`] | the owner's terms, and what they mean for the guests |
 //! | [`gpu`] | finding and watching GPUs |
 //! | [`launch`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
 //! | [`sys`] | system calls, cgroups and facts about the machine |

@@ -107,7 +107,8 @@ impl WriteMeter {
         self.slack.bytes = self.slack.bytes.min(cap_bytes.max(1));
     }
 
-    /// Returns the time until the next poll, in which no job can use up the slack.
+    /// Returns the time until the next poll: how long the slack lasts at the fastest expected rate, within the bounds
+    /// of the poll interval.
     fn pause(&self) -> Duration {
         let bytes = self.slack.bytes.saturating_sub(self.written.bytes);
         Duration::from_millis(bytes / (BYTES_PER_SECOND_MAX / 1000)).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)

@@ -166,7 +166,7 @@ async fn a_snapshot_is_installed_whole_or_not_at_all() {
 
 fn newest_log(dir: &Path) -> std::path::PathBuf {
     let files = fs::read_dir(dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
-    files.filter(|path| path.extension().is_some_and(|error| error == "log")).max().unwrap()
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max().unwrap()
 }
 
 /// A snapshot is of one moment, whatever is applied while it is read.

@@ -67,7 +67,7 @@ struct OpenBlocks {
 }
 
 impl OpenBlocks {
-    /// Opens or closes a block as `request` says, and returns a fault if the request is faults of place.
+    /// Opens or closes a block as `request` says, and returns a fault if the request is out of place.
     fn advance(&mut self, request: &str) -> Option<&'static str> {
         match request {
             ".nf" if self.is_literal => return Some("nested"),

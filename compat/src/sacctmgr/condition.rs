@@ -53,19 +53,16 @@ impl Condition {
         Ok(condition)
     }
 
-    /// Returns whether the clause restricts nothing, apart from the cluster.
-    pub fn is_empty(&self) -> bool {
-        let lists = [
-            &self.names,
-            &self.accounts,
-            &self.users,
-            &self.partitions,
-            &self.parents,
-            &self.descriptions,
-            &self.organizations,
-            &self.default_accounts,
-        ];
-        lists.into_iter().all(Vec::is_empty)
+    /// Returns whether the clause restricts [`Self::select_accounts`]. Conditions on users do not.
+    pub fn restricts_accounts(&self) -> bool {
+        let lists = [&self.names, &self.accounts, &self.parents, &self.descriptions, &self.organizations];
+        !lists.into_iter().all(Vec::is_empty)
+    }
+
+    /// Returns whether the clause restricts users or their associations. An account's description does not.
+    pub fn restricts_users(&self) -> bool {
+        let lists = [&self.names, &self.users, &self.default_accounts, &self.accounts, &self.partitions];
+        !lists.into_iter().all(Vec::is_empty)
     }
 
     /// Returns the users that the clause names, in a command that is about users.

@@ -75,8 +75,11 @@ const DEFAULT_ACCOUNT_ERROR: &str = " Error with request: You can not remove the
 /// Deletes the selected accounts with all their descendants, unless one of them is a user's default account.
 fn delete_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     let condition = Condition::parse(world, words)?;
-    if condition.is_empty() {
+    if !condition.restricts_accounts() {
         return Err(no_conditions("accounts"));
+    }
+    if condition.other_cluster {
+        return Err(nothing_deleted());
     }
     let book = &world.book;
     let selected = condition.select_accounts(book);
@@ -123,8 +126,11 @@ fn keeps_account(book: &Book, user: &str, account: &str, removed: &[Place]) -> b
 /// Deletes the selected users, or only some of their associations if the condition names accounts or partitions.
 fn delete_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     let condition = Condition::parse(world, words)?;
-    if condition.is_empty() {
+    if !condition.restricts_users() {
         return Err(no_conditions("users"));
+    }
+    if condition.other_cluster {
+        return Err(nothing_deleted());
     }
     let book = &world.book;
     let selected = condition.select_users(book);
@@ -192,6 +198,9 @@ fn delete_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> 
     let names = condition.user_names();
     if names.is_empty() && condition.accounts.is_empty() {
         return Err(Stop::err(" You need to specify a user or account to remove a coordinator\n"));
+    }
+    if condition.other_cluster {
+        return Err(nothing_deleted());
     }
     let mut changes = Vec::new();
     for user in world.book.users().filter(|user| passes_filter(&names, &user.name)) {

@@ -7,9 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use gpun_core::accounting::{
-    Book, Change, Fairshare, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit,
-};
+use gpun_core::accounting::{Book, Change, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit};
 
 use super::{
     Proposal, Stop, World, account_place,
@@ -50,6 +48,14 @@ struct Loader<'a> {
     line_number: usize,
     /// Settings that the user is warned about, as lines of text under their headings.
     notes: BTreeMap<&'static str, String>,
+}
+
+/// Returns whether `word` gives a quality of service a flag or a usage threshold that gpunion only stores.
+fn is_unused_qos_setting(word: &Word) -> bool {
+    if word.key.starts_with("flags") {
+        return word.names().iter().any(|flag| !["denyonlimit", "noreserve"].contains(&flag.as_str()));
+    }
+    word.key.starts_with("usagethres") && word.value.parse() != Ok(0.0)
 }
 
 /// The new records of each kind, as lines of text.
@@ -152,8 +158,7 @@ impl Loader<'_> {
     fn parse_rule(&mut self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
         let earlier_edits = rules.limits.len();
         let parsed = settings::rule(&self.after, word, rules);
-        let has_shares = word.is("fairshare", 1) && rules.fairshare != Some(Fairshare::Shares(1));
-        let has_no_effect = has_shares || word.is("priority", 3) || sets_unenforced_limit(&rules.limits, earlier_edits);
+        let has_no_effect = sets_unenforced_limit(&rules.limits, earlier_edits);
         self.check_parsed(word, parsed, has_no_effect)
     }
 
@@ -197,12 +202,7 @@ impl Loader<'_> {
         for word in &line.words {
             let earlier_edits = change.limits.len();
             let parsed = settings::qos(&self.after, word, &mut change);
-            let is_default_value =
-                matches!(word.value.as_str(), "0" | "00:00:00" | "1.000000" | "cluster" | "DenyOnLimit");
-            let is_policy =
-                ["flags", "gracetime", "preempt", "priority", "usage"].iter().any(|key| word.key.starts_with(key));
-            let has_no_effect =
-                (is_policy && !is_default_value) || sets_unenforced_limit(&change.limits, earlier_edits);
+            let has_no_effect = is_unused_qos_setting(word) || sets_unenforced_limit(&change.limits, earlier_edits);
             self.check_parsed(word, parsed, has_no_effect)?;
         }
         if change == QosChange::default() {

@@ -123,10 +123,8 @@ fn try_rule(book: &Book, word: &Word, change: &mut RuleChange) -> Result<Taken, 
     } else if word.is("qoslevel", 1) {
         change.qos = parse_qos_list(book, word, &change.qos)?;
     } else if word.is("defaultqos", 8) {
-        change.default_qos = match existing_qos_names(book, word)?.first() {
-            Some(name) if !is_reset(word) => Edit::To(name.clone()),
-            _ => Edit::Clear,
-        };
+        let names = if is_reset(word) { Vec::new() } else { existing_qos_names(book, word)? };
+        change.default_qos = names.into_iter().next().map_or(Edit::Clear, Edit::To);
     } else if let Some(row) = limit::named(limit::ASSOCIATION, &word.key) {
         change.limits.extend(limit::edits(row, &word.text, &word.value)?);
     } else {

@@ -25,10 +25,10 @@ pub enum PreemptMode {
     /// The job is suspended.
     #[n(4)]
     Suspend,
-    /// Slurm's gang scheduling, in which jobs take turns.
+    /// Slurm's gang scheduling, which is treated as `Suspend`.
     #[n(5)]
     Gang,
-    /// The job may be preempted by jobs of the same quality of service.
+    /// Slurm's preemption within a quality of service, which is treated as `Cluster`.
     #[n(6)]
     Within,
     /// The job is saved, and continues from its checkpoint when there is room for it again.
@@ -36,7 +36,8 @@ pub enum PreemptMode {
     Checkpoint,
 }
 
-/// The flags of a quality of service, as in Slurm.
+/// The flags of a quality of service, with their meaning in Slurm. Only `DenyOnLimit` and `NoReserve` have an effect
+/// here. The others are stored and shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum QosFlag {

@@ -13,7 +13,7 @@ pub enum AdminLevel {
     /// May act on other users' jobs and change accounting.
     #[n(1)]
     Operator,
-    /// May do everything, including making other users administrators.
+    /// An operator who may also make other users administrators.
     #[n(2)]
     Administrator,
 }

@@ -8,6 +8,7 @@ use crate::{
     IndexSet, JobId, Refusal,
     accounting::usage::count_of,
     authz::{decide, is_operator},
+    checkpoint::Checkpoint,
     command::{Act, Identity, JobRef},
     job::{ArrayRole, EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason, SignalOrder, SignalScope},
     version,
@@ -129,6 +130,9 @@ impl Applier<'_> {
                 Err(Refusal::Invalid {
                     what: "a checkpoint of an srun or salloc, which moves with a drain and never goes back,".to_owned(),
                 })
+            }
+            Act::Restore { back, .. } if self.version >= version::STRICT_CHANGES => {
+                checkpoint_to_restore(job, *back).map(drop)
             }
             Act::Release(_) if job.hold == Hold::Admin && !is_operator(self.state, who) => Err(Refusal::AccessDenied),
             Act::Signal { .. } | Act::SignalStep { .. } if job.signals.len() >= SIGNALS_MAX => {
@@ -315,8 +319,8 @@ impl Applier<'_> {
     /// Makes a job continue from an earlier checkpoint. `back` is 0 for the last one and 1 for the one before.
     fn restore(&mut self, id: JobId, back: u32) -> Result<(), Refusal> {
         let now = self.now;
-        let saved = self.state.jobs.get(&id).and_then(|job| job.checkpoint.as_ref()?.back(back)).cloned();
-        let saved = saved.ok_or_else(|| Refusal::Invalid { what: "the number of the checkpoint".into() })?;
+        let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
+        let saved = checkpoint_to_restore(job, back)?.clone();
         self.change_job(id, |job| {
             job.checkpoint = Some(saved);
             job.settle_move();
@@ -380,4 +384,10 @@ fn check_requeue(job: &Job) -> Result<(), Refusal> {
     } else {
         Ok(())
     }
+}
+
+/// Returns the checkpoint that is `back` steps before the job's latest one.
+fn checkpoint_to_restore(job: &Job, back: u32) -> Result<&Checkpoint, Refusal> {
+    let saved = job.checkpoint.as_ref().and_then(|latest| latest.back(back));
+    saved.ok_or_else(|| Refusal::Invalid { what: "the number of the checkpoint".into() })
 }

@@ -2,7 +2,8 @@
 //!
 //! The log's time never runs backwards by itself. So once a controller has had a clock that was ahead, the log stays
 //! ahead of real time: ended jobs would never be purged, and every job would seem to run for 0 seconds. The leader then
-//! proposes [`crate::Command::TurnBack`], which corrects the log's time and every time recorded since the jump.
+//! proposes [`crate::Command::TurnBack`], which corrects the log's time and the recorded times of jobs, steps, nodes,
+//! usage and request ids. Waits for GPUs, delays of dependencies, begin times and invitations keep their times.
 
 use super::Applier;
 use crate::{
@@ -103,7 +104,7 @@ impl ClockCorrection {
 }
 
 impl Applier<'_> {
-    /// Sets the log's time back to `to`, corrects all records, and returns the number of jobs.
+    /// Sets the log's time back to `to`, corrects the recorded times, and returns the number of jobs.
     pub(super) fn turn_back(&mut self, to: TimeMs) -> u32 {
         let by_ms = self.now.0.saturating_sub(to.0);
         if by_ms == 0 {

@@ -183,7 +183,7 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
             && other.overlaps(wanted.start, Some(wanted.end))
             && other.nodes.iter().any(|name| wanted.nodes.contains(name))
     });
-    let compared = if state.entry_version() >= version::EXACT_TIMES { usize::MAX } else { 1 };
+    let compared = if state.entry_version() >= version::STRICT_CHANGES { usize::MAX } else { 1 };
     if !allows_overlap(wanted) && overlapping.take(compared).any(|other| !allows_overlap(other)) {
         return Err(Refusal::ReservationOverlap);
     }

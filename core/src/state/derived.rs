@@ -1,7 +1,8 @@
 //! The indexes and sums that follow from the records, and the code that keeps them up to date.
 //!
-//! Nothing here is stored. A job is removed from the indexes before it changes and added again afterwards, so each
-//! index is a function of the job's record alone. [`State::index`] rebuilds all of them after loading, and
+//! Nothing here is stored. A job is removed from the indexes before it changes and added again afterwards, so the
+//! indexes follow from the records. `used` also depends on the accounts and partitions, and is recounted when they
+//! change. [`State::index`] rebuilds all of them after loading, and
 //! [`State::check`] compares the result with the indexes that were kept up to date.
 
 use imbl::{OrdMap, OrdSet};

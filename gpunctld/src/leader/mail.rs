@@ -1,7 +1,7 @@
 //! Sends jobs' mail, one message after the other, by the transport that `[mail]` of `gpunion.toml` names.
 //!
 //! Delivery is best effort. The queue is in memory only, a user's messages above an hourly limit are dropped, and only
-//! SMTP errors that may pass are retried.
+//! an SMTP server's timeouts and temporary errors are retried.
 
 use std::{
     collections::BTreeMap,
@@ -121,6 +121,9 @@ impl Mailer {
             match timeout(SEND_TIMEOUT, self.send(&mail)).await {
                 Ok(Ok(())) => tracing::debug!(to = mail.to, subject = mail.subject, "mail sent"),
                 Ok(Err(error)) => retry_or_drop(mail, &error, &retries),
+                Err(_) if matches!(self.transport, MailTransport::Smtp(..)) => {
+                    retry_or_drop(mail, &SmtpTimeout.into(), &retries);
+                }
                 Err(elapsed) => retry_or_drop(mail, &elapsed.into(), &retries),
             }
         }
@@ -185,10 +188,15 @@ fn host_name() -> String {
     nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default()
 }
 
+/// An SMTP server did not answer in time. A mail program that hangs is not tried again, because it may have delivered.
+#[derive(Debug, thiserror::Error)]
+#[error("the SMTP server did not answer in time")]
+struct SmtpTimeout;
+
 /// Logs a failure, and queues the message again after a delay if the error may pass and retries are left.
 fn retry_or_drop(mail: Mail, error: &anyhow::Error, retries: &mpsc::WeakSender<Mail>) {
-    let is_transient = error.is::<tokio::time::error::Elapsed>()
-        || error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
+    let is_transient =
+        error.is::<SmtpTimeout>() || error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
     let again_after_s = if is_transient { RETRY_DELAYS_S.get(mail.tries).copied() } else { None };
     let error = format!("{error:#}");
     tracing::warn!(to = mail.to, subject = mail.subject, error, again_after_s, "mail not sent");

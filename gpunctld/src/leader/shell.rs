@@ -5,8 +5,8 @@
 //! also passes clients' requests on to nodes, because it owns their streams.
 //!
 //! The loop awaits nothing but its next event. Proposals and plans run in other tasks, and their results come back as
-//! events or show in the state. Messages for a node go into a bounded queue. If that is full, a document costs the node
-//! its stream, and any other message is dropped.
+//! events or show in the state. Messages for a node go into a bounded queue. If that is full, a document or a launch
+//! costs the node its stream, an acknowledgement of reports waits in its own task, and any other message is dropped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -437,7 +437,8 @@ impl Shell {
         to_node::Message::Controllers(pb::Controllers { addresses: self.announced_controllers.clone() })
     }
 
-    // Clients' requests to nodes. If a request is dropped, its client runs into a timeout and reports that.
+    // Clients' requests to nodes. If one cannot be sent, its client reports that the node does not answer, at once or
+    // after a timeout.
 
     fn request_relay(&mut self, node: NodeId, waiter: oneshot::Sender<RelayCall>) {
         let Some(outlet) = self.outlets.get(&node) else { return };

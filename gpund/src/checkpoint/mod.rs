@@ -19,7 +19,8 @@
 //!
 //! # Invariants
 //!
-//! - A dump leaves the job frozen. Either the job is killed next, or [`go_on`] thaws it and it has not run in between.
+//! - A dump leaves the job frozen. Either the job is killed next, or it is put back on its GPUs and [`go_on`] resumes
+//!   it. It does not run before its private folders are copied.
 //! - A dump begins only if the node's disk and the vault have room for it.
 //! - Processes are ended to make a dump possible only if the job has to leave anyway (`unsavable`).
 //! - Files that the job shares with its machine are opened with the rights of the job's user (`view`).

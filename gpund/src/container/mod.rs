@@ -9,7 +9,8 @@
 //! 4. It mounts the binds whose targets lie in users' folders ([`target`]), and leaves the others to the runtime.
 //! 5. It writes `config.json` ([`bundle`]).
 //!
-//! Paths that the job names are opened with its user's rights, never with root's.
+//! A source that the job names is opened with its user's rights. A sealed job's sources are resolved as root instead,
+//! and must be in its workspace.
 
 pub(crate) mod accounts;
 pub mod bundle;

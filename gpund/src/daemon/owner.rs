@@ -48,7 +48,7 @@ impl Daemon {
         self.store_eviction_order(None, uid)
     }
 
-    /// Sends the jobs away. The order is not stored, so that it ends with the next boot.
+    /// Sends the jobs away. The order is not stored, so it ends when the daemon exits.
     fn shut_down(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
         tracing::info!(uid, "the machine shuts down; sending its jobs away");
         let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;

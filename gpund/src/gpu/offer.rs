@@ -298,7 +298,7 @@ fn normalize(name: &str) -> String {
 /// Returns one resource for each run of neighbouring GPUs that have the same type.
 fn to_resources(chosen: &[OfferedGpu]) -> Vec<GresInventory> {
     let mut resources = Vec::new();
-    for run in chosen.chunk_by(|left, expected| left.gres_type == expected.gres_type) {
+    for run in chosen.chunk_by(|left, right| left.gres_type == right.gres_type) {
         let own_devices = run.iter().filter_map(|gpu| gpu.unit.devices.first());
         resources.push(GresInventory {
             name: GPU.to_owned(),

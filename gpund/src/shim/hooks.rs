@@ -34,7 +34,7 @@ pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String
 }
 
 /// Returns true if a hook gets this `NAME=value` from the job's environment. It must not replace one of the `fixed`
-/// variables, and must not be one that the job's user chose.
+/// variables, and must be one that describes the job. Some values, such as the job's name, come from the user.
 fn is_inherited(variable: &str, fixed: &[String]) -> bool {
     let name = variable.split('=').next().unwrap_or_default();
     let is_fixed = fixed.iter().any(|entry| entry.strip_prefix(name).is_some_and(|rest| rest.starts_with('=')));

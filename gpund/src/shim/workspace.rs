@@ -1,5 +1,5 @@
 //! Moves a sealed job's files and output between its node and the depot. Each public function runs in a process of its
-//! own, so that the supervisor never waits for the network.
+//! own.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -3,7 +3,8 @@
 //! Process 1 of the container forks each task, and reports its pid inside the container. The task opens its streams,
 //! reports that it is ready, and waits at the start pipe. The kernel attaches the task's pid on the host to that
 //! report. When both pids of every task are known and agree, the tasks are moved into the step's cgroup, and each is
-//! sent one byte that lets it run its program. So nothing that a task starts escapes the cgroup.
+//! sent one byte that lets it run its program. So what a task starts is in the cgroup too. A task that cannot
+//! be moved is logged, and runs anyway.
 
 use std::fs::File;
 use std::io::Write;

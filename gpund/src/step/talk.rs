@@ -138,9 +138,12 @@ impl Conversation {
 
     /// Asks the running step to pause. The error says why it cannot.
     async fn pause_step(&mut self) -> Result<(), &'static str> {
+        // This is checked first, because nobody resumes a step whose pause was reported as failed.
+        if !self.link.is_connected() {
+            return Err(NOT_NOW);
+        }
         let (answer, answered) = oneshot::channel();
-        let sent = self.pause_requests.send(PauseRequest::Stand(answer)).await;
-        if sent.is_err() || !self.link.is_connected() {
+        if self.pause_requests.send(PauseRequest::Stand(answer)).await.is_err() {
             return Err(NOT_NOW);
         }
         answered.await.unwrap_or(Err(NOT_NOW))

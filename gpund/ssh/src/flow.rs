@@ -4,8 +4,8 @@
 //! channel's queue is full. A program that writes while it reads, such as `cat`, would then wait for ever.
 //!
 //! So each channel is emptied at once into a queue of our own. While that queue is long, the channel's window is opened
-//! by only two bytes at a time, which slows down this channel and no other. All queues of a connection together hold at
-//! most 64 MiB. Beyond that, the whole connection stops.
+//! by only two bytes at a time, which slows down this channel without stopping the others. The channels' queues
+//! together hold at most 64 MiB. Beyond that, the whole connection stops.
 
 use std::collections::HashMap;
 use std::io;

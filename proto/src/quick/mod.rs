@@ -2,8 +2,8 @@
 //!
 //! The client starts no thread. If the cluster has several controllers, it connects to the first that speaks.
 //!
-//! A call that was certainly not carried out, because the controller was busy or does not lead, is retried for a few
-//! seconds. A call whose connection broke is retried only if it is harmless to do twice. Otherwise the error is
+//! A call that a busy controller turned away is retried for a few seconds. If the cluster has other controllers, so is a
+//! call that reached no leader, and one whose connection broke if it is harmless to do twice. Otherwise the error is
 //! returned, and [`Quick::is_in_doubt`] tells the caller to find out what became of it.
 
 mod call;

@@ -6,7 +6,7 @@ struct UnsupportedVerb {
     keyword: &'static str,
     /// Slurm's message for a caller who lacks the right.
     for_users: &'static str,
-    /// The message for root, which says why, and what to do instead.
+    /// The message for root. Where gpunion has another way to do the same, it names that way.
     for_root: &'static str,
 }
 

@@ -22,8 +22,11 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
     let mut name = None;
     for word in words {
         let arg = Assignment::parse(word)?;
+        if arg.is("UserID", 4) && id_pair.is_none() {
+            // In Slurm it narrows `JobName` to one user. Ignoring it would change the jobs of all users.
+            return refuse("scontrol: error: UserID cannot select jobs; name them with JobId");
+        }
         if arg.is("JobId", 3) || arg.is("UserID", 4) {
-            // The owner of a job cannot be changed. Slurm ignores the attempt silently too.
             continue;
         }
         if arg.is("JobName", 4) || arg.is("Name", 4) {

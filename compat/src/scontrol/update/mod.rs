@@ -283,6 +283,7 @@ mod tests {
             ("", "too few arguments for update keyword"),
             ("foo=bar", "No valid entity in update command"),
             ("jobid=17", "No changes specified"),
+            ("jobname=a userid=bob timelimit=5", "scontrol: error: UserID cannot select jobs; name them with JobId"),
             ("jobid=17 foo=bar", "Update of this parameter is not supported: foo=bar\nRequest aborted"),
             ("jobid=17 foo", "Invalid input: foo\nRequest aborted"),
             ("jobid=17 timelimit=banana", "scontrol: error: Invalid TimeLimit value"),

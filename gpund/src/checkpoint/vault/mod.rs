@@ -11,7 +11,8 @@
 //! under which it is stored (see `secret`). The name of a list, the *manifest*, is kept in the replicated log. Whoever
 //! knows it can read and verify the whole checkpoint, and nobody else can.
 //!
-//! An object begins with a count and that many public names, unencrypted: those of the chunks that it refers to. So any
+//! An object begins with a count and that many public names, unencrypted: those of the chunks that it refers to, and
+//! for a list also the hash of its removal token. So any
 //! node can collect garbage without being able to read a checkpoint. The nonce and the compressed, encrypted contents
 //! follow.
 //!
@@ -469,7 +470,8 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 
 /// The two parts of a stored object.
 struct ObjectParts<'a> {
-    /// The public names of the chunks that the object refers to. Everybody can read these.
+    /// The public names of the chunks that the object refers to, and for a list the hash of its removal token.
+    /// Everybody can read these.
     references: Vec<Hash>,
     encrypted: &'a mut [u8],
 }

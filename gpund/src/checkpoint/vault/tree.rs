@@ -95,7 +95,8 @@ impl EntryKind {
 /// [`scan`] could not have produced.
 ///
 /// Each entry must lie in a folder that the list itself creates, so that no link is followed. For a sealed job, which
-/// has a `slot`, all owners are mapped into that slot, and the node's own folders may contain no links.
+/// has a `slot`, owners are mapped into that slot. In the node's own folders, except that of the SSH server, the
+/// folders and the node's files go to root, and no links are allowed.
 pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
     let mut is_folder_by_path: BTreeMap<PathBuf, bool> = BTreeMap::new();
     let mut link_targets = BTreeSet::new();

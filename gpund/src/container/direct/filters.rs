@@ -138,7 +138,7 @@ mod register {
 
 type EbpfInstruction = [u8; 8];
 
-/// Returns the rules of [`device_rules`] for cgroup v2, where they are an eBPF program.
+/// Returns the eBPF program for cgroup v2. It has the rules of [`device_rules`], except the one for 10:200.
 pub fn device_program() -> Vec<EbpfInstruction> {
     const ACCESS_MKNOD: u32 = 1;
     const KIND_CHARACTER: u32 = 2;

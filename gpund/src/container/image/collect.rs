@@ -45,6 +45,7 @@ impl Expiry {
 }
 
 /// Removes the layers, records and leftovers that are not in use and were last used more than `keep` before `now`.
+/// A half-removed layer is removed at any age.
 pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Collected> {
     let expiry = Expiry { now, keep };
     let mut removed = Collected::default();
