@@ -1,4 +1,7 @@
-//! Paths and names that released versions had, so that programs written against them still compile. New code does not use them.
+//! Keeps the paths and names of released versions, so that programs written against them still compile.
+//!
+//! The modules here mirror the released layout, and the modules of the same name re-export their contents. Code in this
+//! repository uses the items' real paths.
 
 pub use crate::{
     scontrol::{reservation_keys as reservation, update},
@@ -73,6 +76,7 @@ pub mod option {
     }
 }
 
+/// Formats steps as `squeue --steps` does by default. Its public path is `scontrol::step::table`.
 pub fn step_table(
     steps: &[crate::scontrol::step::Running<'_>],
     header: bool,

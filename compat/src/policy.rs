@@ -1,4 +1,7 @@
-//! The text of an owner's policy. The node daemon gets what it means.
+//! Parses and edits a lending policy: the TOML file in which a machine's owner sets the terms for guests.
+//!
+//! The node daemon receives the parsed [`Policy`], which also keeps the text. Values are first deserialised as strings
+//! with their positions and are interpreted afterwards, so that an error names its line and says what to write.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
@@ -12,7 +15,7 @@ use toml::Spanned;
 
 use crate::text::{memory, time};
 
-/// What a machine that joins begins with.
+/// The initial policy of a machine that joins. It means the same as an empty policy.
 pub const TEMPLATE: &str = r#"# The terms on which this machine is lent. Every key may be left out.
 
 # The account of the lab that owns it. That lab's jobs displace guests here, and what it lends raises their priority.
@@ -42,31 +45,37 @@ quiet = "15m"
 # offer = { imagenet = "/data/imagenet" }
 "#;
 
-/// The longest text, in bytes.
+/// The largest size of a policy, in bytes.
 const TEXT_MAX: usize = 8 << 10;
 
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 const HOURS_ADVICE: &str = "write days, times or both, such as Mon-Fri 19:00-08:00";
-const DAY: u32 = 24 * 60;
+const MINUTES_PER_DAY: u32 = 24 * 60;
 
+/// The value of `quiet` if the policy has none.
+const DEFAULT_QUIET_S: u64 = 15 * 60;
+
+/// A string with its position in the policy.
 type Text = Spanned<String>;
 
+/// The keys of a policy, before their values are interpreted. [`TEMPLATE`] explains them.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Written {
+struct PolicyFile {
     hours: Option<Spanned<Vec<Text>>>,
     lab: Option<Text>,
     caps: Caps,
     users: Vec<Text>,
     accounts: Vec<Text>,
     not_users: Vec<Text>,
-    reclaim: Option<Spanned<Words>>,
+    reclaim: Option<Spanned<StringOrList>>,
     quiet: Option<Text>,
     promise: Option<Text>,
-    network: Option<Spanned<Words>>,
+    network: Option<Spanned<StringOrList>>,
     offer: BTreeMap<String, Text>,
 }
 
+/// The table `caps`. serde shows this type's name to an owner who writes something other than a table.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Caps {
@@ -86,186 +95,310 @@ fn gpu_numbers<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Opti
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a text or a list of texts is expected")]
-enum Words {
+enum StringOrList {
     One(String),
     Many(Vec<String>),
 }
 
-/// Where in the text a mistake is, and what.
-type Mistake = (usize, String);
-
-fn read<T>(text: &Text, how: impl Fn(&str) -> Option<T>, advice: &str) -> Result<T, Mistake> {
-    how(text.get_ref().trim()).ok_or_else(|| (text.span().start, format!("{:?}: {advice}", text.get_ref())))
+/// An error in a policy, before its position is turned into a line number.
+struct Mistake {
+    /// The position in the policy's text, in bytes.
+    offset: usize,
+    message: String,
 }
 
-/// Reads names of users or accounts. Several in one string would match nobody.
-fn names(written: &[Text]) -> Result<Vec<String>, Mistake> {
-    let advice = "write each name in quotes of its own, as in [\"bob\", \"carol\"]";
-    written
-        .iter()
-        .map(|text| read(text, |name| (!name.contains([',', ';'])).then(|| name.to_owned()), advice))
-        .collect()
-}
-
-fn words(written: Spanned<Words>) -> Vec<Text> {
-    let span = written.span();
-    let all = match written.into_inner() {
-        Words::One(one) => vec![one],
-        Words::Many(all) => all,
-    };
-    all.into_iter().map(|word| Spanned::new(span.clone(), word.to_lowercase())).collect()
-}
-
-/// Such as `Mon-Fri 19:00-08:00`, `Sat,Sun` or `22:00-06:00`. A time that ends before it begins ends on the next day.
-fn hours(text: &str) -> Option<Vec<(u32, u32)>> {
-    let text = text.to_lowercase().replace('\u{2013}', "-");
-    let (days, times) = text.split_at(text.find(|sign: char| sign.is_ascii_digit()).unwrap_or(text.len()));
-    let day = |name: &str| (0..).zip(DAYS).find(|(_, day)| name.trim().len() >= 3 && day.starts_with(name.trim()));
-    let minute = |clock: &str| {
-        let (hour, minute) = clock.trim().split_once(':')?;
-        let (hour, minute) = (u32::from(hour.parse::<u8>().ok()?), u32::from(minute.parse::<u8>().ok()?));
-        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= DAY)
-    };
-    let (from, until) = match times.split_once('-') {
-        None if times.is_empty() => (0, DAY),
-        both => (minute(both?.0)?, minute(both?.1)?),
-    };
-    let until = if until > from { until } else { Some(until + DAY).filter(|until| *until > from)? };
-    let mut all = Vec::new();
-    for part in if days.trim().is_empty() && !times.is_empty() { "mon-sun" } else { days }.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (day(first)?.0, day(last)?.0);
-        let starts = (first..=first + (last + 7 - first) % 7).map(|day| day % 7 * DAY);
-        all.extend(starts.map(|start| (start + from, start + until)));
+impl Mistake {
+    /// Returns a mistake that quotes the refused value and says what to write instead.
+    fn in_value(value: &Text, advice: &str) -> Self {
+        Self { offset: value.span().start, message: format!("{:?}: {advice}", value.get_ref()) }
     }
-    Some(all)
 }
 
-fn range(text: &str) -> Option<(u32, u32)> {
+/// Returns a value without the white space around it.
+fn trimmed(value: &Text) -> &str {
+    value.get_ref().trim()
+}
+
+/// Reads names of users or accounts. Several names in one string are refused, because they would match nobody.
+fn read_names(values: &[Text]) -> Result<Vec<String>, Mistake> {
+    let mut names = Vec::new();
+    for value in values {
+        let name = trimmed(value);
+        if name.contains([',', ';']) {
+            return Err(Mistake::in_value(value, "write each name in quotes of its own, as in [\"bob\", \"carol\"]"));
+        }
+        names.push(name.to_owned());
+    }
+    Ok(names)
+}
+
+/// Returns the strings of a value in lower case. Each has the position of the whole value.
+fn lowercase_words(value: Spanned<StringOrList>) -> Vec<Text> {
+    let span = value.span();
+    let words = match value.into_inner() {
+        StringOrList::One(word) => vec![word],
+        StringOrList::Many(words) => words,
+    };
+    words.into_iter().map(|word| Spanned::new(span.clone(), word.to_lowercase())).collect()
+}
+
+/// Parses one entry of `hours`, such as `Mon-Fri 19:00-08:00`, `Sat,Sun` or `22:00-06:00`.
+///
+/// Returns one `(from, until)` for each day, in minutes since Monday 00:00. A range of days may wrap around the end of
+/// the week.
+fn parse_hours(text: &str) -> Option<Vec<(u32, u32)>> {
+    // An en dash counts as a hyphen.
+    let text = text.to_lowercase().replace('\u{2013}', "-");
+    let first_digit = text.find(|character: char| character.is_ascii_digit()).unwrap_or(text.len());
+    let (days, times) = text.split_at(first_digit);
+    let (from, until) = parse_time_range(times)?;
+    let days = if days.trim().is_empty() && !times.is_empty() { "mon-sun" } else { days };
+    let mut periods = Vec::new();
+    for range in days.split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let first = parse_weekday(first)?;
+        let last = parse_weekday(last)?;
+        let further_days = (last + 7 - first) % 7;
+        for day in first..=first + further_days {
+            let midnight = day % 7 * MINUTES_PER_DAY;
+            periods.push((midnight + from, midnight + until));
+        }
+    }
+    Some(periods)
+}
+
+/// Returns the number of a day, 0 for Monday, from at least three letters of its name in lower case.
+fn parse_weekday(name: &str) -> Option<u32> {
+    let name = name.trim();
+    if name.len() < 3 {
+        return None;
+    }
+    let index = DAYS.iter().position(|day| day.starts_with(name))?;
+    u32::try_from(index).ok()
+}
+
+/// Parses `HH:MM-HH:MM` into minutes since midnight. An empty text means the whole day. An end that is not after the
+/// start belongs to the next day.
+fn parse_time_range(text: &str) -> Option<(u32, u32)> {
+    if text.is_empty() {
+        return Some((0, MINUTES_PER_DAY));
+    }
+    let (from, until) = text.split_once('-')?;
+    let from = parse_time_of_day(from)?;
+    let mut until = parse_time_of_day(until)?;
+    if until <= from {
+        until += MINUTES_PER_DAY;
+    }
+    // Only `24:00-00:00` is still empty here.
+    if until > from { Some((from, until)) } else { None }
+}
+
+/// Parses `HH:MM`, up to `24:00`, into minutes since midnight.
+fn parse_time_of_day(text: &str) -> Option<u32> {
+    let (hour, minute) = text.trim().split_once(':')?;
+    let hour = u32::from(hour.parse::<u8>().ok()?);
+    let minute = u32::from(minute.parse::<u8>().ok()?);
+    let total = hour * 60 + minute;
+    if minute < 60 && total <= MINUTES_PER_DAY { Some(total) } else { None }
+}
+
+/// Parses an IPv4 address or a range such as `10.1.0.0/16` into the network's address and the length of its prefix.
+fn parse_ip_range(text: &str) -> Option<(u32, u32)> {
     let (address, length) = text.split_once('/').unwrap_or((text, "32"));
-    let length = length.parse().ok().filter(|length| *length <= 32)?;
-    Some((address.parse::<Ipv4Addr>().ok()?.to_bits() & u32::MAX.checked_shl(32 - length).unwrap_or(0), length))
+    let length: u32 = length.parse().ok()?;
+    if length > 32 {
+        return None;
+    }
+    let address: Ipv4Addr = address.parse().ok()?;
+    let mask = u32::MAX.checked_shl(32 - length).unwrap_or(0);
+    Some((address.to_bits() & mask, length))
 }
 
-fn opening(network: Option<Spanned<Words>>, offers: &BTreeMap<String, Text>) -> Result<Opening, Mistake> {
+/// Reads the keys `network` and `offer`.
+fn read_opening(network: Option<Spanned<StringOrList>>, offers: &BTreeMap<String, Text>) -> Result<Opening, Mistake> {
     let mut opening = Opening::default();
-    let network = network.map(words).unwrap_or_default();
+    let network = network.map(lowercase_words).unwrap_or_default();
     for word in &network {
         match word.get_ref().as_str() {
             "internet" => {}
             "none" if network.len() == 1 => opening.no_network = true,
-            _ => opening.ranges.push(read(word, range, "write \"internet\", \"none\", or ranges such as 10.1.0.0/16")?),
+            _ => {
+                let Some(range) = parse_ip_range(trimmed(word)) else {
+                    return Err(Mistake::in_value(word, "write \"internet\", \"none\", or ranges such as 10.1.0.0/16"));
+                };
+                opening.ranges.push(range);
+            }
         }
     }
     for (name, folder) in offers {
-        let is_word = !name.is_empty() && name.chars().all(|sign| sign.is_ascii_alphanumeric() || "_-".contains(sign));
-        let path = |path: &str| (is_word && path.starts_with('/')).then(|| path.to_owned());
-        let advice = "an offer is an absolute path, under a name of letters, digits, - and _";
-        opening.offers.push((name.clone(), read(folder, path, advice)?));
+        let path = trimmed(folder);
+        if !is_offer_name(name) || !path.starts_with('/') {
+            let advice = "an offer is an absolute path, under a name of letters, digits, - and _";
+            return Err(Mistake::in_value(folder, advice));
+        }
+        opening.offers.push((name.clone(), path.to_owned()));
     }
     Ok(opening)
 }
 
-fn meaning(text: &str) -> Result<Policy, Mistake> {
-    let written: Written =
-        toml::from_str(text).map_err(|error| (error.span().map_or(0, |at| at.start), error.message().to_owned()))?;
-    let span = |text: &Option<Text>, usual| {
-        text.as_ref().map_or(Ok(usual), |text| read(text, time::span, "write a number with s, m, h or d, such as 15m"))
+fn is_offer_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|character| character.is_ascii_alphanumeric() || "_-".contains(character))
+}
+
+/// Reads the key `hours`. The result is empty, which means always, only if the key is missing.
+fn read_hours(list: Option<Spanned<Vec<Text>>>) -> Result<Vec<(u32, u32)>, Mistake> {
+    let Some(list) = list else {
+        return Ok(Vec::new());
     };
-    let size = |text: &Text| {
-        let mib = |text: &str| memory::parse_mib(text).ok().filter(|mib| *mib > 0).map(MemoryMib);
-        read(text, mib, "write a size above 0, such as 64G")
-    };
-    let limit = |text: &Text| {
-        let seconds = |text: &str| time::Limit::parse(text).map_or_else(|_| time::span(text), time::Limit::seconds);
-        read(text, |text| seconds(text).filter(|seconds| *seconds > 0), "write a time as for --time, such as 2-0")
-    };
-    let account = |text: &Text| {
-        read(
-            text,
-            |name| is_name(name).then(|| name.to_lowercase()),
-            "write the name of an account, as `sshare` lists it",
-        )
-    };
-    let mut all_hours = Vec::new();
-    if let Some(list) = written.hours {
-        for text in list.get_ref() {
-            all_hours.extend(read(text, hours, HOURS_ADVICE)?);
-        }
-        all_hours.first().ok_or((list.span().start, "no hours: leave the key out to lend always".to_owned()))?;
+    let mut periods = Vec::new();
+    for entry in list.get_ref() {
+        let Some(entry_periods) = parse_hours(trimmed(entry)) else {
+            return Err(Mistake::in_value(entry, HOURS_ADVICE));
+        };
+        periods.extend(entry_periods);
     }
-    let cause = |word: &Text| {
-        read(word, |word| ["gpu", "login"].into_iter().find(|one| *one == word), "write \"gpu\" or \"login\"")
+    if periods.is_empty() {
+        let message = "no hours: leave the key out to lend always".to_owned();
+        return Err(Mistake { offset: list.span().start, message });
+    }
+    Ok(periods)
+}
+
+/// The kinds of the owner's activity that take a GPU or the machine back.
+struct ReclaimTriggers {
+    gpu: bool,
+    login: bool,
+}
+
+fn read_reclaim(value: Option<Spanned<StringOrList>>) -> Result<ReclaimTriggers, Mistake> {
+    let Some(value) = value else {
+        return Ok(ReclaimTriggers { gpu: true, login: false });
     };
-    let reclaim = written.reclaim.map_or(Ok(vec!["gpu"]), |all| words(all).iter().map(cause).collect())?;
-    let Written { caps, users, accounts, not_users, .. } = written;
-    let job_time_s = caps.job_time.as_ref().map(limit).transpose()?;
+    let mut triggers = ReclaimTriggers { gpu: false, login: false };
+    for word in lowercase_words(value) {
+        match trimmed(&word) {
+            "gpu" => triggers.gpu = true,
+            "login" => triggers.login = true,
+            _ => return Err(Mistake::in_value(&word, "write \"gpu\" or \"login\"")),
+        }
+    }
+    Ok(triggers)
+}
+
+/// Reads a length of time such as `15m`, in seconds.
+fn read_duration(value: &Text) -> Result<u64, Mistake> {
+    time::span(trimmed(value)).ok_or_else(|| Mistake::in_value(value, "write a number with s, m, h or d, such as 15m"))
+}
+
+fn read_size(value: &Text) -> Result<MemoryMib, Mistake> {
+    match memory::parse_mib(trimmed(value)) {
+        Ok(mib) if mib > 0 => Ok(MemoryMib(mib)),
+        _ => Err(Mistake::in_value(value, "write a size above 0, such as 64G")),
+    }
+}
+
+/// Reads a finite time limit in seconds. It is written as for `--time`, or with a unit.
+fn read_time_limit(value: &Text) -> Result<u64, Mistake> {
+    let text = trimmed(value);
+    let seconds = match time::Limit::parse(text) {
+        Ok(limit) => limit.seconds(),
+        Err(_) => time::span(text),
+    };
+    match seconds {
+        Some(seconds) if seconds > 0 => Ok(seconds),
+        _ => Err(Mistake::in_value(value, "write a time as for --time, such as 2-0")),
+    }
+}
+
+fn read_account(value: &Text) -> Result<String, Mistake> {
+    let name = trimmed(value);
+    if !is_name(name) {
+        return Err(Mistake::in_value(value, "write the name of an account, as `sshare` lists it"));
+    }
+    Ok(name.to_lowercase())
+}
+
+/// Interprets the text of a policy. Stops at the first mistake.
+fn read_policy(text: &str) -> Result<Policy, Mistake> {
+    let file = toml::from_str::<PolicyFile>(text).map_err(|error| Mistake {
+        offset: error.span().map_or(0, |span| span.start),
+        message: error.message().to_owned(),
+    })?;
+    let hours = read_hours(file.hours)?;
+    let reclaim = read_reclaim(file.reclaim)?;
+    let caps = file.caps;
+    let job_time_s = caps.job_time.as_ref().map(read_time_limit).transpose()?;
     Ok(Policy {
         text: text.to_owned(),
-        lab: written.lab.as_ref().map(account).transpose()?,
-        hours: all_hours,
+        lab: file.lab.as_ref().map(read_account).transpose()?,
+        hours,
         terms: Terms {
-            users: names(&users)?,
-            accounts: names(&accounts)?,
-            not_users: names(&not_users)?,
+            users: read_names(&file.users)?,
+            accounts: read_names(&file.accounts)?,
+            not_users: read_names(&file.not_users)?,
             job_time_s,
             closes: None,
         },
         gpus: caps.gpus.map(|gpus| gpus.into_iter().map(u32::from).collect()),
         cpus: caps.cpus.map(u32::from),
-        memory: caps.memory.as_ref().map(size).transpose()?,
-        disk: caps.disk.as_ref().map(size).transpose()?,
-        reclaims_gpu: reclaim.contains(&"gpu"),
-        reclaims_login: reclaim.contains(&"login"),
-        quiet_s: span(&written.quiet, 15 * 60)?,
-        promise_s: span(&written.promise, 0)?,
-        opening: opening(written.network, &written.offer)?,
+        memory: caps.memory.as_ref().map(read_size).transpose()?,
+        disk: caps.disk.as_ref().map(read_size).transpose()?,
+        reclaims_gpu: reclaim.gpu,
+        reclaims_login: reclaim.login,
+        quiet_s: file.quiet.as_ref().map(read_duration).transpose()?.unwrap_or(DEFAULT_QUIET_S),
+        promise_s: file.promise.as_ref().map(read_duration).transpose()?.unwrap_or(0),
+        opening: read_opening(file.network, &file.offer)?,
     })
 }
 
-/// What is wrong with a policy, and in which line.
+/// A message for the owner that says what is wrong with a policy and, if possible, in which line.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct PolicyError(String);
 
-/// Reads a policy.
-///
-/// # Errors
-/// [`PolicyError`].
+/// Parses the contents of a policy file. A byte order mark is ignored.
 pub fn parse(bytes: &[u8]) -> Result<Policy, PolicyError> {
     if bytes.len() > TEXT_MAX {
         return Err(PolicyError(format!("a policy has at most {TEXT_MAX} bytes")));
     }
     let text = str::from_utf8(bytes).map_err(|_| PolicyError("it is not UTF-8: save it as that".to_owned()))?;
     let text = text.trim_start_matches('\u{feff}');
-    meaning(text).map_err(|(at, what)| {
-        PolicyError(format!("line {}: {what}", 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count()))
+    read_policy(text).map_err(|mistake| {
+        let line = 1 + text.bytes().take(mistake.offset).filter(|byte| *byte == b'\n').count();
+        PolicyError(format!("line {line}: {}", mistake.message))
     })
 }
 
-fn hours_written(text: &str) -> Option<Spanned<Vec<Text>>> {
-    toml::from_str::<Written>(text).ok()?.hours
+/// Returns the value of `hours` with its position, or `None` if the key is missing or the text is invalid.
+fn find_hours(text: &str) -> Option<Spanned<Vec<Text>>> {
+    toml::from_str::<PolicyFile>(text).ok()?.hours
 }
 
-/// The lending hours of a policy, as they are written.
+/// Returns the lending hours of a policy as its owner wrote them.
 pub fn hours_of(policy: &Policy) -> Vec<String> {
-    hours_written(&policy.text).into_iter().flat_map(Spanned::into_inner).map(Spanned::into_inner).collect()
+    match find_hours(&policy.text) {
+        Some(list) => list.into_inner().into_iter().map(Spanned::into_inner).collect(),
+        None => Vec::new(),
+    }
 }
 
-/// The same policy with other hours; none: always. The rest of its text stays as it is.
-///
-/// # Errors
-/// The hours cannot be read.
-pub fn with_hours(policy: &Policy, all: &[String]) -> Result<Policy, PolicyError> {
-    if let Some(wrong) = all.iter().find(|text| hours(text.trim()).is_none()) {
-        return Err(PolicyError(format!("{:?}: {HOURS_ADVICE}", format!("{wrong:.80}"))));
+/// Returns a copy of the policy with other hours. An empty list means always. The rest of the text, including its
+/// comments, is kept.
+pub fn with_hours(policy: &Policy, entries: &[String]) -> Result<Policy, PolicyError> {
+    if let Some(invalid) = entries.iter().find(|entry| parse_hours(entry.trim()).is_none()) {
+        let shortened = format!("{invalid:.80}");
+        return Err(PolicyError(format!("{shortened:?}: {HOURS_ADVICE}")));
     }
+    let line =
+        if entries.is_empty() { String::new() } else { format!("hours = {}", toml::Value::from(entries.to_vec())) };
     let mut text = policy.text.clone();
-    let key = if all.is_empty() { String::new() } else { format!("hours = {}", toml::Value::from(all.to_vec())) };
-    match hours_written(&text).map(|list| list.span()) {
-        Some(list) => text.replace_range(text[..list.start].rfind('\n').map_or(0, |at| at + 1)..list.end, &key),
-        None if key.is_empty() => {}
-        None => text.insert_str(0, &format!("{key}\n")),
+    if let Some(old_list) = find_hours(&text) {
+        let span = old_list.span();
+        let line_start = text[..span.start].rfind('\n').map_or(0, |newline| newline + 1);
+        text.replace_range(line_start..span.end, &line);
+    } else if !line.is_empty() {
+        // At the end of the text, the key could become part of a table such as `[caps]`.
+        text.insert_str(0, &format!("{line}\n"));
     }
     let changed = parse(text.as_bytes())?;
     Ok(Policy { text: changed.text, hours: changed.hours, ..policy.clone() })
@@ -305,15 +438,21 @@ mod tests {
     #[test]
     fn hours_are_minutes_of_the_week() {
         let rows: [(&str, &[(u32, u32)]); 4] = [
-            ("MONDAY", &[(0, DAY)]),
-            ("Sun-Mon 19:00-8:00", &[(6 * DAY + 1140, 7 * DAY + 480), (1140, DAY + 480)]),
-            ("tue, thu 00:30 - 24:00", &[(DAY + 30, 2 * DAY), (3 * DAY + 30, 4 * DAY)]),
-            ("Mon 08:00-08:00", &[(480, DAY + 480)]),
+            ("MONDAY", &[(0, MINUTES_PER_DAY)]),
+            (
+                "Sun-Mon 19:00-8:00",
+                &[(6 * MINUTES_PER_DAY + 1140, 7 * MINUTES_PER_DAY + 480), (1140, MINUTES_PER_DAY + 480)],
+            ),
+            (
+                "tue, thu 00:30 - 24:00",
+                &[(MINUTES_PER_DAY + 30, 2 * MINUTES_PER_DAY), (3 * MINUTES_PER_DAY + 30, 4 * MINUTES_PER_DAY)],
+            ),
+            ("Mon 08:00-08:00", &[(480, MINUTES_PER_DAY + 480)]),
         ];
-        for (text, right) in rows {
-            assert_eq!(hours(text).as_deref(), Some(right), "{text}");
+        for (text, expected) in rows {
+            assert_eq!(parse_hours(text).as_deref(), Some(expected), "{text}");
         }
-        assert_eq!(hours("22:00-06:00").map(|all| all.len()), Some(7));
+        assert_eq!(parse_hours("22:00-06:00").map(|all| all.len()), Some(7));
     }
 
     #[test]
@@ -335,8 +474,8 @@ mod tests {
             ("quiet = 15m", ""),
         ];
         for (line, words) in rows {
-            let said = parse(format!("# mine\n\n{line}\n").as_bytes()).unwrap_err().to_string();
-            assert!(said.starts_with("line 3: ") && said.contains(words), "{line}: {said}");
+            let message = parse(format!("# mine\n\n{line}\n").as_bytes()).unwrap_err().to_string();
+            assert!(message.starts_with("line 3: ") && message.contains(words), "{line}: {message}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! In sentences: why a job waits, how it ended, and what keeps it from getting more time.
+//! Explains in sentences why a job waits, how it ended, and what keeps it from getting more time.
+//!
+//! An explanation begins with the job's name, and the `describe_*` function for its state completes that sentence.
+//! Further sentences follow on indented lines. Names and texts that users chose pass through [`printable`].
 
 pub mod array;
 pub mod figures;
@@ -22,15 +25,17 @@ use crate::{
     text::{hostlist, jobid, moment, printable::printable, time},
 };
 
-/// Beyond this an expected start only says that some job has no time limit, in seconds.
+/// An expected start that is at least this many seconds away means only that some job has no time limit.
 pub const FAR_S: u64 = 300 * 86_400;
 
-/// So many jobs are named, and the others counted.
+/// The most jobs that a list shows by their ids.
 const NAMED_MAX: usize = 6;
 
-/// Slurm's signal number for a script that could not be started, for example because its output file could not be opened.
+/// Slurm's signal number for a script that could not be started, for example because its output file could not be
+/// opened.
 const SIGNAL_NOT_STARTED: u8 = 53;
 
+/// Formats a moment as Slurm's commands do by default.
 fn clock(at: TimeMs, zone: &TimeZone) -> String {
     moment::show(i64::try_from(at.as_s()).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard)
 }
@@ -44,81 +49,94 @@ fn rounded_span(seconds: u64) -> String {
     }
 }
 
-/// Everything there is to say of a job.
+/// Returns the whole explanation of one job, ending with a line break.
 pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
-    let view = &answer.job;
-    let job = &view.job;
+    let job = &answer.job.job;
     let head = format!("Job {} ({}) of {}", jobid::shown_id(job), job.spec.name, job.owner.user);
     let mut out = printable(&head).into_owned();
-    let run = job.run.as_ref();
-    let started = run.map(|run| clock(run.launched.unwrap_or(run.placed), zone)).unwrap_or_default();
-    let nodes = hostlist::compress(view.nodes.iter().map(String::as_str));
-    let nodes = printable(&nodes);
     match job.state {
         JobState::Pending if job.is_asleep() => {
             let _ =
                 write!(out, " sleeps: it was idle, and is saved.\n  `gpun ssh {}` or its notebook wakes it.", job.id);
         }
-        JobState::Pending => out.push_str(&waiting(answer, zone)),
-        JobState::Running => {
-            if run.is_some_and(|run| run.launched.is_none()) {
-                let _ = write!(out, " was placed on {nodes} at {started}, and has not started there yet.");
-            } else {
-                let _ = write!(out, " started on {nodes} at {started}.");
-            }
-            match job.runs_until() {
-                Some(end) => {
-                    let _ = write!(out, "\n  It reaches its time limit at {}.", clock(end, zone));
-                }
-                None => out.push_str("\n  It has no time limit."),
-            }
-            if job.end_order.is_some() {
-                out.push_str("\n  It is being ended.");
-            } else if job.is_departing() {
-                out.push_str("\n  It has to leave one of its nodes, and is being ended on all of them.");
-            }
-            out.push_str(&causes(answer, zone));
-            if answer.checkpoint_every_s > 0 {
-                let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
-            }
-            if let Some(why) = &job.unsaved {
-                let _ = write!(out, "\n  When its machine is taken back it starts again elsewhere: {why}.");
-            }
-        }
+        JobState::Pending => out.push_str(&describe_waiting(answer, zone)),
+        JobState::Running => out.push_str(&describe_running(answer, zone)),
         JobState::Suspended => {
-            let _ = write!(out, " is suspended on {nodes}.{}", causes(answer, zone));
+            let _ = write!(out, " is suspended on {}.{}", node_list(&answer.job.nodes), cause_lines(answer, zone));
         }
-        _ => out.push_str(&over(job, zone)),
+        _ => out.push_str(&describe_ended(job, zone)),
     }
-    let moved = job.moved.as_ref();
-    match moved {
-        // It did not come to that.
-        Some(moved) if moved.attempt == job.attempt && job.state.is_final() && job.run.is_some() => {
-            let _ = write!(out, "\n  {}.", upper(&printable(&moved.cause())));
-        }
-        Some(moved) if job.state.is_final() && job.run.is_none() => {
-            let _ = write!(out, "\n  It had left its node, and did not run again: {}.", printable(&moved.cause()));
-        }
-        Some(moved) => {
-            let outcome = if job.state.is_final() { past_outcome(moved) } else { moved.outcome("") };
-            let _ = write!(out, "\n  Last move: {}. From there it {outcome}.", printable(&moved.cause()));
-            if job.restarts > 1 {
-                let _ = write!(
-                    out,
-                    "\n  `sacct -D -j {} -o NodeList,SystemComment%200` tells of its earlier moves.",
-                    job.id
-                );
-            }
-        }
-        None => {}
+    if let Some(moved) = &job.moved {
+        out.push_str(&describe_move(job, moved));
     }
-    if let Some(text) = job.reason_text.as_ref().filter(|text| moved.is_none_or(|moved| moved.detail != **text)) {
-        let _ = write!(out, "\n  {}", printable(text));
+    if let Some(text) = &job.reason_text {
+        let is_shown_with_move = job.moved.as_ref().is_some_and(|moved| moved.detail == *text);
+        if !is_shown_with_move {
+            let _ = write!(out, "\n  {}", printable(text));
+        }
     }
     out.push('\n');
     out
 }
 
+/// Returns the names of nodes as a printable host list, such as `n[1-3]`.
+fn node_list(names: &[String]) -> String {
+    let list = hostlist::compress(names.iter().map(String::as_str));
+    printable(&list).into_owned()
+}
+
+fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
+    let job = &answer.job.job;
+    let run = job.run.as_ref();
+    let started = run.map(|run| clock(run.launched.unwrap_or(run.placed), zone)).unwrap_or_default();
+    let nodes = node_list(&answer.job.nodes);
+    let mut out = if run.is_some_and(|run| run.launched.is_none()) {
+        format!(" was placed on {nodes} at {started}, and has not started there yet.")
+    } else {
+        format!(" started on {nodes} at {started}.")
+    };
+    match job.runs_until() {
+        Some(end) => {
+            let _ = write!(out, "\n  It reaches its time limit at {}.", clock(end, zone));
+        }
+        None => out.push_str("\n  It has no time limit."),
+    }
+    if job.end_order.is_some() {
+        out.push_str("\n  It is being ended.");
+    } else if job.is_departing() {
+        out.push_str("\n  It has to leave one of its nodes, and is being ended on all of them.");
+    }
+    out.push_str(&cause_lines(answer, zone));
+    if answer.checkpoint_every_s > 0 {
+        let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
+    }
+    if let Some(why) = &job.unsaved {
+        let _ = write!(out, "\n  When its machine is taken back it starts again elsewhere: {why}.");
+    }
+    out
+}
+
+/// Returns the lines about the last time that the job had to leave its node.
+fn describe_move(job: &Job, moved: &Move) -> String {
+    let cause = moved.cause();
+    let cause = printable(&cause);
+    let has_ended = job.state.is_final();
+    if has_ended && job.run.is_none() {
+        return format!("\n  It had left its node, and did not run again: {cause}.");
+    }
+    if has_ended && moved.attempt == job.attempt {
+        // The job ended instead of moving, so only the cause is shown.
+        return format!("\n  {}.", capitalize(&cause));
+    }
+    let outcome = if has_ended { past_outcome(moved) } else { moved.outcome("") };
+    let mut out = format!("\n  Last move: {cause}. From there it {outcome}.");
+    if job.restarts > 1 {
+        let _ = write!(out, "\n  `sacct -D -j {} -o NodeList,SystemComment%200` tells of its earlier moves.", job.id);
+    }
+    out
+}
+
+/// Returns the outcome of a move in the past tense, for a job that has ended since.
 fn past_outcome(moved: &Move) -> String {
     match moved.course {
         Course::Continues => "continued where it was".to_owned(),
@@ -147,7 +165,7 @@ fn outcome(job: &Job) -> String {
         JobState::OutOfMemory => "used more memory than it was given and was ended".to_owned(),
         _ => match (job.reason, job.exit) {
             (Reason::LaunchFailure, _) => "could not be started".to_owned(),
-            // A real signal of that number comes without a text.
+            // A job that a real signal of this number ended has no reason text.
             (_, exit) if exit.signal == SIGNAL_NOT_STARTED && job.reason_text.is_some() => {
                 "could not be started".to_owned()
             }
@@ -157,56 +175,46 @@ fn outcome(job: &Job) -> String {
     }
 }
 
-fn over(job: &Job, zone: &TimeZone) -> String {
-    let how = outcome(job);
-    let ended = job.ended.map(|at| format!(" at {}", clock(at, zone))).unwrap_or_default();
-    let cleaning = match &job.undelivered {
-        _ if job.is_returning() => "\n  Its files are on their way home.".to_owned(),
-        _ if job.is_completing() => "\n  Its nodes are still cleaning up.".to_owned(),
-        Some(Undelivered::Kept(why)) => {
-            format!(
-                "\n  Not all of its files are at home: {}.\n  `gpun workspace pull {}` brings what can come, and names the rest.",
-                printable(why),
-                job.id
-            )
-        }
-        _ => String::new(),
-    };
-    let ran = run_time_s(job).map(|seconds| format!(", after {}", time::short(seconds))).unwrap_or_default();
-    format!(" {how}{ended}{ran}.{cleaning}")
+fn describe_ended(job: &Job, zone: &TimeZone) -> String {
+    let mut out = format!(" {}", outcome(job));
+    if let Some(ended) = job.ended {
+        let _ = write!(out, " at {}", clock(ended, zone));
+    }
+    if let Some(seconds) = run_time_s(job) {
+        let _ = write!(out, ", after {}", time::short(seconds));
+    }
+    out.push('.');
+    if job.is_returning() {
+        out.push_str("\n  Its files are on their way home.");
+    } else if job.is_completing() {
+        out.push_str("\n  Its nodes are still cleaning up.");
+    } else if let Some(Undelivered::Kept(why)) = &job.undelivered {
+        let _ = write!(out, "\n  Not all of its files are at home: {}.", printable(why));
+        let _ = write!(out, "\n  `gpun workspace pull {}` brings what can come, and names the rest.", job.id);
+    }
+    out
 }
 
-fn causes(answer: &WhyView, zone: &TimeZone) -> String {
+/// Returns one indented line for each cause, each preceded by a line break.
+fn cause_lines(answer: &WhyView, zone: &TimeZone) -> String {
     answer.causes.iter().map(|cause| format!("\n  {}", printable(&sentence(cause, zone)))).collect()
 }
 
-fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
-    let view = &answer.job;
-    let mut out = format!(" waits.{}", causes(answer, zone));
+fn describe_waiting(answer: &WhyView, zone: &TimeZone) -> String {
+    let mut out = format!(" waits.{}", cause_lines(answer, zone));
     if answer.causes.is_empty() {
         out.push_str("\n  Nothing keeps it from starting: it starts with the next plan, within moments.");
     }
     if answer.ahead > 0 {
         let jobs_are = if answer.ahead == 1 { "job is" } else { "jobs are" };
         let _ = write!(out, "\n  {} {jobs_are} ahead of it in the queue.", answer.ahead);
-        let _ = write!(out, " Its own priority is {}.", view.job.priority);
+        let _ = write!(out, " Its own priority is {}.", answer.job.job.priority);
         for (job, user, priority) in answer.ahead_first.iter().take(NAMED_MAX) {
             let _ = write!(out, "\n    job {job} of {}, priority {priority}", printable(user));
         }
     }
-    let soon = |start: &TimeMs| start.since_s(view.last_evaluated.unwrap_or(*start)) < FAR_S;
-    if view.start_estimate.is_some_and(|start| !soon(&start)) {
-        out.push_str("\n  Nobody knows when it starts: a job without a time limit has what it needs.");
-    }
-    if let Some(start) = view.start_estimate.filter(soon) {
-        let nodes = hostlist::compress(view.planned_nodes.iter().map(String::as_str));
-        let place = if nodes.is_empty() { String::new() } else { format!(" on {}", printable(&nodes)) };
-        let _ = write!(out, "\n  Expected start: {} at the latest{place}", clock(start, zone));
-        out.push_str(if answer.is_promised {
-            ". That is promised."
-        } else {
-            ", unless a job of a higher priority comes."
-        });
+    if let Some(start) = answer.job.start_estimate {
+        out.push_str(&describe_expected_start(answer, start, zone));
     }
     for option in &answer.hints {
         let _ = write!(out, "\n  With {} it would start now.", printable(option));
@@ -214,69 +222,102 @@ fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
     out
 }
 
-fn named(jobs: &[JobId]) -> String {
-    let list: Vec<String> = jobs.iter().take(NAMED_MAX).map(JobId::to_string).collect();
-    let more = jobs.len().saturating_sub(NAMED_MAX);
-    let tail = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("{}{tail}", list.join(", "))
+fn describe_expected_start(answer: &WhyView, start: TimeMs, zone: &TimeZone) -> String {
+    let wait_s = start.since_s(answer.job.last_evaluated.unwrap_or(start));
+    if wait_s >= FAR_S {
+        return "\n  Nobody knows when it starts: a job without a time limit has what it needs.".to_owned();
+    }
+    let mut out = format!("\n  Expected start: {} at the latest", clock(start, zone));
+    let nodes = node_list(&answer.job.planned_nodes);
+    if !nodes.is_empty() {
+        let _ = write!(out, " on {nodes}");
+    }
+    if answer.is_promised {
+        out.push_str(". That is promised.");
+    } else {
+        out.push_str(", unless a job of a higher priority comes.");
+    }
+    out
 }
 
-/// One cause.
+/// Lists the first [`NAMED_MAX`] ids and counts the others.
+fn job_list(jobs: &[JobId]) -> String {
+    let ids: Vec<String> = jobs.iter().take(NAMED_MAX).map(JobId::to_string).collect();
+    let mut list = ids.join(", ");
+    if jobs.len() > NAMED_MAX {
+        let _ = write!(list, " and {} more", jobs.len() - NAMED_MAX);
+    }
+    list
+}
+
+/// Returns the sentence that explains one cause of waiting.
 pub fn sentence(cause: &Cause, zone: &TimeZone) -> String {
     match cause {
         Cause::WaitsFor { jobs, until } => {
-            let s = if jobs.len() == 1 { "" } else { "s" };
+            let plural = if jobs.len() == 1 { "" } else { "s" };
             let when = match until {
                 Some(at) => format!("; enough is free by {}", clock(*at, zone)),
                 None => "; at least one of them has no time limit, so nobody knows until when".to_owned(),
             };
-            format!("What it needs is held by job{s} {}{when}.", named(jobs))
+            format!("What it needs is held by job{plural} {}{when}.", job_list(jobs))
         }
         Cause::Behind { job } => format!("Job {job} has a higher priority and goes first."),
-        Cause::Short { what, nodes, of, names } => {
-            let which = if nodes == of { format!("all {of} nodes") } else { format!("{nodes} of {of} nodes") };
-            let which = match (names.as_str(), of) {
-                ("", 1) => "the only node".to_owned(),
-                ("", _) => which,
-                (names, _) => names.to_owned(),
-            };
-            let subject = if names.is_empty() { upper(&which) } else { names.clone() };
-            match (what.as_str(), *nodes == 1 || *of == 1) {
-                ("drained", one) => format!("{subject} {} drained.", if one { "is" } else { "are" }),
-                ("down", one) => format!("{subject} {} down.", if one { "is" } else { "are" }),
-                ("excluded", one) => {
-                    format!("{subject} {} excluded by the job itself.", if one { "is" } else { "are" })
-                }
-                ("features", one) => {
-                    format!("{subject} {} not the features that it asks for.", if one { "has" } else { "have" })
-                }
-                ("cpus", _) => format!("Not enough CPUs are free on {which}."),
-                ("memory", _) => format!("Not enough memory is free on {which}."),
-                ("gres/gpu", _) => format!("Not enough GPUs are free on {which}."),
-                ("GPUs of its checkpoint", _) => format!("The GPUs that its checkpoint needs are not on {which}."),
-                ("size", one) => format!("{subject} {} too small for it.", if one { "is" } else { "are" }),
-                ("whole nodes", one) => {
-                    let run = if one { "runs" } else { "run" };
-                    format!("{subject} {run} other jobs, and it wants whole nodes.")
-                }
-                ("kept for jobs before it", _) => format!("What is free on {which} is kept for jobs before it."),
-                (gres, _) if gres.starts_with("gres/") => format!("Not enough {gres} is free on {which}."),
-                (other, one) => format!("{subject} {} {other}.", if one { "lacks" } else { "lack" }),
-            }
-        }
-        Cause::Limit { what } => format!("{}.", upper(what.trim_end_matches('.'))),
+        Cause::Short { what, nodes, of, names } => shortage_sentence(what, *nodes, *of, names),
+        Cause::Limit { what } => format!("{}.", capitalize(what.trim_end_matches('.'))),
         Cause::Held { by_operator: true } => "It is held by an operator, who alone can release it.".to_owned(),
         Cause::Held { by_operator: false } => "It is held; `scontrol release` lets it start.".to_owned(),
         Cause::Begin { at } => format!("It was asked to start not before {}.", clock(*at, zone)),
     }
 }
 
-fn upper(text: &str) -> String {
+/// Explains a [`Cause::Short`]: `affected` of the `considered` nodes cannot take the job because of `what`. `names` is
+/// empty unless the job asks for nodes by name.
+fn shortage_sentence(what: &str, affected: u32, considered: u32, names: &str) -> String {
+    let nodes = if !names.is_empty() {
+        names.to_owned()
+    } else if considered == 1 {
+        "the only node".to_owned()
+    } else if affected == considered {
+        format!("all {considered} nodes")
+    } else {
+        format!("{affected} of {considered} nodes")
+    };
+    // Node names keep their case at the start of a sentence.
+    let subject = if names.is_empty() { capitalize(&nodes) } else { names.to_owned() };
+    let is_singular = affected == 1 || considered == 1;
+    let are = if is_singular { "is" } else { "are" };
+    match what {
+        "drained" => format!("{subject} {are} drained."),
+        "down" => format!("{subject} {are} down."),
+        "excluded" => format!("{subject} {are} excluded by the job itself."),
+        "features" => {
+            let have = if is_singular { "has" } else { "have" };
+            format!("{subject} {have} not the features that it asks for.")
+        }
+        "cpus" => format!("Not enough CPUs are free on {nodes}."),
+        "memory" => format!("Not enough memory is free on {nodes}."),
+        "gres/gpu" => format!("Not enough GPUs are free on {nodes}."),
+        "GPUs of its checkpoint" => format!("The GPUs that its checkpoint needs are not on {nodes}."),
+        "size" => format!("{subject} {are} too small for it."),
+        "whole nodes" => {
+            let run = if is_singular { "runs" } else { "run" };
+            format!("{subject} {run} other jobs, and it wants whole nodes.")
+        }
+        "kept for jobs before it" => format!("What is free on {nodes} is kept for jobs before it."),
+        gres if gres.starts_with("gres/") => format!("Not enough {gres} is free on {nodes}."),
+        other => {
+            let lack = if is_singular { "lacks" } else { "lack" };
+            format!("{subject} {lack} {other}.")
+        }
+    }
+}
+
+fn capitalize(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }
 
-/// What stands against a longer time limit.
+/// Returns a clause that says what prevents a longer time limit.
 pub fn obstacle(obstacle: &Obstacle) -> String {
     match obstacle {
         Obstacle::Partition(name) => format!("partition {name} allows no longer limit"),

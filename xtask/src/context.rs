@@ -1,4 +1,4 @@
-//! Where things are, and how cargo is called.
+//! Locates the clone, the cache and the build folder, and runs cargo and other commands.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -6,26 +6,25 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-/// The clone, the cache and the environment of every cargo call.
+/// The folders and settings that every cargo call uses.
 pub struct Context {
-    /// Root of the clone.
+    /// The root of the clone.
     pub root: PathBuf,
-    /// What outlives the clone: `$XDG_CACHE_HOME/gpunion`, else `~/.cache/gpunion`.
+    /// The folder for files that outlive the clone: `$XDG_CACHE_HOME/gpunion`, else `~/.cache/gpunion`.
     pub cache: PathBuf,
-    /// Where cargo builds.
+    /// The folder in which cargo builds.
     pub target: PathBuf,
     /// True in continuous integration (`CI=true`): the lock file is taken as it is, progress is sparse.
     pub ci: bool,
-    /// Folder of the prebuilt `librocksdb.a`, once `setup` has found or made it.
+    /// The folder of the prebuilt `librocksdb.a`, once `setup` has found or made it.
     pub rocksdb: Option<PathBuf>,
 }
 
 impl Context {
-    /// Reads the environment once; nothing else here does.
+    /// Derives the folders and settings from environment variables.
     pub fn new() -> Result<Self> {
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let root = manifest.parent().context("the xtask crate lies in no workspace")?.to_path_buf();
-        let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+        let root = manifest.parent().context("the xtask crate is not inside a workspace")?.to_path_buf();
         let ci = variable("CI").is_some_and(|value| value == "true");
         let cache = cache_folder(variable("XDG_CACHE_HOME"), variable("HOME"))?;
         let target = target_folder(variable("CARGO_TARGET_DIR"), ci, &cache, &root);
@@ -33,7 +32,7 @@ impl Context {
         Ok(Self { root, cache, target, ci, rocksdb })
     }
 
-    /// A cargo call in the clone, with the target folder and the prebuilt RocksDB set.
+    /// Returns a cargo command that runs in the clone, with the target folder and the prebuilt RocksDB set.
     pub fn cargo(&self) -> Command {
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root).stdin(Stdio::null());
@@ -46,7 +45,7 @@ impl Context {
         }
         command.env("CARGO_TARGET_DIR", &self.target);
         if self.ci {
-            // A fresh clone in another folder cannot use the incremental cache, and writing it takes time and gigabytes.
+            // A fresh clone in another folder cannot use the incremental cache, which takes time and gigabytes.
             command.env("CARGO_INCREMENTAL", "0");
             // Line tables slow down compiling and linking. A panic still names its line.
             command.env("CARGO_PROFILE_DEV_DEBUG", "false");
@@ -57,18 +56,18 @@ impl Context {
         command
     }
 
-    /// `--locked` in continuous integration: a build there never changes a dependency.
+    /// Returns `--locked` in continuous integration, where a build must not change a dependency, and nothing elsewhere.
     pub fn locked(&self) -> &'static [&'static str] {
         if self.ci { &["--locked"] } else { &[] }
     }
 
-    /// Folder of the binaries that cargo builds with this profile's output name (`debug`, `release`, `init`).
+    /// Returns the folder of the binaries that cargo builds. `profile` is its name: `debug`, `release` or `init`.
     pub fn binaries(&self, profile: &str) -> PathBuf {
         self.target.join(profile)
     }
 }
 
-/// Runs a command to its end, its output shown as it comes.
+/// Runs a command with its output shown, and fails unless it succeeds.
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("cannot start {}", shown(command)))?;
     if !status.success() {
@@ -77,7 +76,7 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command to its end and returns what it printed; its errors are shown as they come.
+/// Runs a command that must succeed, and returns its standard output. Its standard error is shown.
 pub fn read(command: &mut Command) -> Result<String> {
     let output =
         command.stderr(Stdio::inherit()).output().with_context(|| format!("cannot start {}", shown(command)))?;
@@ -87,7 +86,7 @@ pub fn read(command: &mut Command) -> Result<String> {
     String::from_utf8(output.stdout).with_context(|| format!("{} printed no UTF-8", shown(command)))
 }
 
-/// The command as one would type it.
+/// Formats a command for messages: the program's file name and the arguments, without quoting.
 pub fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let program = program.file_name().unwrap_or(command.get_program());
@@ -95,34 +94,42 @@ pub fn shown(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether a program of this name is on the PATH.
+/// Returns whether a program of this name is on the PATH.
 pub fn on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
-/// Whether the process may install packages, make cgroups and start containers.
+/// Returns whether the process runs as root, and so may install packages, make cgroups and start containers.
 pub fn is_root() -> bool {
     use std::os::unix::fs::MetadataExt;
-    std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)
+    std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
+/// Returns an environment variable. An empty one counts as unset.
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// Returns whether `cargo run` sets this variable to describe itself or the package that it runs.
 fn describes_a_package(name: &str) -> bool {
     name == "CARGO" || ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn cache_folder(xdg: Option<OsString>, home: Option<OsString>) -> Result<PathBuf> {
-    // XDG says that a relative path there is to be ignored.
-    let base = xdg.map(PathBuf::from).filter(|path| path.is_absolute());
-    let base = base.or_else(|| home.map(|home| PathBuf::from(home).join(".cache")));
-    Ok(base
-        .context("neither HOME nor XDG_CACHE_HOME is set: set one, the RocksDB build is kept there")?
-        .join("gpunion"))
+    // The XDG specification requires a relative path to be ignored.
+    if let Some(xdg) = xdg.map(PathBuf::from)
+        && xdg.is_absolute()
+    {
+        return Ok(xdg.join("gpunion"));
+    }
+    let home = home.context("neither HOME nor XDG_CACHE_HOME is set: set one, the RocksDB build is kept there")?;
+    Ok(PathBuf::from(home).join(".cache").join("gpunion"))
 }
 
 fn target_folder(given: Option<OsString>, ci: bool, cache: &Path, root: &Path) -> PathBuf {
     match given {
-        // Cargo takes a relative one from the folder that it is called in, which is the clone's root here.
+        // Cargo resolves a relative path against its working folder, which is the clone's root here.
         Some(folder) => root.join(folder),
         None if ci => cache.join("target"),
         None => root.join("target"),

@@ -1,7 +1,8 @@
 //! Runs tests, shows their output as it comes and keeps the tally.
 //!
-//! cargo-nextest schedules, limits and retries them (`.config/nextest.toml`). Three things that it lets pass are failures here: an
-//! ignored test, a safety violation in a test whose second try passed, and a process of ours that a test left behind.
+//! cargo-nextest schedules the tests, limits their time and retries them (`.config/nextest.toml`). This module fails a
+//! run in three cases that nextest accepts: a test is ignored, a test saw a safety violation but passed its second try,
+//! or a test left one of our processes running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, PipeReader};
@@ -16,47 +17,50 @@ use crate::context::{self, Context, shown};
 use crate::parts::{Parts, seconds};
 use crate::processes;
 
-/// Installed where none is found that `.config/nextest.toml` accepts.
+/// The version that is installed if the machine has none that `.config/nextest.toml` accepts.
 const NEXTEST_VERSION: &str = "0.9.143";
-/// How the line begins that `assert_safe!` of the end-to-end tests prints.
+/// The start of the line that `assert_safe!` prints in the end-to-end tests.
 const VIOLATION: &str = "safety violation in ";
-/// The seed of property tests, unless the environment has one.
-const SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
+const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
+/// The seed of property tests, unless the environment sets [`SEED_VARIABLE`].
+const DEFAULT_SEED: &str = "1";
 
 /// How many of the slowest tests a run lists.
 const SLOWEST_SHOWN: usize = 20;
 
-/// How long things may take.
+/// The time limits of one test command.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// The whole run.
+    /// How long the command may run.
     pub run: Duration,
-    /// A daemon that was told to stop when its test ended.
-    pub leave: Duration,
+    /// How long processes that the tests started may take to exit after the run.
+    pub exit_wait: Duration,
 }
 
 impl Limits {
-    /// So long for the run, and the usual time for what is just ending.
+    /// Returns limits with this time for the run, and the default time for processes to exit.
     pub fn of(run: Duration) -> Self {
-        Self { run, leave: Duration::from_secs(120) }
+        Self { run, exit_wait: Duration::from_secs(120) }
     }
 }
 
-/// What the tests said.
+/// The results of tests, collected from the output of one or more commands.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     passed: u64,
     failed: u64,
-    /// Ignored, or left out by a filter.
+    /// The number of tests that were ignored or left out by a filter.
     skipped: u64,
+    /// The names of tests that passed only when they were retried.
     flaky: BTreeSet<String>,
+    /// The source locations at which tests reported a safety violation.
     violations: BTreeSet<String>,
-    /// Lines that a soak test prints: `soak: NAME = VALUE`.
+    /// The measurements that soak tests print as `soak: NAME = VALUE`, without the prefix.
     figures: Vec<String>,
     durations: Vec<TestDuration>,
 }
 
-/// How long one try of a test took. The order is by time.
+/// How long one try of a test took. Values sort by that time.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TestDuration {
     took: Duration,
@@ -83,7 +87,7 @@ pub fn prepare(context: &Context) -> Result<()> {
     if found.is_ok_and(|found| found.status.success()) {
         return Ok(());
     }
-    eprintln!("setup: cargo-nextest {NEXTEST_VERSION} is missing: runs the tests; building it takes a few minutes");
+    eprintln!("setup: cargo-nextest {NEXTEST_VERSION} is needed to run the tests; building it takes a few minutes");
     let mut install = context.cargo();
     install.env_remove("CARGO_TARGET_DIR");
     context::run(install.args([
@@ -97,38 +101,41 @@ pub fn prepare(context: &Context) -> Result<()> {
     ]))
 }
 
-/// `cargo nextest run` with a profile of `.config/nextest.toml`.
+/// Returns the command `cargo nextest run` with a profile of `.config/nextest.toml`.
 pub fn nextest(context: &Context, profile: &str) -> Command {
     let mut command = context.cargo();
     command.args(["nextest", "run", "--color=never", "--profile", profile]).args(context.locked());
-    if std::env::var_os(SEED.0).is_none() {
-        command.env(SEED.0, SEED.1);
+    if std::env::var_os(SEED_VARIABLE).is_none() {
+        command.env(SEED_VARIABLE, DEFAULT_SEED);
     }
     command
 }
 
-/// Runs a test command and adds what it said to the tally, also when it fails. Processes that run a program from below `target` are
-/// looked for before and after.
+/// Runs a test command and adds its results to the tally, even if it fails.
+///
+/// Also fails if the command leaves a process running whose program is below `target`.
 pub fn run(command: &mut Command, target: &Path, limits: Limits, tally: &mut Tally) -> Result<()> {
     let before = processes::running_from(target);
-    let status = follow(command, limits.run, tally)?;
+    let status = run_with_time_limit(command, limits.run, tally)?;
     ensure!(status.success(), "{} failed: {status}", shown(command));
-    let left = left_behind(&before, target, limits.leave);
+    let left = wait_for_leftovers(&before, target, limits.exit_wait);
     ensure!(left.is_empty(), "tests left processes running, they must stop what they start: {}", left.join(", "));
     Ok(())
 }
 
-/// Reads a command's output to its end; ends the command and its children after `limit`.
-fn follow(command: &mut Command, limit: Duration, tally: &mut Tally) -> Result<ExitStatus> {
+/// Runs a command, and prints and tallies its output. Kills the command and its descendants after `limit`.
+fn run_with_time_limit(command: &mut Command, limit: Duration, tally: &mut Tally) -> Result<ExitStatus> {
     let (reader, writer) = std::io::pipe().context("cannot make a pipe")?;
     command.stdout(writer.try_clone().context("cannot share the pipe")?).stderr(writer);
     let mut child = command.spawn().with_context(|| format!("cannot start {}", shown(command)))?;
     // The command holds two writing ends of the pipe: while they are open the output never ends.
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let (lines, started) = (read_lines(reader), Instant::now());
-    while let Some(line) = limit.checked_sub(started.elapsed()).and_then(|left| lines.recv_timeout(left).ok()) {
+    let lines = spawn_line_reader(reader);
+    let started = Instant::now();
+    while let Some(time_left) = limit.checked_sub(started.elapsed()) {
+        let Ok(line) = lines.recv_timeout(time_left) else { break };
         println!("{line}");
-        tally.line(&line);
+        tally.record_line(&line);
     }
     if started.elapsed() >= limit {
         let mut hung = processes::descendants(child.id());
@@ -140,10 +147,11 @@ fn follow(command: &mut Command, limit: Duration, tally: &mut Tally) -> Result<E
     child.wait().context("cannot wait for cargo")
 }
 
-fn read_lines(reader: PipeReader) -> Receiver<String> {
+/// Reads lines on a thread, so that the caller can wait for them with a timeout.
+fn spawn_line_reader(reader: PipeReader) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
-        // A test may print bytes that are no text.
+        // A test may print bytes that are not UTF-8.
         for line in BufReader::new(reader).split(b'\n') {
             let Ok(line) = line else { break };
             if sender.send(String::from_utf8_lossy(&line).into_owned()).is_err() {
@@ -154,32 +162,35 @@ fn read_lines(reader: PipeReader) -> Receiver<String> {
     receiver
 }
 
-/// Our processes that were not there before; those that are just ending are given a moment.
-fn left_behind(before: &BTreeMap<u32, PathBuf>, target: &Path, leave: Duration) -> Vec<String> {
-    let deadline = Instant::now() + leave;
+/// Waits up to `exit_wait` for the processes from `target` that are not in `before`. Describes those that remain.
+fn wait_for_leftovers(before: &BTreeMap<u32, PathBuf>, target: &Path, exit_wait: Duration) -> Vec<String> {
+    let deadline = Instant::now() + exit_wait;
     loop {
-        let mut now = processes::running_from(target);
-        now.retain(|pid, _| !before.contains_key(pid) && *pid != std::process::id());
-        if now.is_empty() || Instant::now() > deadline {
-            return now.iter().map(|(pid, program)| format!("{} ({pid})", program.display())).collect();
+        let mut leftovers = processes::running_from(target);
+        leftovers.retain(|pid, _| !before.contains_key(pid) && *pid != std::process::id());
+        if leftovers.is_empty() || Instant::now() > deadline {
+            return leftovers.iter().map(|(pid, program)| format!("{} ({pid})", program.display())).collect();
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 impl Tally {
-    fn line(&mut self, line: &str) {
+    fn record_line(&mut self, line: &str) {
         let text = line.trim();
-        // The closing lines of nextest, and of `cargo test` for the doc tests. nextest indents those of the single tests.
+        // Only the summaries count: that of nextest, and that of `cargo test` for the doc tests. An indented
+        // `test result` is the output of a single test, which nextest's summary already includes.
         if text.starts_with("Summary [") || line.starts_with("test result: ") {
-            self.passed += count(text, &["passed"]);
-            self.failed += count(text, &["failed", "timed", "exec"]);
-            self.skipped += count(text, &["skipped", "ignored"]);
+            self.passed += sum_counts(text, &["passed"]);
+            self.failed += sum_counts(text, &["failed", "timed", "exec"]);
+            self.skipped += sum_counts(text, &["skipped", "ignored"]);
         } else if text.starts_with("FLAKY ") {
-            self.flaky.extend(text.rsplit([']', ')']).next().map(|name| name.trim().to_owned()));
+            if let Some(name) = text.rsplit([']', ')']).next() {
+                self.flaky.insert(name.trim().to_owned());
+            }
         } else if let Some(place) = text.strip_prefix(VIOLATION) {
             self.violations.insert(place.to_owned());
-        } else if let Some(figure) = figure(text) {
+        } else if let Some(figure) = parse_figure(text) {
             self.figures.push(figure.to_owned());
         } else if let Some(duration) = TestDuration::parse(text) {
             self.durations.push(duration);
@@ -194,44 +205,53 @@ impl Tally {
         slowest.map(|test| format!("{:>10}  {}", seconds(test.took), test.name)).collect()
     }
 
-    /// Fails if a run without a filter skipped tests.
+    /// Fails if any test was skipped. Call it only after a run without a filter.
     pub fn none_ignored(&self) -> Result<()> {
-        let advice = "a test runs or does not exist; long ones have `soak` in their name";
+        let advice = "run or delete them; a long test needs `soak` in its name";
         ensure!(self.skipped == 0, "{} tests were ignored: {advice}", self.skipped);
         Ok(())
     }
 
-    /// Prints the end of a run and gives its result.
+    /// Prints the summary of a run. Fails if a part failed, a test saw a safety violation, or no test passed.
     pub fn finish(self, parts: Parts) -> Result<()> {
-        list("slowest tests", &self.slowest());
-        list("figures", &self.figures);
-        list("flaky: passed only at the second try; the output of the first is above", &self.flaky);
-        list("safety violations", &self.violations);
+        print_section("slowest tests", &self.slowest());
+        print_section("figures", &self.figures);
+        print_section("flaky: passed only at the second try; the output of the first is above", &self.flaky);
+        print_section("safety violations", &self.violations);
         let result = parts.finish();
         println!("\n{} passed, {} failed", self.passed, self.failed);
         result?;
-        ensure!(self.violations.is_empty(), "a test saw a safety violation, which no second try makes up for");
+        ensure!(
+            self.violations.is_empty(),
+            "a test saw a safety violation, which fails the run even if a retry passed"
+        );
         ensure!(self.passed > 0, "no test ran");
         Ok(())
     }
 }
 
-fn list<'a>(title: &str, items: impl IntoIterator<Item = &'a String>) {
+/// Prints items below a title, or nothing if there are no items.
+fn print_section<'a>(title: &str, items: impl IntoIterator<Item = &'a String>) {
     let lines: String = items.into_iter().map(|item| format!("  {item}\n")).collect();
     if !lines.is_empty() {
         print!("\n{title}:\n{lines}");
     }
 }
 
-/// The sum of the numbers that stand before these words.
-fn count(line: &str, labels: &[&str]) -> u64 {
+/// Adds up the numbers that precede any of `labels`, as in `5 passed, 1 failed`.
+fn sum_counts(line: &str, labels: &[&str]) -> u64 {
     let words: Vec<&str> = line.split([' ', ',', ';']).collect();
     words.windows(2).filter(|pair| labels.contains(&pair[1])).filter_map(|pair| pair[0].parse::<u64>().ok()).sum()
 }
 
-/// What a soak test prints. With one test at a time its first line stands behind `test NAME ... `.
-fn figure(line: &str) -> Option<&str> {
-    let line = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")).map_or(line, |(_, rest)| rest);
+/// Returns the measurement in a soak test's line `soak: NAME = VALUE`.
+fn parse_figure(mut line: &str) -> Option<&str> {
+    // When tests run one at a time, the first line of a test follows `test NAME ... `.
+    if let Some(rest) = line.strip_prefix("test ")
+        && let Some((_name, output)) = rest.split_once(" ... ")
+    {
+        line = output;
+    }
     line.strip_prefix("soak: ")
 }
 
@@ -250,7 +270,9 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
 
     fn tally(output: &str) -> Tally {
         let mut tally = Tally::default();
-        output.lines().for_each(|line| tally.line(line));
+        for line in output.lines() {
+            tally.record_line(line);
+        }
         tally
     }
 
@@ -296,7 +318,7 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
     fn a_run_is_tallied_and_its_failure_kept() {
         let good = shell("echo 'test result: ok. 2 passed; 0 failed; 0 ignored'", 120).expect("passes");
         assert_eq!((good.passed, good.none_ignored().is_ok()), (2, true));
-        let failed = shell("echo out; echo error >&2; exit 3", 120).expect_err("a failure is one");
+        let failed = shell("echo out; echo error >&2; exit 3", 120).expect_err("the command fails");
         assert!(failed.to_string().contains("exit status: 3"), "{failed}");
     }
 
@@ -314,7 +336,7 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
         let script =
             format!("{0} 300 >/dev/null 2>&1 & until [ /proc/$!/exe -ef {0} ]; do sleep 0.01; done", program.display());
         let mut shell = Command::new("sh");
-        let limits = Limits { run: Duration::from_secs(120), leave: Duration::from_millis(200) };
+        let limits = Limits { run: Duration::from_secs(120), exit_wait: Duration::from_millis(200) };
         let error = run(shell.args(["-c", &script]), target.path(), limits, &mut Tally::default());
         processes::kill(&processes::running_from(target.path()).into_keys().collect::<Vec<_>>());
         let error = error.expect_err("it left a process").to_string();

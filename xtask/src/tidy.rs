@@ -1,4 +1,4 @@
-//! Invariants by absence, at the level of text: what no file may hold.
+//! Checks every text file in the repository for forbidden code and text, and says what to use instead.
 
 mod manifests;
 mod promises;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::context::{self, Context};
 
-/// Something that does not belong, where it stands, and what to do instead.
+/// A violation of a rule, with its location and a message that says how to fix it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Finding {
     path: String,
@@ -28,13 +28,13 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The text files of the clone, by their path in it.
+/// The contents of the clone's text files, by their path relative to its root.
 pub type Files = BTreeMap<String, String>;
 
 /// Reads every file that git knows or would add, and checks all of them.
 pub fn check(context: &Context) -> Result<()> {
     let files = read(context)?;
-    let findings = findings(&files);
+    let findings = run_checks(&files);
     for finding in &findings {
         println!("tidy: {finding}");
     }
@@ -42,22 +42,30 @@ pub fn check(context: &Context) -> Result<()> {
         println!("tidy: {} files are in order", files.len());
         return Ok(());
     }
-    bail!("tidy found {} things that do not belong", findings.len())
+    bail!("tidy found {} problems", findings.len())
 }
 
-fn findings(files: &Files) -> Vec<Finding> {
+fn run_checks(files: &Files) -> Vec<Finding> {
     let mut found: Vec<Finding> = files.iter().flat_map(|(path, text)| source::check(path, text)).collect();
     found.extend(manifests::check(files));
     found.extend(rings::check(files));
     found.extend(promises::check(files));
     found.extend(test_programs::check(files));
-    let built = files.keys().filter(|path| path.split('/').rev().skip(1).any(|folder| folder == "target"));
-    let message = "it is build output; take it out with `git rm --cached`";
-    found.extend(built.map(|path| Finding { path: path.clone(), line: 1, message: message.to_owned() }));
+    for path in files.keys() {
+        if is_build_output(path) {
+            let message = "this file is build output; remove it with `git rm --cached`".to_owned();
+            found.push(Finding { path: path.clone(), line: 1, message });
+        }
+    }
     found
 }
 
-/// The text files that git knows or would add.
+/// Returns whether any folder in the path is named `target`.
+fn is_build_output(path: &str) -> bool {
+    path.split('/').rev().skip(1).any(|folder| folder == "target")
+}
+
+/// Reads the text files that git tracks or would add.
 pub fn read(context: &Context) -> Result<Files> {
     let mut command = std::process::Command::new("git");
     command.current_dir(&context.root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
@@ -65,12 +73,12 @@ pub fn read(context: &Context) -> Result<Files> {
     let mut files = Files::new();
     for path in list.split('\0').filter(|path| !path.is_empty()) {
         let full = context.root.join(path);
-        // A file that is deleted but not yet committed as such is still listed; links lead to files listed themselves.
+        // git still lists a deleted file until the deletion is staged. The target of a link is listed by itself.
         if !full.is_file() || full.is_symlink() {
             continue;
         }
         let bytes = std::fs::read(&full).with_context(|| format!("cannot read {path}"))?;
-        // Golden images and the like are no text.
+        // Binary files, such as golden images, are skipped.
         if let Ok(text) = String::from_utf8(bytes) {
             files.insert(path.to_owned(), text);
         }

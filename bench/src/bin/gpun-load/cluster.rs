@@ -1,4 +1,4 @@
-//! A cluster on this machine for one measurement.
+//! Starts a temporary cluster on this machine for one measurement, and has helpers that run and time work.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use gpun_proto::quick::Quick;
 use tempfile::TempDir;
+
+/// The length of a clock tick in `/proc/PID/stat`.
+const TICK_MS: u64 = 10;
 
 /// A running cluster, which is stopped and removed when it is dropped.
 pub struct Cluster {
@@ -46,23 +49,26 @@ impl Cluster {
         Ok(Quick::connect(&self.dir().join(gpun_proto::CONTROLLER_SOCKET))?)
     }
 
-    fn controller(&self) -> Result<PathBuf> {
-        Ok(Path::new("/proc").join(fs::read_to_string(self.dir().join("ctl.pid"))?.trim()))
+    /// Returns the controller's folder in `/proc`.
+    fn controller_proc_dir(&self) -> Result<PathBuf> {
+        let pid = fs::read_to_string(self.dir().join("ctl.pid"))?;
+        Ok(Path::new("/proc").join(pid.trim()))
     }
 
-    /// The controller's resident memory, in MB.
+    /// Returns the controller's resident memory, in MB.
     pub fn memory(&self) -> Result<f64> {
-        let status = fs::read_to_string(self.controller()?.join("status"))?;
+        let status = fs::read_to_string(self.controller_proc_dir()?.join("status"))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
         Ok(kib.context("no VmRSS")?.parse::<f64>()? * 1024.0 / 1e6)
     }
 
-    /// The processor time that the controller has used.
+    /// Returns the processor time that the controller has used.
     pub fn processor_time(&self) -> Result<Duration> {
-        let stat = fs::read_to_string(self.controller()?.join("stat"))?;
+        let stat = fs::read_to_string(self.controller_proc_dir()?.join("stat"))?;
+        // The program's name ends with `) `. `utime` and `stime` are the 12th and 13th fields after it.
         let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
         let ticks = fields.skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
-        Ok(Duration::from_millis(ticks * 10))
+        Ok(Duration::from_millis(ticks * TICK_MS))
     }
 }
 
@@ -70,6 +76,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if let Err(error) = output(Command::new(&self.gpun).args(["down", "--dir"]).arg(self.dir())) {
             eprintln!("{error:#}");
+            // The cluster may still be running, so its folder is kept.
             self.folder.disable_cleanup(true);
         }
     }
@@ -82,23 +89,30 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }
 
-/// How long some work takes, in seconds.
+/// Runs `work` and returns how long it took, in seconds.
 pub fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
-    work().map(|()| begun.elapsed().as_secs_f64())
+    work()?;
+    Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Does numbered pieces of work on several threads.
+/// Calls `work` with each number below `pieces`, on `threads` threads. A thread stops at its first error.
 pub fn in_parallel(threads: usize, pieces: usize, work: impl Fn(usize) -> Result<()> + Sync) -> Result<()> {
     std::thread::scope(|scope| {
         let work = &work;
-        let start = |first| scope.spawn(move || (first..pieces).step_by(threads).try_for_each(work));
-        let all: Vec<_> = (0..threads).map(start).collect();
-        all.into_iter().try_for_each(|thread| thread.join().ok().context("a thread has failed")?)
+        let mut handles = Vec::new();
+        for first in 0..threads {
+            handles.push(scope.spawn(move || (first..pieces).step_by(threads).try_for_each(work)));
+        }
+        for handle in handles {
+            let result = handle.join().ok().context("a thread has panicked")?;
+            result?;
+        }
+        Ok(())
     })
 }
 
-/// Asks every 50 ms until something holds, for up to 20 minutes.
+/// Calls `holds` every 50 ms until it returns true. Fails after 20 minutes, with `what` in the message.
 pub fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !holds()? {

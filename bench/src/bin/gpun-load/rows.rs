@@ -1,4 +1,6 @@
-//! The load of `compare`. It uses only Slurm's commands, each started as a process, so it is the same for both sides.
+//! Measures one row of the table that `compare` prints.
+//!
+//! The load uses only Slurm's commands, each started as a process, so it is the same for gpunion and for Slurm.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -54,48 +56,65 @@ pub struct Options {
     container: Option<PathBuf>,
 }
 
-/// Callers that submit at the same time.
+/// The number of clients that submit at the same time.
 pub const CLIENTS: usize = 8;
-/// Tasks of the array that is only submitted.
+/// The number of tasks in each array of [`Row::SubmitArray`].
 pub const TASKS: usize = 1000;
-/// What each job asks for. Without it the two sides' defaults would differ.
+/// The resources that each job asks for. They are explicit because the defaults of gpunion and Slurm differ.
 const REQUEST: [&str; 2] = ["-n1", "--mem=100"];
 
-/// Prints the row's time in seconds: of all its jobs, or the median of its calls.
+/// Runs a row and prints its time in seconds: the total for all its jobs, or the median of its calls.
+/// [`Row::Describe`] prints its description instead.
 pub fn run(options: &Options) -> Result<()> {
-    unistd::chroot(&options.root).with_context(|| format!("cannot enter {}", options.root.display()))?;
-    let user = User::from_name(&options.user)?.with_context(|| format!("there is no user {}", options.user))?;
-    unistd::setgroups(&[user.gid]).and(unistd::setgid(user.gid)).and_then(|()| unistd::setuid(user.uid))?;
-    std::env::set_current_dir(&user.dir).or_else(|_| std::env::set_current_dir("/"))?;
+    options.enter_root_as_user()?;
     let count = options.count;
     let seconds = match options.row {
-        Row::Jobs => timed(|| options.submit(CLIENTS, count, &[]).and_then(|()| options.wait()))?,
-        Row::Array => timed(|| options.sbatch(&[&format!("--array=1-{count}")]).and_then(|()| options.wait()))?,
-        Row::Srun => options.each(|| options.quietly("srun", &[&REQUEST[..], &["true"]].concat()))?,
+        Row::Jobs => timed(|| {
+            options.submit(CLIENTS, count, &[])?;
+            options.wait_for_jobs()
+        })?,
+        Row::Array => timed(|| {
+            options.sbatch(&[&format!("--array=1-{count}")])?;
+            options.wait_for_jobs()
+        })?,
+        Row::Srun => options.median_time(|| options.run_quietly("srun", &[&REQUEST[..], &["true"]].concat()))?,
         Row::Submit => timed(|| options.submit(1, count, &["--hold"]))?,
         Row::SubmitMany => timed(|| options.submit(CLIENTS, count, &["--hold"]))?,
-        Row::SubmitArray => options.each(|| options.sbatch(&["--hold", &format!("--array=1-{TASKS}")]))?,
-        Row::Squeue => options.each(|| options.quietly("squeue", &["-h"]))?,
+        Row::SubmitArray => options.median_time(|| options.sbatch(&["--hold", &format!("--array=1-{TASKS}")]))?,
+        Row::Squeue => options.median_time(|| options.run_quietly("squeue", &["-h"]))?,
         Row::SqueueOne => {
-            let listed = options.listed("PD")?;
-            let job = listed.lines().next().context("no job is pending")?;
-            options.each(|| options.quietly("squeue", &["-h", "-j", job]))?
+            let pending = options.list_jobs("PD")?;
+            let job = pending.lines().next().context("no job is pending")?;
+            options.median_time(|| options.run_quietly("squeue", &["-h", "-j", job]))?
         }
-        Row::Sinfo => options.each(|| options.quietly("sinfo", &[]))?,
-        Row::ShowNode => options.each(|| options.quietly("scontrol", &["show", "node"]))?,
+        Row::Sinfo => options.median_time(|| options.run_quietly("sinfo", &[]))?,
+        Row::ShowNode => options.median_time(|| options.run_quietly("scontrol", &["show", "node"]))?,
         Row::Describe => return options.describe(),
         Row::Fill => {
-            let missing = count.saturating_sub(options.listed("PD")?.lines().count());
+            let missing = count.saturating_sub(options.list_jobs("PD")?.lines().count());
             timed(|| options.submit(CLIENTS, missing, &["--hold"]))?
         }
-        Row::Cancel => timed(|| options.quietly("scancel", &["-u", &options.user]))?,
-        Row::Settle => timed(|| until("ended jobs are forgotten", || Ok(options.listed("all")?.is_empty())))?,
+        Row::Cancel => timed(|| options.run_quietly("scancel", &["-u", &options.user]))?,
+        Row::Settle => timed(|| until("ended jobs are forgotten", || Ok(options.list_jobs("all")?.is_empty())))?,
     };
     println!("{seconds}");
     Ok(())
 }
 
 impl Options {
+    /// Changes this process's root folder and user, and enters the user's home, or `/` if that fails.
+    fn enter_root_as_user(&self) -> Result<()> {
+        unistd::chroot(&self.root).with_context(|| format!("cannot enter {}", self.root.display()))?;
+        let user = User::from_name(&self.user)?.with_context(|| format!("there is no user {}", self.user))?;
+        unistd::setgroups(&[user.gid])?;
+        unistd::setgid(user.gid)?;
+        unistd::setuid(user.uid)?;
+        if std::env::set_current_dir(&user.dir).is_err() {
+            std::env::set_current_dir("/")?;
+        }
+        Ok(())
+    }
+
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.bin.join(program));
         if let Some(bundle) = &self.container
@@ -107,47 +126,60 @@ impl Options {
         command
     }
 
-    fn quietly(&self, program: &str, arguments: &[&str]) -> Result<()> {
+    /// Runs a command that must succeed, and discards its standard output.
+    fn run_quietly(&self, program: &str, arguments: &[&str]) -> Result<()> {
         let mut command = self.command(program, arguments);
         let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status()?;
         ensure!(status.success(), "{command:?}: {status}");
         Ok(())
     }
 
-    fn sbatch(&self, more: &[&str]) -> Result<()> {
-        self.quietly("sbatch", &[&REQUEST[..], &["-o", "/dev/null"], more, &["--wrap", "true"]].concat())
+    fn sbatch(&self, extra_options: &[&str]) -> Result<()> {
+        self.run_quietly("sbatch", &[&REQUEST[..], &["-o", "/dev/null"], extra_options, &["--wrap", "true"]].concat())
     }
 
-    fn submit(&self, clients: usize, jobs: usize, more: &[&str]) -> Result<()> {
-        in_parallel(clients, jobs, |_| self.sbatch(more))
+    fn submit(&self, clients: usize, jobs: usize, extra_options: &[&str]) -> Result<()> {
+        in_parallel(clients, jobs, |_| self.sbatch(extra_options))
     }
 
-    /// The ids of the user's jobs in these states.
-    fn listed(&self, states: &str) -> Result<String> {
+    /// Returns the ids of the user's jobs in these states, one on each line.
+    fn list_jobs(&self, states: &str) -> Result<String> {
         output(&mut self.command("squeue", &["-h", "-u", &self.user, "-o", "%i", "-t", states]))
     }
 
-    /// Waits until all jobs have ended, and checks that they have run.
-    fn wait(&self) -> Result<()> {
-        until("all jobs have ended", || Ok(self.listed("PD,R,CG")?.is_empty()))?;
-        let failed = self.listed("F,NF,BF,OOM")?;
+    /// Waits until all jobs have ended, and checks that none has failed.
+    fn wait_for_jobs(&self) -> Result<()> {
+        until("all jobs have ended", || Ok(self.list_jobs("PD,R,CG")?.is_empty()))?;
+        let failed = self.list_jobs("F,NF,BF,OOM")?;
         ensure!(failed.is_empty(), "jobs have failed: {}", failed.split_whitespace().collect::<Vec<_>>().join(" "));
         Ok(())
     }
 
-    fn each(&self, call: impl Fn() -> Result<()>) -> Result<f64> {
-        Ok(median(&(0..self.count).map(|_| timed(&call)).collect::<Result<Vec<_>>>()?))
+    /// Runs `call` `count` times, and returns the median of its times in seconds.
+    fn median_time(&self, call: impl Fn() -> Result<()>) -> Result<f64> {
+        let mut times = Vec::new();
+        for _ in 0..self.count {
+            times.push(timed(&call)?);
+        }
+        Ok(median(&times))
     }
 
+    /// Prints the version, `MinJobAge`, the number of nodes, and the first node's CPUs and memory.
     fn describe(&self) -> Result<()> {
-        ensure!(self.listed("PD,R,CG,S")?.is_empty(), "{} has jobs, and the load would cancel them", self.user);
+        ensure!(self.list_jobs("PD,R,CG,S")?.is_empty(), "{} has jobs, and the load would cancel them", self.user);
         let config = output(&mut self.command("scontrol", &["show", "config"]))?;
-        let value = |key| config.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().nth(1));
         let nodes = output(&mut self.command("sinfo", &["-h", "-N", "-o", "%N %c %m"]))?;
+        // sinfo lists a node once for each of its partitions.
         let nodes: std::collections::BTreeSet<&str> = nodes.lines().collect();
-        let first = nodes.first().and_then(|line| line.split_once(' ')).context("it has no nodes")?.1;
-        let (version, age) = (value("SLURM_VERSION").unwrap_or("?"), value("MinJobAge").unwrap_or("300"));
-        println!("{version} {age} {} {first}", nodes.len());
+        let (_name, size) = nodes.first().and_then(|line| line.split_once(' ')).context("the cluster has no nodes")?;
+        let version = config_value(&config, "SLURM_VERSION").unwrap_or("?");
+        let min_job_age = config_value(&config, "MinJobAge").unwrap_or("300");
+        println!("{version} {min_job_age} {} {size}", nodes.len());
         Ok(())
     }
+}
+
+/// Returns the first word of the value in the line `KEY = VALUE` of `scontrol show config`.
+fn config_value<'a>(config: &'a str, key: &str) -> Option<&'a str> {
+    config.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().nth(1))
 }
