@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let services = services.filter(|service| matches!(service.name(), "Controller" | "Members" | "Queue" | "Web"));
     let calls: Vec<&str> = services.flat_map(|service| &service.method).map(|method| method.name()).collect();
     std::fs::write(format!("{}/controller_calls.rs", std::env::var("OUT_DIR")?), format!("&{calls:?}"))?;
-    // It is far larger than the other messages of a step.
+    // The launch message is boxed because it is far larger than the other messages of a step.
     tonic_prost_build::configure().boxed(".gpunion.v1.ToStep.message.launch").compile_fds(files)?;
     Ok(())
 }

@@ -54,8 +54,8 @@ impl State {
 
     /// Returns the checkpoint options of the run's partition.
     ///
-    /// Its fixed interval does not apply to a job with detected GPUs: the driver may lose a program while saving it,
-    /// and the interval may be long.
+    /// The partition's fixed interval does not apply to a job with detected GPUs: the driver may lose a program while
+    /// saving it, and the interval may be long.
     fn partition_checkpoints(&self, run: &Run, node: &Node) -> Option<Wanted> {
         let mut options = self.partition(&run.partition)?.checkpoint?;
         let detected = node.inventory.gpus.len();

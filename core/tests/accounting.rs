@@ -305,7 +305,7 @@ fn operators_change_all_and_coordinators_what_is_theirs() {
     let add = |account: &str| Change::AddAssociation { place: place(account, Some("bob")) };
     let limit = |account: &str| on_association(account, Some("alice"), &[(Rule::MaxJobs, None, 1)]);
     let under = |name: &str| account("new", Some(name));
-    // Who, what, and whether it is allowed. Carol coordinates `lab`; Dave is an operator.
+    // Each row has a caller, a change, and whether it is allowed. Carol coordinates `lab`; Dave is an operator.
     let dave = Identity { uid: 1004, gid: 1004 };
     let rows = [
         (ALICE, under("lab"), false),

@@ -27,7 +27,7 @@ fn exit(code: u8, signal: u8) -> ExitStatus {
     ExitStatus { code, signal }
 }
 
-/// Node, CPUs and tasks of a new step, or why there is none.
+/// Creates a step, and returns its node, CPUs and tasks as text.
 fn step(world: &mut World, job: JobId, spec: StepSpec) -> Result<String, Refusal> {
     let new = NewStep { job, request: world.request(), spec, token: digest(9) };
     match world.apply(Command::CreateStep { who: ALICE, new: Box::new(new) }) {

@@ -1,4 +1,4 @@
-//! Who may do what: who × act × whose job, and what of an own job a user may change.
+//! Tests permissions: who may do which act to whose job, and what users may change in their own jobs.
 
 use crate::build::*;
 use gpun_core::{
@@ -90,13 +90,14 @@ fn a_user_may_lower_but_not_raise() {
     }
 }
 
-/// What Slurm 24.11 does with a submission that asks for what only operators may have, asked by `sbatch` and `slurmrestd`.
+/// A submission that asks for an operator's privileges is treated as Slurm 24.11 treats it through `sbatch` and
+/// `slurmrestd`.
 #[test]
 fn a_submission_overtakes_nobody() {
     const USUAL: u32 = 1_000_000_000;
     let open = |priority| (priority, Hold::None);
     let commented = JobSpec { admin_comment: Some("x".into()), ..tasks(1) };
-    // What is asked for; priority and hold, or the refusal, where a user asks; the same where an operator does.
+    // Each row has a request, a user's priority and hold (or the refusal), and an operator's priority and hold.
     type Row = (JobSpec, Result<(u32, Hold), Refusal>, (u32, Hold));
     let rows: [Row; 10] = [
         (JobSpec { priority: Some(u32::MAX - 1), ..tasks(1) }, Ok(open(USUAL)), open(u32::MAX - 1)),
@@ -159,7 +160,7 @@ fn the_limit_of_a_running_job_is_raised_by_operators() {
     assert_eq!(world.act(&OPERATOR, update(job, longer)), Ok(1));
 }
 
-/// Who holds, who then releases, and whether it is open afterwards.
+/// Each case says who holds the job, who then releases it, and whether it is released afterwards.
 #[test]
 fn only_an_operator_ends_an_operators_hold() {
     let user = Act::Hold { jobs: one(gpun_core::JobId(1)), as_user: true };

@@ -30,7 +30,7 @@ fn the_time_is_set_back_with_all_that_happened_since() {
     world.end("n2", new, 1, EndedHow::Exited, (0, 0));
     assert_eq!(world.job(new).ended, Some(right.plus_s(YEAR_S + 10)));
 
-    // It is set right. Entries have the right time again, which does not count until the log's time is turned back.
+    // The clock is corrected. Entries have the right time again, but it is ignored until the log's time is turned back.
     world.now = right.plus_s(20);
     world.apply(Command::Tick);
     assert_eq!(world.state.now(), right.plus_s(YEAR_S + 10));

@@ -1,4 +1,4 @@
-//! What `scontrol update` may change of jobs, nodes and partitions, and deadlines.
+//! Tests deadlines, and the changes that `scontrol update` makes to jobs, nodes and partitions.
 
 use crate::build::*;
 use gpun_core::{
@@ -32,7 +32,8 @@ fn keys_of_a_job() {
     let text = |text: &str| Some(text.to_owned());
     let denied = Err(Refusal::AccessDenied);
     let started = Err(Refusal::NotPending);
-    // What a user's own change gives while the job waits and while it runs; whether an operator's change took.
+    // Each row has a change, its result for the owner while the job waits and while it runs, and a check that an
+    // operator's change took effect.
     let rows: Vec<(JobChange, Result<u32, Refusal>, Result<u32, Refusal>, Seen)> = vec![
         (JobChange { gres: Some(gpu(1)), ..none() }, Ok(1), started.clone(), |s| s.gres == gpu(1)),
         (JobChange { gres_per_task: Some(gpu(1)), ..none() }, Ok(1), started.clone(), |s| s.gres_per_task == gpu(1)),
@@ -131,7 +132,7 @@ fn states_of_a_node() {
     let drain = || NodeChange::Drain { reason: reason() };
     let fail = || NodeChange::Fail { reason: reason() };
     let down = || NodeChange::Down { reason: reason() };
-    // What is done, the answer to the last, and whether the node takes jobs then.
+    // Each row has a series of changes, the result of the last one, and whether the node takes jobs afterwards.
     let rows: Vec<(Vec<NodeChange>, Result<u32, Refusal>, bool)> = vec![
         (vec![NodeChange::Resume], Err(Refusal::NodeState), true),
         (vec![NodeChange::Idle], Ok(1), true),

@@ -25,7 +25,7 @@ fn waits(dependency: Option<Dependency>) -> JobSpec {
     JobSpec { dependency, ..tasks(1) }
 }
 
-/// How a job stands with what it depends on.
+/// The state of a job's dependencies.
 #[derive(Debug, PartialEq, Eq)]
 enum Stand {
     Ready,
@@ -152,7 +152,7 @@ fn a_whole_array_counts_when_its_last_task_ends() {
             assert_eq!(stand(world.job(job)), Stand::Waits, "{kind:?} before task {task}");
             let task = world.place_task(id, task, "n1");
             finish(&mut world, task, end);
-            // What has ended may leave the records: it is remembered.
+            // The dependency remembers a job's end even after that job's record is removed.
             world.pass(world.state.settings().min_job_age_s);
         }
         assert_eq!(stand(world.job(job)), want, "{kind:?} {ends:?}");

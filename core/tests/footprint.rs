@@ -1,4 +1,4 @@
-//! What the jobs of a user take in memory and in the store, and its limit.
+//! Tests how much memory and storage a user's jobs take, and the limit on it.
 
 use crate::build::*;
 use gpun_core::{

@@ -1,8 +1,8 @@
 //! Logs that earlier versions wrote are read and replayed for ever (ADR 0002).
 //!
-//! Each `golden/entries_vN.bin` was written once and stays as it is; what its replay gave stands in `entries_vN.txt`. When
-//! commands get new fields or variants, add a file of the next number: change [`entries`], add the name to [`FILES`], delete
-//! nothing, and run the tests with `GPUN_WRITE_GOLDEN=1`.
+//! Each `golden/entries_vN.bin` was written once and never changes. `entries_vN.txt` holds the result of replaying it.
+//! When commands get new fields or variants, add a file of the next number: change [`entries`], add the name to
+//! [`FILES`], delete nothing, and run the tests with `GPUN_WRITE_GOLDEN=1`.
 
 mod changes;
 mod departures;
@@ -610,7 +610,7 @@ fn logouts() -> Vec<Command> {
     owners.map(|owner| Command::EndLogin { owner, login }).into()
 }
 
-/// What came with sessions.
+/// Returns commands that use the fields and variants for sessions.
 fn sessions(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let settings = Box::new(Settings { session_idle_s: Some(60), ..Settings::default() });
     let reports = vec![JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Idle }];
@@ -621,7 +621,7 @@ fn sessions(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     ]
 }
 
-/// What came with machines that are apart.
+/// Returns commands that use the fields and variants for machines that are apart and run sealed jobs.
 fn sealing(
     inventory: Inventory,
     act: &dyn Fn(Act) -> Command,
@@ -678,7 +678,7 @@ fn unpack(mut bytes: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// What a replay gives, in words: each outcome, and the jobs that an entry changed.
+/// Replays entries, and describes each outcome and the jobs that each entry changed.
 fn replay(entries: Vec<Entry>) -> String {
     let (mut state, mut mirror) = (State::default(), Mirror::default());
     let (mut text, mut lines) = (String::new(), BTreeMap::new());
@@ -732,7 +732,7 @@ fn this_build_writes_the_newest_golden_file() {
     let [.., newest] = FILES;
     let file = |kind: &str| golden(&format!("{newest}.{kind}"));
     if std::env::var_os("GPUN_WRITE_GOLDEN").is_some() && !file("bin").exists() {
-        // Only where there is none: a file that was released stays as it is, and the next one gets the next number.
+        // Only a missing file is written. A released file never changes, and the next one gets the next number.
         fs::write(file("bin"), pack(&entries)).expect("written");
         fs::write(file("txt"), replay(entries.clone())).expect("written");
     }
@@ -795,7 +795,7 @@ fn a_command_for_an_earlier_member_holds_nothing_later() {
         assert_eq!((lowered.lower_to(UNSAID), &lowered), (Ok(()), command));
     }
     let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
-    // That version has them, and its files do not.
+    // Version `UNSAID` knows these names, although its golden files do not use them.
     known.extend(["RestoreFailed", "Saved", "NotSaved", "why:"].map(str::to_owned));
     for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
         if command.lower_to(UNSAID).is_ok() {

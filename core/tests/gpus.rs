@@ -20,7 +20,7 @@ fn model(driver: &str) -> Model {
     Model { name: "A100".to_owned(), device_id: 1, driver: driver.to_owned() }
 }
 
-/// One GPU in two shards.
+/// Returns the inventory of a node with one GPU, which is divided into two shards.
 fn node(driver: &str) -> Inventory {
     let gres = [("gpu", 1), ("shard", 2)].map(|(name, count)| GresInventory {
         name: name.to_owned(),
@@ -35,7 +35,7 @@ fn asking(name: &str) -> JobSpec {
     JobSpec { gres: vec![GresRequest { name: name.to_owned(), kind: None, count: 1, bare: false }], ..tasks(1) }
 }
 
-/// A job that was saved after so many seconds on driver 595, and waits.
+/// Returns a waiting job that was saved after `ran_s` seconds on driver 595.
 fn saved(spec: JobSpec, ran_s: u64) -> (World, JobId) {
     let mut world = World::new();
     world.register("n1", node("595"));

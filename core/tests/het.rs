@@ -19,7 +19,7 @@ fn submit(world: &mut World, components: &[JobSpec]) -> Result<JobId, Refusal> {
     submitted(world.apply(Command::Submit(Box::new(submit))))
 }
 
-/// One task beside two.
+/// Returns two components, the first with one task and the second with two.
 fn two() -> [JobSpec; 2] {
     [tasks(1), tasks(2)]
 }

@@ -1,4 +1,4 @@
-//! What is kept of ended attempts.
+//! Tests the records that are kept of ended attempts.
 
 use crate::build::*;
 use gpun_core::{

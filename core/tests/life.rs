@@ -67,7 +67,8 @@ fn how_a_run_ends_gives_the_state() {
     }
 }
 
-/// What may be done in each state: pending, running, completing (cancelled, still there), over.
+/// Checks which acts are allowed in each state: pending, running, completing (cancelled but still on its node) and
+/// ended.
 #[test]
 fn acts_and_states() {
     let job = JobId(1);
@@ -410,7 +411,7 @@ fn losing_a_node_that_only_helps() {
     assert_eq!((world.job_state(job), world.job(job).holds_resources()), (JobState::Pending, false));
 }
 
-/// What becomes of a job on a node that was set down while in contact.
+/// The node is set down while it is still in contact with the controller.
 #[test]
 fn a_node_set_down_has_still_to_end_its_jobs() {
     let down = || Act::UpdateNode { name: "n1".into(), change: NodeChange::Down { reason: "smoke".into() } };
@@ -491,7 +492,7 @@ fn draining_lets_jobs_finish() {
     world.place(other, &["n1"]);
 }
 
-/// What makes a placement no longer right.
+/// Each case is an event that makes a planned placement invalid.
 #[test]
 fn stale_placements_are_refused() {
     type Before = fn(&mut World, JobId);
@@ -611,7 +612,7 @@ fn newer_entries_are_refused_whole() {
     assert_eq!(world.state.fingerprint(), before);
 }
 
-/// The machine's owner takes it back: with a checkpoint the job goes on elsewhere, without one it starts again.
+/// When the owner takes a machine back, a job with a checkpoint continues elsewhere, and one without starts again.
 #[test]
 fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
     let saved = |ran_s| Checkpoint { ran_s, manifest: digest(ran_s as u8), ..checkpoint() };
@@ -636,8 +637,8 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
     release(&mut world, 2, EndedHow::Released, Some(saved(50)));
     assert_eq!(world.job(job).checkpoint.as_ref().map(|saved| saved.ran_s), Some(150));
 
-    // It cannot go on from there, twice, and neither from the one before: then it would have to start from its beginning, and that it
-    // may not.
+    // Restoring fails twice from the latest checkpoint, and then from the one before. The job would have to start from
+    // its beginning, which it may not do.
     for (attempt, ran_s) in [(3, 150), (4, 100), (5, 100)] {
         world.place(job, &["n1"]);
         release(&mut world, attempt, EndedHow::RestoreFailed, None);
@@ -690,7 +691,7 @@ fn settings_replace_only_the_revision_before_theirs() {
     }
 }
 
-/// Who has too much in the vault is saved no more, until some of it is gone.
+/// The jobs of a user who has too much in the vault are not saved until some of it is removed.
 #[test]
 fn what_a_users_checkpoints_take_is_limited() {
     let mut world = World::new();
@@ -728,7 +729,7 @@ fn what_a_users_checkpoints_take_is_limited() {
     assert!(!seen.is_same(world.state.node(node).expect("node")));
 }
 
-/// Who was sent away returns when the machine is lent again, if there is room for him.
+/// An evicted job returns when the machine is lent again, if there is room for it.
 #[test]
 fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     let mut world = World::new();
@@ -766,7 +767,8 @@ fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     assert!(!world.job(first).returns, "there is no room");
 }
 
-/// What happens to a job, each after it has run for ten more seconds or was not restored; and what is said of it then.
+/// Each case has a series of events, and the course that the job reports afterwards. Before each event the job runs for
+/// ten more seconds or fails to be restored.
 #[test]
 fn a_job_knows_whether_it_continues_goes_back_or_starts_again() {
     use Course::{Continues, GoesBack, StartsAgain};
@@ -824,7 +826,7 @@ fn a_job_knows_whether_it_continues_goes_back_or_starts_again() {
     }
 }
 
-/// Its srun has heard all that it said.
+/// An allocation cannot go back to a checkpoint, because its srun has already received the later output.
 #[test]
 fn an_allocation_continues_but_never_goes_back() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: a table of who asks for what.
+//! Tests the membership of machines in the cluster, with a table of callers and their requests.
 
 use crate::build::{ALICE, ROOT, World, cpus, tasks};
 use gpun_core::{
@@ -38,7 +38,7 @@ fn an_invitation_lets_one_machine_in() {
     assert!(has(&world, 5) && !has(&world, 6));
     assert!(!world.state.machines().has("lab", Role::Submit, Digest([5; 32])));
 
-    // One that came too late.
+    // A machine cannot join with an expired invitation.
     world.act(&ROOT, invite(3)).unwrap();
     world.pass(60);
     assert_eq!(world.apply(join(3, "late", 7)), no());
@@ -140,7 +140,7 @@ fn a_controllers_number_is_used_once() {
 #[test]
 fn the_leader_writes_what_all_read_and_never_less_than_before() {
     use gpun_core::version::{common, said};
-    // What was written, what the members say, and what is written now.
+    // Each row has the version written so far, the versions that the members announce, and the version to write next.
     let rows: [(u16, &[u32], u16); 5] =
         [(12, &[17, 17, 0], 12), (12, &[17, 17, 17], 17), (17, &[17, 0, 0], 17), (17, &[18, 17], 17), (12, &[17], 17)];
     for (written, members, now) in rows {

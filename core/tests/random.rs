@@ -20,7 +20,7 @@ use gpun_core::{
 };
 use proptest::prelude::*;
 
-/// One thing that happens. Numbers are taken modulo what there is, so that every step means something.
+/// An event in a random run. Its numbers are taken modulo the number of existing items, so that every step is valid.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant)] // A few hundred of them live for one case.
 enum Step {
@@ -59,7 +59,7 @@ enum EventKind {
     StepEnded(u32, u8, bool),
 }
 
-/// What is wrong with a placement, if anything.
+/// The defect that a step puts into a placement, if any.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Spoil {
     Nothing,

@@ -1,4 +1,4 @@
-//! Reservations: who may make them, what stands against them, and what they keep from whom.
+//! Tests reservations: who may make them, what conflicts with them, and which jobs they keep out.
 
 use crate::build::*;
 use gpun_core::{

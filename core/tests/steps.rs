@@ -100,7 +100,7 @@ fn a_step_leaves_its_record_when_it_ends_and_numbers_go_on() {
 
 fn job_bytes(world: &World, job: JobId) -> u64 {
     let job = world.job(job);
-    // Its script and its environment have three bytes each.
+    // The job's script and environment have three bytes each.
     u64::from(job.footprint.record) + 6
 }
 
@@ -203,7 +203,7 @@ fn a_step_costs_the_same_after_many() {
     assert!(bytes < 12 << 20, "{bytes} bytes of records have to fit into one message");
 }
 
-/// What a checkpoint holds goes on where the job does. What has ended since could not.
+/// The steps in a checkpoint continue with their job. A checkpoint that holds a step which has since ended is dropped.
 #[test]
 fn steps_go_on_with_their_job() {
     let mut world = World::new();

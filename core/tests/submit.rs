@@ -1,4 +1,4 @@
-//! What is taken, what is refused, and that a repeated submission is one job.
+//! Tests which submissions are accepted or refused, and that a repeated submission makes only one job.
 
 use crate::build::*;
 use gpun_core::{

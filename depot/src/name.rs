@@ -4,7 +4,7 @@ use std::fmt;
 
 use gpun_core::Digest;
 
-/// Where a name without a registry is looked for.
+/// The registry of a name that does not specify one.
 pub const DOCKER_HUB: &str = "docker.io";
 
 /// The longest name, in bytes.
@@ -13,7 +13,7 @@ const NAME_MAX: usize = 512;
 /// An image in a registry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// Whose login is to be used.
+    /// The user whose login to the registry is used.
     pub user: Option<String>,
     /// The host, with its port.
     pub registry: String,
@@ -23,7 +23,8 @@ pub struct Name {
     pub version: String,
 }
 
-/// One spelling for each registry: in lower case, without a scheme or a path, and Docker Hub under one of its names.
+/// Returns the canonical name of a registry: in lower case, without a scheme or a path, and [`DOCKER_HUB`] for every
+/// alias of Docker Hub.
 pub fn registry(text: &str) -> String {
     let host = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next().unwrap_or_default();
     match host.to_ascii_lowercase().as_str() {
@@ -32,16 +33,14 @@ pub fn registry(text: &str) -> String {
     }
 }
 
-/// The digest in `sha256:HEX`.
+/// Parses a digest written as `sha256:HEX`.
 pub fn sha256(text: &str) -> Option<Digest> {
     text.strip_prefix("sha256:").and_then(Digest::from_hex)
 }
 
 impl Name {
-    /// Reads `[docker://][USER@][REGISTRY#]IMAGE[:TAG][@DIGEST]`, or the same with `/` for `#`.
-    ///
-    /// # Errors
-    /// What is wrong with it.
+    /// Parses `[docker://][USER@][REGISTRY#]IMAGE[:TAG][@DIGEST]`, or the same with `/` for `#`. The error is a message
+    /// for the user.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = |why: &str| format!("{text} is neither a file nor the name of an image: {why}");
         let rest = text.strip_prefix("docker://").unwrap_or(text);

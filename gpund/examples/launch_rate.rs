@@ -101,7 +101,8 @@ impl Bench {
         Ok(bench)
     }
 
-    /// What `runc spec` gives, with `gpun-init` as the static program to run: without a task it ends at once.
+    /// Creates the default bundle of `runc spec`. Its program is `gpun-init`, which is static and exits at once without
+    /// a task.
     fn make_bare_bundle(&self) -> Result<()> {
         let bundle = self.root.join("bare");
         fs::create_dir_all(bundle.join("rootfs"))?;

@@ -103,7 +103,7 @@ fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
         if let Some(pid) = runtime {
             kill(pid as u32);
         }
-        // It hit before the container ran, or too late.
+        // The kill may have come before the container ran, or too late to stop it.
         let exit = loop {
             match job.client.next_event().unwrap() {
                 Some(gpun_node::shimlink::Event::Phase(Phase::Ended(exit))) => break exit,
@@ -138,7 +138,7 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     assert!(seen.shim_alive);
     assert_eq!(seen.phase, Phase::Running(running.clone()));
 
-    // gpund was restarted: a new connection is told where things stand.
+    // A new connection, as after a restart of gpund, receives the current phase.
     let mut second = gpund::launch::shim_client::ShimClient::connect(job.dir.path()).unwrap();
     second.set_timeout(HANG).unwrap();
     assert_eq!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Phase(Phase::Running(running))));

@@ -11,7 +11,7 @@ use gpun_proto::pb;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Says that it runs, and goes on when told.
+/// A script that prints `run`, waits for the file `go`, and exits with code 4.
 const WAITS: &str = "#!/bin/sh\necho run\nwhile ! test -e go; do sleep 0.02; done\nexit 4\n";
 const ENDLESS: &str = "#!/bin/sh\necho run\nsleep 1000\n";
 
@@ -43,7 +43,7 @@ fn jobs_go_on_when_gpund_is_killed() {
     until("it is attached again", || cluster.controller.sessions() >= 2);
     cluster.stop(Signal::SIGTERM);
     assert!(cluster.job_dir(5, 1).exists());
-    // It ends while no gpund is there.
+    // The job ends while gpund is not running.
     fs::write(cluster.work().join("go"), "").unwrap();
     until("its end is on disk", || cluster.job_dir(5, 1).join("exit.json").exists());
     assert!(!cluster.controller.reports(5, 1).iter().any(|event| matches!(event, JobEvent::Ended(_))));

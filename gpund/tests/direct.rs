@@ -47,7 +47,7 @@ const LIMITS: [&str; 12] = [
     "pids.max",
 ];
 
-/// What the job says, which namespaces it has of its own, and the limits of the groups that its process 1 is in.
+/// Returns the job's output, its own namespaces, and the limits of the cgroups that contain its process 1.
 fn confinement(node: &Node, spec: &LaunchSpec) -> Vec<String> {
     let _ = fs::remove_file(spec.stdio.stdout.as_path());
     let mut job = node.launch(spec, LOOKS);

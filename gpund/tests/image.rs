@@ -19,7 +19,7 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", to_hex(&Sha256::digest(bytes)))
 }
 
-/// One member of a tar, with any name, also those that an honest tool refuses to write.
+/// Appends a member to a tar archive. Any name is allowed, even one that an ordinary tool refuses to write.
 fn member(tar: &mut Vec<u8>, name: &str, kind: tar::EntryType, link: &str, content: &[u8], mode: u32) {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
@@ -88,7 +88,7 @@ fn layout(layers: &[Vec<u8>]) -> Vec<(String, Vec<u8>)> {
     compressed_layout(layers, "+gzip")
 }
 
-/// The same with this compression, by the suffix of its media type.
+/// Returns the files of an OCI layout. `suffix` ends the layers' media type, and selects their compression.
 fn compressed_layout(layers: &[Vec<u8>], suffix: &str) -> Vec<(String, Vec<u8>)> {
     let mut files = vec![("oci-layout".to_owned(), br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec())];
     let mut blob = |bytes: Vec<u8>| {
@@ -295,7 +295,7 @@ fn the_launchs_wishes_are_honoured() {
     let without_home = format!("#!/bin/sh\ntest -e {home} || echo no home\n");
     assert_eq!(node.run(&spec(&node, image(&path)), &without_home).1, "no home\n");
 
-    // What a job writes into its root is its own.
+    // Files that a job writes into its root are private to that job.
     let mut s = spec(&node, image(&path));
     s.identity.uid = 0;
     s.identity.gid = 0;
@@ -483,7 +483,7 @@ fn a_copy_is_what_the_overlay_shows() {
     assert!(File::open(whole.join("bin/ls")).unwrap().metadata().unwrap().len() > 100_000);
 }
 
-/// A tar whose only file has so many times 64 MiB of zeros, compressed to some KB.
+/// Returns a tar archive whose only file has `times` × 64 MiB of zeros, compressed to a few KB.
 fn zeros(times: u32) -> Vec<u8> {
     const PIECE: usize = 64 << 20;
     let mut header = tar::Header::new_gnu();

@@ -249,7 +249,7 @@ fn term_ignored_then_kill() {
 #[test]
 fn signals_go_to_the_script_its_group_or_all() {
     let node = Node::new();
-    // One child in the script's group, one in a session of its own.
+    // The script starts one child in its own process group, and another in a new session.
     let script = "#!/bin/sh\ntrap 'echo script' USR1\n\
         sh -c 'trap \"echo group\" USR1; echo ready; while :; do sleep 0.02; done' &\n\
         setsid sh -c 'trap \"echo session\" USR1; echo ready; while :; do sleep 0.02; done' &\n\
@@ -302,7 +302,7 @@ fn a_fork_bomb_is_held_and_killed() {
     let node = Node::new();
     let mut spec = node.spec();
     spec.limits.pids_max = Some(100);
-    // A shell that cannot fork gives up, so the script itself stays out of it.
+    // A shell exits when it cannot fork, so the fork bomb runs in a subshell and not in the script itself.
     let script = "#!/bin/bash\necho ready\nb() { b | b & }; while :; do b; done 2>/dev/null &\nexec sleep 1000\n";
     let mut job = node.launch(&spec, script);
     job.until_running();
@@ -530,7 +530,7 @@ fn an_exchanged_folder_opens_no_door() {
             .launch(&spec, &format!("#!/bin/sh\nls {see} > /var/tmp/seen; cat /var/tmp/seen; cat {see}/key\nexit 3\n"));
         let exit = job.wait();
         node.assert_clean(&spec);
-        // The link that lies there now is the user's own: out is found where the folder went.
+        // The user's link has replaced the folder, so `out` is read from the folder's new location.
         let folder = if by_mount { work } else { moved.to_string().into() };
         let out = fs::read_to_string(folder.join("out")).unwrap();
         assert!(out.contains("mine") && !out.contains("hidden"), "{exit:?}: {out}");

@@ -230,7 +230,7 @@ fn many_changes_are_each_answered_once() {
             .unwrap();
         assert!(got.iter().all(|times| *times == 1), "{count} of {size}: {got:?}");
     }
-    // The connection goes on as before.
+    // The connection is still usable.
     assert_eq!(quick.act(&pb::ActRequest { act: b"x".to_vec() }).unwrap().outcome, b"x");
 }
 
@@ -295,7 +295,7 @@ fn who_is_refused_learns_why_or_gets_in_later() {
         "{refused:?}"
     );
 
-    // Three are refused; then the server stands in the same place.
+    // Three connections are refused, and then the real server's socket takes over the path.
     let server = Server::start();
     let path = server.dir.path().join("busy.sock");
     let listener = UnixListener::bind(&path).unwrap();

@@ -287,7 +287,7 @@ mod tests {
             let step = if last > 1000 { 97 } else { 1 };
             for length in (start + 1..log.len()).step_by(step) {
                 assert_eq!(scan(&log[..length]).end, LogEnd::Torn { at: start }, "cut to {length}");
-                // The same, with the file already grown to its full size.
+                // The write is also torn if the file had already grown to its full size.
                 let mut grown = log[..length].to_vec();
                 grown.resize(log.len() + 2 * SECTOR_BYTES, 0);
                 assert_eq!(scan(&grown).end, LogEnd::Torn { at: start }, "zeros from {length}");

@@ -25,7 +25,7 @@ struct Wires {
     refused: Mutex<BTreeMap<u64, usize>>,
 }
 
-/// One member's end of the wires.
+/// The transport through which one member reaches the others.
 struct Wire {
     wires: Arc<Wires>,
     from: u64,
@@ -164,7 +164,7 @@ impl Cluster {
         leader.unwrap()
     }
 
-    /// Lets the others elect one of them, as often as they like, until one has taken the entry. Gives that one.
+    /// Proposes an entry to the members other than `old` until a leader among them accepts it. Returns that leader.
     async fn put_without(&self, old: u64, entry: &'static str) -> Store<App> {
         self.mute(&[]);
         until_some("a new leader takes an entry", async || {
@@ -268,7 +268,7 @@ async fn soak_another_leads_when_the_leader_stops() {
     let stopped = Instant::now();
     let new = cluster.put_without(old_id, "after=1").await;
     println!("soak: first entry after the leader stopped, ms = {}", stopped.elapsed().as_millis());
-    // It comes back as a follower and catches up.
+    // The old leader returns as a follower and catches up.
     let back = cluster.start(old_id).await;
     until("the old leader has caught up", || back.view().view.values.contains_key("after")).await;
     cluster.same_everywhere().await;
@@ -289,7 +289,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     put(&leader, "-early7".into()).await;
     until("the leader has purged what the follower lacks", || leader.status().purged_index > Some(1000)).await;
     let store = cluster.start(behind).await;
-    // Entries go on during the transfer.
+    // The leader accepts further entries during the transfer.
     put_many(&leader, "during", 300).await;
     until("the follower has everything", || store.view().view.values.len() == 50 + 3000 - 1 + 300).await;
     assert!(*cluster.wires.snapshots.lock().unwrap() > 0, "no snapshot was sent");

@@ -124,7 +124,8 @@ fn main() {
             for (index, key) in &acknowledged {
                 assert!(view.view.values.contains_key(key), "entry {index} ({key}) was acknowledged and is lost");
             }
-            // One record more than values: what the first entry that is applied brings. It may have been killed before that.
+            // The first applied entry adds one record that is not a value. The process may have been killed before that
+            // entry.
             let (records, values) = (records(&store).len(), view.view.values.len());
             assert!(
                 records == values + 1 || (records, values) == (0, 0),

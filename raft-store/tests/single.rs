@@ -1,4 +1,4 @@
-//! One member: propose, read, restart, snapshot, purge.
+//! Tests a cluster of one member: proposals, reads, restarts, snapshots and purging.
 
 use std::ops::Bound;
 use std::sync::Arc;

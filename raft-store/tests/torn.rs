@@ -123,7 +123,7 @@ async fn a_bit_flipped_anywhere_in_the_log_is_refused() {
     }
 }
 
-/// A length that points beyond the end of the file looks like a torn write; it is none when the data is all there.
+/// A length that points beyond the end of the file looks like a torn write, but is not one if all the data is there.
 #[tokio::test(flavor = "multi_thread")]
 async fn lengths_are_not_trusted() {
     let fixture = fixture("third=3").await;

@@ -195,7 +195,7 @@ fn gpus_that_their_owner_has_are_given_to_nobody() {
     assert_eq!(cluster.starts(&plan), [format!("{}=n1:1", jobs[0])]);
     let given = &plan.placements[0].allocs[0].gres[0].indexes;
     assert_eq!(given.iter().collect::<Vec<_>>(), [2], "the first runs on 0, and 1 is free");
-    // It waits for the third GPU: what the first gives back is its owner's.
+    // The last job waits for the third GPU, because the GPU that the first job frees returns to the owner.
     let waits = plan.verdict(&cluster.state, cluster.state.job(jobs[1]).expect("job")).expect("it waits");
     assert_eq!(waits.start_estimate, Some(cluster.now.plus_s(60)));
     cluster.launch(first);

@@ -26,7 +26,7 @@ fn what_a_component_took_is_given_back_if_another_does_not_fit() {
     let mut cluster = Cluster::of(2, cpus(4));
     let running = cluster.submit(tasks(2, 60));
     assert_eq!(starts(&mut cluster), [vec![1]]);
-    // The first fits on n1 and n2, the second then nowhere; what stands behind them does.
+    // The first component fits on n1 and n2, but then the second fits nowhere. The jobs behind them do fit.
     let leader = cluster.submit_het(&[tasks(4, 600), tasks(4, 600)]);
     let small = cluster.submit(tasks(2, 30));
     let large = cluster.submit(tasks(4, 30));

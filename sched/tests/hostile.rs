@@ -1,4 +1,5 @@
-//! What a raw caller may ask for, with numbers at their ends: everything is answered, and no plan does more than its budget.
+//! Tests requests with extreme numbers, as a raw API caller may send them. Each is answered, and no plan exceeds its
+//! budget.
 
 use crate::build::*;
 use gpun_core::{

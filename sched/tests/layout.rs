@@ -37,7 +37,7 @@ fn free(count: u32) -> JobSpec {
     JobSpec { ntasks: None, nodes_min: None, gres_total: gpu(None, count), ..tasks(1, 60) }
 }
 
-/// What a job gets: `node:tasks/cpus/gpus/MiB`.
+/// Returns a job's allocation as `node:tasks/cpus/gpus/MiB`.
 fn got(spec: JobSpec) -> Result<String, Refusal> {
     let mut cluster = cluster();
     match cluster.try_submit(spec) {
@@ -162,7 +162,7 @@ fn nodes_have_the_same_one_of_several_features() {
     check("the first that does", same(2, &["a100", "v100"]), "n1:1/1/0/1 n2:1/1/0/1");
     check("the second", same(2, &["v100", "a100"]), "n3:1/1/0/1 n4:1/1/0/1");
     assert_eq!(got(same(3, &["a100", "v100"])), Err(Refusal::NodeConfigUnavailable), "no three nodes have the same");
-    // Where nodes of neither are free now, room is kept on nodes of one.
+    // If neither set has enough free nodes, room is kept on the nodes of one set.
     let mut cluster = cluster();
     let busy = cluster.submit(JobSpec { node_list: vec!["n1".to_owned(), "n3".to_owned()], ..nodes(2, 8, 60) });
     assert_eq!(cluster.run_plan().placements.len(), 1);

@@ -1,4 +1,4 @@
-//! Who comes first, whom nobody may delay, and why the others wait.
+//! Tests the order in which jobs start, which jobs must not be delayed, and the reasons of those that wait.
 
 use crate::build::*;
 use gpun_core::{
@@ -58,7 +58,7 @@ fn a_job_in_two_partitions_starts_once_where_it_fits() {
     }
 }
 
-/// One node of 4 CPUs: job 1 has 3 of them for 100 s; job 2 wants 4. What of the rest starts?
+/// The node has 4 CPUs. Job 1 holds 3 of them for 100 s, and job 2 wants 4. Each row says whether a further job starts.
 #[test]
 fn backfill_never_delays_the_first_that_waits() {
     let rows: &[(u32, u64, bool)] = &[(1, 100, true), (1, 99, true), (1, 101, false), (2, 50, false)];
@@ -352,7 +352,7 @@ fn reservations_keep_their_nodes_for_their_users() {
     };
     let inside = |spec: JobSpec| JobSpec { reservation: Some("r".into()), ..spec };
 
-    // One that ends before it may start there, a longer one goes elsewhere.
+    // A job that ends before the reservation may start on its node. A longer job goes elsewhere.
     let mut cluster = Cluster::of(2, cpus(1));
     make(&mut cluster, &[]);
     let long = cluster.submit(tasks(1, 500));
@@ -360,7 +360,7 @@ fn reservations_keep_their_nodes_for_their_users() {
     let plan = cluster.run_plan();
     assert_eq!(cluster.starts(&plan), [format!("{long}=n2:1"), format!("{short}=n1:1")]);
 
-    // Where nothing else is there, it waits, and says for what.
+    // If there is no other node, the job waits, and its reason depends on the kind of reservation.
     for (flags, reason) in [(&[][..], Reason::Resources), (&[Flag::Maint][..], Reason::ReqNodeNotAvail)] {
         let mut cluster = Cluster::of(1, cpus(1));
         make(&mut cluster, flags);
@@ -372,7 +372,7 @@ fn reservations_keep_their_nodes_for_their_users() {
         assert_eq!(cluster.starts(&cluster.plan()), [format!("{long}=n1:1")], "it is over");
     }
 
-    // Its users' jobs wait for it, and start inside.
+    // The jobs of the reservation's users wait for it to begin, and start inside it.
     let mut cluster = Cluster::of(2, cpus(1));
     make(&mut cluster, &[]);
     let own = cluster.submit(inside(tasks(1, 500)));

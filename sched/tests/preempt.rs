@@ -1,4 +1,4 @@
-//! Who gives way to whom, and what becomes of them.
+//! Tests which jobs preempt which, and what happens to the preempted ones.
 
 use crate::build::*;
 use gpun_core::{
@@ -99,7 +99,7 @@ fn nobody_is_preempted_in_vain_or_twice_for_one_job() {
     assert_eq!(cluster.state.next_due(), Some(cluster.now.plus_s(30)));
     cluster.pass(30);
     assert!(cluster.job(old).is_requeuing(), "its grace time is over");
-    // One that ends well within its grace time is requeued too.
+    // A job that ends successfully within its grace time is requeued too.
     cluster.end(young[1]);
     assert_eq!(cluster.job(young[1]).state, JobState::Pending);
 }
@@ -154,7 +154,7 @@ fn a_lab_displaces_guests_from_its_own_machines_unless_there_is_room_elsewhere()
     let own = cluster.submit_as(1, JobSpec { nice: 50_000, ..tasks(1, 1000) });
     assert_eq!(victims(&mut cluster), [guest]);
     assert_eq!(victims(&mut cluster), []);
-    // Its node does not answer: it is requeued.
+    // The guest's node does not answer, so the guest is requeued.
     cluster.pass(135);
     assert!(cluster.job(guest).is_requeuing());
     cluster.end_as(guest, EndedHow::Ordered, None);

@@ -1,4 +1,4 @@
-//! Who goes first: the factors of a priority, the fair tree, and turns.
+//! Tests the order of the queue: the factors of a priority, the fair tree, and turns.
 
 use crate::build::*;
 use gpun_core::{
@@ -20,7 +20,7 @@ fn priority(cluster: &Cluster, job: JobId) -> u32 {
     ranking(cluster).priority(&cluster.state, cluster.job(job))
 }
 
-/// Lets a user use so much.
+/// Runs a job of this user for `seconds`, which adds to the user's usage.
 fn spend(cluster: &mut Cluster, uid: u32, spec: JobSpec, seconds: u64) {
     let job = cluster.submit_as(uid, spec);
     cluster.run_plan();
@@ -123,7 +123,7 @@ fn a_lab_that_has_lent_goes_before_one_that_has_not() {
         (cluster.submit_as(2, on(tasks(1, 60), &["n2"])), cluster.submit_as(1, on(tasks(1, 60), &["n2"])));
     assert_eq!(priority(&cluster, lender) - priority(&cluster, other), Weights::default().lent);
     assert_eq!(started_by(&mut cluster), [1]);
-    // What it uses of its own machine is not lent.
+    // A lab's use of its own machine does not count as lending.
     spend(&mut cluster, 1, with_gpus(tasks(1, 600), None, 1), 100);
     let shares = ranking(&cluster).shares(&cluster.state);
     assert_eq!(shares.iter().map(|one| one.lent_s).sum::<u64>(), 100);

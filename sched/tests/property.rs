@@ -128,7 +128,7 @@ proptest! {
         let limits = PlanLimits { placements_max, reservations_max, ..PlanLimits::default() };
         for (jobs, seconds, drained) in waves {
             for job in jobs {
-                // What the cluster can't take is refused; that is another test.
+                // Jobs that the cluster cannot take are refused, which another test covers.
                 let _ = cluster.try_submit(job);
             }
             if let Some(node) = drained {

@@ -7,7 +7,7 @@ use super::{
     commands::{examples, see_also},
 };
 
-/// One key: its name, its type, what it is if not given, and what it does.
+/// A configuration key: its name, its type, its default and its description.
 type Key = (&'static str, &'static str, &'static str, &'static str);
 
 const CLUSTER: &[Key] = &[

@@ -98,7 +98,7 @@ pub struct Qos {
     /// The way in which its jobs are preempted.
     #[cbor(n(6), default)]
     pub preempt_mode: PreemptMode,
-    /// Its jobs are not preempted until they have run for this many seconds.
+    /// Jobs of this quality of service are not preempted until they have run for this many seconds.
     #[n(7)]
     pub preempt_exempt_s: Option<u32>,
     /// The flags are sorted and unique.

@@ -216,7 +216,7 @@ impl State {
         jobs.filter(move |job| job.het.is_some_and(|het| het.leader == leader))
     }
 
-    /// Returns the record of one task of an array. That of a waiting task may stand for other tasks too.
+    /// Returns the record of one task of an array. Waiting tasks may share one record.
     pub fn array_task(&self, array: JobId, task: u32) -> Option<&Shared<Job>> {
         let own = self.derived.array_tasks.range((array, task, JobId(0))..=(array, task, JobId(u32::MAX))).next();
         if let Some((_, _, id)) = own {

@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    /// Gives a job the lowest CPUs of these nodes: one for each task, one task on each node.
+    /// Returns a placement on the lowest CPUs of these nodes, with one CPU for each task and the tasks spread evenly.
     pub fn placement(&self, job: JobId, task: Option<u32>, nodes: &[&str]) -> Placement {
         let record = self.job(job);
         let tasks = (record.spec.tasks() / nodes.len() as u32).max(1);

@@ -1,4 +1,4 @@
-//! What came with priorities and preemption.
+//! Golden commands that use the fields and variants for priorities and preemption.
 
 use gpun_core::{
     Attempt, Command, JobId, MemoryMib, NodeId, TimeMs,

@@ -141,7 +141,7 @@ struct Merger<'a> {
     noted: BTreeSet<String>,
     kept_folder: Option<PathBuf>,
     pending: PendingFlush,
-    /// One file that cannot be merged does not hold up the others.
+    /// The files that could not be merged, with their errors. They do not hold up the other files.
     failures: Vec<(&'a Path, io::Error)>,
 }
 

@@ -39,7 +39,7 @@ struct RunningTask {
 
 impl StepTasks {
     /// Starts the task with this number. An unusable task file cannot be reported, because the file names the socket.
-    /// Its writer then times out.
+    /// The process that wrote the file then times out.
     pub fn start(&mut self, number: u32) {
         let Ok(bytes) = std::fs::read(format!("{RUN_DIR}/steps/{number}")) else { return };
         let Ok(task) = Task::decode(&bytes) else { return };

@@ -154,7 +154,8 @@ impl WrittenFile {
             }
             _ if self.is_stream => FileAction::Leave,
             (FileChange::Replaced, WriteMode::Update) => FileAction::Refuse,
-            // It is as if the job had only been slow, unless it held a lock: that was free in the meantime.
+            // For the file, the job has merely been slow. That is not true if the job held a lock on it, because the
+            // lock was free in the meantime.
             _ if is_latest && !self.is_locked => FileAction::Leave,
             (FileChange::Grown, WriteMode::Forward) if !is_latest => FileAction::Cut,
             (FileChange::Grown, WriteMode::Append) if !is_latest => FileAction::MoveEnd,

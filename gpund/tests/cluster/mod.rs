@@ -357,7 +357,7 @@ impl Cluster {
         self.daemon = Some(command.spawn().unwrap());
     }
 
-    /// What gpund has logged.
+    /// Returns gpund's log, or an empty text if it cannot be read.
     pub fn log_text(&self) -> String {
         fs::read_to_string(self.log()).unwrap_or_default()
     }

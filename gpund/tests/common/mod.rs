@@ -27,7 +27,8 @@ static NEXT: AtomicU32 = AtomicU32::new(1);
 /// Removes everything when it goes.
 pub struct Node {
     pub root: tempfile::TempDir,
-    /// Random, for what lies outside of `root`. Tests in different PID namespaces have the same process ids.
+    /// A random name for things outside of `root`. A process id would not be unique, because tests run in different PID
+    /// namespaces.
     pub name: String,
     pub places: NodePlaces,
     init: PathBuf,
@@ -98,11 +99,11 @@ impl Node {
         Job { dir, shim: shim.spawn().unwrap(), client }
     }
 
-    /// Runs a script to its end; gives the record and the output.
+    /// Runs a script to its end, and returns the exit record and the output.
     pub fn run(&self, spec: &LaunchSpec, script: &str) -> (ExitRecord, String) {
         let (dir, mut command) = self.prepare(spec, script);
         let mut shim = command.spawn().unwrap();
-        // It holds the lock and the socket.
+        // The command holds the lock and the socket until it is dropped.
         drop(command);
         assert!(shim.wait().unwrap().success());
         let exit = dir.read_exit().unwrap().unwrap();

@@ -23,7 +23,7 @@ pub struct App {
     pub state: View,
 }
 
-/// What the application has in memory.
+/// The test application's state in memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     pub values: Arc<BTreeMap<String, String>>,
@@ -81,7 +81,7 @@ pub async fn open_with(config: Config, transport: Arc<dyn Transport>) -> Result<
     }
 }
 
-/// The same for a member without peers.
+/// Opens the store of a member without peers, waiting while it is in use.
 pub async fn open_alone(config: Config) -> Result<Store<App>, OpenError> {
     open_with(config, Arc::new(NoTransport)).await
 }

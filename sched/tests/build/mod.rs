@@ -24,7 +24,7 @@ pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
 pub struct Cluster {
     pub state: State,
     pub now: TimeMs,
-    /// Who submits.
+    /// The user who submits jobs.
     pub uid: u32,
     /// The last plan that was carried out.
     last: Plan,
@@ -63,7 +63,7 @@ impl Cluster {
         outcome
     }
 
-    /// Submits a job of several components; gives the first one's number.
+    /// Submits a job of several components, and returns the first one's id.
     pub fn submit_het(&mut self, components: &[JobSpec]) -> JobId {
         match self.try_submit_all(components) {
             Outcome::Submitted { job } => job,
@@ -238,7 +238,7 @@ pub fn cpus(cpus: u32) -> Inventory {
     Inventory { cpus, memory: MemoryMib(u64::from(cpus)), ..Inventory::default() }
 }
 
-/// The same with GPUs of these kinds.
+/// Returns the inventory of a node with `count` CPUs and GPUs of these kinds.
 pub fn gpus(count: u32, kinds: &[(&str, u32)]) -> Inventory {
     let gres = |(kind, count): &(&str, u32)| GresInventory {
         name: "gpu".to_owned(),
@@ -257,7 +257,7 @@ pub fn partition(name: &str, nodes: &[&str]) -> Partition {
     }
 }
 
-/// A job of so many tasks of one CPU for so many seconds.
+/// Returns a job with `tasks` tasks of one CPU each, and a time limit of `seconds`.
 pub fn tasks(tasks: u32, seconds: u64) -> JobSpec {
     JobSpec { ntasks: Some(tasks), time_limit: Some(TimeLimit::Seconds(seconds)), ..JobSpec::default() }
 }

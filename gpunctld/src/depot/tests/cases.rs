@@ -266,7 +266,8 @@ fn print(world: &World, attempt: &SealedAttempt, text: &str) {
 
 #[test]
 fn output_is_appended_to_whatever_was_done_to_its_file() {
-    // What becomes of the file after `one ` → the file at the end, and whether a last line follows.
+    // Each row has the file's contents after `one ` was delivered, its contents at the end, and whether a last line
+    // follows.
     let rows = [
         (Some("one "), "one two two ", false),
         (Some("one mine"), "one minetwo two ", false),
