@@ -4,7 +4,7 @@
 
 use gpun_core::{
     Command, Digest, Entry, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
-    command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobRef, JobReport, Submit},
+    command::{Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobRef, JobReport, PartEndReport, Submit},
     job::{ExitStatus, JobState, Owner, Usage},
     mirror::{MirrorSink, Table},
     node::Inventory,
@@ -184,9 +184,9 @@ impl Load {
         let mut reports = Vec::new();
         for job in running.step_by(each.max(1)) {
             for alloc in job.run.iter().flat_map(Run::held) {
-                let ended = Ended {
+                let ended = PartEndReport {
                     at: self.now,
-                    how: EndedHow::Exited,
+                    how: EndKind::Exited,
                     exit: ExitStatus::default(),
                     text: None,
                     usage: Usage::default(),

@@ -13,14 +13,14 @@ use gpun_proto::{
         accounting::book::BookView,
         authz::ASK_ELSEWHERE,
         command::{Act, JobRef},
-        history::Record,
+        history::AttemptRecord,
         outcome::Outcome,
         priority::Weights,
         view::{ClusterView, JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
     },
     decode, encode, pb,
-    quick::{CallError, Code, Quick},
-    step::AWAY,
+    quick::{BlockingClient, CallError, Code},
+    step::SAVING_MARKER_FILE,
 };
 
 use crate::{cluster, out};
@@ -37,9 +37,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
 
 /// Connects to the controller of [`cluster::dir`]. Waits a few seconds for one that is restarting.
-pub fn connect() -> Result<Quick, CallError> {
+pub fn connect() -> Result<BlockingClient, CallError> {
     // This process may run in a job that is being saved, and a connection out of the job would prevent that.
-    while Path::new(AWAY).exists() {
+    while Path::new(SAVING_MARKER_FILE).exists() {
         thread::sleep(RETRY_INTERVAL);
     }
     let client = connect_to(&cluster::dir(), QUERY_PATIENCE)?;
@@ -48,11 +48,11 @@ pub fn connect() -> Result<Quick, CallError> {
 }
 
 /// Connects to the controller of the cluster in `dir`. Retries for `timeout`, unless `dir` does not exist.
-pub fn connect_to(dir: &Path, timeout: Duration) -> Result<Quick, CallError> {
+pub fn connect_to(dir: &Path, timeout: Duration) -> Result<BlockingClient, CallError> {
     let socket = cluster::socket(dir);
     let started = Instant::now();
     loop {
-        match Quick::connect(&socket) {
+        match BlockingClient::connect(&socket) {
             Err(error) if may_be_restarting(&error) && started.elapsed() < timeout && dir.exists() => {
                 thread::sleep(RETRY_INTERVAL)
             }
@@ -153,7 +153,7 @@ pub struct Jobs {
 }
 
 /// Returns all jobs that match `request`.
-pub fn list_jobs(client: &mut Quick, request: &pb::ListJobsRequest) -> Result<Jobs, CallError> {
+pub fn list_jobs(client: &mut BlockingClient, request: &pb::ListJobsRequest) -> Result<Jobs, CallError> {
     let mut listed = Jobs::default();
     each_jobs(client, request, |chunk| {
         if chunk.now_ms > 0 {
@@ -169,7 +169,7 @@ pub fn list_jobs(client: &mut Quick, request: &pb::ListJobsRequest) -> Result<Jo
 /// Passes the jobs that match `request` to `on_chunk` as they arrive. Only the first chunk has the time and the unknown
 /// users.
 pub fn each_jobs(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     request: &pb::ListJobsRequest,
     mut on_chunk: impl FnMut(Jobs),
 ) -> Result<(), CallError> {
@@ -194,7 +194,7 @@ pub fn each_jobs(
 #[derive(Debug, Default)]
 pub struct Records {
     /// The records, in the order of submission.
-    pub records: Vec<Record>,
+    pub records: Vec<AttemptRecord>,
     /// The users in the request that do not exist.
     pub unknown_users: Vec<String>,
     /// The groups in the request that do not exist.
@@ -211,7 +211,7 @@ impl Records {
 
 /// Passes the records that match `request` to `on_chunk` as they arrive.
 pub fn each_records(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     request: &pb::ListRecordsRequest,
     mut on_chunk: impl FnMut(Records),
 ) -> Result<(), CallError> {
@@ -231,20 +231,20 @@ pub fn request_jobs<'a>(jobs: impl IntoIterator<Item = &'a JobRef>) -> pb::ListJ
 }
 
 /// Returns the named nodes, or all if `names` is empty, and the controller's time in milliseconds since 1970.
-pub fn list_nodes(client: &mut Quick, names: Vec<String>) -> Result<(Vec<NodeView>, u64), CallError> {
+pub fn list_nodes(client: &mut BlockingClient, names: Vec<String>) -> Result<(Vec<NodeView>, u64), CallError> {
     let reply = client.list_nodes(&pb::ListNodesRequest { names })?;
     let nodes = reply.nodes.iter().map(|node| decode(node).map_err(undecodable)).collect::<Result<_, _>>()?;
     Ok((nodes, reply.now_ms))
 }
 
 /// Returns the named partitions, or all if `names` is empty.
-pub fn list_partitions(client: &mut Quick, names: Vec<String>) -> Result<Vec<PartitionView>, CallError> {
+pub fn list_partitions(client: &mut BlockingClient, names: Vec<String>) -> Result<Vec<PartitionView>, CallError> {
     let reply = client.list_partitions(&pb::ListPartitionsRequest { names })?;
     reply.partitions.iter().map(|partition| decode(partition).map_err(undecodable)).collect()
 }
 
 /// Returns all reservations, and the controller's time in milliseconds since 1970.
-pub fn list_reservations(client: &mut Quick) -> Result<(Vec<ReservationView>, u64), CallError> {
+pub fn list_reservations(client: &mut BlockingClient) -> Result<(Vec<ReservationView>, u64), CallError> {
     let reply = client.list_reservations(&pb::ListReservationsRequest {})?;
     let reservations =
         reply.reservations.iter().map(|view| decode(view).map_err(undecodable)).collect::<Result<_, _>>()?;
@@ -252,7 +252,7 @@ pub fn list_reservations(client: &mut Quick) -> Result<(Vec<ReservationView>, u6
 }
 
 /// Returns the priorities of the waiting jobs, and the weights of their factors.
-pub(crate) fn list_priorities(client: &mut Quick) -> Result<(Vec<PriorityView>, Weights), CallError> {
+pub(crate) fn list_priorities(client: &mut BlockingClient) -> Result<(Vec<PriorityView>, Weights), CallError> {
     let mut views = Vec::new();
     let mut weights = None;
     client.list_priorities(|chunk| {
@@ -265,32 +265,32 @@ pub(crate) fn list_priorities(client: &mut Quick) -> Result<(Vec<PriorityView>, 
 }
 
 /// Returns the rows of the fair-share tree.
-pub(crate) fn list_shares(client: &mut Quick) -> Result<Vec<ShareView>, CallError> {
+pub(crate) fn list_shares(client: &mut BlockingClient) -> Result<Vec<ShareView>, CallError> {
     let mut views = Vec::new();
     client.list_shares(|chunk| views.extend(chunk.shares.iter().map(|view| decode(view).map_err(undecodable))))?;
     views.into_iter().collect()
 }
 
 /// Returns the cluster's settings.
-pub fn show_cluster(client: &mut Quick) -> Result<ClusterView, CallError> {
+pub fn show_cluster(client: &mut BlockingClient) -> Result<ClusterView, CallError> {
     fetch_cluster(client, false)
 }
 
 /// Returns the cluster's settings and the extent of its history.
-pub fn show_cluster_and_history(client: &mut Quick) -> Result<ClusterView, CallError> {
+pub fn show_cluster_and_history(client: &mut BlockingClient) -> Result<ClusterView, CallError> {
     fetch_cluster(client, true)
 }
 
-fn fetch_cluster(client: &mut Quick, history: bool) -> Result<ClusterView, CallError> {
+fn fetch_cluster(client: &mut BlockingClient, history: bool) -> Result<ClusterView, CallError> {
     decode(&client.show_cluster(&pb::ShowClusterRequest { history })?.cluster).map_err(undecodable)
 }
 
 /// Returns the accounts, users, associations and qualities of service.
-pub fn show_accounting(client: &mut Quick) -> Result<BookView, CallError> {
+pub fn show_accounting(client: &mut BlockingClient) -> Result<BookView, CallError> {
     decode(&client.show_accounting(&pb::ShowAccountingRequest {})?.book).map_err(undecodable)
 }
 
 /// Asks the controller for a change. A refusal is an [`Outcome`], not an error.
-pub fn act(client: &mut Quick, act: &Act) -> Result<Outcome, CallError> {
+pub fn act(client: &mut BlockingClient, act: &Act) -> Result<Outcome, CallError> {
     decode(&client.act(&pb::ActRequest { act: encode(act) })?.outcome).map_err(undecodable)
 }

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet};
 
-use gpun_compat::{format::Shown, text::moment::Style};
+use gpun_compat::{format::FormatContext, text::moment::Style};
 use gpun_proto::core::view::{ClusterView, NodeView};
 use jiff::tz::TimeZone;
 
@@ -44,8 +44,8 @@ impl Display {
     }
 
     /// Calls `print` with this context in the form that the formatters take. `noconvert` is the value of `--noconvert`.
-    pub fn with<T>(&self, noconvert: bool, print: impl FnOnce(&Shown<'_>) -> T) -> T {
-        print(&Shown {
+    pub fn with<T>(&self, noconvert: bool, print: impl FnOnce(&FormatContext<'_>) -> T) -> T {
+        print(&FormatContext {
             now_s: self.now_s,
             zone: &self.zone,
             style: Style::from_env(slurm::variable("SLURM_TIME_FORMAT").as_deref()),

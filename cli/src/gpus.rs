@@ -2,7 +2,7 @@
 
 use gpun_compat::text::printable::printable;
 use gpun_proto::core::{
-    gpu::{Gpu, Lot, Reading, SHARD},
+    gpu::{Gpu, GpuReading, GresLot, SHARD},
     layout::GPU,
     view::NodeView,
 };
@@ -16,8 +16,8 @@ pub struct Device<'a> {
     pub position: u32,
     pub gpu: &'a Gpu,
     /// The latest measurement. It is empty if the node has sent none.
-    pub now: Reading,
-    lot: Lot<'a>,
+    pub now: GpuReading,
+    lot: GresLot<'a>,
 }
 
 impl Device<'_> {

@@ -5,9 +5,9 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use gpun_compat::text::moment;
 use gpun_proto::{
-    core::{TimeMs, history::Record, node::Inventory, view::NodeView},
+    core::{TimeMs, history::AttemptRecord, node::Inventory, view::NodeView},
     pb,
-    quick::Quick,
+    quick::BlockingClient,
 };
 
 use crate::{controller, out::Out};
@@ -17,7 +17,7 @@ const DEFAULT_PERIOD_MS: u64 = 30 * 86_400_000;
 
 /// A period of the cluster's history, together with the cluster's machines.
 pub struct Period {
-    client: Quick,
+    client: BlockingClient,
     pub machines: Vec<(String, Inventory)>,
     pub from: TimeMs,
     pub until: TimeMs,
@@ -46,7 +46,7 @@ impl Period {
     /// Calls `visit` for every attempt since the start of the period.
     ///
     /// Attempts after the period's end are included, because they show what became of a job that moved within it.
-    pub fn for_each_record(&mut self, mut visit: impl FnMut(&Record)) -> anyhow::Result<()> {
+    pub fn for_each_record(&mut self, mut visit: impl FnMut(&AttemptRecord)) -> anyhow::Result<()> {
         let request =
             pb::ListRecordsRequest { from_ms: self.from.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
         controller::each_records(&mut self.client, &request, |chunk| {
@@ -66,7 +66,7 @@ fn parse_moment(option: &str, text: &str, now_ms: u64) -> anyhow::Result<TimeMs>
 }
 
 /// Returns the time 30 days before `until`, or the start of the cluster's history if that lies between the two.
-fn default_start(client: &mut Quick, nodes: &[NodeView], until: TimeMs) -> anyhow::Result<TimeMs> {
+fn default_start(client: &mut BlockingClient, nodes: &[NodeView], until: TimeMs) -> anyhow::Result<TimeMs> {
     let earliest = TimeMs(until.0.saturating_sub(DEFAULT_PERIOD_MS));
     let oldest_record = controller::show_cluster_and_history(client)?.history.oldest;
     // `None` sorts first, so one node without this time makes the start of the history unknown.

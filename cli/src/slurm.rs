@@ -8,11 +8,11 @@ use std::{
 
 pub use gpun_compat::SLURM_SPOKEN;
 use gpun_compat::{
-    format::{Report, json::Meta},
+    format::{CommandOutput, json::Meta},
     option::{Command, Context, OptionError, Show, help},
     text::moment,
 };
-use gpun_proto::quick::{CallError, Quick};
+use gpun_proto::quick::{BlockingClient, CallError};
 use jiff::tz::TimeZone;
 
 use crate::{controller, out, people::People};
@@ -57,7 +57,7 @@ pub fn show<T>(show: Show, command: &Command<T>, synopsis: &str, operands: &str)
 
 /// Checks that `--clusters` names only this cluster or `all`. The error is the text for standard error, without a final
 /// newline.
-pub fn check_clusters(client: &mut Quick, program: &str, clusters: Option<&str>) -> Result<(), String> {
+pub fn check_clusters(client: &mut BlockingClient, program: &str, clusters: Option<&str>) -> Result<(), String> {
     let Some(clusters) = clusters else { return Ok(()) };
     let own_name = match controller::show_cluster(client) {
         Ok(cluster) => cluster.settings.cluster_name,
@@ -81,7 +81,7 @@ pub(crate) fn print(text: &str) -> u8 {
 }
 
 /// Prints both streams of a finished report, and returns its exit status.
-pub(crate) fn print_report(report: &Report, out: &mut out::Out) -> u8 {
+pub(crate) fn print_report(report: &CommandOutput, out: &mut out::Out) -> u8 {
     if !report.stderr.is_empty() {
         out::complain(report.stderr.trim_end_matches('\n'));
     }
@@ -117,7 +117,7 @@ pub(crate) fn iterate(interval_s: Option<u32>, zone: &TimeZone, mut print: impl 
 pub(crate) fn ask(
     program: &str,
     clusters: Option<&str>,
-    answer: impl FnOnce(&mut Quick, &mut out::Out) -> Result<u8, CallError>,
+    answer: impl FnOnce(&mut BlockingClient, &mut out::Out) -> Result<u8, CallError>,
 ) -> u8 {
     let mut out = out::Out::default();
     let status = controller::connect().and_then(|mut client| match check_clusters(&mut client, program, clusters) {

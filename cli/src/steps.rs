@@ -2,16 +2,20 @@
 
 use gpun_compat::{scontrol::step, text::jobid::Selector};
 use gpun_proto::{
-    core::{history::Record, job::JobState},
+    core::{history::AttemptRecord, job::JobState},
     encode, pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 
 use crate::{controller, slurm};
 
 /// Returns the records of running jobs with their steps, including the batch step. `jobs` and `users` restrict the
 /// result unless they are empty.
-pub fn of_running(client: &mut Quick, jobs: &[Selector], users: &[String]) -> Result<Vec<Record>, CallError> {
+pub fn of_running(
+    client: &mut BlockingClient,
+    jobs: &[Selector],
+    users: &[String],
+) -> Result<Vec<AttemptRecord>, CallError> {
     let now_ms = slurm::now_ms();
     let request = pb::ListRecordsRequest {
         jobs: jobs.iter().map(|job| encode(&job.reference())).collect(),

@@ -230,7 +230,7 @@ fn without_a_cluster_it_says_so_at_once() {
 fn wait_gives_the_jobs_exit_code() {
     use gpun_proto::core::{
         Attempt, Command, JobId, TimeMs,
-        command::{Ended, EndedHow, JobEvent, JobReport},
+        command::{EndKind, JobEvent, JobReport, PartEndReport},
         job::{ExitStatus, Usage},
     };
     let fake = Fake::start();
@@ -243,9 +243,9 @@ fn wait_gives_the_jobs_exit_code() {
     let mut held = fake.held.lock().unwrap();
     held.place(17, None);
     let node = held.state.nodes().next().unwrap().id;
-    let ended = Ended {
+    let ended = PartEndReport {
         at: TimeMs(crate::common::NOW.0 + 5),
-        how: EndedHow::Exited,
+        how: EndKind::Exited,
         exit: ExitStatus { code: 7, signal: 0 },
         text: None,
         usage: Usage::default(),

@@ -78,9 +78,9 @@ pub mod option {
 
 /// Formats steps as `squeue --steps` does by default. Its public path is `scontrol::step::table`.
 pub fn step_table(
-    steps: &[crate::scontrol::step::Running<'_>],
+    steps: &[crate::scontrol::step::RunningStep<'_>],
     header: bool,
-    shown: &crate::format::Shown<'_>,
+    shown: &crate::format::FormatContext<'_>,
 ) -> String {
     let options = crate::squeue::options::Options { no_header: !header, ..Default::default() };
     crate::squeue::steps::report(steps.to_vec(), &options, shown).stdout

@@ -1,13 +1,13 @@
 //! Parses and edits a lending policy: the TOML file in which a machine's owner sets the terms for guests.
 //!
-//! The node daemon receives the parsed [`Policy`], which also keeps the text. Values are first deserialised as strings
+//! The node daemon receives the parsed [`LendingPolicy`], which also keeps the text. Values are first deserialised as strings
 //! with their positions and are interpreted afterwards, so that an error names its line and says what to write.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use gpun_core::{
     MemoryMib,
-    lending::{Opening, Policy, Terms},
+    lending::{LendingPolicy, LendingTerms, SealedAccess},
     machine::is_name,
 };
 use serde::Deserialize;
@@ -215,8 +215,11 @@ fn parse_ip_range(text: &str) -> Option<(u32, u32)> {
 }
 
 /// Reads the keys `network` and `offer`.
-fn read_opening(network: Option<Spanned<StringOrList>>, offers: &BTreeMap<String, Text>) -> Result<Opening, Mistake> {
-    let mut opening = Opening::default();
+fn read_opening(
+    network: Option<Spanned<StringOrList>>,
+    offers: &BTreeMap<String, Text>,
+) -> Result<SealedAccess, Mistake> {
+    let mut opening = SealedAccess::default();
     let network = network.map(lowercase_words).unwrap_or_default();
     for word in &network {
         match word.get_ref().as_str() {
@@ -319,7 +322,7 @@ fn read_account(value: &Text) -> Result<String, Mistake> {
 }
 
 /// Interprets the text of a policy. Stops at the first mistake.
-fn read_policy(text: &str) -> Result<Policy, Mistake> {
+fn read_policy(text: &str) -> Result<LendingPolicy, Mistake> {
     let file = toml::from_str::<PolicyFile>(text).map_err(|error| Mistake {
         offset: error.span().map_or(0, |span| span.start),
         message: error.message().to_owned(),
@@ -328,11 +331,11 @@ fn read_policy(text: &str) -> Result<Policy, Mistake> {
     let reclaim = read_reclaim(file.reclaim)?;
     let caps = file.caps;
     let job_time_s = caps.job_time.as_ref().map(read_time_limit).transpose()?;
-    Ok(Policy {
+    Ok(LendingPolicy {
         text: text.to_owned(),
         lab: file.lab.as_ref().map(read_account).transpose()?,
         hours,
-        terms: Terms {
+        terms: LendingTerms {
             users: read_names(&file.users)?,
             accounts: read_names(&file.accounts)?,
             not_users: read_names(&file.not_users)?,
@@ -357,7 +360,7 @@ fn read_policy(text: &str) -> Result<Policy, Mistake> {
 pub struct PolicyError(String);
 
 /// Parses the contents of a policy file. A byte order mark is ignored.
-pub fn parse(bytes: &[u8]) -> Result<Policy, PolicyError> {
+pub fn parse(bytes: &[u8]) -> Result<LendingPolicy, PolicyError> {
     if bytes.len() > TEXT_MAX {
         return Err(PolicyError(format!("a policy has at most {TEXT_MAX} bytes")));
     }
@@ -375,7 +378,7 @@ fn find_hours(text: &str) -> Option<Spanned<Vec<Text>>> {
 }
 
 /// Returns the lending hours of a policy as its owner wrote them.
-pub fn hours_of(policy: &Policy) -> Vec<String> {
+pub fn hours_of(policy: &LendingPolicy) -> Vec<String> {
     match find_hours(&policy.text) {
         Some(list) => list.into_inner().into_iter().map(Spanned::into_inner).collect(),
         None => Vec::new(),
@@ -384,7 +387,7 @@ pub fn hours_of(policy: &Policy) -> Vec<String> {
 
 /// Returns a copy of the policy with other hours. An empty list means always. The rest of the text, including its
 /// comments, is kept.
-pub fn with_hours(policy: &Policy, entries: &[String]) -> Result<Policy, PolicyError> {
+pub fn with_hours(policy: &LendingPolicy, entries: &[String]) -> Result<LendingPolicy, PolicyError> {
     if let Some(invalid) = entries.iter().find(|entry| parse_hours(entry.trim()).is_none()) {
         let shortened = format!("{invalid:.80}");
         return Err(PolicyError(format!("{shortened:?}: {HOURS_ADVICE}")));
@@ -401,7 +404,7 @@ pub fn with_hours(policy: &Policy, entries: &[String]) -> Result<Policy, PolicyE
         text.insert_str(0, &format!("{line}\n"));
     }
     let changed = parse(text.as_bytes())?;
-    Ok(Policy { text: changed.text, hours: changed.hours, ..policy.clone() })
+    Ok(LendingPolicy { text: changed.text, hours: changed.hours, ..policy.clone() })
 }
 
 #[cfg(test)]
@@ -416,7 +419,7 @@ mod tests {
         assert_eq!((policy.hours.len(), policy.cpus, policy.memory), (8, Some(16), Some(MemoryMib(65_536))));
         assert_eq!((policy.terms.job_time_s, policy.quiet_s, policy.promise_s), (Some(2 * 86_400), 900, 1800));
         assert_eq!((policy.opening.ranges, policy.opening.offers.len()), (vec![(0x0a01_0000, 16)], 1));
-        assert_eq!(Policy { text: String::new(), ..parse(TEMPLATE.as_bytes()).unwrap() }, parse(b"").unwrap());
+        assert_eq!(LendingPolicy { text: String::new(), ..parse(TEMPLATE.as_bytes()).unwrap() }, parse(b"").unwrap());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gpun_compat::{
-    format::{Report, Shown},
+    format::{CommandOutput, FormatContext},
     option::Context,
     scontrol::{
         config,
@@ -17,7 +17,7 @@ use gpun_compat::{
 use gpun_core::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
     job::{ArrayRole, ArrayShape, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason},
-    node::{GresInventory, Inventory, Liveness, Mark, Node, Taken},
+    node::{GresInventory, Inventory, Liveness, Node, NodeAllocation, NodeMark},
     partition::{Partition, PartitionState},
     run::Run,
     settings::Settings,
@@ -39,8 +39,8 @@ fn user_name(uid: u32) -> Option<String> {
     [(0, "root"), (7001, "alice"), (7002, "bob")].iter().find(|(n, _)| *n == uid).map(|(_, name)| (*name).to_owned())
 }
 
-fn shown() -> Shown<'static> {
-    Shown {
+fn shown() -> FormatContext<'static> {
+    FormatContext {
         now_s: (SUBMITTED_S + 4) as i64,
         zone: &UTC,
         style: Style::Standard,
@@ -159,7 +159,7 @@ fn queue() -> Vec<JobView> {
     ]
 }
 
-fn squeue_with(line: &[&str], views: &[JobView], shown: &Shown<'_>) -> Report {
+fn squeue_with(line: &[&str], views: &[JobView], shown: &FormatContext<'_>) -> CommandOutput {
     let args: Vec<String> = line.iter().map(|a| (*a).to_owned()).collect();
     let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
     let options = squeue::options::parse(&args, &|_| None, &context).unwrap();
@@ -350,7 +350,7 @@ fn long_arrays_are_cut() {
         report.stdout,
         "70334_[0,3,6,9,12,15,18,21,24,2 0,3,6,9,12,15,18,21,24,27,30,33,36,39,42,45,48,51,54,57,60,6...%7\n"
     );
-    let limited = Shown { bitstr_len: Some("10".to_owned()), ..shown() };
+    let limited = FormatContext { bitstr_len: Some("10".to_owned()), ..shown() };
     assert_eq!(squeue_with(&["-h", "-o", "%i"], &views, &limited).stdout, "70334_[0,3,6,...%7]\n");
 }
 
@@ -529,7 +529,7 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         stated: None,
         available_features: None,
         dismissed: false,
-        taken: Taken::default(),
+        taken: NodeAllocation::default(),
         departures: Vec::new(),
         watched_since: None,
     };
@@ -568,7 +568,7 @@ fn nodes() -> Vec<NodeView> {
     }
     all[0].gres_taken =
         vec![GresAlloc { name: "gpu".to_owned(), kind: Some("a100".to_owned()), indexes: [0].into_iter().collect() }];
-    all[3].node.drain = Some(Mark { reason: "bad dimm".to_owned(), uid: 0, since: at(1) });
+    all[3].node.drain = Some(NodeMark { reason: "bad dimm".to_owned(), uid: 0, since: at(1) });
     (all[4].cpus_taken, all[4].memory_taken) = (8, MemoryMib(1_600));
     all[6].node.liveness = Liveness::Down;
     all[6].last_contact = None;
@@ -604,7 +604,7 @@ fn partitions() -> Vec<PartitionView> {
     ]
 }
 
-fn sinfo_with(line: &[&str]) -> Report {
+fn sinfo_with(line: &[&str]) -> CommandOutput {
     let args: Vec<String> = line.iter().map(|a| (*a).to_owned()).collect();
     let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
     let options = sinfo::options::parse(&args, &|_| None, &context).unwrap();
@@ -838,7 +838,7 @@ fn an_active_reservation_shows_in_its_node() {
     ] {
         let mut view = node(6, None, &["cpu"], 10);
         (view.reservation, view.maint) = (Some("fix".to_owned()), maint);
-        view.node.drain = drained.then(|| Mark { reason: "x".to_owned(), uid: 0, since: at(1) });
+        view.node.drain = drained.then(|| NodeMark { reason: "x".to_owned(), uid: 0, since: at(1) });
         let block = node::show(&view, &planned, Detail::default(), &shown());
         assert!(block.contains(state), "{block}");
         assert!(block.ends_with(end), "{block}");

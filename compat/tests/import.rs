@@ -1,7 +1,7 @@
 //! `gpun import`: what becomes of slurm.conf and gres.conf. The right values are what Slurm 24.11 does with the same lines.
 
 use gpun_compat::{
-    slurmconf::{Fate, Imported, Line, import, keys::KEYS, read},
+    slurmconf::{ImportOutcome, Imported, Line, import, keys::KEYS, read},
     text::saved::decode,
 };
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -16,7 +16,7 @@ fn made(conf: &str, gres: &str) -> Imported {
 
 /// The notes that ask for the operator's attention.
 fn warnings(made: &Imported) -> Vec<String> {
-    let told = made.notes.iter().filter(|note| matches!(note.fate, Fate::NotCarried | Fate::Wrong));
+    let told = made.notes.iter().filter(|note| matches!(note.fate, ImportOutcome::NotCarried | ImportOutcome::Wrong));
     told.map(|note| format!("{}:{}: {}: {}", note.file, note.line, note.setting, note.text)).collect()
 }
 

@@ -1,7 +1,7 @@
 //! What jobs wait for, ask for and belong to, as Slurm 24.11 printed it.
 
 use gpun_compat::{
-    format::Shown,
+    format::FormatContext,
     option::Context,
     scontrol::job::{self, Detail},
     squeue::{
@@ -27,8 +27,8 @@ fn at(offset_s: u64) -> TimeMs {
     TimeMs((START_S + offset_s) * 1000)
 }
 
-fn shown() -> Shown<'static> {
-    Shown {
+fn shown() -> FormatContext<'static> {
+    FormatContext {
         now_s: (START_S + 100) as i64,
         zone: &UTC,
         style: Style::Standard,

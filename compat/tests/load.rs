@@ -1,16 +1,16 @@
 //! `sacctmgr load` of what Slurm 24.11 writes.
 
 use gpun_compat::{
-    sacctmgr::{World, delete::delete, dump::dump, load::load},
+    sacctmgr::{AccountingContext, delete::delete, dump::dump, load::load},
     text::saved::decode,
 };
 
-fn world() -> World {
-    World { cluster: "ref".to_owned(), is_operator: true, ..World::default() }
+fn world() -> AccountingContext {
+    AccountingContext { cluster: "ref".to_owned(), is_operator: true, ..AccountingContext::default() }
 }
 
 /// Loads a file, and returns what was printed.
-fn apply(world: &mut World, text: &str) -> String {
+fn apply(world: &mut AccountingContext, text: &str) -> String {
     let proposal = load(world, text).unwrap();
     proposal.changes.iter().for_each(|change| world.book.change(change).unwrap());
     proposal.text

@@ -8,7 +8,7 @@ mod tests {
             answer::Answer,
             query::Query,
         },
-        sacctmgr::World,
+        sacctmgr::AccountingContext,
     };
     use gpun_core::{
         Refusal,
@@ -16,18 +16,18 @@ mod tests {
     };
     use serde_json::{Value, json};
 
-    fn made(world: &mut World, proposal: accounts::Proposal) -> Answer {
+    fn made(world: &mut AccountingContext, proposal: accounts::Proposal) -> Answer {
         proposal.changes.iter().for_each(|change| world.book.change(change).unwrap());
         proposal.done
     }
 
-    fn post(world: &mut World, path: &str, body: Value) -> Answer {
+    fn post(world: &mut AccountingContext, path: &str, body: Value) -> Answer {
         made(world, accounts::post(&[path], &Query::default(), body, world).unwrap())
     }
 
     /// Ann is in `lab` and coordinates it; Ben is in `lab`, his default, and in `sub` below it.
-    fn world() -> World {
-        let mut world = World { cluster: "site".to_owned(), ..World::default() };
+    fn world() -> AccountingContext {
+        let mut world = AccountingContext { cluster: "site".to_owned(), ..AccountingContext::default() };
         let body = json!({
             "qos": [{"name": "fast", "preempt": {"list": ["slow"]}}, {"name": "slow"}],
             "accounts": [{"name": "lab", "coordinators": [{"name": "ann"}]}],

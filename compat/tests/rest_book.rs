@@ -6,20 +6,24 @@ use gpun_compat::{
         book::{self, Site},
         query::Query,
     },
-    sacctmgr::{World, add::add, modify::modify, show::Controller},
+    sacctmgr::{AccountingContext, add::add, modify::modify, show::ControllerAddress},
 };
 use gpun_core::accounting::{Change, Tres};
 use serde_json::{Value, json};
 
-fn run(world: &mut World, line: &str) {
+fn run(world: &mut AccountingContext, line: &str) {
     let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
     let proposal = if words[0] == "add" { add(world, &words[1..]) } else { modify(world, &words[1..]) };
     proposal.expect(line).changes.iter().for_each(|change| world.book.change(change).expect(line));
 }
 
-fn world() -> World {
-    let mut world =
-        World { cluster: "site".to_owned(), is_operator: true, gres: vec!["gpu".to_owned()], ..World::default() };
+fn world() -> AccountingContext {
+    let mut world = AccountingContext {
+        cluster: "site".to_owned(),
+        is_operator: true,
+        gres: vec!["gpu".to_owned()],
+        ..AccountingContext::default()
+    };
     world.book.change(&Change::Found).unwrap();
     for line in [
         "add qos fast Priority=7 Preempt=normal PreemptMode=cancel Flags=DenyOnLimit,NoReserve UsageFactor=0.5",
@@ -41,17 +45,17 @@ fn query(text: &str) -> Query {
     Query(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-fn get(world: &World, target: &str) -> Option<Answer> {
+fn get(world: &AccountingContext, target: &str) -> Option<Answer> {
     let (path, text) = target.split_once('?').unwrap_or((target, ""));
     let site = Site {
-        controller: Controller { host: "head".to_owned(), port: 6817 },
+        controller: ControllerAddress { host: "head".to_owned(), port: 6817 },
         nodes: "n[1-2]".to_owned(),
         tres: vec![(Tres::Cpu, 16), (Tres::Gres { name: "gpu".to_owned(), kind: None }, 4)],
     };
     book::get(&path.split('/').collect::<Vec<_>>(), &query(text), world, &site)
 }
 
-fn at(world: &World, target: &str, pointer: &str) -> Value {
+fn at(world: &AccountingContext, target: &str, pointer: &str) -> Value {
     let document = Value::Object(get(world, target).expect(target).document(json!({})));
     document.pointer(pointer).unwrap_or_else(|| panic!("{target}: no {pointer} in {document}")).clone()
 }
@@ -245,7 +249,7 @@ fn what_is_odd_is_a_warning() {
 
 #[test]
 fn a_user_without_rights_reads_an_empty_book() {
-    let world = World { cluster: "site".to_owned(), ..World::default() };
+    let world = AccountingContext { cluster: "site".to_owned(), ..AccountingContext::default() };
     for (target, want) in [
         ("associations", Some(200)),
         ("clusters", Some(200)),

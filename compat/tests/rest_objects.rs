@@ -1,7 +1,7 @@
 //! The objects in answers of the REST interface, and requests for reservations.
 
 use gpun_compat::{
-    format::Shown,
+    format::FormatContext,
     option::Context,
     rest::{answer::Problem, fields::Warnings, objects, reservation},
     submit::mail,
@@ -12,11 +12,11 @@ use gpun_core::{
     accounting::PreemptMode,
     accounting::book::BookView,
     command::Act,
-    history::{AttemptEnd, Record, StepId, StepRecord},
+    history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ExitStatus, GresAlloc, HetRole, Job, JobState, NodeAlloc, Reason, Usage},
-    node::{Inventory, Liveness, Node, Taken},
+    node::{Inventory, Liveness, Node, NodeAllocation},
     partition::{MemoryLimit, Partition},
-    reservation::{Flag, Reservation, ReservationChange},
+    reservation::{Reservation, ReservationChange, ReservationFlag},
     run::Run,
     settings::Settings,
     spec::JobSpec,
@@ -34,8 +34,8 @@ fn at(offset_s: u64) -> TimeMs {
     TimeMs((NOW_S + offset_s) * 1000)
 }
 
-fn shown() -> Shown<'static> {
-    Shown {
+fn shown() -> FormatContext<'static> {
+    FormatContext {
         now_s: NOW_S as i64,
         zone: &UTC,
         style: Style::Standard,
@@ -148,7 +148,7 @@ fn a_record_has_its_steps_and_what_they_used() {
         start(job);
         (job.state, job.ended) = (JobState::Completed, Some(at(10)));
     });
-    let record = Record { view, end: AttemptEnd::WithJob, steps: vec![step], step_places: 0 };
+    let record = AttemptRecord { view, end: AttemptEnd::WithJob, steps: vec![step], step_places: 0 };
     let wanted = json!({
         "state/current": ["COMPLETED"], "reservation": {"id": 0, "name": "class", "requested": "class"},
         "exclusive": "NO", "stdout_expanded": "/w/train-7.out",
@@ -178,7 +178,7 @@ fn nodes_and_partitions() {
         stated: None,
         available_features: None,
         dismissed: false,
-        taken: Taken::default(),
+        taken: NodeAllocation::default(),
         departures: Vec::new(),
         watched_since: None,
     };
@@ -226,7 +226,7 @@ fn maintenance() -> ReservationView {
         end: at(7200),
         nodes: vec!["n5".into(), "n6".into()],
         users: vec!["root".into(), "alice".into()],
-        flags: vec![Flag::SpecNodes, Flag::Maint],
+        flags: vec![ReservationFlag::SpecNodes, ReservationFlag::Maint],
         ..Reservation::default()
     };
     ReservationView { reservation, cpus: 32, cores: 16 }
@@ -303,7 +303,7 @@ fn reservations_are_created_or_changed() {
         end: at(1860),
         nodes: vec!["n1".into(), "n3".into()],
         users: vec!["bob".into()],
-        flags: vec![Flag::IgnoreJobs],
+        flags: vec![ReservationFlag::IgnoreJobs],
         ..Reservation::default()
     }));
     assert_eq!(post(new.clone()), Ok((vec![created.clone()], vec!["#/comment/".into(), "#/odd/".into()])));
@@ -311,7 +311,7 @@ fn reservations_are_created_or_changed() {
     let change = Box::new(ReservationChange {
         end: Some(at(90)),
         users: Some(vec![("bob".into(), 0)]),
-        flags: Some(vec![Flag::Flex, Flag::SpecNodes]),
+        flags: Some(vec![ReservationFlag::Flex, ReservationFlag::SpecNodes]),
         ..ReservationChange::default()
     });
     let (acts, _) = post(json!({"reservations": [new, old]})).unwrap();

@@ -1,7 +1,7 @@
 //! `sacct` as Slurm 24.11 printed it, on records like those of the recorded cluster.
 
 use gpun_compat::{
-    format::{Shown, json::Meta},
+    format::{FormatContext, json::Meta},
     option::Context,
     sacct::{
         json::Document,
@@ -12,7 +12,7 @@ use gpun_compat::{
 };
 use gpun_core::{
     JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
-    history::{AttemptEnd, Record, StepId, StepRecord},
+    history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason, Usage},
     run::Run,
     spec::{GresRequest, JobSpec},
@@ -27,7 +27,7 @@ fn at(offset_s: u64) -> TimeMs {
     TimeMs((SUBMITTED_S + offset_s) * 1000)
 }
 
-fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> Record {
+fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> AttemptRecord {
     let owner = Owner { uid: 7001, gid: 7001, user: "alice".into(), group: "alice".into(), ..Owner::default() };
     let mut spec = JobSpec { account: Some("physics".into()), work_dir: "/w".into(), ..JobSpec::default() };
     let mut job = Job {
@@ -53,7 +53,7 @@ fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> Record {
         memory_per_node: MemoryMib(200),
         default_memory: Default::default(),
     };
-    Record { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
+    AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
 }
 
 fn alloc(node: u32, cpus: u32) -> NodeAlloc {
@@ -71,7 +71,7 @@ fn run(allocs: Vec<NodeAlloc>) -> Run {
 }
 
 /// One that ran on a CPU from the first second on and ended a second later.
-fn ended(id: u32, state: JobState, exit: (u8, u8)) -> Record {
+fn ended(id: u32, state: JobState, exit: (u8, u8)) -> AttemptRecord {
     waiting(id, |job, spec| {
         spec.name = "job".into();
         (job.state, job.run, job.ended) = (state, Some(run(vec![alloc(0, 1)])), Some(at(2)));
@@ -80,7 +80,7 @@ fn ended(id: u32, state: JobState, exit: (u8, u8)) -> Record {
     })
 }
 
-fn running() -> Record {
+fn running() -> AttemptRecord {
     waiting(70657, |job, spec| {
         (spec.name, spec.nodes_min, spec.ntasks) = ("run1".into(), Some(2), Some(2));
         spec.gres = vec![GresRequest { name: "gpu".into(), kind: None, count: 1, bare: false }];
@@ -91,7 +91,7 @@ fn running() -> Record {
     })
 }
 
-fn with_step() -> Record {
+fn with_step() -> AttemptRecord {
     let mut record = waiting(70658, |job, spec| {
         (spec.name, spec.ntasks) = ("fin".into(), Some(2));
         let usage = Usage { max_rss_kib: 8192, user_ms: 10, system_ms: 7, gpu: None };
@@ -118,7 +118,7 @@ fn with_step() -> Record {
     record
 }
 
-fn array() -> Record {
+fn array() -> AttemptRecord {
     waiting(70661, |job, spec| {
         spec.name = "arr".into();
         job.array = Some(ArrayRole::Waiting { tasks: (1..=3).collect() });
@@ -126,13 +126,13 @@ fn array() -> Record {
     })
 }
 
-fn task() -> Record {
+fn task() -> AttemptRecord {
     let mut record = ended(70665, JobState::Failed, (1, 0));
     record.view.job.make_mut().array = Some(ArrayRole::Task { array: JobId(70661), task: 2 });
     record
 }
 
-fn printed(line: &str, records: &[Record]) -> Result<String, String> {
+fn printed(line: &str, records: &[AttemptRecord]) -> Result<String, String> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let now_s = SUBMITTED_S as i64 + 6;
     let context = Context { now_s, zone: &TimeZone::UTC, is_root: false };
@@ -144,9 +144,9 @@ fn printed(line: &str, records: &[Record]) -> Result<String, String> {
     Ok(listing.take())
 }
 
-fn shown(now_s: i64, noconvert: bool) -> Shown<'static> {
+fn shown(now_s: i64, noconvert: bool) -> FormatContext<'static> {
     static UTC: TimeZone = TimeZone::UTC;
-    Shown {
+    FormatContext {
         now_s,
         zone: &UTC,
         style: Style::Standard,
@@ -189,8 +189,8 @@ fn fields_have_their_values() {
         (job.state, job.ended, job.cancelled_by, job.eligible) = (JobState::Cancelled, Some(at(0)), Some(7001), None);
     });
     let timeout = ended(70670, JobState::Timeout, (0, 15));
-    let requeued = Record { end: AttemptEnd::Requeued, ..ended(70671, JobState::Running, (0, 15)) };
-    let lost = Record { end: AttemptEnd::NodeFail, ..ended(70672, JobState::Running, (0, 0)) };
+    let requeued = AttemptRecord { end: AttemptEnd::Requeued, ..ended(70671, JobState::Running, (0, 15)) };
+    let lost = AttemptRecord { end: AttemptEnd::NodeFail, ..ended(70672, JobState::Running, (0, 0)) };
     // fields → record → its lines
     for (fields, record, want) in [
         ("state,start,end,nodelist,alloccpus,ncpus", held.clone(), "PENDING|Unknown|Unknown|None assigned|0|0"),

@@ -9,11 +9,11 @@ use gpun_compat::{
 use gpun_core::{
     JobId, MemoryMib, NodeId, Shared, TimeMs,
     accounting::{Book, book::BookView},
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::{GresAlloc, Job, NodeAlloc, Owner, Reason, Suspension},
     node::{Inventory, Liveness, Node},
     priority::{ONE, Weights},
-    reservation::{Flag, Reservation},
+    reservation::{Reservation, ReservationFlag},
     run::Run,
     spec::JobSpec,
     view::{Factors, JobView, PriorityView, ShareView},
@@ -127,7 +127,7 @@ fn shares() {
 }
 
 /// A run with one GPU, between these hours.
-fn record(user: &str, account: Option<&str>, cpus: u32, hours: (i64, Option<i64>), paused_h: u64) -> Record {
+fn record(user: &str, account: Option<&str>, cpus: u32, hours: (i64, Option<i64>), paused_h: u64) -> AttemptRecord {
     let gres = vec![GresAlloc { name: "gpu".into(), kind: None, indexes: [0].into_iter().collect() }];
     let alloc = NodeAlloc { node: NodeId(0), cpus: (0..cpus).collect(), memory: MemoryMib(100), tasks: 1, gres };
     let job = Job {
@@ -149,7 +149,7 @@ fn record(user: &str, account: Option<&str>, cpus: u32, hours: (i64, Option<i64>
         memory_per_node: MemoryMib(100),
         default_memory: Default::default(),
     };
-    Record { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
+    AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
 }
 
 fn node() -> Node {
@@ -183,7 +183,7 @@ fn usage_report(line: &str) -> Result<String, String> {
         start: at(start),
         end: at(end),
         nodes: vec!["n1".into()],
-        flags: vec![Flag::Maint],
+        flags: vec![ReservationFlag::Maint],
         ..Reservation::default()
     };
     usage.add_node(&node(), &[maintenance(10, 12), maintenance(11, 13)]);
@@ -193,7 +193,7 @@ fn usage_report(line: &str) -> Result<String, String> {
     usage.add(&record("bob", Some("physics"), 4, (20, None), 0));
     usage.add(&record("carol", None, 1, (25, Some(26)), 0));
     // A lost attempt without an end adds nothing later.
-    usage.add(&Record { end: AttemptEnd::NodeFail, ..record("dave", None, 1, (-9, None), 0) });
+    usage.add(&AttemptRecord { end: AttemptEnd::NodeFail, ..record("dave", None, 1, (-9, None), 0) });
     sreport::report::text(&asked, &usage, &UTC)
 }
 

@@ -6,7 +6,7 @@ use gpun_core::{
     Attempt, Command, JobId, NodeId, Shared, State,
     desired::{Desired, desired},
     node::Node,
-    run::Part,
+    run::PartState,
 };
 
 use crate::{Act, StreamId};
@@ -85,7 +85,7 @@ impl NodeStreams {
         for wanted in document.jobs.iter().filter(|wanted| wanted.end.is_none()) {
             let run = state.job(wanted.job).and_then(|job| job.run.as_ref());
             let part = run.and_then(|run| run.part_on(node));
-            let waits = matches!(part, Some(Part::Assigned | Part::Launching { .. }));
+            let waits = matches!(part, Some(PartState::Assigned | PartState::Launching { .. }));
             if waits && stream.carried.insert((wanted.job, wanted.attempt)) {
                 launches.push((wanted.job, wanted.attempt));
             }

@@ -5,7 +5,7 @@
 
 use crate::{
     Refusal,
-    command::{Ended, JobEvent, JobReport},
+    command::{JobEvent, JobReport, PartEndReport},
     dependency::Dependency,
     mail::is_address,
     mirror::encode,
@@ -240,7 +240,7 @@ const END_TEXT_MAX: usize = 2048;
 
 /// Truncates the texts in a node's report of an end. The runtime or the job may have written any amount of them.
 pub fn shorten(report: &mut JobReport) {
-    if let JobEvent::Ended(Ended { text, drain, .. }) = &mut report.event {
+    if let JobEvent::Ended(PartEndReport { text, drain, .. }) = &mut report.event {
         for text in [text, drain].into_iter().flatten() {
             text.truncate(text.floor_char_boundary(END_TEXT_MAX));
         }
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
     use crate::{
         JobId,
-        dependency::{Condition, Kind},
+        dependency::{Condition, DependencyKind},
     };
 
     fn text(length: usize) -> String {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     fn dependency(count: usize) -> Option<Dependency> {
-        Some(Dependency { conditions: vec![Condition::new(Kind::AfterOk, JobId(1)); count], any: false })
+        Some(Dependency { conditions: vec![Condition::new(DependencyKind::AfterOk, JobId(1)); count], any: false })
     }
 
     #[test]
@@ -336,9 +336,9 @@ mod tests {
             ("é".repeat(2000), END_TEXT_MAX),
             ("€".repeat(2000), 2046),
         ] {
-            let ended = Ended {
+            let ended = PartEndReport {
                 at: crate::TimeMs(1),
-                how: crate::command::EndedHow::Exited,
+                how: crate::command::EndKind::Exited,
                 exit: crate::job::ExitStatus::default(),
                 text: Some(text.clone()),
                 usage: crate::job::Usage::default(),
@@ -348,7 +348,7 @@ mod tests {
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);
-            let JobEvent::Ended(Ended { text: Some(text), drain: Some(drain), .. }) = report.event else {
+            let JobEvent::Ended(PartEndReport { text: Some(text), drain: Some(drain), .. }) = report.event else {
                 panic!("{report:?}")
             };
             assert_eq!((text.len(), drain.len()), (length, length));

@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     MemoryMib, TimeLimit, TimeMs,
     accounting::PreemptMode,
-    checkpoint::Wanted,
+    checkpoint::CheckpointOptions,
     dependency::Dependency,
     partition::{MemoryLimit, PartitionState},
     priority::Billing,
@@ -256,7 +256,7 @@ pub struct PartitionChange {
     #[n(113)]
     pub for_gpus: Option<GpuDefaults>,
     #[n(114)]
-    pub checkpoint: Option<Wanted>,
+    pub checkpoint: Option<CheckpointOptions>,
     #[n(115)]
     pub seals: Option<bool>,
 }

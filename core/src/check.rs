@@ -8,15 +8,18 @@ use crate::{
     IndexSet, JobId, NodeId, State,
     job::{ArrayRole, Hold, Job, JobState, NodeAlloc},
     mirror::encode,
-    node::{GresTaken, Taken},
+    node::{GresTaken, NodeAllocation},
     reservation::Reservation,
     run::Run,
     step::Step,
 };
 
+#[doc(hidden)]
+pub use self::BrokenInvariant as Broken;
+
 /// An invariant that does not hold. This is always a bug in the program, never a fault of its input.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Broken {
+pub enum BrokenInvariant {
     /// A job contradicts itself.
     #[error("job {job}: {what}")]
     Job { job: JobId, what: &'static str },
@@ -46,7 +49,7 @@ pub enum Broken {
 
 impl State {
     /// Checks every invariant, and returns the first that does not hold.
-    pub fn check(&self) -> Result<(), Broken> {
+    pub fn check(&self) -> Result<(), BrokenInvariant> {
         for (id, job) in &self.jobs {
             check_job(self, *id, job)?;
         }
@@ -54,25 +57,26 @@ impl State {
         self.check_steps()?;
         self.check_indexes()?;
         if let Some(what) = self.book.broken_invariant() {
-            return Err(Broken::Accounting { what });
+            return Err(BrokenInvariant::Accounting { what });
         }
         if self.partitions.values().filter(|partition| partition.is_default).count() > 1 {
-            return Err(Broken::DefaultPartition);
+            return Err(BrokenInvariant::DefaultPartition);
         }
         for (name, reservation) in &self.reservations {
             if let Some(what) = reservation_fault(name, reservation) {
-                return Err(Broken::Reservation { name: name.clone(), what });
+                return Err(BrokenInvariant::Reservation { name: name.clone(), what });
             }
         }
         Ok(())
     }
 
     /// Checks that nothing is allocated twice, and that each node counts as taken exactly what its jobs hold.
-    fn check_nodes(&self) -> Result<(), Broken> {
-        let mut expected: BTreeMap<NodeId, Taken> = self.nodes.keys().map(|id| (*id, Taken::default())).collect();
+    fn check_nodes(&self) -> Result<(), BrokenInvariant> {
+        let mut expected: BTreeMap<NodeId, NodeAllocation> =
+            self.nodes.keys().map(|id| (*id, NodeAllocation::default())).collect();
         for job in self.jobs.values().filter(|job| job.holds_resources()) {
             for alloc in job.run.iter().flat_map(Run::held) {
-                let taken = expected.get_mut(&alloc.node).ok_or(Broken::Taken { node: alloc.node })?;
+                let taken = expected.get_mut(&alloc.node).ok_or(BrokenInvariant::Taken { node: alloc.node })?;
                 add_disjoint(taken, job, alloc)?;
             }
         }
@@ -84,22 +88,22 @@ impl State {
                 && node.taken.gres.len() == expected.gres.len()
                 && expected.gres.iter().all(|gres| node.gres_taken(&gres.name).same_members(&gres.indexes));
             if !is_as_expected {
-                return Err(Broken::Taken { node: *id });
+                return Err(BrokenInvariant::Taken { node: *id });
             }
         }
         Ok(())
     }
 
     /// Checks that steps and their counters belong to running jobs.
-    fn check_steps(&self) -> Result<(), Broken> {
+    fn check_steps(&self) -> Result<(), BrokenInvariant> {
         let mut exclusive_cpus = BTreeMap::new();
         for (&(job, number), step) in &self.steps {
             if let Some(what) = self.step_fault(job, number, step, &mut exclusive_cpus) {
-                return Err(Broken::Job { job, what });
+                return Err(BrokenInvariant::Job { job, what });
             }
         }
         match self.step_counts.keys().find(|id| self.job_with_steps(**id).is_none()) {
-            Some(job) => Err(Broken::Job { job: *job, what: "has a step counter but is not running" }),
+            Some(job) => Err(BrokenInvariant::Job { job: *job, what: "has a step counter but is not running" }),
             None => Ok(()),
         }
     }
@@ -146,10 +150,10 @@ impl State {
     }
 
     /// Rebuilds the indexes from the records and compares.
-    fn check_indexes(&self) -> Result<(), Broken> {
+    fn check_indexes(&self) -> Result<(), BrokenInvariant> {
         let mut rebuilt = self.clone();
         rebuilt.index();
-        if rebuilt.derived == self.derived { Ok(()) } else { Err(Broken::Index { index: "set" }) }
+        if rebuilt.derived == self.derived { Ok(()) } else { Err(BrokenInvariant::Index { index: "set" }) }
     }
 
     /// Returns all records as bytes, in a fixed order. Two replicas are equal if their fingerprints are.
@@ -178,10 +182,10 @@ fn append_encoded(bytes: &mut Vec<u8>, records: impl Iterator<Item = impl minicb
 }
 
 /// Adds a job's allocation to `taken`, and fails if one of its CPUs or devices is already there.
-fn add_disjoint(taken: &mut Taken, job: &Job, alloc: &NodeAlloc) -> Result<(), Broken> {
+fn add_disjoint(taken: &mut NodeAllocation, job: &Job, alloc: &NodeAlloc) -> Result<(), BrokenInvariant> {
     if !job.lends_cpus() {
         if !taken.cpus.is_disjoint(&alloc.cpus) {
-            return Err(Broken::DoubleBooked { node: alloc.node, job: job.id, what: "a CPU" });
+            return Err(BrokenInvariant::DoubleBooked { node: alloc.node, job: job.id, what: "a CPU" });
         }
         taken.cpus.insert_all(&alloc.cpus);
     }
@@ -190,7 +194,7 @@ fn add_disjoint(taken: &mut Taken, job: &Job, alloc: &NodeAlloc) -> Result<(), B
     for gres in &alloc.gres {
         match taken.gres.iter_mut().find(|entry| entry.name == gres.name) {
             Some(entry) if entry.indexes.is_disjoint(&gres.indexes) => entry.indexes.insert_all(&gres.indexes),
-            Some(_) => return Err(Broken::DoubleBooked { node: alloc.node, job: job.id, what: "a device" }),
+            Some(_) => return Err(BrokenInvariant::DoubleBooked { node: alloc.node, job: job.id, what: "a device" }),
             None => taken.gres.push(GresTaken { name: gres.name.clone(), indexes: gres.indexes.clone() }),
         }
     }
@@ -222,7 +226,7 @@ fn awaits_a_node(state: &State, job: &Job) -> bool {
     job.state.is_final() && state.components_of(het.leader).any(|component| component.has_parts_left())
 }
 
-fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
+fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), BrokenInvariant> {
     let held = job.hold != Hold::None;
     let pending = job.state == JobState::Pending;
     let rules = [
@@ -264,7 +268,7 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
         ),
     ];
     match first_broken(rules) {
-        Some(what) => Err(Broken::Job { job: id, what }),
+        Some(what) => Err(BrokenInvariant::Job { job: id, what }),
         None => Ok(()),
     }
 }

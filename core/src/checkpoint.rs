@@ -4,10 +4,13 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::Saved, step::Step};
+use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::SavedGpus, step::Step};
 
 #[doc(hidden)]
 pub use crate::former::TakenBack;
+
+#[doc(hidden)]
+pub use self::CheckpointOptions as Wanted;
 
 /// After this many failed restores a checkpoint is dropped. The job then uses the previous one, or starts from its
 /// beginning.
@@ -55,7 +58,7 @@ pub struct Checkpoint {
     pub processor: Vec<String>,
     /// The GPUs that the saved CUDA programs need. `None` if there is no such program.
     #[n(10)]
-    pub gpus: Option<Saved>,
+    pub gpus: Option<SavedGpus>,
     /// The time that it took to store the checkpoint in the vault.
     #[n(11)]
     pub took_ms: Option<u64>,
@@ -74,7 +77,7 @@ impl Checkpoint {
 /// The checkpoint options of a job or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Wanted {
+pub struct CheckpointOptions {
     /// The interval between checkpoints. 0 means that there is no fixed interval.
     #[cbor(n(0), default)]
     pub every_s: u64,

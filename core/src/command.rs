@@ -9,8 +9,8 @@ pub use crate::change::{JobChange, NodeChange, NodeSettings, PartitionChange};
 use crate::{
     Attempt, Digest, JobId, NodeId, RequestId, TimeLimit, TimeMs, accounting,
     checkpoint::Checkpoint,
-    depot::News,
-    history::Forget,
+    depot::DepotEvent,
+    history::RecordDeletion,
     job::{ExitStatus, NodeAlloc, Owner, SignalScope, Usage},
     logins::{LoginId, LoginOwner},
     machine::Role,
@@ -115,6 +115,9 @@ pub struct Submit {
 
 pub use crate::job_ref::JobRef;
 
+#[doc(hidden)]
+pub use self::{EndKind as EndedHow, PartEndReport as Ended};
+
 /// The planner's decision to start a job on certain nodes.
 ///
 /// The state may have changed since the plan was made, so `apply` checks the placement again.
@@ -199,7 +202,7 @@ pub enum JobEvent {
     },
     /// The attempt has ended on this node, and nothing of it is left there.
     #[n(1)]
-    Ended(#[n(0)] Ended),
+    Ended(#[n(0)] PartEndReport),
     /// A step has ended on this node, and none of its tasks is left there.
     #[n(2)]
     StepEnded(#[n(0)] StepEnded),
@@ -263,11 +266,11 @@ pub struct StepEnded {
 /// A node's report of the end of its part of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Ended {
+pub struct PartEndReport {
     #[n(0)]
     pub at: TimeMs,
     #[n(1)]
-    pub how: EndedHow,
+    pub how: EndKind,
     /// The exit status of the script.
     #[n(2)]
     pub exit: ExitStatus,
@@ -290,7 +293,7 @@ pub struct Ended {
 /// The cause of the end of an attempt on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum EndedHow {
+pub enum EndKind {
     /// The script exited, or was ended by a signal that its user sent.
     #[n(0)]
     Exited,
@@ -499,7 +502,7 @@ pub enum Act {
     },
     /// Reports an event in the depot.
     #[n(54)]
-    Depot(#[n(0)] News),
+    Depot(#[n(0)] DepotEvent),
     /// Changes accounts, users, associations and qualities of service. Either all changes are made, or none.
     #[n(40)]
     Account(#[n(0)] Vec<accounting::Change>),
@@ -594,7 +597,7 @@ pub enum Command {
     Preempt(#[n(0)] Preempt),
     /// Deletes the history records that the leader has found to be past their retention time.
     #[n(40)]
-    ForgetHistory(#[n(0)] Vec<Forget>),
+    ForgetHistory(#[n(0)] Vec<RecordDeletion>),
     /// Does the work that depends only on time: purges ended jobs and request ids, and handles delays of dependencies,
     /// reservations, deadlines, waits for GPUs and letters about time limits.
     #[n(7)]

@@ -4,10 +4,13 @@ use minicbor::{Decode, Encode};
 
 use crate::{JobId, TimeMs};
 
+#[doc(hidden)]
+pub use self::DependencyKind as Kind;
+
 /// The event in another job that a condition waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Kind {
+pub enum DependencyKind {
     /// The job has started or was cancelled. [`Condition::delay_min`] may add a delay.
     #[n(0)]
     After,
@@ -31,7 +34,7 @@ pub enum Kind {
     Singleton,
 }
 
-impl Kind {
+impl DependencyKind {
     /// Returns true if the condition depends on the other job's result, so that a forgotten job cannot meet it.
     pub fn needs_outcome(self) -> bool {
         matches!(self, Self::AfterOk | Self::AfterNotOk | Self::AfterCorr)
@@ -43,14 +46,14 @@ impl Kind {
 #[cbor(map)]
 pub struct Condition {
     #[n(0)]
-    pub kind: Kind,
-    /// The other job, or 0 for [`Kind::Singleton`].
+    pub kind: DependencyKind,
+    /// The other job, or 0 for [`DependencyKind::Singleton`].
     #[n(1)]
     pub job: JobId,
     /// The task of that array. `None` means the whole job.
     #[n(2)]
     pub task: Option<u32>,
-    /// The delay after the event, in minutes. Only [`Kind::After`] uses it.
+    /// The delay after the event, in minutes. Only [`DependencyKind::After`] uses it.
     #[cbor(n(3), default)]
     pub delay_min: u32,
     /// Whether `job` is an array and the condition is about all its tasks.
@@ -69,7 +72,7 @@ pub struct Condition {
 
 impl Condition {
     /// Returns a new condition on a whole job.
-    pub fn new(kind: Kind, job: JobId) -> Self {
+    pub fn new(kind: DependencyKind, job: JobId) -> Self {
         Self { kind, job, task: None, delay_min: 0, whole_array: false, failed: false, fault_seen: false, due: None }
     }
 }
@@ -98,7 +101,7 @@ impl Dependency {
 
     /// Returns the ids of the jobs that the conditions name, sorted and without duplicates.
     pub fn jobs(&self) -> Vec<JobId> {
-        let on_jobs = self.conditions.iter().filter(|condition| condition.kind != Kind::Singleton);
+        let on_jobs = self.conditions.iter().filter(|condition| condition.kind != DependencyKind::Singleton);
         let mut jobs: Vec<JobId> = on_jobs.map(|condition| condition.job).collect();
         jobs.sort_unstable();
         jobs.dedup();
@@ -107,7 +110,7 @@ impl Dependency {
 
     /// Returns true if the job waits for earlier jobs of the same name.
     pub fn has_singleton(&self) -> bool {
-        self.conditions.iter().any(|condition| condition.kind == Kind::Singleton)
+        self.conditions.iter().any(|condition| condition.kind == DependencyKind::Singleton)
     }
 
     /// Returns the next time at which a delay ends.

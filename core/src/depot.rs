@@ -1,7 +1,7 @@
 //! References to a job's data in the depot: its image, and the workspace that makes it a sealed job.
 //!
 //! The data itself is not in the state. A *porter* is the process on the submitting machine that copies a user's
-//! workspaces to the depot and delivers the jobs' output and results. The depot reports its progress as [`News`].
+//! workspaces to the depot and delivers the jobs' output and results. The depot reports its progress as [`DepotEvent`].
 
 use minicbor::{Decode, Encode};
 
@@ -11,10 +11,13 @@ use crate::{
     spec::JobSpec,
 };
 
+#[doc(hidden)]
+pub use self::{DepotEvent as News, PinnedImage as Pinned};
+
 /// A job's image, resolved at submission, so that every task, restart and restore gets the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Pinned {
+pub struct PinnedImage {
     /// The SHA-256 of the image's manifest or index. For an uploaded image, the digest of its list of files.
     #[n(0)]
     pub digest: Digest,
@@ -61,7 +64,7 @@ pub enum Undelivered {
 
 /// An event that the depot reports to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum News {
+pub enum DepotEvent {
     /// The depot has the complete image with this digest.
     #[n(0)]
     Image(#[n(0)] Digest),
@@ -92,7 +95,7 @@ impl JobSpec {
 
 impl Job {
     /// Returns the image of a pending job if the depot does not have all of it yet.
-    pub fn awaited_image(&self) -> Option<&Pinned> {
+    pub fn awaited_image(&self) -> Option<&PinnedImage> {
         if self.state != JobState::Pending {
             return None;
         }

@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     accounting::PreemptMode,
-    checkpoint::Wanted,
+    checkpoint::CheckpointOptions,
     job::{EndOrder, Job, JobState, Owner, SignalOrder},
     node::Node,
     run::Run,
@@ -40,7 +40,7 @@ pub struct DesiredJob {
     pub steps: Vec<DesiredStep>,
     /// The checkpoint options, with the interval filled in.
     #[cbor(n(7), default)]
-    pub checkpoint: Wanted,
+    pub checkpoint: CheckpointOptions,
     /// The number of checkpoints that have been requested. The node takes one when the number grows.
     #[cbor(n(8), default)]
     pub saves: u32,

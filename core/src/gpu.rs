@@ -15,6 +15,9 @@ use crate::{
     node::{GresInventory, Inventory},
 };
 
+#[doc(hidden)]
+pub use self::{GpuModel as Model, GpuReading as Reading, GresLot as Lot, SavedGpus as Saved};
+
 /// The name of the generic resource that is a part of a GPU. A GPU is allocated either whole or in shards.
 pub const SHARD: &str = "shard";
 
@@ -40,7 +43,7 @@ pub enum Vendor {
 /// The properties that must be equal for a saved CUDA program to continue on another GPU.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Model {
+pub struct GpuModel {
     /// The model's name, as the driver reports it.
     #[n(0)]
     pub name: String,
@@ -64,7 +67,7 @@ pub struct Gpu {
     #[n(2)]
     pub vendor: Vendor,
     #[n(3)]
-    pub model: Model,
+    pub model: GpuModel,
     /// `None` if the GPU does not report its memory.
     #[n(4)]
     pub memory: Option<MemoryMib>,
@@ -89,10 +92,10 @@ pub struct Gpu {
 /// The GPUs on which the CUDA programs of a checkpoint ran.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(map)]
-pub struct Saved {
+pub struct SavedGpus {
     /// The model of all these GPUs.
     #[n(0)]
-    pub model: Model,
+    pub model: GpuModel,
     /// The number of GPUs that the job had.
     #[n(1)]
     pub count: u32,
@@ -106,7 +109,7 @@ pub struct GpuNeed<'a> {
     /// The most memory. The planner sets it in order to try small GPUs first.
     pub memory_max: Option<MemoryMib>,
     /// The GPUs on which the job's checkpoint was taken.
-    pub saved: Option<&'a Saved>,
+    pub saved: Option<&'a SavedGpus>,
 }
 
 impl GpuNeed<'_> {
@@ -149,7 +152,7 @@ fn has_nominal_memory(actual: MemoryMib, requested: MemoryMib) -> bool {
 
 /// A range of a node's generic resources that are alike in everything that a job can ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lot<'a> {
+pub struct GresLot<'a> {
     /// The inventory's entry, which has the name and the type.
     pub of: &'a GresInventory,
     /// The first position among the node's resources of that name.
@@ -159,7 +162,7 @@ pub struct Lot<'a> {
     pub gpu: Option<u32>,
 }
 
-impl Lot<'_> {
+impl GresLot<'_> {
     /// Returns the position after the lot's last one.
     pub fn end(&self) -> u32 {
         self.from.saturating_add(self.count)
@@ -172,11 +175,11 @@ impl Lot<'_> {
 }
 
 /// Divides `lot` evenly among the GPUs at these positions, and appends a lot for each of them to `lots`.
-fn split_among<'a>(lot: Lot<'a>, gpus: &[u32], lots: &mut Vec<Lot<'a>>) {
+fn split_among<'a>(lot: GresLot<'a>, gpus: &[u32], lots: &mut Vec<GresLot<'a>>) {
     let mut start = 0;
     for (done, &gpu) in (1..).zip(gpus) {
         let end = (u64::from(lot.count) * done).div_ceil(gpus.len() as u64) as u32;
-        lots.push(Lot { from: lot.from.saturating_add(start), count: end - start, gpu: Some(gpu), ..lot });
+        lots.push(GresLot { from: lot.from.saturating_add(start), count: end - start, gpu: Some(gpu), ..lot });
         start = end;
     }
 }
@@ -186,12 +189,12 @@ impl Inventory {
     ///
     /// Each entry of the inventory is one lot, unless the node has detected GPUs or has shards. Then each GPU is a lot,
     /// and so are the shards of each GPU. Shards are spread evenly over the GPUs of their type.
-    pub fn lots(&self) -> Vec<Lot<'_>> {
+    pub fn lots(&self) -> Vec<GresLot<'_>> {
         let mut totals: BTreeMap<&str, u32> = BTreeMap::new();
         let mut entries = Vec::with_capacity(self.gres.len());
         for gres in &self.gres {
             let total = totals.entry(&gres.name).or_default();
-            entries.push(Lot { of: gres, from: *total, count: gres.count, gpu: None });
+            entries.push(GresLot { of: gres, from: *total, count: gres.count, gpu: None });
             *total = total.saturating_add(gres.count);
         }
         let is_too_large = entries.len() > GRES_ENTRIES_MAX || totals.get(GPU).is_some_and(|count| *count > GPUS_MAX);
@@ -219,7 +222,7 @@ impl Inventory {
     }
 
     /// Returns the description of a lot's GPU, if that was detected.
-    pub fn gpu_of(&self, lot: &Lot<'_>) -> Option<&Gpu> {
+    pub fn gpu_of(&self, lot: &GresLot<'_>) -> Option<&Gpu> {
         self.gpus.get(lot.gpu? as usize)
     }
 
@@ -261,7 +264,7 @@ pub struct GpuUsage {
 /// The current measurements of one GPU. They are not part of the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Reading {
+pub struct GpuReading {
     /// The GPU's position on its node.
     #[n(0)]
     pub position: u32,
@@ -285,7 +288,7 @@ mod tests {
     use super::*;
 
     /// Formats a lot as `name from+count@gpu`.
-    fn describe(lot: &Lot<'_>) -> String {
+    fn describe(lot: &GresLot<'_>) -> String {
         let gpu = lot.gpu.map(|gpu| format!("@{gpu}")).unwrap_or_default();
         format!("{} {}+{}{gpu}", lot.of.name, lot.from, lot.count)
     }

@@ -1,7 +1,7 @@
 //! The accounting history, which has one record for each ended attempt of a job.
 //!
 //! A record is written when an attempt ends or returns to the queue. It is kept only on disk, in the mirror, and
-//! attempts that have not ended are read from the state instead. The indexes by end time and by user hold an [`Entry`]
+//! attempts that have not ended are read from the state instead. The indexes by end time and by user hold an [`IndexEntry`]
 //! for each record, so that a query can skip most records without reading them. A step gets its record when it ends,
 //! even if its job continues.
 
@@ -14,10 +14,13 @@ use crate::{
     view::{JobView, shown},
 };
 
+#[doc(hidden)]
+pub use self::{AttemptRecord as Record, IndexEntry as Entry, RecordDeletion as Forget};
+
 /// The record of one attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Record {
+pub struct AttemptRecord {
     /// The job as it was at the end of the attempt, or as it is now.
     #[cbor(n(0), with = "stored")]
     pub view: JobView,
@@ -31,7 +34,7 @@ pub struct Record {
     pub step_places: u32,
 }
 
-/// The format of [`Record::view`] on disk. It has its own field numbers, so adding a field for display does not change
+/// The format of [`AttemptRecord::view`] on disk. It has its own field numbers, so adding a field for display does not change
 /// it.
 mod stored {
     use minicbor::{Decode, Decoder, Encode, Encoder};
@@ -234,7 +237,7 @@ pub struct RecordKey {
 pub const KEY_LEN: usize = 16;
 
 impl RecordKey {
-    /// Returns the key in [`Table::Record`].
+    /// Returns the key in [`Table::AttemptRecord`].
     pub fn key(&self) -> [u8; KEY_LEN] {
         let mut key = [0; KEY_LEN];
         key[..4].copy_from_slice(&self.job.key());
@@ -243,7 +246,7 @@ impl RecordKey {
         key
     }
 
-    /// Decodes a key of [`Table::Record`].
+    /// Decodes a key of [`Table::AttemptRecord`].
     pub fn from_key(key: &[u8]) -> Option<Self> {
         let (job, rest) = key.split_first_chunk::<4>()?;
         let (ended, restarts) = rest.split_first_chunk::<8>()?;
@@ -286,7 +289,7 @@ impl RecordKey {
 /// The summary of a record that the indexes hold, so that most records need not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Entry {
+pub struct IndexEntry {
     #[n(0)]
     pub uid: u32,
     /// The job's state at the end of the attempt.
@@ -301,7 +304,7 @@ pub struct Entry {
 
 /// Everything that is needed to delete one record. The leader looks it up, because `apply` cannot read the disk.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Forget {
+pub struct RecordDeletion {
     #[n(0)]
     pub record: RecordKey,
     #[n(1)]
@@ -315,7 +318,7 @@ pub struct Forget {
     /// The array that the job was a task of.
     #[n(4)]
     pub array: Option<JobId>,
-    /// See [`Record::step_places`].
+    /// See [`AttemptRecord::step_places`].
     #[cbor(n(5), default)]
     pub step_places: u32,
 }
@@ -330,13 +333,13 @@ pub(crate) fn write(
     mirror: &mut dyn MirrorSink,
 ) {
     let key = RecordKey { job: job.id, ended, restarts: job.restarts };
-    let entry = encode(&Entry {
+    let entry = encode(&IndexEntry {
         uid: job.owner.uid,
         state: job.state,
         submitted: job.submitted,
         started: job.run.as_ref().map(|run| run.launched.unwrap_or(run.placed)),
     });
-    let record = Record { view: view(state, job), end, steps: Vec::new(), step_places };
+    let record = AttemptRecord { view: view(state, job), end, steps: Vec::new(), step_places };
     mirror.put(Table::Record, &key.key(), encode(&record));
     mirror.put(Table::RecordByTime, &key.time_key(), entry.clone());
     mirror.put(Table::RecordByUser, &key.user_key(job.owner.uid), entry);
@@ -349,7 +352,7 @@ pub(crate) fn write(
 }
 
 /// Deletes a record with its index entries and steps. A blob stays while a job in the state uses it.
-pub(crate) fn forget(state: &State, forget: &Forget, mirror: &mut dyn MirrorSink) {
+pub(crate) fn forget(state: &State, forget: &RecordDeletion, mirror: &mut dyn MirrorSink) {
     let key = &forget.record;
     mirror.delete(Table::Record, &key.key());
     mirror.delete(Table::RecordByTime, &key.time_key());

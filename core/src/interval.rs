@@ -4,13 +4,18 @@
 //! interval of √(2·C·M) (J. W. Young, *A first order approximation to the optimum checkpoint interval*, 1974). `C` is
 //! the duration of the job's last checkpoint. `M` is estimated from the node's recent departures.
 
-use crate::{State, TimeLimit, TimeMs, checkpoint::Wanted, job::Job, node::Node, run::Run, savable::Unsavable};
+use crate::{
+    State, TimeLimit, TimeMs, checkpoint::CheckpointOptions, job::Job, node::Node, run::Run, savable::Unsavable,
+};
+
+#[doc(hidden)]
+pub use self::{INTERVAL_MAX_S as MOST_S, INTERVAL_MIN_S as LEAST_S};
 
 /// The shortest computed interval. It is also the first: that checkpoint measures the cost, and shows early whether the
 /// job can be saved.
-pub const LEAST_S: u64 = 300;
+pub const INTERVAL_MIN_S: u64 = 300;
 /// The longest computed interval.
-pub const MOST_S: u64 = 4 * 3600;
+pub const INTERVAL_MAX_S: u64 = 4 * 3600;
 /// The interval after a checkpoint that failed.
 const RETRY_INTERVAL_S: u64 = 3600;
 /// Each machine counts as having left once more, after a stay of this length. So a new machine has an estimate too.
@@ -38,25 +43,25 @@ impl Node {
     }
 }
 
-/// Returns the interval that loses the least time, within [`LEAST_S`] and [`MOST_S`].
+/// Returns the interval that loses the least time, within [`INTERVAL_MIN_S`] and [`INTERVAL_MAX_S`].
 pub fn best_s(cost_ms: u64, mean_stay_s: u64) -> u64 {
-    (cost_ms.saturating_mul(2).saturating_mul(mean_stay_s) / 1000).isqrt().clamp(LEAST_S, MOST_S)
+    (cost_ms.saturating_mul(2).saturating_mul(mean_stay_s) / 1000).isqrt().clamp(INTERVAL_MIN_S, INTERVAL_MAX_S)
 }
 
 impl State {
     /// Returns the checkpoint options for a job on one of its nodes, with the interval filled in.
-    pub fn checkpoints_on(&self, job: &Job, node: &Node) -> Wanted {
-        let Some(run) = &job.run else { return Wanted::default() };
+    pub fn checkpoints_on(&self, job: &Job, node: &Node) -> CheckpointOptions {
+        let Some(run) = &job.run else { return CheckpointOptions::default() };
         let options = job.spec.checkpoint.or_else(|| self.partition_checkpoints(run, node)).unwrap_or_default();
         let every_s = self.checkpoint_interval_s(job, node, options);
-        Wanted { every_s, timed: None, ..options }
+        CheckpointOptions { every_s, timed: None, ..options }
     }
 
     /// Returns the checkpoint options of the run's partition.
     ///
     /// The partition's fixed interval does not apply to a job with detected GPUs: the driver may lose a program while
     /// saving it, and the interval may be long.
-    fn partition_checkpoints(&self, run: &Run, node: &Node) -> Option<Wanted> {
+    fn partition_checkpoints(&self, run: &Run, node: &Node) -> Option<CheckpointOptions> {
         let mut options = self.partition(&run.partition)?.checkpoint?;
         let detected = node.inventory.gpus.len();
         if run.gpus_on(node).first().is_some_and(|position| (position as usize) < detected) {
@@ -66,7 +71,7 @@ impl State {
     }
 
     /// Returns the time between a job's checkpoints, or 0 if it gets no periodic ones.
-    fn checkpoint_interval_s(&self, job: &Job, node: &Node, options: Wanted) -> u64 {
+    fn checkpoint_interval_s(&self, job: &Job, node: &Node, options: CheckpointOptions) -> u64 {
         if job.spec.client.is_some() || self.is_vault_full(job.owner.uid) {
             return 0;
         }
@@ -81,8 +86,8 @@ impl State {
         if job.unsaved.is_some() {
             return RETRY_INTERVAL_S;
         }
-        let Some(last) = &job.checkpoint else { return LEAST_S };
-        let Some(cost_ms) = last.took_ms else { return LEAST_S };
+        let Some(last) = &job.checkpoint else { return INTERVAL_MIN_S };
+        let Some(cost_ms) = last.took_ms else { return INTERVAL_MIN_S };
         // The stay is estimated at the time of the last checkpoint, so that the interval does not drift until the next.
         best_s(cost_ms, node.mean_stay_s(last.at))
     }
@@ -90,7 +95,7 @@ impl State {
     /// Returns true if a job that has not said so is saved at a computed interval.
     fn is_timed_by_default(&self, job: &Job, node: &Node) -> bool {
         let is_lent = node.inventory.lab.is_some() || self.machines.is_lent(&node.name);
-        let is_long_enough = job.time_limit > TimeLimit::Seconds(2 * LEAST_S);
+        let is_long_enough = job.time_limit > TimeLimit::Seconds(2 * INTERVAL_MIN_S);
         // Going back to a checkpoint repeats work, which only a job that may be requeued has agreed to.
         is_lent && is_long_enough && job.may_requeue()
     }

@@ -17,16 +17,16 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
-    accounting::{Charge, Policy},
+    accounting::{Charge, ExceededLimit},
     checkpoint::Checkpoint,
     command::Identity,
     dependency::Dependency,
     depot::Undelivered,
     footprint::Footprint,
-    mail::Post,
+    mail::MailOutbox,
     moves::Move,
     preempt::Preemption,
-    run::{Part, Run},
+    run::{PartState, Run},
     spec::JobSpec,
 };
 
@@ -215,7 +215,7 @@ pub enum Reason {
     ReservationDeleted,
     /// The job would exceed a limit of its association or its quality of service.
     #[n(40)]
-    Policy(#[n(0)] Policy),
+    Policy(#[n(0)] ExceededLimit),
     /// The partition does not allow the job's account.
     #[n(41)]
     AccountNotAllowed,
@@ -477,8 +477,8 @@ pub struct Job {
     #[cbor(n(46), default)]
     pub returns: bool,
     /// The job's unsent mail.
-    #[cbor(n(47), default, skip_if = "Post::is_empty")]
-    pub post: Post,
+    #[cbor(n(47), default, skip_if = "MailOutbox::is_empty")]
+    pub post: MailOutbox,
     /// The original time limit, while the job runs with a shorter one that [`JobSpec::time_min`] allowed.
     #[n(48)]
     pub full_limit: Option<TimeLimit>,
@@ -593,10 +593,10 @@ impl Job {
         self.state.is_final() && !self.is_over()
     }
 
-    /// Returns true while a node is slow to create the job's container. See [`Part::Launching`].
+    /// Returns true while a node is slow to create the job's container. See [`PartState::Launching`].
     pub fn is_configuring(&self) -> bool {
         let mut parts = self.run.iter().flat_map(|run| &run.parts);
-        self.state == JobState::Running && parts.any(|part| matches!(part, Part::Launching { .. }))
+        self.state == JobState::Running && parts.any(|part| matches!(part, PartState::Launching { .. }))
     }
 
     /// Returns false only for the later components of a heterogeneous job.

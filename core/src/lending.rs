@@ -1,11 +1,17 @@
 //! The terms on which an owner lends a machine.
 //!
-//! The node keeps the owner's whole [`Policy`] and enforces it. The controller learns only the [`Terms`] and a reduced
+//! The node keeps the owner's whole [`LendingPolicy`] and enforces it. The controller learns only the [`LendingTerms`] and a reduced
 //! inventory, so that it places no job that the node would refuse.
 
 use minicbor::{Decode, Encode};
 
 use crate::{IndexSet, MemoryMib, State, TimeMs, job::Job, node::Inventory, version};
+
+#[doc(hidden)]
+pub use self::{
+    ActivePolicy as InForce, LendingPolicy as Policy, LendingTerms as Terms, SealedAccess as Opening,
+    TermsViolation as Bar,
+};
 
 /// The number of minutes in a week.
 pub const WEEK: u32 = 7 * 24 * 60;
@@ -13,7 +19,7 @@ pub const WEEK: u32 = 7 * 24 * 60;
 /// The owner's restrictions on whose jobs a machine takes, and for how long.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Terms {
+pub struct LendingTerms {
     /// The names of the allowed users. If both this and `accounts` are empty, everyone is allowed.
     #[n(0)]
     pub users: Vec<String>,
@@ -33,7 +39,7 @@ pub struct Terms {
 
 /// The reason why an owner's terms exclude a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Bar {
+pub enum TermsViolation {
     /// The job's user or account is not allowed.
     Who,
     /// The job's time limit is too long.
@@ -42,7 +48,7 @@ pub enum Bar {
     Hours,
 }
 
-impl Terms {
+impl LendingTerms {
     /// Returns true if the terms allow `user`. `has_account` says whether the job is in one of `accounts`.
     pub fn takes(&self, user: &str, has_account: bool) -> bool {
         if self.not_users.iter().any(|name| name == user) {
@@ -64,22 +70,22 @@ fn may_run_past(job: &Job, start: TimeMs, time: TimeMs) -> bool {
 
 impl State {
     /// Returns the reason why the terms of `node` exclude a job that starts at `now`, or `None` if they allow it.
-    pub fn bar(&self, node: &Inventory, job: &Job, now: TimeMs) -> Option<Bar> {
+    pub fn bar(&self, node: &Inventory, job: &Job, now: TimeMs) -> Option<TermsViolation> {
         let terms = node.terms.as_deref()?;
         if !terms.takes(&job.owner.user, self.has_allowed_account(job, terms)) {
-            return Some(Bar::Who);
+            return Some(TermsViolation::Who);
         }
         if terms.job_time_s.is_some_and(|limit_s| may_run_past(job, now, now.plus_s(limit_s))) {
-            return Some(Bar::Time);
+            return Some(TermsViolation::Time);
         }
         if terms.closes.is_some_and(|closes| may_run_past(job, now, closes)) && !self.may_outlast_hours(node, job) {
-            return Some(Bar::Hours);
+            return Some(TermsViolation::Hours);
         }
         None
     }
 
     /// Returns true if the terms name the job's account or one above it.
-    fn has_allowed_account(&self, job: &Job, terms: &Terms) -> bool {
+    fn has_allowed_account(&self, job: &Job, terms: &LendingTerms) -> bool {
         let Some(account) = job.spec.account.as_deref() else { return false };
         terms.names_account(account) || self.book().line(account).any(|above| terms.names_account(&above.name))
     }
@@ -98,7 +104,7 @@ impl State {
 /// An owner's complete lending policy. The default lends the whole machine at all times.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Policy {
+pub struct LendingPolicy {
     /// The policy as its owner wrote it.
     #[n(0)]
     pub text: String,
@@ -107,7 +113,7 @@ pub struct Policy {
     #[n(1)]
     pub hours: Vec<(u32, u32)>,
     #[n(2)]
-    pub terms: Terms,
+    pub terms: LendingTerms,
     /// The positions of the GPUs that are lent. `None` means all.
     #[n(3)]
     pub gpus: Option<IndexSet>,
@@ -133,7 +139,7 @@ pub struct Policy {
     #[n(10)]
     pub promise_s: u64,
     #[n(11)]
-    pub opening: Opening,
+    pub opening: SealedAccess,
     /// The account of the lab that owns the machine.
     #[n(12)]
     pub lab: Option<String>,
@@ -142,7 +148,7 @@ pub struct Policy {
 /// The parts of the lab's network and files that sealed jobs may reach. Only root may set them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Opening {
+pub struct SealedAccess {
     /// If true, jobs do not even reach the internet.
     #[n(0)]
     pub no_network: bool,
@@ -154,14 +160,14 @@ pub struct Opening {
     pub offers: Vec<(String, String)>,
 }
 
-impl Policy {
+impl LendingPolicy {
     /// Returns the inventory that the node reports: the part of `machine` that is lent, with the terms.
     ///
     /// `closes` is the end of the current lending hours.
     pub fn offered(&self, machine: &Inventory, closes: Option<TimeMs>) -> Inventory {
-        let terms = Terms { closes, ..self.terms.clone() };
+        let terms = LendingTerms { closes, ..self.terms.clone() };
         let mut offered = Inventory {
-            terms: (terms != Terms::default()).then(|| Box::new(terms)),
+            terms: (terms != LendingTerms::default()).then(|| Box::new(terms)),
             memory: self.memory.map_or(machine.memory, |limit| limit.min(machine.memory)),
             tmp_disk: self.disk.map_or(machine.tmp_disk, |limit| limit.min(machine.tmp_disk)),
             lab: self.lab.clone(),
@@ -189,13 +195,13 @@ impl Policy {
 /// The policy that is in force on a node, with the node's records about it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct InForce {
+pub struct ActivePolicy {
     #[n(0)]
-    pub policy: Policy,
+    pub policy: LendingPolicy,
     /// When the policy came into force.
     #[n(1)]
     pub since: TimeMs,
-    /// The number of jobs that a manual `gpun drain` has sent away within [`Policy::promise_s`].
+    /// The number of jobs that a manual `gpun drain` has sent away within [`LendingPolicy::promise_s`].
     #[n(2)]
     pub promises_broken: u32,
 }

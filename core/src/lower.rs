@@ -7,9 +7,9 @@
 use crate::{
     Command, Refusal,
     accounting::{Change, PreemptMode},
-    checkpoint::Wanted,
-    command::{Act, Ended, EndedHow, JobEvent, JobReport, PartitionChange, Submit},
-    depot::News,
+    checkpoint::CheckpointOptions,
+    command::{Act, EndKind, JobEvent, JobReport, PartEndReport, PartitionChange, Submit},
+    depot::DepotEvent,
     machine::Role,
     partition::Partition,
     settings::Settings,
@@ -31,7 +31,7 @@ impl Command {
         if version < version::CALLERS && matches!(self, Self::EndLogin { .. }) {
             return Err(Refusal::Upgrading);
         }
-        if version < version::DEPARTURES && matches!(self, Self::Act { act: Act::Depot(News::Held(..)), .. }) {
+        if version < version::DEPARTURES && matches!(self, Self::Act { act: Act::Depot(DepotEvent::Held(..)), .. }) {
             return Err(Refusal::Upgrading);
         }
         if version < version::SETTINGS_SOURCE
@@ -162,7 +162,7 @@ fn specs(submit: &Submit) -> impl Iterator<Item = &JobSpec> {
     submit.components.iter().chain([&submit.spec])
 }
 
-fn is_timed(wanted: Option<Wanted>) -> bool {
+fn is_timed(wanted: Option<CheckpointOptions>) -> bool {
     wanted.is_some_and(|wanted| wanted.timed.is_some())
 }
 
@@ -199,7 +199,9 @@ fn uses_later_settings(settings: &Settings) -> bool {
 impl JobReport {
     fn remove_save_duration(&mut self) {
         match &mut self.event {
-            JobEvent::Saved(saved) | JobEvent::Ended(Ended { checkpoint: Some(saved), .. }) => saved.took_ms = None,
+            JobEvent::Saved(saved) | JobEvent::Ended(PartEndReport { checkpoint: Some(saved), .. }) => {
+                saved.took_ms = None
+            }
             _ => {}
         }
     }
@@ -220,9 +222,9 @@ impl JobReport {
         match &mut self.event {
             JobEvent::Ended(ended) => {
                 ended.how = match ended.how {
-                    EndedHow::OtherUser => EndedHow::LaunchFailed,
-                    EndedHow::FilesChanged => EndedHow::RestoreFailed,
-                    EndedHow::GpuUnsavable | EndedHow::GpuFailed => EndedHow::Lost,
+                    EndKind::OtherUser => EndKind::LaunchFailed,
+                    EndKind::FilesChanged => EndKind::RestoreFailed,
+                    EndKind::GpuUnsavable | EndKind::GpuFailed => EndKind::Lost,
                     known => known,
                 };
                 ended.usage.gpu = None;

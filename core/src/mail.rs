@@ -10,13 +10,18 @@ use crate::{
     job::{ExitStatus, Job, JobState, Reason},
 };
 
+#[doc(hidden)]
+pub use self::{
+    ArraySummary as Tally, MailEvent as Occasion, MailOptions as Wanted, MailOutbox as Post, MailSnapshot as Standing,
+};
+
 /// The most unsent letters of a job. Further ones are dropped, as for a job that is requeued over and over.
 const LETTERS_MAX: usize = 16;
 
 /// An event that a user can be notified of (`--mail-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Occasion {
+pub enum MailEvent {
     /// The job's dependency can no longer be met.
     #[n(0)]
     InvalidDependency,
@@ -50,10 +55,10 @@ pub enum Occasion {
 /// A job's mail options.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Wanted {
+pub struct MailOptions {
     /// The events to report, sorted.
     #[cbor(n(0), default)]
-    pub on: Vec<Occasion>,
+    pub on: Vec<MailEvent>,
     /// Whether each task of an array is reported, instead of the array as a whole.
     #[cbor(n(1), default)]
     pub each_task: bool,
@@ -62,8 +67,8 @@ pub struct Wanted {
     pub to: Option<String>,
 }
 
-impl Wanted {
-    fn has(&self, occasion: Occasion) -> bool {
+impl MailOptions {
+    fn has(&self, occasion: MailEvent) -> bool {
         self.on.contains(&occasion)
     }
 }
@@ -76,7 +81,7 @@ pub struct Letter {
     #[n(0)]
     pub number: u32,
     #[n(1)]
-    pub occasion: Occasion,
+    pub occasion: MailEvent,
     /// The time that the job had waited or run, depending on the occasion.
     #[n(2)]
     pub seconds: u64,
@@ -87,13 +92,13 @@ pub struct Letter {
     pub exit: ExitStatus,
     /// Set if the letter is about a whole array.
     #[n(5)]
-    pub array: Option<Tally>,
+    pub array: Option<ArraySummary>,
 }
 
 /// A summary of the results of an array's tasks, for the one letter about all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Tally {
+pub struct ArraySummary {
     /// The state in which all tasks so far have ended. `None` if their states differ, or if no task has ended.
     #[n(0)]
     pub state: Option<JobState>,
@@ -114,7 +119,7 @@ pub struct Tally {
     pub signal: u32,
 }
 
-impl Tally {
+impl ArraySummary {
     /// Returns the summary with the result of one more task.
     #[must_use]
     pub fn with(self, job: &Job) -> Self {
@@ -135,19 +140,19 @@ impl Tally {
 /// The outbox of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct Post {
+pub struct MailOutbox {
     /// The unsent letters, oldest first.
     #[cbor(n(0), default, skip_if = "Vec::is_empty")]
     pub letters: Vec<Letter>,
     /// The number of letters that were ever written.
     #[cbor(n(1), default)]
     pub written: u32,
-    /// The last fraction of the time limit that was reported in this run, such as [`Occasion::Time80`].
+    /// The last fraction of the time limit that was reported in this run, such as [`MailEvent::Time80`].
     #[n(2)]
-    pub told: Option<Occasion>,
+    pub told: Option<MailEvent>,
 }
 
-impl Post {
+impl MailOutbox {
     /// Returns true if no letter was ever written.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -169,9 +174,9 @@ impl Post {
     }
 }
 
-/// A snapshot of a job before a change, from which [`Standing::until`] finds the events to report.
+/// A snapshot of a job before a change, from which [`MailSnapshot::until`] finds the events to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct MailSnapshot {
     attempt: u32,
     restarts: u32,
     is_over: bool,
@@ -179,7 +184,7 @@ pub struct Standing {
     ran_s: u64,
 }
 
-impl Standing {
+impl MailSnapshot {
     pub fn of(job: &Job, now: TimeMs) -> Self {
         Self {
             attempt: job.attempt.0,
@@ -191,26 +196,26 @@ impl Standing {
     }
 
     /// Returns the events between this snapshot and the job as it is now, each with its [`Letter::seconds`].
-    pub fn until(self, job: &Job, now: TimeMs) -> Vec<(Occasion, u64)> {
+    pub fn until(self, job: &Job, now: TimeMs) -> Vec<(MailEvent, u64)> {
         let current = Self::of(job, now);
         let mut events = Vec::new();
         if current.attempt > self.attempt {
             let waited_s = now.since_s(job.eligible.unwrap_or(job.submitted));
-            events.push((Occasion::Begin, waited_s));
+            events.push((MailEvent::Begin, waited_s));
         }
         if current.restarts > self.restarts {
-            events.push((Occasion::Requeue, self.ran_s));
+            events.push((MailEvent::Requeue, self.ran_s));
         }
         if current.has_lost_dependency && !self.has_lost_dependency {
-            events.push((Occasion::InvalidDependency, 0));
+            events.push((MailEvent::InvalidDependency, 0));
         }
         if current.is_over && !self.is_over {
             let ended = job.ended.unwrap_or(now);
             let ran_s = job.run.as_ref().map_or(0, |run| ended.since_s(run.placed));
             if job.state == JobState::Timeout {
-                events.push((Occasion::Time, ran_s));
+                events.push((MailEvent::Time, ran_s));
             }
-            let end = if job.state.is_failure() { Occasion::Fail } else { Occasion::End };
+            let end = if job.state.is_failure() { MailEvent::Fail } else { MailEvent::End };
             events.push((end, ran_s));
         }
         events
@@ -221,19 +226,19 @@ impl Job {
     /// Returns the occasion as which an event is reported, or `None` if the user has not subscribed to it.
     ///
     /// A user who has subscribed to ends but not to failures receives a failure as an end.
-    pub fn wants_letter(&self, occasion: Occasion) -> Option<Occasion> {
+    pub fn wants_letter(&self, occasion: MailEvent) -> Option<MailEvent> {
         let wanted = self.spec.mail.as_ref()?;
         if wanted.has(occasion) {
             Some(occasion)
-        } else if occasion == Occasion::Fail && wanted.has(Occasion::End) {
-            Some(Occasion::End)
+        } else if occasion == MailEvent::Fail && wanted.has(MailEvent::End) {
+            Some(MailEvent::End)
         } else {
             None
         }
     }
 
     /// Returns the time and the occasion of a running job's next letter about a fraction of its time limit.
-    pub fn letter_due(&self) -> Option<(TimeMs, Occasion)> {
+    pub fn letter_due(&self) -> Option<(TimeMs, MailEvent)> {
         let wanted = self.spec.mail.as_ref()?;
         if self.state != JobState::Running || self.end_order.is_some() {
             return None;
@@ -241,7 +246,7 @@ impl Job {
         let run = self.run.as_ref()?;
         let TimeLimit::Seconds(limit_s) = self.time_limit else { return None };
         let suspended_ms = self.suspension.map_or(0, |suspension| suspension.total_ms);
-        for (occasion, percent) in [(Occasion::Time50, 50), (Occasion::Time80, 80), (Occasion::Time90, 90)] {
+        for (occasion, percent) in [(MailEvent::Time50, 50), (MailEvent::Time80, 80), (MailEvent::Time90, 90)] {
             let is_reported = self.post.told.is_some_and(|told| told >= occasion);
             if wanted.has(occasion) && !is_reported {
                 let one_percent_ms = limit_s.saturating_mul(10);

@@ -137,7 +137,7 @@ impl Move {
 
 /// The state in which an attempt left the job's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Left {
+pub(crate) enum ProgressAtExit {
     /// All progress is in the job's last checkpoint.
     Saved,
     /// The job may have run since its last checkpoint.
@@ -169,7 +169,7 @@ impl Job {
     /// Records why an attempt ends. `ran` is the job as it was during that attempt.
     ///
     /// `self` must already have the checkpoints that the job keeps.
-    pub(crate) fn note_move(&mut self, ran: &Self, left: Left, (why, detail): (&str, &str), now: TimeMs) {
+    pub(crate) fn note_move(&mut self, ran: &Self, left: ProgressAtExit, (why, detail): (&str, &str), now: TimeMs) {
         let Some(run) = &ran.run else { return };
         let was_restored = run.resumed_s.is_some();
         // A run that started from the beginning inherits nothing from the move before it.
@@ -183,9 +183,9 @@ impl Job {
             None => previous.ran_s.max(resumed_s),
         };
         let (latest, failed_on) = match left {
-            Left::Saved => (self.checkpoint.as_ref().map(|checkpoint| checkpoint.manifest), Vec::new()),
-            Left::Unsaved => (None, Vec::new()),
-            Left::NotRestored(node) => (previous.latest, [previous.failed_on, vec![node]].concat()),
+            ProgressAtExit::Saved => (self.checkpoint.as_ref().map(|checkpoint| checkpoint.manifest), Vec::new()),
+            ProgressAtExit::Unsaved => (None, Vec::new()),
+            ProgressAtExit::NotRestored(node) => (previous.latest, [previous.failed_on, vec![node]].concat()),
         };
         self.moved = Some(Box::new(Move {
             attempt: ran.attempt,
@@ -197,7 +197,7 @@ impl Job {
             failed_on,
             ..Move::default()
         }));
-        self.settle_move();
+        self.update_course();
     }
 
     /// Returns the duration of the job's `run` without suspensions, or `None` if the run was never launched.
@@ -207,7 +207,7 @@ impl Job {
     }
 
     /// Updates the course and the lost work of the last move from the job's current checkpoint.
-    pub(crate) fn settle_move(&mut self) {
+    pub(crate) fn update_course(&mut self) {
         let Some(moved) = &mut self.moved else { return };
         (moved.course, moved.lost_s) = match &self.checkpoint {
             Some(checkpoint) if Some(checkpoint.manifest) == moved.latest => (Course::Continues, 0),

@@ -10,12 +10,15 @@ use crate::{
     unit::MemoryMib,
 };
 
+#[doc(hidden)]
+pub use self::{MachineRequirements as Ground, MemoryNeed as Memory, NodeRequirements as Need};
+
 /// The estimated size of an unpacked image, as a multiple of its download size.
 const UNPACKED_SIZE_FACTOR: u64 = 2;
 
 /// The memory that a job takes on each node, with defaults resolved. Amounts are in MiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Memory {
+pub enum MemoryNeed {
     /// All of the node's memory.
     Whole,
     PerNode(u64),
@@ -23,7 +26,7 @@ pub enum Memory {
     PerGpu(u64),
 }
 
-impl Memory {
+impl MemoryNeed {
     /// Resolves a request, using the partition's `default` if the job names no amount.
     pub fn new(asked: MemoryRequest, default: MemoryRequest) -> Self {
         let asked = if asked == MemoryRequest::Default { default } else { asked };
@@ -61,7 +64,7 @@ impl Memory {
 ///
 /// Jobs with equal needs fit on the same nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Need<'a> {
+pub struct NodeRequirements<'a> {
     pub cpus_per_task: u32,
     /// 0 if the job does not ask for CPUs for each GPU.
     pub cpus_per_gpu: u32,
@@ -77,12 +80,12 @@ pub struct Need<'a> {
     /// that it found when it started.
     pub processor: &'a [String],
     pub gpus: GpuNeed<'a>,
-    pub ground: Ground<'a>,
+    pub ground: MachineRequirements<'a>,
 }
 
 /// The kind of machine that a job needs because of its image and its workspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Ground<'a> {
+pub struct MachineRequirements<'a> {
     /// A sealed job needs a node that can seal jobs. Any other job needs a node with its user's home.
     pub is_sealed: bool,
     /// Restricts the job to machines that are apart.
@@ -93,7 +96,7 @@ pub struct Ground<'a> {
     pub disk_gib: u64,
 }
 
-impl<'a> Ground<'a> {
+impl<'a> MachineRequirements<'a> {
     fn new(spec: &'a JobSpec) -> Self {
         let image = spec.image.as_deref();
         let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED_SIZE_FACTOR));
@@ -120,7 +123,7 @@ impl<'a> Ground<'a> {
     }
 }
 
-impl<'a> Need<'a> {
+impl<'a> NodeRequirements<'a> {
     /// Returns the needs of the job's request together with those of its checkpoint.
     pub fn of(job: &'a Job) -> Self {
         let mut need = Self::new(&job.spec);
@@ -143,7 +146,7 @@ impl<'a> Need<'a> {
             feature_sets: &spec.feature_sets,
             processor: &[],
             gpus: GpuNeed { memory: spec.vram, ..GpuNeed::default() },
-            ground: Ground::new(spec),
+            ground: MachineRequirements::new(spec),
         }
     }
 
@@ -210,7 +213,7 @@ mod tests {
             (PerGpu(mib(7)), Default, 14),
         ];
         for (asked, default, expected) in rows {
-            assert_eq!(Memory::new(asked, default).on(&node(), 4, 2), mib(expected), "{asked:?} {default:?}");
+            assert_eq!(MemoryNeed::new(asked, default).on(&node(), 4, 2), mib(expected), "{asked:?} {default:?}");
         }
     }
 
@@ -226,7 +229,7 @@ mod tests {
             (JobSpec { mincpus: Some(9), ..JobSpec::default() }, false),
         ];
         for (spec, expected) in rows {
-            assert_eq!(Need::new(&spec).admits(&node()), expected, "{spec:?}");
+            assert_eq!(NodeRequirements::new(&spec).admits(&node()), expected, "{spec:?}");
         }
     }
 
@@ -240,7 +243,7 @@ mod tests {
             (JobSpec { overcommit: true, ..spec }, 1),
         ];
         for (spec, expected) in rows {
-            assert_eq!(Need::new(&spec).cpus_on(&node(), 3, 2), expected, "{spec:?}");
+            assert_eq!(NodeRequirements::new(&spec).cpus_on(&node(), 3, 2), expected, "{spec:?}");
         }
     }
 }

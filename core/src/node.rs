@@ -14,6 +14,9 @@ use crate::{
     layout::GPU,
 };
 
+#[doc(hidden)]
+pub use self::{NodeAllocation as Taken, NodeMark as Mark, OverriddenValues as Stated};
+
 /// A node's generic resources of one name and type.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
@@ -102,7 +105,7 @@ pub struct Inventory {
     pub apart: bool,
     /// The owner's restrictions on jobs. `None` means that there are none.
     #[n(25)]
-    pub terms: Option<Box<crate::lending::Terms>>,
+    pub terms: Option<Box<crate::lending::LendingTerms>>,
     /// The account of the lab that owns the machine, in lower case.
     #[n(26)]
     pub lab: Option<String>,
@@ -133,7 +136,7 @@ pub enum Liveness {
 
 /// The reason, author and time of a node's drain or down state.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Mark {
+pub struct NodeMark {
     #[n(0)]
     pub reason: String,
     /// The user who set the state.
@@ -156,7 +159,7 @@ pub struct GresTaken {
 
 /// The resources that jobs hold on a node. They are derived from the jobs' records and are not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Taken {
+pub struct NodeAllocation {
     /// The numbers of the allocated CPUs.
     pub cpus: IndexSet,
     pub memory: MemoryMib,
@@ -179,10 +182,10 @@ pub struct Node {
     pub liveness: Liveness,
     /// The reason why the node is down, if one was given.
     #[n(4)]
-    pub down: Option<Mark>,
+    pub down: Option<NodeMark>,
     /// The node's drain, which keeps new jobs away. [`Node::is_drained`] also considers the owner.
     #[n(5)]
-    pub drain: Option<Mark>,
+    pub drain: Option<NodeMark>,
     /// When `liveness` last changed.
     #[cbor(n(6), default)]
     pub since: TimeMs,
@@ -193,7 +196,7 @@ pub struct Node {
     #[cbor(n(8), default)]
     pub silent: bool,
     #[cbor(skip)]
-    pub taken: Taken,
+    pub taken: NodeAllocation,
     /// An operator's free text.
     #[cbor(n(90), default, skip_if = "String::is_empty")]
     pub comment: String,
@@ -205,7 +208,7 @@ pub struct Node {
     pub failing: bool,
     /// The daemon's own values, while `inventory` has an operator's instead.
     #[n(93)]
-    pub stated: Option<Stated>,
+    pub stated: Option<OverriddenValues>,
     /// The features that may be activated. `None` means the active ones in `inventory`.
     #[n(94)]
     pub available_features: Option<Vec<String>>,
@@ -224,7 +227,7 @@ pub struct Node {
 /// overridden.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Stated {
+pub struct OverriddenValues {
     #[n(0)]
     pub weight: Option<u32>,
     #[n(1)]
@@ -288,13 +291,13 @@ impl Node {
     }
 
     /// Returns the node's drain, or else one that describes the owner's taking back of the whole machine.
-    pub fn drain_mark(&self) -> Option<Mark> {
+    pub fn drain_mark(&self) -> Option<NodeMark> {
         if let Some(drain) = &self.drain {
             return Some(drain.clone());
         }
         let notice = self.taken_back_whole()?;
         let reason = if notice.reason.is_empty() { "taken back by its owner" } else { &notice.reason };
-        Some(Mark { reason: reason.to_owned(), uid: notice.uid, since: notice.since })
+        Some(NodeMark { reason: reason.to_owned(), uid: notice.uid, since: notice.since })
     }
 
     /// Returns the owner's notice if it is for the whole machine, and not only for some GPUs.

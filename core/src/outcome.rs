@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 use thiserror::Error;
 
-use crate::{JobId, NodeId, accounting::Policy, machine::Role, step::StepAlloc};
+use crate::{JobId, NodeId, accounting::ExceededLimit, machine::Role, step::StepAlloc};
 
 /// The result of one command.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -229,7 +229,7 @@ pub enum Refusal {
     Qos,
     #[n(62)]
     #[error("over a limit of the association or the quality of service")]
-    Policy(#[n(0)] Policy),
+    Policy(#[n(0)] ExceededLimit),
     /// A record, such as an account or a machine, does not exist.
     #[n(63)]
     #[error("there is no {what}")]

@@ -5,8 +5,8 @@ use minicbor::{Decode, Encode};
 use crate::{
     MemoryMib, TimeLimit,
     accounting::PreemptMode,
-    checkpoint::Wanted,
-    need::Memory,
+    checkpoint::CheckpointOptions,
+    need::MemoryNeed,
     priority::Billing,
     settings::{GpuDefaults, Settings},
     spec::MemoryRequest,
@@ -101,7 +101,7 @@ pub struct Partition {
     pub exclusive: bool,
     /// The checkpoint options for jobs that have none of their own.
     #[n(96)]
-    pub checkpoint: Option<Wanted>,
+    pub checkpoint: Option<CheckpointOptions>,
     /// These defaults take precedence over the cluster's.
     #[cbor(n(97), default, skip_if = "GpuDefaults::is_none")]
     pub for_gpus: GpuDefaults,
@@ -251,8 +251,12 @@ impl Partition {
 
     /// Returns the memory that is allocated on each node for this request. It is 0 if the cluster does not count
     /// memory.
-    pub fn memory_taken(&self, asked: MemoryRequest, settings: &Settings) -> Memory {
-        if settings.memory_uncounted { Memory::PerNode(0) } else { Memory::new(asked, self.default_memory(settings)) }
+    pub fn memory_taken(&self, asked: MemoryRequest, settings: &Settings) -> MemoryNeed {
+        if settings.memory_uncounted {
+            MemoryNeed::PerNode(0)
+        } else {
+            MemoryNeed::new(asked, self.default_memory(settings))
+        }
     }
 
     /// Returns true if jobs may be submitted.

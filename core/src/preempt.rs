@@ -4,7 +4,7 @@
 //!
 //! 1. A job is not preempted if it is heterogeneous, runs in a reservation, or is already ending or preempted.
 //! 2. On a lab's machine, the lab's jobs preempt guests by checkpoint, and guests never preempt the lab's jobs.
-//! 3. The site's [`Rules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
+//! 3. The site's [`PreemptRules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
 //!    other job is preempted.
 
 use std::collections::BTreeSet;
@@ -20,6 +20,9 @@ use crate::{
     version,
 };
 
+#[doc(hidden)]
+pub use self::{PreemptRules as Rules, PreemptType as By};
+
 /// The time that a preempted job has to be saved, unless it has a grace time.
 pub const SAVE_S: u64 = 120;
 /// A job that is not saved this long after its time is requeued. Its node is of an earlier version, or does not answer.
@@ -33,7 +36,7 @@ pub const PREEMPTION_LOOP: &str = "a QOS preemption loop";
 /// The property that lets one job preempt another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum By {
+pub enum PreemptType {
     /// The preemptor's quality of service lists the victim's.
     #[n(0)]
     Qos,
@@ -45,9 +48,9 @@ pub enum By {
 /// The site's settings for preemption. A lab's jobs displace guests regardless of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct Rules {
+pub struct PreemptRules {
     #[n(0)]
-    pub by: By,
+    pub by: PreemptType,
     /// The mode that applies unless the victim's quality of service or partition names one.
     #[n(1)]
     pub mode: PreemptMode,
@@ -88,8 +91,8 @@ impl Preemption {
         })
     }
 
-    /// Returns the text for [`crate::moves::Move::why`].
-    pub(crate) fn why(&self) -> String {
+    /// Returns the text for [`crate::moves::Move::cause_text`].
+    pub(crate) fn cause_text(&self) -> String {
         format!("it was preempted by job {}", self.to)
     }
 }
@@ -200,14 +203,14 @@ impl State {
         let rules = self.settings.preempt?;
         let victim_qos = self.qos_of(victim);
         let (victim_mode, grace_s) = match rules.by {
-            By::Qos => {
+            PreemptType::Qos => {
                 let victim_qos = victim_qos?;
                 if !self.qos_preempts(self.qos_of(job)?, victim_qos) {
                     return None;
                 }
                 (victim_qos.preempt_mode, victim_qos.grace_s)
             }
-            By::Partition => {
+            PreemptType::Partition => {
                 let victim_partition = self.partition(&run.partition)?;
                 if victim_partition.tier() >= partition.tier() {
                     return None;

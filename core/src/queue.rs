@@ -1,7 +1,7 @@
 //! The index of pending jobs.
 //!
 //! Most pending jobs differ from many others only in their age, nice value and time limit. Such jobs are of one *kind*.
-//! The planner reads the record of one job of each kind, and finds what it needs of the others in their [`Waiting`]
+//! The planner reads the record of one job of each kind, and finds what it needs of the others in their [`WaitingJob`]
 //! entries.
 //!
 //! A kind is the encoded request without the fields that do not affect planning. Equal kinds share one allocation, so
@@ -17,24 +17,27 @@ use crate::{
     state::{QueueKey, queue_key},
 };
 
-/// The encoding of everything that decides a job's priority and placement, except for the fields of [`Waiting`].
-pub(crate) type Kind = Arc<[u8]>;
+#[doc(hidden)]
+pub use self::WaitingJob as Waiting;
+
+/// The encoding of everything that decides a job's priority and placement, except for the fields of [`WaitingJob`].
+pub(crate) type JobKind = Arc<[u8]>;
 
 /// A job whose kind would be longer than this has none. That bounds the memory of the index.
 const KIND_BYTES_MAX: usize = 512;
 
 /// A pending job's entry in the index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Waiting {
+pub struct WaitingJob {
     pub job: Shared<Job>,
-    kind: Option<Kind>,
+    kind: Option<JobKind>,
     /// The time from which the job may start, or its submission if it is not eligible.
     pub eligible: TimeMs,
     pub time_limit: TimeLimit,
     pub nice: i32,
 }
 
-impl Waiting {
+impl WaitingJob {
     /// Returns a number that identifies the job's kind, or `None` if the job must be planned individually.
     ///
     /// The number is an address. It is valid only within this state, and only for comparison.
@@ -43,8 +46,8 @@ impl Waiting {
     }
 }
 
-/// Returns the job's kind, or `None` if its planning depends on more than a kind and a [`Waiting`] hold.
-fn kind_of(job: &Job) -> Option<Kind> {
+/// Returns the job's kind, or `None` if its planning depends on more than a kind and a [`WaitingJob`] hold.
+fn kind_of(job: &Job) -> Option<JobKind> {
     let spec = &*job.spec;
     let has_run = job.attempt.0 > 0;
     let depends_on_time =
@@ -82,14 +85,14 @@ fn kind_of(job: &Job) -> Option<Kind> {
 
 impl State {
     /// Returns the jobs that wait only for resources and limits, in the order of [`QueueKey`].
-    pub fn ready(&self) -> impl Iterator<Item = (JobId, &Waiting)> {
+    pub fn ready(&self) -> impl Iterator<Item = (JobId, &WaitingJob)> {
         let ready = self.derived.queue.range(..QueueKey { rank: u32::MAX, job: JobId(0) });
         ready.map(|(key, waiting)| (key.job, waiting))
     }
 
     /// Adds a pending job to the index.
     pub(crate) fn enqueue(&mut self, job: &Shared<Job>) {
-        let waiting = Waiting {
+        let waiting = WaitingJob {
             job: job.clone(),
             kind: kind_of(job).map(|kind| self.intern_kind(kind)),
             eligible: job.eligible.unwrap_or(job.submitted),
@@ -100,7 +103,7 @@ impl State {
     }
 
     /// Counts one more job of this kind, and returns the allocation that all of them share.
-    fn intern_kind(&mut self, kind: Kind) -> Kind {
+    fn intern_kind(&mut self, kind: JobKind) -> JobKind {
         let shared = match self.derived.kinds.get_key_value(&kind) {
             Some((known, _)) => known.clone(),
             None => kind,

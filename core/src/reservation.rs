@@ -4,10 +4,13 @@ use minicbor::{Decode, Encode};
 
 use crate::{State, TimeMs, job::Job};
 
+#[doc(hidden)]
+pub use self::ReservationFlag as Flag;
+
 /// A flag of a reservation, as in Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Flag {
+pub enum ReservationFlag {
     /// The reservation is for maintenance. Running jobs do not prevent it, and it may overlap others.
     #[n(0)]
     Maint,
@@ -61,7 +64,7 @@ pub struct Reservation {
     #[n(7)]
     pub partition: Option<String>,
     #[cbor(n(8), default)]
-    pub flags: Vec<Flag>,
+    pub flags: Vec<ReservationFlag>,
     /// The number of nodes to choose if the request names none.
     #[n(9)]
     pub node_count: Option<u32>,
@@ -90,11 +93,11 @@ pub struct ReservationChange {
     #[n(5)]
     pub accounts: Option<Vec<String>>,
     #[n(6)]
-    pub flags: Option<Vec<Flag>>,
+    pub flags: Option<Vec<ReservationFlag>>,
 }
 
 impl Reservation {
-    pub fn has(&self, flag: Flag) -> bool {
+    pub fn has(&self, flag: ReservationFlag) -> bool {
         self.flags.contains(&flag)
     }
 
@@ -136,7 +139,7 @@ impl State {
     pub fn own_reservation<'a>(&'a self, job: &Job, now: TimeMs) -> Result<Option<&'a Reservation>, Unusable> {
         let Some(name) = job.spec.reservation.as_deref() else { return Ok(None) };
         let reservation = self.reservation(name).ok_or(Unusable::Gone)?;
-        if reservation.has(Flag::Flex) {
+        if reservation.has(ReservationFlag::Flex) {
             return Ok(Some(reservation));
         }
         if now < reservation.start {
@@ -149,11 +152,11 @@ impl State {
     }
 
     /// Returns true if the reservations allow a job to start on the nodes with these names at `now`.
-    pub(crate) fn reservations_let(&self, job: &Job, now: TimeMs, nodes: impl Iterator<Item = String>) -> bool {
+    pub(crate) fn reservations_allow(&self, job: &Job, now: TimeMs, nodes: impl Iterator<Item = String>) -> bool {
         let Ok(own) = self.own_reservation(job, now) else { return false };
         let closed: Vec<&Reservation> = self.closed_to(job, now).collect();
         for node in nodes {
-            let is_outside_own = own.is_some_and(|own| !own.has(Flag::Flex) && !own.nodes.contains(&node));
+            let is_outside_own = own.is_some_and(|own| !own.has(ReservationFlag::Flex) && !own.nodes.contains(&node));
             if is_outside_own || closed.iter().any(|other| other.nodes.contains(&node)) {
                 return false;
             }

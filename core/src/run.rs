@@ -15,6 +15,9 @@ use crate::{
     node::Node,
 };
 
+#[doc(hidden)]
+pub use self::PartState as Part;
+
 /// If a node's times and its measured duration differ by at least this much, a clock was set in between.
 const CLOCK_JUMP_MIN_MS: u64 = 1000;
 
@@ -44,7 +47,7 @@ pub struct Run {
     pub derived_exit: ExitStatus,
     /// The state of each node's part, in the order of `allocs`.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
-    pub parts: Vec<Part>,
+    pub parts: Vec<PartState>,
     /// The job's run time up to the checkpoint from which this run continues. `None` if it starts from the beginning.
     #[n(8)]
     pub resumed_s: Option<u64>,
@@ -59,9 +62,9 @@ pub struct Run {
 /// The state of a run on one of its nodes.
 ///
 /// Most containers are created within milliseconds, and reporting that step would cost each job a log entry. So a part
-/// becomes [`Part::Launching`] only if it takes longer, as with a large image.
+/// becomes [`PartState::Launching`] only if it takes longer, as with a large image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
-pub enum Part {
+pub enum PartState {
     /// The resources are allocated, and the container does not run yet.
     #[n(0)]
     #[default]
@@ -99,7 +102,7 @@ pub struct PartEnd {
     pub usage: Usage,
 }
 
-/// An event that changes the state of a [`Part`]. Its times are by the node's clock.
+/// An event that changes the state of a [`PartState`]. Its times are by the node's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartEvent {
     /// The container has been in creation since this time.
@@ -112,7 +115,7 @@ pub enum PartEvent {
     Lost,
 }
 
-impl Part {
+impl PartState {
     /// Returns true once the part has ended or is lost. Its resources are then free.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Ended(_) | Self::Lost)
@@ -135,17 +138,17 @@ impl Part {
 impl Run {
     /// Returns a run that has just been placed, and that no node has started.
     pub fn new(partition: String, allocs: Vec<NodeAlloc>, placed: TimeMs) -> Self {
-        let parts = vec![Part::Assigned; allocs.len()];
+        let parts = vec![PartState::Assigned; allocs.len()];
         Self { partition, allocs, placed, parts, ..Self::default() }
     }
 
     /// Fills in `parts` for a record from before [`crate::version::LIMITS_AND_PARTS`], when only the first node knew of
     /// a job.
-    pub(crate) fn complete(&mut self) {
+    pub(crate) fn fill_missing_parts(&mut self) {
         if self.parts.is_empty() && !self.released {
-            self.parts = vec![Part::Assigned; self.allocs.len()];
+            self.parts = vec![PartState::Assigned; self.allocs.len()];
             if let (Some(first), Some(since)) = (self.parts.first_mut(), self.launched) {
-                *first = Part::Running { since };
+                *first = PartState::Running { since };
             }
         }
     }
@@ -168,7 +171,7 @@ impl Run {
     /// Returns when the first node's part ended, if the node has reported that.
     pub fn script_end(&self) -> Option<TimeMs> {
         match self.parts.first() {
-            Some(Part::Ended(end)) => Some(end.at),
+            Some(PartState::Ended(end)) => Some(end.at),
             _ => None,
         }
     }
@@ -187,7 +190,7 @@ impl Run {
     }
 
     /// Returns the state of the part on `node`, or `None` if the node is not one of the run's.
-    pub fn part_on(&self, node: NodeId) -> Option<Part> {
+    pub fn part_on(&self, node: NodeId) -> Option<PartState> {
         self.parts.get(self.index_of(node)?).copied()
     }
 
@@ -203,7 +206,7 @@ impl Run {
     }
 
     /// Applies an event to the part on `node`. Its times are clamped between the placement and `now`.
-    pub(crate) fn happened(&mut self, node: NodeId, event: PartEvent, now: TimeMs) {
+    pub(crate) fn apply_event(&mut self, node: NodeId, event: PartEvent, now: TimeMs) {
         let Some(index) = self.index_of(node) else { return };
         let Some(&part) = self.parts.get(index) else { return };
         let is_script_node = index == 0;
@@ -213,7 +216,7 @@ impl Run {
         let event = match (event, part) {
             (PartEvent::Launching(at), _) => PartEvent::Launching(at.clamp(earliest, latest)),
             (PartEvent::Launched(at), _) => PartEvent::Launched(at.clamp(earliest, latest)),
-            (PartEvent::Ended(end, ran_ms), Part::Running { since }) => {
+            (PartEvent::Ended(end, ran_ms), PartState::Running { since }) => {
                 let (started, ended) = span(since, end.at, latest, ran_ms);
                 if is_script_node {
                     // If a clock was set, the start moves. The placement moves with it.
@@ -233,15 +236,15 @@ impl Run {
         self.parts[index] = part;
         if is_script_node {
             match part {
-                Part::Running { since } => self.launched = Some(since),
-                Part::Ended(end) => self.usage = end.usage,
-                Part::Assigned | Part::Launching { .. } | Part::Lost => {}
+                PartState::Running { since } => self.launched = Some(since),
+                PartState::Ended(end) => self.usage = end.usage,
+                PartState::Assigned | PartState::Launching { .. } | PartState::Lost => {}
             }
         }
     }
 
     /// Removes a node from the run, which continues without it.
-    pub(crate) fn leave(&mut self, node: NodeId) {
+    pub(crate) fn remove_node(&mut self, node: NodeId) {
         let Some(index) = self.index_of(node) else { return };
         self.allocs.remove(index);
         if index < self.parts.len() {
@@ -280,12 +283,12 @@ mod tests {
         }
     }
 
-    fn running(since: u64) -> Part {
-        Part::Running { since: TimeMs(since) }
+    fn running(since: u64) -> PartState {
+        PartState::Running { since: TimeMs(since) }
     }
 
-    fn launching(since: u64) -> Part {
-        Part::Launching { since: TimeMs(since) }
+    fn launching(since: u64) -> PartState {
+        PartState::Launching { since: TimeMs(since) }
     }
 
     fn launched(at: u64) -> PartEvent {
@@ -301,11 +304,11 @@ mod tests {
             PartEvent::Lost,
         ];
         let rows = [
-            (Part::Assigned, [launching(7), running(8), Part::Ended(end(9)), Part::Lost]),
-            (launching(5), [launching(5), running(8), Part::Ended(end(9)), Part::Lost]),
-            (running(5), [running(5), running(5), Part::Ended(end(9)), Part::Lost]),
-            (Part::Ended(end(6)), [Part::Ended(end(6)); 4]),
-            (Part::Lost, [Part::Lost; 4]),
+            (PartState::Assigned, [launching(7), running(8), PartState::Ended(end(9)), PartState::Lost]),
+            (launching(5), [launching(5), running(8), PartState::Ended(end(9)), PartState::Lost]),
+            (running(5), [running(5), running(5), PartState::Ended(end(9)), PartState::Lost]),
+            (PartState::Ended(end(6)), [PartState::Ended(end(6)); 4]),
+            (PartState::Lost, [PartState::Lost; 4]),
         ];
         for (before, wanted) in rows {
             assert_eq!(events.map(|event| before.after(event)), wanted, "{before:?}");
@@ -356,14 +359,14 @@ mod tests {
             (2, PartEvent::Lost, vec![], Some(100), Some(150), 150),
         ];
         for (node, event, held, launched, ended, rss) in rows {
-            run.happened(NodeId(node), event, TimeMs(200));
+            run.apply_event(NodeId(node), event, TimeMs(200));
             let has: Vec<u32> = run.held().map(|alloc| alloc.node.0).collect();
             let says = (run.launched.map(|at| at.0), run.script_end().map(|at| at.0), run.usage.max_rss_kib);
             assert_eq!((has, says), (held, (launched, ended, rss)), "{node} {event:?}");
         }
         assert_eq!(
             run.part_on(NodeId(2)),
-            Some(Part::Ended(PartEnd { at: TimeMs(200), ..end(999) })),
+            Some(PartState::Ended(PartEnd { at: TimeMs(200), ..end(999) })),
             "not later than now"
         );
         assert_eq!(run.part_on(NodeId(3)), None);
@@ -373,13 +376,13 @@ mod tests {
     fn records_without_parts_are_completed() {
         let since = TimeMs(110);
         let rows = [
-            (None, false, vec![Part::Assigned; 2]),
-            (Some(since), false, vec![Part::Running { since }, Part::Assigned]),
+            (None, false, vec![PartState::Assigned; 2]),
+            (Some(since), false, vec![PartState::Running { since }, PartState::Assigned]),
             (Some(since), true, vec![]),
         ];
         for (launched, released, parts) in rows {
             let mut run = Run { launched, released, parts: Vec::new(), ..run(2) };
-            run.complete();
+            run.fill_missing_parts();
             assert_eq!(run.parts, parts);
             assert_eq!(run.held().count(), parts.len());
         }

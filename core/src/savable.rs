@@ -49,7 +49,9 @@ impl State {
     fn has_checkpoints_off(&self, job: &Job) -> bool {
         match job.spec.checkpoint {
             Some(wanted) => wanted.by_itself,
-            None => self.used_by(job).filter_map(|partition| partition.checkpoint).any(|wanted| wanted.by_itself),
+            None => {
+                self.partitions_used_by(job).filter_map(|partition| partition.checkpoint).any(|wanted| wanted.by_itself)
+            }
         }
     }
 }

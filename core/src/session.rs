@@ -7,9 +7,9 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     JobId, State, TimeLimit, TimeMs,
-    accounting::Policy,
+    accounting::ExceededLimit,
     job::{Job, JobState},
-    reservation::Flag,
+    reservation::ReservationFlag,
     savable::Unsavable,
     version,
 };
@@ -37,7 +37,7 @@ pub enum Obstacle {
     Partition(#[n(0)] String),
     /// A limit of the job's account or quality of service would be exceeded.
     #[n(1)]
-    Policy(#[n(0)] Policy),
+    Policy(#[n(0)] ExceededLimit),
     /// Another reservation begins on this node.
     #[n(2)]
     Reserved(#[n(0)] String),
@@ -134,12 +134,12 @@ impl State {
     /// Returns the first obstacle to giving a job this longer limit. The effect on other jobs is not considered.
     pub fn against_limit(&self, job: &Job, limit: TimeLimit) -> Option<Obstacle> {
         if let Some(partition) =
-            self.used_by(job).find(|partition| limit > partition.max_time || !partition.takes_submissions())
+            self.partitions_used_by(job).find(|partition| limit > partition.max_time || !partition.takes_submissions())
         {
             return Some(Obstacle::Partition(partition.name.clone()));
         }
         let longer = Job { time_limit: limit, ..job.clone() };
-        if let Some(policy) = self.policy_of_one(&longer) {
+        if let Some(policy) = self.exceeded_job_limit(&longer) {
             return Some(Obstacle::Policy(policy));
         }
         let run = job.run.as_ref()?;
@@ -147,7 +147,7 @@ impl State {
         let new_end = longer.runs_until();
         let own_name = job.spec.reservation.as_deref();
         if let Some(own) = own_name.and_then(|name| self.reservation(name))
-            && !own.has(Flag::Flex)
+            && !own.has(ReservationFlag::Flex)
             && new_end.is_none_or(|end| end > own.end)
         {
             return Some(Obstacle::ReservationEnds);

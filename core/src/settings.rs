@@ -90,7 +90,7 @@ pub struct Settings {
     pub priority: Option<Box<crate::priority::Weights>>,
     /// `None` means that only a lab's jobs preempt, on the lab's machines.
     #[n(53)]
-    pub preempt: Option<crate::preempt::Rules>,
+    pub preempt: Option<crate::preempt::PreemptRules>,
     /// The idle time after which a session sleeps. 0 means never, and `None` means [`crate::session::IDLE_S`].
     #[n(54)]
     pub session_idle_s: Option<u64>,

@@ -15,7 +15,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     AssocId, State, TimeMs,
-    accounting::usage::held,
+    accounting::usage::held_tres,
     job::{Job, NodeAlloc},
     layout::GPU,
     priority::ONE,
@@ -114,14 +114,14 @@ impl Spent {
 
 /// The usage of a payer's jobs that are not over. At the time `t` it is `rate × t + offset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Open {
+pub(crate) struct OpenUsage {
     /// The number of jobs, including pending ones. The payer's entry is removed when it reaches 0.
     jobs: i64,
     rate: i128,
     offset: i128,
 }
 
-impl Open {
+impl OpenUsage {
     /// Returns the usage of one job that is billed at `rate` from `since_ms` on, and until `suspended` if that is set.
     fn of_job(rate: u64, since_ms: u64, suspended: Option<TimeMs>) -> Self {
         let rate = i128::from(rate);
@@ -164,7 +164,7 @@ impl Job {
 
     /// Returns the job's contribution to the usage of its payer and of each lab that lends to it. Suspended time is not
     /// billed.
-    pub(crate) fn open(&self) -> impl Iterator<Item = (Payer, Open)> {
+    pub(crate) fn open_usage(&self) -> impl Iterator<Item = (Payer, OpenUsage)> {
         let bill = self.run.as_ref().filter(|run| !run.released).and_then(|run| run.bill.as_deref());
         // Past suspensions count as a later start.
         let past_suspensions_ms = self.suspension.map_or(0, |suspension| suspension.total_ms);
@@ -172,11 +172,12 @@ impl Job {
         let suspended = self.suspension.and_then(|suspension| suspension.since);
 
         let rate = bill.map_or(0, |bill| bill.rate);
-        let own = if self.is_over() { None } else { Some((self.payer(), Open::of_job(rate, since_ms, suspended))) };
+        let own =
+            if self.is_over() { None } else { Some((self.payer(), OpenUsage::of_job(rate, since_ms, suspended))) };
         let lenders = bill.into_iter().flat_map(|bill| &bill.lenders);
         let lent = lenders.map(move |(lab, gpus)| {
             let rate = u64::from(*gpus) * UNIT;
-            (Payer::Lab(lab.clone()), Open::of_job(rate, since_ms, suspended))
+            (Payer::Lab(lab.clone()), OpenUsage::of_job(rate, since_ms, suspended))
         });
         own.into_iter().chain(lent)
     }
@@ -201,7 +202,7 @@ impl State {
 
     /// Adds a job to the open usage of its payers if `sign` is 1, and removes it if `sign` is −1.
     pub(crate) fn count_open(&mut self, job: &Job, sign: i8) {
-        for (payer, of_job) in job.open() {
+        for (payer, of_job) in job.open_usage() {
             let total = self.derived.open.entry(payer.clone()).or_default();
             total.jobs += i64::from(sign);
             total.rate += i128::from(sign) * of_job.rate;
@@ -216,7 +217,7 @@ impl State {
     pub fn rate_of(&self, job: &Job, partition: &str, allocs: &[NodeAlloc]) -> u64 {
         let of_partition = self.partition(partition).and_then(|partition| partition.billing.as_ref());
         let billing = of_partition.unwrap_or(&self.weights().billing);
-        let resources = held(job, allocs);
+        let resources = held_tres(job, allocs);
         let billed = billing.of(|tres| resources.get(tres).copied().unwrap_or(0));
         let factor = self.qos_of(job).map_or(ONE, |qos| qos.usage_factor_millionths);
         let rate = u128::from(billed) * u128::from(factor) / u128::from(ONE * ONE / UNIT);

@@ -6,10 +6,10 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     Digest, IndexSet, MemoryMib, TimeLimit, TimeMs,
-    checkpoint::Wanted,
+    checkpoint::CheckpointOptions,
     client::Client,
     dependency::Dependency,
-    depot::{Pinned, Workspace},
+    depot::{PinnedImage, Workspace},
     layout::Layout,
     mail,
 };
@@ -302,18 +302,18 @@ pub struct JobSpec {
     pub client: Option<Client>,
     /// The job's checkpoint options. `None` means those of its partition.
     #[n(96)]
-    pub checkpoint: Option<Wanted>,
+    pub checkpoint: Option<CheckpointOptions>,
     /// Whether an evicted job returns to its machine when that is lent again.
     #[cbor(n(97), default, skip_if = "is_false")]
     pub prefer_home: bool,
     #[n(98)]
-    pub mail: Option<mail::Wanted>,
+    pub mail: Option<mail::MailOptions>,
     /// The least memory that each of the job's GPUs must have.
     #[n(99)]
     pub vram: Option<MemoryMib>,
     /// The image to which `container_image` was resolved. `None` if that is a path on the job's nodes.
     #[n(100)]
-    pub image: Option<Box<Pinned>>,
+    pub image: Option<Box<PinnedImage>>,
     /// Set if the job is sealed, and so works on a copy of `work_dir`.
     #[n(101)]
     pub workspace: Option<Box<Workspace>>,

@@ -3,6 +3,9 @@
 //! An entry is applied by the rules of its own version, so that a stored log replays to the same state. `apply`
 //! therefore compares the entry's version with these constants. [`crate::command::ENTRY_VERSION`] is the newest.
 
+#[doc(hidden)]
+pub use self::{ASSUMED_FOR_PEERS as UNSAID, from_announced as said};
+
 /// Request ids are remembered over a jump of the clock.
 pub const CLOCK_JUMPS: u16 = 2;
 
@@ -92,11 +95,11 @@ pub(crate) const STRICT_CHANGES: u16 = CALLERS;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
-pub const UNSAID: u16 = HET_CONTAINERS;
+pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;
 
 /// Returns the newest version that a peer can read, given the number that it announced.
-pub fn said(number: u32) -> u16 {
-    u16::try_from(number).unwrap_or(u16::MAX).max(UNSAID)
+pub fn from_announced(number: u32) -> u16 {
+    u16::try_from(number).unwrap_or(u16::MAX).max(ASSUMED_FOR_PEERS)
 }
 
 /// Returns the version that a leader writes: the newest that all `members` can read, including the leader.
@@ -104,5 +107,5 @@ pub fn said(number: u32) -> u16 {
 /// The result is never below `written`, the version that is already in the log. So a member that is away and has
 /// announced nothing does not lower it.
 pub fn common(written: u16, members: impl IntoIterator<Item = u16>) -> u16 {
-    members.into_iter().min().unwrap_or(UNSAID).max(written)
+    members.into_iter().min().unwrap_or(ASSUMED_FOR_PEERS).max(written)
 }

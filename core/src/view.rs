@@ -89,7 +89,7 @@ pub struct NodeView {
     pub maint: bool,
     /// The current use of the node's GPUs. It is not replicated.
     #[cbor(n(14), default, skip_if = "Vec::is_empty")]
-    pub readings: Vec<crate::gpu::Reading>,
+    pub readings: Vec<crate::gpu::GpuReading>,
 }
 
 /// A partition as clients see it, with the totals of its nodes.

@@ -5,8 +5,8 @@ use crate::build::*;
 use gpun_core::{
     Command, Refusal, TimeLimit,
     accounting::{
-        AdminLevel, Change, Holder, Limit, Policy, QosChange, QosFlag, QosListChange, Rule, RuleChange, Tres,
-        TresClass, change::Place, limit::LimitEdit,
+        AdminLevel, AssociationChange, Change, ExceededLimit, Limit, QosChange, QosFlag, QosListChange, Rule, Tres,
+        TresClass, UsageGroup, change::AssociationKey, limit::LimitEdit,
     },
     command::{Act, Identity, JobChange},
     job::Owner,
@@ -21,8 +21,8 @@ fn account(name: &str, parent: Option<&str>) -> Change {
     Change::AddAccount { name: name.to_owned(), description, organization, parent: parent.map(Into::into) }
 }
 
-fn place(account: &str, user: Option<&str>) -> Place {
-    Place { account: account.to_owned(), user: user.map(Into::into), partition: None }
+fn place(account: &str, user: Option<&str>) -> AssociationKey {
+    AssociationKey { account: account.to_owned(), user: user.map(Into::into), partition: None }
 }
 
 fn user(name: &str, uid: u32, accounts: &[&str]) -> Vec<Change> {
@@ -40,7 +40,7 @@ fn limits(of: &[(Rule, Option<Tres>, u64)]) -> Vec<LimitEdit> {
 }
 
 fn on_association(account: &str, user: Option<&str>, of: &[(Rule, Option<Tres>, u64)]) -> Change {
-    let change = RuleChange { limits: limits(of), ..RuleChange::default() };
+    let change = AssociationChange { limits: limits(of), ..AssociationChange::default() };
     Change::ChangeAssociation { place: place(account, user), change: Box::new(change) }
 }
 
@@ -50,7 +50,7 @@ fn on_qos(name: &str, of: &[(Rule, Option<Tres>, u64)], flags: &[QosFlag]) -> Ch
 }
 
 fn qos_list(account: &str, user: Option<&str>, qos: QosListChange) -> Change {
-    let change = RuleChange { qos, ..RuleChange::default() };
+    let change = AssociationChange { qos, ..AssociationChange::default() };
     Change::ChangeAssociation { place: place(account, user), change: Box::new(change) }
 }
 
@@ -130,7 +130,7 @@ fn without_accounts_nothing_is_enforced() {
 fn limits_keep_jobs_out_at_once() {
     let minutes =
         |minutes: u64| JobSpec { time_limit: Some(TimeLimit::Seconds(minutes * 60)), ..named(None, Some("low")) };
-    let policy = |of_qos, rule, tres| Err(Refusal::Policy(Policy { of_qos, rule, tres }));
+    let policy = |of_qos, rule, tres| Err(Refusal::Policy(ExceededLimit { of_qos, rule, tres }));
     let deny = &[QosFlag::DenyOnLimit][..];
     type Row = (Change, JobSpec, usize, Result<(), Refusal>);
     let rows: Vec<Row> = vec![
@@ -164,7 +164,7 @@ fn limits_keep_jobs_out_at_once() {
 
 #[test]
 fn limits_keep_jobs_waiting_until_others_end() {
-    let policy = |of_qos, rule, tres| Some(Policy { of_qos, rule, tres });
+    let policy = |of_qos, rule, tres| Some(ExceededLimit { of_qos, rule, tres });
     let rows = [
         (on_association("lab", None, &[(Rule::MaxJobs, None, 1)]), policy(false, Rule::MaxJobs, None)),
         (on_association("lab", None, &[(Rule::GrpJobs, None, 1)]), policy(false, Rule::GrpJobs, None)),
@@ -210,7 +210,7 @@ fn what_a_quality_of_service_limits_the_association_does_not() {
     assert_eq!(world.state.policy_of(world.job(jobs[1]), None), None);
     world.place(jobs[1], &["n1"]);
     let over = world.state.policy_of(world.job(jobs[2]), None);
-    assert_eq!(over, Some(Policy { of_qos: true, rule: Rule::MaxJobsPerUser, tres: None }));
+    assert_eq!(over, Some(ExceededLimit { of_qos: true, rule: Rule::MaxJobsPerUser, tres: None }));
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn jobs_count_for_their_association_and_all_above() {
     world.place(id, &["n1"]);
     let counted = |world: &World, account: &str, user: Option<&str>| {
         let one = world.state.book().at(&place(account, user)).unwrap();
-        let used = world.state.used(&Holder::Association(one.id)).cloned().unwrap_or_default();
+        let used = world.state.used(&UsageGroup::Association(one.id)).cloned().unwrap_or_default();
         (used.jobs, used.submitted, used.tres(&Tres::Cpu))
     };
     for (account, user, want) in [

@@ -4,7 +4,7 @@ use gpun_core::{
     Command, IndexSet, JobId, Outcome, Refusal, RequestId, TimeMs,
     checkpoint::EvictionNotice,
     client::Client,
-    command::{Act, EndedHow, JobEvent, StepEnded},
+    command::{Act, EndKind, JobEvent, StepEnded},
     desired::desired,
     job::{ExitStatus, JobState, Reason, Usage},
     node::Inventory,
@@ -122,7 +122,7 @@ fn a_step_ends_with_its_last_node_and_srun_s_allocation_with_its_first_step() {
         assert_eq!((record.state, record.reason, record.exit), (state, reason, total));
         assert!(record.is_completing(), "its containers are still there");
         for node in ["n1", "n2"] {
-            world.end(node, job, 1, EndedHow::Ordered, (0, 0));
+            world.end(node, job, 1, EndKind::Ordered, (0, 0));
         }
         let record = world.job(job);
         assert_eq!((record.state, record.exit, record.is_over()), (state, total, true));
@@ -157,10 +157,10 @@ fn an_allocation_is_never_requeued() {
     assert_eq!(world.job_state(job), JobState::NodeFail);
     let (mut world, job) = allocation(Client::Salloc, JobSpec::default());
     // Somebody killed the container on the first node.
-    world.end("n1", job, 1, EndedHow::Exited, (0, 9));
+    world.end("n1", job, 1, EndKind::Exited, (0, 9));
     assert_eq!(world.job_state(job), JobState::NodeFail);
     let (mut world, job) = allocation(Client::Salloc, JobSpec::default());
-    world.end("n1", job, 1, EndedHow::TimeLimit, (0, 15));
+    world.end("n1", job, 1, EndKind::TimeLimit, (0, 15));
     assert_eq!(world.job_state(job), JobState::Timeout);
 }
 
@@ -213,7 +213,7 @@ fn an_allocation_whose_machine_is_taken_back_is_preempted() {
         world.report("n1", job, 1, JobEvent::StepEnded(ended));
         let state = if is_taken { JobState::Running } else { JobState::Cancelled };
         assert_eq!(world.job_state(job), state);
-        world.end("n1", job, 1, EndedHow::Released, (0, 9));
+        world.end("n1", job, 1, EndKind::Released, (0, 9));
         let state = if is_taken { JobState::Preempted } else { JobState::Cancelled };
         assert_eq!(world.job_state(job), state);
     }

@@ -3,7 +3,7 @@
 use crate::build::*;
 use gpun_core::{
     JobId, Refusal,
-    command::{Act, EndedHow, JobChange},
+    command::{Act, EndKind, JobChange},
     job::{ArrayRole, Hold, JobState},
 };
 
@@ -41,7 +41,7 @@ fn no_more_run_than_may() {
     world.place_task(id, 1, "n1");
     let third = world.placement(id, Some(2), &["n1"]);
     assert!(matches!(world.try_place(third.clone()), Err(Refusal::StalePlacement { .. })));
-    world.end("n1", first, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", first, 1, EndKind::Exited, (0, 0));
     world.try_place(world.placement(id, Some(2), &["n1"])).expect("one ended");
     let change = JobChange { array_max_running: Some(3), ..JobChange::default() };
     world.act(&ALICE, update(id, change)).expect("changed");
@@ -125,7 +125,7 @@ fn a_task_requeued_stays_a_task() {
     let id = world.submit(array(0, 2, Some(1)));
     let first = world.place_task(id, 0, "n1");
     world.act(&ALICE, Act::Requeue { jobs: one(first), hold: false }).expect("ordered");
-    world.end("n1", first, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", first, 1, EndKind::Ordered, (0, 15));
     assert_eq!((world.job(first).array_task(), world.job_state(first)), (Some(0), JobState::Pending));
     assert_eq!(world.state.array_running(id), 0);
     world.place(first, &["n1"]);

@@ -5,7 +5,7 @@ use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, TimeLimit,
     authz::{Call, Caller, Denial, Grant, Subject, authorize, authorize_act},
     command::{Act, Identity, JobChange, NodeChange},
-    depot::{Pinned, Workspace},
+    depot::{PinnedImage, Workspace},
     job::Hold,
     machine::Role,
     node::Inventory,
@@ -217,7 +217,7 @@ fn lab_with_jobs() -> (World, [JobId; 3]) {
     world.register("login", Inventory { has_depot: true, ..cpus(1) });
     let plain = JobSpec { name: "first".into(), time_limit: Some(TimeLimit::Seconds(600)), ..tasks(1) };
     let workspace = Some(Box::new(Workspace { porter: "login".into(), list: Some(digest(5)), bytes: 6 }));
-    let image = Pinned { digest: digest(4), bytes: 5, architectures: Vec::new(), is_sent: true, is_there: true };
+    let image = PinnedImage { digest: digest(4), bytes: 5, architectures: Vec::new(), is_sent: true, is_there: true };
     let sealed = JobSpec {
         workspace,
         image: Some(Box::new(image)),

@@ -3,7 +3,7 @@
 use crate::build::*;
 use gpun_core::{
     Command, Outcome, TimeMs,
-    command::EndedHow,
+    command::EndKind,
     job::JobState,
     step::{NewStep, StepSpec},
 };
@@ -27,7 +27,7 @@ fn the_time_is_set_back_with_all_that_happened_since() {
     let step = NewStep { job: old, request: world.request(), spec: StepSpec::default(), token: digest(9) };
     world.done(Command::CreateStep { who: ALICE, new: Box::new(step) });
     world.pass(10);
-    world.end("n2", new, 1, EndedHow::Exited, (0, 0));
+    world.end("n2", new, 1, EndKind::Exited, (0, 0));
     assert_eq!(world.job(new).ended, Some(right.plus_s(YEAR_S + 10)));
 
     // The clock is corrected. Entries have the right time again, but it is ignored until the log's time is turned back.
@@ -48,7 +48,7 @@ fn the_time_is_set_back_with_all_that_happened_since() {
     assert_eq!(world.state.now(), to.plus_s(30));
     assert_eq!(world.job_state(old), JobState::Running);
     assert_eq!(world.apply(Command::TurnBack { to: to.plus_s(99) }), Outcome::Done { count: 0 }, "never ahead");
-    world.end("n1", old, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", old, 1, EndKind::Exited, (0, 0));
     world.pass(86400);
     assert!(world.state.job(old).is_none() && world.state.job(new).is_none(), "ended jobs leave");
 }

@@ -3,13 +3,13 @@
 use crate::build::*;
 use gpun_core::{
     JobId, Refusal,
-    command::{Act, EndedHow, JobChange},
-    dependency::{Condition, Dependency, Kind},
+    command::{Act, EndKind, JobChange},
+    dependency::{Condition, Dependency, DependencyKind},
     job::{Job, JobState, Reason},
     spec::JobSpec,
 };
 
-fn on(kind: Kind, job: JobId) -> Condition {
+fn on(kind: DependencyKind, job: JobId) -> Condition {
     Condition::new(kind, job)
 }
 
@@ -62,12 +62,12 @@ fn run(world: &mut World, job: JobId, end: End) {
 fn finish(world: &mut World, job: JobId, end: End) {
     let attempt = world.job(job).attempt.0;
     let code = if let End::Well = end { 0 } else { 1 };
-    world.end("n1", job, attempt, EndedHow::Exited, (code, 0));
+    world.end("n1", job, attempt, EndKind::Exited, (code, 0));
 }
 
 #[test]
 fn each_kind_is_met_or_lost_by_an_end() {
-    use Kind::{After, AfterAny, AfterBurstBuffer, AfterCorr, AfterNotOk, AfterOk};
+    use DependencyKind::{After, AfterAny, AfterBurstBuffer, AfterCorr, AfterNotOk, AfterOk};
     for (kind, end, want) in [
         (After, End::Well, Stand::Ready),
         (After, End::Cancelled, Stand::Ready),
@@ -102,15 +102,15 @@ fn each_kind_is_met_or_lost_by_an_end() {
 fn after_counts_from_the_start_and_may_wait_on() {
     let mut world = World::new();
     let first = world.submit(tasks(1));
-    let plain = world.submit(waits(all(&[on(Kind::After, first)])));
-    let later = world.submit(waits(all(&[Condition { delay_min: 2, ..on(Kind::After, first) }])));
+    let plain = world.submit(waits(all(&[on(DependencyKind::After, first)])));
+    let later = world.submit(waits(all(&[Condition { delay_min: 2, ..on(DependencyKind::After, first) }])));
     world.place(first, &["n1"]);
     assert_eq!((stand(world.job(plain)), stand(world.job(later))), (Stand::Ready, Stand::Waits));
     assert_eq!(world.state.next_due().map(|due| due.since_s(world.now)), Some(120));
     finish(&mut world, first, End::Badly);
     world.pass(119);
     assert_eq!(stand(world.job(later)), Stand::Waits);
-    let late = world.submit(waits(all(&[Condition { delay_min: 2, ..on(Kind::After, first) }])));
+    let late = world.submit(waits(all(&[Condition { delay_min: 2, ..on(DependencyKind::After, first) }])));
     world.pass(1);
     assert_eq!((stand(world.job(later)), stand(world.job(late))), (Stand::Ready, Stand::Ready));
 }
@@ -125,7 +125,7 @@ fn all_of_several_or_any() {
     ] {
         let mut world = World::new();
         let (a, b) = (world.submit(tasks(1)), world.submit(tasks(1)));
-        let conditions = [on(Kind::AfterOk, a), on(Kind::AfterOk, b)];
+        let conditions = [on(DependencyKind::AfterOk, a), on(DependencyKind::AfterOk, b)];
         let job = world.submit(waits(if any_of { any(&conditions) } else { all(&conditions) }));
         run(&mut world, a, met_first);
         let first = stand(world.job(job));
@@ -137,12 +137,12 @@ fn all_of_several_or_any() {
 #[test]
 fn a_whole_array_counts_when_its_last_task_ends() {
     for (kind, ends, want) in [
-        (Kind::AfterOk, [End::Well, End::Well], Stand::Ready),
-        (Kind::AfterOk, [End::Badly, End::Well], Stand::Lost),
-        (Kind::AfterNotOk, [End::Badly, End::Well], Stand::Ready),
-        (Kind::AfterNotOk, [End::Well, End::Well], Stand::Lost),
-        (Kind::AfterAny, [End::Badly, End::Badly], Stand::Ready),
-        (Kind::AfterCorr, [End::Well, End::Well], Stand::Ready),
+        (DependencyKind::AfterOk, [End::Well, End::Well], Stand::Ready),
+        (DependencyKind::AfterOk, [End::Badly, End::Well], Stand::Lost),
+        (DependencyKind::AfterNotOk, [End::Badly, End::Well], Stand::Ready),
+        (DependencyKind::AfterNotOk, [End::Well, End::Well], Stand::Lost),
+        (DependencyKind::AfterAny, [End::Badly, End::Badly], Stand::Ready),
+        (DependencyKind::AfterCorr, [End::Well, End::Well], Stand::Ready),
     ] {
         let mut world = World::new();
         let id = world.submit(array(0, 1, None));
@@ -159,7 +159,7 @@ fn a_whole_array_counts_when_its_last_task_ends() {
     }
     let mut world = World::new();
     let id = world.submit(array(0, 1, None));
-    let start = world.submit(waits(all(&[on(Kind::After, id)])));
+    let start = world.submit(waits(all(&[on(DependencyKind::After, id)])));
     world.place_task(id, 0, "n1");
     assert_eq!(stand(world.job(start)), Stand::Waits);
     world.place_task(id, 1, "n1");
@@ -170,7 +170,7 @@ fn a_whole_array_counts_when_its_last_task_ends() {
 fn one_task_of_an_array() {
     let mut world = World::new();
     let id = world.submit(array(0, 2, None));
-    let task = |number| Condition { task: Some(number), ..on(Kind::AfterOk, id) };
+    let task = |number| Condition { task: Some(number), ..on(DependencyKind::AfterOk, id) };
     let job = world.submit(waits(all(&[task(1)])));
     assert_eq!(world.try_submit(&ALICE, waits(all(&[task(7)]))), Err(Refusal::Dependency), "no such task");
     for number in [0, 1] {
@@ -190,7 +190,7 @@ fn corresponding_tasks_wait_for_each_other() {
     let id = world.submit(array(0, 2, None));
     let first = world.place_task(id, 0, "n1");
     finish(&mut world, first, End::Well);
-    let spec = JobSpec { dependency: all(&[on(Kind::AfterCorr, id)]), ..array(0, 3, None) };
+    let spec = JobSpec { dependency: all(&[on(DependencyKind::AfterCorr, id)]), ..array(0, 3, None) };
     let next = world.submit(spec);
     let at = |world: &World, task| stand(world.state.array_task(next, task).expect("task"));
     assert_eq!([at(&world, 0), at(&world, 1), at(&world, 3)], [Stand::Ready, Stand::Waits, Stand::Waits]);
@@ -206,7 +206,7 @@ fn corresponding_tasks_wait_for_each_other() {
 #[test]
 fn a_singleton_waits_for_earlier_ones_and_running_ones_of_its_name() {
     let named = |name: &str, dependency| JobSpec { name: name.to_owned(), ..waits(dependency) };
-    let single = || all(&[on(Kind::Singleton, JobId(0))]);
+    let single = || all(&[on(DependencyKind::Singleton, JobId(0))]);
     let mut world = World::new();
     let plain = world.submit(named("a", None));
     let chain: Vec<JobId> = (0..3).map(|_| world.submit(named("a", single()))).collect();
@@ -221,7 +221,7 @@ fn a_singleton_waits_for_earlier_ones_and_running_ones_of_its_name() {
     world.place(later, &["n2"]);
     run(&mut world, plain, End::Well);
     assert_eq!(stands(&world), [Stand::Waits, Stand::Waits, Stand::Waits], "a later one runs");
-    world.end("n2", later, 1, EndedHow::Exited, (0, 0));
+    world.end("n2", later, 1, EndKind::Exited, (0, 0));
     assert_eq!(stands(&world), [Stand::Ready, Stand::Waits, Stand::Waits]);
     run(&mut world, chain[1], End::Cancelled);
     run(&mut world, chain[0], End::Badly);
@@ -233,10 +233,10 @@ fn what_is_lost_ends_the_job_where_it_said_so_and_those_that_wait_for_it() {
     let mut world = World::new();
     let first = world.submit(tasks(1));
     let kill = |dependency| JobSpec { kill_on_invalid_dep: Some(true), ..waits(dependency) };
-    let second = world.submit(kill(all(&[on(Kind::AfterOk, first)])));
-    let third = world.submit(kill(all(&[on(Kind::AfterOk, second)])));
-    let fourth = world.submit(waits(all(&[on(Kind::AfterOk, third)])));
-    let fifth = world.submit(waits(all(&[on(Kind::AfterNotOk, second)])));
+    let second = world.submit(kill(all(&[on(DependencyKind::AfterOk, first)])));
+    let third = world.submit(kill(all(&[on(DependencyKind::AfterOk, second)])));
+    let fourth = world.submit(waits(all(&[on(DependencyKind::AfterOk, third)])));
+    let fifth = world.submit(waits(all(&[on(DependencyKind::AfterNotOk, second)])));
     run(&mut world, first, End::Badly);
     for job in [second, third] {
         let job = world.job(job);
@@ -244,7 +244,7 @@ fn what_is_lost_ends_the_job_where_it_said_so_and_those_that_wait_for_it() {
         assert!(job.dependency.is_some(), "shown as it was");
     }
     assert_eq!((stand(world.job(fourth)), stand(world.job(fifth))), (Stand::Lost, Stand::Ready));
-    let late = world.submit(kill(all(&[on(Kind::AfterOk, first)])));
+    let late = world.submit(kill(all(&[on(DependencyKind::AfterOk, first)])));
     assert_eq!(world.job_state(late), JobState::Cancelled);
 }
 
@@ -252,15 +252,15 @@ fn what_is_lost_ends_the_job_where_it_said_so_and_those_that_wait_for_it() {
 fn jobs_that_are_not_known() {
     let mut world = World::new();
     let gone = JobId(9_999);
-    for kind in [Kind::AfterOk, Kind::AfterNotOk, Kind::AfterCorr] {
+    for kind in [DependencyKind::AfterOk, DependencyKind::AfterNotOk, DependencyKind::AfterCorr] {
         assert_eq!(world.try_submit(&ALICE, waits(all(&[on(kind, gone)]))), Err(Refusal::Dependency), "{kind:?}");
     }
-    for kind in [Kind::After, Kind::AfterAny, Kind::AfterBurstBuffer] {
+    for kind in [DependencyKind::After, DependencyKind::AfterAny, DependencyKind::AfterBurstBuffer] {
         let job = world.submit(waits(all(&[on(kind, gone)])));
         assert_eq!(stand(world.job(job)), Stand::Ready, "{kind:?}");
     }
     let known = world.submit(tasks(1));
-    let job = world.submit(waits(any(&[on(Kind::AfterOk, known), on(Kind::AfterAny, gone)])));
+    let job = world.submit(waits(any(&[on(DependencyKind::AfterOk, known), on(DependencyKind::AfterAny, gone)])));
     assert_eq!(stand(world.job(job)), Stand::Ready);
 }
 
@@ -268,29 +268,33 @@ fn jobs_that_are_not_known() {
 fn a_change_of_the_dependency() {
     let mut world = World::new();
     let (a, b) = (world.submit(tasks(1)), world.submit(tasks(1)));
-    let c = world.submit(waits(all(&[on(Kind::AfterOk, b)])));
+    let c = world.submit(waits(all(&[on(DependencyKind::AfterOk, b)])));
     let change = |world: &mut World, job, dependency: Option<Dependency>| {
         let change = JobChange { dependency: dependency.or(Some(Dependency::default())), ..JobChange::default() };
         world.act(&ALICE, update(job, change)).map(|_| stand(world.job(job)))
     };
-    assert_eq!(change(&mut world, a, all(&[on(Kind::AfterOk, a)])), Err(Refusal::Dependency), "itself");
-    assert_eq!(change(&mut world, b, all(&[on(Kind::AfterAny, c)])), Err(Refusal::CircularDependency));
-    assert_eq!(change(&mut world, b, all(&[on(Kind::AfterAny, a)])), Ok(Stand::Waits));
-    assert_eq!(change(&mut world, a, all(&[on(Kind::AfterAny, c)])), Err(Refusal::CircularDependency), "through two");
+    assert_eq!(change(&mut world, a, all(&[on(DependencyKind::AfterOk, a)])), Err(Refusal::Dependency), "itself");
+    assert_eq!(change(&mut world, b, all(&[on(DependencyKind::AfterAny, c)])), Err(Refusal::CircularDependency));
+    assert_eq!(change(&mut world, b, all(&[on(DependencyKind::AfterAny, a)])), Ok(Stand::Waits));
+    assert_eq!(
+        change(&mut world, a, all(&[on(DependencyKind::AfterAny, c)])),
+        Err(Refusal::CircularDependency),
+        "through two"
+    );
     assert_eq!(change(&mut world, b, None), Ok(Stand::Ready));
     run(&mut world, a, End::Well);
-    assert_eq!(change(&mut world, b, all(&[on(Kind::AfterOk, a)])), Ok(Stand::Ready), "met already");
-    assert_eq!(change(&mut world, b, all(&[on(Kind::AfterNotOk, a)])), Ok(Stand::Lost));
+    assert_eq!(change(&mut world, b, all(&[on(DependencyKind::AfterOk, a)])), Ok(Stand::Ready), "met already");
+    assert_eq!(change(&mut world, b, all(&[on(DependencyKind::AfterNotOk, a)])), Ok(Stand::Lost));
     assert_eq!(change(&mut world, b, None), Ok(Stand::Ready));
     world.place(b, &["n1"]);
-    assert_eq!(change(&mut world, b, all(&[on(Kind::AfterOk, a)])), Err(Refusal::NotPending));
+    assert_eq!(change(&mut world, b, all(&[on(DependencyKind::AfterOk, a)])), Err(Refusal::NotPending));
 }
 
 #[test]
 fn holding_and_waiting_are_apart() {
     let mut world = World::new();
     let first = world.submit(tasks(1));
-    let job = world.submit(JobSpec { hold: true, ..waits(all(&[on(Kind::AfterOk, first)])) });
+    let job = world.submit(JobSpec { hold: true, ..waits(all(&[on(DependencyKind::AfterOk, first)])) });
     run(&mut world, first, End::Well);
     assert!(world.job(job).dependency.is_none() && world.job(job).priority == 0);
     world.act(&ALICE, Act::Release(one(job))).expect("released");
@@ -306,7 +310,7 @@ fn those_that_wait_stand_behind_the_queue_and_are_found_by_an_index() {
     let unrelated = world.submit(tasks(1));
     let count = 2_000;
     for _ in 0..count {
-        let submit = world.submission(&ALICE, waits(all(&[on(Kind::AfterAny, first)])));
+        let submit = world.submission(&ALICE, waits(all(&[on(DependencyKind::AfterAny, first)])));
         let entry = gpun_core::Entry {
             version: gpun_core::command::ENTRY_VERSION,
             stamp: world.now,

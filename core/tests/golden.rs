@@ -15,33 +15,33 @@ use changes::{accounting, control, less_accounting};
 use gpun_core::{
     Attempt, Command, Digest, Entry, IndexSet, JobId, MemoryMib, NodeId, RequestId, State, TimeLimit, TimeMs,
     accounting::{
-        AdminLevel, Change, Edit, Fairshare, Limit, PreemptMode, QosChange, QosFlag, QosListChange, Rule, RuleChange,
-        Tres, change::Place, limit::LimitEdit,
+        AdminLevel, AssociationChange, Change, Edit, Fairshare, Limit, PreemptMode, QosChange, QosFlag, QosListChange,
+        Rule, Tres, change::AssociationKey, limit::LimitEdit,
     },
     checkpoint::Checkpoint,
     client::Client,
     command::{
-        Act, Blob, ENTRY_VERSION, Ended, EndedHow, JobChange, JobEvent, JobRef, JobReport, NodeChange, NodeSettings,
-        PartitionChange, Placement, StepEnded,
+        Act, Blob, ENTRY_VERSION, EndKind, JobChange, JobEvent, JobRef, JobReport, NodeChange, NodeSettings,
+        PartEndReport, PartitionChange, Placement, StepEnded,
     },
-    dependency::{Condition, Dependency, Kind},
-    depot::{News, Pinned, Workspace},
-    gpu::{Gpu, GpuUsage, Model, Saved, Vendor},
-    history::{Forget, RecordKey},
+    dependency::{Condition, Dependency, DependencyKind},
+    depot::{DepotEvent, PinnedImage, Workspace},
+    gpu::{Gpu, GpuModel, GpuUsage, SavedGpus, Vendor},
+    history::{RecordDeletion, RecordKey},
     job::{ExitStatus, GresAlloc, NodeAlloc, SignalScope, Usage},
     layout::Layout,
-    lending::Terms,
+    lending::LendingTerms,
     logins::{LoginId, LoginOwner},
     machine::Role,
-    mail::{Occasion, Wanted},
+    mail::{MailEvent, MailOptions},
     mirror::{decode, encode},
     node::{GresInventory, Inventory},
     partition::{MemoryLimit, Partition, PartitionState},
-    reservation::{Flag, Reservation, ReservationChange},
+    reservation::{Reservation, ReservationChange, ReservationFlag},
     settings::{Enforce, GpuDefaults, License, Settings, SettingsSource},
     spec::{ArrayRequest, GresRequest, JobSpec, LicenseRequest, MemoryRequest, OpenMode, WarnSignal},
     step::{NewStep, StepSpec},
-    version::UNSAID,
+    version::ASSUMED_FOR_PEERS,
 };
 
 /// All recorded logs, the newest last.
@@ -83,7 +83,7 @@ fn golden(name: &str) -> PathBuf {
 fn entries() -> Vec<Entry> {
     let text = |text: &str| Some(text.to_owned());
     let list = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-    let model = Model { name: "A100".into(), device_id: 0x20b2, driver: "595.45.04".into() };
+    let model = GpuModel { name: "A100".into(), device_id: 0x20b2, driver: "595.45.04".into() };
     let found = Gpu {
         uuid: "GPU-1".into(),
         pci: "0000:01:00.0".into(),
@@ -172,7 +172,7 @@ fn entries() -> Vec<Entry> {
         features_same: true,
         prefer_home: true,
         vram: Some(MemoryMib(20_480)),
-        mail: Some(Wanted { on: vec![Occasion::Begin, Occasion::Time50], each_task: true, to: text("a@b") }),
+        mail: Some(MailOptions { on: vec![MailEvent::Begin, MailEvent::Time50], each_task: true, to: text("a@b") }),
         rlimits: vec![(7, 1024)],
         ..JobSpec::default()
     };
@@ -295,7 +295,7 @@ fn entries() -> Vec<Entry> {
         reports: vec![JobReport { job: JobId(job), attempt: Attempt(attempt), event }],
     };
     let ended = |how, code, signal| {
-        JobEvent::Ended(Ended {
+        JobEvent::Ended(PartEndReport {
             at: START.plus_s(40),
             how,
             exit: ExitStatus { code, signal },
@@ -317,11 +317,11 @@ fn entries() -> Vec<Entry> {
         kept: Vec::new(),
         before: None,
         processor: list(&["avx"]),
-        gpus: Some(Saved { model, count: 1 }),
+        gpus: Some(SavedGpus { model, count: 1 }),
         took_ms: None,
     };
-    let saved = match ended(EndedHow::Released, 0, 9) {
-        JobEvent::Ended(ended) => JobEvent::Ended(Ended { checkpoint: Some(checkpoint), ..ended }),
+    let saved = match ended(EndKind::Released, 0, 9) {
+        JobEvent::Ended(ended) => JobEvent::Ended(PartEndReport { checkpoint: Some(checkpoint), ..ended }),
         other => other,
     };
     let batch = Partition {
@@ -407,7 +407,7 @@ fn entries() -> Vec<Entry> {
         ..licensed.clone()
     };
     let configure_keep = Command::Configure { settings: Box::new(keep), partitions: Vec::new() };
-    let forget = Forget {
+    let forget = RecordDeletion {
         record: RecordKey { job: JobId(1), ended: TimeMs(20_000), restarts: 1 },
         uid: 100,
         uses: vec![digest(1), digest(2)],
@@ -447,8 +447,8 @@ fn entries() -> Vec<Entry> {
         memory: MemoryRequest::PerGpu(MemoryMib(10)),
         ..tasks(1)
     };
-    let after = Condition { delay_min: 3, task: Some(4), ..Condition::new(Kind::AfterAny, JobId(2)) };
-    let waits = Dependency { conditions: vec![Condition::new(Kind::AfterOk, JobId(9)), after], any: true };
+    let after = Condition { delay_min: 3, task: Some(4), ..Condition::new(DependencyKind::AfterAny, JobId(2)) };
+    let waits = Dependency { conditions: vec![Condition::new(DependencyKind::AfterOk, JobId(9)), after], any: true };
     let depends = JobSpec { dependency: Some(waits.clone()), ..tasks(1) };
     let change_more = JobChange {
         dependency: Some(waits),
@@ -492,7 +492,7 @@ fn entries() -> Vec<Entry> {
         uids: vec![ALICE.uid],
         accounts: list(&["lab"]),
         partition: text("batch"),
-        flags: vec![Flag::Flex],
+        flags: vec![ReservationFlag::Flex],
         node_count: Some(1),
         created: START,
     };
@@ -503,7 +503,7 @@ fn entries() -> Vec<Entry> {
         nodes: Some(list(&["n1"])),
         users: Some(vec![("bob".into(), BOB.uid)]),
         accounts: Some(Vec::new()),
-        flags: Some(vec![Flag::Maint]),
+        flags: Some(vec![ReservationFlag::Maint]),
     };
     vec![
         entry(0, vec![configure, register("n1"), register("n2")]),
@@ -537,18 +537,18 @@ fn entries() -> Vec<Entry> {
                 act(Act::Requeue { jobs: jobs(1), hold: true }),
             ],
         ),
-        entry(40, vec![report(1, 1, ended(EndedHow::Ordered, 0, 15)), report(5, 1, ended(EndedHow::OtherUser, 0, 0))]),
+        entry(40, vec![report(1, 1, ended(EndKind::Ordered, 0, 15)), report(5, 1, ended(EndKind::OtherUser, 0, 0))]),
         entry(41, vec![place(4, None, 0, alloc(0, 1, 10))]),
         entry(
             42,
             vec![
-                report(4, 1, ended(EndedHow::Exited, 3, 0)),
-                report(4, 1, ended(EndedHow::FilesChanged, 0, 0)),
-                report(4, 1, ended(EndedHow::GpuUnsavable, 0, 0)),
-                report(4, 1, ended(EndedHow::GpuFailed, 0, 0)),
+                report(4, 1, ended(EndKind::Exited, 3, 0)),
+                report(4, 1, ended(EndKind::FilesChanged, 0, 0)),
+                report(4, 1, ended(EndKind::GpuUnsavable, 0, 0)),
+                report(4, 1, ended(EndKind::GpuFailed, 0, 0)),
             ],
         ),
-        entry(43, vec![place(5, None, 1, alloc(0, 1, 50)), report(5, 2, ended(EndedHow::LaunchFailed, 1, 0))]),
+        entry(43, vec![place(5, None, 1, alloc(0, 1, 50)), report(5, 2, ended(EndKind::LaunchFailed, 1, 0))]),
         entry(44, vec![place(2, Some(8), 0, alloc(0, 1, 50)), Command::NodeLost { node: NodeId(1) }]),
         entry(45, vec![act(Act::UpdateNode { name: "n2".into(), change: NodeChange::Drain { reason: "d".into() } })]),
         entry(46, vec![act(Act::UpdateNode { name: "n2".into(), change: NodeChange::Resume })]),
@@ -627,8 +627,13 @@ fn sealing(
     act: &dyn Fn(Act) -> Command,
     submit: &dyn Fn(u8, JobSpec) -> Command,
 ) -> Vec<Command> {
-    let image =
-        Pinned { digest: digest(4), bytes: 5, architectures: vec!["x86_64".into()], is_sent: true, is_there: false };
+    let image = PinnedImage {
+        digest: digest(4),
+        bytes: 5,
+        architectures: vec!["x86_64".into()],
+        is_sent: true,
+        is_there: false,
+    };
     let sealed = JobSpec {
         container_image: Some("/image.tar".into()),
         image: Some(Box::new(image)),
@@ -636,14 +641,14 @@ fn sealing(
         ..tasks(1)
     };
     let news = [
-        News::Image(digest(4)),
-        News::Copied(JobId(1013), digest(6), 7),
-        News::Delivered(JobId(1013)),
-        News::Kept(JobId(1013), "no room".into()),
-        News::Failed(JobId(1013), "no image".into()),
+        DepotEvent::Image(digest(4)),
+        DepotEvent::Copied(JobId(1013), digest(6), 7),
+        DepotEvent::Delivered(JobId(1013)),
+        DepotEvent::Kept(JobId(1013), "no room".into()),
+        DepotEvent::Failed(JobId(1013), "no image".into()),
     ];
     let [users, accounts, not_users] = ["alice", "lab", "bob"].map(|name| vec![name.to_owned()]);
-    let terms = Terms { users, accounts, not_users, job_time_s: Some(60), closes: Some(START) };
+    let terms = LendingTerms { users, accounts, not_users, job_time_s: Some(60), closes: Some(START) };
     let mut commands = vec![
         act(Act::Invite { secret: digest(3), role: Role::Apart, valid_s: 3600 }),
         Command::RegisterNode {
@@ -789,16 +794,16 @@ fn used_by(command: &Command) -> Vec<String> {
 fn a_command_for_an_earlier_member_holds_nothing_later() {
     let files = FILES.iter().flat_map(|name| unpack(&fs::read(golden(&format!("{name}.bin"))).expect("a file")));
     let earlier: Vec<Command> =
-        files.filter(|entry| entry.version <= UNSAID).flat_map(|entry| entry.commands).collect();
+        files.filter(|entry| entry.version <= ASSUMED_FOR_PEERS).flat_map(|entry| entry.commands).collect();
     for command in &earlier {
         let mut lowered = command.clone();
-        assert_eq!((lowered.lower_to(UNSAID), &lowered), (Ok(()), command));
+        assert_eq!((lowered.lower_to(ASSUMED_FOR_PEERS), &lowered), (Ok(()), command));
     }
     let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
     // Version `UNSAID` knows these names, although its golden files do not use them.
     known.extend(["RestoreFailed", "Saved", "NotSaved", "why:"].map(str::to_owned));
     for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
-        if command.lower_to(UNSAID).is_ok() {
+        if command.lower_to(ASSUMED_FOR_PEERS).is_ok() {
             let later: Vec<_> = used_by(&command).into_iter().filter(|word| !known.contains(word)).collect();
             assert!(later.is_empty(), "{later:?} in {command:?}");
         }

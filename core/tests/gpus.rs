@@ -3,12 +3,12 @@
 use crate::build::*;
 use gpun_core::{
     JobId, TimeLimit, TimeMs,
-    checkpoint::{Checkpoint, Wanted},
-    command::{Ended, EndedHow, JobEvent},
+    checkpoint::{Checkpoint, CheckpointOptions},
+    command::{EndKind, JobEvent, PartEndReport},
     desired::desired,
-    gpu::{Gpu, Model, Saved},
+    gpu::{Gpu, GpuModel, SavedGpus},
     job::Hold,
-    lending::{Bar, Terms},
+    lending::{LendingTerms, TermsViolation},
     moves::Course,
     node::{GresInventory, Inventory},
     partition::Partition,
@@ -16,8 +16,8 @@ use gpun_core::{
     spec::{GresRequest, JobSpec},
 };
 
-fn model(driver: &str) -> Model {
-    Model { name: "A100".to_owned(), device_id: 1, driver: driver.to_owned() }
+fn model(driver: &str) -> GpuModel {
+    GpuModel { name: "A100".to_owned(), device_id: 1, driver: driver.to_owned() }
 }
 
 /// Returns the inventory of a node with one GPU, which is divided into two shards.
@@ -53,10 +53,10 @@ fn saved(spec: JobSpec, ran_s: u64) -> (World, JobId) {
         kept: Vec::new(),
         before: None,
         processor: Vec::new(),
-        gpus: Some(Saved { model: model("595"), count: 1 }),
+        gpus: Some(SavedGpus { model: model("595"), count: 1 }),
         took_ms: None,
     };
-    let ended = Ended { checkpoint: Some(checkpoint), ..ended(world.now, EndedHow::Released, (0, 9)) };
+    let ended = PartEndReport { checkpoint: Some(checkpoint), ..ended(world.now, EndKind::Released, (0, 9)) };
     world.report("n1", job, 1, JobEvent::Ended(ended));
     (world, job)
 }
@@ -112,14 +112,14 @@ fn a_gpu_is_given_whole_or_in_shards_and_not_at_all_with_a_fault() {
 
 #[test]
 fn hours_periodic_checkpoints_and_sleep_agree_on_what_can_be_saved() {
-    let off = Some(Wanted { by_itself: true, ..Wanted::default() });
+    let off = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
     let two_nodes = JobSpec { nodes_min: Some(2), ..tasks(2) };
     // The partition's checkpoints, the job, and why it cannot be saved.
     let rows = [
         (None, tasks(1), None),
         (None, JobSpec { checkpoint: off, ..tasks(1) }, Some(Unsavable::TurnedOff)),
         (off, tasks(1), Some(Unsavable::TurnedOff)),
-        (off, JobSpec { checkpoint: Some(Wanted::default()), ..tasks(1) }, None),
+        (off, JobSpec { checkpoint: Some(CheckpointOptions::default()), ..tasks(1) }, None),
         (None, two_nodes, Some(Unsavable::SeveralNodes)),
         (None, asking("gpu"), Some(Unsavable::Gpu)),
     ];
@@ -133,10 +133,12 @@ fn hours_periodic_checkpoints_and_sleep_agree_on_what_can_be_saved() {
         let nodes = &["n1", "n2"][..spec.nodes_min() as usize];
         let job =
             world.submit(JobSpec { session: nodes.len() == 1, time_limit: Some(TimeLimit::Seconds(3600)), ..spec });
-        let closing =
-            Inventory { terms: Some(Box::new(Terms { closes: Some(world.now), ..Terms::default() })), ..lent };
+        let closing = Inventory {
+            terms: Some(Box::new(LendingTerms { closes: Some(world.now), ..LendingTerms::default() })),
+            ..lent
+        };
         assert_eq!(world.state.why_unsavable(world.job(job), &closing), why);
-        assert_eq!(world.state.bar(&closing, world.job(job), world.now), why.map(|_| Bar::Hours));
+        assert_eq!(world.state.bar(&closing, world.job(job), world.now), why.map(|_| TermsViolation::Hours));
         world.place(job, nodes);
         assert_eq!(desired(&world.state, id).jobs[0].checkpoint.every_s > 0, why.is_none(), "{why:?}");
         // An idle session may have no program on its GPU.
@@ -147,7 +149,7 @@ fn hours_periodic_checkpoints_and_sleep_agree_on_what_can_be_saved() {
 
 #[test]
 fn only_its_user_has_a_job_on_a_gpu_saved_periodically() {
-    let every = Some(Wanted { every_s: 60, by_itself: false, timed: None });
+    let every = Some(CheckpointOptions { every_s: 60, by_itself: false, timed: None });
     for (spec, right) in [(tasks(1), 60), (asking("gpu"), 0), (JobSpec { checkpoint: every, ..asking("gpu") }, 60)] {
         let mut world = World::new();
         world.configure(settings(), vec![Partition { checkpoint: every, ..Partition::all_nodes("batch") }]);

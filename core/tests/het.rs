@@ -3,7 +3,7 @@
 use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, Refusal, RequestId,
-    command::{Act, EndedHow, JobEvent, JobRef, NodeChange, StepEnded},
+    command::{Act, EndKind, JobEvent, JobRef, NodeChange, StepEnded},
     desired::desired,
     job::{ExitStatus, Hold, JobState, Reason, Usage},
     spec::JobSpec,
@@ -71,7 +71,7 @@ fn all_start_or_none() {
     let late = world.apply(Command::PlaceTogether(vec![alone, other]));
     assert!(matches!(late, gpun_core::Outcome::Refused(_)), "{late:?}");
     assert_eq!(states(&world), [JobState::Pending, JobState::Pending], "the first was taken back");
-    world.end("n2", blocker, 1, EndedHow::Exited, (0, 0));
+    world.end("n2", blocker, 1, EndKind::Exited, (0, 0));
     start(&mut world);
     assert_eq!(states(&world), [JobState::Running, JobState::Running]);
     let scripts = |name: &str| desired(&world.state, world.state.node_named(name).expect("node").id).jobs.len();
@@ -81,15 +81,15 @@ fn all_start_or_none() {
 #[test]
 fn all_end_with_the_first() {
     for (how, exit, want) in [
-        (EndedHow::Exited, (0, 0), JobState::Completed),
-        (EndedHow::Exited, (3, 0), JobState::Failed),
-        (EndedHow::TimeLimit, (0, 15), JobState::Timeout),
+        (EndKind::Exited, (0, 0), JobState::Completed),
+        (EndKind::Exited, (3, 0), JobState::Failed),
+        (EndKind::TimeLimit, (0, 15), JobState::Timeout),
     ] {
         let mut world = running();
         world.end("n1", LEADER, 1, how, exit);
         assert_eq!(states(&world), [want, want]);
         assert!(world.job(OTHER).is_completing(), "its container is still there");
-        world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15));
+        world.end("n2", OTHER, 1, EndKind::Ordered, (0, 15));
         assert_eq!(world.job(OTHER).exit, world.job(LEADER).exit);
         assert!(world.job(OTHER).is_over() && world.job(OTHER).ended == world.job(LEADER).ended);
         world.pass(world.state.settings().min_job_age_s);
@@ -117,10 +117,10 @@ fn acts_on_the_whole_and_on_components() {
     assert_eq!(world.act(&ALICE, Act::Requeue { jobs: one(OTHER), hold: false }), Err(Refusal::NotHetLeader));
     world.act(&ALICE, Act::Cancel(component(1))).expect("cancelled");
     assert_eq!(states(&world), [JobState::Running, JobState::Cancelled]);
-    world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15));
+    world.end("n2", OTHER, 1, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Running, JobState::Cancelled], "the first does without it");
     world.act(&ALICE, Act::Cancel(one(LEADER))).expect("the rest");
-    world.end("n1", LEADER, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", LEADER, 1, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Cancelled, JobState::Cancelled]);
 }
 
@@ -129,17 +129,17 @@ fn a_requeue_is_one_of_the_whole() {
     let mut world = running();
     world.act(&ALICE, Act::Requeue { jobs: one(LEADER), hold: true }).expect("requeued");
     assert_eq!(states(&world), [JobState::Running, JobState::Running]);
-    world.end("n1", LEADER, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", LEADER, 1, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Pending, JobState::Running]);
-    world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15));
+    world.end("n2", OTHER, 1, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Pending, JobState::Pending]);
     for job in [LEADER, OTHER] {
         assert_eq!((world.job(job).hold, world.job(job).reason), (Hold::User, Reason::RequeuedHeld));
     }
     world.act(&ALICE, Act::Release(one(LEADER))).expect("released");
     start(&mut world);
-    world.end("n1", LEADER, 2, EndedHow::Exited, (0, 0));
-    world.end("n2", OTHER, 2, EndedHow::Ordered, (0, 15));
+    world.end("n1", LEADER, 2, EndKind::Exited, (0, 0));
+    world.end("n2", OTHER, 2, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Completed, JobState::Completed]);
     world.act(&ALICE, Act::Requeue { jobs: one(LEADER), hold: false }).expect("what is over can run again");
     assert_eq!(states(&world), [JobState::Pending, JobState::Pending]);
@@ -161,29 +161,29 @@ fn a_lost_node_is_one_of_the_whole() {
         world.done(Command::NodeLost { node });
         let (left, job) = if lost == "n2" { ("n1", LEADER) } else { ("n2", OTHER) };
         assert!(world.job(job).end_order.is_some(), "the other one has still to end its part");
-        world.end(left, job, 1, EndedHow::Ordered, (0, 15));
+        world.end(left, job, 1, EndKind::Ordered, (0, 15));
         assert_eq!(states(&world), [want, want], "{lost} {requeue}");
     }
     let mut world = running();
     let down = NodeChange::Down { reason: "x".into() };
     world.act(&ROOT, Act::UpdateNode { name: "n2".into(), change: down }).expect("down");
-    world.end("n1", LEADER, 1, EndedHow::Ordered, (0, 15));
-    world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", LEADER, 1, EndKind::Ordered, (0, 15));
+    world.end("n2", OTHER, 1, EndKind::Ordered, (0, 15));
     assert_eq!(states(&world), [JobState::Pending, JobState::Pending]);
 }
 
 #[test]
 fn a_component_that_does_not_get_to_its_end_ends_all() {
     for (how, want) in [
-        (EndedHow::TimeLimit, JobState::Timeout),
-        (EndedHow::OutOfMemory, JobState::OutOfMemory),
-        (EndedHow::LaunchFailed, JobState::Failed),
-        (EndedHow::Lost, JobState::Pending),
+        (EndKind::TimeLimit, JobState::Timeout),
+        (EndKind::OutOfMemory, JobState::OutOfMemory),
+        (EndKind::LaunchFailed, JobState::Failed),
+        (EndKind::Lost, JobState::Pending),
     ] {
         let mut world = running();
         world.end("n2", OTHER, 1, how, (0, 15));
         assert!(world.job(LEADER).end_order.is_some(), "{how:?}");
-        world.end("n1", LEADER, 1, EndedHow::Ordered, (0, 15));
+        world.end("n1", LEADER, 1, EndKind::Ordered, (0, 15));
         assert_eq!(states(&world), [want, want], "{how:?}");
     }
 }
@@ -237,7 +237,7 @@ fn a_drain_of_one_component_requeues_all() {
         world.report("n2", OTHER, 1, JobEvent::Leaving { warning_s: 25 });
         assert!(world.job(LEADER).is_departing());
         for (node, job) in order {
-            world.end(node, job, 1, EndedHow::Exited, (0, 0));
+            world.end(node, job, 1, EndKind::Exited, (0, 0));
         }
         assert_eq!(states(&world), [JobState::Pending; 2], "{order:?}");
         let why = world.job(LEADER).moved.as_ref().map(|moved| moved.why.as_str());
@@ -289,12 +289,12 @@ fn no_component_is_over_until_each_node_has_said_whether_it_was_drained() {
 
 fn happen(world: &mut World, event: char) -> Outcome {
     match event {
-        '1' => world.end("n1", LEADER, 1, EndedHow::Exited, (0, 0)),
-        '2' => world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15)),
-        '3' => world.end("n3", JobId(3), 1, EndedHow::Ordered, (0, 15)),
+        '1' => world.end("n1", LEADER, 1, EndKind::Exited, (0, 0)),
+        '2' => world.end("n2", OTHER, 1, EndKind::Ordered, (0, 15)),
+        '3' => world.end("n3", JobId(3), 1, EndKind::Ordered, (0, 15)),
         's' => world.start_step(OTHER),
         'a' => world.report("n2", OTHER, 1, JobEvent::Leaving { warning_s: 25 }),
-        'd' => world.end("n2", OTHER, 1, EndedHow::Released, (0, 0)),
+        'd' => world.end("n2", OTHER, 1, EndKind::Released, (0, 0)),
         _ => world.done(Command::NodeLost { node: world.state.node_named("n2").expect("node").id }),
     }
 }

@@ -3,8 +3,8 @@
 use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, TimeMs,
-    command::{Act, EndedHow},
-    history::{AttemptEnd, Entry, Forget, Record, RecordKey},
+    command::{Act, EndKind},
+    history::{AttemptEnd, AttemptRecord, IndexEntry, RecordDeletion, RecordKey},
     job::{JobState, Reason},
     mirror::{Table, decode},
 };
@@ -14,7 +14,7 @@ fn keys(world: &World) -> Vec<RecordKey> {
     records.map(|(_, key)| RecordKey::from_key(key).expect("key")).collect()
 }
 
-fn record(world: &World, key: &RecordKey) -> Record {
+fn record(world: &World, key: &RecordKey) -> AttemptRecord {
     decode(&world.mirror.0[&(Table::Record, key.key().to_vec())]).expect("record")
 }
 
@@ -25,7 +25,7 @@ fn counts(world: &World) -> [usize; 4] {
         if *table == Table::RecordByTime {
             let at = RecordKey::from_time_key(key).expect("key");
             assert_eq!(at.time_key(), *key);
-            let (entry, job) = (decode::<Entry>(value).expect("entry"), record(world, &at).view.job);
+            let (entry, job) = (decode::<IndexEntry>(value).expect("entry"), record(world, &at).view.job);
             assert_eq!((entry.uid, entry.state, entry.submitted), (job.owner.uid, job.state, job.submitted));
         }
     }
@@ -43,15 +43,15 @@ fn running(world: &mut World) -> JobId {
 fn an_end_leaves_one_record() {
     type End = fn(&mut World, JobId);
     let rows: [(&str, End, JobState); 4] = [
-        ("exit", |world, job| drop(world.end("n1", job, 1, EndedHow::Exited, (0, 0))), JobState::Completed),
-        ("failure", |world, job| drop(world.end("n1", job, 1, EndedHow::Exited, (3, 0))), JobState::Failed),
-        ("limit", |world, job| drop(world.end("n1", job, 1, EndedHow::TimeLimit, (0, 15))), JobState::Timeout),
+        ("exit", |world, job| drop(world.end("n1", job, 1, EndKind::Exited, (0, 0))), JobState::Completed),
+        ("failure", |world, job| drop(world.end("n1", job, 1, EndKind::Exited, (3, 0))), JobState::Failed),
+        ("limit", |world, job| drop(world.end("n1", job, 1, EndKind::TimeLimit, (0, 15))), JobState::Timeout),
         (
             "cancel",
             |world, job| {
                 world.act(&ALICE, Act::Cancel(one(job))).expect("cancelled");
                 assert_eq!(counts(world)[0], 0, "its node has not said that it is gone");
-                world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+                world.end("n1", job, 1, EndKind::Ordered, (0, 15));
             },
             JobState::Cancelled,
         ),
@@ -84,7 +84,7 @@ fn each_attempt_has_its_own() {
     let mut world = World::new();
     let job = running(&mut world);
     world.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("requeued");
-    world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, EndKind::Ordered, (0, 15));
     assert_eq!(world.job_state(job), JobState::Pending);
     let first = record(&world, &keys(&world)[0]);
     assert_eq!((first.end, first.view.job.attempt.0, first.view.job.exit.signal), (AttemptEnd::Requeued, 1, 15));
@@ -106,12 +106,18 @@ fn each_attempt_has_its_own() {
 fn what_is_forgotten_leaves_nothing() {
     let mut world = World::new();
     let job = running(&mut world);
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     let record = keys(&world)[0];
     let kept = world.job(job).clone();
     let digests = vec![kept.script, kept.environment];
-    let forget =
-        Forget { record, uid: kept.owner.uid, uses: digests.clone(), last_uses: digests, array: None, step_places: 0 };
+    let forget = RecordDeletion {
+        record,
+        uid: kept.owner.uid,
+        uses: digests.clone(),
+        last_uses: digests,
+        array: None,
+        step_places: 0,
+    };
     let command = Command::ForgetHistory(vec![forget]);
     assert_eq!(world.apply(command.clone()), Outcome::Done { count: 1 });
     assert_eq!((counts(&world), world.mirror.blobs()), ([0, 0, 0, 0], 2), "the job itself still uses them");

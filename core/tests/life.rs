@@ -2,9 +2,9 @@
 
 use gpun_core::{
     Attempt, Command, IndexSet, JobId, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
-    checkpoint::{Checkpoint, EvictionNotice, Wanted},
+    checkpoint::{Checkpoint, CheckpointOptions, EvictionNotice},
     client::Client,
-    command::{Act, Ended, EndedHow, JobChange, JobEvent, JobRef, NodeChange},
+    command::{Act, EndKind, JobChange, JobEvent, JobRef, NodeChange, PartEndReport},
     desired::desired,
     job::{EndCause, Hold, JobState, Reason},
     moves::Course,
@@ -43,7 +43,7 @@ fn checkpoint() -> Checkpoint {
 
 #[test]
 fn how_a_run_ends_gives_the_state() {
-    use EndedHow::*;
+    use EndKind::*;
     let rows = [
         (Exited, (0, 0), JobState::Completed, Reason::None),
         (Exited, (3, 0), JobState::Failed, Reason::NonZeroExitCode),
@@ -99,7 +99,7 @@ fn acts_and_states() {
                 assert!(world.job(job).is_completing());
             }
             if stage >= 3 {
-                world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+                world.end("n1", job, 1, EndKind::Ordered, (0, 15));
             }
             assert_eq!(world.act(&ALICE, act.clone()), want, "{name} at stage {stage}");
         }
@@ -114,7 +114,7 @@ fn a_hold_of_a_running_job_counts_once_it_waits_again() {
     world.act(&ALICE, Act::Hold { jobs: one(job), as_user: false }).expect("held");
     assert_eq!((world.job_state(job), world.job(job).reason), (JobState::Running, Reason::HeldUser));
     world.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("requeued");
-    world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, EndKind::Ordered, (0, 15));
     assert_eq!(
         (world.job_state(job), world.job(job).hold, world.job(job).priority),
         (JobState::Pending, Hold::User, 0)
@@ -154,14 +154,14 @@ fn a_suspended_run_keeps_what_it_has_and_its_time_stands() {
     world.pass(5);
     world.act(&ALICE, Act::Cancel(one(job))).expect("cancelled");
     assert_eq!(act(&mut world, &OPERATOR, Act::Resume), Err(Refusal::AlreadyDone));
-    world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, EndKind::Ordered, (0, 15));
     assert_eq!(world.job(job).suspended_ms(world.now.plus_s(1000)), 105_000, "its end ends that too");
     let waiting = world.submit(tasks(1));
     assert_eq!(world.act(&ROOT, Act::Suspend(one(waiting))), Err(Refusal::JobPending));
     world.place(waiting, &["n1"]);
     world.act(&ROOT, Act::Suspend(one(waiting))).expect("suspended");
     world.act(&ALICE, Act::Requeue { jobs: one(waiting), hold: false }).expect("requeued");
-    world.end("n1", waiting, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", waiting, 1, EndKind::Ordered, (0, 15));
     assert_eq!((world.job_state(waiting), world.job(waiting).suspension), (JobState::Pending, None));
 }
 
@@ -181,7 +181,7 @@ fn cancelling() {
     assert_eq!((record.state, record.cancelled_by), (JobState::Cancelled, Some(OPERATOR.uid)));
     assert_eq!(record.end_order.map(|order| order.cause), Some(EndCause::Cancelled { uid: OPERATOR.uid }));
     // Whatever its end looks like, it stays cancelled.
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     assert_eq!((world.job_state(job), world.job(job).is_over()), (JobState::Cancelled, true));
 }
 
@@ -192,7 +192,7 @@ fn requeueing() {
         let job = running(&mut world, tasks(1));
         world.act(&ALICE, Act::Requeue { jobs: one(job), hold }).expect("ordered");
         assert_eq!(world.job_state(job), JobState::Running, "until its nodes say that it is gone");
-        world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+        world.end("n1", job, 1, EndKind::Ordered, (0, 15));
         let record = world.job(job);
         assert_eq!((record.state, record.reason, record.restarts), (JobState::Pending, reason, 1));
         assert_eq!((record.hold == Hold::User, record.run.is_none(), record.ended), (hold, true, None));
@@ -209,7 +209,7 @@ fn requeueing() {
     let job = running(&mut world, tasks(1));
     world.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("ordered");
     world.act(&ALICE, Act::Cancel(one(job))).expect("the later wish counts");
-    world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, EndKind::Ordered, (0, 15));
     assert_eq!(world.job_state(job), JobState::Cancelled);
     world.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("an ended job may run again");
     assert_eq!((world.job_state(job), world.job(job).cancelled_by), (JobState::Pending, None));
@@ -221,19 +221,19 @@ fn late_reports_are_refused() {
     let done = Outcome::Done { count: 1 };
     let mut world = World::new();
     let job = world.submit(tasks(1));
-    assert_eq!(world.end("n1", job, 0, EndedHow::Exited, (0, 0)), stale, "before it was placed");
+    assert_eq!(world.end("n1", job, 0, EndKind::Exited, (0, 0)), stale, "before it was placed");
     world.place(job, &["n1"]);
     assert_eq!(world.launch("n2", job, 1), stale, "from another node");
     assert_eq!(world.launch("n1", job, 2), stale, "of a later attempt");
     assert_eq!(world.launch("n1", job, 1), done);
     world.done(Command::NodeLost { node: world.state.node_named("n1").expect("node").id });
-    assert_eq!(world.end("n1", job, 1, EndedHow::Exited, (0, 0)), stale, "after its node was given up");
+    assert_eq!(world.end("n1", job, 1, EndKind::Exited, (0, 0)), stale, "after its node was given up");
     world.place(job, &["n2"]);
-    assert_eq!(world.end("n1", job, 1, EndedHow::Exited, (0, 0)), stale, "of the attempt before");
-    assert_eq!(world.end("n2", job, 1, EndedHow::Exited, (0, 0)), stale, "of the attempt before, from the new node");
+    assert_eq!(world.end("n1", job, 1, EndKind::Exited, (0, 0)), stale, "of the attempt before");
+    assert_eq!(world.end("n2", job, 1, EndKind::Exited, (0, 0)), stale, "of the attempt before, from the new node");
     assert_eq!(world.job_state(job), JobState::Running);
-    assert_eq!(world.end("n2", job, 2, EndedHow::Exited, (0, 0)), done);
-    assert_eq!(world.end("n2", job, 2, EndedHow::Exited, (1, 0)), stale, "twice");
+    assert_eq!(world.end("n2", job, 2, EndKind::Exited, (0, 0)), done);
+    assert_eq!(world.end("n2", job, 2, EndKind::Exited, (1, 0)), stale, "twice");
     assert_eq!(world.job_state(job), JobState::Completed);
     assert_eq!(world.launch("n2", job, 2), stale, "a launch after the end");
 }
@@ -250,7 +250,7 @@ fn a_nodes_clock_is_not_believed_beyond_what_can_be() {
         world.report("n1", job, 1, JobEvent::Launched { at: at(launch_s) });
         assert_eq!(world.job(job).run.as_ref().and_then(|run| run.launched), Some(at(launched_want)), "{launch_s}");
         world.now = placed.plus_s(20);
-        world.report("n1", job, 1, JobEvent::Ended(ended(at(launch_s - 1), EndedHow::Exited, (0, 0))));
+        world.report("n1", job, 1, JobEvent::Ended(ended(at(launch_s - 1), EndKind::Exited, (0, 0))));
         let end = world.job(job).ended.expect("ended");
         assert!(end >= at(launched_want) && end <= world.now, "{launch_s} {end:?}");
     }
@@ -263,14 +263,14 @@ fn faults_of_ours_are_tried_again_and_not_for_ever() {
     let job = world.submit(tasks(1));
     for attempt in 1..=3 {
         world.place(job, &["n1"]);
-        world.end("n1", job, attempt, EndedHow::Lost, (0, 0));
+        world.end("n1", job, attempt, EndKind::Lost, (0, 0));
         let hold = if attempt < 3 { Hold::None } else { Hold::User };
         let record = world.job(job);
         assert_eq!((record.state, record.hold, record.launch_faults), (JobState::Pending, hold, attempt));
     }
     let job = world.submit(JobSpec { requeue: Some(false), ..tasks(1) });
     world.place(job, &["n1"]);
-    world.end("n1", job, 1, EndedHow::Lost, (0, 0));
+    world.end("n1", job, 1, EndKind::Lost, (0, 0));
     assert_eq!(world.job_state(job), JobState::NodeFail, "not where its user wants no second run");
 }
 
@@ -301,8 +301,8 @@ fn a_new_checkpoint_resets_the_count_of_crashes_and_the_limit_keeps_it() {
                 world.report_as_of(version, "n1", job, JobEvent::Saved(saved.clone()));
             }
             let end = match run {
-                'd' => Ended { checkpoint: Some(saved.clone()), ..ended(world.now, EndedHow::Released, (0, 9)) },
-                _ => ended(world.now, EndedHow::Lost, (0, 0)),
+                'd' => PartEndReport { checkpoint: Some(saved.clone()), ..ended(world.now, EndKind::Released, (0, 9)) },
+                _ => ended(world.now, EndKind::Lost, (0, 0)),
             };
             world.report_as_of(version, "n1", job, JobEvent::Ended(end));
         }
@@ -320,7 +320,8 @@ fn a_new_checkpoint_resets_the_count_of_crashes_and_the_limit_keeps_it() {
 
 #[test]
 fn a_job_that_starts_again_is_told_only_what_is_known_of_its_loss() {
-    let by_itself = JobSpec { checkpoint: Some(Wanted { by_itself: true, ..Wanted::default() }), ..tasks(1) };
+    let by_itself =
+        JobSpec { checkpoint: Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() }), ..tasks(1) };
     let warned = JobSpec { warn: Some(WarnSignal { signal: 10, before_s: 60, batch_only: false }), ..tasks(1) };
     let rows = [
         (by_itself.clone(), version::DEPARTURES, "starts again", "; it starts again"),
@@ -342,7 +343,7 @@ fn a_job_that_starts_again_is_told_only_what_is_known_of_its_loss() {
         let mut world = World::new();
         let job = running(&mut world, spec);
         world.pass(7);
-        world.report_as_of(version, "n1", job, JobEvent::Ended(ended(world.now, EndedHow::Released, (0, 15))));
+        world.report_as_of(version, "n1", job, JobEvent::Ended(ended(world.now, EndKind::Released, (0, 15))));
         let moved = world.job(job).moved.as_ref().expect("it has moved");
         assert_eq!(moved.outcome(""), outcome);
         assert_eq!(moved.summary(), format!("its machine was taken back by the owner{summary}"));
@@ -397,8 +398,8 @@ fn losing_a_node_that_only_helps() {
         world.done(Command::NodeLost { node: n2 });
         let record = world.job(job);
         assert!(record.holds_resources() && record.end_order.is_some(), "n1 has still to end it");
-        assert_eq!(world.end("n2", job, 1, EndedHow::Ordered, (0, 0)), Outcome::Refused(Refusal::StaleReport));
-        world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+        assert_eq!(world.end("n2", job, 1, EndKind::Ordered, (0, 0)), Outcome::Refused(Refusal::StaleReport));
+        world.end("n1", job, 1, EndKind::Ordered, (0, 15));
         assert_eq!((world.job_state(job), world.job(job).holds_resources()), (state, false));
     }
     let mut world = World::new();
@@ -427,7 +428,7 @@ fn a_node_set_down_has_still_to_end_its_jobs() {
             assert_eq!(gpun_core::desired::desired(&world.state, node.id).jobs.len(), 1, "it is told to end it");
             assert_eq!((world.job_state(job), world.job(job).holds_resources()), (before, true));
             if answers {
-                world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+                world.end("n1", job, 1, EndKind::Ordered, (0, 15));
             } else {
                 let id = node.id;
                 assert!(world.state.nodes_to_hear().any(|node| node.id == id));
@@ -534,7 +535,7 @@ fn stale_placements_are_refused() {
         }),
         ("requeued since", |world, job| {
             world.place(job, &["n2"]);
-            world.end("n2", job, 1, EndedHow::Lost, (0, 0));
+            world.end("n2", job, 1, EndKind::Lost, (0, 0));
         }),
     ];
     for (name, before) in rows {
@@ -565,7 +566,7 @@ fn time_never_runs_backwards() {
 fn ended_jobs_leave_after_their_age() {
     let mut world = World::new();
     let job = running(&mut world, tasks(1));
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     assert_eq!(world.state.next_due(), Some(world.now.plus_s(300)));
     world.pass(299);
     assert_eq!(world.state.job_count(), 1);
@@ -620,10 +621,10 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
     let job =
         running(&mut world, JobSpec { requeue: Some(false), time_limit: Some(TimeLimit::Seconds(1000)), ..tasks(1) });
     let release = |world: &mut World, attempt, how, checkpoint| {
-        let ended = Ended { checkpoint, ..ended(world.now, how, (0, 9)) };
+        let ended = PartEndReport { checkpoint, ..ended(world.now, how, (0, 9)) };
         world.report("n1", job, attempt, JobEvent::Ended(ended));
     };
-    release(&mut world, 1, EndedHow::Released, Some(saved(100)));
+    release(&mut world, 1, EndKind::Released, Some(saved(100)));
     let record = world.job(job);
     assert_eq!((record.state, record.restarts), (JobState::Pending, 1), "--no-requeue is about starting again");
     assert_eq!(record.checkpoint.as_ref().map(|saved| saved.node), world.state.node_named("n1").map(|n| Some(n.id)));
@@ -634,14 +635,14 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
     let TimeLimit::Seconds(whole) = world.job(job).time_limit else { panic!("a limit") };
     assert_eq!(limit(&world), TimeLimit::Seconds(whole - 100), "what it ran before counts");
     world.launch("n1", job, 2);
-    release(&mut world, 2, EndedHow::Released, Some(saved(50)));
+    release(&mut world, 2, EndKind::Released, Some(saved(50)));
     assert_eq!(world.job(job).checkpoint.as_ref().map(|saved| saved.ran_s), Some(150));
 
     // Restoring fails twice from the latest checkpoint, and then from the one before. The job would have to start from
     // its beginning, which it may not do.
     for (attempt, ran_s) in [(3, 150), (4, 100), (5, 100)] {
         world.place(job, &["n1"]);
-        release(&mut world, attempt, EndedHow::RestoreFailed, None);
+        release(&mut world, attempt, EndKind::RestoreFailed, None);
         let record = world.job(job);
         assert_eq!(
             (record.state, record.checkpoint.as_ref().map(|saved| saved.ran_s)),
@@ -649,7 +650,7 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
         );
     }
     world.place(job, &["n1"]);
-    release(&mut world, 6, EndedHow::RestoreFailed, None);
+    release(&mut world, 6, EndKind::RestoreFailed, None);
     assert_eq!((world.job(job).state, world.job(job).checkpoint.is_none()), (JobState::Preempted, true));
 }
 
@@ -697,7 +698,7 @@ fn what_a_users_checkpoints_take_is_limited() {
     let mut world = World::new();
     let limited = Settings { user_saved_max: Some(100), ..world.state.settings().clone() };
     world.done(Command::Configure { settings: Box::new(limited), partitions: vec![Partition::all_nodes("batch")] });
-    let every = Wanted { every_s: 60, by_itself: false, timed: None };
+    let every = CheckpointOptions { every_s: 60, by_itself: false, timed: None };
     let periodic = || JobSpec { checkpoint: Some(every), ..tasks(1) };
     let (first, second) = (running(&mut world, periodic()), running(&mut world, periodic()));
     let node = world.state.node_named("n1").expect("node").id;
@@ -740,9 +741,9 @@ fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     world.register("n1", mine.clone());
     let release = |world: &mut World, node, job| {
         let attempt = world.job(job).attempt.0;
-        let ended = ended(world.now, EndedHow::Released, (0, 9));
+        let ended = ended(world.now, EndKind::Released, (0, 9));
         let saved = Checkpoint { manifest: digest(attempt as u8), ..checkpoint() };
-        world.report(node, job, attempt, JobEvent::Ended(Ended { checkpoint: Some(saved), ..ended }));
+        world.report(node, job, attempt, JobEvent::Ended(PartEndReport { checkpoint: Some(saved), ..ended }));
     };
     release(&mut world, "n1", first);
     world.place(first, &["n2"]);
@@ -800,19 +801,22 @@ fn a_job_knows_whether_it_continues_goes_back_or_starts_again() {
             }
             let since = world.job(job).run.as_ref().and_then(|run| run.launched).unwrap_or(world.now);
             let saved = Checkpoint { manifest: digest(number), ran_s: world.now.since_s(since), ..checkpoint() };
-            let released = ended(world.now, EndedHow::Released, (0, 9));
+            let released = ended(world.now, EndKind::Released, (0, 9));
             match *event {
                 "keep" => world.report("n1", job, attempt, JobEvent::Saved(saved)),
-                "drain" => {
-                    world.report("n1", job, attempt, JobEvent::Ended(Ended { checkpoint: Some(saved), ..released }))
-                }
+                "drain" => world.report(
+                    "n1",
+                    job,
+                    attempt,
+                    JobEvent::Ended(PartEndReport { checkpoint: Some(saved), ..released }),
+                ),
                 "kill" => world.report("n1", job, attempt, JobEvent::Ended(released)),
                 "lost" => world.done(Command::NodeLost { node }),
-                "fail" => world.end("n1", job, attempt, EndedHow::RestoreFailed, (0, 0)),
-                "changed" => world.end("n1", job, attempt, EndedHow::FilesChanged, (0, 0)),
+                "fail" => world.end("n1", job, attempt, EndKind::RestoreFailed, (0, 0)),
+                "changed" => world.end("n1", job, attempt, EndKind::FilesChanged, (0, 0)),
                 _ => {
                     world.act(&ALICE, Act::Restore { jobs: one(job), back: 0 }).expect("it is hers");
-                    world.end("n1", job, attempt, EndedHow::Ordered, (0, 15))
+                    world.end("n1", job, attempt, EndKind::Ordered, (0, 15))
                 }
             };
         }
@@ -832,12 +836,12 @@ fn an_allocation_continues_but_never_goes_back() {
     let mut world = World::new();
     let job = running(&mut world, JobSpec { client: Some(Client::Salloc), ..tasks(1) });
     assert!(world.act(&ALICE, Act::Save(one(job))).is_err());
-    let released = Ended { checkpoint: Some(checkpoint()), ..ended(world.now, EndedHow::Released, (0, 9)) };
+    let released = PartEndReport { checkpoint: Some(checkpoint()), ..ended(world.now, EndKind::Released, (0, 9)) };
     world.report("n1", job, 1, JobEvent::Ended(released));
     assert!(world.job(job).is_moving());
     world.place(job, &["n2"]);
     world.launch("n2", job, 2);
-    world.end("n2", job, 2, EndedHow::Released, (0, 9));
+    world.end("n2", job, 2, EndKind::Released, (0, 9));
     assert_eq!(world.job_state(job), JobState::Preempted);
 }
 

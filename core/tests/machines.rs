@@ -4,7 +4,7 @@ use crate::build::{ALICE, ROOT, World, cpus, tasks};
 use gpun_core::{
     Command, Digest, Outcome, Refusal,
     client::Client,
-    command::{Act, EndedHow},
+    command::{Act, EndKind},
     job::JobState,
     machine::{Role, is_name},
     spec::JobSpec,
@@ -56,7 +56,7 @@ fn an_invitation_lets_one_machine_in() {
     world.act(&ROOT, Act::Dismiss { name: "n1".into() }).unwrap();
     assert_eq!(shown(&world), ["n1", "n2"], "a job is still there");
     world.launch("n1", job, 1);
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     assert_eq!(shown(&world), ["n2"]);
     world.act(&ROOT, invite(6)).unwrap();
     assert_eq!(world.apply(join(6, "n1", 3)), Outcome::Joined { role: Role::Provider });
@@ -104,8 +104,8 @@ fn a_node_on_which_the_user_is_somebody_else_gets_no_more_jobs_of_that_user() {
         world.act(&ROOT, Act::Admit { name: "n1".into(), role, key: Digest([4; 32]) }).unwrap();
         let job = world.submit(spec);
         world.place(job, nodes);
-        world.end("n1", job, 1, EndedHow::OtherUser, (0, 0));
-        world.end("n2", job, 1, EndedHow::Ordered, (0, 15));
+        world.end("n1", job, 1, EndKind::OtherUser, (0, 0));
+        world.end("n2", job, 1, EndKind::Ordered, (0, 15));
         assert_eq!(
             (world.job_state(job), world.job(job).restarts, world.job(job).launch_faults),
             (state, restarts, 0),
@@ -139,11 +139,11 @@ fn a_controllers_number_is_used_once() {
 
 #[test]
 fn the_leader_writes_what_all_read_and_never_less_than_before() {
-    use gpun_core::version::{common, said};
+    use gpun_core::version::{common, from_announced};
     // Each row has the version written so far, the versions that the members announce, and the version to write next.
     let rows: [(u16, &[u32], u16); 5] =
         [(12, &[17, 17, 0], 12), (12, &[17, 17, 17], 17), (17, &[17, 0, 0], 17), (17, &[18, 17], 17), (12, &[17], 17)];
     for (written, members, now) in rows {
-        assert_eq!(common(written, members.iter().copied().map(said)), now, "{written}, {members:?}");
+        assert_eq!(common(written, members.iter().copied().map(from_announced)), now, "{written}, {members:?}");
     }
 }

@@ -4,9 +4,9 @@ use crate::build::*;
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome, Refusal,
     client::Client,
-    command::{Act, EndedHow, JobEvent, JobReport, NodeChange},
+    command::{Act, EndKind, JobEvent, JobReport, NodeChange},
     desired::{DesiredJob, desired},
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::{EndCause, ExitStatus, JobState, Reason, SignalScope},
     mirror::{Table, decode},
     spec::{JobSpec, WarnSignal},
@@ -65,19 +65,19 @@ fn a_job_is_over_when_all_its_nodes_have_ended() {
     let rows: [(&str, Begin, JobState, EndCause); 5] = [
         (
             "its script ends",
-            |world, job| drop(world.end("n1", job, 1, EndedHow::Exited, (0, 0))),
+            |world, job| drop(world.end("n1", job, 1, EndKind::Exited, (0, 0))),
             JobState::Completed,
             EndCause::Finished,
         ),
         (
             "its limit",
-            |world, job| drop(world.end("n1", job, 1, EndedHow::TimeLimit, (0, 15))),
+            |world, job| drop(world.end("n1", job, 1, EndKind::TimeLimit, (0, 15))),
             JobState::Timeout,
             EndCause::Finished,
         ),
         (
             "a container can't be made",
-            |world, job| drop(world.end("n2", job, 1, EndedHow::LaunchFailed, (0, 0))),
+            |world, job| drop(world.end("n2", job, 1, EndKind::LaunchFailed, (0, 0))),
             JobState::Failed,
             EndCause::Finished,
         ),
@@ -99,19 +99,19 @@ fn a_job_is_over_when_all_its_nodes_have_ended() {
             let Some(part) = wanted(&world, node) else { continue };
             assert_eq!((world.job_state(job), world.job(job).is_over()), (state, false), "{what}: {node} is left");
             assert_eq!(part.end.map(|order| order.cause), Some(cause), "{what}");
-            assert_eq!(world.end(node, job, 1, EndedHow::Ordered, (0, 15)), Outcome::Done { count: 1 });
+            assert_eq!(world.end(node, job, 1, EndKind::Ordered, (0, 15)), Outcome::Done { count: 1 });
             assert!(wanted(&world, node).is_none() && !held(&world, job).contains(&node.to_owned()), "{what}: free");
         }
         let record = world.job(job);
         assert_eq!((record.state, record.is_over(), record.ended), (state, true, ended), "{what}");
-        assert_eq!(world.end("n2", job, 1, EndedHow::Ordered, (0, 0)), Outcome::Refused(Refusal::StaleReport));
+        assert_eq!(world.end("n2", job, 1, EndKind::Ordered, (0, 0)), Outcome::Refused(Refusal::StaleReport));
     }
 }
 
 /// How the attempts ended that went back into the queue.
 fn attempts(world: &World) -> Vec<AttemptEnd> {
     let records = world.mirror.0.iter().filter(|((table, _), _)| *table == Table::Record);
-    records.map(|(_, bytes)| decode::<Record>(bytes).unwrap().end).collect()
+    records.map(|(_, bytes)| decode::<AttemptRecord>(bytes).unwrap().end).collect()
 }
 
 #[test]
@@ -122,12 +122,12 @@ fn a_job_starts_again_only_when_no_part_is_left() {
         ("another is lost", |world, _| lose(world, "n2"), AttemptEnd::NodeFail),
         (
             "its supervisor died",
-            |world, job| drop(world.end("n1", job, 1, EndedHow::Lost, (0, 0))),
+            |world, job| drop(world.end("n1", job, 1, EndKind::Lost, (0, 0))),
             AttemptEnd::NodeFail,
         ),
         (
             "somebody killed a container without a script",
-            |world, job| drop(world.end("n3", job, 1, EndedHow::Exited, (0, 9))),
+            |world, job| drop(world.end("n3", job, 1, EndKind::Exited, (0, 9))),
             AttemptEnd::NodeFail,
         ),
         (
@@ -147,7 +147,7 @@ fn a_job_starts_again_only_when_no_part_is_left() {
             if node == "n3" {
                 lose(&mut world, node);
             } else {
-                world.end(node, job, 1, EndedHow::Ordered, (0, 15));
+                world.end(node, job, 1, EndKind::Ordered, (0, 15));
             }
         }
         let record = world.job(job);
@@ -174,9 +174,9 @@ fn no_kill_goes_on_with_the_other_nodes() {
     assert_eq!(world.job_state(job), JobState::Pending, "without its script there is no job");
 
     let (mut world, job) = three(JobSpec { no_kill: Some(true), ..tasks(3) });
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     lose(&mut world, "n2");
-    world.end("n3", job, 1, EndedHow::Ordered, (0, 0));
+    world.end("n3", job, 1, EndKind::Ordered, (0, 0));
     let nodes = world.job(job).run.as_ref().map(|run| run.allocs.len());
     assert_eq!((world.job_state(job), world.job(job).is_over(), nodes), (JobState::Completed, true, Some(3)));
 }
@@ -196,9 +196,9 @@ fn a_drain_of_one_part_requeues_the_job_whatever_ends_first_and_however() {
                     assert!(!world.job(job).is_over(), "{order}");
                     match report {
                         'a' => world.report("n2", job, 1, LEAVING),
-                        '1' => world.end("n1", job, 1, EndedHow::Exited, exit),
-                        '2' => world.end("n2", job, 1, EndedHow::Released, (0, 0)),
-                        _ => world.end("n3", job, 1, EndedHow::Ordered, (0, 0)),
+                        '1' => world.end("n1", job, 1, EndKind::Exited, exit),
+                        '2' => world.end("n2", job, 1, EndKind::Released, (0, 0)),
+                        _ => world.end("n3", job, 1, EndKind::Ordered, (0, 0)),
                     };
                 }
                 let record = world.job(job);
@@ -225,8 +225,8 @@ fn an_exit_code_does_not_count_if_a_lost_node_never_reported_the_end_of_its_task
         if has_step {
             world.start_step(job);
         }
-        world.end("n1", job, 1, EndedHow::Exited, (0, 0));
-        world.end("n3", job, 1, EndedHow::Ordered, (0, 0));
+        world.end("n1", job, 1, EndKind::Exited, (0, 0));
+        world.end("n3", job, 1, EndKind::Ordered, (0, 0));
         lose(&mut world, "n2");
         assert_eq!((world.job_state(job), held(&world, job).len()), (state, 0));
     }
@@ -238,12 +238,12 @@ fn a_departure_changes_no_end_that_somebody_ordered_or_an_older_entry_made() {
     world.report("n2", job, 1, LEAVING);
     world.act(&ALICE, Act::Cancel(one(job))).expect("cancelled");
     for node in ["n1", "n2", "n3"] {
-        world.end(node, job, 1, EndedHow::Released, (0, 15));
+        world.end(node, job, 1, EndKind::Released, (0, 15));
     }
     assert_eq!(world.job_state(job), JobState::Cancelled);
 
     let (mut world, job) = three(tasks(3));
-    for (node, how) in [("n1", EndedHow::Exited), ("n2", EndedHow::Released), ("n3", EndedHow::Ordered)] {
+    for (node, how) in [("n1", EndKind::Exited), ("n2", EndKind::Released), ("n3", EndKind::Ordered)] {
         world.report_as_of(version::SESSIONS, node, job, JobEvent::Ended(ended(world.now, how, (0, 0))));
     }
     assert_eq!(world.job_state(job), JobState::Completed);
@@ -290,7 +290,7 @@ fn older_entries_mean_what_they_meant() {
         world.state.apply(entry, &mut world.mirror).remove(0)
     };
     let report = |world: &World, node: &str| {
-        let ended = ended(world.now, EndedHow::Exited, (0, 0));
+        let ended = ended(world.now, EndKind::Exited, (0, 0));
         let report = JobReport { job, attempt: Attempt(1), event: JobEvent::Ended(ended) };
         Command::Report { node: id(world, node), reports: vec![report] }
     };

@@ -6,10 +6,10 @@ use crate::build::*;
 use gpun_core::{
     Attempt, Command, Digest, IndexSet, JobId, MemoryMib, NodeId, RequestId, TimeLimit, TimeMs,
     command::{
-        Act, EndedHow, Identity, JobChange, JobEvent, JobRef, JobReport, NodeChange, PartitionChange, Placement,
+        Act, EndKind, Identity, JobChange, JobEvent, JobRef, JobReport, NodeChange, PartitionChange, Placement,
         StepEnded,
     },
-    dependency::{Condition, Dependency, Kind},
+    dependency::{Condition, Dependency, DependencyKind},
     index_set::Range,
     job::{ExitStatus, JobState, SignalScope, Usage},
     node::{GresInventory, Inventory},
@@ -55,7 +55,7 @@ enum ActKind {
 enum EventKind {
     Launched,
     Leaving,
-    Ended(EndedHow, u8, u8),
+    Ended(EndKind, u8, u8),
     StepEnded(u32, u8, bool),
 }
 
@@ -105,17 +105,17 @@ fn array_request() -> impl Strategy<Value = ArrayRequest> {
 
 fn dependency() -> impl Strategy<Value = Dependency> {
     let kind = prop::sample::select(vec![
-        Kind::After,
-        Kind::AfterAny,
-        Kind::AfterOk,
-        Kind::AfterNotOk,
-        Kind::AfterCorr,
-        Kind::AfterBurstBuffer,
-        Kind::Singleton,
+        DependencyKind::After,
+        DependencyKind::AfterAny,
+        DependencyKind::AfterOk,
+        DependencyKind::AfterNotOk,
+        DependencyKind::AfterCorr,
+        DependencyKind::AfterBurstBuffer,
+        DependencyKind::Singleton,
     ]);
     let condition = (kind, 1..6_u32, prop_oneof![6 => Just(None), 1 => (0..8_u32).prop_map(Some)], 0..2_u32);
     let condition = condition.prop_map(|(kind, job, task, delay_min)| {
-        let singleton = kind == Kind::Singleton;
+        let singleton = kind == DependencyKind::Singleton;
         let job = JobId(if singleton { 0 } else { job });
         Condition { task: task.filter(|_| !singleton), delay_min, ..Condition::new(kind, job) }
     });
@@ -217,7 +217,7 @@ fn act() -> impl Strategy<Value = ActKind> {
 }
 
 fn event() -> impl Strategy<Value = EventKind> {
-    use EndedHow::*;
+    use EndKind::*;
     let how = prop::sample::select(vec![Exited, TimeLimit, OutOfMemory, LaunchFailed, Lost, Ordered, Released]);
     prop_oneof![
         Just(EventKind::Launched),
@@ -483,7 +483,7 @@ fn random_report(
             timed_out: false,
             ran_ms: pick.is_multiple_of(2).then(|| u64::from(pick) * 1000),
         }),
-        EventKind::Ended(how, code, signal) => JobEvent::Ended(gpun_core::command::Ended {
+        EventKind::Ended(how, code, signal) => JobEvent::Ended(gpun_core::command::PartEndReport {
             ran_ms: Some(u64::from(pick)),
             exit: ExitStatus { code, signal },
             ..ended(at, how, (0, 0))

@@ -4,7 +4,7 @@ use crate::build::*;
 use gpun_core::{
     Command, Outcome, Refusal, TimeLimit, TimeMs,
     command::{Act, Identity},
-    reservation::{Flag, Reservation, ReservationChange, Unusable},
+    reservation::{Reservation, ReservationChange, ReservationFlag, Unusable},
     spec::JobSpec,
 };
 
@@ -60,7 +60,7 @@ fn what_is_wrong_is_refused() {
     assert_eq!(make(&mut world, &ROOT, one.clone()), Err(Refusal::ReservationName));
     let second = Reservation { name: String::new(), ..one.clone() };
     assert_eq!(make(&mut world, &ROOT, second.clone()), Err(Refusal::ReservationOverlap));
-    let maintenance = Reservation { flags: vec![Flag::Maint], ..second.clone() };
+    let maintenance = Reservation { flags: vec![ReservationFlag::Maint], ..second.clone() };
     assert_eq!(make(&mut world, &ROOT, maintenance), Ok("alice_1".into()));
     // The maintenance is first by name, and must not hide the conflict with "r".
     assert_eq!(make(&mut world, &ROOT, second.clone()), Err(Refusal::ReservationOverlap));
@@ -85,8 +85,8 @@ fn running_jobs_stand_against_it_unless_it_ignores_them() {
     for (limit_s, flags, refused) in [
         (1000, vec![], true),
         (50, vec![], false),
-        (1000, vec![Flag::Maint], false),
-        (1000, vec![Flag::IgnoreJobs], false),
+        (1000, vec![ReservationFlag::Maint], false),
+        (1000, vec![ReservationFlag::IgnoreJobs], false),
     ] {
         let mut world = World::new();
         let job = world.submit(limited(limit_s, None));
@@ -157,7 +157,8 @@ fn it_changes_ends_and_comes_again() {
     let gone = world.job(job).clone();
     assert_eq!(world.state.own_reservation(&gone, world.now), Err(Unusable::Gone));
 
-    let daily = Reservation { flags: vec![Flag::Daily], nodes: vec!["n2".into()], ..wanted(&world, 100, 1000) };
+    let daily =
+        Reservation { flags: vec![ReservationFlag::Daily], nodes: vec!["n2".into()], ..wanted(&world, 100, 1000) };
     make(&mut world, &ROOT, daily.clone()).expect("made");
     world.pass(3 * 86_400 + 500);
     assert_eq!(world.state.reservation("r").expect("there").start, daily.start.plus_s(3 * 86_400));

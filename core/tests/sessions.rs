@@ -4,7 +4,7 @@ use crate::build::*;
 use gpun_core::{
     Command, Refusal,
     checkpoint::Checkpoint,
-    command::{Act, Ended, EndedHow, Identity, JobEvent},
+    command::{Act, EndKind, Identity, JobEvent, PartEndReport},
     desired::desired,
     job::Hold,
     session::Sleep::{Asleep, Falling},
@@ -49,8 +49,10 @@ fn only_an_unused_session_that_was_saved_sleeps() {
                 gpus: None,
                 took_ms: None,
             };
-            let end =
-                Ended { checkpoint: (event == 'v').then_some(saved), ..ended(world.now, EndedHow::Released, (0, 9)) };
+            let end = PartEndReport {
+                checkpoint: (event == 'v').then_some(saved),
+                ..ended(world.now, EndKind::Released, (0, 9))
+            };
             match event {
                 'i' => drop(world.report("n1", job, 1, JobEvent::Idle)),
                 'n' => drop(world.report("n1", job, 1, JobEvent::NotSaved { why: "full".into() })),

@@ -4,8 +4,8 @@ use crate::build::*;
 use gpun_core::{
     Command, Entry, JobId, Outcome, Refusal, RequestId, TimeMs,
     checkpoint::Checkpoint,
-    command::{Act, ENTRY_VERSION, Ended, EndedHow, JobEvent, JobReport, StepEnded},
-    history::{AttemptEnd, Forget, Record, RecordKey, STEPS_KEPT, StepId, StepRecord},
+    command::{Act, ENTRY_VERSION, EndKind, JobEvent, JobReport, PartEndReport, StepEnded},
+    history::{AttemptEnd, AttemptRecord, RecordDeletion, RecordKey, STEPS_KEPT, StepId, StepRecord},
     job::{ExitStatus, JobState, Usage},
     mirror::{MirrorSink, Table, decode},
     settings::Settings,
@@ -75,10 +75,10 @@ fn a_step_leaves_its_record_when_it_ends_and_numbers_go_on() {
     assert_eq!(create(&mut world, job, spec("b")), Ok(1));
     // A report that comes twice changes nothing.
     world.report("n1", job, 1, step_end(0, world.now));
-    world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+    world.end("n1", job, 1, EndKind::Exited, (0, 0));
     let both = [record(0, "a", JobState::Completed), record(1, "b", JobState::Cancelled)];
     assert_eq!(kept(&world.mirror), both);
-    let ended: Vec<Record> = world
+    let ended: Vec<AttemptRecord> = world
         .mirror
         .0
         .iter()
@@ -90,7 +90,14 @@ fn a_step_leaves_its_record_when_it_ends_and_numbers_go_on() {
     let record = RecordKey { job, ended: world.job(job).ended.expect("its end"), restarts: 0 };
     let forget = |step_places| {
         let (uses, last_uses) = (Vec::new(), Vec::new());
-        Command::ForgetHistory(vec![Forget { record, uid: ALICE.uid, uses, last_uses, array: None, step_places }])
+        Command::ForgetHistory(vec![RecordDeletion {
+            record,
+            uid: ALICE.uid,
+            uses,
+            last_uses,
+            array: None,
+            step_places,
+        }])
     };
     world.apply(forget(1));
     assert_eq!(kept(&world.mirror), both[1..]);
@@ -110,7 +117,7 @@ fn each_run_counts_its_own() {
     let job = running(&mut world);
     assert_eq!(create(&mut world, job, spec("first")), Ok(0));
     world.act(&ALICE, Act::Requeue { jobs: one(job), hold: false }).expect("requeued");
-    world.end("n1", job, 1, EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, EndKind::Ordered, (0, 15));
     world.place(job, &["n1"]);
     world.launch("n1", job, 2);
     assert_eq!(create(&mut world, job, spec("second")), Ok(0));
@@ -120,7 +127,7 @@ fn each_run_counts_its_own() {
         [record(0, "first", JobState::Cancelled), record(0, "second", JobState::Completed)]
     );
     let requeued = world.mirror.0.iter().find(|((table, _), _)| *table == Table::Record).expect("record").1;
-    let requeued: Record = decode(requeued).expect("record");
+    let requeued: AttemptRecord = decode(requeued).expect("record");
     assert_eq!((requeued.end, requeued.step_places), (AttemptEnd::Requeued, 1));
 }
 
@@ -229,7 +236,7 @@ fn steps_go_on_with_their_job() {
     assert_eq!(world.job(job).checkpoint, None, "the srun of step 1 has gone on");
     world.report("n1", job, 1, JobEvent::Saved(saved(&[0])));
     assert!(world.job(job).checkpoint.is_some());
-    let released = Ended { checkpoint: Some(saved(&[0])), ..ended(world.now, EndedHow::Released, (0, 9)) };
+    let released = PartEndReport { checkpoint: Some(saved(&[0])), ..ended(world.now, EndKind::Released, (0, 9)) };
     world.report("n1", job, 1, JobEvent::Ended(released));
     assert_eq!(world.state.steps_of(job).count(), 0);
 

@@ -241,7 +241,7 @@ fn blobs_are_kept_as_long_as_a_job_uses_them() {
     assert_eq!(world.mirror.blobs(), 2);
     world.act(&ALICE, Act::Cancel(one(JobId(2)))).expect("cancelled");
     let job = world.task(JobId(2), 1).expect("task 1");
-    world.end("n1", job, 1, gpun_core::command::EndedHow::Ordered, (0, 15));
+    world.end("n1", job, 1, gpun_core::command::EndKind::Ordered, (0, 15));
     world.pass(1000);
     assert_eq!(
         (world.state.job_count(), world.mirror.blobs(), world.mirror.history()),

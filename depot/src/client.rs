@@ -13,7 +13,7 @@ use std::{
 use gpun_core::Digest;
 use gpun_proto::{
     pb::{DepotAnswer, DepotAsk, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
-    step::{FRAME_MAX_BYTES, by_folder, frame},
+    step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
 use prost::Message;
 
@@ -132,7 +132,7 @@ pub fn names(bytes: &[u8]) -> impl Iterator<Item = Digest> {
 impl Depot {
     /// Connects to a cluster's [`gpun_proto::DEPOT_SOCKET`].
     pub fn connect(socket: &Path) -> io::Result<Self> {
-        let stream = by_folder(socket, UnixStream::connect).map_err(|error| {
+        let stream = with_short_path(socket, UnixStream::connect).map_err(|error| {
             DepotError::Unavailable(format!("the depot does not answer at {}: {error}", socket.display()))
         })?;
         stream.set_read_timeout(Some(ANSWER_WAIT))?;

@@ -17,7 +17,7 @@ use crate::{
     error::{DepotError, if_present, with_path},
     folder::{OpenFolder, is_unchanged},
     list,
-    walk::{self, Way},
+    walk::{self, ListingPurpose},
 };
 
 /// A file has no stamp if it changed in the last seconds before its list was made. This many different seconds are tried for it.
@@ -64,7 +64,7 @@ fn latest_list(depot: &mut Depot, folder: &[u8]) -> io::Result<FileList> {
 /// Sends a running job's results in the way of version 20, which keeps nothing else of the job. `before` is the list with which the
 /// job began, or its last result. [`crate::attempt`] has the present way.
 pub fn for_job(depot: &mut Depot, root: &Path, before: &FileList) -> io::Result<()> {
-    let list = send_changed(depot, root, walk::walk(root, Way::Back(before))?, before, &mut |_, _| {})?;
+    let list = send_changed(depot, root, walk::walk(root, ListingPurpose::Back(before))?, before, &mut |_, _| {})?;
     enter(depot, &list, &[])?;
     Ok(())
 }

@@ -17,6 +17,9 @@ use crate::{
     list, merge, outgoing, size,
 };
 
+#[doc(hidden)]
+pub use self::ListingPurpose as Way;
+
 /// Names what is neither sent nor returned, in the syntax of `.gitignore`.
 pub const IGNORE_FILE: &str = ".gpunignore";
 
@@ -31,7 +34,7 @@ const LARGEST_NAMED: usize = 5;
 
 /// Why a folder is listed.
 #[derive(Debug, Clone, Copy)]
-pub enum Way<'a> {
+pub enum ListingPurpose<'a> {
     /// The folder is a workspace on its way to a job. See [`outgoing`].
     Out,
     /// The folder belongs to a job that began with these files. Its results are listed, to which git's rules do not apply.
@@ -59,12 +62,12 @@ pub(crate) fn check_plain(file: File) -> io::Result<File> {
     Ok(file)
 }
 
-/// Lists a folder without reading its files. For [`Way::Whole`] the root may be a file, which is listed as [`SINGLE`].
-pub fn walk(root: &Path, way: Way<'_>) -> io::Result<FileList> {
+/// Lists a folder without reading its files. For [`ListingPurpose::Whole`] the root may be a file, which is listed as [`SINGLE`].
+pub fn walk(root: &Path, way: ListingPurpose<'_>) -> io::Result<FileList> {
     match way {
-        Way::Out => Ok(outgoing::scan(root, &FileList::default())?.list),
-        Way::Back(before) => attempt::list_results(root, before),
-        Way::Whole => list_whole(root),
+        ListingPurpose::Out => Ok(outgoing::scan(root, &FileList::default())?.list),
+        ListingPurpose::Back(before) => attempt::list_results(root, before),
+        ListingPurpose::Whole => list_whole(root),
     }
 }
 
@@ -141,15 +144,19 @@ pub(crate) mod tests {
         let sent = list::tests::list("data/ data/a=1");
         let usual = ".git/ .git/x=1 .SSH/ .env=1 slurm-7.out=1 v/ v/pyvenv.cfg=1 __pycache__/ a=1 l>/etc";
         let rows = [
-            (usual, Way::Out, "a l"),
-            (usual, Way::Back(&sent), ".env a l slurm-7.out"),
-            (".gitignore=\u{feff}*.pt\r||[|!b.pt a.pt=1 b.pt=1 d/ d/c.pt=1", Way::Out, ".gitignore b.pt d"),
-            (".gitignore=*.pt a.pt=1", Way::Back(&sent), ".gitignore a.pt"),
-            (".gitignore=a .gpunignore=b|!.env|!.git .git/ .env=1 a=1 b=1", Way::Out, ".env .gitignore .gpunignore"),
-            (".gitignore=a .gpunignore=!a a=1", Way::Out, ".gitignore .gpunignore a"),
-            ("a=1 d/ d/.gitignore=/a d/a=1 d/e/ d/e/a=1", Way::Out, "a d d/.gitignore d/e d/e/a"),
-            (".gpunignore=data|a|b data/ data/a=1 data/b=1", Way::Back(&sent), ".gpunignore data data/a"),
-            (".gpunignore=a .git/ a=1", Way::Whole, ".git .gpunignore a"),
+            (usual, ListingPurpose::Out, "a l"),
+            (usual, ListingPurpose::Back(&sent), ".env a l slurm-7.out"),
+            (".gitignore=\u{feff}*.pt\r||[|!b.pt a.pt=1 b.pt=1 d/ d/c.pt=1", ListingPurpose::Out, ".gitignore b.pt d"),
+            (".gitignore=*.pt a.pt=1", ListingPurpose::Back(&sent), ".gitignore a.pt"),
+            (
+                ".gitignore=a .gpunignore=b|!.env|!.git .git/ .env=1 a=1 b=1",
+                ListingPurpose::Out,
+                ".env .gitignore .gpunignore",
+            ),
+            (".gitignore=a .gpunignore=!a a=1", ListingPurpose::Out, ".gitignore .gpunignore a"),
+            ("a=1 d/ d/.gitignore=/a d/a=1 d/e/ d/e/a=1", ListingPurpose::Out, "a d d/.gitignore d/e d/e/a"),
+            (".gpunignore=data|a|b data/ data/a=1 data/b=1", ListingPurpose::Back(&sent), ".gpunignore data data/a"),
+            (".gpunignore=a .git/ a=1", ListingPurpose::Whole, ".git .gpunignore a"),
         ];
         for (entries, way, right) in rows {
             let list = walk(folder(entries).path(), way).unwrap();

@@ -10,7 +10,7 @@ use gpun_core::{Refusal, RequestId, spec::JobSpec, view::JobView};
 use gpun_proto::{
     CONTROLLER_SOCKET, decode, encode,
     pb::{self, submit_reply},
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 
 use crate::{program, wait_until};
@@ -69,7 +69,7 @@ impl Controller {
             if let Ok(Some(status)) = child.try_wait() {
                 panic!("gpunctld ended: {status}\n{}", std::fs::read_to_string(&log).unwrap_or_default());
             }
-            Quick::connect(&socket).ok()?.show_cluster(&pb::ShowClusterRequest::default()).ok()
+            BlockingClient::connect(&socket).ok()?.show_cluster(&pb::ShowClusterRequest::default()).ok()
         });
     }
 
@@ -96,8 +96,8 @@ impl Controller {
     }
 
     /// Opens a new connection to the controller's socket.
-    pub fn connect(&self) -> Result<Quick, CallError> {
-        Quick::connect(&self.dir.join(CONTROLLER_SOCKET))
+    pub fn connect(&self) -> Result<BlockingClient, CallError> {
+        BlockingClient::connect(&self.dir.join(CONTROLLER_SOCKET))
     }
 
     /// Returns all jobs that the controller knows, in every state.
@@ -120,7 +120,11 @@ impl Drop for Controller {
 }
 
 /// Submits a job that runs `true`, directly through the protocol. Returns the job's id or the controller's refusal.
-pub fn submit(quick: &mut Quick, request: RequestId, spec: &JobSpec) -> Result<Result<u32, Refusal>, CallError> {
+pub fn submit(
+    quick: &mut BlockingClient,
+    request: RequestId,
+    spec: &JobSpec,
+) -> Result<Result<u32, Refusal>, CallError> {
     let reply = quick.submit(&pb::SubmitRequest {
         request_id: request.0.to_vec(),
         spec: encode(spec),

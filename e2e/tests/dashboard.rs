@@ -10,7 +10,7 @@ use gpun_e2e::{
     http::request,
     program, rounds, small_image, submit,
 };
-use gpun_proto::{CONTROLLER_SOCKET, quick::Quick};
+use gpun_proto::{CONTROLLER_SOCKET, quick::BlockingClient};
 use serde_json::{Value, json};
 
 const ORIGIN: &str = "http://127.0.0.1:6820";
@@ -233,7 +233,8 @@ fn soak_a_long_queue_in_the_browser_and_by_rest() {
     for jobs in [rounds(30, 1000), rounds(300, 10_000)] {
         std::thread::scope(|scope| {
             for part in 0..10 {
-                let (spec, mut quick) = (&spec, Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap());
+                let (spec, mut quick) =
+                    (&spec, BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap());
                 let ids =
                     (submitted + part..jobs).step_by(10).map(|number| RequestId((number as u128 + 1).to_be_bytes()));
                 scope.spawn(move || ids.for_each(|id| assert!(submit(&mut quick, id, spec).unwrap().is_ok())));

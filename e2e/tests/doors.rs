@@ -13,7 +13,7 @@ use std::{
 
 use gpun_core::{Digest, view::JobView};
 use gpun_e2e::{Cluster, User, assert_safe, assert_safe_eq, small_image, wait_for};
-use gpun_proto::{CONTROLLER_SOCKET, decode, pb, quick::Quick};
+use gpun_proto::{CONTROLLER_SOCKET, decode, pb, quick::BlockingClient};
 
 const TOML: &str = "[cluster]\nname = \"doors\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -72,7 +72,7 @@ fn images_and_the_clusters_state_are_closed_to_users() {
             assert_safe!(!is_readable(file), "{}", file.display());
         }
     }
-    let mut controller = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap();
+    let mut controller = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap();
     let mut keys = Vec::new();
     let listed = controller.list_jobs(&pb::ListJobsRequest::default(), |reply| {
         let views = reply.jobs.iter().map(|bytes| decode::<JobView>(bytes).unwrap());

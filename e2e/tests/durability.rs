@@ -11,7 +11,7 @@ use std::{
 
 use gpun_core::{RequestId, spec::JobSpec};
 use gpun_e2e::{Controller, assert_safe, assert_safe_eq, rounds, submit};
-use gpun_proto::quick::Quick;
+use gpun_proto::quick::BlockingClient;
 
 const TOML: &str = "[cluster]\nname = \"dur\"\n";
 
@@ -59,7 +59,7 @@ impl Client {
     }
 
     /// Submits until told to stop or the connection breaks.
-    fn run(&mut self, connect: &dyn Fn() -> Option<Quick>, stop: &AtomicBool) {
+    fn run(&mut self, connect: &dyn Fn() -> Option<BlockingClient>, stop: &AtomicBool) {
         let Some(mut quick) = connect() else { return };
         while !stop.load(Ordering::Relaxed) {
             match submit(&mut quick, self.request(self.next), &held("load")) {

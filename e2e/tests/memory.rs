@@ -4,7 +4,7 @@ use std::fs;
 
 use gpun_core::{Refusal, RequestId, spec::JobSpec};
 use gpun_e2e::{Cluster, User, submit};
-use gpun_proto::{CONTROLLER_SOCKET, quick::Quick};
+use gpun_proto::{CONTROLLER_SOCKET, quick::BlockingClient};
 use nix::unistd::{Uid, seteuid};
 
 const TOML: &str =
@@ -63,7 +63,7 @@ fn long_command_lines_are_kept_whole_but_not_in_memory() {
     let before = resident_kib(&cluster);
     // The kernel notes who connects.
     seteuid(Uid::from_raw(UID)).expect("root may be anybody");
-    let quick = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET));
+    let quick = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET));
     seteuid(Uid::from_raw(0)).expect("back to root");
     let mut quick = quick.expect("the controller answers");
     let mut submit = |number: u32| {

@@ -10,7 +10,7 @@ use gpun_e2e::{Cluster, User, assert_safe_eq};
 use gpun_proto::{
     CONTROLLER_SOCKET, encode,
     pb::{self, to_step::Message},
-    quick::Quick,
+    quick::BlockingClient,
     step::{PIECE_BYTES, RELAY_SOCKET, frame},
 };
 use nix::unistd::{Uid, seteuid};
@@ -227,7 +227,7 @@ fn input_beyond_its_window_ends_the_step() {
         token: token.clone(),
         ssh: false,
     };
-    let reply = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap().create_step(&request).unwrap();
+    let reply = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap().create_step(&request).unwrap();
     let Some(pb::create_step_reply::Result::Made(made)) = reply.result else { panic!("{reply:?}") };
     let mut stream = UnixStream::connect(cluster.dir().join("run/step-n1.sock")).unwrap();
     let mut send = |message| stream.write_all(&frame(&pb::ToStep { message: Some(message) }));

@@ -5,7 +5,7 @@ use gpun_e2e::{Cluster, User, submit};
 use gpun_proto::{
     CONTROLLER_SOCKET, decode, encode,
     pb::{self, submit_reply::Result as Reply},
-    quick::Quick,
+    quick::BlockingClient,
 };
 use nix::unistd::{Uid, seteuid};
 
@@ -16,9 +16,9 @@ const FAILED: &str = "sbatch: error: Batch job submission failed:";
 const TOO_LONG: &str = "Pathname of a file, directory or other parameter too long";
 
 /// A connection of a user without our commands. The kernel notes who connects.
-fn raw(cluster: &Cluster) -> Quick {
+fn raw(cluster: &Cluster) -> BlockingClient {
     seteuid(Uid::from_raw(UID)).expect("root may be anybody");
-    let quick = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET));
+    let quick = BlockingClient::connect(&cluster.dir().join(CONTROLLER_SOCKET));
     seteuid(Uid::from_raw(0)).expect("back to root");
     quick.expect("the controller answers")
 }

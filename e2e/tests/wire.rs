@@ -8,7 +8,7 @@ use gpun_core::{
     command::JobRef,
 };
 use gpun_e2e::{Cluster, User, assert_safe_eq, rounds};
-use gpun_proto::{CONTROLLER_SOCKET, MESSAGE_MAX_BYTES, client::connect_local, encode, pb, quick::Quick};
+use gpun_proto::{CONTROLLER_SOCKET, MESSAGE_MAX_BYTES, client::connect_local, encode, pb, quick::BlockingClient};
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -123,7 +123,7 @@ fn a_reply_above_the_message_limit_arrives_and_the_former_calls_still_answer() {
     // A task that differs from the others has a record, and so an answer, of its own.
     cluster.sh(ALICE, &format!("seq {TASKS} | xargs -I@ scontrol update job={array}_@ comment=@"));
     let socket = cluster.dir().join(CONTROLLER_SOCKET);
-    let mut quick = Quick::connect(&socket).unwrap();
+    let mut quick = BlockingClient::connect(&socket).unwrap();
     let why = pb::WhyRequest { job: encode(&JobRef { job: JobId(array), tasks: None, component: None }) };
     let answers = quick.why(&why).unwrap().answers;
     assert_eq!(answers.len(), TASKS);

@@ -34,5 +34,5 @@ pub fn slurmconf(data: &[u8]) {
 pub fn trace(data: &[u8]) {
     let text = gpun_compat::text::saved::decode(data);
     let _ = gpun_study::trace::read(&text, false);
-    let _ = gpun_study::campus::Description::parse(&text);
+    let _ = gpun_study::campus::CampusDescription::parse(&text);
 }

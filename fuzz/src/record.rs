@@ -9,7 +9,7 @@ use gpun_core::{
     mirror::{Table, decode},
     spec::JobSpec,
 };
-use gpun_init::{End, Order, Task};
+use gpun_init::{Order, ScriptExit, Task};
 use gpun_node::{
     ledger::Record,
     phase::{ExitRecord, Running},
@@ -65,10 +65,10 @@ fn take_record<'a>(data: &mut &'a [u8]) -> Option<MirrorRecord<'a>> {
 
 /// Decodes the records of a supervisor and of a container's process 1, which the job may have overwritten.
 pub fn shim(data: &[u8]) {
-    if let Some(end) = End::decode(data) {
+    if let Some(end) = ScriptExit::decode(data) {
         // The first encoding may truncate the reason to the file's size, but a second one must change nothing.
         let written = end.encode();
-        assert_eq!(End::decode(&written).map(|again| again.encode()), Some(written));
+        assert_eq!(ScriptExit::decode(&written).map(|again| again.encode()), Some(written));
     }
     if let Ok(task) = Task::decode(data) {
         assert_eq!(Task::decode(&task.encode()), Ok(task));

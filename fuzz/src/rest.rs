@@ -41,8 +41,8 @@ pub fn request(data: &[u8]) {
 /// Checks that the input is refused as a token, and that claims made from it pass the signature check once they are
 /// signed.
 pub fn token(data: &[u8]) {
-    assert_eq!(token::verify(b"key", &String::from_utf8_lossy(data), 10), Err(token::Invalid::Signature));
+    assert_eq!(token::verify(b"key", &String::from_utf8_lossy(data), 10), Err(token::TokenError::Signature));
     if let Ok(claims) = serde_json::from_slice(data) {
-        assert_ne!(token::verify(b"key", &token::sign(b"key", &claims), 10), Err(token::Invalid::Signature));
+        assert_ne!(token::verify(b"key", &token::sign(b"key", &claims), 10), Err(token::TokenError::Signature));
     }
 }

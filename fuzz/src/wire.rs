@@ -8,8 +8,8 @@ use std::{
 
 use gpun_proto::{
     pb,
-    quick::Quick,
-    step::{BadFrame, Frames, frame},
+    quick::BlockingClient,
+    step::{BadFrame, FrameReader, frame},
 };
 
 /// The most bytes that the fake server sends. More might not fit into the socket's buffer once the client stops
@@ -36,7 +36,7 @@ pub fn quick(data: &[u8]) {
             let _ = peer.read_exact(&mut [0; 25]).and_then(|()| peer.write_all(frames));
             let _ = peer.shutdown(Shutdown::Write);
         });
-        let mut quick = Quick::over(ours);
+        let mut quick = BlockingClient::over(ours);
         match call % 3 {
             0 => drop(quick.submit(&pb::SubmitRequest::default())),
             1 => drop(quick.list_jobs(&pb::ListJobsRequest::default(), drop)),
@@ -68,7 +68,7 @@ struct DecodedStream {
 
 /// Decodes messages from pieces of `size` bytes, up to the first invalid frame.
 fn decode_stream(bytes: &[u8], size: usize) -> DecodedStream {
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     let mut messages = Vec::new();
     for piece in bytes.chunks(size) {
         frames.push(piece);

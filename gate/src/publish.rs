@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gpun_proto::pb::{Publish, PublishAgain, Published};
-use gpun_proto::step::{Frames, GATE_SOCKET, by_folder, frame};
+use gpun_proto::step::{FrameReader, GATE_SOCKET, frame, with_short_path};
 use nix::unistd::{Uid, User};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::UCred;
@@ -34,11 +34,11 @@ impl PublishSocket {
     /// Listens in `folder`. The permissions in `mode` decide who may publish.
     pub fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
         let path = folder.join(GATE_SOCKET);
-        let is_in_use = by_folder(&path, std::os::unix::net::UnixStream::connect).is_ok();
+        let is_in_use = with_short_path(&path, std::os::unix::net::UnixStream::connect).is_ok();
         ensure!(!is_in_use, "another proxy already listens on {}", path.display());
         let _ = fs::remove_file(&path);
         let listener =
-            by_folder(&path, UnixListener::bind).with_context(|| format!("cannot make {}", path.display()))?;
+            with_short_path(&path, UnixListener::bind).with_context(|| format!("cannot make {}", path.display()))?;
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
         Ok(Self(listener))
     }
@@ -65,7 +65,7 @@ async fn serve_connection(mut stream: UnixStream, gate: Arc<Gate>) -> io::Result
 
 /// Returns `None` if the connection ends before the request does, or if the request is too long.
 async fn read_request(stream: &mut UnixStream) -> io::Result<Option<Publish>> {
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     let mut buffer = [0; 512];
     loop {
         if let Some(request) = frames.next_message().map_err(io::Error::other)? {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use gpun_proto::step::NO_SUCH_JOB;
-use gpun_ssh::flow::{self, Flow};
+use gpun_ssh::flow::{self, FlowControl};
 use russh::ChannelId;
 use russh::client::{self, Handle, Session};
 use russh::keys::PublicKeyOrCertificate;
@@ -44,12 +44,12 @@ pub struct Tunnels {
 
 struct Tunnel {
     ssh: Handle<SshHandler>,
-    flow: Flow,
+    flow: FlowControl,
     /// The `gpun ssh` process, which is killed when the tunnel is dropped.
     _carrier: Child,
 }
 
-struct SshHandler(Flow);
+struct SshHandler(FlowControl);
 
 impl client::Handler for SshHandler {
     type Error = russh::Error;
@@ -93,7 +93,7 @@ impl Tunnels {
             russh::Error::ChannelOpenFailure(_) => TunnelError::NotListening,
             _ => TunnelError::Unreachable,
         })?;
-        let (ours, theirs) = tokio::io::duplex(flow::PIECE);
+        let (ours, theirs) = tokio::io::duplex(flow::READ_BYTES);
         tokio::spawn(async move {
             tunnel.flow.clone().carry(channel, ours).await;
             tokio::time::sleep(LINGER).await;
@@ -143,8 +143,8 @@ impl Tunnels {
     async fn connect(&self, endpoint: &Endpoint) -> Result<Tunnel, TunnelError> {
         let mut carrier = self.spawn_carrier(endpoint)?;
         let (stdout, stdin) = carrier.stdout.take().zip(carrier.stdin.take()).ok_or(TunnelError::Unreachable)?;
-        let flow = Flow::default();
-        let config = client::Config { window_size: flow::WINDOW, ..Default::default() };
+        let flow = FlowControl::default();
+        let config = client::Config { window_size: flow::WINDOW_BYTES, ..Default::default() };
         let handshake = async {
             let stream = tokio::io::join(flow::read_ahead(stdout), stdin);
             let mut ssh = client::connect_stream(config.into(), stream, SshHandler(flow.clone())).await?;

@@ -16,7 +16,7 @@ use arc_swap::ArcSwap;
 use gpun_proto::{
     errand::{Errand, dial},
     folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
-    trust::{Authority, Far, Tls},
+    trust::{Authority, RemoteStream, Tls},
 };
 use gpun_raft_store::Member;
 use tokio::{
@@ -106,7 +106,7 @@ impl Keys {
     }
 
     /// Installs the key that a controller hands over. The answer is empty on success, and otherwise the error's text.
-    pub async fn receive(&self, mut stream: Far) -> io::Result<()> {
+    pub async fn receive(&self, mut stream: RemoteStream) -> io::Result<()> {
         let text = read_message(&mut stream).await?;
         let problem = match block_in_place(|| self.install(&String::from_utf8_lossy(&text))) {
             Ok(()) => String::new(),

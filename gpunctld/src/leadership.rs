@@ -52,8 +52,8 @@ use tonic::transport::{Server, server::Router};
 
 use crate::{
     api::{
-        access::Access, grpc::Grpc, guard::GuardedService, hold::Holds, http, metrics, read::listing::Listings,
-        service::Service,
+        access::HttpAuth, grpc::GrpcService, guard::GuardedService, hold::HoldCalls, http, metrics,
+        read::listing::Listings, service::Service,
     },
     config::{
         Config,
@@ -61,15 +61,15 @@ use crate::{
     },
     keys::Keys,
     leader::{
-        event::Event,
+        event::LoopEvent,
         mail::Mailer,
         retention,
         shell::{EVENTS_MAX, Shell},
-        volatile::{About, Volatile},
+        volatile::{ControllerInfo, VolatileState},
     },
-    log::{app::App, propose::Proposer},
+    log::{app::StateMachine, propose::Proposer},
     network::{join::Admission, listeners::LeaderServices, nodes::NodeService, relay::RelayService},
-    users::Users,
+    users::UserDirectory,
 };
 
 /// How long the end of a term waits for calls under way.
@@ -87,14 +87,14 @@ const HEADERS_MAX_BYTES: u32 = 16 << 10;
 
 /// The parts of a controller that outlast its terms as leader, and from which each term is started.
 pub struct Leadership {
-    pub store: Store<App>,
+    pub store: Store<StateMachine>,
     pub config: Config,
     pub keys: Arc<Keys>,
     /// This controller's number and address in the Raft group.
     pub member: Member,
-    pub about: About,
+    pub about: ControllerInfo,
     /// The limits on the number of connections.
-    pub limits: gpun_proto::admission::Limits,
+    pub limits: gpun_proto::admission::ConnectionLimits,
     /// Tells the listeners where to send connections. It holds `None` while this member does not lead.
     pub services: watch::Sender<Option<LeaderServices>>,
 }
@@ -143,7 +143,7 @@ impl Leadership {
         }
         self.record_own_address().await;
 
-        let volatile = Arc::new(Volatile::default());
+        let volatile = Arc::new(VolatileState::default());
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let shell = Shell::new(
             self.store.clone(),
@@ -174,8 +174,8 @@ impl Leadership {
         &self,
         term: &mut Term,
         proposer: Proposer,
-        volatile: Arc<Volatile>,
-        events: mpsc::Sender<Event>,
+        volatile: Arc<VolatileState>,
+        events: mpsc::Sender<LoopEvent>,
     ) -> LeaderServices {
         let Self { store, config, keys, about, .. } = self;
         let node_service = NodeService {
@@ -199,14 +199,14 @@ impl Leadership {
             keys: keys.clone(),
             proposer,
             volatile: volatile.clone(),
-            users: Arc::new(Users::default()),
+            users: Arc::new(UserDirectory::default()),
             listings: Listings::default(),
             about: about.clone(),
-            access: Access::new(config.rest.clone()),
-            holds: Holds::new(events.clone(), term.stop.subscribe()),
+            access: HttpAuth::new(config.rest.clone()),
+            holds: HoldCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
         };
-        let service = Grpc(GuardedService::new(service));
+        let service = GrpcService(GuardedService::new(service));
 
         let (http, http_connections) = mpsc::channel(1);
         term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits));
@@ -332,7 +332,7 @@ impl Term {
 }
 
 /// Returns the gRPC services for users. They share one meter, which counts their calls in `volatile`.
-fn user_router(service: Grpc, volatile: Arc<Volatile>) -> Router {
+fn user_router(service: GrpcService, volatile: Arc<VolatileState>) -> Router {
     let web = WebServer::new(service.clone());
     let members = MembersServer::new(service.clone());
     let queue = QueueServer::new(service.clone());
@@ -342,10 +342,10 @@ fn user_router(service: Grpc, volatile: Arc<Volatile>) -> Router {
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
     let controller = Metered::new(controller, volatile);
     limited_server(CLIENT_CALLS_MAX)
-        .add_service(controller.beside(lists))
-        .add_service(controller.beside(members))
-        .add_service(controller.beside(web))
-        .add_service(controller.beside(queue))
+        .add_service(controller.sharing_limit(lists))
+        .add_service(controller.sharing_limit(members))
+        .add_service(controller.sharing_limit(web))
+        .add_service(controller.sharing_limit(queue))
         .add_service(controller)
 }
 
@@ -362,16 +362,16 @@ fn limited_server(calls_max: u32) -> Server {
 }
 
 /// Sends the event loop an event each second, and whenever entries have been applied.
-async fn send_ticks(store: Store<App>, events: mpsc::Sender<Event>) {
+async fn send_ticks(store: Store<StateMachine>, events: mpsc::Sender<LoopEvent>) {
     let mut applied = store.watch_applied();
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     loop {
         let event = tokio::select! {
             changed = applied.changed() => match changed {
-                Ok(()) => Event::Leader(gpun_control::Event::Applied),
+                Ok(()) => LoopEvent::Leader(gpun_control::Event::Applied),
                 Err(_) => return,
             },
-            _ = seconds.tick() => Event::Leader(gpun_control::Event::Second),
+            _ = seconds.tick() => LoopEvent::Leader(gpun_control::Event::Second),
         };
         if events.send(event).await.is_err() {
             return;

@@ -35,10 +35,10 @@ use crate::{
     config::Config,
     depot::Depot,
     keys::Keys,
-    leader::volatile::About,
+    leader::volatile::ControllerInfo,
     leadership::Leadership,
     log::{
-        app::App,
+        app::StateMachine,
         propose::{Proposer, clock_now},
     },
     network::{http, listeners::Listeners, peers::RaftTransport, ports},
@@ -74,7 +74,7 @@ pub struct StartOptions<'a> {
 
 /// Runs a controller until it gets SIGTERM or SIGINT, or is removed from the cluster.
 pub async fn run(options: &StartOptions<'_>) -> anyhow::Result<()> {
-    let app = App::default();
+    let app = StateMachine::default();
     let too_old = app.too_old.clone();
     let is_first = controller_dir(options.cluster, options.number) == options.cluster;
     let number = if is_first { folders::first_controller(options.cluster) } else { Some(options.number) };
@@ -89,7 +89,7 @@ pub async fn run(options: &StartOptions<'_>) -> anyhow::Result<()> {
     }
 }
 
-async fn serve(options: &StartOptions<'_>, app: App) -> anyhow::Result<()> {
+async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<()> {
     let started = clock_now();
     let StartOptions { cluster, number, .. } = *options;
     let config = Config::read(cluster)?;
@@ -110,7 +110,7 @@ async fn serve(options: &StartOptions<'_>, app: App) -> anyhow::Result<()> {
     }
 
     let cluster_dir = fs::canonicalize(cluster)?.to_string_lossy().into_owned();
-    let about = About { host: host_name(), started, cluster_dir, more: Arc::default() };
+    let about = ControllerInfo { host: host_name(), started, cluster_dir, more: Arc::default() };
     let (services, watch_services) = watch::channel(None);
     let member = Member { node_id: number, addr: link_address.clone() };
     // The depot stops at twice the log's minimum of free space, so that it cannot block the log.
@@ -196,12 +196,12 @@ fn load_rest_keys(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
 /// Opens the store in `dir`, and finishes a restore from a backup if one is under way.
 async fn open_store(
     options: &StartOptions<'_>,
-    app: App,
+    app: StateMachine,
     dir: &Path,
     config: &Config,
     tls: &Tls,
     link_address: &str,
-) -> anyhow::Result<Store<App>> {
+) -> anyhow::Result<Store<StateMachine>> {
     let state_dir = dir.join("state");
     let restored_mark = state_dir.join(RESTORED_FILE);
     fs::create_dir_all(&state_dir)?;
@@ -235,7 +235,7 @@ async fn open_store(
 }
 
 /// Skips the job numbers that may have been used since a backup. Nodes, output files and people still know those jobs.
-async fn skip_job_numbers(store: &Store<App>) -> Result<(), ProposeError> {
+async fn skip_job_numbers(store: &Store<StateMachine>) -> Result<(), ProposeError> {
     let age_s = clock_now().since_s(store.view().view.now());
     let count = (JOBS_AFTER_BACKUP + age_s.min(MONTH_S)) as u32;
     Proposer::start(store.clone(), 1).propose(Command::SkipJobNumbers { count }).await?;
@@ -245,7 +245,7 @@ async fn skip_job_numbers(store: &Store<App>) -> Result<(), ProposeError> {
 /// Checks that the other members know this one at its address, and founds the Raft group at a cluster's first start.
 async fn prepare_membership(
     options: &StartOptions<'_>,
-    store: &Store<App>,
+    store: &Store<StateMachine>,
     dir: &Path,
     config: &Config,
     link_address: &str,
@@ -316,7 +316,7 @@ fn recovery_advice(options: &StartOptions<'_>) -> String {
 /// Returns the error for a store that has stopped, with advice. `why` is used if the store names no reason itself.
 ///
 /// The reason can be damage, which RocksDB finds only when it reads the block. That may be days after the start.
-fn store_failure(store: &Store<App>, options: &StartOptions<'_>, why: &str) -> anyhow::Error {
+fn store_failure(store: &Store<StateMachine>, options: &StartOptions<'_>, why: &str) -> anyhow::Error {
     let why = store.status().failed.unwrap_or_else(|| why.to_owned());
     if gpun_raft_store::is_damage(&why) {
         return anyhow::anyhow!("the store is damaged: {why}{}", recovery_advice(options));
@@ -348,7 +348,7 @@ fn open_error_advice(error: &OpenError, options: &StartOptions<'_>) -> String {
 }
 
 /// Waits until the store stops with an error or its disk takes no more writes, and returns the reason.
-async fn wait_for_store_failure(store: &Store<App>) -> String {
+async fn wait_for_store_failure(store: &Store<StateMachine>) -> String {
     let mut role = store.watch_role();
     let mut disk_checks = tokio::time::interval(DISK_CHECK_INTERVAL);
     loop {
@@ -409,7 +409,7 @@ mod tests {
                 cluster: "c".into(),
                 ..gpun_raft_store::Config::new(dir.path().join("state"), 1)
             };
-            let store = Store::open(config, App::default(), Arc::new(NoTransport)).await.unwrap();
+            let store = Store::open(config, StateMachine::default(), Arc::new(NoTransport)).await.unwrap();
             store.initialize_single("here").await.unwrap();
             store.propose(unreadable(ENTRY_VERSION)).await.expect("no member reads it, so all refuse it");
             let (before, _) = store.propose(entry(ENTRY_VERSION)).await.unwrap();

@@ -12,7 +12,7 @@ use std::{
 use gpun_core::{partition::Partition, settings::Settings, version};
 use gpun_proto::{
     encode, folders, pb, peers,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use gpun_raft_store::{Member, Store};
 use tokio::{sync::oneshot, time::sleep};
@@ -20,7 +20,7 @@ use tokio::{sync::oneshot, time::sleep};
 use crate::{
     config::offer::{self, FileStatus},
     leadership::Leadership,
-    log::app::{App, version_to_write},
+    log::app::{StateMachine, version_to_write},
 };
 
 /// How often the members and the leader are polled.
@@ -32,7 +32,7 @@ const SUSPECT_REMOVAL_AFTER: Duration = Duration::from_secs(3);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the file behind [`folders::peers`] up to date.
-pub async fn track_peers(store: &Store<App>, cluster: &Path, number: u64) -> Infallible {
+pub async fn track_peers(store: &Store<StateMachine>, cluster: &Path, number: u64) -> Infallible {
     let mut last_written = None;
     loop {
         let members = members(store);
@@ -45,7 +45,7 @@ pub async fn track_peers(store: &Store<App>, cluster: &Path, number: u64) -> Inf
     }
 }
 
-fn members(store: &Store<App>) -> Vec<Member> {
+fn members(store: &Store<StateMachine>) -> Vec<Member> {
     store.status().members.into_iter().map(|status| status.member).collect()
 }
 
@@ -124,7 +124,7 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
 ///
 /// The leader stops speaking to a member that it removes, so the member may never see the entry that removes it. It
 /// asks the others whenever it has been without a leader for a while.
-pub async fn wait_for_removal(store: &Store<App>, cluster: &Path, number: u64) {
+pub async fn wait_for_removal(store: &Store<StateMachine>, cluster: &Path, number: u64) {
     // The last time at which this member led a majority, or asked the others.
     let mut last_assured = Instant::now();
     loop {
@@ -153,7 +153,7 @@ pub async fn wait_for_removal(store: &Store<App>, cluster: &Path, number: u64) {
 async fn ask_leader<T: Send + 'static>(
     cluster: &Path,
     addresses: Vec<String>,
-    call: impl FnMut(&mut Quick) -> Result<T, CallError> + Send + 'static,
+    call: impl FnMut(&mut BlockingClient) -> Result<T, CallError> + Send + 'static,
 ) -> Result<T, CallError> {
     let cluster = cluster.to_owned();
     let (sender, answer) = oneshot::channel();

@@ -1,6 +1,6 @@
 //! Looks up users and groups in this machine's directory (NSS).
 //!
-//! A lookup may ask a directory server. Only [`Users::remembered`] is sure not to block.
+//! A lookup may ask a directory server. Only [`UserDirectory::cached_owner`] is sure not to block.
 
 use std::{
     collections::HashMap,
@@ -17,9 +17,9 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 /// The home of users whom the directory does not know.
 const FALLBACK_HOME: &str = "/";
 
-/// The directory of users, with a cache for [`Users::owner`].
+/// The directory of users, with a cache for [`UserDirectory::owner`].
 #[derive(Default)]
-pub struct Users {
+pub struct UserDirectory {
     /// The key is a uid and a gid.
     cache: Mutex<HashMap<(u32, u32), CachedOwner>>,
 }
@@ -35,9 +35,9 @@ impl CachedOwner {
     }
 }
 
-impl Users {
+impl UserDirectory {
     /// Returns the owner if it is in the cache.
-    pub fn remembered(&self, uid: u32, gid: u32) -> Option<Owner> {
+    pub fn cached_owner(&self, uid: u32, gid: u32) -> Option<Owner> {
         let cache = self.cache.lock().ok()?;
         let cached = cache.get(&(uid, gid))?;
         cached.is_fresh().then(|| cached.owner.clone())
@@ -45,7 +45,7 @@ impl Users {
 
     /// Returns the names, groups and home that belong to a uid and gid. An unknown id has its number as its name.
     pub fn owner(&self, uid: u32, gid: u32) -> Owner {
-        if let Some(owner) = self.remembered(uid, gid) {
+        if let Some(owner) = self.cached_owner(uid, gid) {
             return owner;
         }
         let owner = look_up_owner(uid, gid);
@@ -57,12 +57,12 @@ impl Users {
     }
 
     /// Returns the gid of a user's primary group.
-    pub fn gid(&self, uid: u32) -> Option<u32> {
+    pub fn primary_gid(&self, uid: u32) -> Option<u32> {
         User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw())
     }
 
     /// Returns the gid of a group that is given by name or number.
-    pub fn group(&self, name: &str) -> Option<u32> {
+    pub fn gid_of_group(&self, name: &str) -> Option<u32> {
         let found = Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw());
         found.or_else(|| name.parse().ok())
     }
@@ -73,7 +73,7 @@ impl Users {
     }
 
     /// Returns the uid of a user who is given by name or number.
-    pub fn uid(&self, name: &str) -> Option<u32> {
+    pub fn uid_of_user(&self, name: &str) -> Option<u32> {
         self.uid_of_name(name).or_else(|| name.parse().ok())
     }
 }
@@ -107,13 +107,13 @@ mod tests {
 
     #[test]
     fn root_has_a_name_and_a_stranger_has_a_number() {
-        let users = Users::default();
+        let users = UserDirectory::default();
         let root = users.owner(0, 0);
         assert_eq!((root.user.as_str(), root.group.as_str()), ("root", "root"));
         let stranger = users.owner(3_999_999_999, 3_999_999_998);
         assert_eq!((stranger.user.as_str(), stranger.group.as_str()), ("3999999999", "3999999998"));
-        assert_eq!((users.uid("root"), users.gid(0)), (Some(0), Some(0)));
-        assert_eq!(users.uid("4242"), Some(4242));
-        assert_eq!(users.uid("no-such-user"), None);
+        assert_eq!((users.uid_of_user("root"), users.primary_gid(0)), (Some(0), Some(0)));
+        assert_eq!(users.uid_of_user("4242"), Some(4242));
+        assert_eq!(users.uid_of_user("no-such-user"), None);
     }
 }

@@ -139,7 +139,7 @@ impl Bench {
             bind(&run, "/home", false),
             bind(&run, "/.gpun", false),
         ];
-        let parts = gpund::container::bundle::Parts {
+        let parts = gpund::container::bundle::BundleParts {
             folder: Path::new("/"),
             rootfs: &bundle.join("rootfs"),
             read_only: true,

@@ -10,9 +10,12 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use crate::container::image::IMAGE_PERCENT;
-use crate::launch::spec::{Pace, Place};
-use crate::sys::probe::{self, Stated, StatedError};
-pub(crate) use crate::sys::program;
+use crate::launch::spec::{VaultLocation, VaultRateLimit};
+pub(crate) use crate::sys::find_program;
+use crate::sys::probe::{self, StatedError, StatedResources};
+
+#[doc(hidden)]
+pub use self::MachineConfig as Machine;
 
 /// The node daemon of gpunion: runs the cluster's jobs on this machine.
 #[derive(Debug, Parser)]
@@ -84,8 +87,8 @@ impl Args {
     }
 
     /// Returns the sizes that the command line gives in place of those found. Fails on an invalid `--gres`.
-    pub fn stated(&self) -> Result<Stated, StatedError> {
-        Ok(Stated {
+    pub fn stated(&self) -> Result<StatedResources, StatedError> {
+        Ok(StatedResources {
             cpus: self.cpus,
             sockets: self.sockets,
             cores: self.cores,
@@ -102,7 +105,7 @@ impl Args {
 /// The contents of `gpund.toml`. Every key is optional.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Machine {
+pub struct MachineConfig {
     /// The machine takes only sealed jobs, whatever a controller says.
     pub apart: bool,
     /// The OCI runtime. `None` means `runc` from the usual folders.
@@ -149,7 +152,7 @@ pub struct Machine {
     pub gpu_idle_ends: bool,
 }
 
-impl Default for Machine {
+impl Default for MachineConfig {
     fn default() -> Self {
         Self {
             apart: false,
@@ -201,7 +204,7 @@ pub enum MachineError {
     NoRuntime,
 }
 
-impl Machine {
+impl MachineConfig {
     /// Returns all host folders that jobs without an image can write.
     pub fn shared_folders(&self) -> Vec<PathBuf> {
         let mut folders = self.writable.clone();
@@ -212,13 +215,13 @@ impl Machine {
     }
 
     /// Returns where a node keeps its checkpoints.
-    pub fn place(&self, cluster_dir: &Path, node_dir: &Path) -> Place {
-        let pace = Pace { mib_s: self.vault_mib_s, file: node_dir.join("vault.pace") };
-        Place {
+    pub fn place(&self, cluster_dir: &Path, node_dir: &Path) -> VaultLocation {
+        let pace = VaultRateLimit { mib_s: self.vault_mib_s, file: node_dir.join("vault.pace") };
+        VaultLocation {
             at: self.vault.clone().unwrap_or_else(|| cluster_dir.join("vault").to_string_lossy().into_owned()),
             options: self.vault_options.clone(),
             pace: (self.vault_mib_s > 0).then_some(pace),
-            ..Place::default()
+            ..VaultLocation::default()
         }
     }
 
@@ -274,7 +277,7 @@ impl Machine {
         if let Some(named) = &self.runc {
             return Ok(named.clone());
         }
-        program("runc").ok_or(MachineError::NoRuntime)
+        find_program("runc").ok_or(MachineError::NoRuntime)
     }
 
     /// Returns the path of CRIU, or `None` if it is not installed.
@@ -285,7 +288,7 @@ impl Machine {
         if Path::new(OWN_CRIU).is_file() {
             return Some(OWN_CRIU.into());
         }
-        program("criu")
+        find_program("criu")
     }
 }
 
@@ -309,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_manual_pages_have_every_key_and_option() {
-        let error = toml::from_str::<Machine>("no_such_key = 1\n").unwrap_err();
+        let error = toml::from_str::<MachineConfig>("no_such_key = 1\n").unwrap_err();
         let (_, known) = error.message().split_once("expected").unwrap();
         let keys: BTreeSet<String> = known.split('`').skip(1).step_by(2).map(str::to_owned).collect();
         let page = include_str!("../../man/man5/gpund.toml.5");
@@ -353,17 +356,17 @@ mod tests {
 
     #[test]
     fn the_machines_file_has_defaults_and_names_the_line() {
-        let usual = Machine::parse("").unwrap();
-        assert_eq!(usual, Machine::default());
+        let usual = MachineConfig::parse("").unwrap();
+        assert_eq!(usual, MachineConfig::default());
         assert_eq!(
             (usual.pids_max, usual.tmp_percent, usual.image_percent, usual.image_cache_percent),
             (16_384, 25, 50, 25)
         );
         assert_eq!(usual.writable, ["/home", "/scratch", "/data"].map(PathBuf::from));
-        let some = Machine::parse("pids_max = 5\nwritable = [\"/w\"]\n").unwrap();
+        let some = MachineConfig::parse("pids_max = 5\nwritable = [\"/w\"]\n").unwrap();
         assert_eq!((some.pids_max, some.writable), (5, vec![PathBuf::from("/w")]));
         for (text, words) in [("pids_max = 5\npid = 3\n", "line 2"), ("\n\npids_max = -1", "line 3"), ("x", "line 1")] {
-            let error = Machine::parse(text).unwrap_err().to_string();
+            let error = MachineConfig::parse(text).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::sys::tree::{self, Amount};
+use crate::sys::tree::{self, DiskUsage};
 
 /// A measurement is repeated after this many times as long as it took.
 const REST_FACTOR: u32 = 200;
@@ -41,7 +41,7 @@ impl DiskUse {
         // This is a plain thread, because the daemon would wait for a blocking task of tokio before it exits.
         let spawned = std::thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
             let begun = Instant::now();
-            let amount = tree::measure(&node_dir, Amount { bytes: u64::MAX, files: u64::MAX }).ok().flatten();
+            let amount = tree::measure(&node_dir, DiskUsage { bytes: u64::MAX, files: u64::MAX }).ok().flatten();
             let rest = REST_MIN.max(begun.elapsed() * REST_FACTOR);
             let _ =
                 result.set(Measurement { bytes: amount.map(|amount| amount.bytes), next_due: Instant::now() + rest });

@@ -9,7 +9,7 @@ use gpun_core::desired::Desired;
 use gpun_core::{Digest, JobId};
 use gpun_node::agent::Key;
 use gpun_node::phase::{Leaving, Phase};
-use gpun_proto::admission::Pass;
+use gpun_proto::admission::ConnectionPermit;
 use gpun_proto::pb::{self, FromNode, FromStep, OwnerAnswer, StepHello, from_step, owner_ask};
 use gpun_proto::seal::Session;
 use gpun_proto::step::frame;
@@ -92,7 +92,7 @@ pub struct StepRequest {
     /// The challenge that the hello had to answer. `None` means that the client is on this machine.
     pub nonce: Option<[u8; 32]>,
     /// Counts this connection against its user's limit.
-    pub pass: Pass,
+    pub pass: ConnectionPermit,
 }
 
 impl StepRequest {
@@ -135,5 +135,5 @@ impl StepRequest {
 #[derive(Debug)]
 pub struct StepConnection {
     _stream: StdStream,
-    _pass: Pass,
+    _pass: ConnectionPermit,
 }

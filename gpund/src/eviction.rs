@@ -127,7 +127,7 @@ pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
 pub fn write(node_dir: &Path, order: Option<&EvictionOrder>) -> io::Result<()> {
     match order {
         Some(order) => write_json(&file(node_dir), order, true),
-        None => crate::sys::gone_is_fine(fs::remove_file(file(node_dir))),
+        None => crate::sys::ignore_not_found(fs::remove_file(file(node_dir))),
     }
 }
 

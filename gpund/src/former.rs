@@ -68,17 +68,17 @@ pub mod leave {
 pub mod ledger {
     pub use gpun_node::ledger::*;
 
-    use gpun_core::{checkpoint::Checkpoint, command::Ended};
+    use gpun_core::{checkpoint::Checkpoint, command::PartEndReport};
     use gpun_node::{agent, ledger, phase};
 
-    use crate::sys::processor::found;
+    use crate::sys::processor::features;
 
     pub fn checkpoint(saved: &phase::Leaving, started_ms: u64) -> Option<Checkpoint> {
-        ledger::checkpoint(saved, started_ms, &found())
+        ledger::checkpoint(saved, started_ms, &features())
     }
 
-    pub fn ended(exit: &phase::ExitRecord, sent: &agent::Sent) -> Ended {
-        ledger::ended(exit, sent, &found())
+    pub fn ended(exit: &phase::ExitRecord, sent: &agent::Sent) -> PartEndReport {
+        ledger::ended(exit, sent, &features())
     }
 }
 

@@ -15,13 +15,13 @@ use gpun_proto::pb;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-use crate::config::Machine;
+use crate::config::MachineConfig;
 use crate::container::embed;
-use crate::gpu::Gpus;
+use crate::gpu::NodeGpus;
 use crate::launch::folder::STREAMS;
 use crate::launch::spec::{
-    CpuLimit, Hooks, ImageRoot, InDepot, LaunchSpec, Limits, Means, Mount, Moves, OpenMode, Place, Rlimit, Root,
-    Sealed, Stdio,
+    CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, LaunchSpec, Limits, Mount, MoveFacts, OpenMode, Rlimit,
+    Root, Sealed, Stdio, VaultLocation,
 };
 use crate::sys::identity::Identity;
 use crate::sys::probe;
@@ -31,9 +31,12 @@ use crate::sys::text::{RawText, to_hex};
 #[doc(hidden)]
 pub use crate::former::launcher::*;
 
+#[doc(hidden)]
+pub use self::NodeSettings as Site;
+
 /// The settings of this node that go into every launch.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct NodeSettings {
     pub node_name: String,
     pub cluster_dir: PathBuf,
     pub node_dir: PathBuf,
@@ -55,13 +58,13 @@ pub struct Site {
     /// The programs that run before and after each job.
     pub hooks: Hooks,
     /// CRIU and the vault, which checkpoints need.
-    pub means: Means,
+    pub means: CheckpointTools,
     /// The number of CPUs was configured instead of found, so jobs are not bound to CPUs and have no quota.
     pub cpus_stated: bool,
     /// The node's generic resources, as they were registered. Jobs get no device files except those listed here.
     pub gres: Vec<GresInventory>,
     /// The GPUs in `gres` that the driver reported.
-    pub gpus: Arc<Gpus>,
+    pub gpus: Arc<NodeGpus>,
     /// The node takes only sealed jobs.
     pub apart: bool,
     /// The limit for all unpacked images together, in bytes.
@@ -118,9 +121,9 @@ pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
     format!("/gpun_{}_{node}", cluster.get(..8).unwrap_or(&cluster))
 }
 
-impl Site {
+impl NodeSettings {
     /// Collects the settings of the node `name`, and installs `gpun-init` in the node's folder.
-    pub fn new(machine: &Machine, cluster_dir: &Path, name: &str, inventory: &Inventory) -> anyhow::Result<Self> {
+    pub fn new(machine: &MachineConfig, cluster_dir: &Path, name: &str, inventory: &Inventory) -> anyhow::Result<Self> {
         let node_dir = cluster_dir.join("nodes").join(name);
         Ok(Self {
             node_name: name.to_owned(),
@@ -135,7 +138,7 @@ impl Site {
             cpus: inventory.cpus,
             image_percent: machine.image_percent,
             hooks: Hooks { prolog: machine.prolog.clone(), epilog: machine.epilog.clone() },
-            means: Means { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
+            means: CheckpointTools { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
             cpus_stated: inventory.stated,
             gres: inventory.gres.clone(),
             gpus: Arc::default(),
@@ -192,11 +195,11 @@ impl Site {
         spec.stdio.stderr =
             if is_joined { spec.stdio.stdout.clone() } else { sealed_output(&spec.stdio.stderr, stderr_name) };
 
-        spec.means.vault = Place {
+        spec.means.vault = VaultLocation {
             at: spec.depot.to_string_lossy().into_owned(),
             job: Some((spec.job_id, spec.attempt)),
             pace: self.means.vault.pace.clone(),
-            ..Place::default()
+            ..VaultLocation::default()
         };
         Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), ..spec })
     }
@@ -222,7 +225,7 @@ impl Site {
         let stderr = if launch.std_err.is_empty() { &launch.std_out } else { &launch.std_err };
         let gpus = launch.limits.iter().flat_map(|limits| &limits.gres).filter(|share| share.name == GPU);
         Ok(LaunchSpec {
-            gpus: self.gpus.give(gpus.flat_map(|share| share.positions.iter().copied()), launch.gpu_unsavable),
+            gpus: self.gpus.for_launch(gpus.flat_map(|share| share.positions.iter().copied()), launch.gpu_unsavable),
             job_id: launch.job_id,
             attempt: launch.attempt,
             node_name: self.node_name.clone(),
@@ -263,7 +266,7 @@ impl Site {
             resume: checkpoint_name(&launch.resume),
             resume_before: checkpoint_name(&launch.resume_before),
             resume_at: launch.resume_at.parse().ok(),
-            moves: Moves {
+            moves: MoveFacts {
                 notice: launch.course.clone(),
                 is_latest: launch.resume_is_latest,
                 nodes: launch.nodes,
@@ -329,7 +332,7 @@ impl Site {
             let writable = self.writable.iter().filter(|path| path.is_dir()).cloned().collect();
             return Ok(Root::Host { writable });
         };
-        let in_depot = InDepot::read(&image.pinned);
+        let in_depot = DepotImage::read(&image.pinned);
         let path = match in_depot {
             Some(_) => image.path.as_str().into(),
             None => absolute("the container image", image.path.as_bytes())?,
@@ -401,8 +404,8 @@ fn absolute(what: &'static str, path: &[u8]) -> Result<RawText, BadLaunch> {
 mod tests {
     use super::*;
 
-    fn site(cpus_stated: bool) -> Site {
-        Site {
+    fn site(cpus_stated: bool) -> NodeSettings {
+        NodeSettings {
             node_name: "n1".into(),
             cluster_dir: "/srv/c1".into(),
             node_dir: "/srv/c1/nodes/n1".into(),
@@ -415,7 +418,7 @@ mod tests {
             cpus: 8,
             image_percent: 50,
             hooks: Hooks::default(),
-            means: Means::default(),
+            means: CheckpointTools::default(),
             cpus_stated,
             gres: ["gpu:a:2:/dev/a0,/dev/a1", "net:100", "gpu:none:1", "gpu:b:1:/dev/b0"]
                 .map(|text| crate::sys::probe::gres(text).unwrap())
@@ -461,7 +464,8 @@ mod tests {
         let cluster = tempfile::tempdir().unwrap();
         let rows = [("", false, false), ("direct_start = true", false, true), ("apart = true", true, false)];
         for (text, is_apart, starts_directly) in rows {
-            let site = Site::new(&toml::from_str(text).unwrap(), cluster.path(), "n1", &Inventory::default()).unwrap();
+            let site =
+                NodeSettings::new(&toml::from_str(text).unwrap(), cluster.path(), "n1", &Inventory::default()).unwrap();
             assert_eq!((site.spec(&launch()) == Err(BadLaunch::Apart), site.direct_start), (is_apart, starts_directly));
         }
     }
@@ -478,7 +482,7 @@ mod tests {
             (u32::MAX, 1, u32::MAX, 5000),
         ];
         for (cpus, of_node, machine_pids, most) in rows {
-            let site = Site { cpus: of_node, machine_pids, ..site(false) };
+            let site = NodeSettings { cpus: of_node, machine_pids, ..site(false) };
             assert_eq!(site.pids_of_job(cpus), most, "{cpus} of {of_node}");
         }
         let shared = tempfile::tempdir().unwrap();
@@ -524,8 +528,8 @@ mod tests {
     #[test]
     fn the_cgroup_parent_differs_by_cluster_and_node() {
         let one = site(false);
-        let other = Site { cluster_dir: "/srv/c2".into(), ..site(false) };
-        let node = Site { node_name: "n/2".into(), ..site(false) };
+        let other = NodeSettings { cluster_dir: "/srv/c2".into(), ..site(false) };
+        let node = NodeSettings { node_name: "n/2".into(), ..site(false) };
         assert!(one.cgroup_parent().starts_with("/gpun_") && one.cgroup_parent().ends_with("_n1"));
         assert_ne!(one.cgroup_parent(), other.cgroup_parent());
         assert_eq!(node.cgroup_parent().matches('/').count(), 1);
@@ -570,11 +574,11 @@ mod tests {
 
     #[test]
     fn a_machine_that_is_apart_runs_only_what_has_nothing_of_it() {
-        let site = Site { apart: true, ..site(false) };
+        let site = NodeSettings { apart: true, ..site(false) };
         assert_eq!(site.spec(&launch()), Err(BadLaunch::Apart));
         let digest = gpun_core::Digest([1; 32]);
         let pinned =
-            gpun_core::depot::Pinned { digest, bytes: 1, architectures: vec![], is_sent: false, is_there: true };
+            gpun_core::depot::PinnedImage { digest, bytes: 1, architectures: vec![], is_sent: false, is_there: true };
         let image = pb::Image { path: "ubuntu".into(), work_dir: None, pinned: gpun_proto::encode(&pinned) };
         let sealed = pb::Launch { sealed: true, image: Some(image), std_err: b"/etc/passwd".to_vec(), ..launch() };
         let mount = |source: &str, cluster| pb::Mount {

@@ -12,19 +12,19 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use gpun_core::node::Inventory;
-use gpun_proto::admission::{Gate, Limits, raise_file_limit};
+use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
 use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
 use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
 use gpun_proto::trust::{Badge, Tls};
 use gpund::checkpoint::vault::Vault;
-use gpund::checkpoint::vault::direct::Desk;
-use gpund::config::{Args, Machine};
+use gpund::checkpoint::vault::direct::VaultServer;
+use gpund::config::{Args, MachineConfig};
 use gpund::container::image;
 use gpund::daemon::Daemon;
 use gpund::event::Event;
-use gpund::gpu::{Gpus, monitor};
-use gpund::launch::spec::Place;
-use gpund::launcher::{Site, cgroup_parent};
+use gpund::gpu::{NodeGpus, monitor};
+use gpund::launch::spec::VaultLocation;
+use gpund::launcher::{NodeSettings, cgroup_parent};
 use gpund::network::controller::{ControllerLink, remembered};
 use gpund::network::users::{self, ControllerRoute};
 use gpund::network::{owner, steps};
@@ -137,8 +137,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn read_machine(cluster_dir: &Path) -> Result<Machine> {
-    Ok(Machine::read(&cluster_dir.join("gpund.toml"))?)
+fn read_machine(cluster_dir: &Path) -> Result<MachineConfig> {
+    Ok(MachineConfig::read(&cluster_dir.join("gpund.toml"))?)
 }
 
 /// Returns the path of the `gpund-shim` program.
@@ -161,8 +161,8 @@ fn lift_hard_limits() {
 /// Everything that is prepared before the asynchronous runtime starts.
 struct NodeSetup {
     name: String,
-    machine: Machine,
-    site: Site,
+    machine: MachineConfig,
+    site: NodeSettings,
     shim: PathBuf,
     tls: Tls,
     inventory: Inventory,
@@ -184,7 +184,7 @@ struct Sockets {
     /// The port for an srun on another machine.
     network: Option<TcpListener>,
     /// Serves checkpoints to other nodes on that port.
-    desk: Option<Desk>,
+    desk: Option<VaultServer>,
 }
 
 fn run(args: &Args, file_limit: u64) -> Result<()> {
@@ -202,7 +202,7 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let keep_images = Duration::from_secs(u64::from(setup.machine.image_keep_days) * 86_400);
     runtime.spawn(keep_house(image::store(&setup.site.share()), keep_images, setup.site.means.vault.clone()));
-    runtime.block_on(serve(setup, Gate::new(Limits::for_files(file_limit))))?;
+    runtime.block_on(serve(setup, ConnectionLimiter::new(ConnectionLimits::for_files(file_limit))))?;
 
     for path in socket_paths {
         let _ = fs::remove_file(path);
@@ -227,8 +227,9 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
         stated.tmp_disk_mib.get_or_insert_with(|| probe::disk_mib(node_dir));
     }
     let shim = shim()?;
-    let (gpus, gpu_gres) = Gpus::open((&shim, machine.criu()), node_dir, driver_root(args, &machine), &mut stated.gres)
-        .with_context(|| cannot_create(node_dir))?;
+    let (gpus, gpu_gres) =
+        NodeGpus::open((&shim, machine.criu()), node_dir, driver_root(args, &machine), &mut stated.gres)
+            .with_context(|| cannot_create(node_dir))?;
     let gpus = Arc::new(gpus);
     let mut inventory = Inventory { gpu_problem: gpus.found.problem.clone(), ..probe::inventory(&stated)? };
     inventory.gres.splice(..0, gpu_gres);
@@ -242,7 +243,7 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     let socket_dir = dir.join(SOCKET_FOLDER);
     create_folder(&socket_dir)?;
     let seals = doctor::sealing::watch(&machine, dir).context("cannot try sealed jobs")?;
-    let site = Site { gpus, ..Site::new(&machine, dir, &args.node, &inventory)? };
+    let site = NodeSettings { gpus, ..NodeSettings::new(&machine, dir, &args.node, &inventory)? };
     watch_gpus(&site, &machine, &shim, dir)?;
     let desk = open_desk(&site.means.vault)?;
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);
@@ -290,7 +291,7 @@ fn read_credentials(node_dir: &Path) -> Result<Tls> {
 }
 
 /// Returns the folder below which GPU drivers are searched for, or `None` if GPUs must not be searched for.
-fn driver_root<'a>(args: &'a Args, machine: &Machine) -> Option<&'a Path> {
+fn driver_root<'a>(args: &'a Args, machine: &MachineConfig) -> Option<&'a Path> {
     if !machine.find_gpus {
         return None;
     }
@@ -301,18 +302,18 @@ fn driver_root<'a>(args: &'a Args, machine: &Machine) -> Option<&'a Path> {
     }
 }
 
-fn watch_gpus(site: &Site, machine: &Machine, shim: &Path, dir: &Path) -> Result<()> {
+fn watch_gpus(site: &NodeSettings, machine: &MachineConfig, shim: &Path, dir: &Path) -> Result<()> {
     let mut trial = Command::new(std::env::current_exe()?);
     trial.arg("try-gpus").arg(dir).args(["--node", &site.node_name]);
-    let idle = monitor::Idle { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
+    let idle = monitor::IdleGpuPolicy { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
     monitor::start(site.gpus.clone(), shim.to_owned(), idle, trial).context("cannot watch the GPUs")?;
     Ok(())
 }
 
 /// Opens the vault for other nodes. Only a mistake in its settings keeps the daemon from starting, because that would
 /// otherwise be found at the first eviction.
-fn open_desk(vault: &Place) -> Result<Option<Desk>> {
-    match Desk::open(vault) {
+fn open_desk(vault: &VaultLocation) -> Result<Option<VaultServer>> {
+    match VaultServer::open(vault) {
         Ok(desk) => Ok(desk),
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error).context("gpund.toml is wrong"),
         Err(error) => {
@@ -332,7 +333,7 @@ fn known_controllers(file: &Path, from_arguments: &[String]) -> Vec<String> {
 }
 
 /// Removes old image layers and checkpoints from time to time. Never returns.
-async fn keep_house(image_store: PathBuf, keep_images: Duration, vault: Place) {
+async fn keep_house(image_store: PathBuf, keep_images: Duration, vault: VaultLocation) {
     loop {
         remove_old_layers(image_store.clone(), keep_images).await;
         remove_old_checkpoints(vault.clone()).await;
@@ -349,7 +350,7 @@ async fn remove_old_layers(store: PathBuf, keep: Duration) {
     }
 }
 
-async fn remove_old_checkpoints(vault: Place) {
+async fn remove_old_checkpoints(vault: VaultLocation) {
     match spawn_blocking(move || Vault::open(&vault).and_then(|vault| vault.sweep(vault.time()?))).await {
         Ok(Ok(0)) => {}
         Ok(Ok(chunks)) => tracing::info!(chunks, "removed parts of old checkpoints"),
@@ -359,7 +360,7 @@ async fn remove_old_checkpoints(vault: Place) {
 }
 
 /// Starts the daemon and all tasks around it, and runs until a signal stops it. `gate` limits each user's connections.
-async fn serve(setup: NodeSetup, gate: Gate) -> Result<()> {
+async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     let NodeSetup { machine, site, shim, sockets, .. } = setup;
     let cluster_dir = site.cluster_dir.clone();
     let node_dir = site.node_dir.clone();
@@ -431,7 +432,7 @@ fn stop_on_signal(events: UnboundedSender<Event>) -> io::Result<()> {
 }
 
 /// Serves the sockets for users. On a controller's machine, that happens only while the controller is down.
-fn serve_users(cluster_dir: PathBuf, gate: &Gate, route: ControllerRoute) -> Result<()> {
+fn serve_users(cluster_dir: PathBuf, gate: &ConnectionLimiter, route: ControllerRoute) -> Result<()> {
     if cluster_dir.join(CLUSTER_KEY_FILE).exists() {
         tokio::spawn(users::serve_after_controllers(cluster_dir, gate.clone(), route));
         return Ok(());

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use gpun_proto::pb::{StepUse, TaskUse};
 use nix::unistd::{SysconfVar, sysconf};
 
-use crate::gpu::Gpus;
+use crate::gpu::NodeGpus;
 use crate::launch::folder::JobDir;
-use crate::launch::gpus::Sort;
+use crate::launch::gpus::GpuKind;
 use crate::launch::spec::LaunchSpec;
 use crate::step::own_container;
 use crate::step::record::StepFiles;
@@ -62,13 +62,13 @@ fn read_sysconf(name: SysconfVar) -> Option<u64> {
 
 /// Measures the batch script of a job and its steps, as far as they run on this node.
 pub fn job(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec) -> Vec<StepUse> {
-    with_gpus(cgroups, dir, spec, &Gpus::default())
+    with_gpus(cgroups, dir, spec, &NodeGpus::default())
 }
 
 /// Like [`job`], but adds what the processes used of `gpus` at the last sample.
-pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus: &Gpus) -> Vec<StepUse> {
+pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus: &NodeGpus) -> Vec<StepUse> {
     let Some(job_cgroup) = cgroups.folder("freezer", &spec.cgroup()) else { return Vec::new() };
-    let has_sampled_gpu = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != Sort::Amd);
+    let has_sampled_gpu = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != GpuKind::Amd);
     let gpus = has_sampled_gpu.then_some(gpus);
     let units = KernelUnits::detect();
     let mut steps = Vec::new();
@@ -133,7 +133,7 @@ fn read_pids(cgroup: &Path) -> Vec<i32> {
 }
 
 /// Reads the counters of those processes that still exist.
-fn read_processes(pids: &[i32], gpus: Option<&Gpus>) -> Vec<ProcessUsage> {
+fn read_processes(pids: &[i32], gpus: Option<&NodeGpus>) -> Vec<ProcessUsage> {
     let mut processes = Vec::new();
     for &pid in pids {
         let [stat, status, io] =

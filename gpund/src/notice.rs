@@ -7,8 +7,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::as_user;
 
+#[doc(hidden)]
+pub use self::expand as line;
+
 /// Replaces `{time}` in a text by the local time, and makes sure that the text ends in a line feed.
-pub fn line(text: &str) -> String {
+pub fn expand(text: &str) -> String {
     line_at(text, &jiff::ZonedDateTime::now())
 }
 
@@ -33,12 +36,12 @@ pub fn append(spec: &LaunchSpec, text: &str) -> io::Result<()> {
         if !file.metadata()?.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
-        file.write_all(line(text).as_bytes())
+        file.write_all(expand(text).as_bytes())
     })
 }
 
 /// Calls [`append`] in a thread of its own, since the user's file may be on a server that hangs.
-pub(crate) fn append_apart(spec: &LaunchSpec, text: String) {
+pub(crate) fn append_in_background(spec: &LaunchSpec, text: String) {
     let spec = spec.clone();
     let started = std::thread::Builder::new().name("gpun-notice".into()).spawn(move || {
         if let Err(error) = append(&spec, &text) {

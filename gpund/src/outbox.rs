@@ -24,7 +24,7 @@ use crate::container::helpers::HelperGroup;
 use crate::launch::parcel::{Parcel, ParcelMark};
 use crate::shim::workspace::{SENT_PART, send_command, was_killed};
 use crate::sys::raw;
-use crate::sys::tree::{self, Amount};
+use crate::sys::tree::{self, DiskUsage};
 
 const SENDERS_MAX: usize = 8;
 
@@ -181,7 +181,7 @@ async fn run_sender(shim: &Path, cgroup_parent: &str, parcel: &Parcel, group: He
 }
 
 fn size_of(folder: &Path) -> u64 {
-    let unlimited = Amount { bytes: u64::MAX, files: u64::MAX };
+    let unlimited = DiskUsage { bytes: u64::MAX, files: u64::MAX };
     tree::measure(folder, unlimited).ok().flatten().map_or(0, |amount| amount.bytes)
 }
 

@@ -31,7 +31,7 @@ fn the_files_of_04f654c_are_read() {
     dir.check_takes_steps().unwrap();
     assert_eq!(dir.read_launch().unwrap().limits.memory_mib, Some(200));
     assert!(dir.read_running().unwrap().is_some());
-    assert_eq!(checkpoint::kept(&dir).len(), 1);
+    assert_eq!(checkpoint::periodic_checkpoints(&dir).len(), 1);
     assert_eq!(step::away::read(dir.path(), 0).unwrap().grant.memory_mib, Some(100));
     let record: Record = serde_json::from_slice(&std::fs::read(dir.path().join("agent.json")).unwrap()).unwrap();
     assert_eq!(record.wish.node_down_s, 300);

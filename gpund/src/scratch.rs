@@ -21,7 +21,7 @@ use crate::launch::folder::{CHECKPOINT, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
-use crate::sys::tree::{self, Amount};
+use crate::sys::tree::{self, DiskUsage};
 
 #[doc(hidden)]
 pub use DiskSpace as Disk;
@@ -38,9 +38,9 @@ const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The capacity of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    pub size: Amount,
+    pub size: DiskUsage,
     /// The part that is free for users other than root.
-    pub free: Amount,
+    pub free: DiskUsage,
 }
 
 impl DiskSpace {
@@ -48,8 +48,8 @@ impl DiskSpace {
         let stat = nix::sys::statvfs::statvfs(path)?;
         let unit = stat.fragment_size();
         let mut disk = Self {
-            size: Amount { bytes: stat.blocks().saturating_mul(unit), files: stat.files() },
-            free: Amount { bytes: stat.blocks_available().saturating_mul(unit), files: stat.files_available() },
+            size: DiskUsage { bytes: stat.blocks().saturating_mul(unit), files: stat.files() },
+            free: DiskUsage { bytes: stat.blocks_available().saturating_mul(unit), files: stat.files_available() },
         };
         // Some file systems create files for as long as they have room, and report 0.
         if stat.files() == 0 {
@@ -60,8 +60,8 @@ impl DiskSpace {
     }
 
     /// Returns a job's limit: `percent` of the disk, or what it has requested if that is more.
-    fn limit(&self, percent: u32, requested_bytes: u64) -> Amount {
-        Amount {
+    fn limit(&self, percent: u32, requested_bytes: u64) -> DiskUsage {
+        DiskUsage {
             bytes: percentage(self.size.bytes, percent).max(requested_bytes),
             files: percentage(self.size.files, percent),
         }
@@ -80,15 +80,15 @@ fn percentage(whole: u64, percent: u32) -> u64 {
 /// Decides when to measure the folders, from how much has been written since the last measurement.
 #[derive(Debug, Default)]
 struct WriteMeter {
-    last_free: Option<Amount>,
-    written: Amount,
+    last_free: Option<DiskUsage>,
+    written: DiskUsage,
     /// The amount that can be written before a job may be over its limit.
-    slack: Amount,
+    slack: DiskUsage,
 }
 
 impl WriteMeter {
     /// Takes in the present free space. Returns true if the folders have to be measured.
-    fn is_due(&mut self, free: Amount) -> bool {
+    fn is_due(&mut self, free: DiskUsage) -> bool {
         // Space that is freed between two polls hides what is written meanwhile, but then the disk does not fill up.
         if let Some(last) = self.last_free.replace(free) {
             self.written.bytes = self.written.bytes.saturating_add(last.bytes.saturating_sub(free.bytes));
@@ -97,8 +97,8 @@ impl WriteMeter {
         self.written.bytes >= self.slack.bytes || self.written.files >= self.slack.files
     }
 
-    fn measured(&mut self, slack: Amount) {
-        self.written = Amount::default();
+    fn measured(&mut self, slack: DiskUsage) {
+        self.written = DiskUsage::default();
         self.slack = slack;
     }
 
@@ -118,8 +118,8 @@ impl WriteMeter {
 /// One job's use of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct JobUsage {
-    used: Amount,
-    limit: Amount,
+    used: DiskUsage,
+    limit: DiskUsage,
     requested_bytes: u64,
     /// True if the job's folders are nested too deeply to be measured.
     is_too_deep: bool,
@@ -195,7 +195,7 @@ fn blame_full_disk(disk: &DiskSpace, jobs: &[JobUsage]) -> Option<(usize, String
 
 /// Returns how much can be written before one of these jobs, or a new one, may be over its limit, or the disk nearly
 /// full.
-fn slack(disk: &DiskSpace, percent: u32, jobs: &[JobUsage]) -> Amount {
+fn slack(disk: &DiskSpace, percent: u32, jobs: &[JobUsage]) -> DiskUsage {
     let mut slack = disk.limit(percent, 0);
     for job in jobs {
         slack.bytes = slack.bytes.min(job.limit.bytes.saturating_sub(job.used.bytes));
@@ -242,10 +242,10 @@ fn enforce_limits(jobs: &Path, percent: u32, meter: &mut WriteMeter) -> io::Resu
     let survey = measure_jobs(jobs, &disk, percent)?;
     // A dump may have been removed meanwhile.
     disk.free.bytes = disk.free.bytes.max(DiskSpace::of(jobs)?.free.bytes);
-    let free_soon = Amount { bytes: disk.free.bytes.saturating_add(survey.temporary_bytes), ..disk.free };
+    let free_soon = DiskUsage { bytes: disk.free.bytes.saturating_add(survey.temporary_bytes), ..disk.free };
     let ending = jobs_to_end(&DiskSpace { free: free_soon, ..disk }, &survey.usages);
     // Every poll measures until those jobs have ended, because nothing can be written to a full disk to trigger it.
-    meter.measured(if ending.is_empty() { slack(&disk, percent, &survey.usages) } else { Amount::default() });
+    meter.measured(if ending.is_empty() { slack(&disk, percent, &survey.usages) } else { DiskUsage::default() });
     for (index, reason) in ending {
         let (dir, spec) = &survey.jobs[index];
         end_job(dir, spec, reason);
@@ -272,7 +272,7 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
         let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, requested_bytes);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-        survey.temporary_bytes += room::in_use(&dir);
+        survey.temporary_bytes += room::dump_bytes_on_disk(&dir);
         let image_copy = image::sent_copy(&dir);
         if image_copy.exists() {
             if let Ok(Some(amount)) = tree::measure(&image_copy, disk.size) {
@@ -323,7 +323,7 @@ fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: String) {
     tracing::warn!(job = spec.container_id(), reason, "ending a job for what it wrote to the node's disk");
     let LaunchSpec { job_id: job, node_name: node, .. } = spec;
     let text = format!("{}: error: *** JOB {job} ON {node} ENDED AT {{time}}: {reason} ***", spec.signature());
-    notice::append_apart(spec, text);
+    notice::append_in_background(spec, text);
 }
 
 /// Starts [`watch`] in a thread of its own.
@@ -349,15 +349,15 @@ mod tests {
 
     fn disk(free_gib: u64) -> DiskSpace {
         DiskSpace {
-            size: Amount { bytes: 100 * GIB, files: 10_000 },
-            free: Amount { bytes: free_gib * GIB, files: 5_000 },
+            size: DiskUsage { bytes: 100 * GIB, files: 10_000 },
+            free: DiskUsage { bytes: free_gib * GIB, files: 5_000 },
         }
     }
 
     fn job(used_gib: u64, asked_gib: u64) -> JobUsage {
         let limit = disk(50).limit(25, asked_gib * GIB);
         JobUsage {
-            used: Amount { bytes: used_gib * GIB, files: 10 },
+            used: DiskUsage { bytes: used_gib * GIB, files: 10 },
             limit,
             requested_bytes: asked_gib * GIB,
             is_too_deep: false,
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn whoever_is_over_the_limit_ends_and_on_a_full_disk_whoever_takes_most_unasked() {
-        let many = JobUsage { used: Amount { bytes: 0, files: 2_501 }, ..job(0, 0) };
+        let many = JobUsage { used: DiskUsage { bytes: 0, files: 2_501 }, ..job(0, 0) };
         let deep = JobUsage { is_too_deep: true, ..job(0, 0) };
         let rows: [(u64, Vec<JobUsage>, &[usize], &str); 9] = [
             (50, vec![], &[], ""),
@@ -390,21 +390,21 @@ mod tests {
     #[test]
     fn folders_are_measured_when_a_job_can_be_over_its_limit() {
         let mut meter = WriteMeter::default();
-        let free = |bytes| Amount { bytes, files: 1_000 };
+        let free = |bytes| DiskUsage { bytes, files: 1_000 };
         assert!(meter.is_due(free(50 * GIB)), "at the start nothing is known");
         meter.measured(slack(&disk(50), 25, &[job(5, 0), job(15, 0)]));
         assert!(!meter.is_due(free(41 * GIB)));
         assert!(!meter.is_due(free(49 * GIB)), "freed again");
         assert!(meter.is_due(free(48 * GIB)), "ten were written in all");
-        meter.measured(Amount { bytes: GIB, files: 10 });
+        meter.measured(DiskUsage { bytes: GIB, files: 10 });
         assert!(!meter.is_due(free(48 * GIB)));
-        assert!(meter.is_due(Amount { bytes: 48 * GIB, files: 990 }));
+        assert!(meter.is_due(DiskUsage { bytes: 48 * GIB, files: 990 }));
     }
 
     #[test]
     fn a_small_cap_is_noticed_whether_or_not_its_job_was_measured_before() {
         const CAP: u64 = 50 << 20;
-        let capped = JobUsage { limit: Amount { bytes: CAP, files: 2_500 }, ..job(0, 0) };
+        let capped = JobUsage { limit: DiskUsage { bytes: CAP, files: 2_500 }, ..job(0, 0) };
         for (known, cap_of_policy) in [(vec![], Some(CAP)), (vec![capped], None)] {
             let mut meter = WriteMeter::default();
             meter.is_due(disk(50).free);
@@ -413,8 +413,8 @@ mod tests {
                 meter.expect_cap(cap);
             }
             assert_eq!(meter.pause(), POLL_INTERVAL_MIN);
-            assert!(!meter.is_due(Amount { bytes: 50 * GIB - CAP / 2, ..disk(50).free }));
-            assert!(meter.is_due(Amount { bytes: 50 * GIB - CAP, ..disk(50).free }), "{known:?}");
+            assert!(!meter.is_due(DiskUsage { bytes: 50 * GIB - CAP / 2, ..disk(50).free }));
+            assert!(meter.is_due(DiskUsage { bytes: 50 * GIB - CAP, ..disk(50).free }), "{known:?}");
         }
     }
 

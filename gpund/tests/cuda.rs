@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use gpund::launch::gpus::Found;
-use gpund::sys::cuda::{self, Cuda, Failure};
+use gpund::launch::gpus::GpuSet;
+use gpund::sys::cuda::{self, Cuda, CudaError};
 
 fn doubles() -> tempfile::TempDir {
     let world = tempfile::tempdir().unwrap();
@@ -42,7 +42,7 @@ fn without_a_gpu_the_libraries_give_their_recorded_answers() {
         root
     });
     let said = Command::new(env!("CARGO_BIN_EXE_gpund-shim")).args(["gpu", "find"]).arg(&root).output().unwrap();
-    let found: Found = serde_json::from_slice(&said.stdout).unwrap();
+    let found: GpuSet = serde_json::from_slice(&said.stdout).unwrap();
     assert!(found.units.is_empty() && found.problem.as_ref().unwrap().contains("driver is not loaded"), "{found:?}");
 
     let (cuda, mut plain) = (Cuda::load(&root).unwrap(), Command::new("sleep").arg("600").spawn().unwrap());
@@ -55,10 +55,10 @@ fn without_a_gpu_the_libraries_give_their_recorded_answers() {
             cuda.restore(pid, &[]),
             cuda.unlock(pid),
         ];
-        (cuda.restore_thread(pid).ok(), calls.map(|result| Failure::code_of(&result.unwrap_err())))
+        (cuda.restore_thread(pid).ok(), calls.map(|result| CudaError::code_of(&result.unwrap_err())))
     };
     let without_cuda = answers();
     plain.kill().and_then(|()| plain.wait()).unwrap();
     assert_eq!([without_cuda, answers()], [(Some(None), [Some(3); 5]), (Some(None), [Some(304); 5])]);
-    assert_eq!(Failure::code_of(&cuda.init().unwrap_err()), Some(100));
+    assert_eq!(CudaError::code_of(&cuda.init().unwrap_err()), Some(100));
 }

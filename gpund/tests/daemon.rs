@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, until};
 use gpun_core::TimeLimit;
-use gpun_core::command::{EndedHow, JobEvent};
+use gpun_core::command::{EndKind, JobEvent};
 use gpun_core::job::{ExitStatus, SignalOrder, SignalScope};
 use gpun_proto::pb;
 use nix::sys::signal::{Signal, kill};
@@ -24,7 +24,7 @@ fn a_job_runs_and_its_end_is_told() {
     let cluster = Cluster::new();
     cluster.controller.want(cluster.job(5, "#!/bin/sh\nid -u; hostname; exit 3\n"));
     let ended = cluster.controller.ended(5);
-    assert_eq!((ended.how, ended.exit, &ended.text), (EndedHow::Exited, exit(3, 0), &None));
+    assert_eq!((ended.how, ended.exit, &ended.text), (EndKind::Exited, exit(3, 0), &None));
     let events = cluster.controller.reports(5, 1);
     assert!(matches!(&events[..], [JobEvent::Launched { at }, JobEvent::Ended(end)] if *at <= end.at), "{events:?}");
     assert_eq!(cluster.out(5), "61001\nn1\n");
@@ -83,7 +83,7 @@ fn a_killed_supervisor_is_a_lost_attempt_and_nothing_is_left() {
     };
     let check = |cluster: &Cluster, job| {
         let ended = cluster.controller.ended(job);
-        assert_eq!(ended.how, EndedHow::Lost);
+        assert_eq!(ended.how, EndKind::Lost);
         assert!(ended.text.is_some_and(|text| text.contains("supervisor was killed")));
     };
     cluster.controller.launched(5);
@@ -121,7 +121,7 @@ fn soak_the_time_limit_holds_with_no_controller_in_reach() {
     until("its end is on disk", || cluster.job_dir(5, 1).join("exit.json").exists());
     cluster.controller.up();
     let ended = cluster.controller.ended(5);
-    assert_eq!((ended.how, ended.exit), (EndedHow::TimeLimit, exit(0, 9)));
+    assert_eq!((ended.how, ended.exit), (EndKind::TimeLimit, exit(0, 9)));
     let JobEvent::Launched { at } = cluster.controller.reports(5, 1)[0] else { panic!("not launched") };
     let ran_ms = ended.at.0 - at.0;
     assert!(ran_ms >= 12_900, "TERM after 3 s, KILL 10 s later: {ran_ms}");
@@ -147,7 +147,7 @@ fn a_cancelled_job_gets_one_term_and_may_end_in_order() {
     cluster.controller.sync();
     fs::write(cluster.work().join("go"), "").unwrap();
     let ended = cluster.controller.ended(5);
-    assert_eq!((ended.how, ended.exit), (EndedHow::Ordered, exit(5, 0)));
+    assert_eq!((ended.how, ended.exit), (EndKind::Ordered, exit(5, 0)));
     let out = cluster.out(5);
     let lines: Vec<&str> = out.lines().filter(|line| !line.contains("Terminated")).collect();
     assert!(matches!(lines[..], ["run", notice, "term"] if notice.starts_with("*** JOB 5 CANCELLED AT 20")), "{out}");
@@ -184,7 +184,7 @@ fn what_is_not_wanted_any_more_is_killed_and_the_next_attempt_starts() {
     cluster.controller.want(cluster.attempt(5, 2, "#!/bin/sh\necho second\n"));
     assert_eq!(cluster.controller.ended_attempt(5, 2).exit, exit(0, 0));
     let first = cluster.controller.ended_attempt(5, 1);
-    assert_eq!((first.how, first.exit), (EndedHow::Ordered, exit(0, 9)));
+    assert_eq!((first.how, first.exit), (EndKind::Ordered, exit(0, 9)));
     assert_eq!(cluster.out(5), "second\n");
     cluster.until_empty();
 }
@@ -201,7 +201,7 @@ fn what_cannot_be_started_is_said_in_words() {
     cluster.controller.want(no_user);
     for (job, words) in [(5, "/not/there.tar"), (6, "has no user")] {
         let ended = cluster.controller.ended(job);
-        assert_eq!(ended.how, EndedHow::LaunchFailed, "{ended:?}");
+        assert_eq!(ended.how, EndKind::LaunchFailed, "{ended:?}");
         assert!(ended.text.as_ref().is_some_and(|text| text.contains(words)), "{ended:?}");
     }
     // Cancelled before this node ever had it.
@@ -211,7 +211,7 @@ fn what_cannot_be_started_is_said_in_words() {
         jobs.get_mut(&gone.job.job).unwrap().launch.job_id = 1007;
     });
     cluster.controller.cancel(7);
-    assert_eq!(cluster.controller.ended(7).how, EndedHow::Ordered);
+    assert_eq!(cluster.controller.ended(7).how, EndKind::Ordered);
     cluster.until_empty();
 }
 
@@ -235,7 +235,7 @@ fn signals_and_the_warning_come_once_each() {
     cluster.controller.change_job(5, |job| job.time_limit = TimeLimit::Seconds(1002));
     until("it is warned", || cluster.out(5).contains("usr2"));
     cluster.controller.change_job(5, |job| job.time_limit = TimeLimit::Seconds(3));
-    assert_eq!(cluster.controller.ended(5).how, EndedHow::TimeLimit);
+    assert_eq!(cluster.controller.ended(5).how, EndKind::TimeLimit);
     let out = cluster.out(5);
     assert_eq!((out.matches("usr1\n").count(), out.matches("usr2\n").count()), (2, 1), "{out}");
     cluster.until_empty();
@@ -249,7 +249,7 @@ fn want_of_memory_is_told_to_the_user() {
         limits.memory_mib = 40;
     }
     cluster.controller.want(wanted);
-    assert_eq!(cluster.controller.ended(5).how, EndedHow::OutOfMemory);
+    assert_eq!(cluster.controller.ended(5).how, EndKind::OutOfMemory);
     let out = cluster.out(5);
     assert!(out.ends_with("out of memory\n"), "{out:?}");
     cluster.until_empty();
@@ -310,7 +310,7 @@ fn kill_9_of_gpund_at_any_moment_loses_no_end_and_starts_nothing_twice() {
     until("all have ended", || cluster.controller.wanted() == 0);
     for job in 1..=JOBS {
         let ended = cluster.controller.ended(job);
-        assert_eq!((ended.how, ended.exit), (EndedHow::Exited, exit(job as u8, 0)), "job {job}: {ended:?}");
+        assert_eq!((ended.how, ended.exit), (EndKind::Exited, exit(job as u8, 0)), "job {job}: {ended:?}");
         let runs = fs::read_to_string(cluster.work().join(format!("{job}.runs"))).unwrap_or_default();
         assert_eq!(runs, "run\n", "job {job} ran once");
     }

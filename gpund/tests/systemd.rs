@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::{ShimCommand, Target};
-use gpund::config::Machine;
+use gpund::config::MachineConfig;
 use gpund::launch::folder::JobDir;
-use gpund::launch::spec::{LaunchSpec, Limits, Means};
+use gpund::launch::spec::{CheckpointTools, LaunchSpec, Limits};
 use nix::sys::signal::{Signal, kill};
 
 use crate::common::{Node, SHIM, UID, out, until};
@@ -20,8 +20,8 @@ const WAITS: &str = "#!/bin/sh\nnumber=$$$PPID\ntrap 'echo $number; exit 0' USR1
 fn with_cgroup_v2_a_job_moves_into_the_next_nodes_group() {
     crate::common::only_cgroup_v2();
     let (from, to) = (Node::new(), Node::new());
-    let machine = Machine::default();
-    let means = Means { criu: machine.criu(), vault: machine.place(from.root.path(), from.root.path()) };
+    let machine = MachineConfig::default();
+    let means = CheckpointTools { criu: machine.criu(), vault: machine.place(from.root.path(), from.root.path()) };
     for (uid, direct_start) in [(UID, true), (0, true), (UID, false), (0, false)] {
         let mut spec = LaunchSpec { direct_start, limits: Limits::default(), means: means.clone(), ..from.spec() };
         (spec.identity.uid, spec.identity.gid) = (uid, uid);

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::bounds::shorten;
 use gpun_core::checkpoint::Checkpoint;
-use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
+use gpun_core::command::{EndKind, JobEvent, JobReport, PartEndReport};
 use gpun_core::desired::Desired;
 use gpun_core::gpu::GpuUsage;
 use gpun_core::id::JobId;
@@ -446,7 +446,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         before: None,
         took_ms: None,
         processor: processor.to_vec(),
-        gpus: gpus.as_deref().map(|(chip, count)| gpun_core::gpu::Saved { model: chip.into(), count: *count }),
+        gpus: gpus.as_deref().map(|(chip, count)| gpun_core::gpu::SavedGpus { model: chip.into(), count: *count }),
     })
 }
 
@@ -459,39 +459,39 @@ fn ran_ms(exit: &ExitRecord) -> Option<u64> {
 }
 
 /// Classifies an end. The supervisor's finding counts first, then the agent's cause, then the way the container exited.
-fn ended_how(exit: &ExitRecord, done: &Sent) -> EndedHow {
+fn ended_how(exit: &ExitRecord, done: &Sent) -> EndKind {
     if let Some(leaving) = &exit.leaving {
         return match leaving {
-            Leaving::NotRestored => EndedHow::RestoreFailed,
-            Leaving::Outdated => EndedHow::FilesChanged,
-            Leaving::GpuUnsavable => EndedHow::GpuUnsavable,
-            Leaving::GpuFailed => EndedHow::GpuFailed,
-            Leaving::Saved { .. } | Leaving::Lost => EndedHow::Released,
+            Leaving::NotRestored => EndKind::RestoreFailed,
+            Leaving::Outdated => EndKind::FilesChanged,
+            Leaving::GpuUnsavable => EndKind::GpuUnsavable,
+            Leaving::GpuFailed => EndKind::GpuFailed,
+            Leaving::Saved { .. } | Leaving::Lost => EndKind::Released,
         };
     }
     let was_signalled = done.term_ms.is_some() || (done.unsaved && done.warned_ms >= done.released_ms);
     // A script that finished before any signal of the eviction reached it has a result of its own.
     let finished = exit.kind == ExitKind::Exited && exit.started_ms > 0 && exit.signal != SIGKILL && !was_signalled;
     match done.cause {
-        Some(Cause::Released) if finished => EndedHow::Exited,
-        Some(Cause::Released) => EndedHow::Released,
-        Some(Cause::TimeLimit) => EndedHow::TimeLimit,
-        Some(Cause::Cancelled | Cause::Requeued | Cause::NodeFail | Cause::Unwanted) => EndedHow::Ordered,
-        Some(Cause::Missing) => EndedHow::Lost,
-        None if done.unsaved && was_signalled => EndedHow::Released,
+        Some(Cause::Released) if finished => EndKind::Exited,
+        Some(Cause::Released) => EndKind::Released,
+        Some(Cause::TimeLimit) => EndKind::TimeLimit,
+        Some(Cause::Cancelled | Cause::Requeued | Cause::NodeFail | Cause::Unwanted) => EndKind::Ordered,
+        Some(Cause::Missing) => EndKind::Lost,
+        None if done.unsaved && was_signalled => EndKind::Released,
         None => match exit.kind {
-            ExitKind::NodeFailed => EndedHow::Lost,
-            ExitKind::LaunchFailed => EndedHow::LaunchFailed,
-            ExitKind::OtherUser => EndedHow::OtherUser,
-            ExitKind::Exited if exit.oom => EndedHow::OutOfMemory,
-            ExitKind::Exited => EndedHow::Exited,
+            ExitKind::NodeFailed => EndKind::Lost,
+            ExitKind::LaunchFailed => EndKind::LaunchFailed,
+            ExitKind::OtherUser => EndKind::OtherUser,
+            ExitKind::Exited if exit.oom => EndKind::OutOfMemory,
+            ExitKind::Exited => EndKind::Exited,
         },
     }
 }
 
 /// Builds the report of an attempt's end.
-pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> Ended {
-    Ended {
+pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndReport {
+    PartEndReport {
         at: TimeMs(exit.ended_ms),
         how: ended_how(exit, done),
         exit: ExitStatus { code: exit.code, signal: exit.signal },
@@ -514,17 +514,17 @@ mod tests {
 
     #[test]
     fn how_it_ended_follows_from_the_record_and_the_cause() {
-        use EndedHow::{Exited, LaunchFailed, Lost, Ordered, OutOfMemory};
+        use EndKind::{Exited, LaunchFailed, Lost, Ordered, OutOfMemory};
         let rows = [
             (ExitKind::Exited, false, None, Exited),
             (ExitKind::Exited, true, None, OutOfMemory),
             (ExitKind::LaunchFailed, false, None, LaunchFailed),
-            (ExitKind::OtherUser, false, None, EndedHow::OtherUser),
+            (ExitKind::OtherUser, false, None, EndKind::OtherUser),
             (ExitKind::NodeFailed, false, None, Lost),
             (ExitKind::NodeFailed, true, None, Lost),
-            (ExitKind::Exited, false, Some(Cause::TimeLimit), EndedHow::TimeLimit),
-            (ExitKind::Exited, true, Some(Cause::TimeLimit), EndedHow::TimeLimit),
-            (ExitKind::NodeFailed, false, Some(Cause::TimeLimit), EndedHow::TimeLimit),
+            (ExitKind::Exited, false, Some(Cause::TimeLimit), EndKind::TimeLimit),
+            (ExitKind::Exited, true, Some(Cause::TimeLimit), EndKind::TimeLimit),
+            (ExitKind::NodeFailed, false, Some(Cause::TimeLimit), EndKind::TimeLimit),
             (ExitKind::Exited, false, Some(Cause::Cancelled), Ordered),
             (ExitKind::NodeFailed, false, Some(Cause::Requeued), Ordered),
             (ExitKind::Exited, false, Some(Cause::Unwanted), Ordered),

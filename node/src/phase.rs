@@ -1,6 +1,6 @@
 //! The phases of a launch, as the supervisor reports them over `shim.sock` and stores them in the job's folder.
 
-use gpun_core::gpu::Model;
+use gpun_core::gpu::GpuModel;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Key;
@@ -147,7 +147,7 @@ pub struct Inspection {
     pub shim_alive: bool,
 }
 
-/// A [`Model`], for the node's own files.
+/// A [`GpuModel`], for the node's own files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Chip {
     /// The name that the driver reports.
@@ -158,7 +158,7 @@ pub struct Chip {
     pub driver: String,
 }
 
-impl From<&Chip> for Model {
+impl From<&Chip> for GpuModel {
     fn from(chip: &Chip) -> Self {
         Self { name: chip.name.clone(), device_id: chip.device_id, driver: chip.driver.clone() }
     }

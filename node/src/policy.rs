@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::TimeMs;
-use gpun_core::lending::{InForce, Policy};
+use gpun_core::lending::{ActivePolicy, LendingPolicy};
 
 use crate::agent::Key;
 
@@ -75,7 +75,13 @@ pub struct Decision {
 }
 
 /// Applies the policy at `now`. If a new policy has lower caps than the jobs use together, the oldest jobs stay.
-pub fn decide(force: &InForce, now: TimeMs, hours: Hours, sight: &Sight, tenants: &BTreeMap<Key, Tenant>) -> Decision {
+pub fn decide(
+    force: &ActivePolicy,
+    now: TimeMs,
+    hours: Hours,
+    sight: &Sight,
+    tenants: &BTreeMap<Key, Tenant>,
+) -> Decision {
     let check = PolicyCheck { policy: &force.policy, sight, now };
     let hours_are_ending = hours.are_over_by(now.plus_s(GRACE_S));
     let mut oldest_first: Vec<_> = tenants.iter().collect();
@@ -102,7 +108,7 @@ pub fn decide(force: &InForce, now: TimeMs, hours: Hours, sight: &Sight, tenants
 
 /// A policy together with the owner's activity at one moment.
 struct PolicyCheck<'a> {
-    policy: &'a Policy,
+    policy: &'a LendingPolicy,
     sight: &'a Sight,
     now: TimeMs,
 }
@@ -161,7 +167,7 @@ impl PolicyCheck<'_> {
 #[cfg(test)]
 mod tests {
     use gpun_core::MemoryMib;
-    use gpun_core::lending::{Policy, Terms};
+    use gpun_core::lending::{LendingPolicy, LendingTerms};
 
     use super::*;
 
@@ -182,18 +188,18 @@ mod tests {
         (Key::new(job, 1), tenant)
     }
 
-    fn with_terms(terms: Terms) -> Policy {
-        Policy { terms, ..Policy::default() }
+    fn with_terms(terms: LendingTerms) -> LendingPolicy {
+        LendingPolicy { terms, ..LendingPolicy::default() }
     }
 
     /// Job 1 came at minute 10, with GPU 0; job 2 at minute 20, with GPU 1. The policy holds since minute 25.
     fn decided(
-        policy: &Policy,
+        policy: &LendingPolicy,
         minute: u64,
         hours: Hours,
         sight: &Sight,
     ) -> (Option<&'static str>, Vec<u32>, Vec<u32>) {
-        let force = InForce { policy: policy.clone(), since: at(25), promises_broken: 0 };
+        let force = ActivePolicy { policy: policy.clone(), since: at(25), promises_broken: 0 };
         let sight = Sight { gpus: 3, ..sight.clone() };
         let made = decide(&force, at(minute), hours, &sight, &[tenant(1, "alice"), tenant(2, "bob")].into());
         (made.closed, made.withheld.into_iter().collect(), made.leaving.iter().map(|key| key.job.0).collect())
@@ -201,7 +207,7 @@ mod tests {
 
     #[test]
     fn no_job_comes_that_could_not_have_its_promised_time_and_all_are_saved_before_the_end() {
-        let policy = Policy { promise_s: 1800, ..Policy::default() };
+        let policy = LendingPolicy { promise_s: 1800, ..LendingPolicy::default() };
         let soon = Some("its hours end soon");
         for (minute, closed, leaving) in [(68, None, 0), (69, soon, 0), (98, soon, 0), (99, soon, 2)] {
             let made = decided(&policy, minute, Hours::Open(Some(at(100))), &Sight::default());
@@ -213,8 +219,13 @@ mod tests {
 
     #[test]
     fn the_owners_work_takes_back_what_it_needs_after_the_promise_and_until_it_is_quiet() {
-        let policy =
-            Policy { reclaims_gpu: true, reclaims_login: true, quiet_s: 1800, promise_s: 1200, ..Policy::default() };
+        let policy = LendingPolicy {
+            reclaims_gpu: true,
+            reclaims_login: true,
+            quiet_s: 1800,
+            promise_s: 1200,
+            ..LendingPolicy::default()
+        };
         let computes = Sight { computed: [(1, at(30))].into(), ..Sight::default() };
         let works = Sight { worked: Some(at(30)), ..Sight::default() };
         let busy = Some("somebody works at it");
@@ -228,22 +239,22 @@ mod tests {
         ];
         for (sight, minute, right) in rows {
             assert_eq!(decided(&policy, minute, Hours::Open(None), sight), right, "{minute}");
-            assert_eq!(decided(&Policy::default(), minute, Hours::Open(None), sight), Default::default());
+            assert_eq!(decided(&LendingPolicy::default(), minute, Hours::Open(None), sight), Default::default());
         }
     }
 
     #[test]
     fn of_the_jobs_that_no_longer_fit_the_latest_leave() {
         let rows = [
-            (Policy { cpus: Some(4), memory: Some(MemoryMib(200)), ..Policy::default() }, vec![], vec![]),
-            (Policy { cpus: Some(3), ..Policy::default() }, vec![], vec![2]),
-            (Policy { memory: Some(MemoryMib(199)), ..Policy::default() }, vec![], vec![2]),
-            (Policy { memory: Some(MemoryMib(99)), ..Policy::default() }, vec![], vec![1, 2]),
-            (Policy { gpus: Some([1].into_iter().collect()), ..Policy::default() }, vec![0, 2], vec![1]),
-            (with_terms(Terms { not_users: vec!["alice".into()], ..Terms::default() }), vec![], vec![1]),
-            (with_terms(Terms { users: vec!["alice".into()], ..Terms::default() }), vec![], vec![2]),
-            (with_terms(Terms { accounts: vec!["physics".into()], ..Terms::default() }), vec![], vec![]),
-            (with_terms(Terms { job_time_s: Some(600), ..Terms::default() }), vec![], vec![1]),
+            (LendingPolicy { cpus: Some(4), memory: Some(MemoryMib(200)), ..LendingPolicy::default() }, vec![], vec![]),
+            (LendingPolicy { cpus: Some(3), ..LendingPolicy::default() }, vec![], vec![2]),
+            (LendingPolicy { memory: Some(MemoryMib(199)), ..LendingPolicy::default() }, vec![], vec![2]),
+            (LendingPolicy { memory: Some(MemoryMib(99)), ..LendingPolicy::default() }, vec![], vec![1, 2]),
+            (LendingPolicy { gpus: Some([1].into_iter().collect()), ..LendingPolicy::default() }, vec![0, 2], vec![1]),
+            (with_terms(LendingTerms { not_users: vec!["alice".into()], ..LendingTerms::default() }), vec![], vec![1]),
+            (with_terms(LendingTerms { users: vec!["alice".into()], ..LendingTerms::default() }), vec![], vec![2]),
+            (with_terms(LendingTerms { accounts: vec!["physics".into()], ..LendingTerms::default() }), vec![], vec![]),
+            (with_terms(LendingTerms { job_time_s: Some(600), ..LendingTerms::default() }), vec![], vec![1]),
         ];
         for (policy, withheld, leaving) in rows {
             assert_eq!(

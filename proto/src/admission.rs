@@ -1,8 +1,8 @@
 //! Limits the connections to a daemon, and closes those that are idle.
 //!
-//! Every user of the machine may connect, so none must be able to use up the daemon's file descriptors. A [`Gate`]
+//! Every user of the machine may connect, so none must be able to use up the daemon's file descriptors. A [`ConnectionLimiter`]
 //! counts connections for each user and in total, and keeps a reserve for root. A [`Connection`] fails when no bytes
-//! move for too long. [`Newcomers`] bounds the connections whose user is not known yet.
+//! move for too long. [`AnonymousConnections`] bounds the connections whose user is not known yet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -26,6 +26,12 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
+#[doc(hidden)]
+pub use self::{
+    AnonymousConnections as Newcomers, ConnectionHandle as Handle, ConnectionLimiter as Gate,
+    ConnectionLimits as Limits, ConnectionPermit as Pass, ConnectionRefused as Refused, IdleTimeouts as Patience,
+};
+
 /// Shortest time between two log lines about refused connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after `accept` has failed, for example because memory ran out.
@@ -42,7 +48,7 @@ pub fn raise_file_limit() -> io::Result<u64> {
 
 /// Most connections that may be open at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct ConnectionLimits {
     /// The limit for each user except root.
     pub per_user: usize,
     /// The limit for all users together.
@@ -51,7 +57,7 @@ pub struct Limits {
     pub reserve: usize,
 }
 
-impl Limits {
+impl ConnectionLimits {
     /// Returns limits for a process that may open `files` files. Most of those are left for its other work.
     pub fn for_files(files: u64) -> Self {
         let total = usize::try_from(files / 4).unwrap_or(usize::MAX).clamp(8, 4096);
@@ -62,16 +68,16 @@ impl Limits {
 
 /// The reason why a connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Refused {
+pub enum ConnectionRefused {
     #[error("too many connections of user {uid}: at most {limit} may be open at a time; wait until some are closed")]
     User {
         uid: u32,
-        /// The value of [`Limits::per_user`].
+        /// The value of [`ConnectionLimits::per_user`].
         limit: usize,
     },
     #[error("too many connections of all users: at most {limit} may be open at a time; try again later")]
     All {
-        /// The value of [`Limits::total`], less the reserve unless the user is root.
+        /// The value of [`ConnectionLimits::total`], less the reserve unless the user is root.
         limit: usize,
     },
 }
@@ -79,25 +85,25 @@ pub enum Refused {
 /// Counts open connections by user.
 #[derive(Debug)]
 struct ConnectionCounts {
-    limits: Limits,
+    limits: ConnectionLimits,
     total: usize,
     users: BTreeMap<u32, usize>,
 }
 
 impl ConnectionCounts {
-    fn new(limits: Limits) -> Self {
+    fn new(limits: ConnectionLimits) -> Self {
         Self { limits, total: 0, users: BTreeMap::new() }
     }
 
-    fn add(&mut self, uid: u32) -> Result<(), Refused> {
-        let Limits { per_user, total, reserve } = self.limits;
+    fn add(&mut self, uid: u32) -> Result<(), ConnectionRefused> {
+        let ConnectionLimits { per_user, total, reserve } = self.limits;
         let open = self.users.get(&uid).copied().unwrap_or(0);
         if uid != 0 && open >= per_user {
-            return Err(Refused::User { uid, limit: per_user });
+            return Err(ConnectionRefused::User { uid, limit: per_user });
         }
         let limit = if uid == 0 { total } else { total.saturating_sub(reserve) };
         if self.total >= limit {
-            return Err(Refused::All { limit });
+            return Err(ConnectionRefused::All { limit });
         }
         self.users.insert(uid, open + 1);
         self.total += 1;
@@ -114,21 +120,21 @@ impl ConnectionCounts {
     }
 }
 
-/// Admits connections as long as they are within the [`Limits`]. Clones share one count.
+/// Admits connections as long as they are within the [`ConnectionLimits`]. Clones share one count.
 #[derive(Debug, Clone)]
-pub struct Gate {
+pub struct ConnectionLimiter {
     counts: Arc<Mutex<ConnectionCounts>>,
     last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Counts one connection at a [`Gate`] until it is dropped.
+/// Counts one connection at a [`ConnectionLimiter`] until it is dropped.
 #[derive(Debug)]
-pub struct Pass {
+pub struct ConnectionPermit {
     counts: Arc<Mutex<ConnectionCounts>>,
     uid: u32,
 }
 
-impl Drop for Pass {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         lock(&self.counts).remove(self.uid);
     }
@@ -139,19 +145,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Gate {
-    pub fn new(limits: Limits) -> Self {
+impl ConnectionLimiter {
+    pub fn new(limits: ConnectionLimits) -> Self {
         Self { counts: Arc::new(Mutex::new(ConnectionCounts::new(limits))), last_logged: Arc::default() }
     }
 
     /// Counts one more connection of a user, unless that would exceed a limit.
-    pub fn enter(&self, uid: u32) -> Result<Pass, Refused> {
+    pub fn enter(&self, uid: u32) -> Result<ConnectionPermit, ConnectionRefused> {
         lock(&self.counts).add(uid)?;
-        Ok(Pass { counts: self.counts.clone(), uid })
+        Ok(ConnectionPermit { counts: self.counts.clone(), uid })
     }
 
     /// Waits for a connection that is within the limits. Any other is sent the bytes from `refusal`, and closed.
-    pub async fn accept(&self, listener: &UnixListener, refusal: impl Fn(&str) -> Vec<u8>) -> (UnixStream, Pass) {
+    pub async fn accept(
+        &self,
+        listener: &UnixListener,
+        refusal: impl Fn(&str) -> Vec<u8>,
+    ) -> (UnixStream, ConnectionPermit) {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
@@ -182,29 +192,29 @@ impl Gate {
 
 /// How long a connection may be silent.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct IdleTimeouts {
     /// The time from the connection's start until the client's first frame has arrived.
     pub opening: Duration,
     /// The time for which no bytes may move in either direction after that.
     pub idle: Duration,
 }
 
-/// A connection that counts at a [`Gate`], and fails when no bytes move on it for too long.
+/// A connection that counts at a [`ConnectionLimiter`], and fails when no bytes move on it for too long.
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
-    _pass: Pass,
-    patience: Patience,
+    _pass: ConnectionPermit,
+    patience: IdleTimeouts,
     begun: Instant,
     last_activity: Instant,
     received: usize,
     timer: Pin<Box<Sleep>>,
-    handle: Handle,
+    handle: ConnectionHandle,
 }
 
 /// Lets code other than a connection's server close it, or mark it as authenticated.
 #[derive(Debug, Clone, Default)]
-pub struct Handle(Arc<HandleState>);
+pub struct ConnectionHandle(Arc<HandleState>);
 
 #[derive(Debug, Default)]
 struct HandleState {
@@ -213,7 +223,7 @@ struct HandleState {
     waker: Mutex<Option<Waker>>,
 }
 
-impl Handle {
+impl ConnectionHandle {
     /// Makes the connection fail now.
     pub fn hang_up(&self) {
         self.0.ended.store(true, Ordering::SeqCst);
@@ -222,17 +232,17 @@ impl Handle {
         }
     }
 
-    /// Records that the peer has proved who it is, so that [`Newcomers`] no longer closes the connection.
+    /// Records that the peer has proved who it is, so that [`AnonymousConnections`] no longer closes the connection.
     pub fn trust(&self) {
         self.0.trusted.store(true, Ordering::SeqCst);
     }
 
-    /// Waits until [`Handle::hang_up`] is called.
+    /// Waits until [`ConnectionHandle::hang_up`] is called.
     pub async fn hung_up(&self) {
         poll_fn(|cx| if self.is_hung_up(cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Also registers the task to be woken by [`Handle::hang_up`].
+    /// Also registers the task to be woken by [`ConnectionHandle::hang_up`].
     fn is_hung_up(&self, cx: &Context<'_>) -> bool {
         let mut waker = lock(&self.0.waker);
         if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -245,19 +255,19 @@ impl Handle {
 /// Bounds the connections that are not authenticated yet. A new one is always accepted, and the oldest is closed for
 /// it.
 #[derive(Debug)]
-pub struct Newcomers {
-    waiting: VecDeque<Handle>,
+pub struct AnonymousConnections {
+    waiting: VecDeque<ConnectionHandle>,
     limit: usize,
 }
 
-impl Newcomers {
+impl AnonymousConnections {
     /// Creates a set that holds at most `limit` connections.
     pub fn new(limit: usize) -> Self {
         Self { waiting: VecDeque::new(), limit }
     }
 
     /// Adds a connection, and closes the oldest if that exceeds the limit.
-    pub fn add(&mut self, connection: Handle) {
+    pub fn add(&mut self, connection: ConnectionHandle) {
         self.waiting.push_back(connection);
         if self.waiting.len() > self.limit {
             // Forget connections that are authenticated by now, or closed, in which case only this handle is left.
@@ -276,23 +286,23 @@ impl Newcomers {
 pub struct Peer<I> {
     /// The underlying stream's information, such as who the caller is.
     pub info: I,
-    pub connection: Handle,
+    pub connection: ConnectionHandle,
 }
 
 impl<S> Connection<S> {
     /// Wraps a connection that has just been accepted.
-    pub fn new(stream: S, pass: Pass, patience: Patience) -> Self {
+    pub fn new(stream: S, pass: ConnectionPermit, patience: IdleTimeouts) -> Self {
         let now = Instant::now();
         let timer = Box::pin(sleep_until(now + patience.opening));
-        let handle = Handle::default();
+        let handle = ConnectionHandle::default();
         Self { stream, _pass: pass, patience, begun: now, last_activity: now, received: 0, timer, handle }
     }
 
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> ConnectionHandle {
         self.handle.clone()
     }
 
-    /// Becomes ready when the connection has been silent for too long, or [`Handle::hang_up`] is called.
+    /// Becomes ready when the connection has been silent for too long, or [`ConnectionHandle::hang_up`] is called.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.handle.is_hung_up(cx) {
             return Poll::Ready(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was ended"));
@@ -377,12 +387,12 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: Limits = Limits { per_user: 3, total: 8, reserve: 2 };
+    const LIMITS: ConnectionLimits = ConnectionLimits { per_user: 3, total: 8, reserve: 2 };
 
     #[test]
     fn each_user_and_all_together_have_a_limit() {
-        let user = |uid| Err(Refused::User { uid, limit: 3 });
-        let all = |limit| Err(Refused::All { limit });
+        let user = |uid| Err(ConnectionRefused::User { uid, limit: 3 });
+        let all = |limit| Err(ConnectionRefused::All { limit });
         // Each row has a uid that connects, or disconnects if it is negative, and the expected result.
         let rows = [
             (7, Ok(())),
@@ -420,8 +430,8 @@ mod tests {
 
     #[test]
     fn a_pass_counts_until_it_is_dropped() {
-        let gate = Gate::new(LIMITS);
-        let passes: Vec<Pass> = (0..3).map(|_| gate.enter(7).unwrap()).collect();
+        let gate = ConnectionLimiter::new(LIMITS);
+        let passes: Vec<ConnectionPermit> = (0..3).map(|_| gate.enter(7).unwrap()).collect();
         assert_eq!(
             gate.clone().enter(7).unwrap_err().to_string(),
             "too many connections of user 7: at most 3 may be open at a time; wait until some are closed"
@@ -434,16 +444,16 @@ mod tests {
     #[test]
     fn limits_leave_files_for_other_work() {
         for files in [0, 64, 1024, 4096, 20_000, 1 << 20, u64::MAX] {
-            let Limits { per_user, total, reserve } = Limits::for_files(files);
+            let ConnectionLimits { per_user, total, reserve } = ConnectionLimits::for_files(files);
             assert!(per_user > 0 && reserve > 0 && 2 * per_user <= total - reserve, "{files}");
             assert!(files < 64 || total as u64 <= files / 4, "{files}");
         }
-        assert_eq!(Limits::for_files(20_000), Limits { per_user: 512, total: 4096, reserve: 512 });
+        assert_eq!(ConnectionLimits::for_files(20_000), ConnectionLimits { per_user: 512, total: 4096, reserve: 512 });
     }
 
-    fn connection(patience: Patience) -> (Connection<UnixStream>, UnixStream) {
+    fn connection(patience: IdleTimeouts) -> (Connection<UnixStream>, UnixStream) {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        (Connection::new(ours, Gate::new(LIMITS).enter(7).unwrap(), patience), theirs)
+        (Connection::new(ours, ConnectionLimiter::new(LIMITS).enter(7).unwrap(), patience), theirs)
     }
 
     const SHORT: Duration = Duration::from_millis(40);
@@ -451,15 +461,15 @@ mod tests {
 
     #[test]
     fn the_oldest_newcomer_makes_room() {
-        let mut newcomers = Newcomers::new(2);
-        let all: Vec<Handle> = (0..5).map(|_| Handle::default()).collect();
+        let mut newcomers = AnonymousConnections::new(2);
+        let all: Vec<ConnectionHandle> = (0..5).map(|_| ConnectionHandle::default()).collect();
         all[0].trust();
         let ended = || all.iter().map(|handle| handle.0.ended.load(Ordering::SeqCst)).collect::<Vec<_>>();
         for handle in &all[..3] {
             newcomers.add(handle.clone());
         }
         // This connection is closed at once, so it takes no room.
-        newcomers.add(Handle::default());
+        newcomers.add(ConnectionHandle::default());
         assert_eq!(ended(), [false; 5]);
         newcomers.add(all[3].clone());
         newcomers.add(all[4].clone());
@@ -469,7 +479,7 @@ mod tests {
     #[tokio::test]
     async fn a_silent_or_slow_opening_ends_the_connection() {
         for bytes in [0, OPENING_BYTES - 1] {
-            let (mut connection, mut peer) = connection(Patience { opening: SHORT, idle: LONG });
+            let (mut connection, mut peer) = connection(IdleTimeouts { opening: SHORT, idle: LONG });
             peer.write_all(&vec![1; bytes]).await.unwrap();
             let error = connection.read_exact(&mut [0; 100]).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::TimedOut, "after {bytes} bytes");
@@ -479,7 +489,7 @@ mod tests {
     #[tokio::test]
     async fn what_moves_in_either_direction_keeps_the_connection() {
         let idle = Duration::from_secs(8);
-        let (mut connection, mut peer) = connection(Patience { opening: LONG, idle });
+        let (mut connection, mut peer) = connection(IdleTimeouts { opening: LONG, idle });
         peer.write_all(&[1; OPENING_BYTES]).await.unwrap();
         connection.read_exact(&mut [0; OPENING_BYTES]).await.unwrap();
         // More than the socket holds is read slowly, so the whole transfer outlasts the idle timeout.
@@ -502,7 +512,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_can_be_ended_from_outside() {
-        let (mut connection, _peer) = connection(Patience { opening: LONG, idle: LONG });
+        let (mut connection, _peer) = connection(IdleTimeouts { opening: LONG, idle: LONG });
         let end = connection.connect_info().connection;
         let reading = tokio::spawn(async move { connection.read_u8().await.unwrap_err().kind() });
         tokio::task::yield_now().await;

@@ -15,7 +15,7 @@ use crate::{
     decode, encode,
     errand::{ERRAND_TIMEOUT, Errand},
     known::User,
-    trust::{Far, Purpose, Tls},
+    trust::{Purpose, RemoteStream, Tls},
 };
 
 /// The first byte of [`Opening::PassedOn`]. Those of an [`Errand`] are lower.
@@ -116,12 +116,12 @@ impl Opening {
     }
 
     /// Waits for the opening of a connection that TLS has accepted.
-    pub async fn receive(stream: &mut Far) -> io::Result<Self> {
+    pub async fn receive(stream: &mut RemoteStream) -> io::Result<Self> {
         timeout(ERRAND_TIMEOUT, Self::read(stream)).await?
     }
 
     /// Dials a controller, and sends the opening.
-    pub async fn dial(&self, address: &str, tls: &Tls) -> io::Result<Far> {
+    pub async fn dial(&self, address: &str, tls: &Tls) -> io::Result<RemoteStream> {
         let mut stream = tls.dial(address, Purpose::Peer).await?;
         stream.write_all(&self.to_bytes()).await?;
         stream.flush().await?;

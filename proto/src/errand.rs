@@ -15,8 +15,11 @@ use tokio::{
 use crate::{
     caller::Opening,
     known::User,
-    trust::{Far, Tls},
+    trust::{RemoteStream, Tls},
 };
+
+#[doc(hidden)]
+pub use self::{NodeUser as Local, receive_errand as errand_of};
 
 /// How long a peer may take to send its errand.
 pub(crate) const ERRAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,20 +68,20 @@ pub enum Errand {
 ///
 /// The controller knows from the certificate whether the node is lent, so [`User::lent`] carries the user's name on
 /// that node instead. Versions that do not know this ignore it.
-pub struct Local {
+pub struct NodeUser {
     /// The identity that the node's kernel reports.
     pub who: Identity,
     /// The name of that uid on the node.
     pub name: Option<String>,
 }
 
-impl From<Local> for User {
-    fn from(Local { who, name }: Local) -> Self {
+impl From<NodeUser> for User {
+    fn from(NodeUser { who, name }: NodeUser) -> Self {
         Self { who, lent: name }
     }
 }
 
-impl From<User> for Local {
+impl From<User> for NodeUser {
     fn from(User { who, lent }: User) -> Self {
         Self { who, name: lent }
     }
@@ -135,13 +138,17 @@ async fn read_user(from: &mut (impl AsyncRead + Unpin)) -> io::Result<User> {
 }
 
 /// Dials a controller and sends the errand.
-pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<Far> {
+pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<RemoteStream> {
     Opening::Errand(errand.clone()).dial(address, tls).await
 }
 
 /// Dials the controllers at short intervals, and returns the first that answers, with its address. An unreachable one
 /// delays the next only briefly. If all fail, returns the last error.
-pub async fn dial_any<'a>(addresses: &'a [String], tls: &Tls, errand: &Errand) -> io::Result<(&'a String, Far)> {
+pub async fn dial_any<'a>(
+    addresses: &'a [String],
+    tls: &Tls,
+    errand: &Errand,
+) -> io::Result<(&'a String, RemoteStream)> {
     if addresses.is_empty() {
         return Err(io::Error::other("no controller's address is known"));
     }
@@ -155,7 +162,7 @@ pub async fn dial_any<'a>(addresses: &'a [String], tls: &Tls, errand: &Errand) -
 }
 
 /// Waits for the errand on a connection that TLS has accepted.
-pub async fn errand_of(stream: &mut Far) -> io::Result<Errand> {
+pub async fn receive_errand(stream: &mut RemoteStream) -> io::Result<Errand> {
     timeout(ERRAND_TIMEOUT, Errand::read(stream)).await?
 }
 

@@ -7,6 +7,9 @@ use std::{
     path::Path,
 };
 
+#[doc(hidden)]
+pub use self::ignore_not_found as gone_is_fine;
+
 /// Replaces a file, and returns when the new contents are on disk.
 ///
 /// The bytes go to a temporary file whose name begins with `PATH.new`, which is then renamed. The file gets `mode` less
@@ -22,7 +25,7 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
 }
 
 /// Treats a `NotFound` error as success, for removing something that may not exist.
-pub fn gone_is_fine(result: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,

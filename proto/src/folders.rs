@@ -11,7 +11,7 @@ use std::{
 
 use gpun_core::settings::SettingsSource;
 
-use crate::file::{self, gone_is_fine};
+use crate::file::{self, ignore_not_found};
 
 /// In the cluster's folder: holds a folder for each controller except the first, named by its number.
 const OTHER_CONTROLLERS_DIR: &str = "controllers";
@@ -138,7 +138,7 @@ pub fn set_settings_base(cluster: &Path, base: &SettingsSource) -> io::Result<()
 
 /// Removes the base, when `gpunion.toml` is replaced by a file of unknown age.
 pub fn forget_settings_base(cluster: &Path) -> io::Result<()> {
-    gone_is_fine(fs::remove_file(cluster.join(SETTINGS_BASE_FILE)))
+    ignore_not_found(fs::remove_file(cluster.join(SETTINGS_BASE_FILE)))
 }
 
 /// Returns whether the cluster has another controller that may answer when one does not.
@@ -156,13 +156,13 @@ pub fn retire_controller(cluster: &Path, number: u64) -> io::Result<()> {
         set_first_controller(cluster, None)?;
         set_state_aside(cluster)?;
     } else {
-        gone_is_fine(fs::remove_file(started_mark(cluster, number)))?;
-        gone_is_fine(fs::remove_dir_all(controller_dir(cluster, number)))?;
+        ignore_not_found(fs::remove_file(started_mark(cluster, number)))?;
+        ignore_not_found(fs::remove_dir_all(controller_dir(cluster, number)))?;
     }
     let peers = peers(cluster);
     if controllers(cluster).is_empty() && !peers.is_empty() {
         file::replace(&cluster.join(JOINED_FILE), peers.join("\n").as_bytes(), 0o644)?;
-        gone_is_fine(fs::remove_file(cluster.join(CLUSTER_KEY_FILE)))?;
+        ignore_not_found(fs::remove_file(cluster.join(CLUSTER_KEY_FILE)))?;
     }
     Ok(())
 }
@@ -177,7 +177,7 @@ pub fn prepare_controller(cluster: &Path, number: u64, replaces: Option<u64>) ->
         set_state_aside(cluster)?;
         file::replace(&cluster.join(JOINING_FILE), b"", 0o644)?;
         set_first_controller(cluster, Some(number))?;
-        return gone_is_fine(fs::remove_file(cluster.join(JOINED_FILE)));
+        return ignore_not_found(fs::remove_file(cluster.join(JOINED_FILE)));
     }
     let folder = controller_dir(cluster, number);
     fs::create_dir_all(&folder)?;
@@ -193,10 +193,10 @@ fn set_state_aside(cluster: &Path) -> io::Result<()> {
     let database = cluster.join("state/db");
     let aside = cluster.join("state/removed");
     if database.exists() {
-        gone_is_fine(fs::remove_dir_all(&aside))?;
+        ignore_not_found(fs::remove_dir_all(&aside))?;
         fs::rename(database, aside)?;
     }
-    gone_is_fine(fs::remove_file(cluster.join(JOINING_FILE)))
+    ignore_not_found(fs::remove_file(cluster.join(JOINING_FILE)))
 }
 
 #[cfg(test)]

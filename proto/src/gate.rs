@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     pb::{Publish, Published},
-    step::{Frames, GATE_SOCKET, by_folder, frame},
+    step::{FrameReader, GATE_SOCKET, frame, with_short_path},
 };
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,12 +22,12 @@ pub fn notebook_name(job_id: u32) -> String {
 /// Sends a request to the proxy that listens in `folder`. Returns `None` if none does. A refusal is returned as an
 /// error.
 pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {
-    let Ok(mut gate) = by_folder(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
+    let Ok(mut gate) = with_short_path(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
     gate.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     let mut bytes = Vec::new();
     let asked = gate.write_all(&frame(request)).and_then(|()| gate.read_to_end(&mut bytes));
     asked.map_err(|error| io::Error::other(format!("the web proxy does not answer: {error}")))?;
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     frames.push(&bytes);
     match frames.next_message::<Published>().map_err(io::Error::other)? {
         Some(answer) if answer.refusal.is_empty() => Ok(Some(answer)),

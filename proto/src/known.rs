@@ -15,17 +15,20 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
-use crate::trust::{Far, Who};
+use crate::trust::{MachineIdentity, RemoteStream};
+
+#[doc(hidden)]
+pub use self::IdentifiedStream as Known;
 
 /// A stream whose peer has been identified as `I`.
 #[derive(Debug)]
-pub struct Known<S, I> {
+pub struct IdentifiedStream<S, I> {
     stream: S,
     who: I,
 }
 
 /// A connection from a user.
-pub type UserStream = Known<UnixStream, User>;
+pub type UserStream = IdentifiedStream<UnixStream, User>;
 
 /// A calling user as a kernel has identified it, either here or on the machine that passes the connection on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,24 +50,24 @@ pub fn local_name(uid: u32) -> io::Result<Option<String>> {
 }
 
 /// A connection from a node.
-pub type NodeStream = Known<Far, Node>;
+pub type NodeStream = IdentifiedStream<RemoteStream, Node>;
 
 /// A node that has connected to a controller.
 #[derive(Debug, Clone)]
 pub struct Node {
     /// The identity in the node's certificate.
-    pub who: Who,
+    pub who: MachineIdentity,
     /// The address that the node connects from.
     pub address: IpAddr,
 }
 
-impl<S, I> Known<S, I> {
+impl<S, I> IdentifiedStream<S, I> {
     pub fn new(stream: S, who: I) -> Self {
         Self { stream, who }
     }
 }
 
-impl<S, I: Clone + Send + Sync + 'static> Connected for Known<S, I> {
+impl<S, I: Clone + Send + Sync + 'static> Connected for IdentifiedStream<S, I> {
     type ConnectInfo = I;
 
     fn connect_info(&self) -> I {
@@ -72,13 +75,13 @@ impl<S, I: Clone + Send + Sync + 'static> Connected for Known<S, I> {
     }
 }
 
-impl<S: AsyncRead + Unpin, I: Unpin> AsyncRead for Known<S, I> {
+impl<S: AsyncRead + Unpin, I: Unpin> AsyncRead for IdentifiedStream<S, I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl<S: AsyncWrite + Unpin, I: Unpin> AsyncWrite for Known<S, I> {
+impl<S: AsyncWrite + Unpin, I: Unpin> AsyncWrite for IdentifiedStream<S, I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

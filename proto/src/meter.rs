@@ -87,7 +87,7 @@ impl Drop for CallCharge {
 struct AnswerBytes(usize);
 
 /// Returns a response whose size counts towards its user's limit until the client has read it.
-pub fn weighed<M: Message>(message: M) -> Response<M> {
+pub fn metered_response<M: Message>(message: M) -> Response<M> {
     let bytes = AnswerBytes(message.encoded_len());
     let mut answer = Response::new(message);
     answer.extensions_mut().insert(bytes);
@@ -99,11 +99,11 @@ pub fn weighed<M: Message>(message: M) -> Response<M> {
 pub struct Metered<S> {
     service: S,
     meter: Meter,
-    watch: Arc<dyn Watch>,
+    watch: Arc<dyn CallObserver>,
 }
 
 /// Observes every call, for statistics.
-pub trait Watch: Send + Sync {
+pub trait CallObserver: Send + Sync {
     /// Reports that a call has arrived.
     fn begun(&self);
     /// Reports that a call's answer has begun, or that the call was abandoned, `took` after it arrived.
@@ -112,7 +112,7 @@ pub trait Watch: Send + Sync {
 
 /// Reports a call's duration when it is dropped, whether the call was answered or abandoned.
 struct CallTimer {
-    watch: Arc<dyn Watch>,
+    watch: Arc<dyn CallObserver>,
     path: String,
     uid: u32,
     begun: Instant,
@@ -124,7 +124,7 @@ impl Drop for CallTimer {
     }
 }
 
-impl Watch for () {
+impl CallObserver for () {
     fn begun(&self) {}
 
     fn answered(&self, _: &str, _: u32, _: Duration) {}
@@ -132,12 +132,12 @@ impl Watch for () {
 
 impl<S> Metered<S> {
     /// Wraps a service, with a new count.
-    pub fn new(service: S, watch: Arc<dyn Watch>) -> Self {
+    pub fn new(service: S, watch: Arc<dyn CallObserver>) -> Self {
         Self { service, meter: Meter::default(), watch }
     }
 
     /// Wraps another service, whose calls count towards the same limit.
-    pub fn beside<T>(&self, service: T) -> Metered<T> {
+    pub fn sharing_limit<T>(&self, service: T) -> Metered<T> {
         Metered { service, meter: self.meter.clone(), watch: self.watch.clone() }
     }
 }
@@ -194,6 +194,9 @@ pub struct MeteredBody {
 
 #[doc(hidden)]
 pub use MeteredBody as Charged;
+
+#[doc(hidden)]
+pub use self::{CallObserver as Watch, metered_response as weighed};
 
 impl HttpBody for MeteredBody {
     type Data = Bytes;

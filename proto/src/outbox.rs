@@ -170,7 +170,7 @@ mod tests {
     use crate::{
         pb::{FromStep, StepReady, TaskBytes, from_step::Message},
         seal::{Session, Side},
-        step::{Frames, frame},
+        step::{FrameReader, frame},
     };
 
     fn output(number: u32) -> FromStep {
@@ -181,7 +181,7 @@ mod tests {
     /// A receiver that collects and counts messages.
     #[derive(Default)]
     struct Reader {
-        frames: Frames,
+        frames: FrameReader,
         inbox: Inbox,
         got: Vec<FromStep>,
         /// The key of everything after the greeting.
@@ -239,7 +239,7 @@ mod tests {
                     2 => {
                         let lost = outbox.rest().len().min(size.into());
                         outbox.wrote(lost);
-                        reader.frames = Frames::default();
+                        reader.frames = FrameReader::default();
                         reader.key = key(size);
                         outbox.begin(greeting(), reader.inbox.tell(), seal(reader.key)).unwrap();
                     }

@@ -15,7 +15,7 @@ use crate::{
     errand::{Errand, dial},
     folders::CLUSTER_KEY_FILE,
     known::User,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
     trust::{Authority, dial_blocking},
 };
 
@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub fn ask<T>(
     cluster: &Path,
     addresses: &[String],
-    mut call: impl FnMut(&mut Quick) -> Result<T, CallError>,
+    mut call: impl FnMut(&mut BlockingClient) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
     let key = cluster.join(CLUSTER_KEY_FILE);
     let tls = Authority::read(&key).and_then(|authority| authority.controller(NAME));
@@ -50,7 +50,7 @@ pub fn ask<T>(
         for address in addresses {
             let stream = dial_blocking(dial(address, &tls, &errand), CONNECT_TIMEOUT);
             let stream = stream.map_err(|source| CallError::Connect { at: address.into(), source });
-            let answer = stream.map(Quick::over).and_then(|mut quick| {
+            let answer = stream.map(BlockingClient::over).and_then(|mut quick| {
                 quick.set_timeout(Some(ANSWER_TIMEOUT))?;
                 call(&mut quick)
             });

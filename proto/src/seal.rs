@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::{
         pb::{ToStep, to_step},
-        step::{BadFrame, Frames, frame},
+        step::{BadFrame, FrameReader, frame},
     };
 
     fn hello(random: u8) -> StepHello {
@@ -123,7 +123,7 @@ mod tests {
 
     /// Decrypts and decodes `said` as frames that `side` has sent.
     fn hear(session: Session, side: Side, said: &[&[u8]]) -> Result<Vec<ToStep>, BadFrame> {
-        let mut frames = Frames::default();
+        let mut frames = FrameReader::default();
         frames.open_with(session.seal(side));
         for bytes in said {
             frames.push(bytes);

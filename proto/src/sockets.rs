@@ -16,7 +16,7 @@ use std::{
 
 use tokio::net::UnixListener;
 
-use crate::{file::gone_is_fine, step::by_folder};
+use crate::{file::ignore_not_found, step::with_short_path};
 
 /// Users cannot open this file, and so cannot hold the lock.
 const LOCK_FILE: &str = "sockets.lock";
@@ -51,7 +51,7 @@ impl SocketsLock {
     pub fn listen(&self, name: &str) -> io::Result<UnixListener> {
         let path = self.folder.join(name);
         let unfinished = path.with_extension("new");
-        gone_is_fine(fs::remove_file(&unfinished))?;
+        ignore_not_found(fs::remove_file(&unfinished))?;
         let listener = UnixListener::bind(&unfinished)?;
         fs::set_permissions(&unfinished, Permissions::from_mode(0o666))?;
         fs::rename(unfinished, path)?;
@@ -74,7 +74,7 @@ fn open_lock_file(folder: &Path) -> io::Result<File> {
 pub fn is_abandoned(socket: &Path) -> bool {
     // A listener would pass a real connection on to the leader. It never sees this datagram connection, which fails
     // with EPROTOTYPE.
-    let tried = by_folder(socket, |path| UnixDatagram::unbound()?.connect(path));
+    let tried = with_short_path(socket, |path| UnixDatagram::unbound()?.connect(path));
     tried.is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused))
 }
 

@@ -24,6 +24,12 @@ use crate::{
     seal::{RANDOM_BYTES, Seal},
 };
 
+#[doc(hidden)]
+pub use self::{
+    FrameReader as Frames, NODE_NAME_FILE as HERE, SAVING_MARKER_FILE as AWAY, from_tcp as across,
+    is_remote as is_afar, knows_secret as opens, with_short_path as by_folder,
+};
+
 /// Largest frame, in bytes: a launch with all its environment.
 pub const FRAME_MAX_BYTES: usize = 16 << 20;
 
@@ -38,13 +44,13 @@ pub const SOCKET_FOLDER: &str = "run";
 
 /// While this file exists in a container, its job is being saved. Programs in it must then open no connection to the
 /// outside, and close those that they have.
-pub const AWAY: &str = "/.gpun/away";
+pub const SAVING_MARKER_FILE: &str = "/.gpun/away";
 
 /// The reason with which a node postpones a new step while its job is being saved. Clients compare this text.
 pub const BEING_SAVED: &str = "its job is being saved";
 
 /// The file with the node's name, in the container of a job that was restored on that node.
-pub const HERE: &str = "/.gpun/node";
+pub const NODE_NAME_FILE: &str = "/.gpun/node";
 
 /// The socket in the cluster's folder on which the web proxy accepts [`crate::pb::Publish`].
 pub const GATE_SOCKET: &str = "gate.sock";
@@ -70,7 +76,7 @@ pub fn owner_socket_name(node: &str) -> String {
 
 /// Calls `act` with a short path to a socket, because a socket's address cannot hold a long one. The path leads through
 /// an open descriptor of the socket's folder.
-pub fn by_folder<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
+pub fn with_short_path<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::other("the socket's path has no folder"));
     };
@@ -78,9 +84,9 @@ pub fn by_folder<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> 
     act(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name))
 }
 
-/// Returns whether a stream leads to another machine, as one from [`across`] does. Such a connection can break by
+/// Returns whether a stream leads to another machine, as one from [`from_tcp`] does. Such a connection can break by
 /// itself, whereas a local one ends only when its peer closes it.
-pub fn is_afar(stream: &impl AsRawFd) -> bool {
+pub fn is_remote(stream: &impl AsRawFd) -> bool {
     getsockname::<UnixAddr>(stream.as_raw_fd()).is_err()
 }
 
@@ -100,7 +106,7 @@ pub fn proof(digest: &Digest, nonce: &[u8], node: &str, job: u32, step: u32) -> 
 
 /// Returns whether a client knows the step's secret. On the same machine it shows the token. Over a network, where
 /// there is a `nonce`, it shows a [`proof`].
-pub fn opens(digest: &Digest, hello: &StepHello, nonce: Option<&[u8]>, node: &str) -> bool {
+pub fn knows_secret(digest: &Digest, hello: &StepHello, nonce: Option<&[u8]>, node: &str) -> bool {
     match nonce {
         // A client that attaches shows the digest, which only the step's user is given.
         None if hello.attach => is_same_hash(digest.0, &hello.token),
@@ -126,7 +132,7 @@ pub(crate) fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
 
 /// Turns a TCP connection into the type of stream that is used within a machine. If the peer vanishes while nothing is
 /// being sent to it, the connection breaks within a minute.
-pub fn across(stream: TcpStream) -> io::Result<UnixStream> {
+pub fn from_tcp(stream: TcpStream) -> io::Result<UnixStream> {
     stream.set_nodelay(true)?;
     enable_keepalive(&stream)?;
     // Both are byte streams, and no later code uses anything specific to Unix sockets.
@@ -149,13 +155,13 @@ pub struct BadFrame;
 
 /// Splits incoming bytes into frames.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameReader {
     bytes: Vec<u8>,
     consumed: usize,
     seal: Option<Seal>,
 }
 
-impl Frames {
+impl FrameReader {
     /// Decrypts all further frames with `seal`, or none if it is `None`.
     pub fn open_with(&mut self, seal: Option<Seal>) {
         self.seal = seal;
@@ -219,7 +225,7 @@ mod tests {
         let sent = [output(0, b"a"), output(7, b""), output(1, &[0xff; 3000])];
         let bytes: Vec<u8> = sent.iter().flat_map(frame).collect();
         for piece in [1, 3, 5, 1000, bytes.len()] {
-            let mut frames = Frames::default();
+            let mut frames = FrameReader::default();
             let mut got = Vec::new();
             for part in bytes.chunks(piece) {
                 frames.push(part);
@@ -258,15 +264,15 @@ mod tests {
             (hello(&digest.0, b""), None, false),
         ];
         for (hello, nonce, expected) in rows {
-            assert_eq!(opens(&digest, &hello, nonce, "n1"), expected, "{hello:?} {nonce:?}");
+            assert_eq!(knows_secret(&digest, &hello, nonce, "n1"), expected, "{hello:?} {nonce:?}");
         }
-        assert!(!opens(&digest, &hello(b"", &right), Some(b"once"), "n2"));
+        assert!(!knows_secret(&digest, &hello(b"", &right), Some(b"once"), "n2"));
     }
 
     #[test]
     fn what_is_no_frame_is_refused() {
         for bad in [&[0xff, 0xff, 0xff, 0xff, 0][..], &[2, 0, 0, 0, 0xff, 0xff]] {
-            let mut frames = Frames::default();
+            let mut frames = FrameReader::default();
             frames.push(bad);
             assert_eq!(frames.next_message::<FromStep>(), Err(BadFrame), "{bad:?}");
         }

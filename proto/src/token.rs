@@ -5,9 +5,12 @@ use ring::hmac;
 use serde_json::{Value, json};
 use thiserror::Error;
 
+#[doc(hidden)]
+pub use self::TokenError as Invalid;
+
 /// The reason why a token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Invalid {
+pub enum TokenError {
     /// The text is not a token, or was signed with another key.
     #[error("the token is not one of this cluster")]
     Signature,
@@ -27,25 +30,25 @@ pub fn sign(key: &[u8], claims: &Value) -> String {
 }
 
 /// Verifies a token and returns its claims. Nothing in it is parsed before its signature has been checked.
-pub fn verify(key: &[u8], token: &str, now_s: u64) -> Result<Value, Invalid> {
-    let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Signature)?;
-    let signature = BASE64.decode(signature).map_err(|_| Invalid::Signature)?;
+pub fn verify(key: &[u8], token: &str, now_s: u64) -> Result<Value, TokenError> {
+    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Signature)?;
+    let signature = BASE64.decode(signature).map_err(|_| TokenError::Signature)?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-    hmac::verify(&key, signed.as_bytes(), &signature).map_err(|_| Invalid::Signature)?;
+    hmac::verify(&key, signed.as_bytes(), &signature).map_err(|_| TokenError::Signature)?;
 
-    let (header, claims) = signed.split_once('.').ok_or(Invalid::Contents)?;
+    let (header, claims) = signed.split_once('.').ok_or(TokenError::Contents)?;
     if decode_part(header)?["alg"] != "HS256" {
-        return Err(Invalid::Contents);
+        return Err(TokenError::Contents);
     }
     let claims = decode_part(claims)?;
     let begins_s = claims["nbf"].as_f64().unwrap_or(0.0);
-    let ends_s = claims["exp"].as_f64().ok_or(Invalid::Contents)?;
-    if (begins_s..ends_s).contains(&(now_s as f64)) { Ok(claims) } else { Err(Invalid::Time) }
+    let ends_s = claims["exp"].as_f64().ok_or(TokenError::Contents)?;
+    if (begins_s..ends_s).contains(&(now_s as f64)) { Ok(claims) } else { Err(TokenError::Time) }
 }
 
-fn decode_part(part: &str) -> Result<Value, Invalid> {
-    let bytes = BASE64.decode(part).map_err(|_| Invalid::Contents)?;
-    serde_json::from_slice(&bytes).map_err(|_| Invalid::Contents)
+fn decode_part(part: &str) -> Result<Value, TokenError> {
+    let bytes = BASE64.decode(part).map_err(|_| TokenError::Contents)?;
+    serde_json::from_slice(&bytes).map_err(|_| TokenError::Contents)
 }
 
 #[cfg(test)]
@@ -68,14 +71,14 @@ mod tests {
         let unsigned = format!("{}.{}", BASE64.encode(r#"{"alg":"none"}"#), BASE64.encode(claims.to_string()));
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"key"), unsigned.as_bytes());
         let rows = [
-            (good.clone(), 9, Invalid::Time),
-            (good.clone(), 20, Invalid::Time),
-            (sign(b"other", &claims), 15, Invalid::Signature),
-            (good.replacen(".e", ".f", 1), 15, Invalid::Signature),
-            (format!("{unsigned}."), 15, Invalid::Signature),
-            (format!("{unsigned}.{}", BASE64.encode(tag)), 15, Invalid::Contents),
-            (sign(b"key", &json!({"sun": "alice"})), 15, Invalid::Contents),
-            (String::new(), 15, Invalid::Signature),
+            (good.clone(), 9, TokenError::Time),
+            (good.clone(), 20, TokenError::Time),
+            (sign(b"other", &claims), 15, TokenError::Signature),
+            (good.replacen(".e", ".f", 1), 15, TokenError::Signature),
+            (format!("{unsigned}."), 15, TokenError::Signature),
+            (format!("{unsigned}.{}", BASE64.encode(tag)), 15, TokenError::Contents),
+            (sign(b"key", &json!({"sun": "alice"})), 15, TokenError::Contents),
+            (String::new(), 15, TokenError::Signature),
         ];
         for (token, now_s, why) in rows {
             assert_eq!(verify(b"key", &token, now_s), Err(why), "{token}");

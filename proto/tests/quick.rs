@@ -9,7 +9,7 @@ use gpun_proto::{
         self,
         controller_server::{Controller, ControllerServer},
     },
-    quick::{self, CallError, Quick},
+    quick::{self, BlockingClient, CallError},
 };
 use tokio::{net::UnixListener, sync::oneshot};
 use tokio_stream::{Stream, StreamExt, wrappers::UnixListenerStream};
@@ -160,7 +160,7 @@ impl Drop for Server {
 #[test]
 fn bodies_of_every_size_arrive_whole() {
     let server = Server::start();
-    let mut quick = Quick::connect(&server.socket()).unwrap();
+    let mut quick = BlockingClient::connect(&server.socket()).unwrap();
     // Around the frame size, the first window, and far over both.
     for len in [0, 1, 16_000, 16_384, 16_400, 65_530, 65_536, 70_000, 1 << 20, 9 << 20] {
         let request = pb::SubmitRequest { script: vec![1; len], ..Default::default() };
@@ -172,7 +172,7 @@ fn bodies_of_every_size_arrive_whole() {
 #[test]
 fn listings_of_every_length_arrive_whole() {
     let server = Server::start();
-    let mut quick = Quick::connect(&server.socket()).unwrap();
+    let mut quick = BlockingClient::connect(&server.socket()).unwrap();
     for (chunks, size) in [(0, 0), (1, 0), (3, 10), (1, 100_000), (50, 400_000), (20_000, 100)] {
         let request = pb::ListJobsRequest {
             names: vec![chunks.to_string()],
@@ -193,7 +193,7 @@ fn listings_of_every_length_arrive_whole() {
 #[test]
 fn refusals_come_with_their_words() {
     let server = Server::start();
-    let mut quick = Quick::connect(&server.socket()).unwrap();
+    let mut quick = BlockingClient::connect(&server.socket()).unwrap();
     let echo = quick.act(&pb::ActRequest { act: b"x".to_vec() }).unwrap();
     assert_eq!(echo.outcome, b"x");
     assert_eq!(quick.list_nodes(&pb::ListNodesRequest::default()).unwrap(), pb::ListNodesReply::default());
@@ -214,7 +214,7 @@ fn refusals_come_with_their_words() {
 #[test]
 fn many_changes_are_each_answered_once() {
     let server = Server::start();
-    let mut quick = Quick::connect(&server.socket()).unwrap();
+    let mut quick = BlockingClient::connect(&server.socket()).unwrap();
     for (count, size) in [(0, 10), (1, 10), (99, 10), (1000, 10), (300, 3000)] {
         let body = |nth: usize| if nth % 50 == 7 { b"down".to_vec() } else { format!("{nth:>size$}").into_bytes() };
         let requests: Vec<_> = (0..count).map(|nth| pb::ActRequest { act: body(nth) }).collect();
@@ -237,11 +237,11 @@ fn many_changes_are_each_answered_once() {
 #[test]
 fn a_silent_or_missing_peer_is_an_error() {
     let server = Server::start();
-    let mut quick = Quick::connect(&server.socket()).unwrap();
+    let mut quick = BlockingClient::connect(&server.socket()).unwrap();
     quick.set_timeout(Some(Duration::from_millis(50))).unwrap();
     let slow = quick.act(&pb::ActRequest { act: b"slow".to_vec() }).unwrap_err();
     assert!(matches!(slow, CallError::Io(_)) && slow.is_unreachable(), "{slow:?}");
-    let missing = Quick::connect(&server.dir.path().join("none")).unwrap_err();
+    let missing = BlockingClient::connect(&server.dir.path().join("none")).unwrap_err();
     assert!(matches!(missing, CallError::Connect { .. }), "{missing:?}");
     // A peer that closes at once, and one that speaks something else.
     for reply in [&b""[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
@@ -251,7 +251,7 @@ fn a_silent_or_missing_peer_is_an_error() {
             let (mut stream, _) = listener.accept().unwrap();
             std::io::Write::write_all(&mut stream, reply).unwrap();
         });
-        let error = Quick::connect(&path).unwrap().act(&pb::ActRequest::default()).unwrap_err();
+        let error = BlockingClient::connect(&path).unwrap().act(&pb::ActRequest::default()).unwrap_err();
         assert!(matches!(error, CallError::Io(_) | CallError::Protocol(_)), "{error:?}");
         odd.join().unwrap();
     }
@@ -272,7 +272,7 @@ fn headers_without_an_end_are_refused() {
         let _ =
             peer.write_all(&frame(1, 10)).and_then(|()| (0..).try_for_each(|_: u64| peer.write_all(&frame(9, 16_384))));
     });
-    match Quick::over(ours).submit(&pb::SubmitRequest::default()) {
+    match BlockingClient::over(ours).submit(&pb::SubmitRequest::default()) {
         Err(CallError::Protocol(_)) => {}
         other => panic!("{other:?}"),
     }
@@ -289,7 +289,7 @@ fn who_is_refused_learns_why_or_gets_in_later() {
     let (ours, mut peer) = UnixStream::pair().unwrap();
     peer.write_all(&quick::refusal("too many: größer")).unwrap();
     drop(peer);
-    let refused = Quick::over(ours).submit(&pb::SubmitRequest::default()).unwrap_err();
+    let refused = BlockingClient::over(ours).submit(&pb::SubmitRequest::default()).unwrap_err();
     assert!(
         refused.is_unreachable() && matches!(&refused, CallError::Busy(why) if why == "too many: größer"),
         "{refused:?}"
@@ -309,7 +309,7 @@ fn who_is_refused_learns_why_or_gets_in_later() {
             stream.write_all(&quick::refusal("not yet")).unwrap();
         }
     });
-    let mut quick = Quick::connect(&path).unwrap();
+    let mut quick = BlockingClient::connect(&path).unwrap();
     quick.set_timeout(Some(HANG)).unwrap();
     let requests: Vec<_> = (0..50).map(|n| pb::ActRequest { act: vec![n] }).collect();
     let mut answers = 0;
@@ -325,7 +325,7 @@ fn a_denial_is_final_whether_or_not_the_request_was_written() {
         let (ours, mut peer) = UnixStream::pair().unwrap();
         peer.write_all(&quick::denial("unknown user")).unwrap();
         let _peer = stays_open.then_some(peer);
-        let denied = Quick::over(ours).submit(&pb::SubmitRequest::default()).unwrap_err();
+        let denied = BlockingClient::over(ours).submit(&pb::SubmitRequest::default()).unwrap_err();
         assert!(matches!(&denied, CallError::Status { code: 16, message } if message == "unknown user"), "{denied:?}");
     }
 }
@@ -341,7 +341,8 @@ fn a_controller_that_hangs_during_a_call_is_given_up_where_there_are_others() {
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
         stream
     });
-    let error = Quick::connect(&dir.path().join("ctl.sock")).unwrap().act(&pb::ActRequest::default()).unwrap_err();
+    let error =
+        BlockingClient::connect(&dir.path().join("ctl.sock")).unwrap().act(&pb::ActRequest::default()).unwrap_err();
     assert!(matches!(&error, CallError::Io(error) if error.kind() == std::io::ErrorKind::TimedOut), "{error:?}");
     greeter.join().unwrap();
 }
@@ -349,6 +350,6 @@ fn a_controller_that_hangs_during_a_call_is_given_up_where_there_are_others() {
 #[tokio::test]
 async fn it_works_inside_a_runtime() {
     let server = Server::start();
-    let reply = Quick::connect(&server.socket()).unwrap().act(&pb::ActRequest { act: vec![1] }).unwrap();
+    let reply = BlockingClient::connect(&server.socket()).unwrap().act(&pb::ActRequest { act: vec![1] }).unwrap();
     assert_eq!(reply.outcome, [1]);
 }

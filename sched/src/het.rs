@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use gpun_core::{
     Shared,
-    accounting::policy::Tally,
+    accounting::policy::PlannedUsage,
     job::{HetRole, Job, Reason},
 };
 
@@ -27,7 +27,7 @@ struct PlannerSnapshot<'a> {
     searches: Vec<SearchProgress>,
     placements: usize,
     licenses: BTreeMap<&'a str, u64>,
-    tally: Tally,
+    tally: PlannedUsage,
 }
 
 struct Component<'a> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     MemoryMib,
-    gpu::{GpuNeed, Lot, SHARD},
+    gpu::{GpuNeed, GresLot, SHARD},
     layout::{Counted, GPU},
     node::Inventory,
 };
@@ -12,7 +12,7 @@ use gpun_core::{
 /// A choice in progress. `free` and `taken` have a count for each of [`Inventory::lots`], and an `at` indexes them.
 pub(crate) struct GresChoice<'a> {
     node: &'a Inventory,
-    lots: Vec<Lot<'a>>,
+    lots: Vec<GresLot<'a>>,
     need: GpuNeed<'a>,
     free: &'a [u32],
     pub taken: Vec<u32>,

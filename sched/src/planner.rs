@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     JobId, State, TimeMs,
-    accounting::policy::Tally,
+    accounting::policy::PlannedUsage,
     job::{ArrayRole, Job, JobState, Reason},
     partition::Partition,
 };
@@ -156,7 +156,7 @@ pub(crate) struct Planner<'a> {
     /// How many of each licence this plan assigns.
     pub(crate) licenses_started: BTreeMap<&'a str, u64>,
     /// The jobs that this plan starts, as accounting limits count them.
-    pub(crate) tally: Tally,
+    pub(crate) tally: PlannedUsage,
 
     pub(crate) work: WorkBudget,
     user_work: UserWork,
@@ -204,7 +204,7 @@ impl<'a> Planner<'a> {
             started: BTreeMap::new(),
             array_started: BTreeMap::new(),
             licenses_started: BTreeMap::new(),
-            tally: Tally::default(),
+            tally: PlannedUsage::default(),
             work: WorkBudget::default(),
             user_work: UserWork::default(),
             parts_buffer: Vec::new(),

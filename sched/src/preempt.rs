@@ -33,7 +33,7 @@ use gpun_core::{
     accounting::PreemptMode,
     command::Preempt,
     job::Job,
-    preempt::{By, Preemption},
+    preempt::{PreemptType, Preemption},
     version,
 };
 
@@ -149,8 +149,8 @@ impl<'a> Planner<'a> {
     pub(crate) fn is_preemptor(&self, job: &Job, part: usize) -> bool {
         match self.state.settings().preempt.map(|rules| rules.by) {
             None => false,
-            Some(By::Qos) => self.plan.ranking.height(job) > 0,
-            Some(By::Partition) => self.parts[part].partition.tier() > self.lowest_tier,
+            Some(PreemptType::Qos) => self.plan.ranking.height(job) > 0,
+            Some(PreemptType::Partition) => self.parts[part].partition.tier() > self.lowest_tier,
         }
     }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use gpun_core::{
     QosId, State, TimeMs,
-    accounting::{Tres, usage::asked},
+    accounting::{Tres, usage::requested_tres},
     job::Job,
     node::Node,
     partition::Partition,
-    preempt::By,
+    preempt::PreemptType,
     priority::{ONE, Weights},
-    queue::Waiting,
+    queue::WaitingJob,
     view::{Factors, PriorityView, ShareView},
 };
 
@@ -107,7 +107,7 @@ impl Ranking {
         fraction(self.now.since_s(eligible), weights.max_age_s)
     }
 
-    pub(crate) fn age_and_nice(&self, weights: &Weights, job: &Waiting) -> AgeAndNice {
+    pub(crate) fn age_and_nice(&self, weights: &Weights, job: &WaitingJob) -> AgeAndNice {
         let weighted_age = weighted([(weights.age, self.age(weights, job.eligible))]);
         AgeAndNice { weighted_age, nice: i64::from(job.nice) }
     }
@@ -124,7 +124,7 @@ impl Ranking {
 
     fn tres_factors(&self, state: &State, job: &Job, partition: &Partition) -> Vec<u64> {
         let Some(totals) = self.totals.get(&partition.name) else { return Vec::new() };
-        let requested = asked(state, &job.spec);
+        let requested = requested_tres(state, &job.spec);
         let mut factors = Vec::with_capacity(totals.len());
         for ((tres, _), &total) in state.weights().tres.iter().zip(totals) {
             factors.push(fraction(requested.get(tres).copied().unwrap_or(0), total));
@@ -253,7 +253,7 @@ const HEIGHT_MAX: u32 = 16;
 /// resources that they gave up.
 fn qos_heights(state: &State) -> BTreeMap<QosId, u32> {
     let mut heights = BTreeMap::new();
-    if !state.settings().preempt.is_some_and(|rules| rules.by == By::Qos) {
+    if !state.settings().preempt.is_some_and(|rules| rules.by == PreemptType::Qos) {
         return heights;
     }
     for _ in 0..HEIGHT_MAX {

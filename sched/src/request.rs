@@ -4,7 +4,7 @@ use gpun_core::{
     MemoryMib, NodeId, State,
     job::Job,
     layout::{Counted, GPU},
-    need::{Memory, Need},
+    need::{MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
     spec::GresRequest,
@@ -31,8 +31,8 @@ pub(crate) struct ResourceRequest<'a> {
     /// The most tasks on a node, or the exact number if `tasks` is `None`.
     pub tasks_per_node: Option<u32>,
     /// The requirements on each node.
-    pub need: Need<'a>,
-    pub memory: Memory,
+    pub need: NodeRequirements<'a>,
+    pub memory: MemoryNeed,
     pub tmp_disk: MemoryMib,
     pub exclusive: bool,
     pub contiguous: bool,
@@ -84,7 +84,7 @@ impl<'a> ResourceRequest<'a> {
             nodes_max,
             tasks: spec.ntasks.map(|tasks| tasks.max(1)),
             tasks_per_node: tasks_per_node.map(|tasks| tasks.max(1)),
-            need: Need::of(job),
+            need: NodeRequirements::of(job),
             memory,
             tmp_disk: spec.tmp_disk.unwrap_or_default(),
             exclusive: spec.exclusive || partition.exclusive,
@@ -250,11 +250,11 @@ impl<'a> ResourceRequest<'a> {
         let cpus_per_task = self.need.cpus_per_task.saturating_mul(self.need.layout.cpus_for_one(&node.inventory));
         let by_cpus = if self.need.overcommit { u32::MAX } else { level.cpus / cpus_per_task };
         let by_memory = match self.memory {
-            Memory::PerCpu(mib) if !self.exclusive && !self.need.overcommit => {
+            MemoryNeed::PerCpu(mib) if !self.exclusive && !self.need.overcommit => {
                 let mib_per_task = mib.saturating_mul(u64::from(cpus_per_task)).max(1);
                 u32::try_from(level.memory / mib_per_task).unwrap_or(u32::MAX)
             }
-            Memory::PerGpu(_) => u32::MAX,
+            MemoryNeed::PerGpu(_) => u32::MAX,
             _ if self.memory_for(node, self.cpus_for(node, 1, 0), 0) <= level.memory => u32::MAX,
             _ => 0,
         };
@@ -291,14 +291,14 @@ impl<'a> ResourceRequest<'a> {
             tasks.max(1).saturating_mul(self.need.cpus_per_task)
         };
         let memory = match self.memory {
-            Memory::Whole => 0,
-            Memory::PerNode(mib) => mib,
-            Memory::PerCpu(mib) => mib.saturating_mul(u64::from(cpus)),
-            Memory::PerGpu(_) => 0,
+            MemoryNeed::Whole => 0,
+            MemoryNeed::PerNode(mib) => mib,
+            MemoryNeed::PerCpu(mib) => mib.saturating_mul(u64::from(cpus)),
+            MemoryNeed::PerGpu(_) => 0,
         };
         let cpus = cpus.max(self.need.mincpus);
         let gres = self.gres.iter().map(|request| request.count).fold(0, u32::saturating_add);
-        MinFree { cpus, memory, gres, idle: self.exclusive, whole_memory: self.memory == Memory::Whole }
+        MinFree { cpus, memory, gres, idle: self.exclusive, whole_memory: self.memory == MemoryNeed::Whole }
     }
 }
 

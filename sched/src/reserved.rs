@@ -6,7 +6,7 @@ use gpun_core::{
     State, TimeLimit, TimeMs,
     job::{Job, Reason},
     node::{Inventory, Node},
-    reservation::{Flag, Reservation, Unusable},
+    reservation::{Reservation, ReservationFlag, Unusable},
 };
 
 use crate::{Verdict, request::ResourceRequest, table::NodeTable};
@@ -160,7 +160,7 @@ impl<'a> NodeRestrictions<'a> {
         };
         for (index, (reservation, _)) in self.all.iter().enumerate() {
             if own.is_some_and(|own| own.name == reservation.name) {
-                if !reservation.has(Flag::Flex) {
+                if !reservation.has(ReservationFlag::Flex) {
                     access.within = Some(index as u8);
                 }
             } else if reservation.overlaps(now, until) {
@@ -212,6 +212,6 @@ impl<'a> NodeRestrictions<'a> {
         self.all
             .iter()
             .enumerate()
-            .any(|(at, (reservation, _))| closed & (1 << at) != 0 && reservation.has(Flag::Maint))
+            .any(|(at, (reservation, _))| closed & (1 << at) != 0 && reservation.has(ReservationFlag::Maint))
     }
 }

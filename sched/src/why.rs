@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     JobId, NodeId, State, TimeMs,
     job::{Job, Reason},
-    need::{Ground, Memory, Need},
+    need::{MachineRequirements, MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
 };
@@ -188,7 +188,7 @@ impl Why {
         let node = table.node(slot);
         let free = table.free.of(slot);
         let has_most = free.level.memory > self.memory.map_or(0, |(_, free_mib, _)| free_mib);
-        let without_memory = ResourceRequest { memory: Memory::PerNode(1), ..*request };
+        let without_memory = ResourceRequest { memory: MemoryNeed::PerNode(1), ..*request };
         if has_most && without_memory.tasks_on(node, &free, NodeRole::OneOfSeveral) > 0 {
             self.memory = Some((node.id, free.level.memory, request.memory_least(node)));
         }
@@ -252,8 +252,8 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
     }
     // A missing home is the cause only on a node that could run the job if it were sealed.
     let lacks_home = inventory.apart && !request.need.ground.is_sealed;
-    let ground = Ground { is_sealed: true, ..request.need.ground };
-    let sealed = ResourceRequest { need: Need { ground, ..request.need }, ..*request };
+    let ground = MachineRequirements { is_sealed: true, ..request.need.ground };
+    let sealed = ResourceRequest { need: NodeRequirements { ground, ..request.need }, ..*request };
     let request = if lacks_home { &sealed } else { request };
     if !request.need.ground.admits(inventory) {
         return Some(if lacks_home && !inventory.seals { Shortage::Apart } else { Shortage::Ground });

@@ -3,13 +3,13 @@
 use crate::build::*;
 use gpun_core::{
     JobId,
-    checkpoint::{EvictionNotice, Wanted},
+    checkpoint::{CheckpointOptions, EvictionNotice},
     command::Act,
     job::Reason,
-    lending::Terms,
+    lending::LendingTerms,
     node::Inventory,
     partition::Partition,
-    reservation::{Flag, Reservation},
+    reservation::{Reservation, ReservationFlag},
     spec::JobSpec,
 };
 
@@ -54,7 +54,7 @@ fn a_start_is_expected_after_a_reservation_that_the_job_would_run_into() {
         end: START.plus_s(1000),
         nodes: vec!["n1".into()],
         uids: vec![0],
-        flags: vec![Flag::Maint],
+        flags: vec![ReservationFlag::Maint],
         ..Reservation::default()
     })));
     // The second would fit before it if it started now, and the third does fit.
@@ -65,7 +65,7 @@ fn a_start_is_expected_after_a_reservation_that_the_job_would_run_into() {
 
 #[test]
 fn lending_hours_end_and_begin() {
-    let closes = |at| Some(Box::new(Terms { closes: Some(START.plus_s(at)), ..Terms::default() }));
+    let closes = |at| Some(Box::new(LendingTerms { closes: Some(START.plus_s(at)), ..LendingTerms::default() }));
     let until = Some(START.plus_s(5000));
     let notice = EvictionNotice { since: START, until, uid: 0, reason: String::new(), gpus: Default::default() };
     let closed = Inventory { taken_back: Some(Box::new(notice)), ..cpus(1) };
@@ -97,7 +97,7 @@ fn a_promise_holds_against_fair_share_and_yields_to_what_the_site_ranks_higher()
 
 #[test]
 fn only_a_job_that_can_be_saved_runs_past_the_owners_hours() {
-    let off = Some(Wanted { by_itself: true, ..Wanted::default() });
+    let off = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
     // The partition's checkpoints, the job's components, and the nodes that it gets. The hours of n1 end after 600 s.
     let rows = [
         (None, vec![tasks(2, 900)], "n1"),
@@ -105,7 +105,7 @@ fn only_a_job_that_can_be_saved_runs_past_the_owners_hours() {
         (None, vec![JobSpec { checkpoint: off, ..tasks(1, 900) }], "n2"),
         (None, vec![JobSpec { checkpoint: off, ..tasks(1, 600) }], "n1"),
         (off, vec![tasks(1, 900)], "n2"),
-        (off, vec![JobSpec { checkpoint: Some(Wanted::default()), ..tasks(1, 900) }], "n1"),
+        (off, vec![JobSpec { checkpoint: Some(CheckpointOptions::default()), ..tasks(1, 900) }], "n1"),
         (None, vec![tasks(2, 900), tasks(2, 900)], "n2,n3"),
         (None, vec![tasks(4, 900)], "n2,n3"),
         (None, vec![tasks(4, 600)], "n1,n2"),
@@ -113,7 +113,7 @@ fn only_a_job_that_can_be_saved_runs_past_the_owners_hours() {
         (None, vec![on(JobSpec { nodes_max: Some(3), ..nodes(1, 1, 900) }, &["n1"])], "n1"),
     ];
     for (row, (checkpoint, components, expected)) in rows.into_iter().enumerate() {
-        let terms = Some(Box::new(Terms { closes: Some(START.plus_s(600)), ..Terms::default() }));
+        let terms = Some(Box::new(LendingTerms { closes: Some(START.plus_s(600)), ..LendingTerms::default() }));
         let machines = vec![("n1", Inventory { terms, ..cpus(2) }), ("n2", cpus(2)), ("n3", cpus(2))];
         let mut cluster = Cluster::new(machines, vec![Partition { checkpoint, ..Partition::all_nodes("batch") }]);
         cluster.submit_het(&components);

@@ -6,7 +6,7 @@ use gpun_core::{
     accounting::{Limit, QosChange, QosFlag, Rule, Tres, limit::LimitEdit},
     checkpoint::EvictionNotice,
     command::{Act, JobChange, JobRef, NodeChange, PartitionChange},
-    lending::Terms,
+    lending::LendingTerms,
     node::Inventory,
     partition::PartitionState,
     reservation::Reservation,
@@ -22,7 +22,7 @@ fn ask(cluster: &Cluster, job: JobId, wanted_s: u64) -> (TimeLimit, Option<Obsta
 
 #[test]
 fn it_ends_before_a_reservation_and_within_the_owners_terms() {
-    let terms = Some(Box::new(Terms { job_time_s: Some(700), ..Terms::default() }));
+    let terms = Some(Box::new(LendingTerms { job_time_s: Some(700), ..LendingTerms::default() }));
     let mut cluster = Cluster::of(1, Inventory { terms, ..cpus(1) });
     let job = cluster.submit(tasks(1, 100));
     cluster.run_plan();

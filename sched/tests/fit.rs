@@ -143,9 +143,9 @@ fn cpus_are_the_lowest_free() {
         let job = cluster.state.job(first).expect("job");
         (job.run.as_ref().expect("run").allocs[0].node, job.attempt)
     };
-    let ended = gpun_core::command::Ended {
+    let ended = gpun_core::command::PartEndReport {
         at: cluster.now,
-        how: gpun_core::command::EndedHow::Ordered,
+        how: gpun_core::command::EndKind::Ordered,
         exit: Default::default(),
         text: None,
         usage: Default::default(),

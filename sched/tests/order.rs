@@ -4,7 +4,7 @@ use crate::build::*;
 use gpun_core::{
     Command, JobId, NodeId, Outcome, Refusal, TimeLimit,
     command::{Act, JobRef, NodeChange, PartitionChange},
-    dependency::{Condition, Dependency, Kind},
+    dependency::{Condition, Dependency, DependencyKind},
     job::Reason,
     node::Inventory,
     partition::{Partition, PartitionState},
@@ -198,13 +198,13 @@ fn jobs_that_depend_on_others_are_no_candidates() {
     };
     let running = cluster.submit(tasks(1, 60));
     cluster.run_plan();
-    let first = cluster.submit(priority(on(Kind::AfterAny, running, false), 9_000_000));
+    let first = cluster.submit(priority(on(DependencyKind::AfterAny, running, false), 9_000_000));
     let next = cluster.submit(tasks(1, 60));
     assert_eq!(verdict(&cluster, first).reason, Reason::Dependency);
     assert_eq!(verdict(&cluster, next).reason, Reason::Resources, "it stands behind nobody");
     assert_eq!(cluster.plan().looked_at, 1, "the pass ends at the first that depends on another");
     cluster.done(Command::Act { who: ROOT, act: Act::Cancel(JobRef { job: next, tasks: None, component: None }) });
-    let lost = cluster.submit(on(Kind::AfterOk, next, true));
+    let lost = cluster.submit(on(DependencyKind::AfterOk, next, true));
     assert_eq!(verdict(&cluster, lost).reason, Reason::DependencyNeverSatisfied);
 }
 
@@ -334,8 +334,8 @@ fn why_tells_who_is_ahead_and_what_is_missing() {
 /// A reservation of n1 from in 100 s for 1000 s, and what jobs make of it.
 #[test]
 fn reservations_keep_their_nodes_for_their_users() {
-    use gpun_core::reservation::{Flag, Reservation};
-    let make = |cluster: &mut Cluster, flags: &[Flag]| {
+    use gpun_core::reservation::{Reservation, ReservationFlag};
+    let make = |cluster: &mut Cluster, flags: &[ReservationFlag]| {
         let start = cluster.now.plus_s(100);
         let one = Reservation {
             name: "r".into(),
@@ -361,7 +361,7 @@ fn reservations_keep_their_nodes_for_their_users() {
     assert_eq!(cluster.starts(&plan), [format!("{long}=n2:1"), format!("{short}=n1:1")]);
 
     // If there is no other node, the job waits, and its reason depends on the kind of reservation.
-    for (flags, reason) in [(&[][..], Reason::Resources), (&[Flag::Maint][..], Reason::ReqNodeNotAvail)] {
+    for (flags, reason) in [(&[][..], Reason::Resources), (&[ReservationFlag::Maint][..], Reason::ReqNodeNotAvail)] {
         let mut cluster = Cluster::of(1, cpus(1));
         make(&mut cluster, flags);
         let long = cluster.submit(tasks(1, 500));
@@ -418,7 +418,7 @@ fn a_failed_restore_is_tried_on_another_node_if_one_could_take_the_job() {
         cluster.launch(job);
         cluster.release(job, &[]);
         cluster.run_plan();
-        cluster.end_as(job, gpun_core::command::EndedHow::RestoreFailed, None);
+        cluster.end_as(job, gpun_core::command::EndKind::RestoreFailed, None);
         if is_drained {
             cluster.node("n2", NodeChange::Drain { reason: "its owner".to_owned() });
         }

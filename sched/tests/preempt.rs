@@ -4,19 +4,19 @@ use crate::build::*;
 use gpun_core::{
     Command, JobId, NodeId, Outcome,
     accounting::{PreemptMode, QosChange, QosListChange},
-    command::{Act, EndedHow, JobRef},
+    command::{Act, EndKind, JobRef},
     desired::desired,
     job::JobState,
     node::Inventory,
     partition::Partition,
-    preempt::{By, Rules},
+    preempt::{PreemptRules, PreemptType},
     spec::JobSpec,
 };
 
 /// Nodes on which the quality of service `high` preempts `low`.
 fn by_qos(count: u32, node: Inventory, mode: PreemptMode, grace_s: u32) -> Cluster {
     let mut cluster = Cluster::of(count, node);
-    cluster.configure(|settings| settings.preempt = Some(Rules { by: By::Qos, mode, exempt_s: 0 }));
+    cluster.configure(|settings| settings.preempt = Some(PreemptRules { by: PreemptType::Qos, mode, exempt_s: 0 }));
     cluster.qos("low", QosChange { grace_s: Some(grace_s), ..QosChange::default() });
     cluster.qos("high", QosChange { preempt: QosListChange::Exactly(vec!["low".into()]), ..QosChange::default() });
     cluster
@@ -61,7 +61,7 @@ fn each_mode_frees_the_room_and_does_its_own_to_the_victim() {
             }
             _ => {
                 assert!(told.is_preempted && told.end.is_some());
-                cluster.end_as(low, EndedHow::Ordered, None);
+                cluster.end_as(low, EndKind::Ordered, None);
             }
         }
         cluster.run_plan();
@@ -127,7 +127,7 @@ fn a_higher_tier_preempts_a_lower_one_after_the_exempt_time() {
     let urgent = Partition { priority_tier: Some(2), ..partition("urgent", &[]) };
     let usual = Partition { preempt_mode: Some(PreemptMode::Cancel), ..Partition::all_nodes("usual") };
     let mut cluster = Cluster::new(vec![("n1", cpus(1))], vec![urgent, usual]);
-    let rules = Rules { by: By::Partition, mode: PreemptMode::Off, exempt_s: 60 };
+    let rules = PreemptRules { by: PreemptType::Partition, mode: PreemptMode::Off, exempt_s: 60 };
     cluster.configure(|settings| settings.preempt = Some(rules));
     let low = run(&mut cluster, 1, tasks(1, 1000));
     cluster.submit(JobSpec { nice: -100_000, ..tasks(1, 100) });
@@ -157,7 +157,7 @@ fn a_lab_displaces_guests_from_its_own_machines_unless_there_is_room_elsewhere()
     // The guest's node does not answer, so the guest is requeued.
     cluster.pass(135);
     assert!(cluster.job(guest).is_requeuing());
-    cluster.end_as(guest, EndedHow::Ordered, None);
+    cluster.end_as(guest, EndKind::Ordered, None);
     let plan = cluster.run_plan();
     assert_eq!(cluster.starts(&plan), [format!("{own}=n1:1")], "before the guest, whose priority is higher");
 }

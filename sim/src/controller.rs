@@ -9,7 +9,7 @@ use gpun_control::{Leader, LogClock, Now};
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome, State, TimeMs,
     command::ENTRY_VERSION,
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::Job,
     mirror::{MirrorSink, Table, decode, encode},
 };
@@ -61,7 +61,7 @@ impl Mirror {
     pub fn history(&self) -> Result<Vec<Job>, String> {
         let mut jobs = Vec::new();
         for (_, value) in self.records.values().filter(|(table, _)| *table == Table::Record) {
-            let record = decode::<Record>(value).map_err(|error| error.to_string())?;
+            let record = decode::<AttemptRecord>(value).map_err(|error| error.to_string())?;
             if record.end == AttemptEnd::WithJob {
                 jobs.push((*record.view.job).clone());
             }

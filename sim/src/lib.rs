@@ -14,7 +14,7 @@
 //! | [`campus`] | weeks of a campus with a given load, without faults of the network or the controller |
 //! | [`invariant`] | the invariants, one in each file |
 //!
-//! A run is a function of its [`Plan`]: the same plan produces the same trace, whose digest is part of the [`Report`].
+//! A run is a function of its [`RunConfig`]: the same plan produces the same trace, whose digest is part of the [`RunReport`].
 //! Adding, removing or reordering a random draw therefore changes the run that each seed stands for.
 
 pub mod campus;
@@ -28,6 +28,9 @@ pub mod node;
 pub mod world;
 
 use gpun_core::TimeMs;
+
+#[doc(hidden)]
+pub use self::{RunConfig as Plan, RunFailure as Failure, RunReport as Report};
 
 /// Wall-clock time at the start of a run.
 pub const START: TimeMs = TimeMs(1_800_000_000_000);
@@ -87,7 +90,7 @@ impl Break {
 
 /// The input of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Plan {
+pub struct RunConfig {
     /// The seed of all random draws.
     pub seed: u64,
     /// The bug to inject, if any.
@@ -96,7 +99,7 @@ pub struct Plan {
 
 /// The counters of a run in which all invariants held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Report {
+pub struct RunReport {
     /// Events that were handled.
     pub events: u64,
     /// Log entries that were applied.
@@ -115,7 +118,7 @@ pub struct Report {
 
 /// A run that broke an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct RunFailure {
     /// The time, the invariant and a description of the violation.
     pub what: String,
     /// The last events before the violation, oldest first.
@@ -123,6 +126,6 @@ pub struct Failure {
 }
 
 /// Runs a plan until the cluster is at rest or an invariant is violated.
-pub fn run(plan: Plan) -> Result<Report, Box<Failure>> {
+pub fn run(plan: RunConfig) -> Result<RunReport, Box<RunFailure>> {
     world::World::new(plan).run()
 }

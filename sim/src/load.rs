@@ -6,17 +6,17 @@
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, RequestId, TimeLimit,
     accounting::PreemptMode,
-    checkpoint::Wanted,
+    checkpoint::CheckpointOptions,
     client::Client,
     command::{Act, Blob, Identity, JobChange, JobRef, NodeChange, Submit},
-    dependency::{Condition, Dependency, Kind},
-    depot::{Pinned, Workspace},
+    dependency::{Condition, Dependency, DependencyKind},
+    depot::{PinnedImage, Workspace},
     job::{Owner, SignalScope},
-    mail::{self, Occasion},
+    mail::{self, MailEvent},
     node::{GresInventory, Inventory},
     partition::Partition,
-    preempt::{By, Rules},
-    reservation::{Flag, Reservation},
+    preempt::{PreemptRules, PreemptType},
+    reservation::{Reservation, ReservationFlag},
     settings::Settings,
     spec::{ArrayRequest, GresRequest, JobSpec, MemoryRequest},
     step::{NewStep, StepSpec},
@@ -41,7 +41,7 @@ pub fn settings(dice: &mut Dice) -> Settings {
         def_mem_per_cpu: Some(MemoryMib(100)),
         request_memory_s: 3600,
         launch_faults_max: 5,
-        preempt: dice.choose(&modes).map(|mode| Rules { by: By::Partition, mode, exempt_s: 0 }),
+        preempt: dice.choose(&modes).map(|mode| PreemptRules { by: PreemptType::Partition, mode, exempt_s: 0 }),
         ..Settings::default()
     }
 }
@@ -82,7 +82,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
 pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
     if spec.nodes_max.is_none() && spec.client.is_none() && dice.percent(60) {
         let digest = Digest([1; 32]);
-        let image = Pinned { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true };
+        let image = PinnedImage { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true };
         let workspace = Workspace { porter: node_name(0), list: Some(digest), bytes: 1 };
         (spec.nodes_max, spec.container_image) = (Some(1), Some("/image".into()));
         (spec.image, spec.workspace) = (Some(Box::new(image)), Some(Box::new(workspace)));
@@ -151,12 +151,12 @@ fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
         kill_on_invalid_dep: dice.percent(20).then_some(true),
         client,
         prefer_home: dice.percent(50),
-        mail: dice.percent(30).then(|| mail::Wanted {
-            on: vec![Occasion::Begin, Occasion::End, Occasion::Requeue, Occasion::Time50, Occasion::Time90],
+        mail: dice.percent(30).then(|| mail::MailOptions {
+            on: vec![MailEvent::Begin, MailEvent::End, MailEvent::Requeue, MailEvent::Time50, MailEvent::Time90],
             each_task: dice.percent(50),
             to: None,
         }),
-        checkpoint: dice.percent(30).then(|| Wanted {
+        checkpoint: dice.percent(30).then(|| CheckpointOptions {
             every_s: dice.range(10, 90),
             by_itself: dice.percent(20),
             timed: None,
@@ -173,9 +173,15 @@ fn dependency(number: u32, dice: &mut Dice) -> Dependency {
 }
 
 fn dependency_condition(number: u32, dice: &mut Dice) -> Condition {
-    let kinds = [Kind::After, Kind::AfterAny, Kind::AfterOk, Kind::AfterNotOk, Kind::Singleton];
-    let kind = dice.choose(&kinds).unwrap_or(Kind::AfterAny);
-    let job = if kind == Kind::Singleton { 0 } else { dice.range(1, u64::from(number) + 1) as u32 };
+    let kinds = [
+        DependencyKind::After,
+        DependencyKind::AfterAny,
+        DependencyKind::AfterOk,
+        DependencyKind::AfterNotOk,
+        DependencyKind::Singleton,
+    ];
+    let kind = dice.choose(&kinds).unwrap_or(DependencyKind::AfterAny);
+    let job = if kind == DependencyKind::Singleton { 0 } else { dice.range(1, u64::from(number) + 1) as u32 };
     Condition::new(kind, JobId(job))
 }
 
@@ -227,7 +233,7 @@ fn reservation(nodes: usize, dice: &mut Dice) -> Act {
         return Act::DeleteReservation { name };
     }
     let start = START.plus_s(dice.range(0, 900));
-    let flags = [Flag::Maint, Flag::IgnoreJobs, Flag::Flex, Flag::Overlap];
+    let flags = [ReservationFlag::Maint, ReservationFlag::IgnoreJobs, ReservationFlag::Flex, ReservationFlag::Overlap];
     Act::CreateReservation(Box::new(Reservation {
         name,
         start,

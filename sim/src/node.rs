@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     IndexSet, NodeId, TimeMs,
     checkpoint::EvictionNotice,
-    command::{EndedHow, JobEvent, JobReport, StepEnded},
+    command::{EndKind, JobEvent, JobReport, StepEnded},
     job::{ExitStatus, Usage},
     node::Inventory,
 };
@@ -708,10 +708,10 @@ fn hide_drain(reports: &mut Vec<JobReport>) {
     reports.retain(|report| !matches!(report.event, JobEvent::Leaving { .. }));
     for report in reports {
         if let JobEvent::Ended(ended) = &mut report.event
-            && ended.how == EndedHow::Released
+            && ended.how == EndKind::Released
             && ended.checkpoint.is_none()
         {
-            ended.how = EndedHow::Lost;
+            ended.how = EndKind::Lost;
         }
     }
 }

@@ -9,9 +9,9 @@ use gpun_core::{
 };
 use gpun_sim::{
     START,
-    campus::{self, Absence, Arm, Campus, Machine, Outcome, Work},
+    campus::{self, Absence, Arm, Campus, CampusJob, CampusOutcome, Machine},
     dice::Dice,
-    invariant::Broken,
+    invariant::Violation,
     message::Ms,
 };
 
@@ -22,13 +22,13 @@ fn machines(count: u32, gpus: u32) -> Vec<Machine> {
     (1..=count).map(one).collect()
 }
 
-fn work(submitted: Ms, user: u64, gpus: u32, runs: Ms) -> Work {
+fn work(submitted: Ms, user: u64, gpus: u32, runs: Ms) -> CampusJob {
     let (user, lab, limit_s) = (format!("user{user}"), "lab".to_owned(), Some(runs / 500));
-    Work { submitted, user, lab, cpus: 1, gpus, runs, limit_s, save_takes: Some(10_000), ..Work::default() }
+    CampusJob { submitted, user, lab, cpus: 1, gpus, runs, limit_s, save_takes: Some(10_000), ..CampusJob::default() }
 }
 
 /// The outcome, and each attempt.
-fn run(mut campus: Campus, arm: Arm) -> Result<(Outcome, Vec<Job>), Broken> {
+fn run(mut campus: Campus, arm: Arm) -> Result<(CampusOutcome, Vec<Job>), Violation> {
     campus.work.sort_by_key(|work| work.submitted);
     let mut attempts = Vec::new();
     let outcome = campus::run(&campus, arm, &mut |record| attempts.push((*record.view.job).clone()), &mut |_| {})?;
@@ -49,7 +49,7 @@ fn crowded(seed: u64) -> Campus {
         let (user, gpus) = (dice.range(0, 5), dice.choose(&[1, 1, 1, 2, 4, 8]).unwrap());
         let runs = dice.range(HOUR / 4, 6 * HOUR);
         let limit_s = Some(dice.range(runs * 9 / 10, 3 * runs) / 1000);
-        Work {
+        CampusJob {
             lab: format!("lab{}", user % 2),
             cpus: gpus,
             limit_s,
@@ -87,7 +87,7 @@ fn a_large_job_does_not_starve_among_small_ones_that_never_stop_coming() {
     let mut dice = Dice::new(1);
     // Its user has small ones too, and so never has the best share.
     let small = |at: u64| work(at * HOUR / 6, at % 3, 1, dice.range(HOUR, 2 * HOUR));
-    let work = (0..6 * 24).map(small).chain([Work { cpus: 8, ..work(3 * HOUR, 0, 8, HOUR) }]).collect();
+    let work = (0..6 * 24).map(small).chain([CampusJob { cpus: 8, ..work(3 * HOUR, 0, 8, HOUR) }]).collect();
     let campus = Campus { machines: machines(2, 4), work, length: 24 * HOUR, ..Campus::default() };
     let (_, attempts) = run(campus, Arm::Requeue).unwrap();
     let large = attempts.iter().find(|job| job.spec.gpus_of_job() == 8).unwrap();
@@ -137,7 +137,7 @@ fn what_a_guest_loses_depends_on_the_arm_and_on_the_notice() {
             until: 6 * HOUR,
             with_notice,
         }));
-        let own = with_notice.is_none().then(|| Work { lab: "owner".to_owned(), ..work(5 * HOUR, 2, 1, HOUR) });
+        let own = with_notice.is_none().then(|| CampusJob { lab: "owner".to_owned(), ..work(5 * HOUR, 2, 1, HOUR) });
         let work = [work(0, 1, 1, 8 * HOUR)].into_iter().chain(own).collect();
         let (_, attempts) =
             run(Campus { machines, work, length: 20 * HOUR, grace_s: 60, ..Campus::default() }, arm).unwrap();

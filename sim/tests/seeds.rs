@@ -3,13 +3,13 @@
 
 use std::time::Instant;
 
-use gpun_sim::{Break, Failure, Plan, Report, run};
+use gpun_sim::{Break, RunConfig, RunFailure, RunReport, run};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
-fn told(seed: u64, failure: &Failure) -> String {
+fn told(seed: u64, failure: &RunFailure) -> String {
     format!(
         "seed {seed}: {}\nthe last events:\n{}\nrun it alone: GPUN_SIM_SEED={seed} cargo test -p gpun-sim --test tests \
          one_seed -- --nocapture",
@@ -19,13 +19,14 @@ fn told(seed: u64, failure: &Failure) -> String {
 }
 
 /// Runs seeds from `first` on, on all processors.
-fn all_hold(first: u64, count: u64) -> Report {
+fn all_hold(first: u64, count: u64) -> RunReport {
     let next = std::sync::atomic::AtomicU64::new(first);
     let take = || Some(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)).filter(|seed| *seed < first + count);
     let work = || {
-        let mut sum = Report::default();
+        let mut sum = RunReport::default();
         while let Some(seed) = take() {
-            let report = run(Plan { seed, broken: None }).unwrap_or_else(|failure| panic!("{}", told(seed, &failure)));
+            let report =
+                run(RunConfig { seed, broken: None }).unwrap_or_else(|failure| panic!("{}", told(seed, &failure)));
             sum = add(sum, report);
         }
         sum
@@ -36,12 +37,12 @@ fn all_hold(first: u64, count: u64) -> Report {
         threads
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .fold(Report::default(), add)
+            .fold(RunReport::default(), add)
     })
 }
 
-fn add(a: Report, b: Report) -> Report {
-    Report {
+fn add(a: RunReport, b: RunReport) -> RunReport {
+    RunReport {
         events: a.events + b.events,
         entries: a.entries + b.entries,
         acknowledged: a.acknowledged + b.acknowledged,
@@ -66,7 +67,7 @@ fn seeds_hold() {
 #[test]
 fn one_seed() {
     let seed = number("GPUN_SIM_SEED").unwrap_or(1);
-    match run(Plan { seed, broken: None }) {
+    match run(RunConfig { seed, broken: None }) {
         Ok(report) => println!("seed {seed}: {report:?}"),
         Err(failure) => panic!("{}", told(seed, &failure)),
     }
@@ -75,10 +76,13 @@ fn one_seed() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in [3, 4] {
-        let once = run(Plan { seed, broken: None }).map_err(|failure| told(seed, &failure)).unwrap();
-        assert_eq!(Ok(once), run(Plan { seed, broken: None }));
+        let once = run(RunConfig { seed, broken: None }).map_err(|failure| told(seed, &failure)).unwrap();
+        assert_eq!(Ok(once), run(RunConfig { seed, broken: None }));
     }
-    assert_ne!(run(Plan { seed: 3, broken: None }).unwrap().trace, run(Plan { seed: 4, broken: None }).unwrap().trace);
+    assert_ne!(
+        run(RunConfig { seed: 3, broken: None }).unwrap().trace,
+        run(RunConfig { seed: 4, broken: None }).unwrap().trace
+    );
 }
 
 /// A bug that the simulator can inject, and how it is found.
@@ -124,13 +128,13 @@ const INJECTED_BUGS: [InjectedBug; Break::ALL.len()] = [
 
 /// Returns the failure of the pinned seed. If a change to the simulator has made that seed pass, searches for another
 /// and prints it.
-fn first_failure(injected: &InjectedBug) -> Box<Failure> {
+fn first_failure(injected: &InjectedBug) -> Box<RunFailure> {
     let broken = Some(injected.bug);
-    if let Err(failure) = run(Plan { seed: injected.seed, broken }) {
+    if let Err(failure) = run(RunConfig { seed: injected.seed, broken }) {
         return failure;
     }
     for seed in 1..400 {
-        if let Err(failure) = run(Plan { seed, broken }) {
+        if let Err(failure) = run(RunConfig { seed, broken }) {
             println!("pin seed {seed} for {:?}", injected.bug);
             return failure;
         }

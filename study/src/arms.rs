@@ -3,26 +3,29 @@
 pub use gpun_sim::campus::Arm;
 use gpun_sim::{
     START,
-    campus::{self, Campus, Outcome},
+    campus::{self, Campus, CampusOutcome},
 };
 
-use crate::figures::{Figures, Sum};
+use crate::figures::{Figures, FiguresBuilder};
+
+#[doc(hidden)]
+pub use self::ArmResult as Run;
 
 /// Every arm, with the name that users call it by.
 pub const ARMS: [(&str, Arm); 3] = [("alone", Arm::Alone), ("requeue", Arm::Requeue), ("gpunion", Arm::Gpunion)];
 
 /// The results of simulating one arm.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub struct ArmResult {
     /// The arm's name.
     pub name: &'static str,
     /// The figures that `gpun report` would show.
     pub figures: Figures,
     /// The results that only a simulation can know.
-    pub outcome: Outcome,
+    pub outcome: CampusOutcome,
 }
 
-impl Run {
+impl ArmResult {
     /// Simulates one of the [`ARMS`]. `progress` receives the fraction of the period that is over.
     ///
     /// An error means that the simulator found a violated invariant, which is a bug.
@@ -33,7 +36,7 @@ impl Run {
     ) -> Result<Self, String> {
         let machines: Vec<_> =
             campus.machines.iter().map(|machine| (machine.name.clone(), machine.inventory())).collect();
-        let mut sum = Sum::new(&machines, START, gpun_core::TimeMs(START.0 + campus.length));
+        let mut sum = FiguresBuilder::new(&machines, START, gpun_core::TimeMs(START.0 + campus.length));
         let outcome = campus::run(campus, arm, &mut |record| sum.add(&record), &mut |now| {
             progress(now as f64 / campus.length as f64)
         });

@@ -12,13 +12,16 @@ use std::{
 use gpun_compat::text::{hostlist, memory};
 use gpun_core::{MemoryMib, layout::GPU, machine::is_name, node::Inventory};
 use gpun_sim::{
-    campus::{Absence, Campus, Machine, Work},
+    campus::{Absence, Campus, CampusJob, Machine},
     dice::Dice,
     message::Ms,
 };
 use serde::Deserialize;
 
 use crate::trace::JOBS_MAX;
+
+#[doc(hidden)]
+pub use self::CampusDescription as Description;
 
 /// The example campus that `gpun sim --example` prints.
 pub const EXAMPLE: &str = include_str!("../../examples/campus.toml");
@@ -32,7 +35,7 @@ const MACHINES_MAX: usize = 10_000;
 /// The contents of a campus file. [`EXAMPLE`] explains the keys.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Description {
+pub struct CampusDescription {
     /// The length of the simulated period. `None` means the length of the trace, or 30 days without one.
     pub days: Option<f64>,
     /// The seed of all random draws.
@@ -267,7 +270,7 @@ fn normalize_lab_name(name: &mut String) -> Result<(), String> {
     Ok(())
 }
 
-impl Description {
+impl CampusDescription {
     /// Parses and checks the text of a campus file. An error names the line or the key.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut description: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
@@ -302,7 +305,7 @@ impl Description {
     /// Builds the campus to simulate, with the jobs of `trace` or else with jobs generated for the labs.
     ///
     /// Fails if a machine's name or memory is invalid, if there are no jobs, or if a limit is exceeded.
-    pub fn campus(&self, trace: Option<Vec<Work>>) -> Result<Campus, String> {
+    pub fn campus(&self, trace: Option<Vec<CampusJob>>) -> Result<Campus, String> {
         let trace_length = trace.iter().flatten().map(|work| work.submitted.saturating_add(work.runs)).max();
         let days = self.days.or(trace_length.map(|ms| (ms + 1000) as f64 / DAY)).unwrap_or(30.0);
         check_range("the number of days", days, 1e-5, DAYS_MAX)?;
@@ -327,7 +330,7 @@ impl Description {
     }
 
     /// Draws how long a checkpoint of each job takes, and gives the interactive sessions their patience.
-    fn set_save_times_and_patience(&self, jobs: &mut [Work]) {
+    fn set_save_times_and_patience(&self, jobs: &mut [CampusJob]) {
         let mut dice = Dice::new(self.seed ^ 0x5a7e);
         for job in jobs {
             let gb = dice.choose(&self.load.state_gb).unwrap_or(0.0) * f64::from(job.gpus.max(1));
@@ -379,7 +382,7 @@ impl Description {
     /// A job keeps its group if that is a lab of this campus or a usable name. Other groups, such as the numbers of an
     /// SWF trace, are dealt out to the labs in turn, in the order in which they appear. A job without a group is dealt
     /// out by its user.
-    fn assign_labs(&self, mut trace: Vec<Work>, machines: &[Machine]) -> Vec<Work> {
+    fn assign_labs(&self, mut trace: Vec<CampusJob>, machines: &[Machine]) -> Vec<CampusJob> {
         let machine_labs = machines.iter().filter_map(|machine| machine.lab.as_ref());
         let labs: Vec<&String> =
             self.labs.iter().map(|lab| &lab.name).chain(machine_labs).collect::<BTreeSet<_>>().into_iter().collect();
@@ -403,7 +406,7 @@ impl Description {
     }
 
     /// Generates the jobs that all labs submit within `length`.
-    fn generate_jobs(&self, machines: &[Machine], length: f64) -> Result<Vec<Work>, String> {
+    fn generate_jobs(&self, machines: &[Machine], length: f64) -> Result<Vec<CampusJob>, String> {
         let mut jobs = Vec::new();
         for (number, lab) in (1..).zip(&self.labs) {
             // No job is larger than its lab's largest machine.
@@ -422,7 +425,7 @@ impl Description {
         max_gpus: u32,
         length: f64,
         mut dice: Dice,
-        jobs: &mut Vec<Work>,
+        jobs: &mut Vec<CampusJob>,
     ) -> Result<(), String> {
         let mean_gpu_hours = self.load.mean_gpu_hours(max_gpus, &mut dice);
         for week in 0..(length / WEEK).ceil() as usize {
@@ -440,7 +443,7 @@ impl Description {
                 } else {
                     self.load.draw_job(max_gpus, &mut dice)
                 };
-                jobs.push(Work {
+                jobs.push(CampusJob {
                     submitted: now as Ms,
                     user: format!("{}{}", lab.name, dice.range(1, lab.users.max(1).into())),
                     lab: lab.name.clone(),
@@ -450,7 +453,7 @@ impl Description {
                     // The limit is twice the run time plus a minute.
                     limit_s: Some((hours * 7200.0) as u64 + 60),
                     patience: is_session.then_some(0),
-                    ..Work::default()
+                    ..CampusJob::default()
                 });
                 if jobs.len() > JOBS_MAX {
                     return Err(format!("its labs ask for more than {JOBS_MAX} jobs"));

@@ -9,13 +9,16 @@ use std::collections::BTreeMap;
 
 use gpun_core::{
     Attempt, JobId, TimeMs,
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::{Job, JobState, NodeAlloc},
     layout::GPU,
     moves::Course,
     node::Inventory,
     run::Run,
 };
+
+#[doc(hidden)]
+pub use self::{FiguresBuilder as Sum, LabFigures as Lab};
 
 /// The number of equal parts into which the period is divided for a plot.
 const PARTS: usize = 120;
@@ -24,7 +27,7 @@ pub const NO_LAB: &str = "(none)";
 
 /// The figures of one lab. Times are multiplied by GPUs, or by CPUs on a campus without GPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Lab {
+pub struct LabFigures {
     /// The number of GPUs, or CPUs, in the lab's machines.
     pub owned: u64,
     /// The time of all jobs on the lab's machines.
@@ -77,9 +80,9 @@ pub struct Figures {
     /// Whether the figures count GPUs instead of CPUs.
     pub counts_gpus: bool,
     /// The figures of each lab, by its name.
-    pub labs: BTreeMap<String, Lab>,
+    pub labs: BTreeMap<String, LabFigures>,
     /// All labs together.
-    pub total: Lab,
+    pub total: LabFigures,
     /// The time of all jobs in each part of the period.
     pub parts_ms: Vec<u64>,
     /// The time of the jobs whose GPUs were measured, and that time multiplied by their utilisation in percent.
@@ -91,7 +94,7 @@ pub fn ratio(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part as f64 / whole as f64)
 }
 
-impl Lab {
+impl LabFigures {
     /// Returns a quantile of the waits in seconds, such as the median for 0.5. Returns `None` if no job started.
     pub fn wait_s(&self, part: f64) -> Option<u64> {
         let rank = (self.waits_s.len() as f64 * part).ceil() as usize;
@@ -107,7 +110,7 @@ impl Figures {
 
     /// Returns the fraction of the period in which jobs had a lab's GPUs. Time in which a machine was away counts as
     /// idle.
-    pub fn utilisation(&self, lab: &Lab) -> Option<f64> {
+    pub fn utilisation(&self, lab: &LabFigures) -> Option<f64> {
         ratio(lab.busy_ms, lab.owned.saturating_mul(self.until.0 - self.from.0))
     }
 
@@ -140,14 +143,14 @@ struct Sequel {
 }
 
 /// Adds up records into [`Figures`]. The records of one job must be added in order.
-pub struct Sum {
+pub struct FiguresBuilder {
     figures: Figures,
     /// The lab that each machine belongs to at present, by the machine's name.
     owners: BTreeMap<String, String>,
     interrupted: BTreeMap<(JobId, Attempt), InterruptedAttempt>,
 }
 
-impl Sum {
+impl FiguresBuilder {
     /// Creates an empty sum for these machines and this period, which must not be empty.
     pub fn new(machines: &[(String, Inventory)], from: TimeMs, until: TimeMs) -> Self {
         let counts_gpus = machines.iter().any(|(_, inventory)| gpu_count(inventory) > 0);
@@ -156,7 +159,7 @@ impl Sum {
             until,
             counts_gpus,
             labs: BTreeMap::new(),
-            total: Lab::default(),
+            total: LabFigures::default(),
             parts_ms: vec![0; PARTS],
             measured_ms: (0, 0),
         };
@@ -171,7 +174,7 @@ impl Sum {
     }
 
     /// Applies `update` to a lab's row and to the total.
-    fn update_lab(&mut self, lab: &str, update: impl Fn(&mut Lab)) {
+    fn update_lab(&mut self, lab: &str, update: impl Fn(&mut LabFigures)) {
         update(self.figures.labs.entry(lab.to_owned()).or_default());
         update(&mut self.figures.total);
     }
@@ -181,7 +184,7 @@ impl Sum {
     }
 
     /// Adds the record of one attempt of a job.
-    pub fn add(&mut self, record: &Record) {
+    pub fn add(&mut self, record: &AttemptRecord) {
         let job = &*record.view.job;
         let billed_lab = job.run.as_ref().and_then(|run| run.bill.as_ref()?.lab.as_deref());
         let lab = billed_lab.or(job.spec.account.as_deref()).unwrap_or(NO_LAB);
@@ -194,7 +197,7 @@ impl Sum {
     }
 
     /// Adds an attempt that was placed: its time, its wait and its end.
-    fn add_run(&mut self, record: &Record, run: &Run, lab: &str) {
+    fn add_run(&mut self, record: &AttemptRecord, run: &Run, lab: &str) {
         let job = &*record.view.job;
         let period = self.figures.from..self.figures.until;
         let job_continues = record.end != AttemptEnd::WithJob;
@@ -223,7 +226,7 @@ impl Sum {
     }
 
     /// Notes how the job continued, if the record refers to an interrupted attempt.
-    fn add_sequel(&mut self, record: &Record) {
+    fn add_sequel(&mut self, record: &AttemptRecord) {
         let job = &*record.view.job;
         let Some(moved) = &job.moved else { return };
         let Some(attempt) = self.interrupted.get_mut(&(job.id, moved.attempt)) else { return };
@@ -240,7 +243,7 @@ impl Sum {
     }
 
     /// Adds the part of a run that lies in the period, to the job's lab and to the labs that own its machines.
-    fn add_time(&mut self, record: &Record, run: &Run, lab: &str, ended: Option<TimeMs>) {
+    fn add_time(&mut self, record: &AttemptRecord, run: &Run, lab: &str, ended: Option<TimeMs>) {
         let Figures { from, until, .. } = self.figures;
         let start = run.placed.max(from).0;
         let end = ended.unwrap_or(until).min(until).0;

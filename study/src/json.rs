@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use crate::{
-    arms::Run,
-    figures::{Figures, Lab},
+    arms::ArmResult,
+    figures::{Figures, LabFigures},
     text::hours,
 };
 
-fn lab(figures: &Figures, name: Option<&str>, lab: &Lab) -> Value {
+fn lab(figures: &Figures, name: Option<&str>, lab: &LabFigures) -> Value {
     json!({
         "name": name,
         "owned": lab.owned,
@@ -42,11 +42,11 @@ pub fn figures(figures: &Figures) -> Value {
 }
 
 /// Returns the results of each arm of a simulation.
-pub fn arms(runs: &[Run]) -> Value {
+pub fn arms(runs: &[ArmResult]) -> Value {
     json!({ "simulated": true, "arms": runs.iter().map(arm).collect::<Vec<_>>() })
 }
 
-fn arm(run: &Run) -> Value {
+fn arm(run: &ArmResult) -> Value {
     json!({
         "arm": run.name,
         "useful_utilisation": run.useful(),

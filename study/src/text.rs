@@ -3,8 +3,8 @@
 use gpun_compat::text::{printable::printable, time};
 
 use crate::{
-    arms::Run,
-    figures::{Figures, Lab, ratio},
+    arms::ArmResult,
+    figures::{Figures, LabFigures, ratio},
 };
 
 /// Converts milliseconds to hours.
@@ -22,7 +22,7 @@ fn percent(part: Option<f64>) -> String {
     part.map_or_else(|| "-".to_owned(), |part| format!("{:.1} %", part * 100.0))
 }
 
-fn wait(lab: &Lab, part: f64) -> String {
+fn wait(lab: &LabFigures, part: f64) -> String {
     lab.wait_s(part).map_or_else(|| "-".to_owned(), time::short)
 }
 
@@ -68,7 +68,7 @@ pub fn labs(figures: &Figures) -> String {
     )
 }
 
-fn lab_row(figures: &Figures, name: &str, lab: &Lab) -> Vec<String> {
+fn lab_row(figures: &Figures, name: &str, lab: &LabFigures) -> Vec<String> {
     vec![
         printable(name).into_owned(),
         lab.owned.to_string(),
@@ -84,7 +84,7 @@ fn lab_row(figures: &Figures, name: &str, lab: &Lab) -> Vec<String> {
 }
 
 /// Returns a table that compares the arms of a simulation, with a column for each.
-pub fn arms(runs: &[Run]) -> String {
+pub fn arms(runs: &[ArmResult]) -> String {
     let unit = runs.first().map_or("GPU", |run| run.figures.unit());
     table(&[
         arm_row(runs, "SIMULATED", |run, _| run.name.to_owned()),
@@ -109,7 +109,7 @@ pub fn arms(runs: &[Run]) -> String {
 }
 
 /// Returns a row with a cell for each arm. `cell` receives the arm and the total of its labs.
-fn arm_row(runs: &[Run], name: &str, cell: impl Fn(&Run, &Lab) -> String) -> Vec<String> {
+fn arm_row(runs: &[ArmResult], name: &str, cell: impl Fn(&ArmResult, &LabFigures) -> String) -> Vec<String> {
     let mut row = vec![name.to_owned()];
     row.extend(runs.iter().map(|run| cell(run, &run.figures.total)));
     row

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use gpun_compat::text::{memory, moment, time};
-use gpun_core::{JobId, MemoryMib, history::Record};
-use gpun_sim::{campus::Work, message::Ms};
+use gpun_core::{JobId, MemoryMib, history::AttemptRecord};
+use gpun_sim::{campus::CampusJob, message::Ms};
 use jiff::tz::TimeZone;
 
 /// The most jobs that a trace may have.
@@ -29,7 +29,7 @@ const COLUMNS: [&[&str]; 9] = [
 /// Reads a trace, whose first line decides the format. With `as_gpus`, the processors of an SWF trace count as GPUs.
 ///
 /// An error names the first invalid line and says what is wrong with it.
-pub fn read(text: &str, as_gpus: bool) -> Result<Vec<Work>, String> {
+pub fn read(text: &str, as_gpus: bool) -> Result<Vec<CampusJob>, String> {
     let first =
         text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#')).ok_or("it is empty")?;
     let is_swf = first.starts_with(';') || first.split_whitespace().all(|word| word.parse::<f64>().is_ok());
@@ -49,10 +49,10 @@ struct ParsedLine {
     /// The line number, counted from 1.
     number: u64,
     /// `Ok(None)` means that the line is valid but has no job to simulate.
-    job: Result<Option<Work>, String>,
+    job: Result<Option<CampusJob>, String>,
 }
 
-fn shift_to_zero(mut work: Vec<Work>) -> Vec<Work> {
+fn shift_to_zero(mut work: Vec<CampusJob>) -> Vec<CampusJob> {
     let first = work.iter().map(|work| work.submitted).min().unwrap_or(0);
     for job in &mut work {
         job.submitted -= first;
@@ -73,7 +73,7 @@ fn swf_lines(text: &str, as_gpus: bool) -> impl Iterator<Item = ParsedLine> {
 }
 
 /// Parses a job in the format of the Parallel Workloads Archive: 18 numbers, in which −1 means unknown.
-fn swf_job(line: &str, as_gpus: bool) -> Result<Option<Work>, String> {
+fn swf_job(line: &str, as_gpus: bool) -> Result<Option<CampusJob>, String> {
     let fields = line.split_whitespace().map(swf_number).collect::<Result<Vec<f64>, _>>()?;
     let [_, submit, _, runs, given, _, _, asked, limit, kib, _, user, group, _, queue, _, _, _] = fields[..] else {
         return Err(format!("it has {} fields, and a job of SWF has 18", fields.len()));
@@ -85,7 +85,7 @@ fn swf_job(line: &str, as_gpus: bool) -> Result<Option<Work>, String> {
     if processors == 0 {
         return Ok(None);
     }
-    Ok(Some(Work {
+    Ok(Some(CampusJob {
         submitted,
         user: user.to_string(),
         lab: if group < 0.0 { String::new() } else { group.to_string() },
@@ -96,7 +96,7 @@ fn swf_job(line: &str, as_gpus: bool) -> Result<Option<Work>, String> {
         limit_s: (limit > 0.0).then_some((limit as u64).max(runs / 1000 + 1)),
         // By the format's convention, queue 0 has the interactive jobs.
         patience: (queue == 0.0).then_some(0),
-        ..Work::default()
+        ..CampusJob::default()
     }))
 }
 
@@ -154,7 +154,7 @@ fn line_number(text: &str, record: &csv::StringRecord) -> u64 {
 }
 
 /// Parses the cells of one job, in the order of [`COLUMNS`]. The cell of a missing column is empty.
-fn csv_job([submit, runs, user, lab, gpus, cpus, mem, limit, interactive]: [&str; 9]) -> Result<Work, String> {
+fn csv_job([submit, runs, user, lab, gpus, cpus, mem, limit, interactive]: [&str; 9]) -> Result<CampusJob, String> {
     let gpus = parse_count("gpus", gpus, 0)?;
     let cpus = parse_count("cpus", cpus, gpus)?.max(1);
     let memory = if mem.is_empty() {
@@ -166,7 +166,7 @@ fn csv_job([submit, runs, user, lab, gpus, cpus, mem, limit, interactive]: [&str
     let limit = if is_unlimited { None } else { Some(parse_duration("limit", limit)?) };
     let submitted = parse_submit_time(submit)
         .ok_or_else(|| cell_error("submit", submit, "seconds, or a moment such as 2026-01-31T09:00:00"))?;
-    Ok(Work {
+    Ok(CampusJob {
         submitted,
         user: user.to_owned(),
         lab: lab.to_owned(),
@@ -234,11 +234,11 @@ fn parse_clock_time(cell: &str) -> Option<u64> {
 ///
 /// A job's run time is that of its last attempt plus the work in the checkpoint from which that resumed.
 #[derive(Debug, Default)]
-pub struct History(BTreeMap<JobId, Work>);
+pub struct History(BTreeMap<JobId, CampusJob>);
 
 impl History {
     /// Adds the record of an attempt. The records of one job must be added in order.
-    pub fn add(&mut self, record: &Record) {
+    pub fn add(&mut self, record: &AttemptRecord) {
         let job = &record.view.job;
         if self.0.len() >= JOBS_MAX {
             return;
@@ -247,7 +247,7 @@ impl History {
         let cpus = run.cpus().max(1);
         let memory: u64 = run.allocs.iter().map(|alloc| alloc.memory.0).sum();
         let ran = ended.0.saturating_sub(run.launched.unwrap_or(run.placed).0).saturating_sub(job.suspended_ms(ended));
-        let work = Work {
+        let work = CampusJob {
             submitted: job.submitted.0,
             user: job.owner.user.clone(),
             lab: run.bill.as_ref().and_then(|bill| bill.lab.clone()).or(job.spec.account.clone()).unwrap_or_default(),
@@ -263,7 +263,7 @@ impl History {
     }
 
     /// Returns the collected jobs as a trace.
-    pub fn finish(self) -> Vec<Work> {
+    pub fn finish(self) -> Vec<CampusJob> {
         shift_to_zero(self.0.into_values().collect())
     }
 }

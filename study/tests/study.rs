@@ -5,8 +5,8 @@
 use gpun_compat::text::saved;
 use gpun_sim::campus::Absence;
 use gpun_study::{
-    arms::{ARMS, Run},
-    campus::{Description, EXAMPLE},
+    arms::{ARMS, ArmResult},
+    campus::{CampusDescription, EXAMPLE},
     figures::Moves,
     json, svg, text, trace,
 };
@@ -60,14 +60,14 @@ fn a_campus_that_cannot_be_is_refused_with_the_cause() {
         ("days = 1e9\n[[machine]]\nname = \"a\"", "the number of days"),
     ];
     for (text, needle) in rows {
-        let why = Description::parse(text).and_then(|all| all.campus(None)).unwrap_err();
+        let why = CampusDescription::parse(text).and_then(|all| all.campus(None)).unwrap_err();
         assert!(why.contains(needle), "{text}: {why}");
     }
 }
 
 #[test]
 fn the_example_is_what_it_says_and_follows_from_its_seed() {
-    let described = Description::parse(EXAMPLE).unwrap();
+    let described = CampusDescription::parse(EXAMPLE).unwrap();
     let campus = described.campus(None).unwrap();
     assert_eq!(campus, described.campus(None).unwrap());
     let gpus: u64 = campus.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
@@ -78,14 +78,14 @@ fn the_example_is_what_it_says_and_follows_from_its_seed() {
 }
 
 /// Lab b asks for two GPUs for four hours and has one. After an hour, lab a takes its own back for an hour.
-fn two_labs() -> Vec<Run> {
+fn two_labs() -> Vec<ArmResult> {
     let machines =
         "[[machine]]\nname = \"a1\"\nlab = \"a\"\ngpus = 1\n[[machine]]\nname = \"b1\"\nlab = \"B\"\ngpus = 1";
-    let described = Description::parse(&format!("days = 0.5\nload.unsavable_percent = 0\n{machines}")).unwrap();
+    let described = CampusDescription::parse(&format!("days = 0.5\nload.unsavable_percent = 0\n{machines}")).unwrap();
     let trace = trace::read("submit,runtime,lab,gpus\n0,4h,b,1\n0,4h,b,1\n", false).unwrap();
     let mut campus = described.campus(Some(trace)).unwrap();
     campus.machines[0].absences.push(Absence { from: HOUR, until: 2 * HOUR, with_notice: true });
-    ARMS.map(|arm| Run::new(&campus, arm, &mut |_| {}).unwrap()).into()
+    ARMS.map(|arm| ArmResult::new(&campus, arm, &mut |_| {}).unwrap()).into()
 }
 
 #[test]

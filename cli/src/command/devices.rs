@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use gpun_compat::text::{hostlist, printable::printable};
-use gpun_proto::core::{gpu::Model, view::NodeView};
+use gpun_proto::core::{gpu::GpuModel, view::NodeView};
 use serde_json::{Value, json};
 
 use crate::{
@@ -95,7 +95,7 @@ fn table_row(device: &Device<'_>) -> [String; HEADER.len()] {
 /// Returns, for each GPU model, a line on the nodes among which a saved program can move, and a line for each reason
 /// why other nodes do not save programs.
 fn migration_lines(devices: &[Device<'_>]) -> Vec<String> {
-    let mut groups: BTreeMap<(&Model, Option<&str>), BTreeSet<&str>> = BTreeMap::new();
+    let mut groups: BTreeMap<(&GpuModel, Option<&str>), BTreeSet<&str>> = BTreeMap::new();
     for device in devices {
         let key = (&device.gpu.model, device.gpu.unsaved.as_deref());
         groups.entry(key).or_default().insert(&device.view.node.name);

@@ -16,7 +16,7 @@ use gpun_proto::{
         view::JobView,
     },
     folders, pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use serde_json::json;
 
@@ -134,7 +134,7 @@ impl StoppingNodes {
 /// Drains the nodes that stop, ends their jobs, and waits until the nodes are empty. Returns the number of jobs that
 /// were requeued.
 fn vacate_nodes(dir: &Path) -> anyhow::Result<usize> {
-    let mut client = Quick::connect(&cluster::socket(dir))?;
+    let mut client = BlockingClient::connect(&cluster::socket(dir))?;
     client.set_timeout(Some(REPLY_TIMEOUT))?;
     let (nodes, _) = controller::list_nodes(&mut client, Vec::new())?;
     let stopping = StoppingNodes::read(dir)?;
@@ -154,7 +154,7 @@ fn vacate_nodes(dir: &Path) -> anyhow::Result<usize> {
     Ok(jobs.iter().filter(|view| is_running(view) && view.job.may_requeue()).count())
 }
 
-fn drain_node(client: &mut Quick, name: &str) -> anyhow::Result<()> {
+fn drain_node(client: &mut BlockingClient, name: &str) -> anyhow::Result<()> {
     let change = NodeChange::Drain { reason: stop::REASON.to_owned() };
     match controller::act(client, &Act::UpdateNode { name: name.to_owned(), change })? {
         Outcome::Refused(refusal) => bail!("cannot drain node {name}: {refusal}"),
@@ -162,7 +162,7 @@ fn drain_node(client: &mut Quick, name: &str) -> anyhow::Result<()> {
     }
 }
 
-fn wait_until_empty(client: &mut Quick, nodes: &StoppingNodes) -> anyhow::Result<()> {
+fn wait_until_empty(client: &mut BlockingClient, nodes: &StoppingNodes) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
         let remaining = list_jobs_on(client, nodes)?;
@@ -188,7 +188,7 @@ fn is_running(view: &JobView) -> bool {
 }
 
 /// Lists the jobs that hold resources on any of `nodes`, including those that are completing.
-fn list_jobs_on(client: &mut Quick, nodes: &StoppingNodes) -> anyhow::Result<Vec<JobView>> {
+fn list_jobs_on(client: &mut BlockingClient, nodes: &StoppingNodes) -> anyhow::Result<Vec<JobView>> {
     let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let request = pb::ListJobsRequest { states, completing: true, ..Default::default() };
     let mut jobs = controller::list_jobs(client, &request)?.jobs;
@@ -198,7 +198,7 @@ fn list_jobs_on(client: &mut Quick, nodes: &StoppingNodes) -> anyhow::Result<Vec
 
 /// Requeues a running job, or cancels it if it may not be requeued. A refusal is ignored: it means that the job has
 /// ended by itself meanwhile.
-fn requeue_or_cancel(client: &mut Quick, view: &JobView) -> anyhow::Result<()> {
+fn requeue_or_cancel(client: &mut BlockingClient, view: &JobView) -> anyhow::Result<()> {
     let job = &view.job;
     let reference = JobRef {
         job: job.array_id().unwrap_or(job.id),

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use clap::Args;
-use gpun_compat::slurmconf::{Fate, Imported};
+use gpun_compat::slurmconf::{ImportOutcome, Imported};
 use serde_json::{Value, json};
 
 use crate::{
@@ -78,10 +78,10 @@ fn notes_json(imported: &Imported) -> Vec<Value> {
     let mut notes = Vec::new();
     for note in &imported.notes {
         let fate = match note.fate {
-            Fate::Carried => "carried",
-            Fate::NotNeeded => "not needed",
-            Fate::NotCarried => "not carried",
-            Fate::Wrong => "not understood",
+            ImportOutcome::Carried => "carried",
+            ImportOutcome::NotNeeded => "not needed",
+            ImportOutcome::NotCarried => "not carried",
+            ImportOutcome::Wrong => "not understood",
         };
         notes.push(json!({
             "file": note.file, "line": note.line, "setting": note.setting, "fate": fate, "text": note.text,

@@ -12,7 +12,7 @@ use gpun_proto::{
     core::{Digest, command::Act, machine::Role},
     folders::CLUSTER_PUBLIC_FILE,
     pb,
-    quick::Quick,
+    quick::BlockingClient,
     trust::PublicKey,
 };
 
@@ -123,7 +123,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-fn check_lab_exists(client: &mut Quick, lab: &str) -> anyhow::Result<()> {
+fn check_lab_exists(client: &mut BlockingClient, lab: &str) -> anyhow::Result<()> {
     let accounts = controller::show_accounting(client)?.accounts;
     ensure!(
         accounts.iter().any(|account| account.name == lab),

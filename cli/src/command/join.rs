@@ -18,12 +18,12 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_proto::{
     client::own_address,
-    core::{lending::Policy, machine::is_name},
+    core::{lending::LendingPolicy, machine::is_name},
     file,
     folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, JOINED_FILE},
     pb,
-    step::{Frames, frame},
-    trust::{Authority, Key, PublicKey, reach},
+    step::{FrameReader, frame},
+    trust::{Authority, MachineKey, PublicKey, dial_to_join},
 };
 
 use crate::{
@@ -230,7 +230,7 @@ fn import_node_table(conf: &Path, name: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the policy with which a new node starts: the template, with `lab` filled in.
-fn initial_policy(lab: Option<&str>) -> anyhow::Result<Policy> {
+fn initial_policy(lab: Option<&str>) -> anyhow::Result<LendingPolicy> {
     let mut text = gpun_compat::policy::TEMPLATE.to_owned();
     if let Some(lab) = lab {
         ensure!(is_name(lab), "--lab: {lab:?} is not a valid name for an account");
@@ -240,7 +240,7 @@ fn initial_policy(lab: Option<&str>) -> anyhow::Result<Policy> {
 }
 
 /// Puts `policy` in force on the running node `name`. A failure is only a warning, because the machine has joined.
-fn apply_initial_policy(args: &Options, dir: &Path, name: &str, policy: &Policy, out: &mut Out) {
+fn apply_initial_policy(args: &Options, dir: &Path, name: &str, policy: &LendingPolicy, out: &mut Out) {
     if let Err(error) = NodeSocket::open(name).and_then(|mut node| node.set_policy(policy, false)) {
         complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
     } else if let Some(lab) = &policy.lab {
@@ -264,7 +264,7 @@ fn enable_service(dir: &Path) -> anyhow::Result<()> {
 
 /// Redeems the invitation, and writes the node's certificate and configuration into `dir`.
 fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_>, dir: &Path) -> anyhow::Result<()> {
-    let key = Key::new().context("cannot get random numbers for the node's key")?;
+    let key = MachineKey::new().context("cannot get random numbers for the node's key")?;
     let joined = redeem(invitation, kind, node.name, key.public()?)?;
     ensure!(
         !joined.certificate.is_empty(),
@@ -333,7 +333,7 @@ fn join_as_controller(
         // A machine that has joined sends no name, because its name is already taken by its own node.
         None => ("", existing_node_tables(invitation, dir)?),
     };
-    let joined = redeem(invitation, InvitationKind::Controller, name, Key::new()?.public()?)?;
+    let joined = redeem(invitation, InvitationKind::Controller, name, MachineKey::new()?.public()?)?;
     let authority = Authority::parse(&joined.keys).context("that was not an invitation for a controller")?;
 
     // The node daemon holds the sockets that the controller needs. Its jobs keep running while it is stopped.
@@ -406,7 +406,7 @@ fn redeem(invitation: &Invitation, kind: InvitationKind, name: &str, key: Public
 fn send_request(invitation: &Invitation, address: &str, request: &pb::Join) -> anyhow::Result<pb::Joined> {
     let mut connection = Err(std::io::Error::other("this machine finds no address for that name"));
     for resolved in getent::addresses(address) {
-        connection = reach(invitation.cluster, &resolved.to_string(), CONNECT_TIMEOUT);
+        connection = dial_to_join(invitation.cluster, &resolved.to_string(), CONNECT_TIMEOUT);
         if connection.is_ok() {
             break;
         }
@@ -415,7 +415,7 @@ fn send_request(invitation: &Invitation, address: &str, request: &pb::Join) -> a
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.write_all(&frame(request))?;
 
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     let mut buffer = [0; 4096];
     loop {
         if let Some(joined) = frames.next_message()? {

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::moment;
-use gpun_proto::{core::command::Act, pb, quick::Quick};
+use gpun_proto::{core::command::Act, pb, quick::BlockingClient};
 
 use crate::{catalog::examples, controller, machine::membership, out::Out};
 
@@ -40,7 +40,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-fn list(client: &mut Quick, out: &mut Out) -> anyhow::Result<()> {
+fn list(client: &mut BlockingClient, out: &mut Out) -> anyhow::Result<()> {
     let machines = client.show_members(&pb::ShowMembersRequest {})?.machines;
     let name_width = machines.iter().map(|machine| machine.name.len()).max().unwrap_or(0).max("NAME".len());
     out.line(&format!("{:<name_width$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use gpun_compat::text::moment;
 use gpun_proto::core::TimeMs;
-use gpun_study::{figures::Sum, json, svg, text};
+use gpun_study::{figures::FiguresBuilder, json, svg, text};
 
 use crate::{
     catalog::examples,
@@ -40,7 +40,7 @@ pub struct Options {
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut period = Period::new(args.start.as_deref(), args.end.as_deref())?;
-    let mut sum = Sum::new(&period.machines, period.from, period.until);
+    let mut sum = FiguresBuilder::new(&period.machines, period.from, period.until);
     period.for_each_record(|record| sum.add(record))?;
     let figures = sum.finish();
     let title = format!("From {} to {}", format_local_time(figures.from), format_local_time(figures.until));

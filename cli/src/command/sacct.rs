@@ -12,9 +12,9 @@ use gpun_compat::{
     text::moment,
 };
 use gpun_proto::{
-    core::{history::Record, job::JobState},
+    core::{history::AttemptRecord, job::JobState},
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -94,7 +94,7 @@ fn run_query(options: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
 }
 
 fn print_records(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     options: &Options,
     window: Option<Window>,
     listing: &mut Listing<'_>,
@@ -147,7 +147,7 @@ fn print_records(
 }
 
 /// Returns whether a job's constraint mentions all of `features`.
-fn requests_features(record: &Record, features: &[String]) -> bool {
+fn requests_features(record: &AttemptRecord, features: &[String]) -> bool {
     let spec = &record.view.job.spec;
     features.iter().all(|feature| {
         spec.features.contains(feature) || spec.feature_sets.iter().flatten().any(|other| other == feature)
@@ -162,7 +162,12 @@ struct BlobOwner {
 }
 
 /// Prints the script of each job, or its environment if `environment` is set.
-fn print_blobs(client: &mut Quick, jobs: &[BlobOwner], environment: bool, out: &mut Out) -> Result<(), CallError> {
+fn print_blobs(
+    client: &mut BlockingClient,
+    jobs: &[BlobOwner],
+    environment: bool,
+    out: &mut Out,
+) -> Result<(), CallError> {
     for (index, job) in jobs.iter().enumerate() {
         let reply = client.show_script(&pb::ShowScriptRequest { job_id: job.id, environment, ended: true })?;
         if index > 0 {

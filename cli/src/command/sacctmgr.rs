@@ -9,20 +9,21 @@ use std::{
 use gpun_compat::{
     option::{
         Flag, Support, Takes,
-        getopt::{self, Parsed},
+        getopt::{self, ParsedArgs},
         man,
     },
     sacctmgr::{
-        COMMIT_QUESTION, COMMIT_WAIT_S, DISCARDED, Proposal, Stop, World, add, delete, dump, load, modify,
-        show::{self, Controller, Look},
-        table::Style,
+        AccountingContext, COMMIT_QUESTION, COMMIT_WAIT_S, DISCARDED, EarlyExit, Proposal, add, delete, dump, load,
+        modify,
+        show::{self, ControllerAddress, TableOptions},
+        table::TableStyle,
         words::{Verb, verb},
     },
     text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
     core::{Outcome, Refusal, command::Act, preempt::PREEMPTION_LOOP},
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -61,7 +62,7 @@ pub static FLAGS: [Flag; 11] = [
 
 #[derive(Default)]
 struct Options {
-    look: Look,
+    look: TableOptions,
     immediate: bool,
     quiet: bool,
     readonly: bool,
@@ -84,8 +85,8 @@ pub fn run(args: &[String]) -> u8 {
             Some("version") => return print(&format!("{}\n", slurm_version()), 0),
             Some("immediate") => options.immediate = true,
             Some("noheader") => options.look.bare = true,
-            Some("parsable") => options.look.style = Style::Parsable,
-            Some("parsable2") => options.look.style = Style::Parsable2,
+            Some("parsable") => options.look.style = TableStyle::Parsable,
+            Some("parsable2") => options.look.style = TableStyle::Parsable2,
             Some("quiet") => options.quiet = true,
             Some("readonly") => options.readonly = true,
             Some("associations") => options.look.associations = true,
@@ -96,7 +97,7 @@ pub fn run(args: &[String]) -> u8 {
 }
 
 /// Runs the command that the operands spell, and returns the exit status.
-fn run_verb(parsed: &Parsed, options: &Options) -> u8 {
+fn run_verb(parsed: &ParsedArgs, options: &Options) -> u8 {
     let mut words: Vec<String> = parsed.operands.clone();
     if words.is_empty() {
         return print(&usage(), 0);
@@ -127,7 +128,7 @@ fn run_verb(parsed: &Parsed, options: &Options) -> u8 {
         Ok(client) => client,
         Err(error) => return report_call_error(&error),
     };
-    let world = match controller::show_accounting(&mut client).map(World::from) {
+    let world = match controller::show_accounting(&mut client).map(AccountingContext::from) {
         Ok(world) => world,
         Err(error) => return report_call_error(&error),
     };
@@ -151,10 +152,10 @@ fn run_verb(parsed: &Parsed, options: &Options) -> u8 {
 }
 
 /// Runs `sacctmgr show`.
-fn print_entities(client: &mut Quick, world: &World, words: &[String], look: Look) -> u8 {
+fn print_entities(client: &mut BlockingClient, world: &AccountingContext, words: &[String], look: TableOptions) -> u8 {
     let result = match describe_controller(client) {
         Ok(controller) => show::show(world, words, look, &controller),
-        Err(error) => Err(Stop::err(format!("sacctmgr: error: {}\n", controller::error_message(&error)))),
+        Err(error) => Err(EarlyExit::err(format!("sacctmgr: error: {}\n", controller::error_message(&error)))),
     };
     match result {
         Ok(text) => print(&text, 0),
@@ -163,12 +164,12 @@ fn print_entities(client: &mut Quick, world: &World, words: &[String], look: Loo
 }
 
 /// Returns the changes that `sacctmgr load` proposes. Its file is named by `file=`, or by the first plain word.
-fn load_from_file(world: &World, words: &[String]) -> Result<Proposal, Stop> {
+fn load_from_file(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let plain_word = words.iter().map(String::as_str).find(|word| !word.contains('=') && *word != "clean");
-    let Some(path) = file_setting(words).or(plain_word) else { return Err(Stop::err(" Need file to load\n")) };
+    let Some(path) = file_setting(words).or(plain_word) else { return Err(EarlyExit::err(" Need file to load\n")) };
     match fs::read(path) {
         Ok(bytes) => load::load(world, &saved::decode(&bytes)),
-        Err(error) => Err(Stop::err(format!("sacctmgr: error: Unable to read {path}: {}\n", error_text(&error)))),
+        Err(error) => Err(EarlyExit::err(format!("sacctmgr: error: Unable to read {path}: {}\n", error_text(&error)))),
     }
 }
 
@@ -180,7 +181,7 @@ fn print(text: &str, status: u8) -> u8 {
 }
 
 /// Prints the output of a command that has ended without a proposal, and returns its exit status.
-fn print_stop(stop: &Stop) -> u8 {
+fn print_stop(stop: &EarlyExit) -> u8 {
     if !stop.err.is_empty() {
         complain(stop.err.strip_suffix('\n').unwrap_or(&stop.err));
     }
@@ -202,9 +203,9 @@ fn usage() -> String {
     )
 }
 
-fn describe_controller(client: &mut Quick) -> Result<Controller, CallError> {
+fn describe_controller(client: &mut BlockingClient) -> Result<ControllerAddress, CallError> {
     let cluster = controller::show_cluster(client)?;
-    Ok(Controller { host: cluster.host, port: 0 })
+    Ok(ControllerAddress { host: cluster.host, port: 0 })
 }
 
 /// Returns the value of the first `file=` word.
@@ -220,7 +221,7 @@ fn error_text(error: &io::Error) -> String {
 }
 
 /// Runs `sacctmgr dump`. As in Slurm, the lines are also printed to standard error.
-fn dump_to_file(world: &World, words: &[String]) -> u8 {
+fn dump_to_file(world: &AccountingContext, words: &[String]) -> u8 {
     let cluster = words.iter().find_map(|word| match word.split_once('=') {
         None => Some(word.clone()),
         Some((key, value)) if key.eq_ignore_ascii_case("cluster") => Some(value.to_owned()),
@@ -249,7 +250,7 @@ fn dump_to_file(world: &World, words: &[String]) -> u8 {
 
 /// Shows a proposal, asks for confirmation unless `--immediate` was given, and makes the change. Returns the exit
 /// status.
-fn commit(client: &mut Quick, world: &World, proposal: &Proposal, options: &Options) -> u8 {
+fn commit(client: &mut BlockingClient, world: &AccountingContext, proposal: &Proposal, options: &Options) -> u8 {
     if !options.immediate && !proposal.is_announced_first() {
         // The change is tried on a local copy, so that the user is not asked about one that would be refused.
         let user = if world.is_operator { None } else { Some(world.caller.as_str()) };
@@ -280,7 +281,7 @@ fn commit(client: &mut Quick, world: &World, proposal: &Proposal, options: &Opti
 }
 
 /// Reports a refusal, and returns the exit status.
-fn report_refusal(world: &World, proposal: &Proposal, refusal: &Refusal) -> u8 {
+fn report_refusal(world: &AccountingContext, proposal: &Proposal, refusal: &Refusal) -> u8 {
     let reason = match refusal {
         Refusal::AccessDenied => "Access/permission denied".to_owned(),
         Refusal::Invalid { what } if what == PREEMPTION_LOOP => "QOS Preemption loop detected".to_owned(),

@@ -109,7 +109,7 @@ fn find_step(options: &Options) -> Result<FoundStep, String> {
         Some(create_step_reply::Result::Made(step)) => Ok(FoundStep { job, step, key: reply.key }),
         Some(create_step_reply::Result::Refusal(refusal)) => {
             let refusal = decode::<Refusal>(&refusal).map_err(|error| error.to_string())?;
-            Err(error::of(&refusal, error::Doing::Other))
+            Err(error::of(&refusal, error::Operation::Other))
         }
         None => Err("the controller gave no answer".to_owned()),
     }

@@ -377,7 +377,7 @@ fn report_refusal(job: &BatchJob, refusal: &Refusal) -> u8 {
         complain(&format!("sbatch: error: invalid partition specified: {}", job.submission.spec.partitions.join(",")));
     }
     if job.submission.test_only {
-        complain(&format!("allocation failure: {}", error::of(refusal, error::Doing::Submit)));
+        complain(&format!("allocation failure: {}", error::of(refusal, error::Operation::Submit)));
     } else {
         complain(error::submission(refusal).trim_end());
     }

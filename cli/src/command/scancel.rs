@@ -18,7 +18,7 @@ use gpun_proto::{
         view::JobView,
     },
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 use nix::libc::SIGKILL;
@@ -119,7 +119,7 @@ impl Target {
 /// Returns the jobs that the command line means. The controller is only asked with filters or `--interactive`.
 ///
 /// The error is the exit status, after the reason has been printed.
-fn find_targets(client: &mut Quick, options: &Options) -> Result<Vec<Target>, u8> {
+fn find_targets(client: &mut BlockingClient, options: &Options) -> Result<Vec<Target>, u8> {
     if !options.has_filter() && !options.interactive {
         return options.jobs.iter().map(Target::from_selector).collect();
     }
@@ -219,7 +219,7 @@ fn confirm(target: &Target) -> bool {
 }
 
 /// Sends the requests for all targets as one batch. Returns the exit status of the last problem that is printed.
-fn cancel_all(client: &mut Quick, options: &Options, targets: &[Target]) -> u8 {
+fn cancel_all(client: &mut BlockingClient, options: &Options, targets: &[Target]) -> u8 {
     let requests: Vec<pb::ActRequest> =
         targets.iter().map(|target| pb::ActRequest { act: gpun_proto::encode(&target.act(options)) }).collect();
     if options.verbose > 0 {
@@ -268,12 +268,12 @@ fn problem_in_reply(options: &Options, target: &Target, reply: Result<pb::ActRep
         return None;
     }
     let (reason, status) = match refusal {
-        _ if is_harmless => (error::of(&refusal, error::Doing::Other), 0),
-        Refusal::AccessDenied => (error::of(&refusal, error::Doing::Other), ACCESS_STATUS),
+        _ if is_harmless => (error::of(&refusal, error::Operation::Other), 0),
+        Refusal::AccessDenied => (error::of(&refusal, error::Operation::Other), ACCESS_STATUS),
         Refusal::JobPending => ("Job can not be altered now, try again later".to_owned(), TRY_AGAIN_STATUS),
         // Slurm only looks among the running jobs, so it calls a job that has ended unknown.
-        Refusal::AlreadyDone => (error::of(&Refusal::UnknownJob, error::Doing::Other), 1),
-        _ => (error::of(&refusal, error::Doing::Other), 1),
+        Refusal::AlreadyDone => (error::of(&Refusal::UnknownJob, error::Operation::Other), 1),
+        _ => (error::of(&refusal, error::Operation::Other), 1),
     };
     Some(Problem { reason, status })
 }

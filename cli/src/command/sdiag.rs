@@ -10,7 +10,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::stats::StatsView,
     decode, pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -38,7 +38,12 @@ pub fn run(args: &[String]) -> u8 {
     }
 }
 
-fn print_statistics(client: &mut Quick, options: &Options, zone: &TimeZone, out: &mut Out) -> Result<u8, CallError> {
+fn print_statistics(
+    client: &mut BlockingClient,
+    options: &Options,
+    zone: &TimeZone,
+    out: &mut Out,
+) -> Result<u8, CallError> {
     if let Err(message) = slurm::check_clusters(client, "sdiag", options.cluster.as_deref()) {
         complain(&message);
         return Ok(1);

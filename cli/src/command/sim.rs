@@ -9,8 +9,8 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use gpun_compat::text::saved;
 use gpun_study::{
-    arms::{ARMS, Run},
-    campus::{Description, EXAMPLE},
+    arms::{ARMS, ArmResult},
+    campus::{CampusDescription, EXAMPLE},
     json, svg, text, trace,
 };
 
@@ -89,7 +89,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
     let mut description = None;
     if let Some(path) = &args.campus {
-        description = Some(parse_file(path, Description::parse)?);
+        description = Some(parse_file(path, CampusDescription::parse)?);
     }
     let mut jobs = None;
     if let Some(path) = &args.trace {
@@ -100,7 +100,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         let mut history = trace::History::default();
         period.for_each_record(|record| history.add(record))?;
         if description.is_none() {
-            description = Some(Description::of_nodes(&period.machines));
+            description = Some(CampusDescription::of_nodes(&period.machines));
         }
         jobs = Some(history.finish());
     }
@@ -108,7 +108,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
     let mut description = match description {
         Some(description) => description,
-        None => Description::parse(EXAMPLE).map_err(anyhow::Error::msg)?,
+        None => CampusDescription::parse(EXAMPLE).map_err(anyhow::Error::msg)?,
     };
     if jobs.is_some() {
         // A trace is simulated to its end, whatever length the description states. Only `--days` overrides that.
@@ -120,7 +120,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut runs = Vec::new();
     for (name, arm) in arms {
         let mut progress = ProgressLine::default();
-        let result = Run::new(&campus, (name, arm), &mut |fraction| progress.update(name, fraction));
+        let result = ArmResult::new(&campus, (name, arm), &mut |fraction| progress.update(name, fraction));
         progress.erase();
         runs.push(result.map_err(anyhow::Error::msg)?);
     }
@@ -132,7 +132,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 }
 
 /// Applies `--days` and `--seed` to the description of the campus.
-fn apply_overrides(args: &Options, description: &mut Description) -> anyhow::Result<()> {
+fn apply_overrides(args: &Options, description: &mut CampusDescription) -> anyhow::Result<()> {
     if let Some(text) = &args.days {
         description.days = Some(parse_number("--days", text)?);
     }
@@ -187,7 +187,7 @@ fn write_to_terminal(text: &str) {
     }
 }
 
-fn print_results(args: &Options, title: &str, runs: &[Run], out: &mut Out) -> anyhow::Result<()> {
+fn print_results(args: &Options, title: &str, runs: &[ArmResult], out: &mut Out) -> anyhow::Result<()> {
     let series: Vec<_> = runs.iter().map(|run| (run.name, &run.figures)).collect();
     let picture_is_on_stdout = write_picture(args.svg.as_deref(), out, || svg::draw(title, &series))?;
     if picture_is_on_stdout {

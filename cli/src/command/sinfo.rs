@@ -1,7 +1,7 @@
 //! `sinfo`: lists partitions and nodes.
 
 use gpun_compat::{
-    format::{Shown, json},
+    format::{FormatContext, json},
     scontrol::reservation,
     sinfo::{
         self,
@@ -11,7 +11,7 @@ use gpun_compat::{
 };
 use gpun_proto::{
     core::view::{NodeView, PartitionView},
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -77,14 +77,14 @@ struct Snapshot {
     display: Display,
 }
 
-fn load_snapshot(client: &mut Quick, zone: &TimeZone) -> Result<Snapshot, CallError> {
+fn load_snapshot(client: &mut BlockingClient, zone: &TimeZone) -> Result<Snapshot, CallError> {
     let cluster = controller::show_cluster(client)?;
     let partitions = controller::list_partitions(client, Vec::new())?;
     let (nodes, now_ms) = controller::list_nodes(client, Vec::new())?;
     Ok(Snapshot { partitions, nodes, display: Display::new(&cluster, now_ms, zone) })
 }
 
-fn print_reservations(client: &mut Quick, options: &Options, display: &Display, out: &mut Out) -> u8 {
+fn print_reservations(client: &mut BlockingClient, options: &Options, display: &Display, out: &mut Out) -> u8 {
     let views = match controller::list_reservations(client) {
         Ok((views, _)) => views,
         Err(error) => return slurm::failed("slurm_load_reservations: ", &error),
@@ -98,7 +98,7 @@ fn print_reservations(client: &mut Quick, options: &Options, display: &Display, 
 }
 
 /// Returns the output of `--json` or `--yaml`, which has one entry for each node in each partition.
-fn document(cluster: Cluster<'_>, options: &Options, shown: &Shown<'_>, syntax: json::Syntax) -> String {
+fn document(cluster: Cluster<'_>, options: &Options, shown: &FormatContext<'_>, syntax: json::Syntax) -> String {
     let mut members = Vec::new();
     for partition in cluster.partitions.iter().filter(|partition| shows_partition(partition, options)) {
         for view in cluster.nodes {

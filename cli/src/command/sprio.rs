@@ -4,7 +4,7 @@ use gpun_compat::sprio::{
     options::{COMMAND, Options, parse},
     report,
 };
-use gpun_proto::quick::{CallError, Quick};
+use gpun_proto::quick::{BlockingClient, CallError};
 use jiff::tz::TimeZone;
 
 use crate::{
@@ -28,7 +28,7 @@ pub fn run(args: &[String]) -> u8 {
     slurm::ask("sprio", options.clusters.as_deref(), |client, out| print_priorities(client, &options, out))
 }
 
-fn print_priorities(client: &mut Quick, options: &Options, out: &mut Out) -> Result<u8, CallError> {
+fn print_priorities(client: &mut BlockingClient, options: &Options, out: &mut Out) -> Result<u8, CallError> {
     let cluster = controller::show_cluster(client)?.settings.cluster_name;
     let (views, weights) = controller::list_priorities(client)?;
     for user in &options.users {

@@ -15,7 +15,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::{job::JobState, view::ClusterView},
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -82,7 +82,7 @@ fn print_once(options: &Options, users: &[String], zone: &TimeZone, out: &mut Ou
 }
 
 fn print_steps(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     options: &Options,
     selectors: &[Selector],
     users: &[String],
@@ -116,7 +116,7 @@ fn print_steps(
 ///
 /// The controller applies the filters that shorten its reply the most. The others are applied here, as the jobs arrive.
 fn print_jobs(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     options: &Options,
     users: &[String],
     zone: &TimeZone,
@@ -234,7 +234,7 @@ impl StateQuery {
 }
 
 /// Checks that the nodes of `--nodelist` exist. The error is the exit status, after the reason has been printed.
-fn check_nodes(client: &mut Quick, names: &[String]) -> Result<(), u8> {
+fn check_nodes(client: &mut BlockingClient, names: &[String]) -> Result<(), u8> {
     if names.is_empty() {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use gpun_compat::sreport::{
 use gpun_proto::{
     core::TimeMs,
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -47,7 +47,7 @@ fn refuse(message: &str) -> u8 {
 }
 
 fn print_report(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     options: &Options,
     query: &Query,
     zone: &TimeZone,

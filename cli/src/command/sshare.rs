@@ -7,7 +7,7 @@ use gpun_compat::{
         report,
     },
 };
-use gpun_proto::quick::{CallError, Quick};
+use gpun_proto::quick::{BlockingClient, CallError};
 use jiff::tz::TimeZone;
 
 use crate::{
@@ -29,7 +29,7 @@ pub fn run(args: &[String]) -> u8 {
     }
 }
 
-fn print_shares(client: &mut Quick, options: &Options, out: &mut Out) -> Result<u8, CallError> {
+fn print_shares(client: &mut BlockingClient, options: &Options, out: &mut Out) -> Result<u8, CallError> {
     let accounting = controller::show_accounting(client)?;
     let views = controller::list_shares(client)?;
     if let Some(syntax) = options.document {

@@ -13,7 +13,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::Refusal,
     decode, encode, pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use jiff::tz::TimeZone;
 
@@ -67,13 +67,15 @@ pub fn run(args: &[String]) -> u8 {
 
 /// Returns the usage of the steps that `selector` names. As in Slurm, a problem with the job is printed and does not
 /// stop the command.
-fn measure(client: &mut Quick, selector: &Selector, options: &Options) -> Result<Vec<Step>, CallError> {
+fn measure(client: &mut BlockingClient, selector: &Selector, options: &Options) -> Result<Vec<Step>, CallError> {
     let reply = client.measure_jobs(&pb::MeasureJobsRequest { job: encode(&selector.reference()) })?;
     let job = selector.job;
     if !reply.refusal.is_empty() {
         match decode::<Refusal>(&reply.refusal) {
             Ok(Refusal::UnknownJob) => complain(&format!("sstat: error: couldn't get steps for job {job}")),
-            Ok(refusal) => complain(&format!("sstat: error: job {job}: {}", error::of(&refusal, error::Doing::Other))),
+            Ok(refusal) => {
+                complain(&format!("sstat: error: job {job}: {}", error::of(&refusal, error::Operation::Other)))
+            }
             Err(error) => complain(&format!("sstat: error: cannot decode the controller's answer: {error}")),
         }
         return Ok(Vec::new());

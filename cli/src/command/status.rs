@@ -11,7 +11,7 @@ use gpun_proto::{
     },
     folders::JOINED_FILE,
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use serde_json::{Value, json};
 
@@ -122,7 +122,7 @@ fn explain_connection_error(error: &CallError) {
 }
 
 /// Prints what lending has earned the lab of each local node, or a reminder if the node's policy names no lab.
-fn print_lab_standings(client: &mut Quick, out: &mut Out) {
+fn print_lab_standings(client: &mut BlockingClient, out: &mut Out) {
     for node in eviction::local_nodes() {
         let policy = eviction::in_force(&node).policy;
         if let Some(lab) = &policy.lab {
@@ -137,7 +137,7 @@ fn print_lab_standings(client: &mut Quick, out: &mut Out) {
 
 /// Returns false on a lent machine, which sees only some of the jobs. Such a machine is recognised by the controller's
 /// refusal to show it the accounts.
-fn sees_all_jobs(client: &mut Quick) -> bool {
+fn sees_all_jobs(client: &mut BlockingClient) -> bool {
     !has_joined() || controller::show_accounting(client).is_ok()
 }
 

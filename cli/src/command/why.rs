@@ -23,7 +23,7 @@ use gpun_proto::{
     },
     decode, encode,
     pb::{self, DepotJobStatuses, depot_ask::Ask},
-    quick::Quick,
+    quick::BlockingClient,
 };
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
@@ -79,7 +79,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-fn fetch_from_queue(client: &mut Quick, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
+fn fetch_from_queue(client: &mut BlockingClient, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
     let reply = client.why(&pb::WhyRequest { job: encode(reference) })?;
     let mut answers = Vec::new();
     for bytes in &reply.answers {
@@ -89,7 +89,7 @@ fn fetch_from_queue(client: &mut Quick, reference: &JobRef) -> anyhow::Result<Ve
 }
 
 /// Returns answers for jobs that have ended and left the queue.
-fn fetch_from_history(client: &mut Quick, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
+fn fetch_from_history(client: &mut BlockingClient, reference: &JobRef) -> anyhow::Result<Vec<WhyView>> {
     let request = pb::ListRecordsRequest { jobs: vec![encode(reference)], ..pb::ListRecordsRequest::default() };
     let mut answers = Vec::new();
     controller::each_records(client, &request, |page| {
@@ -99,7 +99,7 @@ fn fetch_from_history(client: &mut Quick, reference: &JobRef) -> anyhow::Result<
 }
 
 /// Adds the sizes of the nodes in each job's partitions. They are left out if the controller refuses to show them.
-fn add_node_sizes(client: &mut Quick, answers: &mut [WhyView]) {
+fn add_node_sizes(client: &mut BlockingClient, answers: &mut [WhyView]) {
     if !answers.iter().any(figures::lacks_sizes) {
         return;
     }
@@ -116,7 +116,7 @@ fn add_node_sizes(client: &mut Quick, answers: &mut [WhyView]) {
 }
 
 /// Adds the values of the limits that hold jobs back. They are left out if the controller refuses to show them.
-fn add_limit_values(client: &mut Quick, answers: &mut [WhyView]) {
+fn add_limit_values(client: &mut BlockingClient, answers: &mut [WhyView]) {
     if !answers.iter().any(figures::lacks_limit) {
         return;
     }

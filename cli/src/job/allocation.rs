@@ -23,7 +23,7 @@ use gpun_proto::{
         bounds::check_submission,
         command::Act,
         job::{ExitStatus, JobState, Reason},
-        run::Part,
+        run::PartState,
         spec::JobSpec,
         view::JobView,
     },
@@ -299,7 +299,8 @@ impl Allocation {
     /// Returns whether the job's containers run on all of its nodes.
     pub fn is_ready(&self) -> bool {
         let run = self.latest().and_then(|view| view.job.run.as_ref());
-        self.has_nodes() && run.is_some_and(|run| run.parts.iter().all(|part| matches!(part, Part::Running { .. })))
+        self.has_nodes()
+            && run.is_some_and(|run| run.parts.iter().all(|part| matches!(part, PartState::Running { .. })))
     }
 
     /// Waits until `condition` holds, the job ends, the deadline `until` passes, or one of `signals` arrives.

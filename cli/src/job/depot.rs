@@ -17,13 +17,13 @@ use gpun_depot::{
     name::Name,
     outgoing::{self, OutgoingFiles, StayReason},
     send, size,
-    walk::{self, Way},
+    walk::{self, ListingPurpose},
 };
 use gpun_proto::{
     DEPOT_SOCKET,
     core::{
         Digest,
-        depot::{Pinned, Workspace},
+        depot::{PinnedImage, Workspace},
         spec::JobSpec,
     },
     decode,
@@ -119,15 +119,15 @@ pub fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
     Ok(())
 }
 
-fn upload_image(program: &str, path: &Path) -> io::Result<Pinned> {
-    let files = walk::walk(path, Way::Whole)?;
+fn upload_image(program: &str, path: &Path) -> io::Result<PinnedImage> {
+    let files = walk::walk(path, ListingPurpose::Whole)?;
     let bytes = list::bytes(&files);
     let digest = upload(program, path, &files)?;
-    Ok(Pinned { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true })
+    Ok(PinnedImage { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true })
 }
 
 /// Has the depot resolve `name`, with the user's login to the registry if there is one.
-fn pin_registry_image(name: &Name) -> io::Result<Pinned> {
+fn pin_registry_image(name: &Name) -> io::Result<PinnedImage> {
     let login = credentials::find(&name.registry, name.user.as_deref()).unwrap_or_default();
     let answer = with_depot(|depot| depot.ask(Ask::Pin(DepotPin { name: name.to_string(), ..login.clone() })))?;
     decode(&answer.pinned).map_err(io::Error::other)
@@ -144,7 +144,7 @@ fn upload(program: &str, root: &Path, files: &FileList) -> io::Result<Digest> {
 }
 
 /// Asks the depot how much of an image it has downloaded.
-pub fn progress(image: &Pinned) -> io::Result<DepotProgress> {
+pub fn progress(image: &PinnedImage) -> io::Result<DepotProgress> {
     let answer = with_depot(|depot| depot.ask(Ask::Progress(image.digest.0.to_vec())))?;
     Ok(answer.progress.unwrap_or_default())
 }

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, anyhow, bail};
 use gpun_compat::{
-    names::error::{self, Doing},
+    names::error::{self, Operation},
     text::jobid,
 };
 use gpun_proto::core::{
@@ -34,7 +34,7 @@ pub(crate) fn id_of_part(part: &JobRef) -> Result<u32, String> {
         .map_err(|error| controller::error_message(&error))?;
     match listed.jobs.first() {
         Some(view) => Ok(view.job.id.0),
-        None => Err(error::of(&Refusal::UnknownJob, Doing::Other)),
+        None => Err(error::of(&Refusal::UnknownJob, Operation::Other)),
     }
 }
 

@@ -13,7 +13,7 @@ use gpun_proto::{
     core::{Refusal, partition::Partition, spec::JobSpec},
     decode,
     pb::{self, submit_reply},
-    quick::{CallError, Code, Quick},
+    quick::{BlockingClient, CallError, Code},
 };
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -83,8 +83,8 @@ pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
 }
 
 /// Connects to the controller of the cluster in `dir`, without retrying.
-pub(crate) fn connect(dir: &Path) -> Result<Quick, CallError> {
-    let client = Quick::connect(&cluster::socket(dir))?;
+pub(crate) fn connect(dir: &Path) -> Result<BlockingClient, CallError> {
+    let client = BlockingClient::connect(&cluster::socket(dir))?;
     client.set_timeout(Some(REPLY_TIMEOUT))?;
     Ok(client)
 }
@@ -109,7 +109,7 @@ pub fn send(
     clusters: Option<&str>,
     request: &pb::SubmitRequest,
     dir: &Path,
-) -> Result<(Quick, pb::SubmitReply), Failure> {
+) -> Result<(BlockingClient, pb::SubmitReply), Failure> {
     let started = Instant::now();
     let mut may_exist = false;
     loop {

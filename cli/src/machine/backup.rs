@@ -13,10 +13,10 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use gpun_proto::{
-    file::gone_is_fine,
+    file::ignore_not_found,
     folders::{self, CLUSTER_KEY_FILE, NUMBER_FILE, RESTORED_FILE, other_controllers},
     pb,
-    quick::Quick,
+    quick::BlockingClient,
     trust::Authority,
 };
 
@@ -70,7 +70,7 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
 }
 
 /// Copies the database of the leader, which may be on another machine, into `folder`.
-fn fetch_database(client: &mut Quick, folder: &Path) -> anyhow::Result<()> {
+fn fetch_database(client: &mut BlockingClient, folder: &Path) -> anyhow::Result<()> {
     let _ = fs::remove_dir_all(folder);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut result = Ok(());
@@ -153,7 +153,7 @@ pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     folders::set_first_controller(&dir, Some(number))?;
     folders::set_peers(&dir, &[])?;
     for marker in [folders::JOINED_FILE, folders::JOINING_FILE] {
-        gone_is_fine(fs::remove_file(dir.join(marker)))?;
+        ignore_not_found(fs::remove_file(dir.join(marker)))?;
     }
     // The database may be that of any member. This marker makes the controller start a cluster of one from it.
     File::create(staging.join(STATE_FOLDER).join(RESTORED_FILE))?.sync_all()?;

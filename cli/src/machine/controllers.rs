@@ -16,7 +16,7 @@ use anyhow::{Context, bail, ensure};
 use gpun_proto::{
     folders::{self, CLUSTER_KEY_FILE, CONTROLLERS_MAX, JOINING_FILE, controller_dir, is_joining, link_address},
     pb, peers,
-    quick::{CallError, Code, Quick},
+    quick::{BlockingClient, CallError, Code},
 };
 
 use super::{
@@ -94,7 +94,7 @@ pub fn count(text: &str) -> anyhow::Result<u64> {
 /// Starts this machine's controllers, and returns a connection once the cluster answers.
 ///
 /// New controllers are added until the cluster has `wanted`. None is removed if it has more.
-pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<Quick> {
+pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<BlockingClient> {
     progress.say("controller");
     let numbers = folders::controllers(dir);
     // All are started before any is awaited, because one alone may not be a majority.
@@ -244,7 +244,7 @@ fn remove_local_member(dir: &Path, number: u64) -> anyhow::Result<()> {
 /// and this one has the cluster's key, the members are dialled directly instead of through the local socket.
 fn call_any_controller<T>(
     dir: &Path,
-    mut call: impl FnMut(&mut Quick) -> Result<T, CallError>,
+    mut call: impl FnMut(&mut BlockingClient) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
     let mut addresses = folders::peers(dir);
     if addresses.is_empty() || !dir.join(CLUSTER_KEY_FILE).exists() {
@@ -259,7 +259,7 @@ fn call_any_controller<T>(
         .flat_map(|address| crate::getent::addresses(address))
         .map(|address| address.to_string())
         .collect();
-    peers::ask(dir, &resolved, |client: &mut Quick| {
+    peers::ask(dir, &resolved, |client: &mut BlockingClient| {
         client.set_timeout(Some(MEMBERSHIP_TIMEOUT))?;
         call(client)
     })
@@ -277,10 +277,10 @@ fn fetch_member_count(dir: &Path) -> Result<usize, CallError> {
 }
 
 /// Waits until a query through the cluster's socket succeeds, and returns that connection.
-fn wait_for_answer(dir: &Path, running: &mut [ControllerProcess]) -> anyhow::Result<Quick> {
+fn wait_for_answer(dir: &Path, running: &mut [ControllerProcess]) -> anyhow::Result<BlockingClient> {
     let started = Instant::now();
     loop {
-        if let Ok(mut client) = Quick::connect(&cluster::socket(dir))
+        if let Ok(mut client) = BlockingClient::connect(&cluster::socket(dir))
             && controller::show_cluster(&mut client).is_ok()
         {
             return Ok(client);

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::ensure;
 use gpun_proto::{
-    core::{NodeId, job::Job, run::Part},
+    core::{NodeId, job::Job, run::PartState},
     pb,
 };
 
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns whether all containers of the job are running.
 pub fn has_started(job: &Job) -> bool {
-    job.run.as_ref().is_some_and(|run| run.parts.iter().all(|part| matches!(part, Part::Running { .. })))
+    job.run.as_ref().is_some_and(|run| run.parts.iter().all(|part| matches!(part, PartState::Running { .. })))
 }
 
 /// Returns whether the job's checkpoint may exist only on `node`, or the controller has not yet heard what became of

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use gpun_proto::{core::view::ShareView, decode, quick::Quick};
+use gpun_proto::{core::view::ShareView, decode, quick::BlockingClient};
 
 use super::reach;
 use crate::out::complain;
@@ -18,7 +18,7 @@ pub(crate) enum LabStanding {
 impl LabStanding {
     /// Looks the lab up in the fair-share tree. Returns `None` if the controller does not answer or refuses. It tells a
     /// lent machine only about the lab in that machine's policy.
-    pub(crate) fn ask(client: &mut Quick, lab: &str) -> Option<Self> {
+    pub(crate) fn ask(client: &mut BlockingClient, lab: &str) -> Option<Self> {
         let mut standing = Self::NoSuchAccount;
         let listed = client.list_shares(|reply| {
             for share in reply.shares.iter().filter_map(|bytes| decode::<ShareView>(bytes).ok()) {

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use gpun_proto::{
     core::{Digest, command::Act, outcome::Outcome},
     folders::JOINED_FILE,
-    quick::Quick,
+    quick::BlockingClient,
     trust::PublicKey,
 };
 
@@ -52,7 +52,7 @@ impl Invitation {
 }
 
 /// Asks the controller to change which machines belong to the cluster, and turns a refusal into an error.
-pub fn change(client: &mut Quick, act: &Act) -> anyhow::Result<()> {
+pub fn change(client: &mut BlockingClient, act: &Act) -> anyhow::Result<()> {
     match controller::act(client, act)? {
         Outcome::Refused(gpun_proto::core::Refusal::AccessDenied) => {
             bail!("only root may change which machines there are")

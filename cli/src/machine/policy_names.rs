@@ -1,6 +1,6 @@
 //! Checks the users and accounts that a policy names against the cluster, as far as this machine may ask.
 
-use gpun_proto::{core::lending::Policy, pb, quick::Quick};
+use gpun_proto::{core::lending::LendingPolicy, pb, quick::BlockingClient};
 
 use super::{lab::LabStanding, reach};
 use crate::{cluster, controller};
@@ -13,7 +13,7 @@ pub(crate) enum PolicyStage {
 }
 
 /// Returns a sentence for each name that the cluster does not know, and for names that could not be checked.
-pub(crate) fn warnings(policy: Policy, node: &str, stage: PolicyStage) -> Vec<String> {
+pub(crate) fn warnings(policy: LendingPolicy, node: &str, stage: PolicyStage) -> Vec<String> {
     if policy.lab.is_none() && policy.terms.accounts.is_empty() && named_users(&policy).is_empty() {
         return Vec::new();
     }
@@ -26,11 +26,11 @@ pub(crate) fn warnings(policy: Policy, node: &str, stage: PolicyStage) -> Vec<St
     checked.unwrap_or_else(|| vec!["Its names were not checked, because no controller can be reached.".to_owned()])
 }
 
-fn named_users(policy: &Policy) -> Vec<String> {
+fn named_users(policy: &LendingPolicy) -> Vec<String> {
     policy.terms.users.iter().chain(&policy.terms.not_users).cloned().collect()
 }
 
-fn check_users(client: &mut Quick, users: Vec<String>, node: String) -> Vec<String> {
+fn check_users(client: &mut BlockingClient, users: Vec<String>, node: String) -> Vec<String> {
     if users.is_empty() {
         return Vec::new();
     }
@@ -44,7 +44,7 @@ fn check_users(client: &mut Quick, users: Vec<String>, node: String) -> Vec<Stri
     }
 }
 
-fn check_accounts(client: &mut Quick, policy: &Policy, stage: PolicyStage) -> Vec<String> {
+fn check_accounts(client: &mut BlockingClient, policy: &LendingPolicy, stage: PolicyStage) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut names = policy.terms.accounts.clone();
     if let Some(lab) = &policy.lab {

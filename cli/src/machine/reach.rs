@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_proto::quick::Quick;
+use gpun_proto::quick::BlockingClient;
 
 use crate::{cluster, controller};
 
@@ -71,7 +71,7 @@ fn try_once() -> Reach {
 /// if that takes longer than [`OWNER_WAIT`].
 pub(crate) fn ask_briefly<T: Send + 'static>(
     dir: &Path,
-    ask: impl FnOnce(&mut Quick) -> T + Send + 'static,
+    ask: impl FnOnce(&mut BlockingClient) -> T + Send + 'static,
 ) -> Option<T> {
     let (sender, answer) = mpsc::channel();
     let dir = dir.to_owned();

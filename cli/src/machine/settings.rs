@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
-use gpun_proto::{core::settings::SettingsSource, folders, quick::Quick};
+use gpun_proto::{core::settings::SettingsSource, folders, quick::BlockingClient};
 
 use super::daemon::{self, POLL_INTERVAL};
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Warns if the controller refuses the file because it is outdated.
-pub(crate) fn warn_if_outdated(dir: &Path, client: &mut Quick) {
+pub(crate) fn warn_if_outdated(dir: &Path, client: &mut BlockingClient) {
     // The base must be read before the cluster's settings, because the controller updates it once it has recorded
     // the file.
     let base = folders::settings_base(dir);
@@ -110,7 +110,7 @@ fn file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {
 }
 
 /// Returns the text from which the cluster's current settings were recorded.
-fn cluster_source(client: &mut Quick) -> anyhow::Result<SettingsSource> {
+fn cluster_source(client: &mut BlockingClient) -> anyhow::Result<SettingsSource> {
     controller::show_cluster(client)?.settings.source.context(
         "an earlier version recorded the cluster's settings, so they cannot be compared: upgrade all controllers. If you have, \
          the next change of gpunion.toml is taken unchecked",

@@ -18,8 +18,8 @@ use gpun_proto::{
     },
     folders::BADGE_FILE,
     pb,
-    quick::Quick,
-    trust::{Key, PublicKey, Role},
+    quick::BlockingClient,
+    trust::{MachineKey, PublicKey, Role},
 };
 use serde_json::json;
 
@@ -147,11 +147,11 @@ pub(crate) fn stopped_nodes<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> 
 }
 
 /// Gives each node a new key, and has the controller on this machine certify it.
-fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut Quick) -> anyhow::Result<()> {
+fn admit_nodes(dir: &Path, nodes: &[&Node], client: &mut BlockingClient) -> anyhow::Result<()> {
     for node in nodes {
         let folder = dir.join("nodes").join(&node.name);
         fs::DirBuilder::new().recursive(true).mode(0o755).create(&folder)?;
-        let key = Key::new().context("cannot get random bytes for a key")?;
+        let key = MachineKey::new().context("cannot get random bytes for a key")?;
         let request = pb::AdmitRequest {
             name: node.name.clone(),
             role: Role::Submit.name().to_owned(),
@@ -198,7 +198,7 @@ fn start_nodes(
 ///
 /// `started_at` is a time before the start of the daemons in `started`.
 fn wait_for_nodes(
-    client: &mut Quick,
+    client: &mut BlockingClient,
     dir: &Path,
     nodes: &[Node],
     mut started: Vec<StartedNode>,
@@ -247,7 +247,7 @@ fn was_started(started: &[StartedNode], dir: &Path, name: &str) -> bool {
 }
 
 /// Resumes the nodes that `gpun down` has drained to keep jobs from starting while it stopped the cluster.
-fn resume_drained_nodes(client: &mut Quick, nodes: &[Node]) -> anyhow::Result<()> {
+fn resume_drained_nodes(client: &mut BlockingClient, nodes: &[Node]) -> anyhow::Result<()> {
     let (views, _) = controller::list_nodes(client, names_of(nodes))?;
     for view in views {
         if view.node.drain.as_ref().is_some_and(|drain| drain.reason == stop::REASON) {

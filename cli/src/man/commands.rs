@@ -730,7 +730,8 @@ mod tests {
                 assert!(!calls.is_empty(), "{line}");
                 for call in calls {
                     let parsed = getopt::parse(&flags, &words(call.trim().trim_end_matches(')')), false);
-                    let refused = |found: &getopt::Found| matches!(flags[found.index].support, Support::Refused(_));
+                    let refused =
+                        |found: &getopt::FoundOption| matches!(flags[found.index].support, Support::Refused(_));
                     assert!(parsed.is_ok_and(|parsed| !parsed.options.iter().any(refused)), "{line}");
                 }
             }

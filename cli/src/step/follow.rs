@@ -11,7 +11,7 @@ use gpun_proto::core::session::{Whereabouts, whereabouts};
 use gpun_proto::core::{Attempt, Shared, job::Job};
 use gpun_proto::pb::{FindStepRequest, StepHello, StepNode, create_step_reply};
 use gpun_proto::quick::CallError;
-use gpun_proto::step::AWAY;
+use gpun_proto::step::SAVING_MARKER_FILE;
 use nix::{libc::SIGWINCH, sys::signalfd::SignalFd};
 
 use super::link::{Endpoint, SearchUpdate};
@@ -71,7 +71,7 @@ fn fetch_step_node(hello: &StepHello) -> Result<StepLocation, CallError> {
 pub fn wait_during_save(hello: &StepHello) -> bool {
     thread::sleep(SAVE_POLL_INTERVAL);
     // If this process runs in that job, it must not open a connection until the save is over.
-    while Path::new(AWAY).exists() {
+    while Path::new(SAVING_MARKER_FILE).exists() {
         thread::sleep(SAVE_POLL_INTERVAL);
     }
     !matches!(fetch_step_node(hello), Ok(StepLocation::Gone))

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use gpun_proto::outbox::{Inbox, Outbox};
 use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode};
-use gpun_proto::step::{AWAY, HERE, frame};
+use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE, frame};
 
 pub use super::wire::ConnectError;
 use super::{follow, wire::Wire};
@@ -220,7 +220,7 @@ impl Link {
             Some(FromNode::Done(_) | FromNode::Refused(_)) => self.state = LinkState::Finished,
             Some(FromNode::Leave(_)) => {
                 // The marker must be checked first: once the socket is closed, this process may be saved with the job.
-                self.state = LinkState::ClosedForSave { is_inside_job: Path::new(AWAY).exists() };
+                self.state = LinkState::ClosedForSave { is_inside_job: Path::new(SAVING_MARKER_FILE).exists() };
                 self.wire.close()?;
             }
             _ => {}
@@ -298,11 +298,11 @@ impl Link {
 
     /// Starts to reconnect from inside a job, unless the job is still being saved.
     fn reconnect_after_save(&mut self) {
-        if Path::new(AWAY).exists() {
+        if Path::new(SAVING_MARKER_FILE).exists() {
             return;
         }
         // The job, and this process with it, may have been restored on another node.
-        if let Ok(name) = fs::read_to_string(HERE) {
+        if let Ok(name) = fs::read_to_string(NODE_NAME_FILE) {
             self.endpoint.node.name = name.clone();
             self.node = name;
         }

@@ -22,7 +22,8 @@ use gpun_proto::{
     pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode},
     seal::{RANDOM_BYTES, Seal, Session, Side},
     step::{
-        Frames, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, across, by_folder, frame, proof, socket_name, token_digest,
+        FrameReader, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, frame, from_tcp, proof, socket_name, token_digest,
+        with_short_path,
     },
 };
 use nix::sys::socket::{setsockopt, sockopt};
@@ -56,7 +57,7 @@ pub struct Wire {
     pub stream: UnixStream,
     /// Whether the connection crosses a network, where it can break while the step continues.
     pub is_remote: bool,
-    frames: Frames,
+    frames: FrameReader,
     /// The key of a remote connection.
     key: Option<Session>,
 }
@@ -65,10 +66,10 @@ impl Wire {
     /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
     pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
         let socket = cluster_dir.join(SOCKET_FOLDER).join(socket_name(&node.name));
-        let Ok(stream) = by_folder(&socket, UnixStream::connect) else {
+        let Ok(stream) = with_short_path(&socket, UnixStream::connect) else {
             return Self::connect_remote(cluster_dir, node, hello);
         };
-        let mut wire = Self { stream, is_remote: false, frames: Frames::default(), key: None };
+        let mut wire = Self { stream, is_remote: false, frames: FrameReader::default(), key: None };
         let Err(error) = wire.send_hello(hello.clone()) else { return Ok(wire) };
         // A busy node may have sent its reason and closed the connection before the greeting was written.
         match wire.wait_for_message() {
@@ -83,7 +84,7 @@ impl Wire {
             .or_else(|_| connect_through_relay(cluster_dir, node, hello.job_id))
             .or_else(|_| connect_tcp(&node.address, LAST_CONNECT_TIMEOUT))
             .map_err(ConnectError::Unreachable)?;
-        let mut wire = Self { stream, is_remote: true, frames: Frames::default(), key: None };
+        let mut wire = Self { stream, is_remote: true, frames: FrameReader::default(), key: None };
         let challenge = match wire.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Challenge(challenge)) => challenge,
             Some(FromNode::Busy(reason)) => return Err(ConnectError::Busy(reason)),
@@ -187,12 +188,12 @@ fn connect_through_relay(cluster_dir: &Path, node: &StepNode, job_id: u32) -> io
 
 /// Connects to the relay socket of any controller. If none answers, returns the error of the first.
 fn connect_to_any_relay(cluster_dir: &Path) -> io::Result<UnixStream> {
-    let first_error = match by_folder(&cluster_dir.join(RELAY_SOCKET), UnixStream::connect) {
+    let first_error = match with_short_path(&cluster_dir.join(RELAY_SOCKET), UnixStream::connect) {
         Ok(stream) => return Ok(stream),
         Err(error) => error,
     };
     for (_, folder) in other_controllers(cluster_dir) {
-        if let Ok(stream) = by_folder(&folder.join(RELAY_SOCKET), UnixStream::connect) {
+        if let Ok(stream) = with_short_path(&folder.join(RELAY_SOCKET), UnixStream::connect) {
             return Ok(stream);
         }
     }
@@ -204,5 +205,5 @@ fn connect_tcp(address: &str, timeout: Duration) -> io::Result<UnixStream> {
     let stream = TcpStream::connect_timeout(&address, timeout)?;
     // Only the client sets this timeout. On the node it would cut off a client that reads its output slowly.
     setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_USER_TIMEOUT_MS)?;
-    across(stream)
+    from_tcp(stream)
 }

@@ -3,8 +3,11 @@
 use super::MAX_WIDTH;
 use crate::text::printable::printable;
 
+#[doc(hidden)]
+pub use self::{FieldSpec as Named, LineEnding as Ending, name_grid as rows};
+
 /// A field's name and default width. A negative width aligns the field to the left.
-pub type Named = (&'static str, i16);
+pub type FieldSpec = (&'static str, i16);
 
 /// A column of the output.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +20,7 @@ struct Column {
 }
 
 impl Column {
-    fn with_default_width(field: usize, &(name, width): &Named) -> Self {
+    fn with_default_width(field: usize, &(name, width): &FieldSpec) -> Self {
         Self { field, name, width: width.unsigned_abs().into(), left_aligned: width < 0 }
     }
 
@@ -43,7 +46,7 @@ impl Column {
 /// A table that collects its text line by line, either in aligned columns or with delimiters.
 pub struct Table {
     columns: Vec<Column>,
-    parsable: Option<Ending>,
+    parsable: Option<LineEnding>,
     delimiter: String,
     out: String,
 }
@@ -54,9 +57,9 @@ impl Table {
     /// Each entry is a prefix of a field's name in any case, optionally followed by `%WIDTH`, or by `%-WIDTH` to
     /// align it to the left. The error is Slurm's message for the first entry that matches no field.
     pub fn new(
-        fields: &[Named],
+        fields: &[FieldSpec],
         format: &str,
-        parsable: Option<Ending>,
+        parsable: Option<LineEnding>,
         delimiter: Option<&str>,
     ) -> Result<Self, String> {
         let columns = parse_columns(fields, format)?;
@@ -87,7 +90,7 @@ impl Table {
         match self.parsable {
             Some(ending) => {
                 self.out.push_str(&values.join(&self.delimiter));
-                if ending == Ending::Delimiter {
+                if ending == LineEnding::Delimiter {
                     self.out.push_str(&self.delimiter);
                 }
             }
@@ -107,7 +110,7 @@ impl Table {
     }
 }
 
-fn parse_columns(fields: &[Named], format: &str) -> Result<Vec<Column>, String> {
+fn parse_columns(fields: &[FieldSpec], format: &str) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
     for entry in format.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let (name, width) = match entry.split_once('%') {
@@ -135,14 +138,14 @@ fn starts_with_ignore_case(text: &str, prefix: &str) -> bool {
 }
 
 /// Lays out names in lines of `in_line` names, each padded to `width` and separated by a space.
-pub fn rows(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
+pub fn name_grid(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
     let cells: Vec<String> = names.map(|name| format!("{name:<width$}")).collect();
     cells.chunks(in_line).map(|line| format!("{}\n", line.join(" "))).collect()
 }
 
 /// How a line of parsable output ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum LineEnding {
     /// The last value is followed by a delimiter (`-p`).
     Delimiter,
     /// The last value ends the line (`-P`).

@@ -11,7 +11,7 @@ use gpun_core::{
     view::JobView,
 };
 
-use super::Shown;
+use super::FormatContext;
 use crate::text::{
     array, dependency, hostlist, license, memory,
     pattern::{self, Values},
@@ -54,7 +54,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the id as `%i` shows it: `7`, `7+1`, `7_3` or `7_[0-9%2]`.
-    pub fn id(&self, shown: &Shown<'_>) -> String {
+    pub fn id(&self, shown: &FormatContext<'_>) -> String {
         match (self.job().array_id(), self.tasks_text(shown)) {
             (None, _) => match self.job().het {
                 Some(het) => format!("{}+{}", het.leader, het.offset),
@@ -77,7 +77,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns `%K`: the task's index, or the indexes of the pending tasks. Returns `None` if the job is not an array.
-    pub fn tasks_text(&self, shown: &Shown<'_>) -> Option<String> {
+    pub fn tasks_text(&self, shown: &FormatContext<'_>) -> Option<String> {
         if let Some(task) = self.task {
             return Some(task.to_string());
         }
@@ -155,7 +155,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns what the memory request is counted by (`"Node"`, `"CPU"` or `"TRES"`) and its size in MiB.
-    pub fn min_memory(&self, shown: &Shown<'_>) -> (&'static str, u64) {
+    pub fn min_memory(&self, shown: &FormatContext<'_>) -> (&'static str, u64) {
         match self.memory(shown) {
             MemoryRequest::PerNode(size) => ("Node", size.0),
             MemoryRequest::PerCpu(size) => ("CPU", size.0),
@@ -165,7 +165,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the job's memory request, or the default that applies to it.
-    pub(crate) fn memory(&self, shown: &Shown<'_>) -> MemoryRequest {
+    pub(crate) fn memory(&self, shown: &FormatContext<'_>) -> MemoryRequest {
         match (self.job().spec.memory, self.view.default_memory) {
             // Records of earlier versions do not have the default.
             (MemoryRequest::Default, MemoryRequest::Default) => {
@@ -176,7 +176,7 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    fn total_memory_mib(&self, shown: &Shown<'_>) -> u64 {
+    fn total_memory_mib(&self, shown: &FormatContext<'_>) -> u64 {
         if let Some(run) = self.started_run() {
             return run.allocs.iter().map(|alloc| alloc.memory.0).sum();
         }
@@ -192,7 +192,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the allocated resources, or the requested ones before the job starts.
-    pub fn tres(&self, shown: &Shown<'_>) -> Tres {
+    pub fn tres(&self, shown: &FormatContext<'_>) -> Tres {
         let cpus = self.cpu_count();
         let mut out = Tres {
             cpus,
@@ -260,7 +260,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the run time so far in seconds, without suspensions.
-    pub fn used_s(&self, shown: &Shown<'_>) -> u64 {
+    pub fn used_s(&self, shown: &FormatContext<'_>) -> u64 {
         let Some(start) = self.start() else { return 0 };
         let job = self.job();
         if !self.has_run() || job.is_requeuing() {
@@ -271,7 +271,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Returns the time left until the limit, as `%L` shows it.
-    pub fn left(&self, shown: &Shown<'_>) -> String {
+    pub fn left(&self, shown: &FormatContext<'_>) -> String {
         match Limit::from(self.job().time_limit).shown().seconds() {
             None => "UNLIMITED".to_owned(),
             Some(limit) => time::short(limit.saturating_sub(self.used_s(shown))),
@@ -405,7 +405,7 @@ impl<'a> JobRow<'a> {
     }
 
     /// Formats a size with a fitting unit, or in MiB with `--noconvert`.
-    pub fn size(mib: u64, shown: &Shown<'_>) -> String {
+    pub fn size(mib: u64, shown: &FormatContext<'_>) -> String {
         match (shown.noconvert, mib) {
             (_, 0) => "0".to_owned(),
             (true, mib) => format!("{mib}M"),

@@ -100,7 +100,7 @@ pub(crate) fn count(value: Option<u32>) -> Value {
 }
 
 /// Returns the [`number`] that means unlimited.
-pub(crate) fn endless() -> Value {
+pub(crate) fn infinite() -> Value {
     json!({"set": false, "infinite": true, "number": 0})
 }
 
@@ -108,16 +108,16 @@ pub(crate) fn endless() -> Value {
 pub(crate) fn limit(value: TimeLimit) -> Value {
     match value {
         TimeLimit::Seconds(seconds) => number(Some(seconds.div_ceil(60))),
-        TimeLimit::Infinite => endless(),
+        TimeLimit::Infinite => infinite(),
     }
 }
 
 /// Replaces the `(null)` of the text formats with the empty string that documents use.
-pub(crate) fn bare(text: String) -> String {
+pub(crate) fn null_to_empty(text: String) -> String {
     if text == NULL { String::new() } else { text }
 }
 
-pub(crate) fn words(list: &[String]) -> String {
+pub(crate) fn comma_list(list: &[String]) -> String {
     list.join(",")
 }
 
@@ -127,12 +127,12 @@ pub(crate) fn association_id(job: &gpun_core::job::Job) -> u32 {
 }
 
 /// Merges `more` into `object`. Nested objects are merged recursively; any other value of `more` wins.
-pub(crate) fn with(object: Value, more: Value) -> Value {
+pub(crate) fn merge(object: Value, more: Value) -> Value {
     match (object, more) {
         (Value::Object(mut all), Value::Object(more)) => {
             for (name, value) in more {
                 let field = all.entry(name).or_insert(Value::Null);
-                *field = with(field.take(), value);
+                *field = merge(field.take(), value);
             }
             Value::Object(all)
         }

@@ -21,11 +21,14 @@ use crate::text::{
 #[doc(hidden)]
 pub use crate::former::format::*;
 
+#[doc(hidden)]
+pub use self::{CommandOutput as Report, FormatContext as Shown, SortKey as Key};
+
 /// The widest column. Larger widths are taken for mistakes and clamped.
 const MAX_WIDTH: usize = 65_535;
 
 /// Everything besides the records that output depends on. The caller supplies it, so this crate reads no system state.
-pub struct Shown<'a> {
+pub struct FormatContext<'a> {
     /// The cluster's time, in seconds since 1970.
     pub now_s: i64,
     /// The zone in which times are printed.
@@ -43,7 +46,7 @@ pub struct Shown<'a> {
     pub noconvert: bool,
 }
 
-impl Shown<'_> {
+impl FormatContext<'_> {
     /// Formats a point in time in the caller's zone and style.
     pub fn time(&self, at: TimeMs) -> String {
         let seconds = i64::try_from(at.as_s()).unwrap_or(i64::MAX);
@@ -68,7 +71,7 @@ impl Shown<'_> {
 
 /// The output and exit status of a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct CommandOutput {
     pub stdout: String,
     pub stderr: String,
     pub status: i32,
@@ -82,14 +85,14 @@ pub(crate) fn block(lines: &[String], joint: &str, end: &str) -> String {
 
 /// A value to sort by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub enum SortKey {
     Number(i64),
     Text(String),
     /// Two numbers, such as an array's id and a task.
     Pair(i64, i64),
 }
 
-impl Key {
+impl SortKey {
     /// Returns the key of an unsigned number, saturating at `i64::MAX`.
     pub(crate) fn unsigned(number: u64) -> Self {
         Self::Number(i64::try_from(number).unwrap_or(i64::MAX))
@@ -129,7 +132,7 @@ pub fn sort_fields(text: &str) -> Vec<SortField> {
 }
 
 /// Compares two rows of keys field by field, each field in its own direction.
-pub(crate) fn compare_keys(a: &[Key], b: &[Key], fields: &[SortField]) -> std::cmp::Ordering {
+pub(crate) fn compare_keys(a: &[SortKey], b: &[SortKey], fields: &[SortField]) -> std::cmp::Ordering {
     for ((left, right), field) in a.iter().zip(b).zip(fields) {
         let order = if field.reverse { right.cmp(left) } else { left.cmp(right) };
         if order.is_ne() {

@@ -1,16 +1,19 @@
 //! Short descriptions of the output fields for the manual pages, in the order of each command's table of fields.
 
+#[doc(hidden)]
+pub use self::FieldDescriptions as Words;
+
 /// Pairs of a field's name and its description.
-pub type Words = &'static [(&'static str, &'static str)];
+pub type FieldDescriptions = &'static [(&'static str, &'static str)];
 
 /// Returns the description of a field, or an empty string if it has none.
-pub fn of(words: Words, name: &str) -> &'static str {
+pub fn of(words: FieldDescriptions, name: &str) -> &'static str {
     words.iter().find(|(known, _)| *known == name).map_or("", |(_, text)| text)
 }
 
 /// The descriptions of `squeue`'s fields.
 #[rustfmt::skip]
-pub const SQUEUE: Words = &[
+pub const SQUEUE: FieldDescriptions = &[
     ("Account", "account"),
     ("AccrueTime", "when it began to gain priority by waiting"),
     ("admin_comment", "always (null)"),
@@ -129,7 +132,7 @@ pub const SQUEUE: Words = &[
 
 /// The descriptions of `sinfo`'s fields.
 #[rustfmt::skip]
-pub const SINFO: Words = &[
+pub const SINFO: FieldDescriptions = &[
     ("AllocMem", "memory that jobs have, in MiB"),
     ("AllocNodes", "always all"),
     ("Available", "whether the partition is up"),
@@ -183,7 +186,7 @@ pub const SINFO: Words = &[
 
 /// The descriptions of `sacct`'s fields.
 #[rustfmt::skip]
-pub const SACCT: Words = &[
+pub const SACCT: FieldDescriptions = &[
     ("Account", "account"),
     ("AdminComment", "always empty"),
     ("AllocCPUS", "CPUs"),

@@ -1,6 +1,6 @@
 //! The names of node states (`idle`, `mix`, `drng`, `down*`, `IDLE+DRAIN`), and the filter of `sinfo --states`.
 
-use gpun_core::node::{Liveness, Mark};
+use gpun_core::node::{Liveness, NodeMark};
 use gpun_core::view::NodeView;
 
 /// A node's state without its flags.
@@ -170,11 +170,11 @@ impl State {
 
 /// Returns the reason why a node is drained or down. If nobody gave one for a node that is down, it is
 /// `Not responding`.
-pub fn mark(view: &NodeView) -> Option<Mark> {
+pub fn mark(view: &NodeView) -> Option<NodeMark> {
     let node = &view.node;
     let given = node.drain_mark().or_else(|| node.down.clone());
     if given.is_none() && node.liveness == Liveness::Down {
-        return Some(Mark { reason: "Not responding".to_owned(), uid: 0, since: node.since });
+        return Some(NodeMark { reason: "Not responding".to_owned(), uid: 0, since: node.since });
     }
     given
 }

@@ -1,7 +1,7 @@
 //! Slurm's names for the reasons why a job waits or has ended.
 
 use gpun_core::{
-    accounting::{Policy, Rule, TresClass},
+    accounting::{ExceededLimit, Rule, TresClass},
     job::{EndCause, Reason},
     view::JobView,
 };
@@ -77,7 +77,7 @@ pub fn text(reason: Reason) -> String {
 }
 
 /// Returns the reason that Slurm shows for a job that is held back by a limit, such as `QOSMaxJobsPerUserLimit`.
-pub fn limit(policy: Policy) -> String {
+pub fn limit(policy: ExceededLimit) -> String {
     use Rule::*;
     let owner = if policy.of_qos { "QOS" } else { "Assoc" };
     let class = policy.tres.unwrap_or(TresClass::Other);
@@ -177,7 +177,7 @@ mod tests {
             (false, Rule::MaxTresMin, Some(TresClass::Cpu), "AssocMaxCpuMinutesPerJobLimit"),
         ];
         for (of_qos, rule, tres, want) in rows {
-            assert_eq!(text(Reason::Policy(Policy { of_qos, rule, tres })), want);
+            assert_eq!(text(Reason::Policy(ExceededLimit { of_qos, rule, tres })), want);
         }
     }
 

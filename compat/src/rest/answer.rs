@@ -4,7 +4,7 @@ use gpun_core::Refusal;
 use serde_json::{Map, Value, json};
 
 use super::errno;
-use crate::names::error::{self, Doing};
+use crate::names::error::{self, Operation};
 
 /// The texts of the errors that only this interface has. The others are in [`error`].
 const ERRORS: &[(i32, &str)] = &[
@@ -54,7 +54,7 @@ impl Problem {
     }
 
     /// Creates the problem for a request that the controller refused.
-    pub fn refused(refusal: &Refusal, doing: Doing, description: impl Into<String>) -> Self {
+    pub fn refused(refusal: &Refusal, doing: Operation, description: impl Into<String>) -> Self {
         Self::worded(error::of(refusal, doing), description)
     }
 

@@ -4,7 +4,7 @@
 
 use gpun_core::{
     command::Act,
-    reservation::{Flag, Reservation},
+    reservation::{Reservation, ReservationFlag},
     view::ReservationView,
 };
 use serde_json::Value;
@@ -116,7 +116,7 @@ fn read_nodes(fields: &mut Fields<'_>, before: Option<&Reservation>, left: &mut 
         let unchangeable = [
             ("partition", partition.is_some() && partition != before.partition),
             ("node_count", list.is_none() && other_count),
-            ("node_list", is_all && !before.has(Flag::AllNodes)),
+            ("node_list", is_all && !before.has(ReservationFlag::AllNodes)),
         ];
         if let Some((name, _)) = unchangeable.iter().find(|(_, differs)| *differs) {
             let text = "The nodes of a reservation can be changed only by their names";

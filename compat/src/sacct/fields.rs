@@ -2,10 +2,10 @@
 
 use gpun_core::{TimeLimit, job::Usage};
 
-use super::report::{Line, Part};
+use super::report::{LinePart, SacctLine};
 use crate::{
     format::{
-        Shown,
+        FormatContext,
         job::{JobRow, qos},
     },
     text::{hostlist, time, tres::Tres},
@@ -18,20 +18,20 @@ pub struct Field {
     /// The default width. A negative width aligns the field to the left.
     pub width: i16,
     /// Formats the field's value.
-    pub value: fn(&Line<'_>, &Shown<'_>) -> String,
+    pub value: fn(&SacctLine<'_>, &FormatContext<'_>) -> String,
 }
 
-const fn field(name: &'static str, width: i16, value: fn(&Line<'_>, &Shown<'_>) -> String) -> Field {
+const fn field(name: &'static str, width: i16, value: fn(&SacctLine<'_>, &FormatContext<'_>) -> String) -> Field {
     Field { name, width, value }
 }
 
 /// Formats a field that gpunion does not measure or does not have.
-fn empty(_: &Line<'_>, _: &Shown<'_>) -> String {
+fn empty(_: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     String::new()
 }
 
 /// Formats a field that only a job's own line has. It is empty on the lines of steps.
-fn job_only(line: &Line<'_>, value: impl FnOnce(&JobRow<'_>) -> String) -> String {
+fn job_only(line: &SacctLine<'_>, value: impl FnOnce(&JobRow<'_>) -> String) -> String {
     if line.is_job() { value(&line.row) } else { String::new() }
 }
 
@@ -51,7 +51,7 @@ fn cpu_time(ms: u64) -> String {
 }
 
 /// Formats a size in the unit of `--units`, in bytes with `--noconvert`, and in KiB otherwise.
-fn size(kib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn size(kib: u64, line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     match line.unit {
         Some(unit) => size_in_unit(kib, unit),
         None if shown.noconvert => kib.saturating_mul(1024).to_string(),
@@ -70,7 +70,7 @@ fn size_in_unit(kib: u64, unit: char) -> String {
     format!("{}.{:02}{unit}", hundredths / 100, hundredths % 100)
 }
 
-fn memory_text(mib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn memory_text(mib: u64, line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     match line.unit {
         Some(unit) if mib > 0 => size_in_unit(mib.saturating_mul(1024), unit),
         _ => JobRow::size(mib, shown),
@@ -78,7 +78,7 @@ fn memory_text(mib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
 }
 
 /// Formats resources in the order of their names, such as `billing=2,cpu=2,gres/gpu=2,mem=400M,node=2`.
-fn tres_text(tres: &Tres, line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn tres_text(tres: &Tres, line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let mut parts = Vec::new();
     if let Some(billing) = tres.billing {
         parts.push(format!("billing={billing}"));
@@ -100,33 +100,33 @@ fn tres_text(tres: &Tres, line: &Line<'_>, shown: &Shown<'_>) -> String {
     parts.join(",")
 }
 
-fn alloc_tres(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn alloc_tres(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     tres_text(&line.allocated(shown), line, shown)
 }
 
-/// Formats a field that is empty unless the line's usage was sampled; see [`Line::sampled`].
-fn if_sampled(line: &Line<'_>, shown: &Shown<'_>, value: impl FnOnce(Usage) -> String) -> String {
+/// Formats a field that is empty unless the line's usage was sampled; see [`SacctLine::sampled`].
+fn if_sampled(line: &SacctLine<'_>, shown: &FormatContext<'_>, value: impl FnOnce(Usage) -> String) -> String {
     line.sampled(shown).map_or_else(String::new, value)
 }
 
-fn max_rss(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn max_rss(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if_sampled(line, shown, |usage| size(usage.max_rss_kib, line, shown))
 }
 
-fn cpu_of_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn cpu_of_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let tasks = u64::from(line.tasks().unwrap_or(1).max(1));
     if_sampled(line, shown, |usage| time::long((usage.user_ms + usage.system_ms) / 1000 / tasks))
 }
 
-fn sampled_node(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn sampled_node(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if_sampled(line, shown, |_| or_empty(line.nodes().first().map(String::as_str)))
 }
 
-fn sampled_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn sampled_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if_sampled(line, shown, |_| "0".to_owned())
 }
 
-fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn usage_in(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let cpu = cpu_of_task(line, shown);
     // GPUs are measured for the whole job. They also appear on the job's own line, since it may have no batch step.
     let gpus = line.usage().gpu.map(|gpu| {
@@ -138,54 +138,54 @@ fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
     format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line, shown))
 }
 
-fn is_ended_step(line: &Line<'_>) -> bool {
+fn is_ended_step(line: &SacctLine<'_>) -> bool {
     !line.is_job() && line.ended().is_some()
 }
 
-fn usage_in_total(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn usage_in_total(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let usage = usage_in(line, shown);
     if usage.is_empty() && is_ended_step(line) { "energy=0".to_owned() } else { usage }
 }
 
-fn usage_in_node(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn usage_in_node(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let node = sampled_node(line, shown);
     if_sampled(line, shown, |_| format!("cpu={node},energy={node},mem={node},pages={node}"))
 }
 
-fn usage_in_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn usage_in_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if_sampled(line, shown, |_| "cpu=0,mem=0,pages=0".to_owned())
 }
 
-fn usage_out(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn usage_out(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     if is_ended_step(line) { "energy=0".to_owned() } else { String::new() }
 }
 
-fn energy(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn energy(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     // A job's energy is the sum over its sampled steps, so a started job has a value only if its batch step has one.
-    let batch = Line { part: Part::Batch, ..*line };
+    let batch = SacctLine { part: LinePart::Batch, ..*line };
     let known = !line.is_job() || !line.row.has_run() || batch.sampled(shown).is_some();
     if known { "0".to_owned() } else { String::new() }
 }
 
-fn frequency(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn frequency(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     if line.is_job() { String::new() } else { "0".to_owned() }
 }
 
 /// Formats `ReqCPUFreq*`. A frequency cannot be requested; Slurm then shows 0 for the batch step, else `Unknown`.
-fn requested_frequency(line: &Line<'_>, _: &Shown<'_>) -> String {
-    if matches!(line.part, Part::Batch) { "0" } else { "Unknown" }.to_owned()
+fn requested_frequency(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
+    if matches!(line.part, LinePart::Batch) { "0" } else { "Unknown" }.to_owned()
 }
 
-fn start(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn start(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     let none = if line.ended().is_some() { "None" } else { "Unknown" };
     shown.time_or(line.started(), none)
 }
 
-fn eligible(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn eligible(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if line.is_job() { shown.time_or(line.row.eligible(), "Unknown") } else { start(line, shown) }
 }
 
-fn submit(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn submit(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     if line.is_job() { shown.time(line.record.view.job.submitted) } else { start(line, shown) }
 }
 
@@ -199,7 +199,7 @@ enum DurationStyle {
 }
 
 /// Formats the time that an eligible job waited, multiplied by `factor`.
-fn planned(line: &Line<'_>, shown: &Shown<'_>, factor: u64, style: DurationStyle) -> String {
+fn planned(line: &SacctLine<'_>, shown: &FormatContext<'_>, factor: u64, style: DurationStyle) -> String {
     job_only(line, |_| {
         let Some(planned_s) = line.planned_s(shown) else { return "INVALID".to_owned() };
         let seconds = planned_s.saturating_mul(factor);
@@ -210,38 +210,38 @@ fn planned(line: &Line<'_>, shown: &Shown<'_>, factor: u64, style: DurationStyle
     })
 }
 
-fn cpu_seconds(line: &Line<'_>, shown: &Shown<'_>) -> u64 {
+fn cpu_seconds(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> u64 {
     line.elapsed_s(shown).saturating_mul(line.cpus())
 }
 
-fn node_list(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn node_list(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     match line.nodes() {
         [] => "None assigned".to_owned(),
         nodes => hostlist::compress(nodes),
     }
 }
 
-fn node_count(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn node_count(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     match line.nodes().len() {
         0 => line.row.node_count().to_string(),
         nodes => nodes.to_string(),
     }
 }
 
-fn requested_nodes(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn requested_nodes(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     if line.is_job() { line.asked.node_count().to_string() } else { line.nodes().len().to_string() }
 }
 
-fn requested_cpus(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn requested_cpus(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     if line.is_job() { line.asked.cpu_count() } else { line.cpus() }.to_string()
 }
 
-fn exit(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn exit(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     let exit = line.exit();
     format!("{}:{}", exit.code, exit.signal)
 }
 
-fn derived_exit(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn derived_exit(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     job_only(line, |_| {
         let exit = line.derived_exit();
         format!("{}:{}", exit.code, exit.signal)
@@ -249,7 +249,7 @@ fn derived_exit(line: &Line<'_>, _: &Shown<'_>) -> String {
 }
 
 /// Formats the time limit, rounded up to minutes.
-fn time_limit(line: &Line<'_>, style: DurationStyle) -> String {
+fn time_limit(line: &SacctLine<'_>, style: DurationStyle) -> String {
     job_only(line, |_| match (line.record.view.job.time_limit, style) {
         (TimeLimit::Seconds(seconds), DurationStyle::Raw) => seconds.div_ceil(60).to_string(),
         (TimeLimit::Seconds(seconds), DurationStyle::Clock) => time::long(seconds.div_ceil(60) * 60),
@@ -258,13 +258,13 @@ fn time_limit(line: &Line<'_>, style: DurationStyle) -> String {
 }
 
 /// Returns a number that identifies the record: the submission time in the upper 32 bits, and the job's id.
-fn database_index(line: &Line<'_>) -> u64 {
+fn database_index(line: &SacctLine<'_>) -> u64 {
     let job = &line.record.view.job;
     (job.submitted.as_s() << 32) | u64::from(job.id.0)
 }
 
 /// Returns `SLUID`: an `s`, followed by the database index as 13 digits of Crockford's base 32.
-fn short_id(line: &Line<'_>) -> String {
+fn short_id(line: &SacctLine<'_>) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let number = database_index(line);
     let mut id = String::from("s");
@@ -275,41 +275,41 @@ fn short_id(line: &Line<'_>) -> String {
     id
 }
 
-fn submit_line(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn submit_line(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     match line.part {
-        Part::Job => or_empty(line.record.view.job.spec.submit_line.as_deref()),
-        Part::Batch => String::new(),
-        Part::Step(step) => or_empty(step.submit_line.as_deref()),
+        LinePart::Job => or_empty(line.record.view.job.spec.submit_line.as_deref()),
+        LinePart::Batch => String::new(),
+        LinePart::Step(step) => or_empty(step.submit_line.as_deref()),
     }
 }
 
-fn flags(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn flags(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     job_only(line, |row| if row.has_run() { "SchedMain,StartReceived" } else { "StartReceived" }.to_owned())
 }
 
-fn features(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn features(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     job_only(line, |row| {
         let spec = &row.view.job.spec;
         spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"))
     })
 }
 
-fn file_name(line: &Line<'_>, pattern: Option<String>) -> String {
+fn file_name(line: &SacctLine<'_>, pattern: Option<String>) -> String {
     job_only(line, |row| match pattern {
         Some(pattern) if line.expand_patterns => row.expanded(&pattern),
         pattern => pattern.unwrap_or_default(),
     })
 }
 
-fn licenses(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn licenses(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     job_only(line, |row| crate::text::license::text(&row.view.job.spec.licenses))
 }
 
-fn layout(line: &Line<'_>, _: &Shown<'_>) -> String {
+fn layout(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
     if line.is_job() { String::new() } else { "Unknown".to_owned() }
 }
 
-/// Every field, in the order of their names. In the closures, `l` is the [`Line`] and `s` the [`Shown`].
+/// Every field, in the order of their names. In the closures, `l` is the [`SacctLine`] and `s` the [`FormatContext`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     field("Account", 10, |l, _| or_empty(l.record.view.job.spec.account.as_deref())),

@@ -2,18 +2,18 @@
 
 use gpun_core::{
     TimeMs,
-    history::Record,
+    history::AttemptRecord,
     job::{ArrayRole, Hold},
     spec::MemoryRequest,
 };
 use serde_json::{Value, json};
 
-use super::report::{Line, Part, as_requested, lines_of};
+use super::report::{LinePart, SacctLine, as_requested, lines_of};
 use crate::{
     format::{
-        Shown,
+        FormatContext,
         job::{JobRow, qos},
-        json::{Meta, Syntax, association_id, exit_value, limit, number, time, with},
+        json::{Meta, Syntax, association_id, exit_value, limit, merge, number, time},
     },
     text::{array, hostlist, license, tres::Tres},
 };
@@ -26,7 +26,7 @@ pub struct Document {
 
 impl Document {
     /// Adds the job of a record, with its steps.
-    pub fn add(&mut self, record: &Record, shown: &Shown<'_>) {
+    pub fn add(&mut self, record: &AttemptRecord, shown: &FormatContext<'_>) {
         self.jobs.extend(values(record, shown, |_, value| value));
     }
 
@@ -38,7 +38,11 @@ impl Document {
 }
 
 /// Returns the JSON objects of a record's job, which contain its steps. `finish` may add fields to each job and step.
-pub(crate) fn values(record: &Record, shown: &Shown<'_>, finish: impl Fn(&Line<'_>, Value) -> Value) -> Vec<Value> {
+pub(crate) fn values(
+    record: &AttemptRecord,
+    shown: &FormatContext<'_>,
+    finish: impl Fn(&SacctLine<'_>, Value) -> Value,
+) -> Vec<Value> {
     let asked = as_requested(&record.view);
     let lines = lines_of(record, &asked);
     let (steps, jobs): (Vec<_>, Vec<_>) = lines.iter().partition(|line| !line.is_job());
@@ -68,11 +72,11 @@ fn tres_value(tres: &Tres) -> Value {
 }
 
 /// Returns the state without the `by UID` of a cancellation, which has its own field.
-fn state_word(line: &Line<'_>) -> String {
+fn state_word(line: &SacctLine<'_>) -> String {
     line.state().split(' ').next().unwrap_or_default().to_owned()
 }
 
-fn times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+fn times(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
     let usage = line.usage();
     json!({
         "elapsed": line.elapsed_s(shown),
@@ -83,7 +87,7 @@ fn times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
     })
 }
 
-fn cancelled_by(line: &Line<'_>, shown: &Shown<'_>) -> String {
+fn cancelled_by(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     line.record.view.job.cancelled_by.map_or_else(String::new, |uid| shown.user(uid))
 }
 
@@ -91,7 +95,7 @@ fn or_empty(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-fn job_times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+fn job_times(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
     let job = &line.record.view.job;
     let job_only = json!({
         "eligible": line.row.eligible().map_or(0, TimeMs::as_s),
@@ -101,10 +105,10 @@ fn job_times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
         "submission": job.submitted.as_s(),
         "limit": limit(job.time_limit),
     });
-    with(times(line, shown), job_only)
+    merge(times(line, shown), job_only)
 }
 
-fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
+fn job_value(line: &SacctLine<'_>, steps: &[Value], shown: &FormatContext<'_>) -> Value {
     let job = &line.record.view.job;
     let row = &line.row;
     let spec = &job.spec;
@@ -184,7 +188,7 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         "wckey": {"wckey": or_empty(&spec.wckey), "flags": []},
         "working_directory": spec.work_dir,
     });
-    with(with(first, second), files(row))
+    merge(merge(first, second), files(row))
 }
 
 /// Returns the names of a job's three standard files, both as patterns and expanded.
@@ -203,25 +207,25 @@ pub(crate) fn files(row: &JobRow<'_>) -> Value {
 }
 
 /// Returns the CPU time in milliseconds, divided by `tasks`, and the memory in bytes. Empty if nothing was sampled.
-fn usage_entries(line: &Line<'_>, shown: &Shown<'_>, tasks: u32) -> Vec<Value> {
+fn usage_entries(line: &SacctLine<'_>, shown: &FormatContext<'_>, tasks: u32) -> Vec<Value> {
     let Some(usage) = line.sampled(shown) else { return Vec::new() };
     let cpu_ms = usage.user_ms.saturating_add(usage.system_ms) / u64::from(tasks.max(1));
     vec![tres_entry("cpu", "", 1, cpu_ms), tres_entry("mem", "", 2, usage.max_rss_kib.saturating_mul(1024))]
 }
 
 /// Returns a step's usage. Tasks are not measured one by one, so the maximum and minimum equal the average.
-fn usage_value(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+fn usage_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
     let average = usage_entries(line, shown, line.tasks().unwrap_or(1));
     let first_task = json!({"task": 0, "node": line.nodes().first().map_or("", String::as_str)});
-    let extreme: Vec<Value> = average.iter().map(|entry| with(entry.clone(), first_task.clone())).collect();
+    let extreme: Vec<Value> = average.iter().map(|entry| merge(entry.clone(), first_task.clone())).collect();
     json!({"max": extreme, "min": extreme, "average": average, "total": usage_entries(line, shown, 1)})
 }
 
-fn step_value(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+fn step_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
     let killer = if state_word(line) == "CANCELLED" { cancelled_by(line, shown) } else { String::new() };
-    let governor = if matches!(line.part, Part::Batch) { "0" } else { "Unknown" };
+    let governor = if matches!(line.part, LinePart::Batch) { "0" } else { "Unknown" };
     json!({
-        "time": with(times(line, shown), json!({"start": time(line.started()), "end": time(line.ended())})),
+        "time": merge(times(line, shown), json!({"start": time(line.started()), "end": time(line.ended())})),
         "exit_code": exit_value(line.exit()),
         "nodes": {"count": line.nodes().len(), "range": hostlist::compress(line.nodes()), "list": line.nodes()},
         "tasks": {"count": line.tasks().unwrap_or(0)},

@@ -1,13 +1,13 @@
 //! The command line of `sacct`, and the time window that follows from it.
 
 use crate::{
-    format::{columns::Ending, json::Syntax},
+    format::{columns::LineEnding, json::Syntax},
     names::job_state::{self, Name},
     option::{
-        Bad, Command, Given, OptionError, Row, Show,
+        Command, GivenOption, OptionError, Row, Show,
         Support::{Done, Harmless, Refused},
         Takes::{Nothing, Optional, Value},
-        list, man,
+        ValueError, list, man,
         rows::{common, define_row},
     },
     text::{
@@ -15,6 +15,9 @@ use crate::{
         moment, time,
     },
 };
+
+#[doc(hidden)]
+pub use self::DEFAULT_FIELDS as USUAL;
 
 /// The parsed options of `sacct`. A list selects the jobs that match one of its entries; an empty list selects all.
 #[derive(Debug, Clone, Default)]
@@ -67,7 +70,7 @@ pub struct Options {
     pub nodes: Vec<String>,
     pub names: Vec<String>,
     /// If set, fields are separated by a delimiter instead of being aligned.
-    pub parsable: Option<Ending>,
+    pub parsable: Option<LineEnding>,
     pub partitions: Vec<String>,
     pub qos: Vec<String>,
     pub states: Vec<Name>,
@@ -93,7 +96,7 @@ pub enum List {
 /// The fields of `--brief`.
 pub const BRIEF: &str = "jobid,state,exitcode";
 /// The default fields.
-pub const USUAL: &str = "jobid,jobname,partition,account,alloccpus,state,exitcode";
+pub const DEFAULT_FIELDS: &str = "jobid,jobname,partition,account,alloccpus,state,exitcode";
 /// The fields of `--long`.
 pub const LONG: &str = "jobid,jobidraw,jobname,partition,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,\
     maxrsstask,averss,maxpages,maxpagesnode,maxpagestask,avepages,mincpu,mincpunode,mincputask,avecpu,ntasks,alloccpus,\
@@ -112,7 +115,7 @@ fn is_number(text: &str) -> bool {
 /// Parses one job, array task, component or step. Unlike other commands, `sacct` accepts no ranges of tasks.
 ///
 /// Returns `None` for a well-formed id that no job can have, such as 0.
-fn parse_selector(text: &str) -> Result<Option<Selector>, Bad> {
+fn parse_selector(text: &str) -> Result<Option<Selector>, ValueError> {
     let (id, step) = match text.split_once('.') {
         Some((id, step)) => (id, Some(step)),
         None => (text, None),
@@ -120,24 +123,24 @@ fn parse_selector(text: &str) -> Result<Option<Selector>, Bad> {
     let digits = id.bytes().take_while(u8::is_ascii_digit).count();
     let (number, rest) = id.split_at_checked(digits).unwrap_or((id, ""));
     if number.is_empty() {
-        return Err(Bad::Fatal(format!("Bad job/step specified: {text}")));
+        return Err(ValueError::Fatal(format!("Bad job/step specified: {text}")));
     }
     if rest.strip_prefix('_').is_some_and(|task| !is_number(task)) {
-        return Err(Bad::Fatal(format!("Bad job array element specified: {number}")));
+        return Err(ValueError::Fatal(format!("Bad job array element specified: {number}")));
     }
     if rest.strip_prefix('+').is_some_and(|offset| !is_number(offset)) {
-        return Err(Bad::Fatal(format!("Bad hetjob offset specified: {number}")));
+        return Err(ValueError::Fatal(format!("Bad hetjob offset specified: {number}")));
     }
     if step.is_some_and(|step| !matches!(step, "batch" | "extern" | "interactive" | "TBD") && !is_number(step)) {
-        return Err(Bad::Fatal(format!("Bad step specified: {number}")));
+        return Err(ValueError::Fatal(format!("Bad step specified: {number}")));
     }
     if !rest.is_empty() && !rest.starts_with(['_', '+']) {
-        return Err(Bad::Fatal(format!("Bad job/step specified: {text}")));
+        return Err(ValueError::Fatal(format!("Bad job/step specified: {text}")));
     }
     Ok(jobid::parse(text))
 }
 
-fn add_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn add_jobs(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let wanted = options.jobs.get_or_insert_default();
     for part in given.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         wanted.extend(parse_selector(part)?);
@@ -145,41 +148,42 @@ fn add_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     Ok(())
 }
 
-fn add_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn add_states(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     for part in given.value.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let state = job_state::find(part).map_err(|_| Bad::Fatal(format!("unrecognized job state value '{part}'")))?;
+        let state =
+            job_state::find(part).map_err(|_| ValueError::Fatal(format!("unrecognized job state value '{part}'")))?;
         options.states.push(state);
     }
     Ok(())
 }
 
-fn parse_time(given: &Given<'_>) -> Result<Option<i64>, Bad> {
+fn parse_time(given: &GivenOption<'_>) -> Result<Option<i64>, ValueError> {
     let at = moment::parse_past(given.value, given.context.now_s, given.context.zone);
-    at.map(Some).map_err(|error| Bad::Raw(format!("{error}\n")))
+    at.map(Some).map_err(|error| ValueError::Raw(format!("{error}\n")))
 }
 
 /// Parses `N-M`, or `N` for exactly that count. `what` names the counted thing in the error.
-fn parse_range(text: &str, what: &str) -> Result<Option<(u32, u32)>, Bad> {
+fn parse_range(text: &str, what: &str) -> Result<Option<(u32, u32)>, ValueError> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     Ok(Some((parse_range_bound(min, what)?, parse_range_bound(max, what)?)))
 }
 
-fn parse_range_bound(text: &str, what: &str) -> Result<u32, Bad> {
-    text.parse().map_err(|_| Bad::Plain(format!("Invalid numeric value \"{text}\" for requested {what} range.")))
+fn parse_range_bound(text: &str, what: &str) -> Result<u32, ValueError> {
+    text.parse().map_err(|_| ValueError::Plain(format!("Invalid numeric value \"{text}\" for requested {what} range.")))
 }
 
 /// Parses a time limit into whole minutes. Returns `None` for an unlimited one.
-fn parse_minutes(given: &Given<'_>) -> Result<Option<u32>, Bad> {
-    let limit =
-        time::Limit::parse(given.value).map_err(|_| Bad::Fatal("Invalid time limit specification".to_owned()))?;
+fn parse_minutes(given: &GivenOption<'_>) -> Result<Option<u32>, ValueError> {
+    let limit = time::Limit::parse(given.value)
+        .map_err(|_| ValueError::Fatal("Invalid time limit specification".to_owned()))?;
     Ok(limit.seconds().map(|seconds| u32::try_from(seconds / 60).unwrap_or(u32::MAX)))
 }
 
-fn set_unit(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_unit(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let text = given.value;
     let first = text.chars().next().map(|letter| letter.to_ascii_uppercase());
     let Some(unit @ ('K' | 'M' | 'G' | 'T' | 'P')) = first else {
-        return Err(Bad::Raw(format!(
+        return Err(ValueError::Raw(format!(
             "sacct: error: Invalid unit type '{text}'. Possible options are 'KMGTP'\nsacct: fatal: Invalid unit type\n"
         )));
     };
@@ -187,16 +191,16 @@ fn set_unit(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
     Ok(())
 }
 
-fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_nodes(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     options.nodes =
-        crate::text::hostlist::expand(given.value).map_err(|_| Bad::Plain("Invalid argument".to_owned()))?;
+        crate::text::hostlist::expand(given.value).map_err(|_| ValueError::Plain("Invalid argument".to_owned()))?;
     Ok(())
 }
 
-fn check_whole_hetjob(_: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn check_whole_hetjob(_: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     match given.value {
         "" | "yes" | "no" => Ok(()),
-        other => Err(Bad::Plain(format!("Invalid --whole-hetjob value \"{other}\". Valid values: [yes|no]."))),
+        other => Err(ValueError::Plain(format!("Invalid --whole-hetjob value \"{other}\". Valid values: [yes|no]."))),
     }
 }
 
@@ -244,8 +248,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in the unit they have"),
     row("nodelist", Some('N'), Value("nodes"), &[], Done, set_nodes, "only jobs on any of these nodes"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
-    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
-    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Delimiter); Ok(()) }, "a delimiter behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Nothing); Ok(()) }, "a delimiter between fields"),
     row("partition", Some('r'), Value("names"), &[], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs of these partitions"),
     row("qos", Some('q'), Value("names"), &[], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of these qualities of service"),
     row("starttime", Some('S'), Value("time"), &[], Done, |o, g| { o.start_s = parse_time(g)?; Ok(()) }, "jobs after this time; today if not given"),

@@ -1,38 +1,41 @@
 //! Turns the records of the job history into the lines that `sacct` prints.
 //!
-//! A record yields a [`Line`] for the job, one for its batch script and one for each step. The history has no step
+//! A record yields a [`SacctLine`] for the job, one for its batch script and one for each step. The history has no step
 //! record for the batch script, so its line is derived from the job.
 
 use gpun_core::{
     JobId, TimeMs,
-    history::{AttemptEnd, Record, StepId, StepRecord},
+    history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ExitStatus, Job, JobState, Reason, Usage},
     view::JobView,
 };
 
 use super::{
     fields::FIELDS,
-    options::{List, Options, USUAL, Window},
+    options::{DEFAULT_FIELDS, List, Options, Window},
 };
 use crate::{
     format::{
-        Report, Shown,
-        columns::{Table, rows},
+        CommandOutput, FormatContext,
+        columns::{Table, name_grid},
         job::JobRow,
     },
     names::{job_state, reason},
     text::{jobid::Selector, tres::Tres},
 };
 
+#[doc(hidden)]
+pub use self::{LinePart as Part, SacctLine as Line};
+
 /// One line of output: a job, its batch script or one of its steps.
 #[derive(Clone, Copy)]
-pub struct Line<'a> {
-    pub record: &'a Record,
+pub struct SacctLine<'a> {
+    pub record: &'a AttemptRecord,
     /// The job as it is recorded.
     pub row: JobRow<'a>,
     /// The job as if it had not started, so that it shows the requested resources.
     pub asked: JobRow<'a>,
-    pub part: Part<'a>,
+    pub part: LinePart<'a>,
     /// The unit of sizes (`--units`).
     pub unit: Option<char>,
     /// The window to which times are clamped (`--truncate`).
@@ -41,9 +44,9 @@ pub struct Line<'a> {
     pub expand_patterns: bool,
 }
 
-/// The part of a job that a [`Line`] shows.
+/// The part of a job that a [`SacctLine`] shows.
 #[derive(Clone, Copy)]
-pub enum Part<'a> {
+pub enum LinePart<'a> {
     /// The job as a whole.
     Job,
     /// The batch script.
@@ -52,18 +55,18 @@ pub enum Part<'a> {
     Step(&'a StepRecord),
 }
 
-impl<'a> Line<'a> {
+impl<'a> SacctLine<'a> {
     /// Returns whether this is the line of the job itself.
     pub fn is_job(&self) -> bool {
-        matches!(self.part, Part::Job)
+        matches!(self.part, LinePart::Job)
     }
 
     /// Returns the text after the dot in a step's id, or `None` on the job's line.
     fn step_name(&self) -> Option<String> {
         Some(match self.part {
-            Part::Job => return None,
-            Part::Batch => "batch".to_owned(),
-            Part::Step(step) => step_name(step.id),
+            LinePart::Job => return None,
+            LinePart::Batch => "batch".to_owned(),
+            LinePart::Step(step) => step_name(step.id),
         })
     }
 
@@ -75,7 +78,7 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the field `JobID`, such as `7_3.batch`.
-    pub fn id(&self, shown: &Shown<'_>) -> String {
+    pub fn id(&self, shown: &FormatContext<'_>) -> String {
         self.with_step(self.row.id(shown))
     }
 
@@ -87,7 +90,7 @@ impl<'a> Line<'a> {
     /// Returns the start time, clamped to the window with `--truncate`.
     pub fn started(&self) -> Option<TimeMs> {
         let started = match self.part {
-            Part::Step(step) => step.started,
+            LinePart::Step(step) => step.started,
             _ if self.row.has_run() => self.row.start()?,
             _ => return None,
         };
@@ -98,7 +101,7 @@ impl<'a> Line<'a> {
     pub fn ended(&self) -> Option<TimeMs> {
         let job = &self.record.view.job;
         let ended = match self.part {
-            Part::Step(step) => step.ended,
+            LinePart::Step(step) => step.ended,
             _ if job.state.is_final() || self.record.end != AttemptEnd::WithJob => job.ended,
             _ => None,
         };
@@ -111,22 +114,22 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the run time in seconds, without suspensions.
-    pub fn elapsed_s(&self, shown: &Shown<'_>) -> u64 {
+    pub fn elapsed_s(&self, shown: &FormatContext<'_>) -> u64 {
         let Some(started) = self.started() else { return 0 };
         let until = self.ended().unwrap_or_else(|| shown.now());
         until.since_s(started).saturating_sub(self.suspended_s(shown))
     }
 
     /// Returns how long the job was suspended, in seconds. It is 0 for a step.
-    pub fn suspended_s(&self, shown: &Shown<'_>) -> u64 {
+    pub fn suspended_s(&self, shown: &FormatContext<'_>) -> u64 {
         match self.part {
-            Part::Step(_) => 0,
+            LinePart::Step(_) => 0,
             _ => self.record.view.job.suspended_ms(shown.now()) / 1000,
         }
     }
 
     /// Returns how long the job waited while it was eligible, in seconds, or `None` if it becomes eligible later.
-    pub fn planned_s(&self, shown: &Shown<'_>) -> Option<u64> {
+    pub fn planned_s(&self, shown: &FormatContext<'_>) -> Option<u64> {
         let Some(eligible) = self.record.view.job.eligible.or(self.row.eligible()) else { return Some(0) };
         let until = self.started().or(self.ended()).unwrap_or_else(|| shown.now());
         until.as_s().checked_sub(eligible.as_s())
@@ -135,22 +138,22 @@ impl<'a> Line<'a> {
     /// Returns the number of allocated CPUs. The batch script has those of the first node.
     pub fn cpus(&self) -> u64 {
         match self.part {
-            Part::Job if !self.row.has_run() => 0,
-            Part::Job => self.row.cpu_count(),
-            Part::Batch => {
+            LinePart::Job if !self.row.has_run() => 0,
+            LinePart::Job => self.row.cpu_count(),
+            LinePart::Batch => {
                 self.record.view.job.run.as_ref().and_then(|run| run.allocs.first()).map_or(0, |first| first.cpus.len())
             }
-            Part::Step(step) => step.cpus,
+            LinePart::Step(step) => step.cpus,
         }
     }
 
     /// Returns the names of the allocated nodes. The batch script has the first one.
     pub fn nodes(&self) -> &'a [String] {
         match self.part {
-            Part::Job if !self.row.has_run() => &[],
-            Part::Job => &self.record.view.nodes,
-            Part::Batch => self.record.view.nodes.get(..1).unwrap_or_default(),
-            Part::Step(step) => &step.nodes,
+            LinePart::Job if !self.row.has_run() => &[],
+            LinePart::Job => &self.record.view.nodes,
+            LinePart::Batch => self.record.view.nodes.get(..1).unwrap_or_default(),
+            LinePart::Step(step) => &step.nodes,
         }
     }
 
@@ -160,8 +163,8 @@ impl<'a> Line<'a> {
         let ended_by_controller = matches!(job.state, JobState::Cancelled | JobState::Timeout | JobState::NodeFail)
             || self.record.end != AttemptEnd::WithJob;
         match self.part {
-            Part::Job if ended_by_controller => ExitStatus::default(),
-            Part::Step(step) => step.exit,
+            LinePart::Job if ended_by_controller => ExitStatus::default(),
+            LinePart::Step(step) => step.exit,
             _ => job.exit,
         }
     }
@@ -170,15 +173,15 @@ impl<'a> Line<'a> {
     pub fn state(&self) -> String {
         let job = &self.record.view.job;
         match self.part {
-            Part::Job => match (self.record.end, job.state) {
+            LinePart::Job => match (self.record.end, job.state) {
                 (AttemptEnd::Requeued, _) => "REQUEUED".to_owned(),
                 (AttemptEnd::NodeFail, _) => job_state::base(JobState::NodeFail).long.to_owned(),
                 (_, JobState::Cancelled) => cancelled_text(job.cancelled_by),
                 (_, state) => job_state::base(state).long.to_owned(),
             },
-            Part::Step(step) if step.state == JobState::Cancelled => cancelled_text(step.cancelled_by),
-            Part::Step(step) => job_state::base(step.state).long.to_owned(),
-            Part::Batch => self.batch_state().to_owned(),
+            LinePart::Step(step) if step.state == JobState::Cancelled => cancelled_text(step.cancelled_by),
+            LinePart::Step(step) => job_state::base(step.state).long.to_owned(),
+            LinePart::Batch => self.batch_state().to_owned(),
         }
     }
 
@@ -212,9 +215,9 @@ impl<'a> Line<'a> {
     pub fn usage(&self) -> Usage {
         let batch = self.record.view.job.run.as_ref().map(|run| run.usage).unwrap_or_default();
         match self.part {
-            Part::Batch => batch,
-            Part::Step(step) => step.usage,
-            Part::Job => self.record.steps.iter().fold(batch, |sum, step| Usage {
+            LinePart::Batch => batch,
+            LinePart::Step(step) => step.usage,
+            LinePart::Job => self.record.steps.iter().fold(batch, |sum, step| Usage {
                 max_rss_kib: sum.max_rss_kib.max(step.usage.max_rss_kib),
                 user_ms: sum.user_ms.saturating_add(step.usage.user_ms),
                 system_ms: sum.system_ms.saturating_add(step.usage.system_ms),
@@ -224,7 +227,7 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the usage of a step that has ended and ran long enough to be sampled. A job's line has no samples.
-    pub fn sampled(&self, shown: &Shown<'_>) -> Option<Usage> {
+    pub fn sampled(&self, shown: &FormatContext<'_>) -> Option<Usage> {
         let usage = self.usage();
         let ended = self.ended().is_some();
         (!self.is_job() && ended && usage.max_rss_kib > 0 && self.elapsed_s(shown) > 0).then_some(usage)
@@ -233,21 +236,21 @@ impl<'a> Line<'a> {
     /// Returns the name of the job or step.
     pub fn name(&self) -> &'a str {
         match self.part {
-            Part::Job => &self.record.view.job.spec.name,
-            Part::Batch => "batch",
-            Part::Step(step) => &step.name,
+            LinePart::Job => &self.record.view.job.spec.name,
+            LinePart::Batch => "batch",
+            LinePart::Step(step) => &step.name,
         }
     }
 
     /// Returns the allocated resources.
-    pub fn allocated(&self, shown: &Shown<'_>) -> Tres {
+    pub fn allocated(&self, shown: &FormatContext<'_>) -> Tres {
         let run = match &self.record.view.job.run {
             Some(run) if self.row.has_run() => run,
             _ => return Tres::default(),
         };
         match self.part {
-            Part::Job => self.row.tres(shown),
-            Part::Batch => {
+            LinePart::Job => self.row.tres(shown),
+            LinePart::Batch => {
                 let Some(first) = run.allocs.first() else { return Tres::default() };
                 let mut all = Tres { cpus: first.cpus.len(), memory_mib: first.memory.0, nodes: 1, ..Tres::default() };
                 for gres in &first.gres {
@@ -255,7 +258,7 @@ impl<'a> Line<'a> {
                 }
                 all
             }
-            Part::Step(step) => {
+            LinePart::Step(step) => {
                 let nodes = step.nodes.len() as u64;
                 let mut all = Tres { cpus: step.cpus, memory_mib: step.memory.0, nodes, ..Tres::default() };
                 for (name, count) in &step.gres {
@@ -276,9 +279,9 @@ impl<'a> Line<'a> {
     /// Returns the number of a step's tasks, or `None` on the job's line.
     pub fn tasks(&self) -> Option<u32> {
         match self.part {
-            Part::Job => None,
-            Part::Batch => Some(1),
-            Part::Step(step) => Some(step.tasks),
+            LinePart::Job => None,
+            LinePart::Batch => Some(1),
+            LinePart::Step(step) => Some(step.tasks),
         }
     }
 }
@@ -303,7 +306,7 @@ pub(crate) fn step_name(id: StepId) -> String {
     }
 }
 
-/// Returns a copy of a job as if it had not started, for [`Line::asked`].
+/// Returns a copy of a job as if it had not started, for [`SacctLine::asked`].
 pub(super) fn as_requested(view: &JobView) -> JobView {
     let mut requested = view.clone();
     let job = requested.job.make_mut();
@@ -313,12 +316,12 @@ pub(super) fn as_requested(view: &JobView) -> JobView {
 }
 
 /// Returns the lines of a record without any options applied: the job, its batch script and its steps.
-pub(super) fn lines_of<'a>(record: &'a Record, asked: &'a JobView) -> Vec<Line<'a>> {
-    with_steps(Line {
+pub(super) fn lines_of<'a>(record: &'a AttemptRecord, asked: &'a JobView) -> Vec<SacctLine<'a>> {
+    with_steps(SacctLine {
         record,
         row: JobRow::new(&record.view),
         asked: JobRow::new(asked),
-        part: Part::Job,
+        part: LinePart::Job,
         unit: None,
         cut: None,
         expand_patterns: false,
@@ -326,12 +329,12 @@ pub(super) fn lines_of<'a>(record: &'a Record, asked: &'a JobView) -> Vec<Line<'
 }
 
 /// Returns a job's line, followed by the lines of its batch script and its steps.
-fn with_steps(job: Line<'_>) -> Vec<Line<'_>> {
+fn with_steps(job: SacctLine<'_>) -> Vec<SacctLine<'_>> {
     let mut lines = vec![job];
     if job.row.has_run() && job.record.view.job.has_batch_script() {
-        lines.push(Line { part: Part::Batch, ..job });
+        lines.push(SacctLine { part: LinePart::Batch, ..job });
     }
-    lines.extend(job.record.steps.iter().map(|step| Line { part: Part::Step(step), ..job }));
+    lines.extend(job.record.steps.iter().map(|step| SacctLine { part: LinePart::Step(step), ..job }));
     lines
 }
 
@@ -354,7 +357,7 @@ impl<'o> Listing<'o> {
     /// Starts a listing with its header. The error is Slurm's message for an unknown field.
     pub fn new(options: &'o Options, window: Option<Window>) -> Result<Self, String> {
         let fields: Vec<_> = FIELDS.iter().map(|field| (field.name, field.width)).collect();
-        let format = options.format.as_deref().unwrap_or(USUAL);
+        let format = options.format.as_deref().unwrap_or(DEFAULT_FIELDS);
         let mut table = Table::new(&fields, format, options.parsable, options.delimiter.as_deref())?;
         if !options.no_header {
             table.header();
@@ -363,7 +366,7 @@ impl<'o> Listing<'o> {
     }
 
     /// Adds a record's lines.
-    pub fn add(&mut self, record: &Record, shown: &Shown<'_>) {
+    pub fn add(&mut self, record: &AttemptRecord, shown: &FormatContext<'_>) {
         let asked = as_requested(&record.view);
         match &record.view.job.array {
             Some(ArrayRole::Waiting { tasks }) if self.options.array => {
@@ -375,12 +378,12 @@ impl<'o> Listing<'o> {
         }
     }
 
-    fn add_lines(&mut self, record: &Record, asked: &JobView, task: Option<u32>, shown: &Shown<'_>) {
-        let job = Line {
+    fn add_lines(&mut self, record: &AttemptRecord, asked: &JobView, task: Option<u32>, shown: &FormatContext<'_>) {
+        let job = SacctLine {
             record,
             row: JobRow { view: &record.view, task },
             asked: JobRow { view: asked, task },
-            part: Part::Job,
+            part: LinePart::Job,
             unit: self.options.unit,
             cut: if self.options.truncate { self.window } else { None },
             expand_patterns: self.options.expand_patterns,
@@ -397,7 +400,7 @@ impl<'o> Listing<'o> {
     }
 
     /// Returns whether `--jobs` selects a line. A selector that names a step selects only that step's line.
-    fn is_selected(&self, line: &Line<'_>) -> bool {
+    fn is_selected(&self, line: &SacctLine<'_>) -> bool {
         let Some(selectors) = &self.options.jobs else { return true };
         selectors.iter().any(|selector| {
             selects_job(selector, &line.record.view.job)
@@ -412,13 +415,13 @@ impl<'o> Listing<'o> {
 }
 
 /// Returns the output of `--helpformat`, `--helpstate` or `--helpreason`.
-pub fn list(which: List) -> Report {
+pub fn list(which: List) -> CommandOutput {
     let stdout = match which {
-        List::Fields => rows(FIELDS.iter().map(|field| field.name.to_owned()), 4, 19),
-        List::States => rows(job_state::ALL.iter().map(|state| state.long.to_owned()), 4, 19),
-        List::Reasons => rows(reason::ALL.iter().map(|known| reason::text(*known)), 2, 39),
+        List::Fields => name_grid(FIELDS.iter().map(|field| field.name.to_owned()), 4, 19),
+        List::States => name_grid(job_state::ALL.iter().map(|state| state.long.to_owned()), 4, 19),
+        List::Reasons => name_grid(reason::ALL.iter().map(|known| reason::text(*known)), 2, 39),
     };
-    Report { stdout, ..Report::default() }
+    CommandOutput { stdout, ..CommandOutput::default() }
 }
 
 /// Returns the header of `--env-vars` if `is_environment` is set, and that of `--batch-script` otherwise.

@@ -1,15 +1,15 @@
 //! `sacctmgr add`, also called `create`.
 
-use gpun_core::accounting::{AdminLevel, Change, QosChange, ROOT, RuleChange, change::Place};
+use gpun_core::accounting::{AdminLevel, AssociationChange, Change, QosChange, ROOT, change::AssociationKey};
 
 use super::{
-    Proposal, Stop, World, account_place, association_change, association_line, name_lines, settings,
+    AccountingContext, EarlyExit, Proposal, account_place, association_change, association_line, name_lines, settings,
     show::{admin_level, admin_name},
     words::{Entity, Word, clauses, entity},
 };
 
 /// Returns the changes that `add` with these words would make.
-pub fn add(world: &World, words: &[String]) -> Result<Proposal, Stop> {
+pub fn add(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let words = clauses(words.get(1..).unwrap_or_default());
     let words: Vec<Word> = words.condition.into_iter().chain(words.set).collect();
@@ -19,71 +19,71 @@ pub fn add(world: &World, words: &[String]) -> Result<Proposal, Stop> {
         Entity::Qos => add_qos(world, &words),
         Entity::Coordinator => add_coordinators(world, &words),
         Entity::Cluster => add_cluster(world, &words),
-        Entity::Federation | Entity::Resource | Entity::Wckey => Err(Stop::err(
+        Entity::Federation | Entity::Resource | Entity::Wckey => Err(EarlyExit::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),
         _ => Err(no_entity()),
     }
 }
 
-fn no_entity() -> Stop {
-    Stop::err(
+fn no_entity() -> EarlyExit {
+    EarlyExit::err(
         "No valid entity in add command\n\
          Input line must include \"Account\", \"Cluster\", \"Coordinator\",\n\
          \"Federation\", \"QOS\", \"Resource\", \"User\", or \"WCKey\"\n",
     )
 }
 
-pub(super) fn unknown_option(word: &Word) -> Stop {
-    Stop::out(format!(" Unknown option: {}\n", word.text))
+pub(super) fn unknown_option(word: &Word) -> EarlyExit {
+    EarlyExit::out(format!(" Unknown option: {}\n", word.text))
 }
 
-pub(super) fn parse_admin_level(word: &Word) -> Result<AdminLevel, Stop> {
-    admin_level(&word.value).ok_or_else(|| Stop::out(format!(" Bad admin level: {}\n", word.value)))
+pub(super) fn parse_admin_level(word: &Word) -> Result<AdminLevel, EarlyExit> {
+    admin_level(&word.value).ok_or_else(|| EarlyExit::out(format!(" Bad admin level: {}\n", word.value)))
 }
 
 /// Refuses a `cluster=` that names another cluster.
-fn check_cluster(world: &World, word: &Word) -> Result<(), Stop> {
+fn check_cluster(world: &AccountingContext, word: &Word) -> Result<(), EarlyExit> {
     match word.names().into_iter().find(|name| *name != world.cluster.to_lowercase()) {
-        Some(other) => {
-            Err(Stop::err(format!(" The cluster '{other}' doesn't exist. Please add cluster before adding to it.\n")))
-        }
+        Some(other) => Err(EarlyExit::err(format!(
+            " The cluster '{other}' doesn't exist. Please add cluster before adding to it.\n"
+        ))),
         None => Ok(()),
     }
 }
 
 /// Refuses a parent account that does not exist.
-pub(super) fn check_parent(world: &World, parent: Option<&str>) -> Result<(), Stop> {
+pub(super) fn check_parent(world: &AccountingContext, parent: Option<&str>) -> Result<(), EarlyExit> {
     match parent {
         Some(parent) if world.book.account(parent).is_none() => {
-            Err(Stop::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", world.cluster)))
+            Err(EarlyExit::err(format!(" error: No parent account '{parent}' on cluster '{}'\n", world.cluster)))
         }
         _ => Ok(()),
     }
 }
 
 /// Sets up accounting for this cluster. Limits given for the cluster are stored on the root account.
-fn add_cluster(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_cluster(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
-    let mut change = RuleChange::default();
+    let mut change = AssociationChange::default();
     for word in words {
         if word.gives_names() {
             names.extend(word.names());
         } else {
-            settings::rule(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
+            settings::parse_association_setting(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
         }
     }
     if names.is_empty() {
-        return Err(Stop::err(" Need name of cluster to add.\n"));
+        return Err(EarlyExit::err(" Need name of cluster to add.\n"));
     }
     if let Some(other) = names.iter().find(|name| **name != world.cluster.to_lowercase()) {
-        return Err(Stop::err(format!(
+        return Err(EarlyExit::err(format!(
             "sacctmgr: error: this is the accounting of cluster {}; {other} keeps its own\n",
             world.cluster
         )));
     }
     if world.book.is_founded() {
-        return Err(Stop::out(format!(" This cluster {} already exists.  Not adding.\n", world.cluster)));
+        return Err(EarlyExit::out(format!(" This cluster {} already exists.  Not adding.\n", world.cluster)));
     }
     let mut changes = vec![Change::Found];
     changes.extend(association_change(account_place(ROOT), &change));
@@ -102,13 +102,13 @@ struct NewAccounts {
     parent: Option<String>,
     description: Option<String>,
     organization: Option<String>,
-    rules: RuleChange,
+    rules: AssociationChange,
     /// Whether any word specifies more than names and the cluster. Slurm then prints a second `Settings` heading.
     has_settings: bool,
 }
 
 impl NewAccounts {
-    fn parse(world: &World, words: &[Word]) -> Result<Self, Stop> {
+    fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut new = Self::default();
         for word in words {
             if word.gives_names() || word.is("accounts", 2) {
@@ -127,7 +127,8 @@ impl NewAccounts {
             } else if word.is("organization", 1) {
                 new.organization = Some(word.value.clone());
             } else {
-                settings::rule(&world.book, word, &mut new.rules).or_stop(|| unknown_option(word))?;
+                settings::parse_association_setting(&world.book, word, &mut new.rules)
+                    .or_stop(|| unknown_option(word))?;
             }
         }
         Ok(new)
@@ -153,13 +154,13 @@ impl NewAccounts {
     }
 }
 
-fn add_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let new = NewAccounts::parse(world, words)?;
     if new.names.is_empty() {
-        return Err(Stop::err(" Need name of account to add.\n"));
+        return Err(EarlyExit::err(" Need name of account to add.\n"));
     }
     if !world.is_operator && !world.is_coordinator() {
-        return Err(Stop::err(" error: Only admins/operators/coordinators can add accounts\n"));
+        return Err(EarlyExit::err(" error: Only admins/operators/coordinators can add accounts\n"));
     }
     check_parent(world, new.parent.as_deref())?;
     let added: Vec<&String> = new.names.iter().filter(|name| world.book.account(name).is_none()).collect();
@@ -168,7 +169,7 @@ fn add_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
         for name in &new.names {
             text.push_str(&format!(" Already existing account {name} on cluster {}\n", world.cluster));
         }
-        return Err(Stop::out(text));
+        return Err(EarlyExit::out(text));
     }
     let text = new.describe(&world.cluster, &added);
     let mut changes = Vec::new();
@@ -199,11 +200,11 @@ struct NewUsers {
     default_wckey: Option<String>,
     has_wckey: bool,
     admin: Option<AdminLevel>,
-    rules: RuleChange,
+    rules: AssociationChange,
 }
 
 impl NewUsers {
-    fn parse(world: &World, words: &[Word]) -> Result<Self, Stop> {
+    fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut new = Self::default();
         for word in words {
             if word.gives_names() {
@@ -224,7 +225,8 @@ impl NewUsers {
             } else if word.is("wckeys", 1) {
                 new.has_wckey = true;
             } else {
-                settings::rule(&world.book, word, &mut new.rules).or_stop(|| unknown_option(word))?;
+                settings::parse_association_setting(&world.book, word, &mut new.rules)
+                    .or_stop(|| unknown_option(word))?;
             }
         }
         if let Some(account) = &new.default_account
@@ -236,12 +238,12 @@ impl NewUsers {
     }
 
     /// Returns the associations that `user` still lacks: one for each of `accounts` and each requested partition.
-    fn missing_places(&self, world: &World, user: &str, accounts: &[&String]) -> Vec<Place> {
+    fn missing_places(&self, world: &AccountingContext, user: &str, accounts: &[&String]) -> Vec<AssociationKey> {
         let mut places = Vec::new();
         for account in accounts {
-            let place = Place { user: Some(user.to_owned()), ..account_place(account) };
+            let place = AssociationKey { user: Some(user.to_owned()), ..account_place(account) };
             for partition in &self.partitions {
-                places.push(Place { partition: Some(partition.clone()), ..place.clone() });
+                places.push(AssociationKey { partition: Some(partition.clone()), ..place.clone() });
             }
             if self.partitions.is_empty() {
                 places.push(place);
@@ -291,16 +293,16 @@ impl NewUsers {
 }
 
 /// Adds users and their associations. A user is only created together with at least one association.
-fn add_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let new = NewUsers::parse(world, words)?;
     if new.names.is_empty() {
-        return Err(Stop::err(" Need name of user to add.\n"));
+        return Err(EarlyExit::err(" Need name of user to add.\n"));
     }
     if new.accounts.is_empty() && !new.has_wckey {
-        return Err(Stop::err(" Need name of account or wckey to add.\n"));
+        return Err(EarlyExit::err(" Need name of account or wckey to add.\n"));
     }
     if !world.is_operator && !world.is_coordinator() {
-        return Err(Stop::err(" error: Only admins/operators/coordinators can add users\n"));
+        return Err(EarlyExit::err(" error: Only admins/operators/coordinators can add users\n"));
     }
     let (known_accounts, unknown_accounts): (Vec<&String>, Vec<&String>) =
         new.accounts.iter().partition(|name| world.book.account(name).is_some());
@@ -333,14 +335,14 @@ fn add_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
         if unknown_accounts.is_empty() {
             text.push_str("Request didn't affect anything\n");
         }
-        return Err(Stop::out(format!("{text}{NO_USER_ADDED}")));
+        return Err(EarlyExit::out(format!("{text}{NO_USER_ADDED}")));
     }
     text.push_str(&new.describe(&added_users, &association_lines));
     Ok(Proposal { text, changes, trouble: " Problem adding users: " })
 }
 
 /// Formats an association, with its partition if it has one, as a line in the description of a change.
-pub(crate) fn place_line(cluster: &str, place: &Place) -> String {
+pub(crate) fn place_line(cluster: &str, place: &AssociationKey) -> String {
     let mut line = association_line(cluster, &place.account, place.user.as_deref());
     if let Some(partition) = &place.partition {
         // The partition goes before the final newline.
@@ -350,22 +352,22 @@ pub(crate) fn place_line(cluster: &str, place: &Place) -> String {
     line
 }
 
-fn add_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
     let mut change = QosChange::default();
     for word in words {
         if word.gives_names() {
             names.extend(word.names());
         } else {
-            settings::qos(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
+            settings::parse_qos_setting(&world.book, word, &mut change).or_stop(|| unknown_option(word))?;
         }
     }
     if names.is_empty() {
-        return Err(Stop::err(" Need name of qos to add.\n"));
+        return Err(EarlyExit::err(" Need name of qos to add.\n"));
     }
     let new: Vec<&String> = names.iter().filter(|name| world.book.qos_named(name).is_none()).collect();
     if new.is_empty() {
-        return Err(Stop::out(" Nothing new added.\n"));
+        return Err(EarlyExit::out(" Nothing new added.\n"));
     }
     let mut text = format!(" Adding QOS(s)\n{} Settings\n", name_lines(&new));
     if let Some(first) = new.first() {
@@ -382,7 +384,7 @@ fn add_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     Ok(Proposal { text, changes, trouble: " Problem adding QOS: " })
 }
 
-fn add_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn add_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let mut names = Vec::new();
     let mut accounts = Vec::new();
     for word in words {
@@ -395,13 +397,13 @@ fn add_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
         }
     }
     if names.is_empty() || accounts.is_empty() {
-        return Err(Stop::err(" Both users and accounts must be specified to add coordinators\n"));
+        return Err(EarlyExit::err(" Both users and accounts must be specified to add coordinators\n"));
     }
     if let Some(account) = accounts.iter().find(|name| world.book.account(name).is_none()) {
-        return Err(Stop::err(format!(" You specified a bad account: {account}\n")));
+        return Err(EarlyExit::err(format!(" You specified a bad account: {account}\n")));
     }
     if let Some(user) = names.iter().find(|name| world.book.user(name).is_none()) {
-        return Err(Stop::err(format!(" You specified a bad user: {user}\n")));
+        return Err(EarlyExit::err(format!(" You specified a bad user: {user}\n")));
     }
     let text = format!(
         " Adding Coordinator User(s)\n{} To Account(s) and all sub-accounts\n{}",

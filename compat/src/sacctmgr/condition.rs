@@ -1,9 +1,9 @@
 //! The `where` clause of `modify` and `delete`, which selects the records that a command changes.
 
-use gpun_core::accounting::{Book, change::Place};
+use gpun_core::accounting::{Book, change::AssociationKey};
 
 use super::{
-    Stop, World, passes_filter,
+    AccountingContext, EarlyExit, passes_filter,
     words::{Word, unknown_condition},
 };
 
@@ -24,7 +24,7 @@ pub(super) struct Condition {
 }
 
 impl Condition {
-    pub fn parse(world: &World, words: &[Word]) -> Result<Self, Stop> {
+    pub fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut condition = Self::default();
         for word in words {
             let names = word.names();
@@ -93,14 +93,14 @@ impl Condition {
     }
 
     /// Returns the associations of `users` that match by account and by partition, in the order of `show association`.
-    pub fn select_associations(&self, book: &Book, users: &[&str]) -> Vec<Place> {
+    pub fn select_associations(&self, book: &Book, users: &[&str]) -> Vec<AssociationKey> {
         let mut places = Vec::new();
         for (_, association) in book.tree() {
             let matches_user = association.user.as_deref().is_some_and(|user| users.contains(&user));
             let matches_partition = self.partitions.is_empty()
                 || association.partition.as_ref().is_some_and(|partition| self.partitions.contains(partition));
             if matches_user && matches_partition && passes_filter(&self.accounts, &association.account) {
-                places.push(Place {
+                places.push(AssociationKey {
                     account: association.account.clone(),
                     user: association.user.clone(),
                     partition: association.partition.clone(),
@@ -112,7 +112,7 @@ impl Condition {
 }
 
 /// Parses the `where` clause of a command about qualities of service, which can only list names.
-pub(super) fn parse_qos_names(words: &[Word]) -> Result<Vec<String>, Stop> {
+pub(super) fn parse_qos_names(words: &[Word]) -> Result<Vec<String>, EarlyExit> {
     let mut names = Vec::new();
     for word in words {
         if !word.gives_names() {

@@ -2,11 +2,11 @@
 
 use gpun_core::{
     Shared,
-    accounting::{Association, Book, Change, change::Place},
+    accounting::{Association, Book, Change, change::AssociationKey},
 };
 
 use super::{
-    Proposal, Stop, World,
+    AccountingContext, EarlyExit, Proposal,
     add::place_line,
     condition::{Condition, parse_qos_names, select_qos},
     name_lines, passes_filter,
@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Returns the changes that `delete` with these words would make.
-pub fn delete(world: &World, words: &[String]) -> Result<Proposal, Stop> {
+pub fn delete(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let clauses = clauses(words.get(1..).unwrap_or_default());
     let words: Vec<Word> = clauses.condition.into_iter().chain(clauses.set).collect();
@@ -23,7 +23,7 @@ pub fn delete(world: &World, words: &[String]) -> Result<Proposal, Stop> {
         Entity::User => delete_users(world, &words),
         Entity::Qos => delete_qos(world, &words),
         Entity::Coordinator => delete_coordinators(world, &words),
-        Entity::Cluster => Err(Stop::err(
+        Entity::Cluster => Err(EarlyExit::err(
             "sacctmgr: error: the controller keeps the accounting of its own cluster: it can't be deleted\n",
         )),
         Entity::Federation | Entity::Resource | Entity::Wckey => Err(nothing_deleted()),
@@ -31,20 +31,20 @@ pub fn delete(world: &World, words: &[String]) -> Result<Proposal, Stop> {
     }
 }
 
-fn no_entity() -> Stop {
-    Stop::err(
+fn no_entity() -> EarlyExit {
+    EarlyExit::err(
         "No valid entity in delete command\n\
          Input line must include \"Account\", \"Cluster\", \"Coordinator\",\n\
          \"Federation\", \"QOS\", \"Resource\", \"User\", or \"WCKey\"\n",
     )
 }
 
-fn nothing_deleted() -> Stop {
-    Stop::out(" Nothing deleted\n")
+fn nothing_deleted() -> EarlyExit {
+    EarlyExit::out(" Nothing deleted\n")
 }
 
-fn no_conditions(kind: &str) -> Stop {
-    Stop::err(format!(" No conditions given to remove {kind}, not executing.\n"))
+fn no_conditions(kind: &str) -> EarlyExit {
+    EarlyExit::err(format!(" No conditions given to remove {kind}, not executing.\n"))
 }
 
 /// Formats an association that prevents a deletion.
@@ -53,7 +53,10 @@ fn refused_line(cluster: &str, account: &str, user: &str) -> String {
 }
 
 /// Refuses to remove the associations of users if any of them has unfinished jobs.
-fn check_idle<'a>(world: &World, removed: impl Iterator<Item = &'a Shared<Association>>) -> Result<(), Stop> {
+fn check_idle<'a>(
+    world: &AccountingContext,
+    removed: impl Iterator<Item = &'a Shared<Association>>,
+) -> Result<(), EarlyExit> {
     let mut lines = String::new();
     for association in removed {
         if let Some(user) = &association.user
@@ -65,7 +68,7 @@ fn check_idle<'a>(world: &World, removed: impl Iterator<Item = &'a Shared<Associ
     if lines.is_empty() {
         return Ok(());
     }
-    Err(Stop::err(format!(
+    Err(EarlyExit::err(format!(
         " Error with request: Job(s) active, cancel job(s) before remove\n{lines} Changes Discarded\n"
     )))
 }
@@ -73,7 +76,7 @@ fn check_idle<'a>(world: &World, removed: impl Iterator<Item = &'a Shared<Associ
 const DEFAULT_ACCOUNT_ERROR: &str = " Error with request: You can not remove the default account of a user\n";
 
 /// Deletes the selected accounts with all their descendants, unless one of them is a user's default account.
-fn delete_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, words)?;
     if !condition.restricts_accounts() {
         return Err(no_conditions("accounts"));
@@ -96,7 +99,7 @@ fn delete_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
         }
     }
     if !defaults.is_empty() {
-        return Err(Stop::err(format!(
+        return Err(EarlyExit::err(format!(
             "{DEFAULT_ACCOUNT_ERROR}{defaults} Please either remove the accounts listed above from list and \
              resubmit,\n or change these users' default accounts to remove the account(s).\n Changes Discarded\n"
         )));
@@ -115,7 +118,7 @@ fn delete_accounts(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
 }
 
 /// Returns whether `user` still has an association with `account` once those at `removed` are deleted.
-fn keeps_account(book: &Book, user: &str, account: &str, removed: &[Place]) -> bool {
+fn keeps_account(book: &Book, user: &str, account: &str, removed: &[AssociationKey]) -> bool {
     book.associations_of(user).filter(|association| association.account == account).any(|association| {
         !removed.iter().any(|place| {
             place.user.as_deref() == Some(user) && place.account == account && place.partition == association.partition
@@ -124,7 +127,7 @@ fn keeps_account(book: &Book, user: &str, account: &str, removed: &[Place]) -> b
 }
 
 /// Deletes the selected users, or only some of their associations if the condition names accounts or partitions.
-fn delete_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn delete_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, words)?;
     if !condition.restricts_users() {
         return Err(no_conditions("users"));
@@ -149,7 +152,7 @@ fn delete_users(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
 }
 
 /// Deletes associations of users, unless a user would lose the last one with their default account.
-fn delete_associations(world: &World, places: Vec<Place>) -> Result<Proposal, Stop> {
+fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -> Result<Proposal, EarlyExit> {
     if places.is_empty() {
         return Err(nothing_deleted());
     }
@@ -163,7 +166,7 @@ fn delete_associations(world: &World, places: Vec<Place>) -> Result<Proposal, St
         }
     }
     if !defaults.is_empty() {
-        return Err(Stop::err(format!(
+        return Err(EarlyExit::err(format!(
             "{DEFAULT_ACCOUNT_ERROR}{defaults} You must change the default account of these users or remove the users \
              completely from the affected clusters to allow these changes.\n Changes Discarded\n"
         )));
@@ -177,7 +180,7 @@ fn delete_associations(world: &World, places: Vec<Place>) -> Result<Proposal, St
     })
 }
 
-fn delete_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn delete_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let names = parse_qos_names(words)?;
     if names.is_empty() {
         return Err(no_conditions("qos"));
@@ -193,11 +196,11 @@ fn delete_qos(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
     })
 }
 
-fn delete_coordinators(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
+fn delete_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, words)?;
     let names = condition.user_names();
     if names.is_empty() && condition.accounts.is_empty() {
-        return Err(Stop::err(" You need to specify a user or account to remove a coordinator\n"));
+        return Err(EarlyExit::err(" You need to specify a user or account to remove a coordinator\n"));
     }
     if condition.other_cluster {
         return Err(nothing_deleted());

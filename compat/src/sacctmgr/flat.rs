@@ -1,6 +1,6 @@
 //! Splits the files that `sacctmgr load` reads into lines and settings.
 
-use super::{Stop, words::Word};
+use super::{EarlyExit, words::Word};
 use crate::text::printable::printable;
 
 /// A line of the file that is neither empty nor a comment.
@@ -13,12 +13,12 @@ pub(super) struct Line {
     pub words: Vec<Word>,
 }
 
-pub(super) fn line_error(number: usize, reason: &str) -> Stop {
-    Stop::err(format!("sacctmgr: error: line {number}: {}\n", printable(reason)))
+pub(super) fn line_error(number: usize, reason: &str) -> EarlyExit {
+    EarlyExit::err(format!("sacctmgr: error: line {number}: {}\n", printable(reason)))
 }
 
 /// Parses lines such as `User - 'bob':MaxJobs=2`, or a table of qualities of service with `|` between its columns.
-pub(super) fn read(text: &str) -> Result<Vec<Line>, Stop> {
+pub(super) fn read(text: &str) -> Result<Vec<Line>, EarlyExit> {
     let lines = (1..).zip(text.lines().map(str::trim));
     let mut lines = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')).peekable();
     let header = lines.next_if(|(_, text)| text.to_lowercase().starts_with("name|")).map(|(_, text)| text);
@@ -26,7 +26,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Line>, Stop> {
 }
 
 /// Parses one line. `header` is the first line of the file if the file is a table.
-fn parse_line(number: usize, text: &str, header: Option<&str>) -> Result<Line, Stop> {
+fn parse_line(number: usize, text: &str, header: Option<&str>) -> Result<Line, EarlyExit> {
     let parsed = match header {
         Some(header) => split_row(header, text).map(|parts| ("qos", parts)),
         None => text.split_once('-').map(|(kind, rest)| (kind, split_settings(rest.trim()))),

@@ -7,12 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use gpun_core::accounting::{Book, Change, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit};
+use gpun_core::accounting::{
+    AssociationChange, Book, Change, QosChange, ROOT, Rule, change::AssociationKey, limit::LimitEdit,
+};
 
 use super::{
-    Proposal, Stop, World, account_place,
+    AccountingContext, EarlyExit, Proposal, account_place,
     flat::{self, Line},
-    settings::{self, Taken},
+    settings::{self, ParsedWord},
     show::admin_level,
     words::Word,
 };
@@ -39,7 +41,7 @@ const NO_EFFECT_HEADING: &str = "Kept, but without effect on jobs";
 
 /// The state of one `load`. Where a method's error is a `String`, the caller adds the line number.
 struct Loader<'a> {
-    world: &'a World,
+    world: &'a AccountingContext,
     /// The records with `changes` applied.
     after: Book,
     changes: Vec<Change>,
@@ -86,7 +88,7 @@ impl AddedRecords {
 }
 
 impl Loader<'_> {
-    fn load_lines(&mut self, lines: &[Line]) -> Result<(), Stop> {
+    fn load_lines(&mut self, lines: &[Line]) -> Result<(), EarlyExit> {
         if let Some(first) = lines.first()
             && !self.after.is_founded()
         {
@@ -131,8 +133,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn apply_rules(&mut self, place: Place, rules: RuleChange) -> Result<(), String> {
-        if rules == RuleChange::default() {
+    fn apply_rules(&mut self, place: AssociationKey, rules: AssociationChange) -> Result<(), String> {
+        if rules == AssociationChange::default() {
             return Ok(());
         }
         self.apply(Change::ChangeAssociation { place, change: Box::new(rules) })
@@ -144,26 +146,26 @@ impl Loader<'_> {
 
     /// Turns the result of parsing `word` into an error or a note, if it deserves one. `has_no_effect` means that the
     /// setting is stored but does not affect jobs.
-    fn check_parsed(&mut self, word: &Word, parsed: Taken, has_no_effect: bool) -> Result<(), String> {
+    fn check_parsed(&mut self, word: &Word, parsed: ParsedWord, has_no_effect: bool) -> Result<(), String> {
         match parsed {
-            Taken::Yes if has_no_effect => self.note(NO_EFFECT_HEADING, word),
-            Taken::Yes => {}
-            Taken::No if DROPPED_KEYS.contains(&word.key.as_str()) => self.note(DROPPED_HEADING, word),
-            Taken::No => return Err(format!("Unknown option: {}", word.text)),
-            Taken::Bad(text) => return Err(text.trim().to_owned()),
+            ParsedWord::Yes if has_no_effect => self.note(NO_EFFECT_HEADING, word),
+            ParsedWord::Yes => {}
+            ParsedWord::No if DROPPED_KEYS.contains(&word.key.as_str()) => self.note(DROPPED_HEADING, word),
+            ParsedWord::No => return Err(format!("Unknown option: {}", word.text)),
+            ParsedWord::Bad(text) => return Err(text.trim().to_owned()),
         }
         Ok(())
     }
 
-    fn parse_rule(&mut self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
+    fn parse_rule(&mut self, word: &Word, rules: &mut AssociationChange) -> Result<(), String> {
         let earlier_edits = rules.limits.len();
-        let parsed = settings::rule(&self.after, word, rules);
+        let parsed = settings::parse_association_setting(&self.after, word, rules);
         let has_no_effect = sets_unenforced_limit(&rules.limits, earlier_edits);
         self.check_parsed(word, parsed, has_no_effect)
     }
 
     /// Creates the qualities of service that the file defines, still without their settings.
-    fn add_qos(&mut self, lines: &[Line]) -> Result<(), Stop> {
+    fn add_qos(&mut self, lines: &[Line]) -> Result<(), EarlyExit> {
         for line in lines.iter().filter(|line| line.kind == "qos") {
             if self.after.qos_named(&line.name).is_none() {
                 self.added.qos.push_str(&format!("  {}\n", line.name));
@@ -175,7 +177,7 @@ impl Loader<'_> {
     }
 
     /// Refuses a file that uses qualities of service that neither exist nor are defined in it.
-    fn check_qos_exist(&self, lines: &[Line]) -> Result<(), Stop> {
+    fn check_qos_exist(&self, lines: &[Line]) -> Result<(), EarlyExit> {
         let mut missing: BTreeMap<String, usize> = BTreeMap::new();
         for line in lines {
             let lists = line.words.iter().filter(|word| names_qos(word));
@@ -190,7 +192,7 @@ impl Loader<'_> {
             return Ok(());
         }
         let named: Vec<String> = missing.iter().map(|(name, line)| format!("{name} (line {line})")).collect();
-        Err(Stop::err(format!(
+        Err(EarlyExit::err(format!(
             "sacctmgr: error: the file uses qualities of service that it does not define: {}\nBring them over first: run \
              `sacctmgr -P show qos > qos.txt` on the Slurm cluster and `sacctmgr load qos.txt` here, or use `sacctmgr add qos NAME`.\n",
             crate::text::printable::printable(&named.join(", "))
@@ -201,7 +203,7 @@ impl Loader<'_> {
         let mut change = QosChange::default();
         for word in &line.words {
             let earlier_edits = change.limits.len();
-            let parsed = settings::qos(&self.after, word, &mut change);
+            let parsed = settings::parse_qos_setting(&self.after, word, &mut change);
             let has_no_effect = is_unused_qos_setting(word) || sets_unenforced_limit(&change.limits, earlier_edits);
             self.check_parsed(word, parsed, has_no_effect)?;
         }
@@ -218,7 +220,7 @@ impl Loader<'_> {
                 self.world.cluster, line.name
             ));
         }
-        let mut rules = RuleChange::default();
+        let mut rules = AssociationChange::default();
         for word in &line.words {
             self.parse_rule(word, &mut rules)?;
         }
@@ -228,7 +230,7 @@ impl Loader<'_> {
     fn load_account(&mut self, parent: &str, line: &Line) -> Result<(), String> {
         let mut description = line.name.clone();
         let mut organization = parent.to_owned();
-        let mut rules = RuleChange::default();
+        let mut rules = AssociationChange::default();
         for word in &line.words {
             if word.is("description", 3) {
                 description.clone_from(&word.value);
@@ -251,7 +253,7 @@ impl Loader<'_> {
         let mut admin = None;
         let mut wckey = None;
         let mut partition = None;
-        let mut rules = RuleChange::default();
+        let mut rules = AssociationChange::default();
         for word in &line.words {
             if word.is("adminlevel", 2) {
                 admin = Some(admin_level(&word.value).ok_or_else(|| format!("Bad admin level: {}", word.value))?);
@@ -270,7 +272,7 @@ impl Loader<'_> {
             self.added.users.push_str(&format!("  {name}\n"));
             self.apply(Change::AddUser { name: name.clone(), uid: None })?;
         }
-        let place = Place { account: parent.to_owned(), user: Some(name.clone()), partition };
+        let place = AssociationKey { account: parent.to_owned(), user: Some(name.clone()), partition };
         if self.after.at(&place).is_none() {
             self.added.associations.push_str(&super::add::place_line(&self.world.cluster, &place));
             self.apply(Change::AddAssociation { place: place.clone() })?;
@@ -320,7 +322,7 @@ fn sets_unenforced_limit(limits: &[LimitEdit], earlier_edits: usize) -> bool {
 }
 
 /// Returns the changes that loading the file `text` would make.
-pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
+pub fn load(world: &AccountingContext, text: &str) -> Result<Proposal, EarlyExit> {
     let mut loader = Loader {
         world,
         after: world.book.clone(),
@@ -332,7 +334,7 @@ pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
     loader.load_lines(&flat::read(text)?)?;
     let notes: String = loader.notes.iter().map(|(heading, lines)| format!(" {heading}\n{lines}")).collect();
     if loader.changes.is_empty() {
-        return Err(Stop { out: notes + " Nothing new added.\n", err: String::new(), status: 0 });
+        return Err(EarlyExit { out: notes + " Nothing new added.\n", err: String::new(), status: 0 });
     }
     let text = loader.added.describe() + &notes;
     Ok(Proposal { text, changes: loader.changes, trouble: " Problem with requests: " })

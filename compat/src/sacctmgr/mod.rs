@@ -28,11 +28,14 @@ pub mod show;
 pub mod table;
 pub mod words;
 
-use gpun_core::accounting::{Book, Change, RuleChange, change::Place};
+use gpun_core::accounting::{AssociationChange, Book, Change, change::AssociationKey};
+
+#[doc(hidden)]
+pub use self::{AccountingContext as World, EarlyExit as Stop};
 
 /// The accounting records, and the facts about the cluster and the caller that a command needs.
 #[derive(Debug, Clone, Default)]
-pub struct World {
+pub struct AccountingContext {
     pub book: Book,
     pub cluster: String,
     /// Whether the caller may change all records.
@@ -45,7 +48,7 @@ pub struct World {
     pub active: Vec<gpun_core::AssocId>,
 }
 
-impl From<gpun_core::accounting::book::BookView> for World {
+impl From<gpun_core::accounting::book::BookView> for AccountingContext {
     fn from(view: gpun_core::accounting::book::BookView) -> Self {
         Self {
             book: Book::from_view(&view),
@@ -58,7 +61,7 @@ impl From<gpun_core::accounting::book::BookView> for World {
     }
 }
 
-impl World {
+impl AccountingContext {
     /// Returns whether the caller coordinates at least one account.
     pub fn is_coordinator(&self) -> bool {
         self.book.user(&self.caller).is_some_and(|user| !user.coordinates.is_empty())
@@ -86,7 +89,7 @@ impl Proposal {
 
 /// The output and exit status of a command that ends without a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stop {
+pub struct EarlyExit {
     /// The text for standard output.
     pub out: String,
     /// The text for standard error.
@@ -94,7 +97,7 @@ pub struct Stop {
     pub status: u8,
 }
 
-impl Stop {
+impl EarlyExit {
     /// Returns a failure with status 1 that prints `text` to standard output.
     pub fn out(text: impl Into<String>) -> Self {
         Self { out: text.into(), err: String::new(), status: 1 }
@@ -119,13 +122,13 @@ fn passes_filter(filter: &[String], value: &str) -> bool {
 }
 
 /// Returns the place of an account's own association, which has no user.
-fn account_place(account: &str) -> Place {
-    Place { account: account.to_owned(), ..Place::default() }
+fn account_place(account: &str) -> AssociationKey {
+    AssociationKey { account: account.to_owned(), ..AssociationKey::default() }
 }
 
 /// Returns the change that applies `rules` to an association, or `None` if `rules` sets nothing.
-fn association_change(place: Place, rules: &RuleChange) -> Option<Change> {
-    if *rules == RuleChange::default() {
+fn association_change(place: AssociationKey, rules: &AssociationChange) -> Option<Change> {
+    if *rules == AssociationChange::default() {
         return None;
     }
     Some(Change::ChangeAssociation { place, change: Box::new(rules.clone()) })

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use gpun_core::accounting::{Association, Book, Change, Limits, QosChange, ROOT, RuleChange};
+use gpun_core::accounting::{Association, AssociationChange, Book, Change, Limits, QosChange, ROOT};
 
 use super::{
-    Proposal, Stop, World, account_place,
+    AccountingContext, EarlyExit, Proposal, account_place,
     add::{check_parent, parse_admin_level, place_line, unknown_option},
     association_change, association_line,
     condition::{Condition, parse_qos_names, select_qos},
@@ -15,18 +15,18 @@ use super::{
 };
 
 /// Returns the error for a condition that selects no record.
-fn nothing_affected() -> Stop {
-    Stop::err(
+fn nothing_affected() -> EarlyExit {
+    EarlyExit::err(
         "sacctmgr: error: Request didn't affect anything\n Error with request: Data has not changed since time specified\n",
     )
 }
 
-fn nothing_modified() -> Stop {
-    Stop::out(" Nothing modified\n")
+fn nothing_modified() -> EarlyExit {
+    EarlyExit::out(" Nothing modified\n")
 }
 
 /// Returns the changes that `modify` with these words would make.
-pub fn modify(world: &World, words: &[String]) -> Result<Proposal, Stop> {
+pub fn modify(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
     let clauses = clauses(words.get(1..).unwrap_or_default());
     match entity {
@@ -34,35 +34,35 @@ pub fn modify(world: &World, words: &[String]) -> Result<Proposal, Stop> {
         Entity::User => modify_users(world, &clauses),
         Entity::Qos => modify_qos(world, &clauses),
         Entity::Cluster => modify_cluster(world, &clauses),
-        Entity::Job | Entity::Resource | Entity::Federation => Err(Stop::err(
+        Entity::Job | Entity::Resource | Entity::Federation => Err(EarlyExit::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),
         _ => Err(no_entity()),
     }
 }
 
-fn no_entity() -> Stop {
-    Stop::err(
+fn no_entity() -> EarlyExit {
+    EarlyExit::err(
         "No valid entity in modify command\n\
          Input line must include \"Account\", \"Cluster\", \"Federation\", \"Job\",\n\
          \"QOS\", \"Resource\", or \"User\"\n",
     )
 }
 
-fn unknown_setting(word: &Word) -> Stop {
-    Stop::out(format!(" Unknown option: {}\n Use keyword 'where' to modify condition\n", word.text))
+fn unknown_setting(word: &Word) -> EarlyExit {
+    EarlyExit::out(format!(" Unknown option: {}\n Use keyword 'where' to modify condition\n", word.text))
 }
 
-fn nothing_to_set() -> Stop {
-    Stop::err(" You didn't give me anything to set\n")
+fn nothing_to_set() -> EarlyExit {
+    EarlyExit::err(" You didn't give me anything to set\n")
 }
 
-fn modify_accounts(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
+fn modify_accounts(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, &clauses.condition)?;
     let mut description = None;
     let mut organization = None;
     let mut parent = None;
-    let mut rules = RuleChange::default();
+    let mut rules = AssociationChange::default();
     for word in &clauses.set {
         if word.is("description", 3) {
             description = Some(word.value.clone());
@@ -71,11 +71,11 @@ fn modify_accounts(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
         } else if word.is("parents", 1) && !word.is("partition", 4) {
             parent = word.first_name();
         } else {
-            settings::rule(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
+            settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
         }
     }
     let changes_record = description.is_some() || organization.is_some();
-    let changes_association = parent.is_some() || rules != RuleChange::default();
+    let changes_association = parent.is_some() || rules != AssociationChange::default();
     if !changes_record && !changes_association {
         return Err(nothing_to_set());
     }
@@ -127,7 +127,7 @@ impl EffectiveSettings {
 }
 
 /// Lists each of `accounts`, followed by the associations below it whose effective settings `changes` would alter.
-fn affected_association_lines(world: &World, changes: &[Change], accounts: &[&str]) -> String {
+fn affected_association_lines(world: &AccountingContext, changes: &[Change], accounts: &[&str]) -> String {
     let before = &world.book;
     let mut after = before.clone();
     for change in changes {
@@ -157,12 +157,12 @@ fn affected_association_lines(world: &World, changes: &[Change], accounts: &[&st
     out
 }
 
-fn modify_users(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
+fn modify_users(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, &clauses.condition)?;
     let mut admin = None;
     let mut default_account = None;
     let mut default_wckey = None;
-    let mut rules = RuleChange::default();
+    let mut rules = AssociationChange::default();
     for word in &clauses.set {
         if word.is("adminlevel", 2) {
             admin = Some(parse_admin_level(word)?);
@@ -171,11 +171,11 @@ fn modify_users(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
         } else if word.is("defaultwckey", 8) {
             default_wckey = word.first_name();
         } else {
-            settings::rule(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
+            settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_setting(word))?;
         }
     }
     let changes_record = admin.is_some() || default_account.is_some() || default_wckey.is_some();
-    let changes_association = rules != RuleChange::default();
+    let changes_association = rules != AssociationChange::default();
     if !changes_record && !changes_association {
         return Err(nothing_to_set());
     }
@@ -215,11 +215,11 @@ fn modify_users(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
     Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
 
-fn modify_qos(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
+fn modify_qos(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     let names = parse_qos_names(&clauses.condition)?;
     let mut change = QosChange::default();
     for word in &clauses.set {
-        settings::qos(&world.book, word, &mut change).or_stop(|| unknown_setting(word))?;
+        settings::parse_qos_setting(&world.book, word, &mut change).or_stop(|| unknown_setting(word))?;
     }
     if change == QosChange::default() {
         return Err(nothing_to_set());
@@ -240,13 +240,13 @@ fn modify_qos(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
 }
 
 /// Changes the cluster's settings, which are stored on the root account.
-fn modify_cluster(world: &World, clauses: &Clauses) -> Result<Proposal, Stop> {
+fn modify_cluster(world: &AccountingContext, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, &clauses.condition)?;
-    let mut rules = RuleChange::default();
+    let mut rules = AssociationChange::default();
     for word in &clauses.set {
-        settings::rule(&world.book, word, &mut rules).or_stop(|| unknown_option(word))?;
+        settings::parse_association_setting(&world.book, word, &mut rules).or_stop(|| unknown_option(word))?;
     }
-    if rules == RuleChange::default() {
+    if rules == AssociationChange::default() {
         return Err(nothing_to_set());
     }
     if condition.other_cluster

@@ -3,14 +3,18 @@
 use std::str::FromStr;
 
 use gpun_core::accounting::{
-    Book, Edit, Fairshare, Limits, PreemptMode, QosChange, QosFlag, QosListChange, Rule, RuleChange, limit::LimitEdit,
+    AssociationChange, Book, Edit, Fairshare, Limits, PreemptMode, QosChange, QosFlag, QosListChange, Rule,
+    limit::LimitEdit,
 };
 
 use super::{
-    Stop, limit,
+    EarlyExit, limit,
     words::{Sign, Word},
 };
 use crate::text::time;
+
+#[doc(hidden)]
+pub use self::{ParsedWord as Taken, parse_association_setting as rule, parse_qos_setting as qos};
 
 /// The names of QOS flags, in the order in which Slurm lists them.
 pub const FLAGS: &[(&str, QosFlag)] = &[
@@ -41,7 +45,7 @@ pub const MODES: &[(&str, PreemptMode)] = &[
 
 /// The result of parsing a word as a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taken {
+pub enum ParsedWord {
     /// The word is a valid setting, and was recorded.
     Yes,
     /// The word's key is not a setting.
@@ -50,13 +54,13 @@ pub enum Taken {
     Bad(String),
 }
 
-impl Taken {
+impl ParsedWord {
     /// Converts a failure into the end of the command. `unknown` builds the error for a key that is not a setting.
-    pub(super) fn or_stop(self, unknown: impl FnOnce() -> Stop) -> Result<(), Stop> {
+    pub(super) fn or_stop(self, unknown: impl FnOnce() -> EarlyExit) -> Result<(), EarlyExit> {
         match self {
             Self::Yes => Ok(()),
             Self::No => Err(unknown()),
-            Self::Bad(text) => Err(Stop::out(text)),
+            Self::Bad(text) => Err(EarlyExit::out(text)),
         }
     }
 }
@@ -106,11 +110,11 @@ fn parse_qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<Qo
 }
 
 /// Parses `word` as a setting of an association and records it in `into`, which is unchanged on failure.
-pub fn rule(book: &Book, word: &Word, into: &mut RuleChange) -> Taken {
-    try_rule(book, word, into).unwrap_or_else(Taken::Bad)
+pub fn parse_association_setting(book: &Book, word: &Word, into: &mut AssociationChange) -> ParsedWord {
+    try_rule(book, word, into).unwrap_or_else(ParsedWord::Bad)
 }
 
-fn try_rule(book: &Book, word: &Word, change: &mut RuleChange) -> Result<Taken, String> {
+fn try_rule(book: &Book, word: &Word, change: &mut AssociationChange) -> Result<ParsedWord, String> {
     if word.is("fairshare", 1) || word.is("shares", 2) {
         change.fairshare = Some(match word.value.to_lowercase().as_str() {
             // Slurm's dump writes `parent` as this number.
@@ -128,9 +132,9 @@ fn try_rule(book: &Book, word: &Word, change: &mut RuleChange) -> Result<Taken, 
     } else if let Some(row) = limit::named(limit::ASSOCIATION, &word.key) {
         change.limits.extend(limit::edits(row, &word.text, &word.value)?);
     } else {
-        return Ok(Taken::No);
+        return Ok(ParsedWord::No);
     }
-    Ok(Taken::Yes)
+    Ok(ParsedWord::Yes)
 }
 
 /// Parses a time such as `00:05:00` into seconds. A bare number means seconds.
@@ -180,11 +184,11 @@ fn parse_flags(word: &Word) -> Result<Vec<QosFlag>, String> {
 }
 
 /// Parses `word` as a setting of a quality of service and records it in `into`, which is unchanged on failure.
-pub fn qos(book: &Book, word: &Word, into: &mut QosChange) -> Taken {
-    try_qos(book, word, into).unwrap_or_else(Taken::Bad)
+pub fn parse_qos_setting(book: &Book, word: &Word, into: &mut QosChange) -> ParsedWord {
+    try_qos(book, word, into).unwrap_or_else(ParsedWord::Bad)
 }
 
-fn try_qos(book: &Book, word: &Word, change: &mut QosChange) -> Result<Taken, String> {
+fn try_qos(book: &Book, word: &Word, change: &mut QosChange) -> Result<ParsedWord, String> {
     let clears = is_reset(word);
     if word.is("description", 1) {
         change.description = Some(word.value.clone());
@@ -213,9 +217,9 @@ fn try_qos(book: &Book, word: &Word, change: &mut QosChange) -> Result<Taken, St
     } else if let Some(row) = limit::named(limit::QOS, &word.key) {
         change.limits.extend(limit::edits(row, &word.text, &word.value)?);
     } else {
-        return Ok(Taken::No);
+        return Ok(ParsedWord::No);
     }
-    Ok(Taken::Yes)
+    Ok(ParsedWord::Yes)
 }
 
 /// The labels of an association's limits in the description of a change, in the order of printing.
@@ -284,7 +288,7 @@ fn limit_rows(labels: &[(&'static str, Rule)], edits: &[LimitEdit]) -> Vec<(&'st
 }
 
 /// Formats a change to an association as the lines below `Settings`.
-pub fn rule_lines(change: &RuleChange) -> String {
+pub fn rule_lines(change: &AssociationChange) -> String {
     let mut rows = Vec::new();
     match change.fairshare {
         Some(Fairshare::Shares(shares)) => rows.push(("Fairshare", shares.to_string())),

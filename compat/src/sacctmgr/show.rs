@@ -6,13 +6,16 @@ use gpun_core::{
 };
 
 use super::{
-    Stop, World, account_place,
-    columns::{self, Key, QosKey},
+    AccountingContext, EarlyExit, account_place,
+    columns::{self, QosField, RecordField},
     limit, passes_filter, settings,
-    table::{self, Chosen, Column, Style},
+    table::{self, ChosenColumn, Column, TableStyle},
     words::{Entity, Word, clauses, unknown_condition},
 };
 use crate::text::time;
+
+#[doc(hidden)]
+pub use self::{ControllerAddress as Controller, TableOptions as Look};
 
 /// The parsed arguments of `show`: filters, format and flags. An empty filter lets every record pass.
 #[derive(Debug, Clone, Default)]
@@ -40,8 +43,8 @@ struct ShowQuery {
 
 /// The command-line options that affect how tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Look {
-    pub style: Style,
+pub struct TableOptions {
+    pub style: TableStyle,
     /// Omit the headings.
     pub bare: bool,
     /// List associations too (`-s`).
@@ -63,7 +66,7 @@ const FLAGS: &[(&str, usize)] = &[
     ("onlydefaults", 4),
 ];
 
-fn parse_query(words: &[String], entity: Entity, look: Look) -> Result<ShowQuery, Stop> {
+fn parse_query(words: &[String], entity: Entity, look: TableOptions) -> Result<ShowQuery, EarlyExit> {
     let mut query = ShowQuery { associations: look.associations, ..ShowQuery::default() };
     for word in clauses(words).condition {
         if word.key.is_empty() {
@@ -104,7 +107,7 @@ fn filter_for<'a>(query: &'a mut ShowQuery, word: &Word) -> Option<&'a mut Vec<S
 }
 
 /// Parses a word without a key: a flag such as `tree`, or else the names of records.
-fn parse_flag_or_name(query: &mut ShowQuery, word: &Word, entity: Entity) -> Result<(), Stop> {
+fn parse_flag_or_name(query: &mut ShowQuery, word: &Word, entity: Entity) -> Result<(), EarlyExit> {
     let text = word.value.to_lowercase();
     let flag = FLAGS.iter().find(|(name, min_len)| text.len() >= *min_len && name.starts_with(&text));
     match flag.map(|(name, _)| *name) {
@@ -150,13 +153,18 @@ struct RecordRow<'a> {
 
 /// The controller's address, for `show cluster`.
 #[derive(Debug, Clone, Default)]
-pub struct Controller {
+pub struct ControllerAddress {
     pub host: String,
     pub port: u16,
 }
 
 /// Returns the table that `show` prints for these words.
-pub fn show(world: &World, words: &[String], look: Look, controller: &Controller) -> Result<String, Stop> {
+pub fn show(
+    world: &AccountingContext,
+    words: &[String],
+    look: TableOptions,
+    controller: &ControllerAddress,
+) -> Result<String, EarlyExit> {
     let entity = words.first().and_then(|word| super::words::entity(word)).ok_or_else(no_entity)?;
     let query = parse_query(words.get(1..).unwrap_or_default(), entity, look)?;
     match entity {
@@ -181,12 +189,12 @@ pub fn show(world: &World, words: &[String], look: Look, controller: &Controller
     }
 }
 
-fn not_kept(what: &str) -> Stop {
-    Stop::err(format!("sacctmgr: error: gpunion does not keep {what}\n"))
+fn not_kept(what: &str) -> EarlyExit {
+    EarlyExit::err(format!("sacctmgr: error: gpunion does not keep {what}\n"))
 }
 
-fn no_entity() -> Stop {
-    Stop::err(
+fn no_entity() -> EarlyExit {
+    EarlyExit::err(
         "No valid entity in list command\n\
          Input line must include \"Account\", \"Association\", \"Cluster\", \"Configuration\",\n\
          \"Event\", \"Federation\", \"Problem\", \"QOS\", \"Resource\", \"Reservation\",\n\
@@ -194,23 +202,27 @@ fn no_entity() -> Stop {
     )
 }
 
-fn choose_columns<K: Copy>(columns: &[Column<K>], query: &ShowQuery, default: &str) -> Result<Vec<Chosen<K>>, Stop> {
+fn choose_columns<K: Copy>(
+    columns: &[Column<K>],
+    query: &ShowQuery,
+    default: &str,
+) -> Result<Vec<ChosenColumn<K>>, EarlyExit> {
     table::choose(columns, if query.format.is_empty() { default } else { &query.format })
 }
 
 fn print_strings(
     columns: &[Column<usize>],
     query: &ShowQuery,
-    look: Look,
+    look: TableOptions,
     rows: Vec<Vec<String>>,
-) -> Result<String, Stop> {
+) -> Result<String, EarlyExit> {
     let all: Vec<&str> = columns.iter().map(|column| column.name).collect();
     let chosen = choose_columns(columns, query, &all.join(","))?;
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, at| row.get(at).cloned().unwrap_or_default()))
 }
 
 /// Returns whether an association passes the filters of `query`.
-fn is_selected_association(world: &World, query: &ShowQuery, association: &Association) -> bool {
+fn is_selected_association(world: &AccountingContext, query: &ShowQuery, association: &Association) -> bool {
     let book = &world.book;
     let parent = book.account(&association.account).and_then(|account| account.parent.as_deref()).unwrap_or_default();
     passes_filter(&query.accounts, &association.account)
@@ -230,10 +242,10 @@ fn is_with_default_account(book: &Book, association: &Association) -> bool {
     user.is_some_and(|user| user.default_account.as_ref() == Some(&association.account))
 }
 
-fn show_associations(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+fn show_associations(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     let mut chosen = choose_columns(columns::RECORDS, query, columns::ASSOCIATION)?;
     if query.tree {
-        for column in chosen.iter_mut().filter(|column| column.key == Key::Account) {
+        for column in chosen.iter_mut().filter(|column| column.key == RecordField::Account) {
             column.width = columns::TREE_ACCOUNT_WIDTH;
         }
     }
@@ -251,7 +263,7 @@ fn show_associations(world: &World, query: &ShowQuery, look: Look) -> Result<Str
 
 /// Returns whether the table needs a row for each association: because of `withassoc`, or because `format=` names a
 /// column outside `own_keys`.
-fn wants_associations(query: &ShowQuery, chosen: &[Chosen<Key>], own_keys: &[Key]) -> bool {
+fn wants_associations(query: &ShowQuery, chosen: &[ChosenColumn<RecordField>], own_keys: &[RecordField]) -> bool {
     query.associations || (!query.format.is_empty() && chosen.iter().any(|column| !own_keys.contains(&column.key)))
 }
 
@@ -268,8 +280,9 @@ fn default_format(query: &ShowQuery, base: &str, association_columns: &str) -> S
     format
 }
 
-fn show_accounts(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
-    const OWN_KEYS: &[Key] = &[Key::Account, Key::Description, Key::Organization, Key::Coordinators];
+fn show_accounts(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+    const OWN_KEYS: &[RecordField] =
+        &[RecordField::Account, RecordField::Description, RecordField::Organization, RecordField::Coordinators];
     let default = default_format(query, columns::ACCOUNT, columns::ACCOUNT_ASSOCIATIONS);
     let chosen = choose_columns(columns::RECORDS, query, &default)?;
     let by_associations = wants_associations(query, &chosen, OWN_KEYS);
@@ -296,9 +309,15 @@ fn show_accounts(world: &World, query: &ShowQuery, look: Look) -> Result<String,
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
 }
 
-fn show_users(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
-    const OWN_KEYS: &[Key] =
-        &[Key::User, Key::Admin, Key::Coordinators, Key::DefaultAccount, Key::DefaultWckey, Key::Nothing];
+fn show_users(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
+    const OWN_KEYS: &[RecordField] = &[
+        RecordField::User,
+        RecordField::Admin,
+        RecordField::Coordinators,
+        RecordField::DefaultAccount,
+        RecordField::DefaultWckey,
+        RecordField::Nothing,
+    ];
     let default = default_format(query, columns::USER, columns::USER_ASSOCIATIONS);
     let chosen = choose_columns(columns::RECORDS, query, &default)?;
     let by_associations = wants_associations(query, &chosen, OWN_KEYS);
@@ -327,7 +346,12 @@ fn show_users(world: &World, query: &ShowQuery, look: Look) -> Result<String, St
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| cell(world, query, row, key)))
 }
 
-fn show_clusters(world: &World, query: &ShowQuery, look: Look, controller: &Controller) -> Result<String, Stop> {
+fn show_clusters(
+    world: &AccountingContext,
+    query: &ShowQuery,
+    look: TableOptions,
+    controller: &ControllerAddress,
+) -> Result<String, EarlyExit> {
     let chosen = choose_columns(columns::RECORDS, query, columns::CLUSTER)?;
     let cluster = world.cluster.to_lowercase();
     let mut rows = Vec::new();
@@ -337,10 +361,10 @@ fn show_clusters(world: &World, query: &ShowQuery, look: Look, controller: &Cont
         rows.push(RecordRow { association: root.map(|shared| &**shared), ..RecordRow::default() });
     }
     Ok(table::print(&chosen, rows, look.style, !look.bare, |row, key| match key {
-        Key::ControlHost => controller.host.clone(),
-        Key::ControlPort => controller.port.to_string(),
+        RecordField::ControlHost => controller.host.clone(),
+        RecordField::ControlPort => controller.port.to_string(),
         // This is the version of Slurm's protocol, which gpunion does not speak.
-        Key::Rpc => "0".to_owned(),
+        RecordField::Rpc => "0".to_owned(),
         key => cell(world, query, row, key),
     }))
 }
@@ -374,22 +398,22 @@ fn shown_limits(book: &Book, query: &ShowQuery, row: &RecordRow<'_>) -> Limits {
     }
 }
 
-fn cell(world: &World, query: &ShowQuery, row: &RecordRow<'_>, key: Key) -> String {
+fn cell(world: &AccountingContext, query: &ShowQuery, row: &RecordRow<'_>, key: RecordField) -> String {
     let book = &world.book;
     let association = row.association;
     let user_name = row.user.map(|user| user.name.as_str()).or_else(|| association?.user.as_deref());
     let user = row.user.or_else(|| book.user(user_name?).map(|shared| &**shared));
     match key {
-        Key::Account => {
+        RecordField::Account => {
             let name = association
                 .map(|association| association.account.as_str())
                 .or(row.account.map(|account| account.name.as_str()));
             let indent = if query.tree { " ".repeat(row.depth) } else { String::new() };
             format!("{indent}{}", name.unwrap_or_default())
         }
-        Key::Description => or_empty(row.account.map(|account| account.description.as_str())),
-        Key::Organization => or_empty(row.account.map(|account| account.organization.as_str())),
-        Key::Coordinators => match (row.user, row.account) {
+        RecordField::Description => or_empty(row.account.map(|account| account.description.as_str())),
+        RecordField::Organization => or_empty(row.account.map(|account| account.organization.as_str())),
+        RecordField::Coordinators => match (row.user, row.account) {
             (Some(user), _) => user.coordinates.join(","),
             (None, Some(account)) => {
                 let names = book.users().filter(|user| user.coordinates.contains(&account.name));
@@ -397,41 +421,41 @@ fn cell(world: &World, query: &ShowQuery, row: &RecordRow<'_>, key: Key) -> Stri
             }
             _ => String::new(),
         },
-        Key::Cluster => world.cluster.clone(),
-        Key::ParentName => match association {
+        RecordField::Cluster => world.cluster.clone(),
+        RecordField::ParentName => match association {
             Some(association) if association.user.is_none() => {
                 or_empty(book.account(&association.account).and_then(|account| account.parent.as_deref()))
             }
             _ => String::new(),
         },
-        Key::User => or_empty(user_name),
-        Key::Partition => or_empty(association.and_then(|association| association.partition.as_deref())),
-        Key::Share => match association.map(|association| association.fairshare) {
+        RecordField::User => or_empty(user_name),
+        RecordField::Partition => or_empty(association.and_then(|association| association.partition.as_deref())),
+        RecordField::Share => match association.map(|association| association.fairshare) {
             Some(Fairshare::Shares(shares)) => shares.to_string(),
             Some(Fairshare::Parent) => "parent".to_owned(),
             None => String::new(),
         },
-        Key::Priority => {
+        RecordField::Priority => {
             association.and_then(|association| association.priority).map_or_else(String::new, |value| value.to_string())
         }
-        Key::Limit(rule) => limit::show(&shown_limits(book, query, row), rule),
-        Key::Cpus(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Cpu),
-        Key::Memory(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Memory),
-        Key::Nodes(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Node),
-        Key::Qos => {
+        RecordField::Limit(rule) => limit::show(&shown_limits(book, query, row), rule),
+        RecordField::Cpus(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Cpu),
+        RecordField::Memory(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Memory),
+        RecordField::Nodes(rule) => show_tres_amount(&shown_limits(book, query, row), rule, &Tres::Node),
+        RecordField::Qos => {
             association.map_or_else(String::new, |association| qos_names(book, &book.qos_of(association)).join(","))
         }
-        Key::DefaultQos => {
+        RecordField::DefaultQos => {
             let default =
                 association.and_then(|association| book.default_qos_of(association)).and_then(|id| book.qos(id));
             or_empty(default.map(|qos| qos.name.as_str()))
         }
-        Key::DefaultAccount => or_empty(user.and_then(|user| user.default_account.as_deref())),
-        Key::DefaultWckey => or_empty(user.and_then(|user| user.default_wckey.as_deref())),
-        Key::Admin => or_empty(user.map(|user| admin_name(user.admin))),
-        Key::Id => association.map_or_else(String::new, |association| association.id.to_string()),
-        Key::Lineage => association.map_or_else(String::new, |association| lineage(book, association)),
-        Key::ControlHost | Key::ControlPort | Key::Rpc | Key::Nothing => String::new(),
+        RecordField::DefaultAccount => or_empty(user.and_then(|user| user.default_account.as_deref())),
+        RecordField::DefaultWckey => or_empty(user.and_then(|user| user.default_wckey.as_deref())),
+        RecordField::Admin => or_empty(user.map(|user| admin_name(user.admin))),
+        RecordField::Id => association.map_or_else(String::new, |association| association.id.to_string()),
+        RecordField::Lineage => association.map_or_else(String::new, |association| lineage(book, association)),
+        RecordField::ControlHost | RecordField::ControlPort | RecordField::Rpc | RecordField::Nothing => String::new(),
     }
 }
 
@@ -447,7 +471,7 @@ pub(crate) fn lineage(book: &Book, association: &Association) -> String {
     path
 }
 
-fn show_qos(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop> {
+fn show_qos(world: &AccountingContext, query: &ShowQuery, look: TableOptions) -> Result<String, EarlyExit> {
     let chosen = choose_columns(columns::QOS, query, columns::QOS_ALL)?;
     let rows = world.book.all_qos().filter(|qos| {
         passes_filter(&query.names, &qos.name)
@@ -457,32 +481,32 @@ fn show_qos(world: &World, query: &ShowQuery, look: Look) -> Result<String, Stop
     Ok(table::print(&chosen, rows, look.style, !look.bare, |qos, key| qos_cell(&world.book, qos, key)))
 }
 
-fn qos_cell(book: &Book, qos: &Qos, key: QosKey) -> String {
+fn qos_cell(book: &Book, qos: &Qos, key: QosField) -> String {
     match key {
-        QosKey::Name => qos.name.clone(),
-        QosKey::Id => qos.id.to_string(),
-        QosKey::Description => qos.description.clone(),
-        QosKey::Priority => qos.priority.to_string(),
-        QosKey::Grace => time::long(u64::from(qos.grace_s)),
-        QosKey::Preempt => qos_names(book, &qos.preempt).join(","),
-        QosKey::PreemptMode => settings::mode_name(qos.preempt_mode).to_owned(),
-        QosKey::PreemptExempt => qos.preempt_exempt_s.map_or_else(String::new, |s| time::long(u64::from(s))),
-        QosKey::Flags => settings::flag_names(&qos.flags),
-        QosKey::UsageFactor => settings::decimal(qos.usage_factor_millionths),
-        QosKey::UsageThreshold => qos.usage_threshold_millionths.map_or_else(String::new, settings::decimal),
-        QosKey::Limit(rule) => limit::show(&qos.limits, rule),
-        QosKey::Cpus(rule) => show_tres_amount(&qos.limits, rule, &Tres::Cpu),
-        QosKey::Nodes(rule) => show_tres_amount(&qos.limits, rule, &Tres::Node),
+        QosField::Name => qos.name.clone(),
+        QosField::Id => qos.id.to_string(),
+        QosField::Description => qos.description.clone(),
+        QosField::Priority => qos.priority.to_string(),
+        QosField::Grace => time::long(u64::from(qos.grace_s)),
+        QosField::Preempt => qos_names(book, &qos.preempt).join(","),
+        QosField::PreemptMode => settings::mode_name(qos.preempt_mode).to_owned(),
+        QosField::PreemptExempt => qos.preempt_exempt_s.map_or_else(String::new, |s| time::long(u64::from(s))),
+        QosField::Flags => settings::flag_names(&qos.flags),
+        QosField::UsageFactor => settings::decimal(qos.usage_factor_millionths),
+        QosField::UsageThreshold => qos.usage_threshold_millionths.map_or_else(String::new, settings::decimal),
+        QosField::Limit(rule) => limit::show(&qos.limits, rule),
+        QosField::Cpus(rule) => show_tres_amount(&qos.limits, rule, &Tres::Cpu),
+        QosField::Nodes(rule) => show_tres_amount(&qos.limits, rule, &Tres::Node),
     }
 }
 
-fn tres_rows(world: &World) -> Vec<Vec<String>> {
-    counted(world).into_iter().map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
+fn tres_rows(world: &AccountingContext) -> Vec<Vec<String>> {
+    trackable_resources(world).into_iter().map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
 }
 
 /// Returns the type, name and id of each trackable resource. Slurm's built-in ones have fixed ids, and generic
 /// resources are numbered from 1001.
-pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
+pub(crate) fn trackable_resources(world: &AccountingContext) -> Vec<(&'static str, String, u32)> {
     const FIXED: [(&str, &str); 8] = [
         ("cpu", ""),
         ("mem", ""),
@@ -507,7 +531,7 @@ pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
 }
 
 /// Returns the rows of `show problem`: accounts without users or sub-accounts, and users without a uid.
-fn problem_rows(world: &World) -> Vec<Vec<String>> {
+fn problem_rows(world: &AccountingContext) -> Vec<Vec<String>> {
     let book = &world.book;
     let mut rows = Vec::new();
     for account in book.accounts() {

@@ -1,11 +1,14 @@
 //! Parses `format=` and prints tables, aligned in columns or separated by `|`.
 
-use super::Stop;
+use super::EarlyExit;
 use crate::text::printable::printable;
+
+#[doc(hidden)]
+pub use self::{ChosenColumn as Chosen, TableStyle as Style};
 
 /// How tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Style {
+pub enum TableStyle {
     /// Aligned in columns.
     #[default]
     Columns,
@@ -32,7 +35,7 @@ pub struct Column<K> {
 
 /// A [`Column`] that was selected for a table, with the width that it has there.
 #[derive(Debug, Clone, Copy)]
-pub struct Chosen<K> {
+pub struct ChosenColumn<K> {
     pub head: &'static str,
     pub width: i32,
     pub key: K,
@@ -42,23 +45,23 @@ pub struct Chosen<K> {
 const MAX_WIDTH: i32 = 65_535;
 
 /// Returns the columns that `format` names, such as `name,maxjobs%-4`. The number after `%` overrides the width.
-pub fn choose<K: Copy>(columns: &[Column<K>], format: &str) -> Result<Vec<Chosen<K>>, Stop> {
+pub fn choose<K: Copy>(columns: &[Column<K>], format: &str) -> Result<Vec<ChosenColumn<K>>, EarlyExit> {
     format.split(',').filter(|field| !field.is_empty()).map(|field| choose_column(columns, field)).collect()
 }
 
-fn choose_column<K: Copy>(columns: &[Column<K>], field: &str) -> Result<Chosen<K>, Stop> {
+fn choose_column<K: Copy>(columns: &[Column<K>], field: &str) -> Result<ChosenColumn<K>, EarlyExit> {
     let (name, width) = field.split_once('%').unwrap_or((field, ""));
     let name = name.to_lowercase();
     let exact = columns.iter().find(|column| column.name.to_lowercase() == name);
     let column = exact.or_else(|| {
         columns.iter().find(|column| name.len() >= column.least && column.name.to_lowercase().starts_with(&name))
     });
-    let Some(column) = column else { return Err(Stop::err(format!("Unknown field '{field}'\n"))) };
+    let Some(column) = column else { return Err(EarlyExit::err(format!("Unknown field '{field}'\n"))) };
     let width = match width.parse::<i32>() {
         Ok(width) => width.clamp(-MAX_WIDTH, MAX_WIDTH),
         Err(_) => column.width,
     };
-    Ok(Chosen { head: column.head, width, key: column.key })
+    Ok(ChosenColumn { head: column.head, width, key: column.key })
 }
 
 /// Pads or truncates `text` to `width`. A truncated text ends with `+`.
@@ -74,9 +77,9 @@ fn fit_to_width(text: &str, width: i32) -> String {
 
 /// Formats a table. `value` returns the cell of a row in the column with the given key.
 pub fn print<K: Copy, R>(
-    columns: &[Chosen<K>],
+    columns: &[ChosenColumn<K>],
     rows: impl IntoIterator<Item = R>,
-    style: Style,
+    style: TableStyle,
     with_headings: bool,
     value: impl Fn(&R, K) -> String,
 ) -> String {
@@ -86,7 +89,7 @@ pub fn print<K: Copy, R>(
         for column in columns {
             let text = value(&row, column.key);
             // Parsable output drops the indentation of a tree.
-            cells.push(if style == Style::Columns { text } else { printable(&text).trim_start().to_owned() });
+            cells.push(if style == TableStyle::Columns { text } else { printable(&text).trim_start().to_owned() });
         }
         cells
     });
@@ -97,20 +100,20 @@ pub fn print<K: Copy, R>(
 pub(crate) fn print_cells(
     columns: &[(&str, i32)],
     rows: impl Iterator<Item = Vec<String>>,
-    style: Style,
+    style: TableStyle,
     with_headings: bool,
 ) -> String {
     let mut out = String::new();
     if with_headings {
         push_line(&mut out, columns.iter().map(|(head, width)| heading(head, *width, style)), style);
-        if style == Style::Columns {
+        if style == TableStyle::Columns {
             push_line(&mut out, columns.iter().map(|(_, width)| "-".repeat(width.unsigned_abs() as usize)), style);
         }
     }
     for row in rows {
         let cells = row.iter().zip(columns).map(|(text, (_, width))| {
             let text = printable(text);
-            if style == Style::Columns { fit_to_width(&text, *width) } else { text.into_owned() }
+            if style == TableStyle::Columns { fit_to_width(&text, *width) } else { text.into_owned() }
         });
         push_line(&mut out, cells, style);
     }
@@ -118,19 +121,19 @@ pub(crate) fn print_cells(
 }
 
 /// Formats a heading. Unlike a cell, it is truncated without a `+`.
-fn heading(head: &str, width: i32, style: Style) -> String {
-    if style != Style::Columns {
+fn heading(head: &str, width: i32, style: TableStyle) -> String {
+    if style != TableStyle::Columns {
         return head.to_owned();
     }
     let truncated: String = head.chars().take(width.unsigned_abs() as usize).collect();
     fit_to_width(&truncated, width)
 }
 
-fn push_line(out: &mut String, cells: impl Iterator<Item = String>, style: Style) {
+fn push_line(out: &mut String, cells: impl Iterator<Item = String>, style: TableStyle) {
     match style {
-        Style::Columns => out.extend(cells.map(|cell| cell + " ")),
-        Style::Parsable => out.extend(cells.map(|cell| cell + "|")),
-        Style::Parsable2 => out.push_str(&cells.collect::<Vec<_>>().join("|")),
+        TableStyle::Columns => out.extend(cells.map(|cell| cell + " ")),
+        TableStyle::Parsable => out.extend(cells.map(|cell| cell + "|")),
+        TableStyle::Parsable2 => out.push_str(&cells.collect::<Vec<_>>().join("|")),
     }
     out.push('\n');
 }
@@ -150,9 +153,9 @@ mod tests {
         let value = |row: &(&str, u32), key| if key == 'n' { row.0.to_owned() } else { row.1.to_string() };
         let rows = [("ab", 3), ("abcdefg", 12345)];
         for (style, with_headings, want) in [
-            (Style::Columns, true, " Name MaxJ \n----- ---- \n   ab 3    \nabcd+ 123+ \n"),
-            (Style::Parsable, false, "ab|3|\nabcdefg|12345|\n"),
-            (Style::Parsable2, true, "Name|MaxJobs\nab|3\nabcdefg|12345\n"),
+            (TableStyle::Columns, true, " Name MaxJ \n----- ---- \n   ab 3    \nabcd+ 123+ \n"),
+            (TableStyle::Parsable, false, "ab|3|\nabcdefg|12345|\n"),
+            (TableStyle::Parsable2, true, "Name|MaxJobs\nab|3\nabcdefg|12345\n"),
         ] {
             assert_eq!(print(&columns, rows, style, with_headings, value), want);
         }

@@ -1,6 +1,6 @@
 //! Splits the command lines of `sacctmgr`: `verb entity name... key=value... where key=value... set key=value...`.
 
-use super::Stop;
+use super::EarlyExit;
 
 /// The operator between a key and its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -212,8 +212,8 @@ pub fn clauses(words: &[String]) -> Clauses {
 }
 
 /// Returns the error for a word that is not valid in a `where` clause.
-pub(crate) fn unknown_condition(word: &Word) -> Stop {
-    Stop::out(format!(" Unknown condition: {}\n", word.text))
+pub(crate) fn unknown_condition(word: &Word) -> EarlyExit {
+    EarlyExit::out(format!(" Unknown condition: {}\n", word.text))
 }
 
 #[cfg(test)]

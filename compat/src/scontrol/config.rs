@@ -1,14 +1,14 @@
 //! `scontrol show config`: the settings that scripts ask for, under Slurm's names.
 
-use gpun_core::{IndexSet, preempt::By, view::ClusterView};
+use gpun_core::{IndexSet, preempt::PreemptType, view::ClusterView};
 
 use crate::{
-    format::Shown,
+    format::FormatContext,
     text::{array, preempt, time, weights},
 };
 
 /// Returns the output of `scontrol show config`.
-pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
+pub fn show(view: &ClusterView, shown: &FormatContext<'_>) -> String {
     let mut out = format!("Configuration data as of {}\n", shown.time(view.now));
     for (name, value) in rows(view, shown) {
         out.push_str(&format!("{name:<23} = {value}\n"));
@@ -26,7 +26,7 @@ fn exit_codes(codes: &IndexSet) -> String {
 }
 
 /// Returns the name and the value of each setting, sorted by name without regard to case.
-pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &Shown<'_>) -> Vec<(&'a str, String)> {
+pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &FormatContext<'_>) -> Vec<(&'a str, String)> {
     let settings = &view.settings;
     let memory = match (settings.def_mem_per_node, settings.def_mem_per_cpu) {
         (None, Some(memory)) => ("DefMemPerCPU", memory.0.to_string()),
@@ -37,8 +37,8 @@ pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &Shown<'_>) -> Vec<(&'a str
     let priority = settings.priority.clone().unwrap_or_default();
     let preempt_type = match settings.preempt.map(|rules| rules.by) {
         None => "(null)",
-        Some(By::Qos) => "preempt/qos",
-        Some(By::Partition) => "preempt/partition_prio",
+        Some(PreemptType::Qos) => "preempt/qos",
+        Some(PreemptType::Partition) => "preempt/partition_prio",
     };
     let mut rows: Vec<(&str, String)> = vec![
         ("BOOT_TIME", shown.time(view.started)),

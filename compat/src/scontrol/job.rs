@@ -7,7 +7,7 @@ use gpun_core::{
 
 use crate::{
     format::{
-        Shown, block,
+        FormatContext, block,
         job::{JobRow, NULL, exit_code, features, or_null, or_star, qos},
     },
     names::{job_state, reason},
@@ -28,7 +28,7 @@ pub struct Detail {
 }
 
 /// Formats a job as a block that ends with a blank line, or as one line.
-pub fn show(view: &JobView, detail: Detail, shown: &Shown<'_>) -> String {
+pub fn show(view: &JobView, detail: Detail, shown: &FormatContext<'_>) -> String {
     let row = JobRow::new(view);
     let mut lines = vec![id_line(&row, shown)];
     lines.extend(row.het_set().map(|set| format!("HetJobIdSet={set}")));
@@ -46,7 +46,7 @@ pub fn join(lines: &[String], one_line: bool) -> String {
     if one_line { block(lines, " ", " \n") } else { block(lines, "\n   ", "\n   \n\n") }
 }
 
-fn id_line(row: &JobRow<'_>, shown: &Shown<'_>) -> String {
+fn id_line(row: &JobRow<'_>, shown: &FormatContext<'_>) -> String {
     let job = &row.view.job;
     let array = match (&job.array, job.array_id()) {
         (Some(role), Some(id)) => {
@@ -97,7 +97,7 @@ fn identity_lines(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
     out
 }
 
-fn time_lines(row: &JobRow<'_>, shown: &Shown<'_>) -> Vec<String> {
+fn time_lines(row: &JobRow<'_>, shown: &FormatContext<'_>) -> Vec<String> {
     let job = &row.view.job;
     let is_pending = job.state == JobState::Pending;
     let accrue = if is_pending {
@@ -193,7 +193,7 @@ fn node_range(row: &JobRow<'_>) -> String {
     }
 }
 
-fn resource_lines(row: &JobRow<'_>, detail: Detail, shown: &Shown<'_>) -> Vec<String> {
+fn resource_lines(row: &JobRow<'_>, detail: Detail, shown: &FormatContext<'_>) -> Vec<String> {
     let job = &row.view.job;
     let spec = &job.spec;
     let tasks = if job.state.is_final() && !row.has_alloc() { "N/A".to_owned() } else { row.task_count().to_string() };

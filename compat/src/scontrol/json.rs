@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{node, partition};
 use crate::{
     format::{
-        Shown,
-        json::{bare, count, endless, limit, number, time, words},
+        FormatContext,
+        json::{comma_list, count, infinite, limit, null_to_empty, number, time},
         node::{gres, gres_used},
     },
     names::node_state,
@@ -25,7 +25,7 @@ pub(crate) fn state_flags(view: &NodeView, planned: &BTreeSet<String>) -> Vec<St
 }
 
 /// Returns a node as Slurm's JSON object. `planned` names the nodes that are reserved for pending jobs.
-pub fn node(view: &NodeView, planned: &BTreeSet<String>, shown: &Shown<'_>) -> Value {
+pub fn node(view: &NodeView, planned: &BTreeSet<String>, shown: &FormatContext<'_>) -> Value {
     let node = &view.node;
     let inv = &node.inventory;
     let mark = node_state::mark(view);
@@ -41,7 +41,7 @@ pub fn node(view: &NodeView, planned: &BTreeSet<String>, shown: &Shown<'_>) -> V
         "real_memory": inv.memory.0, "alloc_memory": view.memory_taken.0,
         "free_mem": number(view.memory_unused.map(|memory| memory.0)), "temporary_disk": inv.tmp_disk.0,
         "features": node.features_available(), "active_features": inv.features,
-        "gres": bare(gres(&inv.gres)), "gres_used": bare(gres_used(view)), "gres_drained": "N/A", "gpu_spec": "",
+        "gres": null_to_empty(gres(&inv.gres)), "gres_used": null_to_empty(gres_used(view)), "gres_drained": "N/A", "gpu_spec": "",
         "tres": node::configured_tres(view).show(), "tres_used": node::allocated_tres(view).show(),
         "tres_weighted": f64::from(view.cpus_taken),
         "partitions": view.partitions, "weight": inv.weight, "owner": "", "mcs_label": "",
@@ -72,17 +72,17 @@ pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
         Some(MemoryLimit::PerNode(memory)) => (None, Some(memory.0)),
         None => (None, Some(0)),
     };
-    let max_nodes = if record.max_nodes.is_some() { count(record.max_nodes) } else { endless() };
+    let max_nodes = if record.max_nodes.is_some() { count(record.max_nodes) } else { infinite() };
     let billing = record.billing.as_ref().map(weights::show_billing).unwrap_or_default();
     json!({
         "name": record.name, "partition": {"state": partition_states(record)}, "cluster": "", "alternate": "",
         "nodes": {"allowed_allocation": "", "configured": hostlist::compress(&view.nodes), "total": view.nodes.len()},
         "cpus": {"task_binding": 0, "total": view.cpus}, "node_sets": "",
         "tres": {"billing_weights": billing, "configured": partition::configured_tres(view, nodes).show()},
-        "accounts": {"allowed": words(&record.allow_accounts), "deny": words(&record.deny_accounts)},
+        "accounts": {"allowed": comma_list(&record.allow_accounts), "deny": comma_list(&record.deny_accounts)},
         "groups": {"allowed": groups.join(",")},
         "qos": {
-            "allowed": words(&record.allow_qos), "deny": words(&record.deny_qos),
+            "allowed": comma_list(&record.allow_qos), "deny": comma_list(&record.deny_qos),
             "assigned": record.qos.as_deref().unwrap_or_default(),
         },
         "defaults": {
@@ -90,11 +90,11 @@ pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
             "partition_memory_per_cpu": number(record.def_mem_per_cpu.map(|memory| memory.0)),
             "partition_memory_per_node": number(record.def_mem_per_node.map(|memory| memory.0)),
             "time": record.default_time.map_or_else(|| number(None), limit),
-            "job": bare(partition::job_defaults(record.for_gpus)),
+            "job": null_to_empty(partition::job_defaults(record.for_gpus)),
         },
         "maximums": {
-            "nodes": max_nodes, "time": limit(record.max_time), "cpus_per_node": endless(),
-            "cpus_per_socket": endless(), "memory_per_cpu": max_per_cpu.unwrap_or(0),
+            "nodes": max_nodes, "time": limit(record.max_time), "cpus_per_node": infinite(),
+            "cpus_per_socket": infinite(), "memory_per_cpu": max_per_cpu.unwrap_or(0),
             "partition_memory_per_cpu": number(max_per_cpu),
             "partition_memory_per_node": number(max_per_node), "shares": u32::from(!record.exclusive),
             "oversubscribe": {"jobs": u32::from(!record.exclusive), "flags": []}, "over_time_limit": number(None),

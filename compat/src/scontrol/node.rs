@@ -7,7 +7,7 @@ use gpun_core::view::NodeView;
 use super::job::Detail;
 use crate::{
     format::{
-        Shown, block,
+        FormatContext, block,
         job::or_null,
         node::{gres, gres_used},
     },
@@ -17,7 +17,7 @@ use crate::{
 
 /// Formats a node as a block that ends with a blank line, or as one line. `planned` names the nodes that are reserved
 /// for pending jobs.
-pub fn show(view: &NodeView, planned: &BTreeSet<String>, detail: Detail, shown: &Shown<'_>) -> String {
+pub fn show(view: &NodeView, planned: &BTreeSet<String>, detail: Detail, shown: &FormatContext<'_>) -> String {
     let mut lines = inventory_lines(view, detail);
     lines.extend(state_lines(view, planned, shown));
     lines.push(String::new());
@@ -68,7 +68,7 @@ fn inventory_lines(view: &NodeView, detail: Detail) -> Vec<String> {
     lines
 }
 
-fn state_lines(view: &NodeView, planned: &BTreeSet<String>, shown: &Shown<'_>) -> Vec<String> {
+fn state_lines(view: &NodeView, planned: &BTreeSet<String>, shown: &FormatContext<'_>) -> Vec<String> {
     let node = &view.node;
     let inventory = &node.inventory;
     let state = node_state::of(view, planned.contains(&node.name));
@@ -94,7 +94,7 @@ fn state_lines(view: &NodeView, planned: &BTreeSet<String>, shown: &Shown<'_>) -
 }
 
 /// Returns the optional lines that Slurm prints after an empty line at the end of the block.
-fn remark_lines(view: &NodeView, shown: &Shown<'_>) -> Vec<String> {
+fn remark_lines(view: &NodeView, shown: &FormatContext<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     if !view.node.comment.is_empty() {
         lines.push(format!("Comment={}", view.node.comment));

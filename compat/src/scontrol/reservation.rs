@@ -4,12 +4,12 @@ use gpun_core::view::ReservationView;
 
 use super::reservation_keys::flag_names;
 use crate::{
-    format::{Shown, block},
+    format::{FormatContext, block},
     text::{hostlist::compress, printable::printable, time},
 };
 
 /// Formats a reservation as a block, or as one line.
-pub fn show(view: &ReservationView, one_line: bool, shown: &Shown<'_>) -> String {
+pub fn show(view: &ReservationView, one_line: bool, shown: &FormatContext<'_>) -> String {
     let reservation = &view.reservation;
     let lines = [
         format!(
@@ -45,7 +45,7 @@ pub fn not_found(name: &str) -> String {
 }
 
 /// Returns the output of `sinfo --reservation`.
-pub fn table(views: &[ReservationView], no_header: bool, shown: &Shown<'_>) -> String {
+pub fn table(views: &[ReservationView], no_header: bool, shown: &FormatContext<'_>) -> String {
     let longest_name = views.iter().map(|view| printable(&view.reservation.name).chars().count()).max();
     let name_width = longest_name.unwrap_or(0).max("RESV_NAME".len());
     let mut out = String::new();
@@ -71,7 +71,7 @@ fn list_or_null(list: &[String]) -> String {
     if list.is_empty() { "(null)".to_owned() } else { list.join(",") }
 }
 
-fn state(view: &ReservationView, shown: &Shown<'_>) -> &'static str {
+fn state(view: &ReservationView, shown: &FormatContext<'_>) -> &'static str {
     if view.reservation.is_active(shown.now()) { "ACTIVE" } else { "INACTIVE" }
 }
 
@@ -84,7 +84,7 @@ fn duration(view: &ReservationView) -> String {
 mod tests {
     use gpun_core::{
         TimeMs,
-        reservation::{Flag, Reservation},
+        reservation::{Reservation, ReservationFlag},
     };
     use jiff::tz::TimeZone;
 
@@ -100,7 +100,7 @@ mod tests {
             end: START.plus_s(1800),
             nodes: vec!["n5".into(), "n6".into()],
             users: vec!["alice".into()],
-            flags: vec![Flag::SpecNodes, Flag::Maint],
+            flags: vec![ReservationFlag::SpecNodes, ReservationFlag::Maint],
             ..Reservation::default()
         };
         let year = Reservation {
@@ -118,8 +118,8 @@ mod tests {
             .to_vec()
     }
 
-    fn with_shown(now: TimeMs, check: impl FnOnce(&Shown<'_>)) {
-        check(&Shown {
+    fn with_shown(now: TimeMs, check: impl FnOnce(&FormatContext<'_>)) {
+        check(&FormatContext {
             now_s: (now.0 / 1_000) as i64,
             zone: &TimeZone::UTC,
             style: Style::Standard,

@@ -5,7 +5,7 @@
 use gpun_core::{
     TimeMs,
     command::Act,
-    reservation::{Flag, Reservation, ReservationChange},
+    reservation::{Reservation, ReservationChange, ReservationFlag},
     view::ReservationView,
 };
 
@@ -15,19 +15,22 @@ use crate::{
     text::{hostlist, moment, time::Limit},
 };
 
+#[doc(hidden)]
+pub use self::ReservationUpdate as Change;
+
 /// The longest duration. An unlimited reservation lasts a year too.
 const YEAR_S: u64 = 365 * 86_400;
 
 /// Slurm's flags, in the order in which it prints them. Those with `None` are not implemented, and are refused.
-const FLAGS: &[(&str, Option<Flag>)] = &[
-    ("MAINT", Some(Flag::Maint)),
-    ("IGNORE_JOBS", Some(Flag::IgnoreJobs)),
-    ("OVERLAP", Some(Flag::Overlap)),
-    ("FLEX", Some(Flag::Flex)),
-    ("DAILY", Some(Flag::Daily)),
-    ("WEEKLY", Some(Flag::Weekly)),
-    ("SPEC_NODES", Some(Flag::SpecNodes)),
-    ("ALL_NODES", Some(Flag::AllNodes)),
+const FLAGS: &[(&str, Option<ReservationFlag>)] = &[
+    ("MAINT", Some(ReservationFlag::Maint)),
+    ("IGNORE_JOBS", Some(ReservationFlag::IgnoreJobs)),
+    ("OVERLAP", Some(ReservationFlag::Overlap)),
+    ("FLEX", Some(ReservationFlag::Flex)),
+    ("DAILY", Some(ReservationFlag::Daily)),
+    ("WEEKLY", Some(ReservationFlag::Weekly)),
+    ("SPEC_NODES", Some(ReservationFlag::SpecNodes)),
+    ("ALL_NODES", Some(ReservationFlag::AllNodes)),
     ("ANY_NODES", None),
     ("FIRST_CORES", None),
     ("HOURLY", None),
@@ -60,7 +63,7 @@ const UNIMPLEMENTED_KEYS: &[&str] = &[
 ];
 
 /// Returns the names of `flags`, separated by commas, in Slurm's order.
-pub fn flag_names(flags: &[Flag]) -> String {
+pub fn flag_names(flags: &[ReservationFlag]) -> String {
     let named = FLAGS.iter().filter(|(_, flag)| flag.is_some_and(|flag| flags.contains(&flag)));
     named.map(|(name, _)| *name).collect::<Vec<_>>().join(",")
 }
@@ -94,7 +97,7 @@ impl ListChange {
 
 /// A parsed `update reservation`. Its lists may be relative to the reservation's current ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Change {
+pub struct ReservationUpdate {
     pub name: String,
     /// All changes except those to users and accounts.
     pub change: ReservationChange,
@@ -102,7 +105,7 @@ pub struct Change {
     pub accounts: Option<ListChange>,
 }
 
-impl Change {
+impl ReservationUpdate {
     /// Returns the request for the controller. `views` supplies the current lists of users and accounts, and may be
     /// empty if neither changes.
     pub fn act(self, views: &[ReservationView]) -> Act {
@@ -127,7 +130,7 @@ struct ReservationKeys {
     all_nodes: bool,
     node_count: Option<u32>,
     partition: Option<String>,
-    flags: Option<Vec<Flag>>,
+    flags: Option<Vec<ReservationFlag>>,
     users: Option<ListChange>,
     accounts: Option<ListChange>,
 }
@@ -157,7 +160,7 @@ fn new_reservation(keys: ReservationKeys) -> Result<Reservation, String> {
     }
     let mut flags = keys.flags.unwrap_or_default();
     if keys.all_nodes {
-        flags.extend([Flag::AllNodes, Flag::SpecNodes]);
+        flags.extend([ReservationFlag::AllNodes, ReservationFlag::SpecNodes]);
     }
     if keys.nodes.is_none() && keys.node_count.is_none() && !keys.all_nodes {
         return Err("CoreCnt, Nodes, NodeCnt, TRES or Watts must be specified.".to_owned());
@@ -177,13 +180,13 @@ fn new_reservation(keys: ReservationKeys) -> Result<Reservation, String> {
 }
 
 /// Parses the words of `update reservation=NAME`. Errors are as in [`create`].
-pub fn update(words: &[String], context: &Context<'_>) -> Result<Change, String> {
+pub fn update(words: &[String], context: &Context<'_>) -> Result<ReservationUpdate, String> {
     parse_keys(words, context)
         .and_then(reservation_change)
         .map_err(|reason| format!("scontrol: error: {reason}  No reservation update."))
 }
 
-fn reservation_change(keys: ReservationKeys) -> Result<Change, String> {
+fn reservation_change(keys: ReservationKeys) -> Result<ReservationUpdate, String> {
     let name = keys.name.ok_or("Reservation must be given.")?;
     let change = ReservationChange {
         start: keys.start,
@@ -194,7 +197,7 @@ fn reservation_change(keys: ReservationKeys) -> Result<Change, String> {
         accounts: None,
         flags: keys.flags,
     };
-    Ok(Change { name, change, users: keys.users, accounts: keys.accounts })
+    Ok(ReservationUpdate { name, change, users: keys.users, accounts: keys.accounts })
 }
 
 /// Parses `key=value` words. An error is the reason alone, without the text that Slurm puts around it.
@@ -259,7 +262,7 @@ fn list_change(value: &str, sign: Option<char>) -> ListChange {
     }
 }
 
-fn parse_flags(value: &str) -> Result<Vec<Flag>, String> {
+fn parse_flags(value: &str) -> Result<Vec<ReservationFlag>, String> {
     let mut flags = Vec::new();
     for word in value.split(',').filter(|word| !word.is_empty()) {
         match FLAGS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)) {

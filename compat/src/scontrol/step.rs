@@ -2,12 +2,12 @@
 
 use gpun_core::{
     TimeLimit,
-    history::{Record, StepId, StepRecord},
+    history::{AttemptRecord, StepId, StepRecord},
     job::{ExitStatus, Job, JobState, Usage},
 };
 
 use crate::{
-    format::Shown,
+    format::FormatContext,
     sacct::report::step_name,
     text::{hostlist, jobid::Selector, printable::printable, time::Limit, tres::Tres},
 };
@@ -15,11 +15,14 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::step_table as table;
 
+#[doc(hidden)]
+pub use self::RunningStep as Running;
+
 /// A running step: the record of its job, the step, and its full id such as `17.0`.
-pub type Running<'a> = (&'a Record, &'a StepRecord, String);
+pub type RunningStep<'a> = (&'a AttemptRecord, &'a StepRecord, String);
 
 /// Inserts a step for the batch script before the job's other steps, if the script is running.
-pub fn add_batch(record: &mut Record) {
+pub fn add_batch(record: &mut AttemptRecord) {
     let job = &record.view.job;
     if !job.has_batch_script() || !job.holds_resources() {
         return;
@@ -55,7 +58,7 @@ pub(crate) fn limit(step: &StepRecord) -> Limit {
 }
 
 /// Returns the steps that have not ended and match one of the selectors in `named`. An empty `named` matches all.
-pub fn running<'a>(records: &'a [Record], named: &[Selector]) -> Vec<Running<'a>> {
+pub fn running<'a>(records: &'a [AttemptRecord], named: &[Selector]) -> Vec<RunningStep<'a>> {
     let mut found = Vec::new();
     for record in records {
         let job = &record.view.job;
@@ -85,7 +88,7 @@ fn full_step_id(job: &Job, step_name: &str) -> String {
 }
 
 /// Formats a step for `scontrol show step`, as a block or as one line.
-pub fn block((record, step, id): &Running<'_>, one_line: bool, shown: &Shown<'_>) -> String {
+pub fn block((record, step, id): &RunningStep<'_>, one_line: bool, shown: &FormatContext<'_>) -> String {
     let job = &record.view.job;
     let partition = job.run.as_ref().map_or("", |run| run.partition.as_str());
     let mut tres =

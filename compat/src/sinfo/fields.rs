@@ -11,7 +11,7 @@ use gpun_core::{
 
 use crate::{
     format::{
-        Shown,
+        FormatContext,
         node::{gres, gres_used},
     },
     names::node_state::{self, State},
@@ -131,10 +131,10 @@ pub struct Field {
     pub header: &'static str,
     pub scope: Scope,
     /// Formats the field's value.
-    pub value: fn(&Group<'_>, &Shown<'_>) -> String,
+    pub value: fn(&Group<'_>, &FormatContext<'_>) -> String,
 }
 
-type FormatFn = fn(&Group<'_>, &Shown<'_>) -> String;
+type FormatFn = fn(&Group<'_>, &FormatContext<'_>) -> String;
 
 const fn field(letter: char, name: &'static str, header: &'static str, scope: Scope, value: FormatFn) -> Field {
     Field { letter: Some(letter), name, header, scope, value }
@@ -144,7 +144,7 @@ const fn named(name: &'static str, header: &'static str, scope: Scope, value: Fo
     Field { letter: None, name, header, scope, value }
 }
 
-/// Every field, in the order of `--helpFormat`. In the closures, `g` is the [`Group`] and `s` the [`Shown`].
+/// Every field, in the order of `--helpFormat`. In the closures, `g` is the [`Group`] and `s` the [`FormatContext`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     named("AllocMem", "ALLOCMEM", Node, |g, _| g.first(|n| n.memory_taken.0.to_string())),

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::{
     format::{
-        Shown,
-        json::{bare, endless, number, words},
+        FormatContext,
+        json::{comma_list, infinite, null_to_empty, number},
         node::{gres, gres_used},
     },
     names::node_state,
@@ -26,7 +26,7 @@ pub fn member(
     view: &NodeView,
     all: &[NodeView],
     planned: &BTreeSet<String>,
-    shown: &Shown<'_>,
+    shown: &FormatContext<'_>,
 ) -> Value {
     let inventory = &view.node.inventory;
     let state = node_state::of(view, planned.contains(&view.node.name));
@@ -46,7 +46,7 @@ pub fn member(
         },
         "cpus": {
             "allocated": view.cpus_taken, "idle": idle, "other": other, "total": inventory.cpus, "minimum": inventory.cpus,
-            "maximum": inventory.cpus, "load": single_range(u64::from(view.load_hundredths.unwrap_or(0))), "per_node": {"max": endless()},
+            "maximum": inventory.cpus, "load": single_range(u64::from(view.load_hundredths.unwrap_or(0))), "per_node": {"max": infinite()},
         },
         "sockets": single_range(u64::from(inventory.sockets)), "cores": single_range(u64::from(inventory.cores_per_socket)),
         "threads": single_range(u64::from(inventory.threads_per_core)), "disk": single_range(inventory.tmp_disk.0),
@@ -55,8 +55,8 @@ pub fn member(
             "allocated": view.memory_taken.0,
         },
         "weight": single_range(u64::from(inventory.weight)),
-        "features": {"total": words(view.node.features_available()), "active": words(&inventory.features)},
-        "gres": {"total": bare(gres(&inventory.gres)), "used": bare(gres_used(view))},
+        "features": {"total": comma_list(view.node.features_available()), "active": comma_list(&inventory.features)},
+        "gres": {"total": null_to_empty(gres(&inventory.gres)), "used": null_to_empty(gres_used(view))},
         "cluster": "", "comment": view.node.comment, "extra": view.node.extra,
         "reason": {
             "description": mark.as_ref().map(|mark| mark.reason.clone()).unwrap_or_default(),

@@ -4,10 +4,10 @@ use crate::{
     format::json::Syntax,
     names::node_state,
     option::{
-        Bad, Command, Given, List, Row, Show,
+        Command, GivenOption, List, Row, Show,
         Support::{Done, Harmless},
         Takes::{Nothing, Value},
-        list, man,
+        ValueError, list, man,
         rows::{common, define_row},
     },
 };
@@ -59,24 +59,24 @@ pub struct Options {
 
 define_row!(Options, man::SINFO);
 
-fn set_iterate(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_iterate(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let Ok(seconds @ 1..) = given.value.parse::<u32>() else {
-        return Err(Bad::Plain(format!("Error: invalid entry for --iterate={}", given.value)));
+        return Err(ValueError::Plain(format!("Error: invalid entry for --iterate={}", given.value)));
     };
     options.iterate_s = Some(seconds);
     Ok(())
 }
 
-fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_nodes(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let nodes = crate::text::hostlist::expand(given.value)
-        .map_err(|_| Bad::Plain(format!("'{}' invalid entry for --nodes", given.value)))?;
+        .map_err(|_| ValueError::Plain(format!("'{}' invalid entry for --nodes", given.value)))?;
     options.nodes = Some(nodes);
     Ok(())
 }
 
-fn set_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_states(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let filter = node_state::Filter::parse(given.value)
-        .map_err(|error| Bad::Plain(format!("{error}\nvalid states: {}", node_state::list())))?;
+        .map_err(|error| ValueError::Plain(format!("{error}\nvalid states: {}", node_state::list())))?;
     options.states = Some(filter);
     Ok(())
 }

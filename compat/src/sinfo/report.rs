@@ -12,7 +12,10 @@ use super::{
     options::Options,
 };
 use crate::{
-    format::{Key, Report, Shown, SortField, compare_keys, letter_list, name_list, sort_fields, template::Template},
+    format::{
+        CommandOutput, FormatContext, SortField, SortKey, compare_keys, letter_list, name_list, sort_fields,
+        template::Template,
+    },
     names::node_state,
     option::List,
     text::moment,
@@ -72,8 +75,8 @@ fn default_format(options: &Options, (partition_width, node_width): (usize, usiz
 }
 
 /// Returns the output of `sinfo`.
-pub fn report(cluster: Cluster<'_>, options: &Options, shown: &Shown<'_>) -> Report {
-    let mut out = Report::default();
+pub fn report(cluster: Cluster<'_>, options: &Options, shown: &FormatContext<'_>) -> CommandOutput {
+    let mut out = CommandOutput::default();
     if options.long {
         out.stdout.push_str(&format!("{}\n", moment::headline(shown.now_s, shown.zone)));
     }
@@ -128,7 +131,7 @@ fn group_nodes<'a>(
     cluster: Cluster<'a>,
     options: &Options,
     template: &Template,
-    shown: &Shown<'_>,
+    shown: &FormatContext<'_>,
 ) -> Vec<Line<'a>> {
     let fields: Vec<&Field> = template.fields().filter_map(|index| FIELDS.get(index)).collect();
     // A partition without nodes gets a line only if lines name their partition.
@@ -167,7 +170,7 @@ fn separates_lines(scope: Scope, options: &Options) -> bool {
     }
 }
 
-fn line_key(group: &Group<'_>, separating: &[&Field], shown: &Shown<'_>) -> Vec<String> {
+fn line_key(group: &Group<'_>, separating: &[&Field], shown: &FormatContext<'_>) -> Vec<String> {
     separating.iter().map(|field| (field.value)(group, shown)).collect()
 }
 
@@ -191,34 +194,36 @@ fn node_order(name: &str) -> (String, u64) {
     (prefix.to_owned(), tail.parse().unwrap_or(0))
 }
 
-fn sort(lines: &mut Vec<Line<'_>>, fields: &[SortField], shown: &Shown<'_>) {
-    let mut keyed: Vec<(Vec<Key>, Line<'_>)> =
+fn sort(lines: &mut Vec<Line<'_>>, fields: &[SortField], shown: &FormatContext<'_>) {
+    let mut keyed: Vec<(Vec<SortKey>, Line<'_>)> =
         lines.drain(..).map(|line| (fields.iter().map(|f| key(*f, &line, shown)).collect(), line)).collect();
     keyed.sort_by(|a, b| compare_keys(&a.0, &b.0, fields));
     lines.extend(keyed.into_iter().map(|(_, line)| line));
 }
 
-fn key(field: SortField, line: &Line<'_>, shown: &Shown<'_>) -> Key {
+fn key(field: SortField, line: &Line<'_>, shown: &FormatContext<'_>) -> SortKey {
     let group = &line.group;
     match field.letter {
-        'P' | 'R' if field.natural => Key::unsigned(line.partition_index as u64),
-        't' | 'T' => Key::unsigned(u64::from(group.first_state().map_or(0, |state| state.rank()))),
-        'D' => Key::unsigned(group.nodes.len() as u64),
-        'N' | 'n' => group.nodes.first().map_or(Key::Text(String::new()), |view| {
+        'P' | 'R' if field.natural => SortKey::unsigned(line.partition_index as u64),
+        't' | 'T' => SortKey::unsigned(u64::from(group.first_state().map_or(0, |state| state.rank()))),
+        'D' => SortKey::unsigned(group.nodes.len() as u64),
+        'N' | 'n' => group.nodes.first().map_or(SortKey::Text(String::new()), |view| {
             let (prefix, number) = node_order(&view.node.name);
             // The NUL and the leading zeros make the text sort by prefix, then by number.
-            Key::Text(format!("{prefix}\0{number:020}"))
+            SortKey::Text(format!("{prefix}\0{number:020}"))
         }),
-        'c' => Key::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.cpus)).min().unwrap_or(0)),
-        'm' => Key::unsigned(group.nodes.iter().map(|view| view.node.inventory.memory.0).min().unwrap_or(0)),
-        'w' => Key::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.weight)).min().unwrap_or(0)),
-        'l' => Key::unsigned(group.partition.partition.max_time.seconds().unwrap_or(u64::MAX)),
-        'H' => {
-            Key::unsigned(group.nodes.first().and_then(|view| node_state::mark(view)).map_or(0, |mark| mark.since.0))
+        'c' => SortKey::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.cpus)).min().unwrap_or(0)),
+        'm' => SortKey::unsigned(group.nodes.iter().map(|view| view.node.inventory.memory.0).min().unwrap_or(0)),
+        'w' => {
+            SortKey::unsigned(group.nodes.iter().map(|view| u64::from(view.node.inventory.weight)).min().unwrap_or(0))
         }
+        'l' => SortKey::unsigned(group.partition.partition.max_time.seconds().unwrap_or(u64::MAX)),
+        'H' => SortKey::unsigned(
+            group.nodes.first().and_then(|view| node_state::mark(view)).map_or(0, |mark| mark.since.0),
+        ),
         other => match by_letter(other).and_then(|i| FIELDS.get(i)) {
-            Some(f) => Key::Text((f.value)(group, shown)),
-            None => Key::Number(0),
+            Some(f) => SortKey::Text((f.value)(group, shown)),
+            None => SortKey::Number(0),
         },
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Fate, Note,
-    keys::{ANYWAY, Becomes, becomes},
+    ImportNote, ImportOutcome,
+    keys::{ANYWAY, Conversion, becomes},
     lines::Line,
     nodes::{DRAIN, Node},
     partitions::{Value, preempt_mode},
@@ -43,7 +43,11 @@ pub(super) fn key_location(key: &str) -> String {
 }
 
 /// Returns the keys of `gpunion.toml` with their values, in the order of slurm.conf.
-pub(super) fn convert(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note>) -> Vec<(&'static str, Value)> {
+pub(super) fn convert(
+    conf: &[Line],
+    nodes: &[(String, Node)],
+    notes: &mut Vec<ImportNote>,
+) -> Vec<(&'static str, Value)> {
     let mut settings = last_settings(conf, notes);
     drop_inactive(&mut settings, notes);
     let mut settings: Vec<_> = settings.into_iter().collect();
@@ -54,7 +58,7 @@ pub(super) fn convert(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<N
     for (key, (_, setting)) in settings {
         let mut differences = Vec::new();
         match convert_value(key, &setting, has_threads, &mut differences).transpose() {
-            None if differences.is_empty() => notes.push(setting.note(Fate::NotNeeded, ANYWAY)),
+            None if differences.is_empty() => notes.push(setting.note(ImportOutcome::NotNeeded, ANYWAY)),
             None => {}
             Some(converted) => {
                 if let Some(value) = setting.carry(&key_location(key), converted, notes) {
@@ -62,7 +66,7 @@ pub(super) fn convert(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<N
                 }
             }
         }
-        notes.extend(differences.into_iter().map(|text| setting.note(Fate::NotCarried, text)));
+        notes.extend(differences.into_iter().map(|text| setting.note(ImportOutcome::NotCarried, text)));
     }
     add_default_weights(&mut keys);
     keys
@@ -72,7 +76,7 @@ pub(super) fn convert(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<N
 type SettingsByKey<'a> = BTreeMap<&'static str, (usize, Setting<'a>)>;
 
 /// Finds the last setting for each key of `gpunion.toml`, and adds a note for every other cluster-wide setting.
-fn last_settings<'a>(conf: &'a [Line], notes: &mut Vec<Note>) -> SettingsByKey<'a> {
+fn last_settings<'a>(conf: &'a [Line], notes: &mut Vec<ImportNote>) -> SettingsByKey<'a> {
     let lines = conf.iter().filter(|line| !["NodeName", "PartitionName", "NodeSet"].iter().any(|kind| line.is(kind)));
     let settings: Vec<Setting<'_>> = lines.flat_map(setting::of).collect();
     let accepts_tokens = settings.iter().any(enables_tokens);
@@ -80,28 +84,28 @@ fn last_settings<'a>(conf: &'a [Line], notes: &mut Vec<Note>) -> SettingsByKey<'
     for (position, setting) in settings.into_iter().enumerate() {
         let mut conversion = becomes(setting.key);
         if accepts_tokens && setting.is("SlurmUser") && !setting.says(&["root"]) {
-            conversion = Some(Becomes::Key("rest_slurm_user"));
+            conversion = Some(Conversion::Key("rest_slurm_user"));
         }
         match conversion {
-            _ if setting.line.is("DownNodes") => notes.push(setting.note(Fate::NotCarried, DRAIN)),
+            _ if setting.line.is("DownNodes") => notes.push(setting.note(ImportOutcome::NotCarried, DRAIN)),
             _ if setting.line.is("FrontendName") => {
-                notes.push(setting.note(Fate::NotCarried, "there are no front ends"));
+                notes.push(setting.note(ImportOutcome::NotCarried, "there are no front ends"));
             }
-            Some(Becomes::Key(key)) => {
+            Some(Conversion::Key(key)) => {
                 if let Some((_, replaced)) = last.insert(key, (position, setting)) {
-                    notes.push(replaced.note(Fate::NotNeeded, REPLACED));
+                    notes.push(replaced.note(ImportOutcome::NotNeeded, REPLACED));
                 }
             }
-            Some(Becomes::NotNeeded(reason)) => notes.push(setting.note(Fate::NotNeeded, reason)),
-            Some(Becomes::NotCarried(advice)) => notes.push(setting.left_out(advice)),
-            None => notes.push(setting.note(Fate::Wrong, "there is no such parameter")),
+            Some(Conversion::NotNeeded(reason)) => notes.push(setting.note(ImportOutcome::NotNeeded, reason)),
+            Some(Conversion::NotCarried(advice)) => notes.push(setting.left_out(advice)),
+            None => notes.push(setting.note(ImportOutcome::Wrong, "there is no such parameter")),
         }
     }
     last
 }
 
 /// Removes the settings of priority and preemption that Slurm ignores because their plugin is off.
-fn drop_inactive(settings: &mut SettingsByKey<'_>, notes: &mut Vec<Note>) {
+fn drop_inactive(settings: &mut SettingsByKey<'_>, notes: &mut Vec<ImportNote>) {
     // `weight_lent` holds `PriorityType`, and `by` holds `PreemptType`.
     let is_basic = settings.get("weight_lent").is_some_and(|(_, setting)| setting.says(&["priority/basic"]));
     let preempts =
@@ -113,7 +117,7 @@ fn drop_inactive(settings: &mut SettingsByKey<'_>, notes: &mut Vec<Note>) {
             _ => false,
         };
         if is_inactive {
-            notes.push(setting.note(Fate::NotNeeded, REPLACED));
+            notes.push(setting.note(ImportOutcome::NotNeeded, REPLACED));
         }
         !is_inactive
     });

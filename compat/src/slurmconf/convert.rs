@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    Fate, Note, cluster,
+    ImportNote, ImportOutcome, cluster,
     lines::Line,
     nodes::{self, Node},
     partitions::{self, Partition, Value},
@@ -27,7 +27,7 @@ pub struct Imported {
     /// the memory of its node.
     pub memory_each: Option<u64>,
     /// The outcome for each setting, sorted by file and line.
-    pub notes: Vec<Note>,
+    pub notes: Vec<ImportNote>,
 }
 
 /// Converts the lines of slurm.conf and gres.conf.
@@ -58,20 +58,20 @@ pub fn import(conf: &[Line], gres: &[Line]) -> Imported {
     Imported { cluster, partitions, nodes, memory_each, notes }
 }
 
-fn no_partition_note(conf: &[Line]) -> Note {
+fn no_partition_note(conf: &[Line]) -> ImportNote {
     let (file, line) = conf.last().map_or(("slurm.conf", 1), |line| (&line.file, line.number));
-    Note {
+    ImportNote {
         file: file.to_owned(),
         line,
         setting: "PartitionName".to_owned(),
-        fate: Fate::Wrong,
+        fate: ImportOutcome::Wrong,
         text: "there is none: one partition of all nodes is made".to_owned(),
     }
 }
 
 /// Copies a setting that is cluster-wide in Slurm into each partition that lacks `key`. If all partitions have their
 /// own value, the setting's note is changed to say that it is not needed.
-fn apply_partition_default(key: &'static str, value: &Value, partitions: &mut [Partition], notes: &mut [Note]) {
+fn apply_partition_default(key: &'static str, value: &Value, partitions: &mut [Partition], notes: &mut [ImportNote]) {
     let mut is_used = false;
     for (_, keys) in partitions {
         if keys.iter().all(|(own_key, _)| *own_key != key) {
@@ -84,7 +84,7 @@ fn apply_partition_default(key: &'static str, value: &Value, partitions: &mut [P
     }
     let location = cluster::key_location(key);
     for note in notes.iter_mut().filter(|note| note.text == location) {
-        note.fate = Fate::NotNeeded;
+        note.fate = ImportOutcome::NotNeeded;
         note.text = REPLACED.to_owned();
     }
 }
@@ -153,12 +153,12 @@ impl Imported {
     pub fn report(&self) -> String {
         let mut out = String::new();
         let headings = [
-            (Fate::Wrong, "not understood"),
-            (Fate::NotCarried, "not carried over"),
-            (Fate::NotNeeded, "not needed here"),
+            (ImportOutcome::Wrong, "not understood"),
+            (ImportOutcome::NotCarried, "not carried over"),
+            (ImportOutcome::NotNeeded, "not needed here"),
         ];
         for (fate, heading) in headings {
-            let notes: Vec<&Note> = self.notes.iter().filter(|note| note.fate == fate).collect();
+            let notes: Vec<&ImportNote> = self.notes.iter().filter(|note| note.fate == fate).collect();
             if notes.is_empty() {
                 continue;
             }
@@ -184,20 +184,20 @@ impl Imported {
             self.nodes.len(),
             self.partitions.len(),
             self.cluster.len(),
-            self.count_notes(Fate::NotCarried),
-            self.count_notes(Fate::NotNeeded),
-            self.count_notes(Fate::Wrong),
+            self.count_notes(ImportOutcome::NotCarried),
+            self.count_notes(ImportOutcome::NotNeeded),
+            self.count_notes(ImportOutcome::Wrong),
         );
         out
     }
 
-    fn count_notes(&self, fate: Fate) -> usize {
+    fn count_notes(&self, fate: ImportOutcome) -> usize {
         self.notes.iter().filter(|note| note.fate == fate).count()
     }
 }
 
 /// Groups notes by their text, in the order of first appearance. Each note becomes `FILE:LINE: SETTING`.
-fn group_by_text<'a>(notes: &[&'a Note]) -> Vec<(&'a str, Vec<String>)> {
+fn group_by_text<'a>(notes: &[&'a ImportNote]) -> Vec<(&'a str, Vec<String>)> {
     let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
     let mut index_of_text = BTreeMap::new();
     for note in notes {

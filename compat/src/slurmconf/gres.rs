@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::gpu::SHARD;
 
 use super::{
-    Fate, Note,
+    ImportNote, ImportOutcome,
     lines::Line,
     nodes::NODES_MAX,
     setting::{self, REPLACED, Setting, look_up},
@@ -73,26 +73,27 @@ struct GresLine<'a> {
 
 impl GresLine<'_> {
     /// Returns the note for one of the line's settings. All nodes must have been converted.
-    fn note(&self, setting: Setting<'_>) -> Note {
+    fn note(&self, setting: Setting<'_>) -> ImportNote {
         // Comparing addresses tells the last occurrence of a key from an earlier one with the same value.
         let is_overridden = self.line.get(setting.key).is_some_and(|last| !std::ptr::eq(last, setting.value));
         if is_overridden {
-            setting.note(Fate::NotNeeded, REPLACED)
+            setting.note(ImportOutcome::NotNeeded, REPLACED)
         } else if self.uses == 0 || (setting.is("NodeName") && self.node_count > Some(self.uses)) {
             setting.note(
-                Fate::NotCarried,
+                ImportOutcome::NotCarried,
                 "a node that it is for has no Gres of this name and type in slurm.conf, and does not offer it",
             )
         } else if setting.is("Count") {
-            setting.note(Fate::NotNeeded, "the number in slurm.conf counts")
+            setting.note(ImportOutcome::NotNeeded, "the number in slurm.conf counts")
         } else if setting.is("Type") {
-            setting.note(Fate::NotNeeded, "jobs can ask for the type that slurm.conf names")
+            setting.note(ImportOutcome::NotNeeded, "jobs can ask for the type that slurm.conf names")
         } else if is_shared(&self.name) {
-            setting.note(Fate::NotCarried, "shards are spread evenly over a node's GPUs, and mps is only counted")
+            setting
+                .note(ImportOutcome::NotCarried, "shards are spread evenly over a node's GPUs, and mps is only counted")
         } else if self.files.is_empty() {
-            setting.note(Fate::NotNeeded, "the line names no device file")
+            setting.note(ImportOutcome::NotNeeded, "the line names no device file")
         } else {
-            setting.note(Fate::Carried, "node.gres")
+            setting.note(ImportOutcome::Carried, "node.gres")
         }
     }
 }
@@ -106,7 +107,7 @@ pub(super) struct GresConf<'a> {
 }
 
 impl<'a> GresConf<'a> {
-    pub fn read(lines: &'a [Line], notes: &mut Vec<Note>) -> Self {
+    pub fn read(lines: &'a [Line], notes: &mut Vec<ImportNote>) -> Self {
         let mut conf = Self::default();
         let mut budget = NAMES_MAX;
         for line in lines {
@@ -118,14 +119,16 @@ impl<'a> GresConf<'a> {
             };
             if let Err(note) = conf.add_line(line, name.to_lowercase(), &mut budget) {
                 notes.push(note);
-                notes.extend(settings.iter().map(|setting| setting.note(Fate::NotCarried, "its line is left out")));
+                notes.extend(
+                    settings.iter().map(|setting| setting.note(ImportOutcome::NotCarried, "its line is left out")),
+                );
             }
         }
         conf
     }
 
     /// Expands the nodes and files of a line, and stores it. An error is the note for the invalid setting.
-    fn add_line(&mut self, line: &'a Line, name: String, budget: &mut u64) -> Result<(), Note> {
+    fn add_line(&mut self, line: &'a Line, name: String, budget: &mut u64) -> Result<(), ImportNote> {
         let hosts = expand_last(line, "NodeName", |setting| setting.hosts(budget));
         let files = expand_last(line, "File", |setting| device_files(setting, budget));
         let hosts: Option<BTreeSet<String>> = hosts?.map(BTreeSet::from_iter);
@@ -143,7 +146,7 @@ impl<'a> GresConf<'a> {
     }
 
     /// Returns the `gres` list of `[[node]]` for each of `hosts`, which share the setting `gres`.
-    pub fn resources(&mut self, gres: &Setting<'_>, hosts: &[String], notes: &mut Vec<Note>) -> Vec<Vec<String>> {
+    pub fn resources(&mut self, gres: &Setting<'_>, hosts: &[String], notes: &mut Vec<ImportNote>) -> Vec<Vec<String>> {
         let resources = parse_gres(gres, notes);
         hosts.iter().map(|host| self.resources_of_host(host, &resources, gres, notes)).collect()
     }
@@ -154,7 +157,7 @@ impl<'a> GresConf<'a> {
         host: &str,
         resources: &[Resource],
         gres: &Setting<'_>,
-        notes: &mut Vec<Note>,
+        notes: &mut Vec<ImportNote>,
     ) -> Vec<String> {
         let mut formatted = Vec::new();
         let mut used_lines = BTreeSet::new();
@@ -208,7 +211,7 @@ impl<'a> GresConf<'a> {
     }
 
     /// Adds the notes for the stored lines. Call it after all nodes have been converted.
-    pub fn note_outcomes(&self, notes: &mut Vec<Note>) {
+    pub fn note_outcomes(&self, notes: &mut Vec<ImportNote>) {
         for gres_line in &self.lines {
             notes.extend(setting::of(gres_line.line).filter(is_device_key).map(|setting| gres_line.note(setting)));
         }
@@ -219,29 +222,30 @@ fn is_device_key(setting: &Setting<'_>) -> bool {
     DEVICE_KEYS.iter().any(|key| setting.is(key))
 }
 
-fn other_key_note(setting: &Setting<'_>) -> Note {
+fn other_key_note(setting: &Setting<'_>) -> ImportNote {
     if let Some(advice) = look_up(NOT_CARRIED, setting) {
         setting.left_out(advice)
     } else if setting.is("AutoDetect") {
-        setting.note(Fate::NotNeeded, "each node finds its GPUs by itself, and offers those that its Gres names")
+        setting
+            .note(ImportOutcome::NotNeeded, "each node finds its GPUs by itself, and offers those that its Gres names")
     } else {
-        setting.note(Fate::Wrong, "gres.conf has no such parameter")
+        setting.note(ImportOutcome::Wrong, "gres.conf has no such parameter")
     }
 }
 
 /// Adds the notes for a line without `Name`. That is valid for a line such as `NodeName=n1 AutoDetect=nvml`.
-fn note_nameless_line(settings: &[Setting<'_>], notes: &mut Vec<Note>) {
+fn note_nameless_line(settings: &[Setting<'_>], notes: &mut Vec<ImportNote>) {
     let (fate, text) = if settings.iter().all(|setting| setting.is("NodeName")) {
-        (Fate::NotNeeded, "the line names no resource")
+        (ImportOutcome::NotNeeded, "the line names no resource")
     } else {
-        (Fate::Wrong, "the line has no Name")
+        (ImportOutcome::Wrong, "the line has no Name")
     };
     notes.extend(settings.iter().map(|setting| setting.note(fate, text)));
 }
 
-fn count_mismatch_note(gres: &Setting<'_>, more_or_fewer: &str) -> Note {
+fn count_mismatch_note(gres: &Setting<'_>, more_or_fewer: &str) -> ImportNote {
     let text = format!("gres.conf names {more_or_fewer} device files than it counts; the smaller number holds");
-    gres.note(Fate::NotCarried, text)
+    gres.note(ImportOutcome::NotCarried, text)
 }
 
 /// Calls `expand` on the line's last setting of `key`, if it has one. An error becomes that setting's note.
@@ -249,9 +253,9 @@ fn expand_last(
     line: &Line,
     key: &str,
     expand: impl FnOnce(&Setting<'_>) -> Result<Vec<String>, String>,
-) -> Result<Option<Vec<String>>, Note> {
+) -> Result<Option<Vec<String>>, ImportNote> {
     let Some(setting) = setting::of(line).filter(|setting| setting.is(key)).last() else { return Ok(None) };
-    expand(&setting).map(Some).map_err(|reason| setting.note(Fate::Wrong, reason))
+    expand(&setting).map(Some).map_err(|reason| setting.note(ImportOutcome::Wrong, reason))
 }
 
 /// Returns whether the resource is a share of a GPU. Its device files belong to the GPUs.
@@ -274,25 +278,25 @@ fn is_below_dev(path: &str) -> bool {
 }
 
 /// Parses a value such as `gpu:a100:2(S:0,1),bandwidth:no_consume:4K`. Resources with a count of 0 are dropped.
-fn parse_gres(gres: &Setting<'_>, notes: &mut Vec<Note>) -> Vec<Resource> {
+fn parse_gres(gres: &Setting<'_>, notes: &mut Vec<ImportNote>) -> Vec<Resource> {
     // `jobid::split` keeps commas inside square brackets, so the parentheses are turned into those.
     let bracketed = gres.value.replace('(', "[").replace(')', "]");
     let mut resources = Vec::new();
-    notes.push(gres.note(Fate::Carried, "node.gres"));
+    notes.push(gres.note(ImportOutcome::Carried, "node.gres"));
     for part in jobid::split(&bracketed).filter(|part| !part.eq_ignore_ascii_case("[null]")) {
         let part = part.split('[').next().unwrap_or_default().trim();
         let (no_consume, fields): (Vec<&str>, Vec<&str>) =
             part.split(':').partition(|field| field.eq_ignore_ascii_case("no_consume"));
         if !no_consume.is_empty() {
             let text = "no_consume is left out: a job takes what it asks for; use a feature instead";
-            notes.push(gres.note(Fate::NotCarried, text));
+            notes.push(gres.note(ImportOutcome::NotCarried, text));
         }
         match parse_resource(&fields) {
             Some(resource) if resource.count == 0 => {}
             Some(resource) => resources.push(resource),
             None => {
                 let text = format!("`{part}` has to be NAME[:TYPE][:COUNT], with a count below 4G");
-                notes.push(gres.note(Fate::Wrong, text));
+                notes.push(gres.note(ImportOutcome::Wrong, text));
             }
         }
     }

@@ -2,7 +2,7 @@
 
 /// How a parameter is converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Becomes {
+pub enum Conversion {
     /// The parameter becomes this key of `gpunion.toml`.
     Key(&'static str),
     /// The parameter needs no equivalent, for this reason.
@@ -11,7 +11,10 @@ pub enum Becomes {
     NotCarried(&'static str),
 }
 
-use Becomes::{Key, NotCarried, NotNeeded};
+use Conversion::{Key, NotCarried, NotNeeded};
+
+#[doc(hidden)]
+pub use self::Conversion as Becomes;
 
 const OWN_DAEMONS: &str = "gpunctld and gpund have their own places for files, logs and ports";
 const CONTAINERS: &str = "every job runs in a container of its own, which tracks and limits its processes";
@@ -32,7 +35,7 @@ const REMOVED: &str = "Slurm itself no longer uses it";
 const MESSAGES: &str = "messages need no such tuning";
 
 /// All cluster-wide parameters, each listed once.
-pub const KEYS: &[(&str, Becomes)] = &[
+pub const KEYS: &[(&str, Conversion)] = &[
     ("AccountingStorageBackupHost", NotNeeded(OWN_ACCOUNTING)),
     ("AccountingStorageEnforce", Key("enforce")),
     ("AccountingStorageExternalHost", NotNeeded(OWN_ACCOUNTING)),
@@ -319,7 +322,7 @@ pub fn is_usual(key: &str, value: &str) -> bool {
 }
 
 /// Returns how a parameter is converted, ignoring case, or `None` if Slurm has no such parameter.
-pub fn becomes(key: &str) -> Option<Becomes> {
+pub fn becomes(key: &str) -> Option<Conversion> {
     KEYS.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, becomes)| *becomes)
 }
 

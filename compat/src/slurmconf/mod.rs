@@ -11,7 +11,7 @@
 //! | [`partitions`] | converts `PartitionName` and `NodeSet` lines |
 //! | [`convert`] | runs the conversion, and writes the `gpunion.toml` and the report |
 //!
-//! Only a syntax error or a failed `Include` stops an import. Otherwise every setting gets at least one [`Note`], so
+//! Only a syntax error or a failed `Include` stops an import. Otherwise every setting gets at least one [`ImportNote`], so
 //! that nothing is dropped silently. A setting that is carried over only in part gets a second note on the difference.
 //!
 //! Source: slurm.conf(5) and gres.conf(5) of Slurm 24.11.
@@ -28,9 +28,12 @@ mod setting;
 pub use convert::{Imported, import};
 pub use lines::{Line, ReadError, read};
 
+#[doc(hidden)]
+pub use self::{ImportNote as Note, ImportOutcome as Fate};
+
 /// The outcome of converting a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
+pub enum ImportOutcome {
     /// The new file has an equivalent.
     Carried,
     /// The new file needs no equivalent.
@@ -43,14 +46,14 @@ pub enum Fate {
 
 /// The report's entry for one setting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Note {
+pub struct ImportNote {
     /// The name of the file, as it was given.
     pub file: String,
     /// The line number, counted from 1.
     pub line: usize,
     /// The parameter as it was written, usually with its value.
     pub setting: String,
-    pub fate: Fate,
-    /// The reason or an advice. For [`Fate::Carried`], the key that the setting became.
+    pub fate: ImportOutcome,
+    /// The reason or an advice. For [`ImportOutcome::Carried`], the key that the setting became.
     pub text: String,
 }

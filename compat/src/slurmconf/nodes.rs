@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Fate, Note,
+    ImportNote, ImportOutcome,
     gres::GresConf,
     lines::Line,
     setting::{REPLACED, Record, Setting, look_up, records},
@@ -73,7 +73,7 @@ const NOT_CARRIED: &[(&str, &str)] = &[
 pub(super) const NODES_MAX: u64 = 65_536;
 
 /// Returns the nodes in the order of the file, and adds a note for each of their settings and each one in `gres`.
-pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<Note>) -> Vec<(String, Node)> {
+pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<ImportNote>) -> Vec<(String, Node)> {
     let mut nodes = Vec::new();
     let mut seen = BTreeSet::new();
     let mut budget = NODES_MAX;
@@ -84,7 +84,7 @@ pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<Note>) -> Vec<(Strin
             hosts.into_iter().partition(|host| seen.insert(host.clone()));
         if !repeated.is_empty() {
             let setting = Setting { value: &hostlist::compress(repeated), ..record.name };
-            notes.push(setting.note(Fate::Wrong, "it is named twice; the first counts"));
+            notes.push(setting.note(ImportOutcome::Wrong, "it is named twice; the first counts"));
         }
         let node = convert_node(&record, notes);
         let gres_of_hosts = match record.settings.get("gres") {
@@ -100,20 +100,20 @@ pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<Note>) -> Vec<(Strin
 }
 
 /// Returns the name under which [`records`] stores a node's setting, or the note for one that is not converted.
-fn target_of(setting: &Setting<'_>) -> Result<&'static str, Note> {
+fn target_of(setting: &Setting<'_>) -> Result<&'static str, ImportNote> {
     if let Some(target) = look_up(CARRIED, setting) {
         Ok(target)
     } else if let Some(reason) = look_up(NOT_NEEDED, setting) {
-        Err(setting.note(Fate::NotNeeded, *reason))
+        Err(setting.note(ImportOutcome::NotNeeded, *reason))
     } else if let Some(advice) = look_up(NOT_CARRIED, setting) {
         Err(setting.left_out(advice))
     } else {
-        Err(setting.note(Fate::Wrong, "a node has no such parameter"))
+        Err(setting.note(ImportOutcome::Wrong, "a node has no such parameter"))
     }
 }
 
 /// Converts everything on a `NodeName` line except its names and `Gres`.
-fn convert_node(record: &Record<'_>, notes: &mut Vec<Note>) -> Node {
+fn convert_node(record: &Record<'_>, notes: &mut Vec<ImportNote>) -> Node {
     let sockets = total_sockets(record, notes);
     let cores = carry_number(record, "cores", 1, notes);
     let threads = carry_number(record, "threads", 1, notes);
@@ -131,17 +131,17 @@ fn convert_node(record: &Record<'_>, notes: &mut Vec<Note>) -> Node {
         ..Node::default()
     };
     if let Some(features) = record.settings.get("features") {
-        notes.push(features.note(Fate::Carried, "node.features"));
+        notes.push(features.note(ImportOutcome::Carried, "node.features"));
         node.features = features.list().map(str::to_owned).collect();
     }
     node
 }
 
 /// Returns `Sockets`, which covers all boards, or else `SocketsPerBoard` times `Boards`.
-fn total_sockets(record: &Record<'_>, notes: &mut Vec<Note>) -> Option<u32> {
+fn total_sockets(record: &Record<'_>, notes: &mut Vec<ImportNote>) -> Option<u32> {
     if record.settings.get("sockets").is_some_and(|sockets| sockets.is("Sockets")) {
         if let Some(boards) = record.settings.get("boards") {
-            notes.push(boards.note(Fate::NotNeeded, REPLACED));
+            notes.push(boards.note(ImportOutcome::NotNeeded, REPLACED));
         }
         return carry_number(record, "sockets", 1, notes);
     }
@@ -152,7 +152,7 @@ fn total_sockets(record: &Record<'_>, notes: &mut Vec<Note>) -> Option<u32> {
 
 /// Parses the setting stored under `key` as a number of at least `min`, and adds its note. Returns `None` if the
 /// setting is absent or invalid.
-fn carry_number(record: &Record<'_>, key: &str, min: u32, notes: &mut Vec<Note>) -> Option<u32> {
+fn carry_number(record: &Record<'_>, key: &str, min: u32, notes: &mut Vec<ImportNote>) -> Option<u32> {
     let setting = record.settings.get(key)?;
     let parsed = match setting.number::<u32>() {
         Ok(number) if number < min => Err(format!("it has to be at least {min}")),

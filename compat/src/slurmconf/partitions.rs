@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Fate, Note,
+    ImportNote, ImportOutcome,
     keys::{ANYWAY, NO_POWER_SAVING, NO_TOPOLOGY, PER_CPU_LIMIT},
     lines::Line,
     nodes::{NODES_MAX, Node},
@@ -111,7 +111,11 @@ pub type Partition = (String, Vec<(&'static str, Value)>);
 const NAMES_MAX: u64 = 64 * NODES_MAX;
 
 /// Returns the partitions in the order of the file. `sets` returns the host list of the `NodeSet` with a given name.
-pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: &mut Vec<Note>) -> Vec<Partition> {
+pub fn partitions(
+    lines: &[Line],
+    sets: &dyn Fn(&str) -> Option<String>,
+    notes: &mut Vec<ImportNote>,
+) -> Vec<Partition> {
     let records = records(lines, "PartitionName", target_of, notes);
     // If several partitions claim to be the default, the last one is.
     let default_index = records.iter().rposition(|record| record.settings.get("default").is_some_and(is_yes));
@@ -119,7 +123,7 @@ pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: 
         && let Some(first) = records.first()
     {
         let text = "no partition is the default, so jobs that name none go to this one, where Slurm refuses them";
-        notes.push(first.name.note(Fate::NotCarried, text));
+        notes.push(first.name.note(ImportOutcome::NotCarried, text));
     }
     let mut expander = HostExpander { sets, budget: NAMES_MAX };
     let mut partitions = Vec::new();
@@ -127,10 +131,10 @@ pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: 
     for (index, record) in records.iter().enumerate() {
         let keys = convert_partition(record, default_index == Some(index), &mut expander, notes);
         if seen.insert(record.name.value) {
-            notes.push(record.name.note(Fate::Carried, "partition.name"));
+            notes.push(record.name.note(ImportOutcome::Carried, "partition.name"));
             partitions.push((record.name.value.to_owned(), keys));
         } else {
-            notes.push(record.name.note(Fate::Wrong, "it is named twice; the first counts"));
+            notes.push(record.name.note(ImportOutcome::Wrong, "it is named twice; the first counts"));
         }
     }
     partitions
@@ -145,7 +149,7 @@ fn convert_partition(
     record: &Record<'_>,
     is_default: bool,
     expander: &mut HostExpander<'_>,
-    notes: &mut Vec<Note>,
+    notes: &mut Vec<ImportNote>,
 ) -> Vec<(&'static str, Value)> {
     let mut keys = Vec::new();
     // A partition without `Nodes` has no nodes in Slurm, but would have all of them in gpunion.
@@ -160,7 +164,7 @@ fn convert_partition(
             _ => false,
         };
         if is_replaced {
-            notes.push(setting.note(Fate::NotNeeded, REPLACED));
+            notes.push(setting.note(ImportOutcome::NotNeeded, REPLACED));
             continue;
         }
         if kind == ValueKind::Sharing && !setting.says(&["EXCLUSIVE"]) {
@@ -168,7 +172,7 @@ fn convert_partition(
             continue;
         }
         let Some(converted) = convert_value(kind, setting, expander).transpose() else {
-            notes.push(setting.note(Fate::NotNeeded, ANYWAY));
+            notes.push(setting.note(ImportOutcome::NotNeeded, ANYWAY));
             continue;
         };
         let targets = if key == PRIORITY { vec!["priority_job_factor", "priority_tier"] } else { vec![key] };
@@ -183,12 +187,12 @@ fn convert_partition(
 }
 
 /// Returns the name under which [`records`] stores a partition's setting, or the note for one that is not converted.
-fn target_of(setting: &Setting<'_>) -> Result<&'static str, Note> {
+fn target_of(setting: &Setting<'_>) -> Result<&'static str, ImportNote> {
     match (look_up(CARRIED, setting), look_up(NOT_CARRIED, setting)) {
         (Some(("def_mem_per_cpu" | "def_mem_per_node", _)), _) => Ok(DEFAULT_MEMORY),
         (Some((key, _)), _) => Ok(key),
         (_, Some(advice)) => Err(setting.left_out(advice)),
-        _ => Err(setting.note(Fate::Wrong, "a partition has no such parameter")),
+        _ => Err(setting.note(ImportOutcome::Wrong, "a partition has no such parameter")),
     }
 }
 
@@ -264,7 +268,7 @@ pub(super) fn preempt_mode(text: &str) -> Result<Value, String> {
 pub(super) fn node_sets<'a>(
     lines: &'a [Line],
     nodes: &[(String, Node)],
-    notes: &mut Vec<Note>,
+    notes: &mut Vec<ImportNote>,
 ) -> BTreeMap<&'a str, String> {
     let mut by_feature: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (host, node) in nodes {
@@ -294,7 +298,7 @@ pub(super) fn node_sets<'a>(
             members.extend(setting.carry("partition.nodes", hosts, notes).unwrap_or_default());
         }
         if let Some(name) = setting::of(line).next() {
-            notes.push(name.note(Fate::NotNeeded, "partitions list its nodes; commands do not know its name"));
+            notes.push(name.note(ImportOutcome::NotNeeded, "partitions list its nodes; commands do not know its name"));
         }
     }
     sets.into_iter().map(|(name, hosts)| (name, hostlist::compress(hosts))).collect()

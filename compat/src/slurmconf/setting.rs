@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fate, Note, keys, lines::Line};
+use super::{ImportNote, ImportOutcome, keys, lines::Line};
 use crate::text::hostlist::Hostlist;
 
 /// One `Key=Value`, with the line that contains it. Errors of its methods are texts for the report.
@@ -69,21 +69,21 @@ impl Setting<'_> {
         Ok(hosts.iter().collect())
     }
 
-    pub fn note(&self, fate: Fate, text: impl Into<String>) -> Note {
+    pub fn note(&self, fate: ImportOutcome, text: impl Into<String>) -> ImportNote {
         let setting = format!("{}={}", self.key, self.value);
-        Note { file: self.line.file.clone(), line: self.line.number, setting, fate, text: text.into() }
+        ImportNote { file: self.line.file.clone(), line: self.line.number, setting, fate, text: text.into() }
     }
 
     /// Adds a note that the setting became the key `target`, or that it is wrong if `parsed` is an error. Returns the
     /// parsed value.
-    pub fn carry<T>(&self, target: &str, parsed: Result<T, String>, notes: &mut Vec<Note>) -> Option<T> {
+    pub fn carry<T>(&self, target: &str, parsed: Result<T, String>, notes: &mut Vec<ImportNote>) -> Option<T> {
         match parsed {
             Ok(value) => {
-                notes.push(self.note(Fate::Carried, target));
+                notes.push(self.note(ImportOutcome::Carried, target));
                 Some(value)
             }
             Err(reason) => {
-                notes.push(self.note(Fate::Wrong, reason));
+                notes.push(self.note(ImportOutcome::Wrong, reason));
                 None
             }
         }
@@ -91,9 +91,13 @@ impl Setting<'_> {
 
     /// Returns the note for a setting without an equivalent: `advice`, unless the value describes what gpunion does
     /// anyway.
-    pub fn left_out(&self, advice: &str) -> Note {
+    pub fn left_out(&self, advice: &str) -> ImportNote {
         let is_usual = keys::is_usual(self.key, self.value);
-        if is_usual { self.note(Fate::NotNeeded, keys::ANYWAY) } else { self.note(Fate::NotCarried, advice) }
+        if is_usual {
+            self.note(ImportOutcome::NotNeeded, keys::ANYWAY)
+        } else {
+            self.note(ImportOutcome::NotCarried, advice)
+        }
     }
 }
 
@@ -117,8 +121,8 @@ pub(super) struct Record<'a> {
 pub(super) fn records<'a>(
     lines: &'a [Line],
     kind: &str,
-    target_of: impl Fn(&Setting<'a>) -> Result<&'static str, Note>,
-    notes: &mut Vec<Note>,
+    target_of: impl Fn(&Setting<'a>) -> Result<&'static str, ImportNote>,
+    notes: &mut Vec<ImportNote>,
 ) -> Vec<Record<'a>> {
     let mut records = Vec::new();
     let mut defaults = BTreeMap::new();
@@ -131,17 +135,17 @@ pub(super) fn records<'a>(
             match target_of(&setting) {
                 Ok(target) => {
                     if let Some(replaced) = own.insert(target, setting) {
-                        notes.push(replaced.note(Fate::NotNeeded, REPLACED));
+                        notes.push(replaced.note(ImportOutcome::NotNeeded, REPLACED));
                     }
                 }
                 Err(note) => notes.push(note),
             }
         }
         if name.says(&["DEFAULT"]) {
-            notes.push(name.note(Fate::Carried, "the lines that follow"));
+            notes.push(name.note(ImportOutcome::Carried, "the lines that follow"));
             for (target, setting) in &own {
                 if let Some(replaced) = unused_defaults.insert(target, *setting) {
-                    notes.push(replaced.note(Fate::NotNeeded, REPLACED));
+                    notes.push(replaced.note(ImportOutcome::NotNeeded, REPLACED));
                 }
             }
             defaults.extend(own);
@@ -153,6 +157,6 @@ pub(super) fn records<'a>(
             records.push(Record { name, settings });
         }
     }
-    notes.extend(unused_defaults.values().map(|setting| setting.note(Fate::NotNeeded, REPLACED)));
+    notes.extend(unused_defaults.values().map(|setting| setting.note(ImportOutcome::NotNeeded, REPLACED)));
     records
 }

@@ -4,10 +4,10 @@ use super::report;
 use crate::{
     format::{SortField, sort_fields},
     option::{
-        Bad, Command, Context, Given, OptionError, Row, Show, Source,
+        Command, Context, GivenOption, OptionError, Row, Show, Source,
         Support::{Done, Harmless},
         Takes::{Nothing, Perhaps, Value},
-        list, man,
+        ValueError, list, man,
         rows::{common, define_row},
     },
     text::jobid,
@@ -66,19 +66,19 @@ pub static ROWS: &[Row<Options>] = &[
     row("weights", Some('w'), Nothing, &[], Done, |o, _| { o.weights = true; Ok(()) }, "the weight of each factor"),
 ];
 
-fn add_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn add_jobs(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     for part in jobid::split(given.value).filter(|part| !part.is_empty()) {
-        let named = jobid::parse(part).ok_or_else(|| Bad::Plain(format!("Invalid job id: {part}")))?;
+        let named = jobid::parse(part).ok_or_else(|| ValueError::Plain(format!("Invalid job id: {part}")))?;
         // The components of a heterogeneous job have consecutive ids.
         options.jobs.push(named.job.saturating_add(named.component.unwrap_or(0)));
     }
     Ok(())
 }
 
-fn set_sort(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_sort(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     options.sort = sort_fields(given.value);
     match options.sort.iter().find(|field| report::by_letter(field.letter).is_none()) {
-        Some(field) => Err(Bad::Plain(format!("Invalid sort specification: {}", field.letter))),
+        Some(field) => Err(ValueError::Plain(format!("Invalid sort specification: {}", field.letter))),
         None => Ok(()),
     }
 }

@@ -11,7 +11,7 @@ use gpun_core::{
 use super::options::Options;
 use crate::{
     format::{
-        Key, Report, compare_keys,
+        CommandOutput, SortKey, compare_keys,
         job::NULL,
         letter_list,
         template::{Source, Template},
@@ -158,18 +158,18 @@ impl Line<'_> {
         }
     }
 
-    fn key(&self, letter: char) -> Key {
+    fn key(&self, letter: char) -> SortKey {
         match letter {
-            'i' => Key::unsigned(self.view.job.0.into()),
-            'N' => Key::Number(self.view.nice.into()),
-            'y' | 'Y' => Key::unsigned(self.view.priority.into()),
+            'i' => SortKey::unsigned(self.view.job.0.into()),
+            'N' => SortKey::Number(self.view.nice.into()),
+            'y' | 'Y' => SortKey::unsigned(self.view.priority.into()),
             't' | 'T' => {
                 let all = self.weights.tres.iter().zip(&self.factors.tres);
-                Key::unsigned(all.map(|((_, weight), value)| u64::from(*weight) * value).sum())
+                SortKey::unsigned(all.map(|((_, weight), value)| u64::from(*weight) * value).sum())
             }
             _ => match factor(letter, self.weights, self.factors) {
-                Some((_, value)) => Key::unsigned(value),
-                None => Key::Text(self.text(letter)),
+                Some((_, value)) => SortKey::unsigned(value),
+                None => SortKey::Text(self.text(letter)),
             },
         }
     }
@@ -183,8 +183,8 @@ fn is_selected(options: &Options, view: &PriorityView) -> bool {
 }
 
 /// Returns the output of `sprio`. `views` must be sorted by job id, which is the default order.
-pub fn report(options: &Options, views: &[PriorityView], weights: &Weights, cluster: &str) -> Report {
-    let mut out = Report::default();
+pub fn report(options: &Options, views: &[PriorityView], weights: &Weights, cluster: &str) -> CommandOutput {
+    let mut out = CommandOutput::default();
     if views.is_empty() && !options.jobs.is_empty() && !options.weights {
         out.stdout.push_str("Unable to find jobs matching user/id(s) specified\n");
         return out;
@@ -193,7 +193,7 @@ pub fn report(options: &Options, views: &[PriorityView], weights: &Weights, clus
     let mut lines = Vec::new();
     for view in views.iter().filter(|view| is_selected(options, view)) {
         let line = Line { view, factors: view.factors.as_ref().unwrap_or(&no_factors), weights, cluster };
-        let keys: Vec<Key> = options.sort.iter().map(|field| line.key(field.letter)).collect();
+        let keys: Vec<SortKey> = options.sort.iter().map(|field| line.key(field.letter)).collect();
         lines.push((keys, line));
     }
     lines.sort_by(|a, b| compare_keys(&a.0, &b.0, &options.sort));

@@ -4,7 +4,7 @@ use gpun_core::TimeMs;
 
 use crate::{
     format::{
-        Key, Shown,
+        FormatContext, SortKey,
         job::{JobRow, NULL, exit_code, features, or_null, or_star, qos},
     },
     names::{job_state, reason},
@@ -22,10 +22,10 @@ pub struct Field {
     pub name: &'static str,
     pub header: &'static str,
     /// Formats the field's value.
-    pub value: fn(&JobRow<'_>, &Shown<'_>) -> String,
+    pub value: fn(&JobRow<'_>, &FormatContext<'_>) -> String,
 }
 
-type FormatFn = fn(&JobRow<'_>, &Shown<'_>) -> String;
+type FormatFn = fn(&JobRow<'_>, &FormatContext<'_>) -> String;
 
 const fn field(letter: char, name: &'static str, header: &'static str, value: FormatFn) -> Field {
     Field { letter: Some(letter), name, header, value }
@@ -50,7 +50,7 @@ fn or_na(text: Option<String>) -> String {
 }
 
 /// Returns `%R`: the job's nodes, or its reason in parentheses.
-fn reason_list(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+fn reason_list(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
     let job = &row.view.job;
     let state_shows_nodes = matches!(job_state::base(job.state).compact, "R" | "S" | "CD" | "TO");
     if (row.has_run() && state_shows_nodes) || job.is_completing() || job.is_requeuing() {
@@ -60,21 +60,21 @@ fn reason_list(row: &JobRow<'_>, _: &Shown<'_>) -> String {
     }
 }
 
-fn batch_host(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+fn batch_host(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
     match row.view.nodes.first() {
         Some(node) if row.has_run() => node.clone(),
         _ => "n/a".to_owned(),
     }
 }
 
-fn max_nodes(row: &JobRow<'_>, _: &Shown<'_>) -> String {
+fn max_nodes(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
     match row.view.job.spec.nodes_max {
         Some(max) if !row.has_run() => max.to_string(),
         _ => row.node_count().to_string(),
     }
 }
 
-/// Every field, in the order of `--helpFormat`. In the closures, `r` is the [`JobRow`] and `s` the [`Shown`].
+/// Every field, in the order of `--helpFormat`. In the closures, `r` is the [`JobRow`] and `s` the [`FormatContext`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     field('a', "Account", "ACCOUNT", |r, _| or_null(r.view.job.spec.account.as_deref())),
@@ -200,7 +200,7 @@ pub static FIELDS: &[Field] = &[
 const ALIASES: &[(&str, &str)] =
     &[("gres", "tres-per-node"), ("Shared", "OverSubscribe"), ("JobArrayID", "JobArrayId")];
 
-fn pending_s(row: &JobRow<'_>, shown: &Shown<'_>) -> u64 {
+fn pending_s(row: &JobRow<'_>, shown: &FormatContext<'_>) -> u64 {
     let started = if row.has_run() { row.start() } else { None };
     started.unwrap_or_else(|| shown.now()).since_s(row.view.job.submitted)
 }
@@ -218,40 +218,40 @@ pub fn by_name(name: &str) -> Option<usize> {
 }
 
 /// Returns the sort key of a time. A missing time sorts last.
-fn time_key(time: Option<TimeMs>) -> Key {
-    Key::unsigned(time.map_or(u64::MAX, |time| time.0))
+fn time_key(time: Option<TimeMs>) -> SortKey {
+    SortKey::unsigned(time.map_or(u64::MAX, |time| time.0))
 }
 
 /// Returns a job's sort key for a letter, or `None` if `squeue` cannot sort by that letter.
-pub fn key(letter: char, row: &JobRow<'_>, shown: &Shown<'_>) -> Option<Key> {
+pub fn key(letter: char, row: &JobRow<'_>, shown: &FormatContext<'_>) -> Option<SortKey> {
     let job = &row.view.job;
     Some(match letter {
         'i' => {
             let (id, task) = row.id_key();
-            Key::Pair(id, task)
+            SortKey::Pair(id, task)
         }
-        'A' => Key::unsigned(u64::from(job.id.0)),
-        'F' => Key::unsigned(row.id_key().0.unsigned_abs()),
-        'K' => Key::Number(row.id_key().1),
-        'C' => Key::unsigned(row.cpu_count()),
-        'c' => Key::unsigned(row.min_cpus()),
-        'D' => Key::unsigned(u64::from(row.node_count())),
-        'd' => Key::unsigned(job.spec.tmp_disk.map_or(0, |size| size.0)),
+        'A' => SortKey::unsigned(u64::from(job.id.0)),
+        'F' => SortKey::unsigned(row.id_key().0.unsigned_abs()),
+        'K' => SortKey::Number(row.id_key().1),
+        'C' => SortKey::unsigned(row.cpu_count()),
+        'c' => SortKey::unsigned(row.min_cpus()),
+        'D' => SortKey::unsigned(u64::from(row.node_count())),
+        'd' => SortKey::unsigned(job.spec.tmp_disk.map_or(0, |size| size.0)),
         'e' => time_key(row.end()),
-        'G' => Key::unsigned(u64::from(job.owner.gid)),
-        'l' => Key::unsigned(job.time_limit.seconds().unwrap_or(u64::MAX)),
-        'L' => Key::unsigned(
+        'G' => SortKey::unsigned(u64::from(job.owner.gid)),
+        'l' => SortKey::unsigned(job.time_limit.seconds().unwrap_or(u64::MAX)),
+        'L' => SortKey::unsigned(
             job.time_limit.seconds().map_or(u64::MAX, |limit_s| limit_s.saturating_sub(row.used_s(shown))),
         ),
-        'M' => Key::unsigned(row.used_s(shown)),
-        'm' => Key::unsigned(row.min_memory(shown).1),
-        'p' | 'Q' => Key::unsigned(u64::from(job.priority)),
+        'M' => SortKey::unsigned(row.used_s(shown)),
+        'm' => SortKey::unsigned(row.min_memory(shown).1),
+        'p' | 'Q' => SortKey::unsigned(u64::from(job.priority)),
         'S' => time_key(row.start()),
-        't' | 'T' => Key::unsigned(u64::from(job_state::rank(job))),
-        'U' => Key::unsigned(u64::from(job.owner.uid)),
-        'V' => Key::unsigned(job.submitted.0),
-        'y' => Key::Number(i64::from(job.spec.nice)),
+        't' | 'T' => SortKey::unsigned(u64::from(job_state::rank(job))),
+        'U' => SortKey::unsigned(u64::from(job.owner.uid)),
+        'V' => SortKey::unsigned(job.submitted.0),
+        'y' => SortKey::Number(i64::from(job.spec.nice)),
         'o' | 'E' => return None,
-        other => Key::Text((FIELDS.get(by_letter(other)?)?.value)(row, shown)),
+        other => SortKey::Text((FIELDS.get(by_letter(other)?)?.value)(row, shown)),
     })
 }

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::{
     format::{
-        Shown,
+        FormatContext,
         job::{JobRow, features, qos},
-        json::{association_id, bare, count, endless, exit_value, limit, number, time, with, words},
+        json::{association_id, comma_list, count, exit_value, infinite, limit, merge, null_to_empty, number, time},
     },
     names::{job_state, reason},
     submit::mail,
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Returns a job in the shape of Slurm's data parser.
-pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
+pub fn job(view: &JobView, shown: &FormatContext<'_>) -> Value {
     let row = JobRow::new(view);
     let job = &view.job;
     let spec = &job.spec;
@@ -43,12 +43,12 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "array_max_tasks": number(Some(row.throttle().map_or(0, u64::from))),
         "array_task_string": pending_tasks(&row),
         "association_id": association_id(job),
-        "batch_features": words(&spec.batch_features),
+        "batch_features": comma_list(&spec.batch_features),
         "batch_flag": spec.client.is_none(),
         "batch_host": run.and_then(|_| view.nodes.first().cloned()).unwrap_or_default(),
         "billable_tres": json!({"set": run.is_some(), "infinite": false, "number": run.map_or(0.0, |run| run.cpus() as f64)}),
         "burst_buffer": "", "burst_buffer_state": "", "cluster": shown.cluster, "cluster_features": "",
-        "command": bare(row.command()), "comment": spec.comment.clone().unwrap_or_default(),
+        "command": null_to_empty(row.command()), "comment": spec.comment.clone().unwrap_or_default(),
         "container": spec.container_image.clone().unwrap_or_default(), "container_id": "",
         "contiguous": spec.contiguous, "core_spec": 0, "thread_spec": 32766,
         "cores_per_socket": count(spec.layout.cores_per_socket),
@@ -57,11 +57,11 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "cpu_frequency_minimum": number(None), "cpu_frequency_maximum": number(None),
         "cpu_frequency_governor": number(None),
         "cron": "", "current_working_directory": spec.work_dir,
-        "deadline": time(spec.deadline), "delay_boot": number(Some(0)), "dependency": bare(row.dependency()),
+        "deadline": time(spec.deadline), "delay_boot": number(Some(0)), "dependency": null_to_empty(row.dependency()),
         "derived_exit_code": exit_value(job.exit), "exit_code": exit_value(job.exit),
         "eligible_time": time(row.eligible()), "end_time": time(row.end()),
         "excluded_nodes": hostlist::compress(&spec.exclude), "extra": spec.extra.clone().unwrap_or_default(),
-        "failed_node": "", "features": bare(features(&row)),
+        "failed_node": "", "features": null_to_empty(features(&row)),
         "federation_origin": "", "federation_siblings_active": "", "federation_siblings_viable": "",
         "flags": flags(&row), "gres_detail": run.map(gres_detail).unwrap_or_default(),
         "group_id": job.owner.gid, "group_name": job.owner.group,
@@ -74,7 +74,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
     });
     let second_half = json!({
         "last_sched_evaluation": time(view.last_evaluated),
-        "licenses": bare(row.licenses()),
+        "licenses": null_to_empty(row.licenses()),
         "mail_type": mail_types.split(',').filter(|word| !word.is_empty()).map(mail_word).collect::<Vec<_>>(),
         "mail_user": spec.mail.as_ref().and_then(|mail| mail.to.clone()).unwrap_or_else(|| job.owner.user.clone()),
         "max_cpus": number(Some(0)), "max_nodes": number(Some(spec.nodes_max.map_or(0, u64::from))),
@@ -87,7 +87,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "partition": row.partition(), "power": {"flags": []},
         "pre_sus_time": number(Some(job.suspension.map_or(0, |record| record.ran_s))),
         "preempt_time": time(job.preempted.map(|record| record.since)), "preemptable_time": time(row.start()),
-        "prefer": words(&spec.prefer), "priority": number(Some(u64::from(job.priority))), "priority_by_partition": [],
+        "prefer": comma_list(&spec.prefer), "priority": number(Some(u64::from(job.priority))), "priority_by_partition": [],
         "profile": ["NOT_SET"], "qos": qos(&row), "reboot": false,
         "required_nodes": hostlist::compress(&spec.node_list), "required_switches": 0,
         "requeue": job.may_requeue(), "resize_time": number(Some(0)), "restart_cnt": row.restarts(),
@@ -101,9 +101,9 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "state_reason": reason::word(view), "submit_time": time(Some(job.submitted)),
         "suspend_time": time(job.suspension.map(|record| record.changed)), "system_comment": "",
         "tasks": number(Some(row.task_count())), "tasks_per_board": number(Some(0)),
-        "tasks_per_core": spec.layout.ntasks_per_core.map_or_else(endless, |n| count(Some(n))),
+        "tasks_per_core": spec.layout.ntasks_per_core.map_or_else(infinite, |n| count(Some(n))),
         "tasks_per_node": number(Some(spec.ntasks_per_node.map_or(0, u64::from))),
-        "tasks_per_socket": spec.layout.ntasks_per_socket.map_or_else(endless, |n| count(Some(n))),
+        "tasks_per_socket": spec.layout.ntasks_per_socket.map_or_else(infinite, |n| count(Some(n))),
         "tasks_per_tres": number(Some(spec.ntasks_per_gpu.map_or(0, u64::from))),
         "threads_per_core": count(spec.layout.threads_per_core),
         "time_limit": limit(job.time_limit), "time_minimum": spec.time_min.map_or_else(|| number(Some(0)), limit),
@@ -114,7 +114,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "tres_per_task": row.tres_per_task().unwrap_or_default(),
         "user_id": job.owner.uid, "user_name": job.owner.user, "wckey": spec.wckey.clone().unwrap_or_default(),
     });
-    with(first_half, second_half)
+    merge(first_half, second_half)
 }
 
 /// Returns the pending tasks of an array with their throttle, such as `0-9%2`, or an empty string.

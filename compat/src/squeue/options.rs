@@ -4,10 +4,10 @@ use crate::{
     format::json::Syntax,
     names::job_state,
     option::{
-        Bad, Command, Given, List, Row, Show,
+        Command, GivenOption, List, Row, Show,
         Support::{Done, Harmless},
         Takes::{Nothing, Perhaps, Value},
-        list, man,
+        ValueError, list, man,
         rows::{common, define_row},
     },
     text::jobid::{self, Selector},
@@ -73,43 +73,43 @@ impl Options {
 
 define_row!(Options, man::SQUEUE);
 
-fn set_jobs(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_jobs(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     // A missing or empty list selects every job.
     if given.value.is_empty() {
         return Ok(());
     }
     let mut selectors = Vec::new();
     for id in jobid::split(given.value) {
-        selectors.push(jobid::parse(id).ok_or_else(|| Bad::Plain(format!("Invalid job id: {id}")))?);
+        selectors.push(jobid::parse(id).ok_or_else(|| ValueError::Plain(format!("Invalid job id: {id}")))?);
     }
     options.jobs = Some(selectors);
     Ok(())
 }
 
-fn set_states(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_states(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     options.states = job_state::Filter::parse(given.value)
-        .map_err(|error| Bad::Plain(format!("{error}\nValid job states include: {}", job_state::list())))?;
+        .map_err(|error| ValueError::Plain(format!("{error}\nValid job states include: {}", job_state::list())))?;
     Ok(())
 }
 
-fn set_iterate(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_iterate(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let Ok(seconds @ 1..) = given.value.parse::<u32>() else {
-        return Err(Bad::Plain(format!("--iterate={}", given.value)));
+        return Err(ValueError::Plain(format!("--iterate={}", given.value)));
     };
     options.iterate_s = Some(seconds);
     Ok(())
 }
 
-fn set_nodes(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_nodes(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     options.nodes = crate::text::hostlist::expand(given.value)
-        .map_err(|_| Bad::Plain(format!("'{}' invalid entry for --nodelist", given.value)))?;
+        .map_err(|_| ValueError::Plain(format!("'{}' invalid entry for --nodelist", given.value)))?;
     Ok(())
 }
 
-fn set_steps(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_steps(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let ids = jobid::split(given.value).filter(|id| !id.is_empty());
     let selectors: Option<Vec<Selector>> = ids.map(jobid::parse).collect();
-    options.steps = Some(selectors.ok_or_else(|| Bad::Plain(format!("Invalid job_step id: {}", given.value)))?);
+    options.steps = Some(selectors.ok_or_else(|| ValueError::Plain(format!("Invalid job_step id: {}", given.value)))?);
     Ok(())
 }
 

@@ -14,7 +14,10 @@ use super::{
     options::Options,
 };
 use crate::{
-    format::{Key, Report, Shown, SortField, job::JobRow, letter_list, name_list, sort_fields, template::Template},
+    format::{
+        CommandOutput, FormatContext, SortField, SortKey, job::JobRow, letter_list, name_list, sort_fields,
+        template::Template,
+    },
     names::job_state,
     option::List,
     text::{jobid::Selector, moment},
@@ -132,7 +135,7 @@ pub fn template(options: &Options) -> Template {
 }
 
 /// Returns the output of `squeue` for these records.
-pub fn report(views: &[JobView], options: &Options, caller: Caller<'_>, shown: &Shown<'_>) -> Report {
+pub fn report(views: &[JobView], options: &Options, caller: Caller<'_>, shown: &FormatContext<'_>) -> CommandOutput {
     let mut listing = Listing::new(options, caller);
     for view in views {
         listing.add(view, shown);
@@ -170,15 +173,15 @@ fn ordered_bytes(number: i64) -> [u8; 8] {
 }
 
 impl Lines {
-    fn add_key(&mut self, key: &Key, reverse: bool) {
+    fn add_key(&mut self, key: &SortKey, reverse: bool) {
         let start = self.keys.len();
         match key {
-            Key::Number(number) => self.keys.extend(ordered_bytes(*number)),
-            Key::Pair(first, second) => {
+            SortKey::Number(number) => self.keys.extend(ordered_bytes(*number)),
+            SortKey::Pair(first, second) => {
                 self.keys.extend([ordered_bytes(*first), ordered_bytes(*second)].as_flattened())
             }
             // UTF-8 has no byte 255, so adding 1 frees 0 as a terminator, which sorts a text before its extensions.
-            Key::Text(text) => self.keys.extend(text.bytes().map(|byte| byte + 1).chain([0])),
+            SortKey::Text(text) => self.keys.extend(text.bytes().map(|byte| byte + 1).chain([0])),
         }
         if reverse {
             for byte in &mut self.keys[start..] {
@@ -209,7 +212,7 @@ impl<'a> Listing<'a> {
     }
 
     /// Adds the lines of a record, if it passes the filters.
-    pub fn add(&mut self, view: &JobView, shown: &Shown<'_>) {
+    pub fn add(&mut self, view: &JobView, shown: &FormatContext<'_>) {
         if self.unsortable.is_some() || !matches(view, self.options, self.caller) {
             return;
         }
@@ -222,7 +225,7 @@ impl<'a> Listing<'a> {
                 }
             }
             let (id, task) = row.id_key();
-            lines.add_key(&Key::Pair(id, task), false);
+            lines.add_key(&SortKey::Pair(id, task), false);
             lines.ends.extend([lines.keys.len() as u64, lines.text.len() as u64]);
         }
     }
@@ -243,8 +246,8 @@ impl<'a> Listing<'a> {
     }
 
     /// Returns the output of `squeue`, sorted by the sort fields and then by job id.
-    pub fn finish(self, shown: &Shown<'_>) -> Report {
-        let mut out = Report::default();
+    pub fn finish(self, shown: &FormatContext<'_>) -> CommandOutput {
+        let mut out = CommandOutput::default();
         if self.options.long {
             out.stdout.push_str(&format!("{}\n", moment::headline(shown.now_s, shown.zone)));
         }
@@ -283,17 +286,20 @@ mod tests {
 
     #[test]
     fn bytes_are_in_the_order_of_their_keys() {
-        let texts = ["", "\0", "a", "a\0", "a\u{1}", "ab", "b", "\u{10ffff}"].map(|text| Key::Text(text.into()));
+        let texts = ["", "\0", "a", "a\0", "a\u{1}", "ab", "b", "\u{10ffff}"].map(|text| SortKey::Text(text.into()));
         let numbers = [i64::MIN, -256, -1, 0, 1, 255, 256, i64::MAX];
-        let rows = |first: &[Key]| -> Vec<[Key; 2]> {
-            first.iter().flat_map(|key| numbers.map(|number| [key.clone(), Key::Pair(number / 256, number)])).collect()
+        let rows = |first: &[SortKey]| -> Vec<[SortKey; 2]> {
+            first
+                .iter()
+                .flat_map(|key| numbers.map(|number| [key.clone(), SortKey::Pair(number / 256, number)]))
+                .collect()
         };
-        for (rows, order) in [rows(&texts), rows(&numbers.map(Key::Number))]
+        for (rows, order) in [rows(&texts), rows(&numbers.map(SortKey::Number))]
             .iter()
             .flat_map(|rows| ["a,b", "-a,b", "a,-b"].map(|order| (rows, order)))
         {
             let fields = sort_fields(order);
-            let bytes = |row: &[Key; 2]| {
+            let bytes = |row: &[SortKey; 2]| {
                 let mut lines = Lines::default();
                 for (key, field) in row.iter().zip(&fields) {
                     lines.add_key(key, field.reverse);

@@ -5,16 +5,19 @@ use serde_json::{Value, json};
 
 use super::options::Options;
 use crate::{
-    format::{Key, Report, Shown, compare_keys, job::NULL, letter_list, name_list, sort_fields, template::Template},
+    format::{
+        CommandOutput, FormatContext, SortKey, compare_keys, job::NULL, letter_list, name_list, sort_fields,
+        template::Template,
+    },
     option::List,
-    scontrol::step::{Running, limit},
+    scontrol::step::{RunningStep, limit},
     text::{hostlist, moment, time},
 };
 
 const DEFAULT_FORMAT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
 const DEFAULT_SORT: &str = "P,i";
 
-type FormatFn = fn(&Running<'_>, &Shown<'_>) -> String;
+type FormatFn = fn(&RunningStep<'_>, &FormatContext<'_>) -> String;
 
 /// A field that `squeue` can print for a step.
 struct StepField {
@@ -30,38 +33,38 @@ const fn field(letter: Option<char>, name: &'static str, header: &'static str, v
     StepField { letter, name, header, value }
 }
 
-fn job<'a>(row: &Running<'a>) -> &'a Job {
+fn job<'a>(row: &RunningStep<'a>) -> &'a Job {
     &row.0.view.job
 }
 
-fn step<'a>(row: &Running<'a>) -> &'a StepRecord {
+fn step<'a>(row: &RunningStep<'a>) -> &'a StepRecord {
     row.1
 }
 
 /// Returns the step's id as it is printed, such as `7_3.0`.
-fn step_id<'a>(row: &'a Running<'_>) -> &'a str {
+fn step_id<'a>(row: &'a RunningStep<'_>) -> &'a str {
     &row.2
 }
 
-fn partition(row: &Running<'_>) -> String {
+fn partition(row: &RunningStep<'_>) -> String {
     job(row).run.as_ref().map(|run| run.partition.clone()).unwrap_or_default()
 }
 
-fn used_s(row: &Running<'_>, shown: &Shown<'_>) -> u64 {
+fn used_s(row: &RunningStep<'_>, shown: &FormatContext<'_>) -> u64 {
     shown.now().since_s(step(row).started)
 }
 
-fn null(_: &Running<'_>, _: &Shown<'_>) -> String {
+fn null(_: &RunningStep<'_>, _: &FormatContext<'_>) -> String {
     NULL.to_owned()
 }
 
 /// Formats the generic resources of a step, summed over its nodes.
-fn gres(row: &Running<'_>, _: &Shown<'_>) -> String {
+fn gres(row: &RunningStep<'_>, _: &FormatContext<'_>) -> String {
     let all = step(row).gres.iter().map(|(name, count)| format!("gres/{name}:{count}"));
     all.reduce(|a, b| format!("{a},{b}")).unwrap_or_else(|| NULL.to_owned())
 }
 
-/// Every field, in the order of `--helpFormat`. In the closures, `r` is the step's row and `s` the [`Shown`].
+/// Every field, in the order of `--helpFormat`. In the closures, `r` is the step's row and `s` the [`FormatContext`].
 #[rustfmt::skip]
 static FIELDS: &[StepField] = &[
     field(None, "ArrayJobId", "ARRAY_JOB_ID", |r, _| job(r).array_id().unwrap_or(job(r).id).to_string()),
@@ -110,27 +113,31 @@ fn template(options: &Options) -> Template {
 }
 
 /// Returns a step's sort key. As in Slurm, a letter that steps do not have leaves the order unchanged.
-fn key(letter: char, row: &Running<'_>, shown: &Shown<'_>) -> Key {
+fn key(letter: char, row: &RunningStep<'_>, shown: &FormatContext<'_>) -> SortKey {
     match letter {
         'i' => {
             let number = step_id(row).rsplit('.').next().and_then(|suffix| suffix.parse().ok());
-            Key::Pair(job(row).id.0.into(), number.unwrap_or(i64::MAX))
+            SortKey::Pair(job(row).id.0.into(), number.unwrap_or(i64::MAX))
         }
-        'A' => Key::unsigned(step(row).tasks.into()),
-        'l' => Key::unsigned(step(row).limit_s.unwrap_or(u64::MAX)),
-        'M' => Key::unsigned(used_s(row, shown)),
-        'S' => Key::unsigned(step(row).started.0),
-        'U' => Key::unsigned(job(row).owner.uid.into()),
-        other => Key::Text(by_letter(other).map(|index| field_text(index, row, shown)).unwrap_or_default()),
+        'A' => SortKey::unsigned(step(row).tasks.into()),
+        'l' => SortKey::unsigned(step(row).limit_s.unwrap_or(u64::MAX)),
+        'M' => SortKey::unsigned(used_s(row, shown)),
+        'S' => SortKey::unsigned(step(row).started.0),
+        'U' => SortKey::unsigned(job(row).owner.uid.into()),
+        other => SortKey::Text(by_letter(other).map(|index| field_text(index, row, shown)).unwrap_or_default()),
     }
 }
 
-fn field_text(index: usize, row: &Running<'_>, shown: &Shown<'_>) -> String {
+fn field_text(index: usize, row: &RunningStep<'_>, shown: &FormatContext<'_>) -> String {
     FIELDS.get(index).map(|field| (field.value)(row, shown)).unwrap_or_default()
 }
 
 /// Filters and sorts the steps. `--jobs` applies in addition to `--steps`, which the caller has applied.
-fn select_and_sort<'a>(mut rows: Vec<Running<'a>>, options: &Options, shown: &Shown<'_>) -> Vec<Running<'a>> {
+fn select_and_sort<'a>(
+    mut rows: Vec<RunningStep<'a>>,
+    options: &Options,
+    shown: &FormatContext<'_>,
+) -> Vec<RunningStep<'a>> {
     rows.retain(|row| {
         options
             .jobs
@@ -142,7 +149,7 @@ fn select_and_sort<'a>(mut rows: Vec<Running<'a>>, options: &Options, shown: &Sh
     let fields = sort_fields(options.sort.as_deref().unwrap_or(DEFAULT_SORT));
     let mut keyed = Vec::with_capacity(rows.len());
     for row in rows {
-        let keys: Vec<Key> = fields.iter().map(|field| key(field.letter, &row, shown)).collect();
+        let keys: Vec<SortKey> = fields.iter().map(|field| key(field.letter, &row, shown)).collect();
         keyed.push((keys, row));
     }
     keyed.sort_by(|a, b| compare_keys(&a.0, &b.0, &fields));
@@ -150,8 +157,8 @@ fn select_and_sort<'a>(mut rows: Vec<Running<'a>>, options: &Options, shown: &Sh
 }
 
 /// Returns the output of `squeue --steps`.
-pub fn report(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> Report {
-    let mut out = Report::default();
+pub fn report(rows: Vec<RunningStep<'_>>, options: &Options, shown: &FormatContext<'_>) -> CommandOutput {
+    let mut out = CommandOutput::default();
     let template = template(options);
     if options.long {
         out.stdout.push_str(&format!("{}\n", moment::headline(shown.now_s, shown.zone)));
@@ -169,11 +176,11 @@ pub fn report(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> R
 }
 
 /// Returns the steps that [`report`] would list, for `--json` and `--yaml`.
-pub fn values(rows: Vec<Running<'_>>, options: &Options, shown: &Shown<'_>) -> Vec<Value> {
+pub fn values(rows: Vec<RunningStep<'_>>, options: &Options, shown: &FormatContext<'_>) -> Vec<Value> {
     select_and_sort(rows, options, shown).iter().map(|row| step_json(row, shown)).collect()
 }
 
-fn step_json(row: &Running<'_>, shown: &Shown<'_>) -> Value {
+fn step_json(row: &RunningStep<'_>, shown: &FormatContext<'_>) -> Value {
     let step = step(row);
     let job = job(row);
     json!({

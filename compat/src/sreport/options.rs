@@ -4,13 +4,13 @@ use gpun_core::accounting::Tres;
 
 use crate::{
     option::{
-        Bad, Command, Context, Given, OptionError, Row, Show, Source,
+        Command, Context, GivenOption, OptionError, Row, Show, Source,
         Support::{Done, Harmless},
         Takes::{Nothing, Value},
-        list, man,
+        ValueError, list, man,
         rows::{common, define_row},
     },
-    sacctmgr::{limit, table::Style},
+    sacctmgr::{limit, table::TableStyle},
 };
 
 /// How times are printed.
@@ -51,7 +51,7 @@ pub struct Options {
     /// Omit the title and the headings.
     pub no_header: bool,
     pub resources: Resources,
-    pub style: Style,
+    pub style: TableStyle,
     pub time: TimeFormat,
     /// The operands, which [`super::query::Query::read`] parses.
     pub words: Vec<String>,
@@ -74,8 +74,8 @@ pub static ROWS: &[Row<Options>] = &[
     common!(help, Some('h'), show),
     common!(@usual "local", "there is one cluster", "this cluster only"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no title and no header lines"),
-    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable; Ok(()) }, "a `|` behind each field"),
-    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable2; Ok(()) }, "a `|` between fields"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.style = TableStyle::Parsable; Ok(()) }, "a `|` behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.style = TableStyle::Parsable2; Ok(()) }, "a `|` between fields"),
     row("quiet", Some('Q'), Nothing, &[], Harmless("only reports and errors are printed"), |_, _| Ok(()), "no messages but errors"),
     row("time", Some('t'), Value("format"), &[], Done, set_time_format, "Seconds, Minutes, Hours, Percent, SecPer, MinPer or HourPer"),
     row("tres", Some('T'), Value("names"), &["SREPORT_TRES"], Done, set_resources, "resources, such as cpu,mem,gres/gpu, or ALL"),
@@ -84,7 +84,7 @@ pub static ROWS: &[Row<Options>] = &[
     common!(version, show),
 ];
 
-fn set_time_format(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_time_format(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     let formats = [
         ("minutes", MINUTES, false),
         ("seconds", SECONDS, false),
@@ -95,12 +95,12 @@ fn set_time_format(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> 
         ("hourper", HOURS, true),
     ];
     let found = formats.into_iter().find(|(name, ..)| name.starts_with(&given.value.to_lowercase()));
-    let (_, unit, percent) = found.ok_or_else(|| Bad::Raw(format!("unknown time format {}\n", given.value)))?;
+    let (_, unit, percent) = found.ok_or_else(|| ValueError::Raw(format!("unknown time format {}\n", given.value)))?;
     options.time = TimeFormat { unit, percent };
     Ok(())
 }
 
-fn set_resources(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+fn set_resources(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     const NO_VALID_TRES: &str = "No valid TRES given";
     if given.value.eq_ignore_ascii_case("all") {
         options.resources = Resources::All;
@@ -114,13 +114,13 @@ fn set_resources(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
             }
             Some(_) => {
                 let text = format!("{name} is not supported: reports have cpu, mem, node, billing and gres/NAME");
-                return Err(Bad::Plain(text));
+                return Err(ValueError::Plain(text));
             }
-            None => return Err(Bad::Fatal(NO_VALID_TRES.to_owned())),
+            None => return Err(ValueError::Fatal(NO_VALID_TRES.to_owned())),
         }
     }
     if named.is_empty() {
-        return Err(Bad::Fatal(NO_VALID_TRES.to_owned()));
+        return Err(ValueError::Fatal(NO_VALID_TRES.to_owned()));
     }
     options.resources = Resources::Named(named);
     Ok(())

@@ -11,9 +11,12 @@ use crate::{
     text::moment,
 };
 
+#[doc(hidden)]
+pub use self::ReportKind as Kind;
+
 /// The reports that are implemented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ReportKind {
     /// `cluster Utilization`.
     Utilization,
     /// `cluster AccountUtilizationByUser`.
@@ -27,12 +30,12 @@ pub enum Kind {
 }
 
 /// The type and the name of each report. An abbreviated name means the first report that it matches.
-const REPORTS: [(&str, &str, Kind); 5] = [
-    ("cluster", "Utilization", Kind::Utilization),
-    ("cluster", "AccountUtilizationByUser", Kind::AccountsByUser),
-    ("cluster", "UserUtilizationByAccount", Kind::UsersByAccount),
-    ("user", "TopUsage", Kind::Top),
-    ("job", "SizesByAccount", Kind::Sizes),
+const REPORTS: [(&str, &str, ReportKind); 5] = [
+    ("cluster", "Utilization", ReportKind::Utilization),
+    ("cluster", "AccountUtilizationByUser", ReportKind::AccountsByUser),
+    ("cluster", "UserUtilizationByAccount", ReportKind::UsersByAccount),
+    ("user", "TopUsage", ReportKind::Top),
+    ("job", "SizesByAccount", ReportKind::Sizes),
 ];
 
 const HOUR_S: i64 = 3600;
@@ -45,7 +48,7 @@ pub fn reports() -> String {
 /// The parsed operands: the report, its period, its filters and its layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
-    pub kind: Kind,
+    pub kind: ReportKind,
     /// The period, in seconds since 1970.
     pub period: Range<u64>,
     /// Count only these accounts and their descendants. An empty list means all.
@@ -112,7 +115,7 @@ impl Query {
             Resources::Named(named) => named.len() > 1,
             other => *other == Resources::All,
         };
-        if query.kind == Kind::Sizes && has_several_resources {
+        if query.kind == ReportKind::Sizes && has_several_resources {
             return Err(
                 " Job report only supports a single --tres type.\n Generate a separate report for each TRES type."
                     .into(),
@@ -123,22 +126,24 @@ impl Query {
     }
 
     fn apply_word(&mut self, word: &Word) -> Result<(), String> {
-        let filters_jobs = self.kind != Kind::Utilization;
+        let filters_jobs = self.kind != ReportKind::Utilization;
         match self.kind {
             _ if word.is("clusters", 1) => self.clusters = Some(word.value.clone()),
             _ if is_flag(word, "all_clusters", 3) => {}
             _ if word.is("format", 1) => self.format = Some(word.value.clone()),
             _ if filters_jobs && word.is("accounts", 1) => self.accounts.extend(word.names()),
             _ if filters_jobs && word.is("users", 1) => self.users.extend(list(&word.value)),
-            Kind::AccountsByUser if is_flag(word, "tree", 1) => self.tree = true,
-            Kind::Top if is_flag(word, "group", 1) => self.group = true,
-            Kind::Top if word.is("topcount", 1) => self.top_count = word.value.parse().map_err(|_| bad_value(word))?,
-            Kind::Sizes if is_flag(word, "printjobcount", 2) => self.job_count = true,
-            Kind::Sizes if is_flag(word, "flatview", 2) => self.flat = true,
-            Kind::Sizes if is_flag(word, "acctasparent", 2) => self.as_parent = true,
-            Kind::Sizes if word.is("gid", 2) => self.groups.extend(list(&word.value)),
-            Kind::Sizes if word.is("partitions", 2) => self.partitions.extend(list(&word.value)),
-            Kind::Sizes if word.is("grouping", 2) => {
+            ReportKind::AccountsByUser if is_flag(word, "tree", 1) => self.tree = true,
+            ReportKind::Top if is_flag(word, "group", 1) => self.group = true,
+            ReportKind::Top if word.is("topcount", 1) => {
+                self.top_count = word.value.parse().map_err(|_| bad_value(word))?
+            }
+            ReportKind::Sizes if is_flag(word, "printjobcount", 2) => self.job_count = true,
+            ReportKind::Sizes if is_flag(word, "flatview", 2) => self.flat = true,
+            ReportKind::Sizes if is_flag(word, "acctasparent", 2) => self.as_parent = true,
+            ReportKind::Sizes if word.is("gid", 2) => self.groups.extend(list(&word.value)),
+            ReportKind::Sizes if word.is("partitions", 2) => self.partitions.extend(list(&word.value)),
+            ReportKind::Sizes if word.is("grouping", 2) => {
                 self.grouping = parse_grouping(&word.value).ok_or_else(|| bad_value(word))?
             }
             _ if ["jobs", "nodes", "qos", "wckeys"].iter().any(|key| word.is(key, 1)) => {
@@ -164,7 +169,7 @@ fn parse_time(text: &str, now_s: i64, context: &Context<'_>) -> Result<i64, Stri
 }
 
 /// Returns the report that the first two operands name.
-fn parse_kind(words: &[String]) -> Result<Kind, String> {
+fn parse_kind(words: &[String]) -> Result<ReportKind, String> {
     let first = words.first().ok_or_else(|| unsupported("the interactive mode"))?;
     let report_type = ["cluster", "job", "reservation", "user"].into_iter().find(|name| abbreviates(first, name));
     let report_type = report_type.ok_or_else(|| format!("invalid keyword: {first}"))?;

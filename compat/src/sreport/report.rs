@@ -12,13 +12,13 @@ use jiff::tz::TimeZone;
 
 use super::{
     options::{Options, Resources, TimeFormat},
-    query::Kind,
+    query::ReportKind,
     usage::{Capacity, ResourceSeconds, Usage, add_times},
 };
 use crate::{
     sacctmgr::{
         limit::tres_name,
-        table::{Chosen, Column, choose, print_cells},
+        table::{ChosenColumn, Column, choose, print_cells},
     },
     text::{moment, printable::printable},
 };
@@ -162,37 +162,39 @@ fn user_entries(usage: &Usage<'_>) -> Vec<UsageEntry> {
 
 fn entries(usage: &Usage<'_>) -> Vec<UsageEntry> {
     let mut entries = match usage.query.kind {
-        Kind::Utilization => {
+        ReportKind::Utilization => {
             let mut used = vec![0; usage.resources.len()];
             for times in usage.used.values() {
                 add_times(&mut used, times);
             }
             return vec![UsageEntry { used, ..UsageEntry::default() }];
         }
-        Kind::AccountsByUser => account_entries(usage),
+        ReportKind::AccountsByUser => account_entries(usage),
         _ => user_entries(usage),
     };
     entries.retain(|entry| entry.used.iter().any(|time| *time > 0));
-    if usage.query.kind == Kind::Top {
+    if usage.query.kind == ReportKind::Top {
         entries.truncate(usage.query.top_count);
     }
     entries
 }
 
 /// Returns the columns that `format=` names, or else the report's default ones.
-fn choose_columns(options: &Options, usage: &Usage<'_>) -> Result<Vec<Chosen<Field>>, String> {
+fn choose_columns(options: &Options, usage: &Usage<'_>) -> Result<Vec<ChosenColumn<Field>>, String> {
     let query = usage.query;
     let is_usual = options.resources == Resources::Usual;
     let name = if is_usual { "" } else { "TresName," };
     let used = if is_usual { "Used,Energy" } else { "TresName,Used" };
     let (columns, default_format) = match query.kind {
         // Slurm 24.11 has `Planned` twice.
-        Kind::Utilization => (CLUSTER_COLUMNS, format!("Cluster,{name}Allocated,Down,Planned,Idle,Planned,Reported")),
-        Kind::AccountsByUser => {
+        ReportKind::Utilization => {
+            (CLUSTER_COLUMNS, format!("Cluster,{name}Allocated,Down,Planned,Idle,Planned,Reported"))
+        }
+        ReportKind::AccountsByUser => {
             (USER_COLUMNS, format!("Cluster,Account{},Login,Proper,{used}", if query.tree { "%-20" } else { "" }))
         }
-        Kind::UsersByAccount | Kind::Top => (USER_COLUMNS, format!("Cluster,Login,Proper,Account,{used}")),
-        Kind::Sizes => (SIZE_COLUMNS, "Cluster,Account".to_owned()),
+        ReportKind::UsersByAccount | ReportKind::Top => (USER_COLUMNS, format!("Cluster,Login,Proper,Account,{used}")),
+        ReportKind::Sizes => (SIZE_COLUMNS, "Cluster,Account".to_owned()),
     };
     choose(columns, query.format.as_ref().unwrap_or(&default_format))
         .map_err(|stop| format!(" {}", stop.err.trim_end()))
@@ -236,7 +238,7 @@ impl UsageRow<'_> {
 }
 
 /// Prints the table of any report except `SizesByAccount`.
-fn usage_table(options: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
+fn usage_table(options: &Options, usage: &Usage<'_>, columns: &[ChosenColumn<Field>]) -> String {
     let entries = entries(usage);
     let mut rows = Vec::new();
     for entry in &entries {
@@ -253,7 +255,7 @@ fn usage_table(options: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) 
 
 /// Returns the width of a column. A column of times without a width fits its largest value in seconds, whatever unit
 /// is printed.
-fn column_width(column: &Chosen<Field>, rows: &[UsageRow<'_>], format: TimeFormat) -> i32 {
+fn column_width(column: &ChosenColumn<Field>, rows: &[UsageRow<'_>], format: TimeFormat) -> i32 {
     const MIN_DIGITS: usize = 8;
     match column.key {
         Field::Time(time) if column.width == 0 => {
@@ -296,7 +298,7 @@ fn size_columns(options: &Options, usage: &Usage<'_>) -> Vec<(u64, String)> {
 }
 
 /// Prints the table of `SizesByAccount`.
-fn sizes_table(options: &Options, usage: &Usage<'_>, columns: &[Chosen<Field>]) -> String {
+fn sizes_table(options: &Options, usage: &Usage<'_>, columns: &[ChosenColumn<Field>]) -> String {
     let groups = size_columns(options, usage);
     let mut by_account: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for ((account, size), amount) in &usage.sizes {
@@ -341,29 +343,29 @@ fn title(options: &Options, usage: &Usage<'_>, zone: &TimeZone) -> String {
     let query = usage.query;
     let rule = "-".repeat(80);
     let name = match query.kind {
-        Kind::Utilization => "Cluster Utilization",
-        Kind::AccountsByUser => "Cluster/Account/User Utilization",
-        Kind::UsersByAccount => "Cluster/User/Account Utilization",
-        Kind::Top => &format!("Top {} Users", query.top_count),
-        Kind::Sizes => "Job Sizes",
+        ReportKind::Utilization => "Cluster Utilization",
+        ReportKind::AccountsByUser => "Cluster/Account/User Utilization",
+        ReportKind::UsersByAccount => "Cluster/User/Account Utilization",
+        ReportKind::Top => &format!("Top {} Users", query.top_count),
+        ReportKind::Sizes => "Job Sizes",
     };
     let start = show_time(query.period.start, zone);
     let end = show_time(query.period.end.saturating_sub(1), zone);
     let length = match query.kind {
-        Kind::Utilization => String::new(),
+        ReportKind::Utilization => String::new(),
         _ => format!(" ({} secs)", query.period.end.saturating_sub(query.period.start)),
     };
     let is_usual = options.resources == Resources::Usual;
     let time = options.time.name();
     let resource = match usage.resources.first() {
-        Some(tres) if query.kind == Kind::Sizes && !is_usual => {
+        Some(tres) if query.kind == ReportKind::Sizes && !is_usual => {
             format!("TRES type is {}\n", printable(&tres_name(tres)))
         }
         _ => String::new(),
     };
     let unit = match query.kind {
-        Kind::Sizes if query.job_count => "Units are in number of jobs ran".to_owned(),
-        Kind::Sizes => format!("Time reported in {time}"),
+        ReportKind::Sizes if query.job_count => "Units are in number of jobs ran".to_owned(),
+        ReportKind::Sizes => format!("Time reported in {time}"),
         _ if options.time.unit.is_none() => format!("Usage reported in {time}"),
         _ => format!("Usage reported in {} {time}", if is_usual { "CPU" } else { "TRES" }),
     };
@@ -375,7 +377,7 @@ pub fn text(options: &Options, usage: &Usage<'_>, zone: &TimeZone) -> Result<Str
     let columns = choose_columns(options, usage)?;
     let title = if options.no_header { String::new() } else { title(options, usage, zone) };
     let table = match usage.query.kind {
-        Kind::Sizes => sizes_table(options, usage, &columns),
+        ReportKind::Sizes => sizes_table(options, usage, &columns),
         _ => usage_table(options, usage, &columns),
     };
     Ok(title + &table)

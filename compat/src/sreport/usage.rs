@@ -6,16 +6,16 @@ use std::{collections::BTreeMap, ops::Range};
 use gpun_core::{
     TimeMs,
     accounting::{Book, ROOT, Tres, book::BookView},
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::NodeAlloc,
     node::Node,
-    reservation::{Flag, Reservation},
+    reservation::{Reservation, ReservationFlag},
     run::Run,
 };
 
 use super::{
     options::{Options, Resources},
-    query::{Kind, Query},
+    query::{Query, ReportKind},
 };
 use crate::sacctmgr::limit;
 
@@ -47,9 +47,9 @@ pub struct Usage<'a> {
     pub(super) resources: Vec<Tres>,
     /// One entry for each of `resources`.
     pub(super) capacity: Vec<Capacity>,
-    /// The usage by account and user, for all reports except [`Kind::Sizes`].
+    /// The usage by account and user, for all reports except [`ReportKind::Sizes`].
     pub(super) used: BTreeMap<(String, String), ResourceSeconds>,
-    /// For [`Kind::Sizes`]: time or number of jobs, by account and size.
+    /// For [`ReportKind::Sizes`]: time or number of jobs, by account and size.
     pub(super) sizes: BTreeMap<(String, u64), u64>,
     book: Book,
     now: TimeMs,
@@ -82,7 +82,7 @@ impl<'a> Usage<'a> {
     pub fn add_node(&mut self, node: &Node, reservations: &[Reservation]) {
         let mut maintenance = Vec::new();
         for reservation in reservations {
-            if reservation.has(Flag::Maint) && reservation.nodes.contains(&node.name) {
+            if reservation.has(ReservationFlag::Maint) && reservation.nodes.contains(&node.name) {
                 maintenance.push((reservation.start, reservation.end));
             }
         }
@@ -104,7 +104,7 @@ impl<'a> Usage<'a> {
     }
 
     /// Counts one attempt of a job. Users, groups and partitions are selected by the controller.
-    pub fn add(&mut self, record: &Record) {
+    pub fn add(&mut self, record: &AttemptRecord) {
         let job = &record.view.job;
         let Some(run) = &job.run else { return };
         let Some(ran_s) = self.ran_s(record, run) else { return };
@@ -113,7 +113,7 @@ impl<'a> Usage<'a> {
         if !wanted.is_empty() && !self.path(account).iter().any(|name| wanted.contains(name)) {
             return;
         }
-        if self.query.kind == Kind::Sizes {
+        if self.query.kind == ReportKind::Sizes {
             let size = self.resources.first().map_or(0, |tres| run_amount(run, tres));
             let sum = self.sizes.entry((account.to_owned(), size)).or_default();
             *sum = sum.saturating_add(if self.query.job_count { 1 } else { size.saturating_mul(ran_s) });
@@ -142,7 +142,7 @@ impl<'a> Usage<'a> {
     }
 
     /// Returns how long `run` was active in the period, or `None` if it lies entirely outside.
-    fn ran_s(&self, record: &Record, run: &Run) -> Option<u64> {
+    fn ran_s(&self, record: &AttemptRecord, run: &Run) -> Option<u64> {
         let job = &record.view.job;
         let suspended_since = job.suspension.as_ref().and_then(|suspension| suspension.since);
         let suspended_s = job.suspension.as_ref().map_or(0, |suspension| suspension.total_ms / 1000);

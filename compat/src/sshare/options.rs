@@ -1,7 +1,7 @@
 //! The command line of `sshare`.
 
 use crate::{
-    format::{columns::Ending, json::Syntax},
+    format::{columns::LineEnding, json::Syntax},
     option::{
         Command, Context, OptionError, Row, Show, Source,
         Support::{Done, Harmless},
@@ -30,7 +30,7 @@ pub struct Options {
     /// Whether the lines of accounts are left out.
     pub only_users: bool,
     /// If set, fields are separated by a delimiter instead of being aligned.
-    pub parsable: Option<Ending>,
+    pub parsable: Option<LineEnding>,
     /// Whether the default format includes each association's partition.
     pub partition: bool,
     /// The users to list. An empty list selects the caller.
@@ -57,8 +57,8 @@ pub static ROWS: &[Row<Options>] = &[
     common!(json, document),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "more fields"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
-    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a `|` behind each field"),
-    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a `|` between fields"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Delimiter); Ok(()) }, "a `|` behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Nothing); Ok(()) }, "a `|` between fields"),
     row("partition", Some('m'), Nothing, &[], Done, |o, _| { o.partition = true; Ok(()) }, "the partition of each association"),
     common!(usage, None, show),
     row("users", Some('u'), Value("names"), &[], Done, |o, g| { o.users.extend(list(g.value)); Ok(()) }, "these users"),

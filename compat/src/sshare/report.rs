@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use super::options::Options;
 use crate::{
     format::{
-        columns::{Named, Table, rows},
+        columns::{FieldSpec, Table, name_grid},
         json::number,
     },
     sacctmgr::limit::{show_tres, tres_name},
 };
 
 /// The name, default width and description of each field.
-pub const FIELDS: &[(Named, &str)] = &[
+pub const FIELDS: &[(FieldSpec, &str)] = &[
     (("Account", -20), "the account, indented by its depth"),
     (("Cluster", 10), "the cluster's name"),
     (("EffectvUsage", 13), "its part of the usage on its level"),
@@ -43,7 +43,7 @@ const PARENT_SHARES: u32 = i32::MAX.unsigned_abs();
 
 /// Returns the output of `--helpformat`.
 pub fn fields() -> String {
-    rows(FIELDS.iter().map(|((name, _), _)| (*name).to_owned()), 4, 17)
+    name_grid(FIELDS.iter().map(|((name, _), _)| (*name).to_owned()), 4, 17)
 }
 
 fn default_format(options: &Options) -> String {
@@ -168,7 +168,7 @@ fn lines<'a>(options: &Options, views: &'a [ShareView], caller: &str) -> Vec<Lin
 
 /// Returns the fair-share tree as a table. The error is Slurm's message for an unknown field.
 pub fn text(options: &Options, views: &[ShareView], accounting: &BookView) -> Result<String, String> {
-    let named: Vec<Named> = FIELDS.iter().map(|(named, _)| *named).collect();
+    let named: Vec<FieldSpec> = FIELDS.iter().map(|(named, _)| *named).collect();
     let format = options.format.clone().unwrap_or_else(|| default_format(options));
     let mut table = Table::new(&named, &format, options.parsable, None)?;
     if !options.no_header {

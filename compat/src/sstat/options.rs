@@ -1,17 +1,20 @@
 //! The command line of `sstat`.
 
 use crate::{
-    format::columns::Ending,
+    format::columns::LineEnding,
     option::{
-        Bad, Command, OptionError, Row, Show,
+        Command, OptionError, Row, Show,
         Support::{Done, Harmless},
         Takes::{Nothing, Value},
-        man,
+        ValueError, man,
         rows::{common, define_row},
     },
     sacct::options::without_help_hint,
     text::jobid::{self, Selector},
 };
+
+#[doc(hidden)]
+pub use self::DEFAULT_FIELDS as USUAL;
 
 /// The parsed options of `sstat`.
 #[derive(Debug, Clone, Default)]
@@ -25,7 +28,7 @@ pub struct Options {
     /// Whether sizes are shown in bytes.
     pub noconvert: bool,
     /// If set, fields are separated by a delimiter instead of being aligned.
-    pub parsable: Option<Ending>,
+    pub parsable: Option<LineEnding>,
     /// Whether each node of a step gets its own line, with its processes.
     pub pids: bool,
     /// Whether to print the names of the fields instead of a listing.
@@ -35,7 +38,7 @@ pub struct Options {
 }
 
 /// The default fields.
-pub const USUAL: &str = "jobid,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,maxrsstask,averss,maxpages,\
+pub const DEFAULT_FIELDS: &str = "jobid,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,maxrsstask,averss,maxpages,\
     maxpagesnode,maxpagestask,avepages,mincpu,mincpunode,mincputask,avecpu,ntasks,avecpufreq,reqcpufreqmin,reqcpufreqmax,\
     reqcpufreqgov,consumedenergy,maxdiskread,maxdiskreadnode,maxdiskreadtask,avediskread,maxdiskwrite,maxdiskwritenode,\
     maxdiskwritetask,avediskwrite,tresusageinave,tresusageinmax,tresusageinmaxnode,tresusageinmaxtask,tresusageinmin,\
@@ -63,11 +66,11 @@ pub static ROWS: &[Row<Options>] = &[
     row("format", Some('o'), Value("fields"), &[], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
     common!(help, Some('h'), show),
     row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
-    row("jobs", Some('j'), Value("ids"), &[], Done, |o, g| { o.jobs.extend(parse_selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
+    row("jobs", Some('j'), Value("ids"), &[], Done, |o, g| { o.jobs.extend(parse_selectors(g.value).map_err(ValueError::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
     row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in bytes"),
     row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
-    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
-    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Delimiter); Ok(()) }, "a delimiter behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(LineEnding::Nothing); Ok(()) }, "a delimiter between fields"),
     row("pidformat", Some('i'), Nothing, &[], Done, |o, _| { o.pids = true; Ok(()) }, "the processes of each step, node by node"),
     common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),

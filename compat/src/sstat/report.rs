@@ -1,8 +1,8 @@
 //! Aggregates the usage of the tasks of running steps, and prints it as `sstat` does.
 
-use super::options::{Options, PIDS, USUAL};
+use super::options::{DEFAULT_FIELDS, Options, PIDS};
 use crate::{
-    format::columns::{Named, Table, rows},
+    format::columns::{FieldSpec, Table, name_grid},
     text::{hostlist, time},
 };
 
@@ -184,7 +184,7 @@ fn number_of(task: Option<&Task>) -> String {
 
 /// A field that `sstat` can print.
 struct Field {
-    named: Named,
+    named: FieldSpec,
     value: fn(&Line<'_>) -> String,
 }
 
@@ -259,8 +259,8 @@ pub struct Listing<'o> {
 impl<'o> Listing<'o> {
     /// Starts a listing with its header. The error is Slurm's message for an unknown field.
     pub fn new(options: &'o Options) -> Result<Self, String> {
-        let named: Vec<Named> = FIELDS.iter().map(|field| field.named).collect();
-        let default_format = if options.pids { PIDS } else { USUAL };
+        let named: Vec<FieldSpec> = FIELDS.iter().map(|field| field.named).collect();
+        let default_format = if options.pids { PIDS } else { DEFAULT_FIELDS };
         let mut table =
             Table::new(&named, options.format.as_deref().unwrap_or(default_format), options.parsable, None)?;
         if !options.no_header {
@@ -286,11 +286,11 @@ impl<'o> Listing<'o> {
 
 /// Returns the output of `--helpformat`.
 pub fn fields() -> String {
-    rows(FIELDS.iter().map(|field| field.named.0.to_owned()), 4, 19)
+    name_grid(FIELDS.iter().map(|field| field.named.0.to_owned()), 4, 19)
 }
 
 /// Returns the name and default width of each field.
-pub fn widths() -> impl Iterator<Item = Named> {
+pub fn widths() -> impl Iterator<Item = FieldSpec> {
     FIELDS.iter().map(|field| field.named)
 }
 
@@ -330,7 +330,7 @@ mod tests {
         let format = "jobid,maxrss,maxrssnode,maxrsstask,averss,mincpu,mincpunode,mincputask,avecpu,ntasks,avecpufreq,nodelist,pids";
         let options = Options {
             format: Some(format.to_owned()),
-            parsable: Some(crate::format::columns::Ending::Nothing),
+            parsable: Some(crate::format::columns::LineEnding::Nothing),
             no_header: true,
             ..Options::default()
         };

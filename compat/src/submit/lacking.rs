@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use gpun_core::need::{Memory, Need};
+use gpun_core::need::{MemoryNeed, NodeRequirements};
 use gpun_core::node::Node;
 use gpun_core::spec::JobSpec;
 
@@ -63,7 +63,7 @@ fn gres_text(name: &str, kind: Option<&str>, count: u32) -> String {
 
 fn missing_gpu_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
     let requested = spec.vram?;
-    if nodes.iter().any(|node| Need::new(spec).gpus.admits(&node.inventory)) {
+    if nodes.iter().any(|node| NodeRequirements::new(spec).gpus.admits(&node.inventory)) {
         return None;
     }
     let sizes = nodes.iter().flat_map(|node| &node.inventory.gpus).filter_map(|gpu| gpu.memory);
@@ -92,7 +92,7 @@ fn missing_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
 /// Returns the least memory that the job would need on `node`.
 fn memory_needed_mib(spec: &JobSpec, node: &Node) -> u64 {
     let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
-    Memory::least(spec, &node.inventory, cpus).0
+    MemoryNeed::least(spec, &node.inventory, cpus).0
 }
 
 fn missing_nodes(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {

@@ -2,24 +2,24 @@
 
 use gpun_core::{
     job::{ExitStatus, Job, JobState},
-    mail::{Letter, Occasion, Wanted},
+    mail::{Letter, MailEvent, MailOptions},
 };
 use thiserror::Error;
 
 use crate::{names::job_state, text::time};
 
 /// The names of the mail types, in the order in which Slurm prints them.
-const TYPES: [(&str, Occasion); 10] = [
-    ("INVALID_DEPEND", Occasion::InvalidDependency),
-    ("BEGIN", Occasion::Begin),
-    ("END", Occasion::End),
-    ("FAIL", Occasion::Fail),
-    ("REQUEUE", Occasion::Requeue),
-    ("STAGE_OUT", Occasion::StageOut),
-    ("TIME_LIMIT_50", Occasion::Time50),
-    ("TIME_LIMIT_80", Occasion::Time80),
-    ("TIME_LIMIT_90", Occasion::Time90),
-    ("TIME_LIMIT", Occasion::Time),
+const TYPES: [(&str, MailEvent); 10] = [
+    ("INVALID_DEPEND", MailEvent::InvalidDependency),
+    ("BEGIN", MailEvent::Begin),
+    ("END", MailEvent::End),
+    ("FAIL", MailEvent::Fail),
+    ("REQUEUE", MailEvent::Requeue),
+    ("STAGE_OUT", MailEvent::StageOut),
+    ("TIME_LIMIT_50", MailEvent::Time50),
+    ("TIME_LIMIT_80", MailEvent::Time80),
+    ("TIME_LIMIT_90", MailEvent::Time90),
+    ("TIME_LIMIT", MailEvent::Time),
 ];
 
 /// The number of types at the start of [`TYPES`] that `ALL` selects: all except those about the time limit.
@@ -33,8 +33,8 @@ const ARRAY_TASKS: &str = "ARRAY_TASKS";
 pub struct MailTypeError;
 
 /// Parses a comma-separated list of mail types, in any case. `NONE` anywhere in the list overrides the others.
-pub fn parse(text: &str) -> Result<Wanted, MailTypeError> {
-    let mut wanted = Wanted::default();
+pub fn parse(text: &str) -> Result<MailOptions, MailTypeError> {
+    let mut wanted = MailOptions::default();
     let mut has_none = false;
     for word in text.split(',').filter(|word| !word.is_empty()) {
         match word.to_ascii_uppercase().as_str() {
@@ -49,11 +49,11 @@ pub fn parse(text: &str) -> Result<Wanted, MailTypeError> {
     }
     wanted.on.sort_unstable();
     wanted.on.dedup();
-    Ok(if has_none { Wanted::default() } else { wanted })
+    Ok(if has_none { MailOptions::default() } else { wanted })
 }
 
 /// Formats the mail types as `scontrol` shows them.
-pub fn show(wanted: &Wanted) -> String {
+pub fn show(wanted: &MailOptions) -> String {
     let mut names = Vec::new();
     if wanted.each_task {
         names.push(ARRAY_TASKS);
@@ -67,18 +67,18 @@ pub fn show(wanted: &Wanted) -> String {
 }
 
 /// Returns Slurm's words for an occasion, as used in subjects and in `SLURM_JOB_MAIL_TYPE`.
-fn event_text(occasion: Occasion) -> &'static str {
+fn event_text(occasion: MailEvent) -> &'static str {
     match occasion {
-        Occasion::InvalidDependency => "Invalid dependency",
-        Occasion::Begin => "Began",
-        Occasion::End => "Ended",
-        Occasion::Fail => "Failed",
-        Occasion::Requeue => "Requeued",
-        Occasion::StageOut => "StageOut/Teardown",
-        Occasion::Time50 => "Reached 50% of time limit",
-        Occasion::Time80 => "Reached 80% of time limit",
-        Occasion::Time90 => "Reached 90% of time limit",
-        Occasion::Time => "Reached time limit",
+        MailEvent::InvalidDependency => "Invalid dependency",
+        MailEvent::Begin => "Began",
+        MailEvent::End => "Ended",
+        MailEvent::Fail => "Failed",
+        MailEvent::Requeue => "Requeued",
+        MailEvent::StageOut => "StageOut/Teardown",
+        MailEvent::Time50 => "Reached 50% of time limit",
+        MailEvent::Time80 => "Reached 80% of time limit",
+        MailEvent::Time90 => "Reached 90% of time limit",
+        MailEvent::Time => "Reached time limit",
     }
 }
 
@@ -90,7 +90,7 @@ pub fn subject(job: &Job, letter: &Letter) -> String {
     if let (Some(array), Some(tally)) = (job.array_id(), letter.array) {
         let state = tally.state.map_or("Mixed", |state| job_state::base(state).long);
         let details = match (letter.occasion, tally.signal) {
-            (Occasion::Begin, _) => String::new(),
+            (MailEvent::Begin, _) => String::new(),
             (_, 0) => format!(", {state}, ExitCode [{}-{}]", tally.least, tally.greatest),
             (_, signal) => format!(", {state}, MaxSignal [{signal}]"),
         };
@@ -102,9 +102,11 @@ pub fn subject(job: &Job, letter: &Letter) -> String {
     };
     let duration = time::long(letter.seconds);
     let details = match letter.occasion {
-        Occasion::InvalidDependency | Occasion::StageOut => String::new(),
-        Occasion::Begin => format!(", Queued time {duration}"),
-        Occasion::End | Occasion::Fail => format!(", Run time {duration}, {}", outcome_text(letter.state, letter.exit)),
+        MailEvent::InvalidDependency | MailEvent::StageOut => String::new(),
+        MailEvent::Begin => format!(", Queued time {duration}"),
+        MailEvent::End | MailEvent::Fail => {
+            format!(", Run time {duration}, {}", outcome_text(letter.state, letter.exit))
+        }
         _ => format!(", Run time {duration}"),
     };
     format!("{job_label} Name={name} {event}{details}")
@@ -118,7 +120,7 @@ fn outcome_text(state: JobState, exit: ExitStatus) -> String {
 /// Returns the environment of the program that sends a notification, as Slurm sets it for its `MailProg`.
 pub fn variables(job: &Job, letter: &Letter, cluster: &str, nodes: &str) -> Vec<(&'static str, String)> {
     let duration = time::long(letter.seconds);
-    let is_end = matches!(letter.occasion, Occasion::End | Occasion::Fail);
+    let is_end = matches!(letter.occasion, MailEvent::End | MailEvent::Fail);
     let mut variables = vec![
         ("SLURM_CLUSTER_NAME", cluster.to_owned()),
         ("SLURM_JOBID", job.id.to_string()),
@@ -146,7 +148,8 @@ pub fn variables(job: &Job, letter: &Letter, cluster: &str, nodes: &str) -> Vec<
             variables.push(("SLURM_ARRAY_TASK_ID", task.to_string()));
         }
     }
-    let duration_name = if letter.occasion == Occasion::Begin { "SLURM_JOB_QUEUED_TIME" } else { "SLURM_JOB_RUN_TIME" };
+    let duration_name =
+        if letter.occasion == MailEvent::Begin { "SLURM_JOB_QUEUED_TIME" } else { "SLURM_JOB_RUN_TIME" };
     variables.push((duration_name, duration));
     if is_end {
         let ExitStatus { code, signal } = letter.exit;

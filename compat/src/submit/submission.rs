@@ -6,7 +6,7 @@
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,
     layout::Layout,
-    mail::Wanted,
+    mail::MailOptions,
     spec::{ArrayRequest, JobSpec, MemoryRequest, OpenMode},
 };
 
@@ -459,7 +459,7 @@ pub(crate) mod set {
     pub fn mail_type(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         let wanted = mail::parse(given.value).map_err(|_| ValueError::Value)?;
         let to = submission.spec.mail.take().and_then(|mail| mail.to);
-        submission.spec.mail = Some(Wanted { to, ..wanted });
+        submission.spec.mail = Some(MailOptions { to, ..wanted });
         Ok(())
     }
 

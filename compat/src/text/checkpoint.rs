@@ -1,6 +1,6 @@
 //! The checkpoint setting of a job or a partition: `auto`, `signal`, `every=30m`.
 
-use gpun_core::checkpoint::Wanted;
+use gpun_core::checkpoint::CheckpointOptions;
 
 use super::time;
 
@@ -10,8 +10,8 @@ use super::time;
 pub struct BadCheckpoint(pub String);
 
 /// Parses a comma-separated list of settings. Later words override earlier ones.
-pub fn parse(text: &str) -> Result<Wanted, BadCheckpoint> {
-    let mut wanted = Wanted::default();
+pub fn parse(text: &str) -> Result<CheckpointOptions, BadCheckpoint> {
+    let mut wanted = CheckpointOptions::default();
     for word in text.split(',') {
         match word {
             "auto" | "criu" => wanted.by_itself = false,
@@ -30,13 +30,13 @@ pub fn parse(text: &str) -> Result<Wanted, BadCheckpoint> {
 }
 
 /// Formats a setting as one word that [`parse`] accepts.
-pub fn show(wanted: Wanted) -> String {
+pub fn show(wanted: CheckpointOptions) -> String {
     match wanted {
-        Wanted { by_itself: true, .. } => "signal".to_owned(),
-        Wanted { every_s: 0, timed: None, .. } => "auto".to_owned(),
-        Wanted { every_s: 0, timed: Some(true), .. } => "every=auto".to_owned(),
-        Wanted { every_s: 0, timed: Some(false), .. } => "every=never".to_owned(),
-        Wanted { every_s, .. } => format!("every={every_s}s"),
+        CheckpointOptions { by_itself: true, .. } => "signal".to_owned(),
+        CheckpointOptions { every_s: 0, timed: None, .. } => "auto".to_owned(),
+        CheckpointOptions { every_s: 0, timed: Some(true), .. } => "every=auto".to_owned(),
+        CheckpointOptions { every_s: 0, timed: Some(false), .. } => "every=never".to_owned(),
+        CheckpointOptions { every_s, .. } => format!("every={every_s}s"),
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
             ("auto,often", None),
         ];
         for (text, right) in rows {
-            let right = right.map(|(every_s, by_itself)| Wanted { every_s, by_itself, timed: None });
+            let right = right.map(|(every_s, by_itself)| CheckpointOptions { every_s, by_itself, timed: None });
             assert_eq!(parse(text).ok(), right, "{text}");
         }
     }

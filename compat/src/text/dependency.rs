@@ -2,7 +2,7 @@
 
 use gpun_core::{
     JobId,
-    dependency::{Condition, Dependency, Kind},
+    dependency::{Condition, Dependency, DependencyKind},
 };
 
 use super::{array, count::parse_digits, jobid::split_outside_brackets};
@@ -18,14 +18,14 @@ pub enum DependencyError {
     Unsupported,
 }
 
-const KINDS: &[(&str, Kind)] = &[
-    ("after", Kind::After),
-    ("afterany", Kind::AfterAny),
-    ("afterok", Kind::AfterOk),
-    ("afternotok", Kind::AfterNotOk),
-    ("aftercorr", Kind::AfterCorr),
-    ("afterburstbuffer", Kind::AfterBurstBuffer),
-    ("singleton", Kind::Singleton),
+const KINDS: &[(&str, DependencyKind)] = &[
+    ("after", DependencyKind::After),
+    ("afterany", DependencyKind::AfterAny),
+    ("afterok", DependencyKind::AfterOk),
+    ("afternotok", DependencyKind::AfterNotOk),
+    ("aftercorr", DependencyKind::AfterCorr),
+    ("afterburstbuffer", DependencyKind::AfterBurstBuffer),
+    ("singleton", DependencyKind::Singleton),
 ];
 
 /// The most conditions that a job may have. Each task in a list counts as one.
@@ -33,7 +33,7 @@ const CONDITIONS_MAX: usize = 10_000;
 
 fn write_condition(condition: &Condition, out: &mut String) {
     out.push_str(KINDS.iter().find(|(_, kind)| *kind == condition.kind).map_or("", |(name, _)| name));
-    if condition.kind == Kind::Singleton {
+    if condition.kind == DependencyKind::Singleton {
         return;
     }
     out.push_str(&format!(":{}", condition.job));
@@ -94,8 +94,8 @@ fn parse_group(group: &str, conditions: &mut Vec<Condition>) -> Result<(), Depen
     }
     let &(_, kind) = KINDS.iter().find(|(name, _)| *name == type_name).ok_or(DependencyError::Invalid)?;
     match (kind, jobs) {
-        (Kind::Singleton, None) => conditions.push(Condition::new(kind, JobId(0))),
-        (Kind::Singleton, Some(_)) | (_, None) => return Err(DependencyError::Invalid),
+        (DependencyKind::Singleton, None) => conditions.push(Condition::new(kind, JobId(0))),
+        (DependencyKind::Singleton, Some(_)) | (_, None) => return Err(DependencyError::Invalid),
         (_, Some(jobs)) => {
             for job in jobs.split(':') {
                 parse_job(kind, job, conditions)?;
@@ -106,7 +106,7 @@ fn parse_group(group: &str, conditions: &mut Vec<Condition>) -> Result<(), Depen
 }
 
 /// Appends the condition for `ID[_TASKS][+MINUTES]`, or one for each task if `TASKS` is a list.
-fn parse_job(kind: Kind, text: &str, conditions: &mut Vec<Condition>) -> Result<(), DependencyError> {
+fn parse_job(kind: DependencyKind, text: &str, conditions: &mut Vec<Condition>) -> Result<(), DependencyError> {
     let (id, delay) = text.split_once('+').unwrap_or((text, "0"));
     let delay_min = parse_number(delay)?;
     let (job, tasks) = match id.split_once('_') {

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use gpun_core::{
-    accounting::{Book, Limits, Policy, Qos, Rule, Tres},
+    accounting::{Book, ExceededLimit, Limits, Qos, Rule, Tres},
     job::Reason,
     layout::GPU,
-    need::{Memory, Need},
+    need::{MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
     view::{Cause, JobView, WhyView},
@@ -95,9 +95,10 @@ fn demands(view: &JobView, node: &Node) -> Vec<Demand> {
         gres.push((&total.name, total.kind.as_deref(), count));
     }
     let gpus = gres.iter().filter(|(name, ..)| *name == GPU).map(|(_, _, count)| *count).max().unwrap_or(0);
-    let cpus = Need::new(spec).cpus_on(inventory, tasks, gpus);
+    let cpus = NodeRequirements::new(spec).cpus_on(inventory, tasks, gpus);
     let is_memory_counted = view.memory_per_node.0 > 0;
-    let request = if is_memory_counted { Memory::new(spec.memory, view.default_memory) } else { Memory::PerNode(0) };
+    let request =
+        if is_memory_counted { MemoryNeed::new(spec.memory, view.default_memory) } else { MemoryNeed::PerNode(0) };
     let memory = request.on(inventory, cpus, gpus);
     let tmp_disk = spec.tmp_disk.unwrap_or_default();
     let mut demands = vec![
@@ -163,7 +164,7 @@ fn time_limit(setters: &[(String, Limits)]) -> Option<String> {
 }
 
 /// Describes each limit of `setters` that has the rule and the resource of `policy`.
-fn other_limits(setters: &[(String, Limits)], policy: Policy) -> Vec<String> {
+fn other_limits(setters: &[(String, Limits)], policy: ExceededLimit) -> Vec<String> {
     let mut lines = Vec::new();
     for (setter, limits) in setters {
         for (tres, value) in limits.of(policy.rule) {

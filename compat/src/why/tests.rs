@@ -1,6 +1,6 @@
 use gpun_core::{
     MemoryMib, NodeId, QosId, Shared,
-    accounting::{Book, Charge, Limit, Policy, Qos, Rule, book::BookView, limit::LimitEdit},
+    accounting::{Book, Charge, ExceededLimit, Limit, Qos, Rule, book::BookView, limit::LimitEdit},
     job::{ArrayRole, ExitStatus, Owner},
     node::{Inventory, Liveness, Node},
     partition::Partition,
@@ -139,7 +139,7 @@ fn a_limit_is_told_with_its_value() {
         let view = BookView { qos: vec![qos(1, "soft", rule, 5), qos(2, "part", rule, 3)], ..BookView::default() };
         let partition = Partition { qos: partition_qos.map(str::to_owned), ..Partition::all_nodes("batch") };
         let mut answer = answer(Job {
-            reason: Reason::Policy(Policy { of_qos: true, rule, tres: None }),
+            reason: Reason::Policy(ExceededLimit { of_qos: true, rule, tres: None }),
             charge: Some(Charge { association: None, qos: Some(QosId(1)) }),
             ..gpun_core::testing::job()
         });

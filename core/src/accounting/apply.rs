@@ -2,7 +2,7 @@
 
 use super::{
     Account, AdminLevel, Association, Book, Change, NORMAL, ROOT, User,
-    change::{Edit, Place, QosChange, QosListChange, RuleChange},
+    change::{AssociationChange, AssociationKey, Edit, QosChange, QosListChange},
 };
 use crate::{
     Refusal,
@@ -86,12 +86,16 @@ impl Book {
             organization: ROOT.to_owned(),
             parent: None,
         });
-        let id = self.add_association(&Place::of_account(ROOT));
+        let id = self.add_association(&AssociationKey::of_account(ROOT));
         if let Some(association) = self.associations.get_mut(&id) {
             association.make_mut().qos.exactly = Some(vec![normal]);
         }
         self.add_user(ROOT, Some(0))?;
-        self.add_user_association(&Place { account: ROOT.to_owned(), user: Some(ROOT.to_owned()), partition: None })?;
+        self.add_user_association(&AssociationKey {
+            account: ROOT.to_owned(),
+            user: Some(ROOT.to_owned()),
+            partition: None,
+        })?;
         let root = self.users.get_mut(ROOT).ok_or_else(|| unknown("user", ROOT))?;
         root.make_mut().admin = AdminLevel::Administrator;
         Ok(())
@@ -116,7 +120,7 @@ impl Book {
             organization: organization.to_owned(),
             parent: Some(parent.to_owned()),
         });
-        self.add_association(&Place::of_account(name));
+        self.add_association(&AssociationKey::of_account(name));
         Ok(())
     }
 
@@ -135,7 +139,7 @@ impl Book {
         Ok(())
     }
 
-    fn add_user_association(&mut self, place: &Place) -> Result<(), Refusal> {
+    fn add_user_association(&mut self, place: &AssociationKey) -> Result<(), Refusal> {
         let name = place.user.as_deref().unwrap_or_default();
         let mut user = self.require_user(name)?.clone();
         self.require_account(&place.account)?;
@@ -187,7 +191,7 @@ impl Book {
         Ok(ids)
     }
 
-    fn change_association(&mut self, place: &Place, change: &RuleChange) -> Result<(), Refusal> {
+    fn change_association(&mut self, place: &AssociationKey, change: &AssociationChange) -> Result<(), Refusal> {
         let mut record = self.at(place).ok_or_else(|| unknown("association of account", &place.account))?.clone();
         let association = record.make_mut();
         set(&mut association.fairshare, &change.fairshare);
@@ -260,7 +264,7 @@ impl Book {
     }
 
     /// Removes an association of a user, unless it is the last one with the user's default account.
-    fn remove_user_association(&mut self, place: &Place) -> Result<(), Refusal> {
+    fn remove_user_association(&mut self, place: &AssociationKey) -> Result<(), Refusal> {
         let name = place.user.as_deref().unwrap_or_default();
         let user = self.require_user(name)?;
         let id = self.at(place).ok_or_else(|| unknown("association of user", name))?.id;

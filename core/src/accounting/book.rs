@@ -5,7 +5,7 @@
 use imbl::{OrdMap, OrdSet};
 use minicbor::{Decode, Encode};
 
-use super::{Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, change::Place};
+use super::{Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, change::AssociationKey};
 use crate::{
     Shared,
     check::first_broken,
@@ -31,7 +31,7 @@ pub struct Book {
     pub(crate) associations: OrdMap<AssocId, Shared<Association>>,
     pub(crate) qos: OrdMap<QosId, Shared<Qos>>,
     // The remaining fields are indexes, which `Book::index` rebuilds from the records.
-    places: OrdMap<Place, AssocId>,
+    places: OrdMap<AssociationKey, AssocId>,
     qos_names: OrdMap<String, QosId>,
     /// Pairs of a parent account and a child.
     children: OrdSet<(String, String)>,
@@ -110,14 +110,17 @@ impl Book {
     }
 
     /// Returns the association of exactly this account, user and partition.
-    pub fn at(&self, place: &Place) -> Option<&Shared<Association>> {
+    pub fn at(&self, place: &AssociationKey) -> Option<&Shared<Association>> {
         self.associations.get(self.places.get(place)?)
     }
 
     /// Returns the association that a user's job is charged to: the one for its partition, or else the general one.
     pub fn charged(&self, account: &str, user: &str, partition: Option<&str>) -> Option<&Shared<Association>> {
-        let mut place =
-            Place { account: account.to_owned(), user: Some(user.to_owned()), partition: partition.map(str::to_owned) };
+        let mut place = AssociationKey {
+            account: account.to_owned(),
+            user: Some(user.to_owned()),
+            partition: partition.map(str::to_owned),
+        };
         if let Some(association) = self.at(&place) {
             return Some(association);
         }
@@ -127,7 +130,7 @@ impl Book {
 
     /// Returns the associations of an account: its own, then those of its users.
     pub fn associations_in<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a Shared<Association>> {
-        let from = Place::of_account(account);
+        let from = AssociationKey::of_account(account);
         let all = self.places.range(from..).take_while(move |(place, _)| place.account == account);
         all.filter_map(|(_, id)| self.associations.get(id))
     }
@@ -189,7 +192,7 @@ impl Book {
 
     /// Returns an account's own association.
     pub(crate) fn of_account(&self, account: &str) -> Option<&Association> {
-        self.at(&Place::of_account(account)).map(|association| &**association)
+        self.at(&AssociationKey::of_account(account)).map(|association| &**association)
     }
 
     /// Returns the limits of an association, including those that it inherits.
@@ -264,7 +267,7 @@ impl Book {
         self.places.clear();
         self.of_user.clear();
         for association in self.associations.values() {
-            self.places.insert(Place::of(association), association.id);
+            self.places.insert(AssociationKey::of(association), association.id);
             if let Some(user) = &association.user {
                 self.of_user.insert((user.clone(), association.id));
             }
@@ -312,10 +315,10 @@ impl Book {
         }
     }
 
-    pub(super) fn add_association(&mut self, place: &Place) -> AssocId {
+    pub(super) fn add_association(&mut self, place: &AssociationKey) -> AssocId {
         let id = AssocId(self.counters.next_association.0.max(1));
         self.counters.next_association = AssocId(id.0.saturating_add(1));
-        let Place { account, user, partition } = place.clone();
+        let AssociationKey { account, user, partition } = place.clone();
         if let Some(user) = &user {
             self.of_user.insert((user.clone(), id));
         }
@@ -337,7 +340,7 @@ impl Book {
 
     pub(super) fn drop_association(&mut self, id: AssocId) {
         let Some(old) = self.associations.remove(&id) else { return };
-        self.places.remove(&Place::of(&old));
+        self.places.remove(&AssociationKey::of(&old));
         if let Some(user) = &old.user {
             self.of_user.remove(&(user.clone(), id));
         }
@@ -374,7 +377,7 @@ impl Book {
             ),
             (
                 "an account has no association",
-                self.accounts.keys().all(|name| self.places.contains_key(&Place::of_account(name))),
+                self.accounts.keys().all(|name| self.places.contains_key(&AssociationKey::of_account(name))),
             ),
             (
                 "an association's account or user is not known",

@@ -10,6 +10,9 @@ use super::{
     user::AdminLevel,
 };
 
+#[doc(hidden)]
+pub use self::{AssociationChange as RuleChange, AssociationKey as Place};
+
 /// A change to an optional setting: keep it, clear it or replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Edit<T> {
@@ -59,7 +62,7 @@ pub enum QosListChange {
 /// A change of an association. Fields mean what they mean in [`Association`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
-pub struct RuleChange {
+pub struct AssociationChange {
     #[n(0)]
     pub fairshare: Option<Fairshare>,
     #[cbor(n(1), default)]
@@ -106,7 +109,7 @@ pub struct QosChange {
 
 /// Identifies an association by its account, user and partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
-pub struct Place {
+pub struct AssociationKey {
     #[n(0)]
     pub account: String,
     /// `None` means the account's own association.
@@ -117,7 +120,7 @@ pub struct Place {
     pub partition: Option<String>,
 }
 
-impl Place {
+impl AssociationKey {
     /// Returns the key of an account's own association.
     pub(super) fn of_account(account: &str) -> Self {
         Self { account: account.to_owned(), user: None, partition: None }
@@ -161,7 +164,7 @@ pub enum Change {
     #[n(3)]
     AddAssociation {
         #[n(0)]
-        place: Place,
+        place: AssociationKey,
     },
     #[n(4)]
     AddQos {
@@ -187,9 +190,9 @@ pub enum Change {
     #[n(7)]
     ChangeAssociation {
         #[n(0)]
-        place: Place,
+        place: AssociationKey,
         #[n(1)]
-        change: Box<RuleChange>,
+        change: Box<AssociationChange>,
     },
     #[n(8)]
     ChangeAccount {
@@ -227,7 +230,7 @@ pub enum Change {
     #[n(11)]
     RemoveAssociation {
         #[n(0)]
-        place: Place,
+        place: AssociationKey,
     },
     /// Removes a user and all their associations.
     #[n(12)]

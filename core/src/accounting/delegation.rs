@@ -5,7 +5,7 @@
 //! account above the record that the caller coordinates. Limits on all jobs together (`Grp…`) need no check, because
 //! those of the top account apply as well.
 
-use super::{AdminLevel, Association, Book, Change, Fairshare, Limit, Rule, change::Place};
+use super::{AdminLevel, Association, Book, Change, Fairshare, Limit, Rule, change::AssociationKey};
 use crate::{Refusal, State, authz::decide_accounting, command::Identity};
 
 impl Book {
@@ -48,7 +48,7 @@ impl Book {
         self.of_account(&top.name)
     }
 
-    fn may_change_association(&self, uid: u32, place: &Place, after: &Self) -> bool {
+    fn may_change_association(&self, uid: u32, place: &AssociationKey, after: &Self) -> bool {
         let Some(old) = self.at(place) else { return false };
         let Some(new) = after.at(place) else { return false };
         if old == new {

@@ -29,12 +29,15 @@ pub mod user;
 pub use account::Account;
 pub use association::{Association, Fairshare, QosList};
 pub use book::Book;
-pub use change::{Change, Edit, QosChange, QosListChange, RuleChange};
+pub use change::{AssociationChange, Change, Edit, QosChange, QosListChange};
 pub use limit::{Limit, Limits, Rule, Tres, TresClass};
-pub use policy::Policy;
+pub use policy::ExceededLimit;
 pub use qos::{PreemptMode, Qos, QosFlag};
-pub use usage::{Charge, Holder, Used};
+pub use usage::{Charge, GroupUsage, UsageGroup};
 pub use user::{AdminLevel, User};
+
+#[doc(hidden)]
+pub use self::{AssociationChange as RuleChange, ExceededLimit as Policy, GroupUsage as Used, UsageGroup as Holder};
 
 /// The name of the top account and of its user. Both exist as soon as accounting is used.
 pub const ROOT: &str = "root";

@@ -12,7 +12,7 @@ use minicbor::{Decode, Encode};
 
 use super::{
     Association, Limits, Qos, QosFlag, Rule, Tres, TresClass,
-    usage::{Charge, Holder, Used, asked, usage_of_start},
+    usage::{Charge, GroupUsage, UsageGroup, requested_tres, usage_of_start},
 };
 use crate::{
     QosId, Refusal, State, TimeLimit,
@@ -20,9 +20,12 @@ use crate::{
     spec::JobSpec,
 };
 
+#[doc(hidden)]
+pub use self::{ExceededLimit as Policy, PlannedUsage as Tally, ResolvedCharge as Charged};
+
 /// A limit that a job exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Policy {
+pub struct ExceededLimit {
     /// `true` for a limit of a quality of service, `false` for one of an association.
     #[n(0)]
     pub of_qos: bool,
@@ -35,7 +38,7 @@ pub struct Policy {
 
 /// The charge of a submission, with the names of its account and its quality of service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Charged {
+pub struct ResolvedCharge {
     pub charge: Charge,
     pub account: Option<String>,
     pub qos: Option<String>,
@@ -43,9 +46,9 @@ pub struct Charged {
 
 /// The usage of the jobs that a plan has started so far. It counts in addition to the usage in the state.
 #[derive(Debug, Clone, Default)]
-pub struct Tally(BTreeMap<Holder, Used>);
+pub struct PlannedUsage(BTreeMap<UsageGroup, GroupUsage>);
 
-impl Tally {
+impl PlannedUsage {
     /// Counts a job that the plan starts.
     pub fn start(&mut self, state: &State, job: &Job) {
         let Some(charge) = state.enforced_charge(job) else { return };
@@ -64,7 +67,7 @@ enum JobCount {
 }
 
 impl JobCount {
-    fn of(self, used: &Used) -> u64 {
+    fn of(self, used: &GroupUsage) -> u64 {
         match self {
             Self::Running => used.jobs,
             Self::Submitted => used.submitted,
@@ -74,7 +77,7 @@ impl JobCount {
 
 /// A group of jobs within a quality of service, with the rules that limit it.
 struct QosGroup {
-    holder: Holder,
+    holder: UsageGroup,
     running_rule: Rule,
     submitted_rule: Rule,
     tres_rule: Rule,
@@ -83,13 +86,13 @@ struct QosGroup {
 /// An increase of usage that is tested against limits, together with the usage that exists already.
 struct UsageIncrease<'a> {
     state: &'a State,
-    tally: Option<&'a Tally>,
-    added: &'a Used,
+    tally: Option<&'a PlannedUsage>,
+    added: &'a GroupUsage,
 }
 
 impl UsageIncrease<'_> {
     /// Returns whether a group would exceed `limit` after the increase. `measure` selects the number to compare.
-    fn exceeds(&self, holder: &Holder, limit: Option<u64>, measure: impl Fn(&Used) -> u64) -> bool {
+    fn exceeds(&self, holder: &UsageGroup, limit: Option<u64>, measure: impl Fn(&GroupUsage) -> u64) -> bool {
         let Some(limit) = limit else { return false };
         let in_state = self.state.used(holder).map_or(0, &measure);
         let in_plan = self.tally.and_then(|tally| tally.0.get(holder)).map_or(0, &measure);
@@ -97,7 +100,7 @@ impl UsageIncrease<'_> {
     }
 
     /// Returns whether the increase includes a resource and takes a group over its limit of that resource.
-    fn exceeds_tres(&self, holder: &Holder, tres: &Tres, limit: u64) -> bool {
+    fn exceeds_tres(&self, holder: &UsageGroup, tres: &Tres, limit: u64) -> bool {
         self.added.tres(tres) > 0 && self.exceeds(holder, Some(limit), |used| used.tres(tres))
     }
 }
@@ -177,19 +180,19 @@ impl<'a> ApplicableLimits<'a> {
         let account = self.chain.first().map(|association| association.account.clone()).unwrap_or_default();
         [
             QosGroup {
-                holder: Holder::Qos(qos.id),
+                holder: UsageGroup::Qos(qos.id),
                 running_rule: Rule::GrpJobs,
                 submitted_rule: Rule::GrpSubmit,
                 tres_rule: Rule::GrpTres,
             },
             QosGroup {
-                holder: Holder::QosAccount(qos.id, account),
+                holder: UsageGroup::QosAccount(qos.id, account),
                 running_rule: Rule::MaxJobsPerAccount,
                 submitted_rule: Rule::MaxSubmitPerAccount,
                 tres_rule: Rule::MaxTresPerAccount,
             },
             QosGroup {
-                holder: Holder::QosUser(qos.id, self.uid),
+                holder: UsageGroup::QosUser(qos.id, self.uid),
                 running_rule: Rule::MaxJobsPerUser,
                 submitted_rule: Rule::MaxSubmitPerUser,
                 tres_rule: Rule::MaxTresPerUser,
@@ -209,7 +212,7 @@ impl<'a> ApplicableLimits<'a> {
     }
 
     /// Returns the first limit on a number of jobs that the increase would exceed.
-    fn exceeded_job_count(&self, increase: &UsageIncrease<'_>, count: JobCount) -> Option<Policy> {
+    fn exceeded_job_count(&self, increase: &UsageIncrease<'_>, count: JobCount) -> Option<ExceededLimit> {
         if let Some(qos) = self.qos {
             for group in self.qos_groups(qos) {
                 let rule = match count {
@@ -217,7 +220,7 @@ impl<'a> ApplicableLimits<'a> {
                     JobCount::Submitted => group.submitted_rule,
                 };
                 if increase.exceeds(&group.holder, qos.limits.plain(rule), |used| count.of(used)) {
-                    return Some(Policy { of_qos: true, rule, tres: None });
+                    return Some(ExceededLimit { of_qos: true, rule, tres: None });
                 }
             }
         }
@@ -228,37 +231,37 @@ impl<'a> ApplicableLimits<'a> {
         if !self.qos_overrides(group_rule, None) {
             for association in &self.chain {
                 let limit = association.limits.plain(group_rule);
-                if increase.exceeds(&Holder::Association(association.id), limit, |used| count.of(used)) {
-                    return Some(Policy { of_qos: false, rule: group_rule, tres: None });
+                if increase.exceeds(&UsageGroup::Association(association.id), limit, |used| count.of(used)) {
+                    return Some(ExceededLimit { of_qos: false, rule: group_rule, tres: None });
                 }
             }
         }
-        let holder = Holder::Association(self.charge.association?);
+        let holder = UsageGroup::Association(self.charge.association?);
         let is_exceeded = !self.qos_overrides(own_rule, None)
             && increase.exceeds(&holder, self.association_limits.plain(own_rule), |used| count.of(used));
-        is_exceeded.then_some(Policy { of_qos: false, rule: own_rule, tres: None })
+        is_exceeded.then_some(ExceededLimit { of_qos: false, rule: own_rule, tres: None })
     }
 
     /// Returns the first limit for a single job that a job of this size violates, whatever other jobs do.
-    fn exceeded_job_size(&self, size: &JobSize<'_>) -> Option<Policy> {
+    fn exceeded_job_size(&self, size: &JobSize<'_>) -> Option<ExceededLimit> {
         if let Some(qos) = self.qos
             && let Some((rule, tres)) = size.first_violated(&qos.limits, |_, _| true)
         {
-            return Some(Policy { of_qos: true, rule, tres });
+            return Some(ExceededLimit { of_qos: true, rule, tres });
         }
         let (rule, tres) =
             size.first_violated(&self.association_limits, |rule, tres| !self.qos_overrides(rule, tres))?;
-        Some(Policy { of_qos: false, rule, tres })
+        Some(ExceededLimit { of_qos: false, rule, tres })
     }
 
     /// Returns the first limit on the resources of a group that the increase would exceed.
-    fn exceeded_group_tres(&self, increase: &UsageIncrease<'_>) -> Option<Policy> {
+    fn exceeded_group_tres(&self, increase: &UsageIncrease<'_>) -> Option<ExceededLimit> {
         if let Some(qos) = self.qos {
             for group in self.qos_groups(qos) {
                 for (tres, limit) in qos.limits.of(group.tres_rule) {
                     let Some(tres) = tres else { continue };
                     if increase.exceeds_tres(&group.holder, tres, limit) {
-                        return Some(Policy { of_qos: true, rule: group.tres_rule, tres: Some(tres.class()) });
+                        return Some(ExceededLimit { of_qos: true, rule: group.tres_rule, tres: Some(tres.class()) });
                     }
                 }
             }
@@ -267,9 +270,9 @@ impl<'a> ApplicableLimits<'a> {
             for (tres, limit) in association.limits.of(Rule::GrpTres) {
                 let Some(tres) = tres else { continue };
                 if !self.qos_overrides(Rule::GrpTres, Some(tres))
-                    && increase.exceeds_tres(&Holder::Association(association.id), tres, limit)
+                    && increase.exceeds_tres(&UsageGroup::Association(association.id), tres, limit)
                 {
-                    return Some(Policy { of_qos: false, rule: Rule::GrpTres, tres: Some(tres.class()) });
+                    return Some(ExceededLimit { of_qos: false, rule: Rule::GrpTres, tres: Some(tres.class()) });
                 }
             }
         }
@@ -282,7 +285,7 @@ impl State {
     ///
     /// An unknown quality of service is always refused. An account or a quality of service that is not the user's is
     /// refused if the settings enforce that.
-    pub fn charged(&self, owner: &Owner, spec: &JobSpec) -> Result<Option<Charged>, Refusal> {
+    pub fn charged(&self, owner: &Owner, spec: &JobSpec) -> Result<Option<ResolvedCharge>, Refusal> {
         if !self.book.is_founded() {
             return Ok(None);
         }
@@ -302,7 +305,7 @@ impl State {
         let qos = self.choose_qos(spec, association.map(|association| &**association))?;
         let qos_name = qos.and_then(|qos| self.book.qos(qos)).map(|qos| qos.name.clone());
         let charge = Charge { association: association.map(|association| association.id), qos };
-        Ok(Some(Charged { charge, account, qos: qos_name }))
+        Ok(Some(ResolvedCharge { charge, account, qos: qos_name }))
     }
 
     /// Returns the quality of service that a request names. Without one, it is the association's default, or else the
@@ -347,9 +350,14 @@ impl State {
         Ok(())
     }
 
-    fn exceeded_at_submission(&self, limits: &ApplicableLimits<'_>, spec: &JobSpec, new_jobs: u64) -> Option<Policy> {
+    fn exceeded_at_submission(
+        &self,
+        limits: &ApplicableLimits<'_>,
+        spec: &JobSpec,
+        new_jobs: u64,
+    ) -> Option<ExceededLimit> {
         if new_jobs > 0 {
-            let added = Used { submitted: new_jobs, ..Used::default() };
+            let added = GroupUsage { submitted: new_jobs, ..GroupUsage::default() };
             let increase = UsageIncrease { state: self, tally: None, added: &added };
             if let Some(policy) = limits.exceeded_job_count(&increase, JobCount::Submitted) {
                 return Some(policy);
@@ -358,7 +366,7 @@ impl State {
         if !limits.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
             return None;
         }
-        let added = Used { jobs: 1, submitted: 0, tres: asked(self, spec) };
+        let added = GroupUsage { jobs: 1, submitted: 0, tres: requested_tres(self, spec) };
         if let Some(policy) = limits.exceeded_job_size(&JobSize::new(&added.tres, spec, spec.time_limit)) {
             return Some(policy);
         }
@@ -372,21 +380,21 @@ impl State {
     }
 
     /// Returns the first limit for a single job that this job violates.
-    pub(crate) fn policy_of_one(&self, job: &Job) -> Option<Policy> {
+    pub(crate) fn exceeded_job_limit(&self, job: &Job) -> Option<ExceededLimit> {
         let charge = self.enforced_charge(job)?;
-        let tres = asked(self, &job.spec);
+        let tres = requested_tres(self, &job.spec);
         let size = JobSize::new(&tres, &job.spec, Some(job.time_limit));
-        let mut charges = self.charges(charge, self.used_by(job)).into_iter();
+        let mut charges = self.charges(charge, self.partitions_used_by(job)).into_iter();
         charges.find_map(|charge| ApplicableLimits::new(self, charge, job.owner.uid).exceeded_job_size(&size))
     }
 
     /// Returns the first limit that keeps a job from starting now. `tally` holds what a plan has started before it.
-    pub fn policy_of(&self, job: &Job, tally: Option<&Tally>) -> Option<Policy> {
+    pub fn policy_of(&self, job: &Job, tally: Option<&PlannedUsage>) -> Option<ExceededLimit> {
         let charge = self.enforced_charge(job)?;
         let added = usage_of_start(self, job);
         let increase = UsageIncrease { state: self, tally, added: &added };
         let size = JobSize::new(&added.tres, &job.spec, Some(job.time_limit));
-        self.charges(charge, self.used_by(job)).into_iter().find_map(|charge| {
+        self.charges(charge, self.partitions_used_by(job)).into_iter().find_map(|charge| {
             let limits = ApplicableLimits::new(self, charge, job.owner.uid);
             limits
                 .exceeded_job_count(&increase, JobCount::Running)

@@ -15,6 +15,9 @@ use crate::{
     spec::{JobSpec, MemoryRequest},
 };
 
+#[doc(hidden)]
+pub use self::{GroupUsage as Used, UsageGroup as Holder, requested_tres as asked};
+
 /// The association and the quality of service that a job is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
@@ -27,7 +30,7 @@ pub struct Charge {
 
 /// A group of jobs that are counted together against a limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holder {
+pub enum UsageGroup {
     /// The jobs of an association and of all below it.
     Association(AssocId),
     /// The jobs of a quality of service.
@@ -40,7 +43,7 @@ pub enum Holder {
 
 /// The usage of a group of jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Used {
+pub struct GroupUsage {
     /// The number of running jobs.
     pub jobs: u64,
     /// The number of jobs that have not ended. Each task of an array counts.
@@ -49,7 +52,7 @@ pub struct Used {
     pub tres: BTreeMap<Tres, u64>,
 }
 
-impl Used {
+impl GroupUsage {
     /// Returns the amount of one resource.
     pub fn tres(&self, tres: &Tres) -> u64 {
         self.tres.get(tres).copied().unwrap_or(0)
@@ -78,16 +81,16 @@ impl Used {
 
 impl Book {
     /// Returns all groups in which a job of `uid` with this charge is counted.
-    pub fn holders(&self, charge: Charge, uid: u32) -> Vec<Holder> {
+    pub fn holders(&self, charge: Charge, uid: u32) -> Vec<UsageGroup> {
         let association = charge.association.and_then(|id| self.association(id));
         let mut holders = Vec::new();
         if let Some(association) = association {
-            holders.extend(self.chain(association).map(|level| Holder::Association(level.id)));
+            holders.extend(self.chain(association).map(|level| UsageGroup::Association(level.id)));
         }
         if let Some(qos) = charge.qos {
-            holders.extend([Holder::Qos(qos), Holder::QosUser(qos, uid)]);
+            holders.extend([UsageGroup::Qos(qos), UsageGroup::QosUser(qos, uid)]);
             if let Some(association) = association {
-                holders.push(Holder::QosAccount(qos, association.account.clone()));
+                holders.push(UsageGroup::QosAccount(qos, association.account.clone()));
             }
         }
         holders
@@ -129,7 +132,7 @@ impl TresSum {
 }
 
 /// Returns the resources that a job holds with these allocations.
-pub(crate) fn held(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
+pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
     let mut sum = TresSum::default();
     for alloc in allocs {
         let cpus = alloc.cpus.len();
@@ -146,7 +149,7 @@ pub(crate) fn held(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
 }
 
 /// Returns the least resources that a job with this request would hold.
-pub fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
+pub fn requested_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     let nodes = u64::from(spec.nodes_min());
     let tasks = u64::from(spec.tasks());
     let cpus = (tasks * u64::from(spec.cpus_per_task())).max(nodes);
@@ -181,8 +184,8 @@ pub fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
 }
 
 /// Returns the usage that a waiting job would add by starting.
-pub(super) fn usage_of_start(state: &State, job: &Job) -> Used {
-    Used { jobs: 1, submitted: 0, tres: asked(state, &job.spec) }
+pub(super) fn usage_of_start(state: &State, job: &Job) -> GroupUsage {
+    GroupUsage { jobs: 1, submitted: 0, tres: requested_tres(state, &job.spec) }
 }
 
 impl State {
@@ -192,17 +195,17 @@ impl State {
     }
 
     /// Returns the usage of a group of jobs, or `None` if it has no jobs.
-    pub fn used(&self, holder: &Holder) -> Option<&Used> {
+    pub fn used(&self, holder: &UsageGroup) -> Option<&GroupUsage> {
         self.derived.used.get(holder).map(|used| &**used)
     }
 
     /// Returns the number of jobs of an association and all below it that have not ended.
     pub fn submitted_by(&self, association: AssocId) -> u64 {
-        self.used(&Holder::Association(association)).map_or(0, |used| used.submitted)
+        self.used(&UsageGroup::Association(association)).map_or(0, |used| used.submitted)
     }
 
     /// Returns the partition in which a job runs, or those in which it waits.
-    pub(crate) fn used_by<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Partition> {
+    pub(crate) fn partitions_used_by<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Partition> {
         let runs_in = job.run.as_ref().and_then(|run| self.partition(&run.partition));
         let waits_in = job.run.is_none().then(|| self.partitions_of(job));
         runs_in.into_iter().chain(waits_in.into_iter().flatten()).map(|partition| &**partition)
@@ -225,38 +228,38 @@ impl State {
     }
 
     /// Returns all groups in which a job is counted, including those of its partitions' qualities of service.
-    pub(super) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<Holder> {
-        let charges = self.charges(own, self.used_by(job));
+    pub(super) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<UsageGroup> {
+        let charges = self.charges(own, self.partitions_used_by(job));
         charges.into_iter().flat_map(|charge| self.book.holders(charge, job.owner.uid)).collect()
     }
 
     /// Adds a job to the counters.
     pub(crate) fn charge(&mut self, job: &Job) {
-        self.update_usage(job, Used::add);
+        self.update_usage(job, GroupUsage::add);
     }
 
     /// Removes a job from the counters.
     pub(crate) fn discharge(&mut self, job: &Job) {
-        self.update_usage(job, Used::subtract);
+        self.update_usage(job, GroupUsage::subtract);
     }
 
     /// Combines a job's usage with that of each group in which it is counted. A job in a final state counts in none.
-    fn update_usage(&mut self, job: &Job, combine: fn(&mut Used, &Used)) {
+    fn update_usage(&mut self, job: &Job, combine: fn(&mut GroupUsage, &GroupUsage)) {
         let Some(charge) = job.charge else { return };
         if job.state.is_final() {
             return;
         }
-        let mut of_job = Used { submitted: count_of(job), ..Used::default() };
+        let mut of_job = GroupUsage { submitted: count_of(job), ..GroupUsage::default() };
         if job.state != JobState::Pending {
             of_job.jobs = 1;
             if let Some(run) = &job.run {
-                of_job.tres = held(job, &run.allocs);
+                of_job.tres = held_tres(job, &run.allocs);
             }
         }
         for holder in self.holders(job, charge) {
             let mut used = self.derived.used.get(&holder).cloned().unwrap_or_default();
             combine(used.make_mut(), &of_job);
-            if *used == Used::default() {
+            if *used == GroupUsage::default() {
                 self.derived.used.remove(&holder);
             } else {
                 self.derived.used.insert(holder, used);
@@ -271,7 +274,7 @@ impl State {
         let mut trial = self.clone();
         let Some(charge) = job.charge else { return trial };
         let Some(run) = &job.run else { return trial };
-        let resources = held(job, &run.allocs);
+        let resources = held_tres(job, &run.allocs);
         for holder in self.holders(job, charge) {
             if let Some(used) = trial.derived.used.get_mut(&holder) {
                 let used = used.make_mut();

@@ -323,7 +323,7 @@ impl Applier<'_> {
         let saved = checkpoint_to_restore(job, back)?.clone();
         self.change_job(id, |job| {
             job.checkpoint = Some(saved);
-            job.settle_move();
+            job.update_course();
             if job.holds_resources() {
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
             }

@@ -9,7 +9,7 @@ use super::{depend::admit_dependency, depot::admit_sealing, license::admit_licen
 use crate::{
     Refusal, State, TimeLimit,
     job::Owner,
-    need::{Memory, Need},
+    need::{MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
     spec::{GresRequest, JobSpec},
@@ -271,7 +271,7 @@ impl PartitionFit<'_> {
         let spec = self.spec;
         let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
         memory_fits(spec, node, cpus)
-            && Need::new(spec).admits(&node.inventory)
+            && NodeRequirements::new(spec).admits(&node.inventory)
             && node.inventory.cpus >= spec.cpus_on_one_node_min()
             && !self.excluded.contains(node.name.as_str())
             && spec.gres_of_node(1).all(|(name, kind, count)| node.gres_count(name, kind) >= count)
@@ -283,5 +283,5 @@ fn cpus_wanted(spec: &JobSpec) -> u64 {
 }
 
 fn memory_fits(spec: &JobSpec, node: &Node, cpus: u32) -> bool {
-    Memory::least(spec, &node.inventory, cpus) <= node.inventory.memory
+    MemoryNeed::least(spec, &node.inventory, cpus) <= node.inventory.memory
 }

@@ -10,7 +10,7 @@ use crate::{
     TimeMs,
     job::Job,
     node::Node,
-    run::{Part, Run},
+    run::{PartState, Run},
 };
 
 /// A longer gap between two entries counts as a jump of the clock.
@@ -83,9 +83,9 @@ impl ClockCorrection {
         self.correct_optional(&mut run.launched);
         for part in &mut run.parts {
             match part {
-                Part::Running { since } | Part::Launching { since } => self.correct(since),
-                Part::Ended(end) => self.correct(&mut end.at),
-                Part::Assigned | Part::Lost => {}
+                PartState::Running { since } | PartState::Launching { since } => self.correct(since),
+                PartState::Ended(end) => self.correct(&mut end.at),
+                PartState::Assigned | PartState::Lost => {}
             }
         }
     }

@@ -13,7 +13,7 @@
 use super::Applier;
 use crate::{
     JobId, NodeId, State, TimeMs,
-    command::{Ended, EndedHow},
+    command::{EndKind, PartEndReport},
     job::{EndCause, EndOrder, Job, JobState, Reason},
     version,
 };
@@ -57,21 +57,21 @@ impl Applier<'_> {
         }
     }
 
-    /// Changes a reported end to [`EndedHow::Released`] if this part or another was sent away by its node.
-    pub(super) fn attribute_end_to_departure(&mut self, id: JobId, ended: &mut Ended) {
+    /// Changes a reported end to [`EndKind::Released`] if this part or another was sent away by its node.
+    pub(super) fn attribute_end_to_departure(&mut self, id: JobId, ended: &mut PartEndReport) {
         if self.version < version::DEPARTURES {
             return;
         }
         // `gpun drain --kill` and nodes of earlier versions announce nothing.
-        if ended.how == EndedHow::Released {
+        if ended.how == EndKind::Released {
             self.take_back_result(id);
             if self.version >= version::CONFIRMED_RESULTS && self.state.job(id).is_some_and(|job| !job.runs_script()) {
                 self.begin_departure(id, 0);
             }
         }
         let Some(job) = self.state.job(id).filter(|job| job.is_departing()) else { return };
-        if matches!(ended.how, EndedHow::Exited | EndedHow::Ordered | EndedHow::OutOfMemory | EndedHow::Released) {
-            ended.how = EndedHow::Released;
+        if matches!(ended.how, EndKind::Exited | EndKind::Ordered | EndKind::OutOfMemory | EndKind::Released) {
+            ended.how = EndKind::Released;
             // Only the node that sent the job away knows why it was not saved.
             ended.text = ended.text.take().or_else(|| job.unsaved.clone());
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::{Applier, tick::due_ids};
 use crate::{
     JobId, NodeId, Refusal, Shared, State, TimeMs,
-    dependency::{Condition, Dependency, Kind},
+    dependency::{Condition, Dependency, DependencyKind},
     job::{ArrayRole, Job, JobState, Reason},
 };
 
@@ -101,7 +101,8 @@ impl Applier<'_> {
         let Some(ArrayRole::Waiting { tasks }) = &job.array else { return };
         let Some(dependency) = &job.dependency else { return };
         let mut conditions = dependency.conditions.iter();
-        if conditions.any(|condition| condition.kind == Kind::AfterCorr && Some(condition.job) == ended.array_id())
+        if conditions
+            .any(|condition| condition.kind == DependencyKind::AfterCorr && Some(condition.job) == ended.array_id())
             && tasks.contains(task)
             && let Ok(task_job) = self.split_task(waiting, task)
         {
@@ -149,7 +150,7 @@ impl Applier<'_> {
         let Some(dependency) = self.state.jobs.get(&id).and_then(|job| job.dependency.clone()) else { return };
         let mut ended_tasks: Vec<Shared<Job>> = Vec::new();
         for condition in &dependency.conditions {
-            if condition.kind == Kind::AfterCorr && condition.task.is_none() {
+            if condition.kind == DependencyKind::AfterCorr && condition.task.is_none() {
                 let tasks = self.state.array_tasks(condition.job).map(|(_, job)| job);
                 ended_tasks.extend(tasks.filter(|job| job.is_settled()).cloned());
             }
@@ -198,7 +199,7 @@ fn evaluate(
     if let Some(due) = condition.due {
         return if due <= now { ConditionStatus::Met } else { ConditionStatus::Open };
     }
-    if condition.kind == Kind::Singleton {
+    if condition.kind == DependencyKind::Singleton {
         return if state.name_is_free_for(job) { ConditionStatus::Met } else { ConditionStatus::Open };
     }
     match find_target(state, job, condition) {
@@ -224,7 +225,7 @@ fn find_target<'a>(state: &'a State, job: &Job, condition: &Condition) -> Condit
     }
     if condition.whole_array {
         // `aftercorr` waits for the task with the same number. If there is none, it waits for the whole array.
-        if condition.kind == Kind::AfterCorr
+        if condition.kind == DependencyKind::AfterCorr
             && let Some(task) = job.array_task()
             && let Some(corresponding) = state.array_task(condition.job, task)
         {
@@ -238,11 +239,11 @@ fn find_target<'a>(state: &'a State, job: &Job, condition: &Condition) -> Condit
 fn evaluate_on_job(other: &Job, condition: &mut Condition, now: TimeMs) -> ConditionStatus {
     let has_completed = other.state == JobState::Completed;
     match condition.kind {
-        Kind::After if other.state == JobState::Pending => ConditionStatus::Open,
-        Kind::After => evaluate_delay(condition, start_time(other, now), now),
+        DependencyKind::After if other.state == JobState::Pending => ConditionStatus::Open,
+        DependencyKind::After => evaluate_delay(condition, start_time(other, now), now),
         _ if !other.is_settled() => ConditionStatus::Open,
-        Kind::AfterOk | Kind::AfterCorr if !has_completed => ConditionStatus::Failed,
-        Kind::AfterNotOk if has_completed => ConditionStatus::Failed,
+        DependencyKind::AfterOk | DependencyKind::AfterCorr if !has_completed => ConditionStatus::Failed,
+        DependencyKind::AfterNotOk if has_completed => ConditionStatus::Failed,
         _ => ConditionStatus::Met,
     }
 }
@@ -260,14 +261,14 @@ fn evaluate_on_array(
     };
     let counts = state.array_counts(condition.job);
     match condition.kind {
-        Kind::After if counts.pending > 0 => ConditionStatus::Open,
-        Kind::After => {
+        DependencyKind::After if counts.pending > 0 => ConditionStatus::Open,
+        DependencyKind::After => {
             let last = state.array_records(condition.job).map(|job| start_time(job, now)).max();
             evaluate_delay(condition, last.unwrap_or(now), now)
         }
         _ if counts.open > 0 => ConditionStatus::Open,
-        Kind::AfterOk | Kind::AfterCorr if condition.fault_seen => ConditionStatus::Failed,
-        Kind::AfterNotOk if !condition.fault_seen => ConditionStatus::Failed,
+        DependencyKind::AfterOk | DependencyKind::AfterCorr if condition.fault_seen => ConditionStatus::Failed,
+        DependencyKind::AfterNotOk if !condition.fault_seen => ConditionStatus::Failed,
         _ => ConditionStatus::Met,
     }
 }
@@ -307,7 +308,7 @@ pub(super) fn admit_dependency(
             task: condition.task,
             ..Condition::new(condition.kind, condition.job)
         };
-        if condition.kind != Kind::Singleton {
+        if condition.kind != DependencyKind::Singleton {
             let is_array = state.array_records(condition.job).next().is_some();
             let known = match condition.task {
                 Some(task) => state.array_task(condition.job, task).is_some(),

@@ -4,7 +4,7 @@ use super::Applier;
 use crate::{
     Digest, JobId, Refusal, State,
     checkpoint::WHY_MAX,
-    depot::{News, Undelivered},
+    depot::{DepotEvent, Undelivered},
     job::{EndCause, EndOrder, Job, JobState, Reason},
     partition::Partition,
     spec::JobSpec,
@@ -13,27 +13,27 @@ use crate::{
 
 impl Applier<'_> {
     /// Applies news from the depot, and returns how many jobs changed. News that is repeated or late changes nothing.
-    pub(super) fn apply_depot_news(&mut self, news: &News) -> u32 {
+    pub(super) fn apply_depot_news(&mut self, news: &DepotEvent) -> u32 {
         let now = self.now;
         match news {
-            News::Image(digest) => self.mark_image_present(*digest),
-            News::Copied(id, list, bytes) => self.change_job_if(*id, Job::awaits_copy, |job| {
+            DepotEvent::Image(digest) => self.mark_image_present(*digest),
+            DepotEvent::Copied(id, list, bytes) => self.change_job_if(*id, Job::awaits_copy, |job| {
                 if let Some(workspace) = &mut job.spec.make_mut().workspace {
                     workspace.list = Some(*list);
                     workspace.bytes = *bytes;
                 }
             }),
-            News::Delivered(id) => self.change_job_if(*id, has_files_left, |job| job.undelivered = None),
-            News::Kept(id, why) => {
+            DepotEvent::Delivered(id) => self.change_job_if(*id, has_files_left, |job| job.undelivered = None),
+            DepotEvent::Kept(id, why) => {
                 let may_be_kept = if self.version >= version::DEPARTURES { has_files_left } else { Job::is_returning };
                 self.change_job_if(*id, may_be_kept, |job| job.undelivered = Some(Undelivered::Kept(shorten(why))))
             }
-            News::Held(id, why) => self.change_job_if(*id, is_starting, |job| {
+            DepotEvent::Held(id, why) => self.change_job_if(*id, is_starting, |job| {
                 job.forget_copy();
                 job.reason_text = Some(shorten(why));
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
             }),
-            News::Failed(id, why) => self.change_job_if(*id, depends_on_depot, |job| {
+            DepotEvent::Failed(id, why) => self.change_job_if(*id, depends_on_depot, |job| {
                 let reason = if job.awaits_depot() { Reason::LaunchFailure } else { job.reason };
                 job.finish(now, JobState::Failed, reason);
                 job.exit.code = job.exit.code.max(1);

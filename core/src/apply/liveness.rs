@@ -5,7 +5,7 @@ use crate::{
     JobId, NodeId, Refusal, Shared,
     job::{EndCause, EndOrder},
     machine::is_name,
-    node::{Inventory, Liveness, Mark, Node},
+    node::{Inventory, Liveness, Node, NodeMark},
     run::{PartEvent, Run},
     step::StepPartEnd,
     version,
@@ -81,7 +81,7 @@ impl Applier<'_> {
     /// Gives a node up, and returns how many jobs it had. They return to the queue if they may, and fail otherwise.
     ///
     /// `mark` is an operator's reason. `None` means that the node has fallen silent.
-    pub(super) fn lose_node(&mut self, id: NodeId, mut mark: Option<Mark>) -> Result<u32, Refusal> {
+    pub(super) fn lose_node(&mut self, id: NodeId, mut mark: Option<NodeMark>) -> Result<u32, Refusal> {
         let now = self.now;
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode)?.make_mut();
         if mark.is_none() {
@@ -96,7 +96,7 @@ impl Applier<'_> {
         }
         node.liveness = Liveness::Down;
         node.since = now;
-        node.down = Some(mark.unwrap_or_else(|| Mark { reason: "Not responding".to_owned(), uid: 0, since: now }));
+        node.down = Some(mark.unwrap_or_else(|| NodeMark { reason: "Not responding".to_owned(), uid: 0, since: now }));
         let jobs = node.taken.jobs.clone();
         self.dirty.nodes.insert(id);
         for &job in &jobs {
@@ -113,7 +113,7 @@ impl Applier<'_> {
     ///
     /// A node that is in contact has to end its jobs and report that before their resources are free. Otherwise a job
     /// could run twice. It is given up if it falls silent ([`crate::Command::NodeLost`]) or is set down a second time.
-    pub(super) fn set_down(&mut self, id: NodeId, mark: Mark) -> Result<(), Refusal> {
+    pub(super) fn set_down(&mut self, id: NodeId, mark: NodeMark) -> Result<(), Refusal> {
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode)?;
         if node.liveness != Liveness::Up {
             self.lose_node(id, Some(mark))?;
@@ -149,7 +149,7 @@ impl Applier<'_> {
         let awaits_components = self.awaits_other_components(id);
         self.change_job(id, |job| {
             if let Some(run) = &mut job.run {
-                run.happened(node, PartEvent::Lost, now);
+                run.apply_event(node, PartEvent::Lost, now);
             }
             if job.end_order.is_none() {
                 job.order_requeue_or_fail(now);
@@ -169,7 +169,7 @@ impl Applier<'_> {
         }
         self.change_job(id, |job| {
             if let Some(run) = &mut job.run {
-                run.leave(node);
+                run.remove_node(node);
             }
         });
         if self.version >= version::ALLOCATIONS {

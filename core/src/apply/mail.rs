@@ -6,12 +6,12 @@ use super::{Applier, tick::due_ids};
 use crate::{
     JobId, Refusal, Shared,
     job::Job,
-    mail::{Letter, Occasion, Standing, Tally},
+    mail::{ArraySummary, Letter, MailEvent, MailSnapshot},
 };
 
 impl Applier<'_> {
     /// Writes the letters that a change of a job calls for. The job must be out of the indexes at this point.
-    pub(super) fn write_letters(&mut self, job: &mut Shared<Job>, before: Standing) {
+    pub(super) fn write_letters(&mut self, job: &mut Shared<Job>, before: MailSnapshot) {
         if !self.state.settings.mail {
             return;
         }
@@ -19,11 +19,11 @@ impl Applier<'_> {
         let each_task = wanted.each_task;
         for (occasion, seconds) in before.until(job, self.now) {
             let mut letter = Letter { number: 0, occasion, seconds, state: job.state, exit: job.exit, array: None };
-            let is_about_one_task = each_task || matches!(occasion, Occasion::Time | Occasion::InvalidDependency);
+            let is_about_one_task = each_task || matches!(occasion, MailEvent::Time | MailEvent::InvalidDependency);
             if !is_about_one_task && let Some(array) = job.array_id() {
                 let Some(tally) = self.tally_task(array, job, occasion) else { continue };
-                if occasion != Occasion::Begin {
-                    letter.occasion = if tally.failed { Occasion::Fail } else { Occasion::End };
+                if occasion != MailEvent::Begin {
+                    letter.occasion = if tally.failed { MailEvent::Fail } else { MailEvent::End };
                 }
                 letter.array = Some(tally);
             }
@@ -35,13 +35,13 @@ impl Applier<'_> {
 
     /// Adds a task to its array's tally. Returns the tally if a letter about the array is due, which is when its first
     /// task starts and when its last task ends.
-    fn tally_task(&mut self, array: JobId, job: &Job, occasion: Occasion) -> Option<Tally> {
-        if occasion == Occasion::Requeue {
+    fn tally_task(&mut self, array: JobId, job: &Job, occasion: MailEvent) -> Option<ArraySummary> {
+        if occasion == MailEvent::Requeue {
             return None;
         }
         self.dirty.array_tallies.insert(array);
         let known = self.state.array_tallies.get(&array).copied();
-        if occasion == Occasion::Begin {
+        if occasion == MailEvent::Begin {
             let tally = known.unwrap_or_default();
             self.state.array_tallies.insert(array, tally);
             return known.is_none().then_some(tally);

@@ -56,7 +56,7 @@ use crate::{
     Command, Entry, JobId, NodeId, Outcome, Refusal, Shared, State, TimeMs,
     command::{Act, ENTRY_VERSION},
     job::{ArrayRole, Job},
-    mail::Standing,
+    mail::MailSnapshot,
     mirror::MirrorSink,
     node::Node,
     share::{Payer, Spent},
@@ -167,7 +167,7 @@ impl Applier<'_> {
         }
         let old_progress = Progress::of(&job);
         let was_over = job.is_over();
-        let old_standing = Standing::of(&job, self.now);
+        let old_standing = MailSnapshot::of(&job, self.now);
         // This is the job before the edit, if it had a run then.
         let ran = job.holds_resources().then(|| job.clone());
 
@@ -220,7 +220,7 @@ impl Applier<'_> {
 
     /// Adds the usage of a run that has ended to the records of its payers.
     fn bill_run(&mut self, ran: &Job) {
-        for (payer, open) in ran.open() {
+        for (payer, open) in ran.open_usage() {
             self.add_usage(payer, open.at(self.now));
         }
     }

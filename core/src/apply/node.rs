@@ -6,7 +6,7 @@ use crate::{
     authz::decide,
     change::set,
     command::{Act, Identity, NodeChange, NodeSettings},
-    node::{Liveness, Mark, Node, Stated},
+    node::{Liveness, Node, NodeMark, OverriddenValues},
     version,
 };
 
@@ -54,8 +54,8 @@ impl Applier<'_> {
         Ok(1)
     }
 
-    fn new_mark(&self, who: &Identity, reason: &str) -> Mark {
-        Mark { reason: reason.to_owned(), uid: who.uid, since: self.now }
+    fn new_mark(&self, who: &Identity, reason: &str) -> NodeMark {
+        NodeMark { reason: reason.to_owned(), uid: who.uid, since: self.now }
     }
 
     fn change_node_settings(&mut self, id: NodeId, settings: &NodeSettings) -> Result<(), Refusal> {
@@ -85,7 +85,7 @@ fn resume(node: &mut Node) {
 }
 
 /// Replaces the reason why a node is drained, or else why it is down. Any other node does not change.
-fn replace_reason(node: &mut Node, mark: Mark) {
+fn replace_reason(node: &mut Node, mark: NodeMark) {
     if node.drain.is_some() {
         node.drain = Some(mark);
     } else if node.down.is_some() && node.liveness == Liveness::Down {
@@ -98,7 +98,7 @@ fn apply_settings(node: &mut Node, settings: &NodeSettings) {
     set(&mut node.comment, &settings.comment);
     set(&mut node.extra, &settings.extra);
     let mut inventory = (*node.inventory).clone();
-    let mut stated = node.stated.clone().unwrap_or(Stated { weight: None, features: None });
+    let mut stated = node.stated.clone().unwrap_or(OverriddenValues { weight: None, features: None });
     if let Some(weight) = settings.weight {
         stated.weight.get_or_insert(inventory.weight);
         inventory.weight = weight;

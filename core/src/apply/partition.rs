@@ -43,7 +43,8 @@ impl Applier<'_> {
         if state.partition(name).is_none() {
             return Err(Refusal::UnknownPartition);
         }
-        let has_jobs = state.jobs().any(|job| !job.is_over() && state.used_by(job).any(|used| used.name == name));
+        let has_jobs =
+            state.jobs().any(|job| !job.is_over() && state.partitions_used_by(job).any(|used| used.name == name));
         if has_jobs || state.reservations().any(|reservation| reservation.partition.as_deref() == Some(name)) {
             return Err(Refusal::RecordInUse { what: format!("partition {name}") });
         }

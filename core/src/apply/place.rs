@@ -10,8 +10,8 @@ use crate::{
     depot::Undelivered,
     job::{ArrayRole, ExitStatus, Hold, Job, JobState, NodeAlloc, Reason},
     layout::GPU,
-    mail::Post,
-    need::Need,
+    mail::MailOutbox,
+    need::NodeRequirements,
     node::Node,
     partition::Partition,
     run::Run,
@@ -102,7 +102,7 @@ impl Applier<'_> {
         let record = task_job.make_mut();
         record.id = id;
         record.array = Some(role);
-        record.post = Post::default();
+        record.post = MailOutbox::default();
         self.state.use_blobs(&task_job);
         self.insert_job(task_job);
         Ok(id)
@@ -149,7 +149,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
         return stale("the partition changed");
     };
     let names = placement.allocs.iter().filter_map(|alloc| state.node(alloc.node)).map(|node| node.name.clone());
-    if !state.reservations_let(job, state.now(), names) {
+    if !state.reservations_allow(job, state.now(), names) {
         return stale("nodes are reserved");
     }
     let time_min = job.spec.time_min.unwrap_or(job.time_limit);
@@ -259,7 +259,7 @@ fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, allo
     let spec = &job.spec;
     let cpus = alloc.cpus.len();
     let gpus = gres_count(alloc, GPU, None) as u32;
-    let need = Need::of(job);
+    let need = NodeRequirements::of(job);
     let used_gpus = node.inventory.gpus_used(&alloc.gres);
     let shares_cpus = spec.overcommit && cpus == 0;
     (shares_cpus || cpus >= u64::from(need.cpus_on(&node.inventory, alloc.tasks, gpus)))

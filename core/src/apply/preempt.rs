@@ -6,7 +6,7 @@ use crate::{
     accounting::PreemptMode,
     command::Preempt,
     job::{EndCause, EndOrder, Job, JobState, Reason, SignalScope},
-    moves::Left,
+    moves::ProgressAtExit,
     preempt::Preemption,
     run::Run,
 };
@@ -92,7 +92,7 @@ impl Job {
         let cause = if preemption.mode != PreemptMode::Cancel && self.may_run_again() {
             EndCause::Requeue { hold: false }
         } else {
-            self.note_move(&self.clone(), Left::Unsaved, (&preemption.why(), ""), now);
+            self.note_move(&self.clone(), ProgressAtExit::Unsaved, (&preemption.cause_text(), ""), now);
             self.state = JobState::Preempted;
             self.reason = Reason::None;
             self.ended = Some(now);

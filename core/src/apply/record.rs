@@ -5,9 +5,9 @@
 use super::{Applier, task_count};
 use crate::{
     JobId, TimeMs,
-    history::{self, AttemptEnd, Forget},
+    history::{self, AttemptEnd, RecordDeletion},
     job::{EndCause, Job, JobState},
-    moves::Left,
+    moves::ProgressAtExit,
     version,
 };
 
@@ -88,7 +88,7 @@ impl Applier<'_> {
     }
 
     /// Deletes records from the history, and returns how many were named.
-    pub(super) fn forget_history(&mut self, records: &[Forget]) -> u32 {
+    pub(super) fn forget_history(&mut self, records: &[RecordDeletion]) -> u32 {
         for record in records {
             history::forget(self.state, record, self.mirror);
         }
@@ -101,7 +101,7 @@ fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
     if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
         return;
     }
-    let why_preempted = job.ended_by_preemption().map(|preemption| preemption.why());
+    let why_preempted = job.ended_by_preemption().map(|preemption| preemption.cause_text());
     let why = match job.end_order.map(|order| order.cause) {
         Some(EndCause::Requeue { .. }) if let Some(why) = &why_preempted => why,
         Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => {
@@ -114,7 +114,7 @@ fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
         _ if ran.is_departing() => WHY_TAKEN_BACK,
         _ => WHY_NODE_LOST,
     };
-    job.note_move(ran, Left::Unsaved, (why, ""), now);
+    job.note_move(ran, ProgressAtExit::Unsaved, (why, ""), now);
 }
 
 /// Says why an attempt without a [`crate::moves::Move`] left its node, and how much work that cost.

@@ -12,12 +12,12 @@ use super::{
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
     checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
-    command::{Ended, EndedHow, JobEvent, JobReport},
+    command::{EndKind, JobEvent, JobReport, PartEndReport},
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::Left,
-    node::Mark,
+    moves::ProgressAtExit,
+    node::NodeMark,
     quota,
-    run::{Part, PartEnd, PartEvent, Run},
+    run::{PartEnd, PartEvent, PartState, Run},
     session::Sleep,
     version,
 };
@@ -100,7 +100,7 @@ impl Applier<'_> {
         let now = self.now;
         self.change_job_unindexed(id, |job| {
             if let Some(run) = &mut job.run {
-                run.happened(node, event, now);
+                run.apply_event(node, event, now);
             }
         });
     }
@@ -114,7 +114,7 @@ impl Applier<'_> {
         self.reset_faults_on_progress(id, &saved);
         self.change_job(id, |job| job.store_checkpoint(node, &saved));
         if self.state.job(id).is_some_and(|job| self.state.is_vault_full(job.owner.uid)) {
-            self.change_job_unindexed(id, |job| job.unsaved = Some(quota::FULL.to_owned()));
+            self.change_job_unindexed(id, |job| job.unsaved = Some(quota::VAULT_FULL_TEXT.to_owned()));
         }
     }
 
@@ -147,7 +147,7 @@ impl Applier<'_> {
     }
 
     /// Applies a report that nothing of a job is left on a node.
-    fn apply_ended(&mut self, id: JobId, node: NodeId, mut ended: Ended) {
+    fn apply_ended(&mut self, id: JobId, node: NodeId, mut ended: PartEndReport) {
         if let Some(saved) = &mut ended.checkpoint
             && !self.attach_steps(id, saved)
         {
@@ -157,7 +157,7 @@ impl Applier<'_> {
             let since = self.now;
             // A node that drains itself does not replace the reason of an earlier drain.
             self.change_node(node, |node| {
-                node.drain.get_or_insert(Mark { reason, uid: 0, since });
+                node.drain.get_or_insert(NodeMark { reason, uid: 0, since });
             });
         }
         self.count_abrupt_departure(id, node, &ended);
@@ -171,17 +171,17 @@ impl Applier<'_> {
     }
 
     /// Counts a departure against a node that has lost a job, or has sent away a savable job without saving it.
-    fn count_abrupt_departure(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+    fn count_abrupt_departure(&mut self, id: JobId, node: NodeId, ended: &PartEndReport) {
         let was_savable = self.state.job(id).is_some_and(|job| job.checkpoint.is_some() && job.unsaved.is_none());
-        let was_killed = ended.how == EndedHow::Released && ended.checkpoint.is_none() && was_savable;
-        if self.version >= version::SHARES && (ended.how == EndedHow::Lost || was_killed) {
+        let was_killed = ended.how == EndKind::Released && ended.checkpoint.is_none() && was_savable;
+        if self.version >= version::SHARES && (ended.how == EndKind::Lost || was_killed) {
             let now = self.now;
             self.change_node(node, |node| node.note_departure(now));
         }
     }
 
     /// Orders a job back into the queue if its script has exited with a code that the site has set aside for that.
-    fn requeue_by_exit_code(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+    fn requeue_by_exit_code(&mut self, id: JobId, node: NodeId, ended: &PartEndReport) {
         let code = u32::from(ended.exit.code);
         let settings = self.state.settings();
         let mode = if settings.requeue_exit.contains(code) {
@@ -191,7 +191,7 @@ impl Applier<'_> {
         } else {
             return;
         };
-        let script_exited = ended.how == EndedHow::Exited && ended.exit.signal == 0 && self.is_script_node(id, node);
+        let script_exited = ended.how == EndKind::Exited && ended.exit.signal == 0 && self.is_script_node(id, node);
         let may_requeue = self.state.job(id).is_some_and(|job| job.end_order.is_none() && job.may_requeue());
         if script_exited && may_requeue {
             let now = self.now;
@@ -201,11 +201,11 @@ impl Applier<'_> {
     }
 
     /// Ends a job's part on a node. The first part to end decides the job's outcome, and the last one ends the run.
-    fn end_part(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+    fn end_part(&mut self, id: JobId, node: NodeId, ended: &PartEndReport) {
         let now = self.now;
         let ends_all_parts = !self.nodes_report_parts();
         let Some(job) = self.state.jobs.get(&id).cloned() else { return };
-        if ended.how == EndedHow::OtherUser {
+        if ended.how == EndKind::OtherUser {
             self.close_node_to_user(node, job.owner.uid);
         }
         for alloc in job.run.iter().flat_map(|run| &run.allocs) {
@@ -229,7 +229,7 @@ impl Applier<'_> {
 
     /// Ends the first or the last part of a run. `attempt` is a copy of the job, which becomes its record in the
     /// history.
-    fn end_deciding_part(&mut self, mut attempt: Shared<Job>, node: NodeId, ended: &Ended) {
+    fn end_deciding_part(&mut self, mut attempt: Shared<Job>, node: NodeId, ended: &PartEndReport) {
         let id = attempt.id;
         let now = self.now;
         let fault_limit = self.fault_limit();
@@ -242,7 +242,7 @@ impl Applier<'_> {
         let record = attempt.make_mut();
         record.store_part_end(node, now, ended);
         record.ended = record.ended.or(record.run.as_ref().and_then(Run::script_end));
-        if matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) && record.end_order.is_none() {
+        if matches!(ended.how, EndKind::Released | EndKind::GpuUnsavable) && record.end_order.is_none() {
             // The history shows the attempt as preempted, whatever becomes of the job.
             record.state = JobState::Preempted;
         }
@@ -273,10 +273,10 @@ impl Applier<'_> {
 
 impl Job {
     /// Marks the part on `node` as ended. The exit status of the script becomes that of the job.
-    fn store_part_end(&mut self, node: NodeId, now: TimeMs, ended: &Ended) {
+    fn store_part_end(&mut self, node: NodeId, now: TimeMs, ended: &PartEndReport) {
         let Some(run) = &mut self.run else { return };
         let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
-        run.happened(node, PartEvent::Ended(end, ended.ran_ms), now);
+        run.apply_event(node, PartEvent::Ended(end, ended.ran_ms), now);
         if self.has_batch_script_on(node) {
             self.exit = ended.exit;
         }
@@ -296,15 +296,15 @@ impl Job {
     }
 
     /// Stores the checkpoint of a part that was sent away, or discounts a checkpoint that could not be restored.
-    fn update_checkpoint_at_end(&mut self, node: NodeId, ended: &Ended) {
+    fn update_checkpoint_at_end(&mut self, node: NodeId, ended: &PartEndReport) {
         match (&ended.checkpoint, ended.how) {
-            (Some(new), EndedHow::Released | EndedHow::RestoreFailed) => {
+            (Some(new), EndKind::Released | EndKind::RestoreFailed) => {
                 self.store_checkpoint(node, new);
                 self.remember_home(node);
             }
-            (None, EndedHow::RestoreFailed) => self.count_failed_restore(),
-            (None, EndedHow::FilesChanged) => self.checkpoint = None,
-            (_, EndedHow::GpuUnsavable) => self.gpu_unsavable = true,
+            (None, EndKind::RestoreFailed) => self.count_failed_restore(),
+            (None, EndKind::FilesChanged) => self.checkpoint = None,
+            (_, EndKind::GpuUnsavable) => self.gpu_unsavable = true,
             _ => {}
         }
     }
@@ -327,46 +327,48 @@ impl Job {
     }
 
     /// Returns what the end of the part on `node` means for the job as a whole.
-    fn effective_end(&self, node: NodeId, how: EndedHow) -> EndedHow {
+    fn effective_end(&self, node: NodeId, how: EndKind) -> EndKind {
         match how {
             // A container without a script never ends by itself: somebody killed it.
-            EndedHow::Exited | EndedHow::Ordered if !self.has_batch_script_on(node) => EndedHow::Lost,
-            EndedHow::TimeLimit if !self.is_first_node(node) => EndedHow::Lost,
+            EndKind::Exited | EndKind::Ordered if !self.has_batch_script_on(node) => EndKind::Lost,
+            EndKind::TimeLimit if !self.is_first_node(node) => EndKind::Lost,
             how => how,
         }
     }
 
     /// Notes why the job has to leave its node, if the reported end is of that kind.
-    fn note_reported_move(&mut self, ran: &Self, node: &ReportingNode, ended: &Ended, now: TimeMs) {
+    fn note_reported_move(&mut self, ran: &Self, node: &ReportingNode, ended: &PartEndReport, now: TimeMs) {
         let name = &node.name;
         let has_begun = ran.run.as_ref().is_some_and(|run| run.launched.is_some() || run.resumed_s.is_some());
-        let left = if ended.checkpoint.is_some() { Left::Saved } else { Left::Unsaved };
+        let left = if ended.checkpoint.is_some() { ProgressAtExit::Saved } else { ProgressAtExit::Unsaved };
         let (left, why) = match self.effective_end(node.id, ended.how) {
-            EndedHow::RestoreFailed => (Left::NotRestored(node.id), format!("it could not be restored on {name}")),
-            EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
-            EndedHow::Released if has_begun && let Some(preemption) = ran.ended_by_preemption() => {
-                (left, preemption.why())
+            EndKind::RestoreFailed => {
+                (ProgressAtExit::NotRestored(node.id), format!("it could not be restored on {name}"))
             }
-            EndedHow::Released if ran.sleep.is_some() && left == Left::Saved => (left, WHY_SLEPT.to_owned()),
-            EndedHow::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
-            EndedHow::Released if has_begun => (left, WHY_TAKEN_BACK.to_owned()),
-            EndedHow::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
-            EndedHow::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
-            EndedHow::Lost if has_begun => (left, WHY_NODE_LOST.to_owned()),
+            EndKind::FilesChanged => (ProgressAtExit::Unsaved, "its checkpoint cannot be used".to_owned()),
+            EndKind::Released if has_begun && let Some(preemption) = ran.ended_by_preemption() => {
+                (left, preemption.cause_text())
+            }
+            EndKind::Released if ran.sleep.is_some() && left == ProgressAtExit::Saved => (left, WHY_SLEPT.to_owned()),
+            EndKind::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
+            EndKind::Released if has_begun => (left, WHY_TAKEN_BACK.to_owned()),
+            EndKind::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
+            EndKind::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
+            EndKind::Lost if has_begun => (left, WHY_NODE_LOST.to_owned()),
             _ => return,
         };
         self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
     }
 
     /// Decides what becomes of a job one of whose parts has ended without an order, and orders the others to end.
-    fn decide_outcome(&mut self, node: &ReportingNode, now: TimeMs, ended: &Ended, fault_limit: FaultLimit) {
+    fn decide_outcome(&mut self, node: &ReportingNode, now: TimeMs, ended: &PartEndReport, fault_limit: FaultLimit) {
         self.reason_text.clone_from(&ended.text);
         let requeue_order = EndOrder { cause: EndCause::Requeue { hold: false }, since: now };
         let (state, reason) = match self.effective_end(node.id, ended.how) {
-            EndedHow::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
-            EndedHow::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
-            EndedHow::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),
-            EndedHow::Released | EndedHow::RestoreFailed | EndedHow::FilesChanged | EndedHow::GpuUnsavable => {
+            EndKind::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
+            EndKind::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
+            EndKind::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),
+            EndKind::Released | EndKind::RestoreFailed | EndKind::FilesChanged | EndKind::GpuUnsavable => {
                 // Even an allocation can continue from a checkpoint that holds all its work.
                 if self.may_run_again() || (self.checkpoint.is_some() && self.continues()) {
                     self.end_order = Some(requeue_order);
@@ -374,7 +376,7 @@ impl Job {
                 }
                 (JobState::Preempted, Reason::None)
             }
-            EndedHow::OtherUser => {
+            EndKind::OtherUser => {
                 if self.is_unaffected_by_refusal(node) {
                     self.reason = Reason::LaunchFailure;
                     self.end_order = Some(requeue_order);
@@ -383,11 +385,11 @@ impl Job {
                 }
                 return;
             }
-            EndedHow::Lost | EndedHow::GpuFailed => {
+            EndKind::Lost | EndKind::GpuFailed => {
                 self.count_fault(now, fault_limit);
                 return;
             }
-            EndedHow::Exited | EndedHow::Ordered => match ended.exit {
+            EndKind::Exited | EndKind::Ordered => match ended.exit {
                 ExitStatus { code: 0, signal: 0 } => (JobState::Completed, Reason::None),
                 ExitStatus { signal: 0, .. } => (JobState::Failed, Reason::NonZeroExitCode),
                 ExitStatus { signal, .. } => (JobState::Failed, Reason::RaisedSignal(signal)),
@@ -396,7 +398,7 @@ impl Job {
         self.state = state;
         self.reason = reason;
         self.ended = match self.run.as_ref().and_then(|run| run.part_on(node.id)) {
-            Some(Part::Ended(end)) => Some(end.at),
+            Some(PartState::Ended(end)) => Some(end.at),
             _ => Some(now),
         };
         self.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });

@@ -7,7 +7,7 @@ use crate::{
     change::set,
     command::{Act, Identity},
     job::Job,
-    reservation::{Flag, Reservation, ReservationChange},
+    reservation::{Reservation, ReservationChange, ReservationFlag},
     version,
 };
 
@@ -119,9 +119,9 @@ impl Applier<'_> {
 }
 
 fn repeat_period_s(reservation: &Reservation) -> Option<u64> {
-    if reservation.has(Flag::Daily) {
+    if reservation.has(ReservationFlag::Daily) {
         Some(DAY_S)
-    } else if reservation.has(Flag::Weekly) {
+    } else if reservation.has(ReservationFlag::Weekly) {
         Some(7 * DAY_S)
     } else {
         None
@@ -135,7 +135,7 @@ fn unused_name(state: &State, prefix: &str) -> String {
 }
 
 fn check_time(wanted: &Reservation, now: TimeMs) -> Result<(), Refusal> {
-    let starts_in_past = wanted.start.plus_s(START_TOLERANCE_S) < now && !wanted.has(Flag::Maint);
+    let starts_in_past = wanted.start.plus_s(START_TOLERANCE_S) < now && !wanted.has(ReservationFlag::Maint);
     if wanted.end <= wanted.start || wanted.end <= now || starts_in_past {
         return Err(Refusal::ReservationTime);
     }
@@ -149,7 +149,7 @@ fn choose_nodes(state: &State, wanted: &mut Reservation, now: TimeMs) -> Result<
         None => None,
     };
     let candidates = state.nodes().filter(|node| partition.is_none_or(|partition| partition.has_node(&node.name)));
-    if wanted.has(Flag::AllNodes) {
+    if wanted.has(ReservationFlag::AllNodes) {
         wanted.nodes = candidates.map(|node| node.name.clone()).collect();
     } else if wanted.nodes.is_empty() {
         let count = wanted.node_count.ok_or(Refusal::ReservationNodes)? as usize;
@@ -164,8 +164,8 @@ fn choose_nodes(state: &State, wanted: &mut Reservation, now: TimeMs) -> Result<
             return Err(Refusal::ReservationBusy);
         }
         wanted.nodes = chosen;
-    } else if !wanted.has(Flag::SpecNodes) {
-        wanted.flags.push(Flag::SpecNodes);
+    } else if !wanted.has(ReservationFlag::SpecNodes) {
+        wanted.flags.push(ReservationFlag::SpecNodes);
     }
     check_nodes(state, wanted, now)
 }
@@ -187,7 +187,7 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
     if !allows_overlap(wanted) && overlapping.take(compared).any(|other| !allows_overlap(other)) {
         return Err(Refusal::ReservationOverlap);
     }
-    if wanted.has(Flag::Maint) || wanted.has(Flag::IgnoreJobs) {
+    if wanted.has(ReservationFlag::Maint) || wanted.has(ReservationFlag::IgnoreJobs) {
         return Ok(());
     }
     let nodes = wanted.nodes.iter().filter_map(|name| state.node_named(name));
@@ -196,7 +196,7 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
 }
 
 fn allows_overlap(reservation: &Reservation) -> bool {
-    reservation.has(Flag::Maint) || reservation.has(Flag::Overlap)
+    reservation.has(ReservationFlag::Maint) || reservation.has(ReservationFlag::Overlap)
 }
 
 /// Returns whether a job from outside a reservation may still be running when the reservation starts.

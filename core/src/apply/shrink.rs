@@ -17,7 +17,7 @@ pub(super) fn shrink(state: &State, job: &mut Job, change: &JobChange) -> Result
     let kept = nodes_to_keep(state, &current, change)?;
     for node in current.iter().rev() {
         if !kept.contains(node) {
-            run.leave(*node);
+            run.remove_node(*node);
         }
     }
     shrink_request(state, job.spec.make_mut(), run, &kept);

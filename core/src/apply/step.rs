@@ -13,7 +13,7 @@ use crate::{
     job::{ExitStatus, Job, JobState, SignalScope},
     mirror::{Table, encode},
     run::{Run, span},
-    step::{LIVE_MAX, NewStep, NoStep, Step, StepCount, StepPartEnd, take_like},
+    step::{LIVE_MAX, NewStep, Step, StepCount, StepError, StepPartEnd, take_like},
     version,
 };
 
@@ -341,14 +341,14 @@ fn step_made(step: &Step) -> Outcome {
     Outcome::StepMade { step: step.number, allocs: step.allocs.clone() }
 }
 
-fn step_refusal(why: NoStep) -> Refusal {
+fn step_refusal(why: StepError) -> Refusal {
     match why {
-        NoStep::Busy => Refusal::StepBusy,
-        NoStep::TooManyCpus => Refusal::StepCpus,
-        NoStep::TooManyNodes => Refusal::StepNodes,
-        NoStep::OtherNodes => Refusal::NodeConfigUnavailable,
-        NoStep::SeveralNodes => Refusal::StepOnSeveralNodes,
-        NoStep::Gres => Refusal::Gres,
-        NoStep::Memory => Refusal::StepMemory,
+        StepError::Busy => Refusal::StepBusy,
+        StepError::TooManyCpus => Refusal::StepCpus,
+        StepError::TooManyNodes => Refusal::StepNodes,
+        StepError::OtherNodes => Refusal::NodeConfigUnavailable,
+        StepError::SeveralNodes => Refusal::StepOnSeveralNodes,
+        StepError::Gres => Refusal::Gres,
+        StepError::Memory => Refusal::StepMemory,
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     State, TimeMs,
     job::{Hold, Job, JobState},
     layout::GPU,
-    need::Need,
+    need::NodeRequirements,
 };
 
 const WAIT_MIN_S: u64 = 60;
@@ -36,7 +36,7 @@ impl Applier<'_> {
 impl State {
     /// Returns whether a node that takes jobs has the GPUs for a job's checkpoint, even if other jobs are using them.
     pub fn offers_saved_gpus(&self, job: &Job) -> bool {
-        let need = Need::of(job);
+        let need = NodeRequirements::of(job);
         let gpus_needed = need.gpus.saved.map_or(0, |saved| saved.count as usize);
         let nodes = self.partitions_of(job).flat_map(|partition| self.nodes_of(partition));
         nodes.filter(|node| node.takes_jobs() && need.admits(&node.inventory)).any(|node| {
@@ -76,6 +76,6 @@ impl Job {
         if let Some(moved) = &mut self.moved {
             moved.detail = WHY.to_owned();
         }
-        self.settle_move();
+        self.update_course();
     }
 }

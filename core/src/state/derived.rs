@@ -10,13 +10,13 @@ use imbl::{OrdMap, OrdSet};
 use super::{ArrayCounts, QueueKey, State};
 use crate::{
     Digest, JobId, NodeId, RequestId, Shared, TimeMs,
-    accounting::{Holder, Used, usage::count_of},
+    accounting::{GroupUsage, UsageGroup, usage::count_of},
     footprint::BlobUse,
     job::{GresAlloc, Job, JobState, NodeAlloc},
     node::GresTaken,
-    queue::{Kind, Waiting},
+    queue::{JobKind, WaitingJob},
     run::Run,
-    share::{Open, Payer},
+    share::{OpenUsage, Payer},
 };
 
 /// A user and the hash of a job's name. A hash keeps an index of all jobs small, but names with the same hash still
@@ -61,9 +61,9 @@ pub(crate) struct Derived {
     /// The bytes in the checkpoints of each user's jobs.
     pub(crate) saved_of: OrdMap<u32, u64>,
     /// Waiting jobs with their records, so that the planner's pass needs no look-ups.
-    pub(crate) queue: OrdMap<QueueKey, Waiting>,
+    pub(crate) queue: OrdMap<QueueKey, WaitingJob>,
     /// The number of waiting jobs of each kind.
-    pub(crate) kinds: OrdMap<Kind, u32>,
+    pub(crate) kinds: OrdMap<JobKind, u32>,
     /// Jobs that are over and whose files have been delivered, by end time.
     pub(crate) settled: OrdSet<(TimeMs, JobId)>,
     /// Array tasks that have a record of their own, as array, task number and record.
@@ -87,7 +87,7 @@ pub(crate) struct Derived {
     /// The number of each licence that is in use.
     pub(crate) licenses_taken: OrdMap<String, u64>,
     /// The usage that counts against the limits of accounting.
-    pub(crate) used: OrdMap<Holder, Shared<Used>>,
+    pub(crate) used: OrdMap<UsageGroup, Shared<GroupUsage>>,
     /// Allocations that last only as long as their clients.
     pub(crate) held_by_clients: OrdSet<JobId>,
     /// Waiting jobs by the image that the depot does not have yet.
@@ -97,7 +97,7 @@ pub(crate) struct Derived {
     /// Jobs that have ended with files in the depot.
     pub(crate) undelivered: OrdSet<JobId>,
     /// The usage of jobs that have not ended.
-    pub(crate) open: OrdMap<Payer, Open>,
+    pub(crate) open: OrdMap<Payer, OpenUsage>,
     /// The number of machines of each lab.
     pub(crate) labs: OrdMap<String, u32>,
     /// Jobs by the time at which their preemption is due.

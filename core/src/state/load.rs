@@ -39,7 +39,7 @@ impl State {
             Table::Job => {
                 let mut job: Shared<Job> = decode(value)?;
                 if let Some(run) = &mut job.make_mut().run {
-                    run.complete();
+                    run.fill_missing_parts();
                 }
                 self.share_request(&mut job);
                 self.jobs.insert(job.id, job);

@@ -15,9 +15,9 @@ use crate::{
     accounting::Book,
     job::{ArrayRole, Job, NodeAlloc},
     machine::Machines,
-    mail::Tally,
+    mail::ArraySummary,
     mirror::{Meta, RequestRecord},
-    need::Memory,
+    need::MemoryNeed,
     node::{Liveness, Node},
     partition::Partition,
     reservation::Reservation,
@@ -68,7 +68,7 @@ pub struct State {
     /// The step counters of running jobs.
     pub(crate) step_counts: OrdMap<JobId, StepCount>,
     /// The results so far of arrays whose users get mail about them.
-    pub(crate) array_tallies: OrdMap<JobId, Tally>,
+    pub(crate) array_tallies: OrdMap<JobId, ArraySummary>,
     /// The usage of runs that have ended.
     pub(crate) spent: OrdMap<Payer, Spent>,
     pub(crate) derived: Derived,
@@ -100,7 +100,7 @@ impl State {
 
     /// Returns the latest version of any applied entry. All controllers can read that version.
     pub fn entry_version(&self) -> u16 {
-        self.meta.version.unwrap_or(crate::version::UNSAID)
+        self.meta.version.unwrap_or(crate::version::ASSUMED_FOR_PEERS)
     }
 
     /// Returns the highest number that a controller is known to have had, or 0 if none is known.
@@ -305,7 +305,7 @@ impl State {
             return alloc.memory;
         }
         let gpus = alloc.gpus();
-        let asked = Memory::new(job.spec.memory, self.default_memory(job));
+        let asked = MemoryNeed::new(job.spec.memory, self.default_memory(job));
         asked.on(&node.inventory, alloc.cpus.len() as u32, gpus).min(node.inventory.memory)
     }
 

@@ -16,7 +16,10 @@ use crate::{
 };
 
 pub(crate) use share::take_like;
-pub use share::{Distribution, NoStep, ranks};
+pub use share::{Distribution, StepError, ranks};
+
+#[doc(hidden)]
+pub use self::StepError as NoStep;
 
 /// The request for a step, from the options of `srun`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]

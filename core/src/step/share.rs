@@ -7,7 +7,7 @@
 //! 3. If the step needs fewer nodes than there are candidates, those that it names and those with room are preferred.
 //! 4. The tasks are spread evenly over the nodes, and get their CPUs, generic resources and memory.
 //!
-//! [`NoStep::Busy`] means that the step may fit later, so `srun` waits. All other errors are final.
+//! [`StepError::Busy`] means that the step may fit later, so `srun` waits. All other errors are final.
 
 use minicbor::{Decode, Encode};
 
@@ -22,7 +22,7 @@ use crate::{
 
 /// The reason why a step cannot be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoStep {
+pub enum StepError {
     /// Other steps are using what it needs.
     Busy,
     /// The job has too few CPUs for the step.
@@ -206,19 +206,19 @@ impl CandidateNode<'_> {
         wanted: Option<&[GresRequest]>,
         spec: &StepSpec,
         cpus: u64,
-    ) -> Result<StepResources, NoStep> {
+    ) -> Result<StepResources, StepError> {
         let gres = match wanted {
             None => None,
             Some(wanted) => match take_gres(&self.free_gres, wanted) {
                 Some(taken) => Some(taken),
-                None if take_gres(&self.alloc.gres, wanted).is_some() => return Err(NoStep::Busy),
-                None => return Err(NoStep::Gres),
+                None if take_gres(&self.alloc.gres, wanted).is_some() => return Err(StepError::Busy),
+                None => return Err(StepError::Gres),
             },
         };
         let memory = spec.memory_on(cpus, gpu_count(gres.as_ref().unwrap_or(&self.alloc.gres)));
         match memory.zip(self.free_mib) {
-            Some((mib, _)) if mib > self.alloc.memory.0 => Err(NoStep::Memory),
-            Some((mib, free_mib)) if mib > free_mib => Err(NoStep::Busy),
+            Some((mib, _)) if mib > self.alloc.memory.0 => Err(StepError::Memory),
+            Some((mib, free_mib)) if mib > free_mib => Err(StepError::Busy),
             _ => Ok(StepResources { gres, memory: memory.map(MemoryMib) }),
         }
     }
@@ -247,10 +247,15 @@ struct StepLayout<'a> {
 
 impl<'a> StepLayout<'a> {
     /// Fixes the size of a step, and refuses one that would not fit even if no other step were running.
-    fn new(job: &'a Job, spec: &'a StepSpec, version: u16, candidates: &[CandidateNode<'_>]) -> Result<Self, NoStep> {
+    fn new(
+        job: &'a Job,
+        spec: &'a StepSpec,
+        version: u16,
+        candidates: &[CandidateNode<'_>],
+    ) -> Result<Self, StepError> {
         let available = candidates.len() as u32;
         if spec.nodes.is_some_and(|wanted| wanted > available) || available == 0 {
-            return Err(NoStep::TooManyNodes);
+            return Err(StepError::TooManyNodes);
         }
         let nodes_wanted = spec.nodes.max(spec.nodes_max).unwrap_or(available);
         let nodes = nodes_wanted.min(available).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
@@ -274,7 +279,7 @@ impl<'a> StepLayout<'a> {
                 return Ok(layout);
             }
         }
-        Err(NoStep::TooManyCpus)
+        Err(StepError::TooManyCpus)
     }
 
     /// Returns whether the tasks would fit on the largest candidates if no other step were running.
@@ -322,12 +327,12 @@ impl<'a> StepLayout<'a> {
     }
 
     /// Spreads the tasks over the chosen nodes, and allocates resources on each node that gets any.
-    fn allocate(&self, nodes: Vec<CandidateNode<'_>>) -> Result<Vec<StepAlloc>, NoStep> {
+    fn allocate(&self, nodes: Vec<CandidateNode<'_>>) -> Result<Vec<StepAlloc>, StepError> {
         let rooms: Vec<u32> = nodes.iter().map(|node| self.free_room(node)).collect();
         if rooms.contains(&0) {
-            return Err(NoStep::Busy);
+            return Err(StepError::Busy);
         }
-        let task_counts = spread(&rooms, self.tasks).ok_or(NoStep::Busy)?;
+        let task_counts = spread(&rooms, self.tasks).ok_or(StepError::Busy)?;
         let mut allocs = Vec::new();
         for (mut node, tasks) in nodes.into_iter().zip(task_counts) {
             if tasks == 0 {
@@ -381,16 +386,16 @@ impl<'a> StepLayout<'a> {
 
 impl State {
     /// Returns the resources that a new step of `job` gets on each of its nodes, under the rules of `version`.
-    pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, NoStep> {
+    pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, StepError> {
         let is_single_node = version < version::ALLOCATIONS;
         if is_single_node {
             let job_nodes = job.run.as_ref().map_or(0, |run| run.allocs.len());
             let wanted = spec.nodes.map_or(job_nodes, |nodes| nodes as usize);
             if wanted > job_nodes {
-                return Err(NoStep::TooManyNodes);
+                return Err(StepError::TooManyNodes);
             }
             if wanted > 1 {
-                return Err(NoStep::SeveralNodes);
+                return Err(StepError::SeveralNodes);
             }
         }
         let mut candidates = self.candidate_nodes(job, spec)?;
@@ -403,12 +408,12 @@ impl State {
     }
 
     /// Returns the nodes that a step may use, in the job's order.
-    fn candidate_nodes<'a>(&self, job: &'a Job, spec: &StepSpec) -> Result<Vec<CandidateNode<'a>>, NoStep> {
+    fn candidate_nodes<'a>(&self, job: &'a Job, spec: &StepSpec) -> Result<Vec<CandidateNode<'a>>, StepError> {
         let allocs = job.run.iter().flat_map(|run| &run.allocs);
         let job_nodes: Vec<(&NodeAlloc, &String)> =
             allocs.filter_map(|alloc| Some((alloc, &self.node(alloc.node)?.name))).collect();
         if spec.node_list.iter().any(|wanted| !job_nodes.iter().any(|(_, name)| *name == wanted)) {
-            return Err(NoStep::OtherNodes);
+            return Err(StepError::OtherNodes);
         }
         let only_named =
             !spec.node_list.is_empty() && spec.nodes.is_none_or(|nodes| nodes as usize <= spec.node_list.len());

@@ -6,7 +6,8 @@ use gpun_core::{
     Attempt, Command, Digest, Entry, IndexSet, JobId, MemoryMib, NodeId, Outcome, Refusal, RequestId, State, TimeLimit,
     TimeMs,
     command::{
-        Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobChange, JobEvent, JobRef, JobReport, Placement, Submit,
+        Act, Blob, ENTRY_VERSION, EndKind, Identity, JobChange, JobEvent, JobRef, JobReport, PartEndReport, Placement,
+        Submit,
     },
     job::{ExitStatus, GresAlloc, Job, JobState, NodeAlloc, Owner, SignalScope, Usage},
     mirror::{MirrorSink, Table, decode, encode},
@@ -227,7 +228,7 @@ impl World {
         self.report(node, job, attempt, JobEvent::Launched { at: self.now })
     }
 
-    pub fn end(&mut self, node: &str, job: JobId, attempt: u32, how: EndedHow, exit: (u8, u8)) -> Outcome {
+    pub fn end(&mut self, node: &str, job: JobId, attempt: u32, how: EndKind, exit: (u8, u8)) -> Outcome {
         self.report(node, job, attempt, JobEvent::Ended(ended(self.now, how, exit)))
     }
 
@@ -252,8 +253,8 @@ impl World {
     }
 }
 
-pub fn ended(at: TimeMs, how: EndedHow, (code, signal): (u8, u8)) -> Ended {
-    Ended {
+pub fn ended(at: TimeMs, how: EndKind, (code, signal): (u8, u8)) -> PartEndReport {
+    PartEndReport {
         at,
         how,
         exit: ExitStatus { code, signal },

@@ -64,8 +64,8 @@ pub fn control() -> Vec<Act> {
     ]
 }
 
-fn place_of(account: &str, user: Option<&str>, partition: Option<&str>) -> Place {
-    Place { account: account.into(), user: user.map(Into::into), partition: partition.map(Into::into) }
+fn place_of(account: &str, user: Option<&str>, partition: Option<&str>) -> AssociationKey {
+    AssociationKey { account: account.into(), user: user.map(Into::into), partition: partition.map(Into::into) }
 }
 
 /// Every change of accounting that adds or changes, with every field set.
@@ -74,7 +74,7 @@ pub fn accounting() -> Vec<Change> {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let gpus = Tres::Gres { name: "gpu".into(), kind: text("a100") };
     let limit = |rule, tres, value| LimitEdit { limit: Limit { rule, tres }, value };
-    let rules = RuleChange {
+    let rules = AssociationChange {
         fairshare: Some(Fairshare::Shares(10)),
         priority: Edit::To(5),
         limits: vec![
@@ -86,12 +86,12 @@ pub fn accounting() -> Vec<Change> {
         qos: QosListChange::Differ { add: names(&["high"]), remove: names(&["normal"]) },
         default_qos: Edit::To("high".into()),
     };
-    let other_rules = RuleChange {
+    let other_rules = AssociationChange {
         fairshare: Some(Fairshare::Parent),
         priority: Edit::Clear,
         qos: QosListChange::Exactly(names(&["high"])),
         default_qos: Edit::Clear,
-        ..RuleChange::default()
+        ..AssociationChange::default()
     };
     let quality = QosChange {
         description: text("first"),

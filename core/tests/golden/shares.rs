@@ -3,12 +3,12 @@
 use gpun_core::{
     Attempt, Command, JobId, MemoryMib, NodeId, TimeMs,
     accounting::{Change, PreemptMode, QosChange, Tres},
-    checkpoint::{Checkpoint, Wanted},
+    checkpoint::{Checkpoint, CheckpointOptions},
     command::{Act, JobEvent, JobReport, PartitionChange, Placement, Preempt},
     job::NodeAlloc,
     node::Inventory,
     partition::Partition,
-    preempt::{By, Rules},
+    preempt::{PreemptRules, PreemptType},
     priority::{Billing, Weights},
     settings::{GpuDefaults, Settings},
     spec::{JobSpec, MemoryRequest},
@@ -19,10 +19,11 @@ pub fn commands(
     act: &dyn Fn(Act) -> Command,
     submit: &dyn Fn(u8, JobSpec) -> Command,
 ) -> Vec<Command> {
-    let (billing, timed) = (Billing(vec![(Tres::Memory, 244)]), Wanted { timed: Some(true), ..Wanted::default() });
+    let (billing, timed) =
+        (Billing(vec![(Tres::Memory, 244)]), CheckpointOptions { timed: Some(true), ..CheckpointOptions::default() });
     let settings = Settings {
         priority: Some(Box::new(Weights { tres: vec![(Tres::Cpu, 5)], favor_small: true, ..Weights::default() })),
-        preempt: Some(Rules { by: By::Partition, mode: PreemptMode::Requeue, exempt_s: 0 }),
+        preempt: Some(PreemptRules { by: PreemptType::Partition, mode: PreemptMode::Requeue, exempt_s: 0 }),
         ..Settings::default()
     };
     let low = Partition {

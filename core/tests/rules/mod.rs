@@ -6,13 +6,13 @@ mod site;
 use crate::build::*;
 use gpun_core::{
     Command, Refusal, TimeLimit,
-    accounting::{AdminLevel, Change, Edit, Fairshare, PreemptMode, QosChange, QosListChange, Rule, RuleChange},
-    checkpoint::Wanted,
+    accounting::{AdminLevel, AssociationChange, Change, Edit, Fairshare, PreemptMode, QosChange, QosListChange, Rule},
+    checkpoint::CheckpointOptions,
     command::{Act, ENTRY_VERSION, Identity, JobChange},
     job::Hold,
-    lending::Terms,
+    lending::LendingTerms,
     node::Inventory,
-    preempt::{By, PREEMPTION_LOOP, Rules},
+    preempt::{PREEMPTION_LOOP, PreemptRules, PreemptType},
     settings::Settings,
     share::Payer,
     spec::JobSpec,
@@ -79,10 +79,10 @@ fn a_user_gains_nothing_from_an_operators_suspension_or_hold() {
 
 #[test]
 fn a_coordinator_divides_what_the_account_has() {
-    let none = RuleChange::default;
-    let shares = RuleChange { fairshare: Some(Fairshare::Shares(1000)), ..none() };
-    let inherits_shares = RuleChange { fairshare: Some(Fairshare::Parent), ..none() };
-    let priority = RuleChange { priority: Edit::To(9), ..none() };
+    let none = AssociationChange::default;
+    let shares = AssociationChange { fairshare: Some(Fairshare::Shares(1000)), ..none() };
+    let inherits_shares = AssociationChange { fairshare: Some(Fairshare::Parent), ..none() };
+    let priority = AssociationChange { priority: Edit::To(9), ..none() };
     let longer = set_limit(Rule::MaxWallMin, Some(61));
     let coordinates_other =
         [&ALICE, &CAROL].map(|user| Change::AddCoordinator { account: "other".into(), user: name_of(user) });
@@ -171,7 +171,7 @@ fn a_preemption_loop_is_refused() {
 #[test]
 fn a_loop_from_an_earlier_version_stops_preempting() {
     let mut site = Site::new(DEPARTURES);
-    let preempt = Some(Rules { by: By::Qos, mode: PreemptMode::Requeue, exempt_s: 0 });
+    let preempt = Some(PreemptRules { by: PreemptType::Qos, mode: PreemptMode::Requeue, exempt_s: 0 });
     site.apply(Command::Configure { settings: Box::new(Settings { preempt, ..settings() }), partitions: Vec::new() })
         .unwrap();
     let ring = vec![preempts("urgent", "short"), preempts("short", "normal"), preempts("normal", "urgent")];
@@ -193,10 +193,10 @@ fn a_loop_from_an_earlier_version_stops_preempting() {
 fn a_placement_past_the_owners_hours_replays_by_its_version() {
     for (version, starts) in [(DEPARTURES, true), (ENTRY_VERSION, false)] {
         let mut site = Site::new(version);
-        let terms = Some(Box::new(Terms { closes: Some(START.plus_s(600)), ..Terms::default() }));
+        let terms = Some(Box::new(LendingTerms { closes: Some(START.plus_s(600)), ..LendingTerms::default() }));
         site.apply(Command::RegisterNode { name: "n1".into(), inventory: Box::new(Inventory { terms, ..cpus(64) }) })
             .unwrap();
-        let checkpoint = Some(Wanted { by_itself: true, ..Wanted::default() });
+        let checkpoint = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
         let job = site.submit(&BOB, JobSpec { checkpoint, ..request("lab", "normal", 30) }).unwrap();
         assert_eq!(site.start(job).is_ok(), starts);
     }

@@ -3,9 +3,10 @@
 use gpun_core::{
     Command, Entry, JobId, Outcome, Refusal, TimeLimit,
     accounting::{
-        Change, Limit, QosChange, QosFlag, QosListChange, Rule, RuleChange, Tres, change::Place, limit::LimitEdit,
+        AssociationChange, Change, Limit, QosChange, QosFlag, QosListChange, Rule, Tres, change::AssociationKey,
+        limit::LimitEdit,
     },
-    command::{Act, EndedHow, Identity, JobEvent, JobReport},
+    command::{Act, EndKind, Identity, JobEvent, JobReport},
     mirror::Discard,
     partition::Partition,
     settings::{Enforce, Settings},
@@ -90,7 +91,7 @@ impl Site {
     pub fn end(&mut self, job: JobId) {
         let record = self.world.job(job).clone();
         for alloc in record.run.iter().flat_map(|run| run.held()) {
-            let event = JobEvent::Ended(ended(self.world.now, EndedHow::Exited, (0, 0)));
+            let event = JobEvent::Ended(ended(self.world.now, EndKind::Exited, (0, 0)));
             let reports = vec![JobReport { job, attempt: record.attempt, event }];
             self.apply(Command::Report { node: alloc.node, reports }).unwrap();
         }
@@ -106,8 +107,8 @@ pub fn name_of(user: &Identity) -> String {
     format!("u{}", user.uid)
 }
 
-pub fn place(account: &str, user: Option<&Identity>) -> Place {
-    Place { account: account.into(), user: user.map(name_of), partition: None }
+pub fn place(account: &str, user: Option<&Identity>) -> AssociationKey {
+    AssociationKey { account: account.into(), user: user.map(name_of), partition: None }
 }
 
 pub fn add_user(user: &Identity) -> Change {
@@ -127,17 +128,17 @@ pub fn move_account(name: &str, parent: &str) -> Change {
     Change::ChangeAccount { name: name.into(), description: None, organization: None, parent: Some(parent.into()) }
 }
 
-pub fn modify(account: &str, user: Option<&Identity>, change: RuleChange) -> Change {
+pub fn modify(account: &str, user: Option<&Identity>, change: AssociationChange) -> Change {
     Change::ChangeAssociation { place: place(account, user), change: Box::new(change) }
 }
 
-pub fn set_limit(rule: Rule, value: Option<u64>) -> RuleChange {
-    RuleChange { limits: vec![limit(rule, value)], ..RuleChange::default() }
+pub fn set_limit(rule: Rule, value: Option<u64>) -> AssociationChange {
+    AssociationChange { limits: vec![limit(rule, value)], ..AssociationChange::default() }
 }
 
-pub fn more_qos(names: &[&str]) -> RuleChange {
+pub fn more_qos(names: &[&str]) -> AssociationChange {
     let add = names.iter().map(ToString::to_string).collect();
-    RuleChange { qos: QosListChange::Differ { add, remove: Vec::new() }, ..RuleChange::default() }
+    AssociationChange { qos: QosListChange::Differ { add, remove: Vec::new() }, ..AssociationChange::default() }
 }
 
 fn limit(rule: Rule, value: Option<u64>) -> LimitEdit {

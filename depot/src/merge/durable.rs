@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use gpun_proto::file::gone_is_fine;
+use gpun_proto::file::ignore_not_found;
 
 use crate::walk::open_plain;
 
@@ -61,7 +61,7 @@ pub(super) fn move_file(from: &Path, to: &Path, temporary: &Path) -> io::Result<
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
         renamed => return renamed,
     }
-    gone_is_fine(fs::remove_file(temporary))?;
+    ignore_not_found(fs::remove_file(temporary))?;
     if let Err(error) = copy_file(from, temporary) {
         let _ = fs::remove_file(temporary);
         return Err(error);

@@ -11,7 +11,7 @@ use super::*;
 use crate::{
     KEPT_FOR,
     client::Each,
-    walk::{Way, tests::folder, walk},
+    walk::{ListingPurpose, tests::folder, walk},
 };
 
 /// A depot that has the contents of a row, and fails after a number of files.
@@ -52,7 +52,7 @@ fn list(row: &str) -> FileList {
 /// Returns a folder as a row, without the kept copies.
 fn shown(root: &Path) -> String {
     let mut words = Vec::new();
-    for entry in walk(root, Way::Whole).unwrap().entries {
+    for entry in walk(root, ListingPurpose::Whole).unwrap().entries {
         let path = list::path(&entry);
         if path.starts_with(kept::KEPT_IN_WORKSPACE) {
             continue;

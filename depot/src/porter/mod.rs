@@ -21,7 +21,7 @@ use crate::{
     list,
     merge::{self, Home, MergeOrder},
     outgoing, send, size,
-    walk::{self, Way},
+    walk::{self, ListingPurpose},
 };
 
 /// The most lines about one delivery that are passed on.
@@ -242,7 +242,8 @@ impl Porter {
     fn send_copy(&mut self, task: &DepotTask, copy: &DepotCopy) -> Result<DepotDone, DepotError> {
         let root = list::as_path(&task.path);
         let mut depot = Depot::connect(&self.socket)?;
-        let found = if copy.is_image { walk::walk(root, Way::Whole)? } else { scan_workspace(&mut depot, task)? };
+        let found =
+            if copy.is_image { walk::walk(root, ListingPurpose::Whole)? } else { scan_workspace(&mut depot, task)? };
         let sent = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {});
         let list = match sent {
             Err(DepotError::NoRoom(why)) => {

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use gpun_proto::{admission::raise_file_limit, pb, quick::Quick};
+use gpun_proto::{admission::raise_file_limit, pb, quick::BlockingClient};
 
 const REOPEN_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -71,7 +71,7 @@ fn listing_request() -> Vec<u8> {
     ours.set_read_timeout(Some(Duration::from_millis(100))).expect("a socket has options");
     // The client sends the whole request, and then times out waiting for the answer.
     let request = pb::ListJobsRequest { all_states: true, ..Default::default() };
-    Quick::over(ours).list_jobs(&request, |_| {}).expect_err("nobody answers");
+    BlockingClient::over(ours).list_jobs(&request, |_| {}).expect_err("nobody answers");
     let mut sent = Vec::new();
     peer.read_to_end(&mut sent).expect("what was sent");
     assert!(sent.ends_with(&gpun_proto::step::frame(&request)[4..]), "the request was not sent");

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_proto::{pb, quick::Quick};
+use gpun_proto::{pb, quick::BlockingClient};
 
 static INPUT_ENDED: AtomicBool = AtomicBool::new(false);
 
@@ -26,7 +26,7 @@ fn main() {
     let mut longest = Duration::ZERO;
     while !INPUT_ENDED.load(Ordering::Relaxed) {
         let asked = Instant::now();
-        let mut client = Quick::connect(Path::new(&socket)).expect("connected");
+        let mut client = BlockingClient::connect(Path::new(&socket)).expect("connected");
         client.list_jobs(&pb::ListJobsRequest::default(), |_| {}).expect("answered");
         longest = longest.max(asked.elapsed());
         std::thread::sleep(Duration::from_millis(5));

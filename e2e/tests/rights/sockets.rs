@@ -11,7 +11,7 @@ use gpun_e2e::DEADLINE;
 use gpun_proto::{
     DEPOT_SOCKET,
     pb::{self, depot_ask::Ask},
-    step::{Frames, RELAY_SOCKET, frame},
+    step::{FrameReader, RELAY_SOCKET, frame},
 };
 use prost::Message;
 
@@ -29,7 +29,7 @@ fn send(scene: &Scene, actor: &Actor, socket: &str, request: &impl Message) -> U
 }
 
 fn first_answer<M: Message + Default>(mut stream: UnixStream) -> M {
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     let mut buffer = [0; 4096];
     loop {
         if let Some(message) = frames.next_message().unwrap() {

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Error, service::Service};
-use crate::{config::rest::Rest, log::propose::clock_now, users::Users};
+use crate::{config::rest::RestSettings, log::propose::clock_now, users::UserDirectory};
 
 /// How long a link can be used, in seconds.
 const LINK_LIFETIME_S: u64 = 300;
@@ -75,8 +75,8 @@ impl Login {
 
 /// The settings of the HTTP interface, and the unused login links. A new leader starts without links.
 #[derive(Default)]
-pub struct Access {
-    settings: Rest,
+pub struct HttpAuth {
+    settings: RestSettings,
     /// The links of each owner, oldest first.
     links: Mutex<BTreeMap<LoginOwner, VecDeque<UnusedLink>>>,
 }
@@ -93,8 +93,8 @@ pub struct Credentials {
     pub proof: String,
 }
 
-impl Access {
-    pub fn new(settings: Rest) -> Self {
+impl HttpAuth {
+    pub fn new(settings: RestSettings) -> Self {
         Self { settings, links: Mutex::default() }
     }
 
@@ -155,9 +155,9 @@ fn random_secret() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-fn user_named(users: &Users, name: &str) -> Option<Identity> {
+fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
     let uid = users.uid_of_name(name)?;
-    Some(Identity { uid, gid: users.gid(uid)? })
+    Some(Identity { uid, gid: users.primary_gid(uid)? })
 }
 
 impl Service {
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_link_works_once_and_nobody_displaces_the_links_of_others() {
-        let access = Access::default();
+        let access = HttpAuth::default();
         for secret in ["own", "late"] {
             access.add_link(secret, login(7, None), 0);
         }

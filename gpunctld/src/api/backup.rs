@@ -14,13 +14,13 @@ use gpun_proto::pb;
 use gpun_raft_store::Store;
 
 use super::read::listing::{CHUNK_BYTES, Chunk};
-use crate::log::app::App;
+use crate::log::app::StateMachine;
 
 /// Age at which a copy counts as abandoned. No client takes this long to read one.
 const COPY_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Copies the store into a new folder below `folder`, and returns its path.
-pub(super) fn copy_state(store: &Store<App>, folder: &Path) -> io::Result<String> {
+pub(super) fn copy_state(store: &Store<StateMachine>, folder: &Path) -> io::Result<String> {
     static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
     fs::create_dir_all(folder)?;
     remove_old_copies(folder, COPY_MAX_AGE);

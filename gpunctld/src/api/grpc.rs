@@ -11,9 +11,9 @@ use gpun_core::{
 };
 use gpun_proto::{
     MESSAGE_MAX_BYTES,
-    admission::{Handle, Peer},
+    admission::{ConnectionHandle, Peer},
     decode, encode,
-    meter::weighed,
+    meter::metered_response,
     pb::{
         self, controller_server::Controller, create_step_reply, lists_server::Lists, members_server::Members,
         queue_server::Queue, submit_reply, web_server::Web,
@@ -37,14 +37,14 @@ const ACT_BYTES_MAX: usize = 2 << 20;
 
 /// Serves [`Service`] over gRPC.
 #[derive(Clone)]
-pub struct Grpc(pub GuardedService);
+pub struct GrpcService(pub GuardedService);
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 type ReplyPieces = ReplyStream<pb::ReplyPiece>;
 type GrpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl Controller for Grpc {
+impl Controller for GrpcService {
     type HoldStream = ReplyStream<pb::HoldReply>;
     type ListJobsStream = ReplyStream<pb::ListJobsReply>;
     type ListRecordsStream = ReplyStream<pb::ListRecordsReply>;
@@ -106,7 +106,7 @@ impl Controller for Grpc {
     async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<pb::ListNodesReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let nodes = service.nodes(&request.into_inner().names).await?;
-        Ok(weighed(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
+        Ok(metered_response(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
     }
 
     async fn list_partitions(
@@ -115,7 +115,7 @@ impl Controller for Grpc {
     ) -> GrpcResult<pb::ListPartitionsReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let partitions = service.partitions(&request.into_inner().names).await?;
-        Ok(weighed(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
+        Ok(metered_response(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
     }
 
     async fn list_reservations(
@@ -124,7 +124,7 @@ impl Controller for Grpc {
     ) -> GrpcResult<pb::ListReservationsReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let reservations = service.reservations().await?.iter().map(encode).collect();
-        Ok(weighed(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
+        Ok(metered_response(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
     }
 
     async fn show_cluster(&self, request: Request<pb::ShowClusterRequest>) -> GrpcResult<pb::ShowClusterReply> {
@@ -139,7 +139,7 @@ impl Controller for Grpc {
     ) -> GrpcResult<pb::ShowAccountingReply> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let book = service.accounting(&caller).await?;
-        Ok(weighed(pb::ShowAccountingReply { book: encode(&book) }))
+        Ok(metered_response(pb::ShowAccountingReply { book: encode(&book) }))
     }
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<pb::BackupReply> {
@@ -160,7 +160,7 @@ impl Controller for Grpc {
             }
             reply.answers.push(answer);
         }
-        Ok(weighed(reply))
+        Ok(metered_response(reply))
     }
 
     async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> GrpcResult<pb::ShowScriptReply> {
@@ -168,7 +168,7 @@ impl Controller for Grpc {
         let request = request.into_inner();
         let file = if request.environment { JobFile::Environment } else { JobFile::Script };
         let script = service.job_file(&caller, JobId(request.job_id), file, request.ended).await?;
-        Ok(weighed(pb::ShowScriptReply { script }))
+        Ok(metered_response(pb::ShowScriptReply { script }))
     }
 
     async fn create_step(&self, request: Request<pb::CreateStepRequest>) -> GrpcResult<pb::CreateStepReply> {
@@ -203,7 +203,7 @@ impl Controller for Grpc {
             Ok(jobs) => pb::MeasureJobsReply { jobs, refusal: Vec::new() },
             Err(error) => pb::MeasureJobsReply { jobs: Vec::new(), refusal: encode_refusal(error)? },
         };
-        Ok(weighed(reply))
+        Ok(metered_response(reply))
     }
 
     async fn hold(&self, request: Request<pb::HoldRequest>) -> GrpcResult<Self::HoldStream> {
@@ -214,7 +214,7 @@ impl Controller for Grpc {
 
     async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<pb::ShowMembersReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        Ok(weighed(pb::ShowMembersReply { members: service.members(), machines: service.machines() }))
+        Ok(metered_response(pb::ShowMembersReply { members: service.members(), machines: service.machines() }))
     }
 
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {
@@ -231,7 +231,7 @@ impl Controller for Grpc {
     async fn show_stats(&self, request: Request<pb::ShowStatsRequest>) -> GrpcResult<pb::ShowStatsReply> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let stats = service.stats(&caller, request.get_ref().reset)?;
-        Ok(weighed(pb::ShowStatsReply { stats: encode(&stats) }))
+        Ok(metered_response(pb::ShowStatsReply { stats: encode(&stats) }))
     }
 
     async fn admit(&self, request: Request<pb::AdmitRequest>) -> GrpcResult<pb::AdmitReply> {
@@ -241,12 +241,12 @@ impl Controller for Grpc {
 }
 
 #[tonic::async_trait]
-impl Members for Grpc {
+impl Members for GrpcService {
     type FetchBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<pb::ShowContactReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        Ok(weighed(service.contact()))
+        Ok(metered_response(service.contact()))
     }
 
     async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> GrpcResult<pb::TakeNumberReply> {
@@ -273,7 +273,7 @@ impl Members for Grpc {
 }
 
 #[tonic::async_trait]
-impl Queue for Grpc {
+impl Queue for GrpcService {
     type ListPrioritiesStream = ReplyStream<pb::ListPrioritiesReply>;
     type ListSharesStream = ReplyStream<pb::ListSharesReply>;
 
@@ -303,7 +303,7 @@ impl Queue for Grpc {
 }
 
 #[tonic::async_trait]
-impl Web for Grpc {
+impl Web for GrpcService {
     async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> GrpcResult<pb::MakeTokenReply> {
         let (service, caller) = self.permit(&request, Call::MakeToken)?;
         Ok(Response::new(pb::MakeTokenReply { token: service.make_token(&caller, request.into_inner()).await? }))
@@ -321,7 +321,7 @@ impl Web for Grpc {
 }
 
 #[tonic::async_trait]
-impl Lists for Grpc {
+impl Lists for GrpcService {
     type ListNodesStream = ReplyPieces;
     type ListPartitionsStream = ReplyPieces;
     type ListReservationsStream = ReplyPieces;
@@ -383,7 +383,7 @@ fn in_pieces<M: prost::Message + 'static>(reply: Response<M>) -> Response<ReplyP
     reply.map(|reply| Box::pin(tokio_stream::iter(cut_reply(reply).map(Ok))) as ReplyPieces)
 }
 
-impl Grpc {
+impl GrpcService {
     /// Identifies the caller and checks its right to make `call`.
     fn permit<T>(&self, request: &Request<T>, call: Call) -> Result<(&Service, Caller), Error> {
         let caller = caller_of(request)?;
@@ -394,7 +394,7 @@ impl Grpc {
 fn stream_listing<T: Send + 'static>(
     service: &Service,
     listing: Listing<T>,
-    connection: Handle,
+    connection: ConnectionHandle,
 ) -> Response<ReplyStream<T>> {
     let answer = service.listings.send(listing, connection);
     Response::new(Box::pin(answer.map(|chunk| chunk.map_err(Status::from))))
@@ -419,7 +419,7 @@ fn caller_of<T>(request: &Request<T>) -> Result<Caller, Error> {
     }
 }
 
-fn connection_of<T>(request: &Request<T>) -> Handle {
+fn connection_of<T>(request: &Request<T>) -> ConnectionHandle {
     let peer = request.extensions().get::<Peer<Caller>>();
     peer.map(|peer| peer.connection.clone()).unwrap_or_default()
 }

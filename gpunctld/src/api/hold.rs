@@ -16,7 +16,7 @@ use gpun_core::{
     JobId, Shared, State,
     authz::{Call, Caller, Subject, authorize},
     job::{Job, JobState},
-    run::Part,
+    run::PartState,
 };
 use gpun_proto::{encode, pb};
 use gpun_raft_store::Store;
@@ -25,23 +25,23 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 
 use super::{Error, read::views, service::Service};
 use crate::{
-    leader::{event::Event, launch, volatile::Volatile},
-    log::app::App,
+    leader::{event::LoopEvent, launch, volatile::VolatileState},
+    log::app::StateMachine,
 };
 
 /// Longest time between two replies. Without them the connection would be closed as idle.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The state that all hold calls share.
-pub struct Holds {
-    events: mpsc::Sender<Event>,
+pub struct HoldCalls {
+    events: mpsc::Sender<LoopEvent>,
     stopping: watch::Receiver<bool>,
     next_id: Arc<AtomicU64>,
 }
 
-impl Holds {
+impl HoldCalls {
     /// `events` leads to the leader's loop. `stopping` turns true when the controller shuts down.
-    pub fn new(events: mpsc::Sender<Event>, stopping: watch::Receiver<bool>) -> Self {
+    pub fn new(events: mpsc::Sender<LoopEvent>, stopping: watch::Receiver<bool>) -> Self {
         Self { events, stopping, next_id: Arc::default() }
     }
 }
@@ -61,7 +61,7 @@ impl Service {
         }
         let call = HoldId(self.holds.next_id.fetch_add(1, Ordering::Relaxed));
         let events = self.holds.events.clone();
-        let _ = events.send(Event::Leader(gpun_control::Event::Held { job: id, call })).await;
+        let _ = events.send(LoopEvent::Leader(gpun_control::Event::Held { job: id, call })).await;
 
         let (replies, stream) = mpsc::channel(1);
         let stopping = self.holds.stopping.clone();
@@ -75,7 +75,7 @@ impl Service {
         };
         tokio::spawn(async move {
             watcher.send_changes(&replies, stopping).await;
-            let _ = events.send(Event::Leader(gpun_control::Event::Released { job: id, call })).await;
+            let _ = events.send(LoopEvent::Leader(gpun_control::Event::Released { job: id, call })).await;
         });
         Ok(ReceiverStream::new(stream))
     }
@@ -84,8 +84,8 @@ impl Service {
 /// Follows a held job, and remembers what its client has been sent.
 struct JobWatcher {
     id: JobId,
-    store: Store<App>,
-    volatile: Arc<Volatile>,
+    store: Store<StateMachine>,
+    volatile: Arc<VolatileState>,
     cluster_dir: String,
     last_sent: Option<Shared<Job>>,
     /// The job's environment is sent only once, with the first reply in which the job has nodes.
@@ -168,7 +168,7 @@ fn may_be_refused(state: &State, job: &Job) -> bool {
         return true;
     }
     run.allocs.iter().zip(&run.parts).any(|(alloc, part)| {
-        matches!(part, Part::Assigned)
+        matches!(part, PartState::Assigned)
             && state.node(alloc.node).is_some_and(|node| state.machines().is_lent(&node.name))
     })
 }

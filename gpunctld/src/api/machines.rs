@@ -4,7 +4,7 @@ use gpun_core::{Command, Digest, Outcome, authz::Caller, command::Act, machine::
 use gpun_proto::pb;
 
 use super::{Error, service::Service};
-use crate::network::join::{certify, key};
+use crate::network::join::{certify, parse_public_key};
 
 impl Service {
     /// Returns the admitted machines, sorted by name.
@@ -27,7 +27,7 @@ impl Service {
             }
             Some(role) => role,
         };
-        let public = key(&key_bytes).map_err(Error::Invalid)?;
+        let public = parse_public_key(&key_bytes).map_err(Error::Invalid)?;
         let authority = self.keys.authority();
         let act = Act::Admit { name: name.clone(), role, key: Digest(public.0) };
         match self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await? {

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{Error, guard::require, service::Service};
-use crate::leader::event::Event;
+use crate::leader::event::LoopEvent;
 
 /// How long nodes may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ impl Service {
     /// Asks a node a question of the dashboard. A refusal becomes [`Error::Denied`], and silence [`Error::NotFound`].
     pub async fn ask_node(&self, node: &Node, ask: pb::node_ask::Ask) -> Result<pb::node_answer::Answer, Error> {
         let (answer, answered) = oneshot::channel();
-        let event = Event::Ask { node: node.id, ask, answer };
+        let event = LoopEvent::Ask { node: node.id, ask, answer };
         self.events.send(event).await.map_err(|_| Error::Unavailable("the controller is stopping".to_owned()))?;
         match timeout_at(Instant::now() + ANSWER_TIMEOUT, answered).await {
             Ok(Ok(pb::node_answer::Answer::Refused(why))) => Err(Error::Denied(format!("{}: {why:.500}.", node.name))),
@@ -65,7 +65,7 @@ impl Service {
         let mut waiting = Vec::new();
         for (job, nodes) in running {
             let (answers, receiver) = mpsc::channel(nodes.len().max(1));
-            let event = Event::Measure { job, nodes: nodes.clone(), answers };
+            let event = LoopEvent::Measure { job, nodes: nodes.clone(), answers };
             self.events.send(event).await.map_err(|_| Error::internal("the controller is stopping"))?;
             waiting.push((job, nodes, receiver));
         }

@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 
 use super::{Error, service::Service};
 use crate::{
-    leader::event::Event,
-    log::{app::App, propose::Proposer},
+    leader::event::LoopEvent,
+    log::{app::StateMachine, propose::Proposer},
 };
 
 /// Time without an answer after which a controller counts as unreachable.
@@ -30,7 +30,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 ///
 /// A controller that came back empty under its old number could vote twice, and would take part in past memberships
 /// while it replays them.
-pub async fn take_number(store: &Store<App>, proposer: &Proposer) -> Result<u64, Error> {
+pub async fn reserve_controller_number(store: &Store<StateMachine>, proposer: &Proposer) -> Result<u64, Error> {
     loop {
         let members = store.status().members;
         if members.len() as u64 >= CONTROLLERS_MAX {
@@ -84,7 +84,7 @@ impl Service {
         for controller in self.store.status().members {
             let id = controller.member.node_id;
             let Some(answer) = self.store.last_answer(id) else { continue };
-            let version = version::said(answer.version).into();
+            let version = version::from_announced(answer.version).into();
             reply.controllers.insert(id, pb::ControllerContact { answers: self.is_reachable(id), version });
         }
         let state = self.view();
@@ -101,9 +101,9 @@ impl Service {
         self.store.last_answer(id).is_some_and(|answer| answer.age < SILENCE_MAX)
     }
 
-    /// Reserves a number for a new controller. See [`take_number`].
+    /// Reserves a number for a new controller. See [`reserve_controller_number`].
     pub async fn number_for_member(&self) -> Result<u64, Error> {
-        take_number(&self.store, &self.proposer).await
+        reserve_controller_number(&self.store, &self.proposer).await
     }
 
     /// Adds the controller that listens at `address`, and waits until it has caught up and votes. A former controller
@@ -199,7 +199,8 @@ impl Service {
     pub async fn rekey(&self) -> Result<(), Error> {
         let members = self.store.members().await?;
         let versions = members.iter().filter_map(|controller| self.store.last_answer(controller.node_id));
-        if versions.map(|answer| version::said(answer.version)).any(|version| version < version::CONTROLLERS) {
+        if versions.map(|answer| version::from_announced(answer.version)).any(|version| version < version::CONTROLLERS)
+        {
             return Err(Refusal::Upgrading.into());
         }
         self.keys.replace(&members).await.map_err(|error| {
@@ -221,7 +222,7 @@ impl Service {
         self.store.change_voters(voters).await?;
         let addresses = self.store.members().await?.into_iter().map(|controller| controller.addr).collect();
         let (told, nodes_told) = oneshot::channel();
-        let _ = self.events.send(Event::OtherControllers { addresses, told }).await;
+        let _ = self.events.send(LoopEvent::OtherControllers { addresses, told }).await;
         let _ = nodes_told.await;
         Ok(())
     }

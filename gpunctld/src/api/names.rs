@@ -4,7 +4,7 @@
 
 use gpun_core::{Refusal, accounting::Change, command::Act};
 
-use crate::users::Users;
+use crate::users::UserDirectory;
 
 /// Returns whether the act may contain names, which need a slow lookup in the user directory.
 pub fn need_lookup(act: &Act) -> bool {
@@ -17,7 +17,7 @@ pub fn need_lookup(act: &Act) -> bool {
 }
 
 /// Fills in the number of each name. An unknown user is an error only in a reservation.
-pub fn resolve(mut act: Act, users: &Users) -> Result<Act, Refusal> {
+pub fn resolve(mut act: Act, users: &UserDirectory) -> Result<Act, Refusal> {
     match &mut act {
         Act::CreateReservation(reservation) => {
             reservation.uids =
@@ -31,7 +31,7 @@ pub fn resolve(mut act: Act, users: &Users) -> Result<Act, Refusal> {
         Act::CreatePartition { change, .. } | Act::UpdatePartition { change, .. } => {
             for (name, number) in change.allow_groups.iter_mut().flatten() {
                 // As in Slurm, an unknown group is kept and has no members.
-                *number = users.group(name).unwrap_or(u32::MAX);
+                *number = users.gid_of_group(name).unwrap_or(u32::MAX);
             }
         }
         Act::Account(changes) => {
@@ -46,6 +46,6 @@ pub fn resolve(mut act: Act, users: &Users) -> Result<Act, Refusal> {
     Ok(act)
 }
 
-fn reservation_uid(users: &Users, name: &str) -> Result<u32, Refusal> {
-    users.uid(name).ok_or(Refusal::ReservationUsers)
+fn reservation_uid(users: &UserDirectory, name: &str) -> Result<u32, Refusal> {
+    users.uid_of_user(name).ok_or(Refusal::ReservationUsers)
 }

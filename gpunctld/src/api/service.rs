@@ -25,7 +25,7 @@ use super::{
     backup::{BackupReader, copy_state},
     blocking,
     guard::require,
-    hold::Holds,
+    hold::HoldCalls,
     names,
     read::{
         jobs::JobListing,
@@ -37,33 +37,33 @@ use super::{
 use crate::{
     keys::Keys,
     leader::{
-        event::Event,
+        event::LoopEvent,
         retention,
-        volatile::{About, Volatile},
+        volatile::{ControllerInfo, VolatileState},
     },
     log::{
-        app::App,
+        app::StateMachine,
         propose::{Proposer, clock_now},
     },
-    users::Users,
+    users::UserDirectory,
 };
 
 /// The parts of the leader that requests work with.
 pub struct Service {
-    pub store: Store<App>,
+    pub store: Store<StateMachine>,
     pub proposer: Proposer,
     /// The last plan, node health and statistics, as published by the leader's loop.
-    pub volatile: Arc<Volatile>,
-    pub users: Arc<Users>,
+    pub volatile: Arc<VolatileState>,
+    pub users: Arc<UserDirectory>,
     /// Limits the long answers that are in progress.
     pub listings: Listings,
     /// Facts about this controller, such as its host and cluster folder.
-    pub about: About,
-    pub holds: Holds,
+    pub about: ControllerInfo,
+    pub holds: HoldCalls,
     pub keys: Arc<Keys>,
-    pub access: super::access::Access,
+    pub access: super::access::HttpAuth,
     /// Sends events to the leader's loop.
-    pub events: mpsc::Sender<Event>,
+    pub events: mpsc::Sender<LoopEvent>,
 }
 
 /// One of the files that a job was submitted with.
@@ -201,7 +201,7 @@ impl Service {
     pub async fn cluster(&self, with_history: bool) -> Result<ClusterView, Error> {
         let mut view = views::cluster_view(&*self.fresh_view().await?, &self.about, clock_now());
         if with_history {
-            view.history = retention::size(&self.store).map_err(Error::internal)?;
+            view.history = retention::history_size(&self.store).map_err(Error::internal)?;
         }
         Ok(view)
     }
@@ -308,7 +308,7 @@ impl Service {
 
     /// Returns a user's owner record, from the cache if possible.
     pub(super) async fn owner(&self, who: Identity) -> Result<Owner, Error> {
-        match self.users.remembered(who.uid, who.gid) {
+        match self.users.cached_owner(who.uid, who.gid) {
             Some(owner) => Ok(owner),
             None => self.ask_users(move |users| users.owner(who.uid, who.gid)).await,
         }
@@ -317,7 +317,7 @@ impl Service {
     /// Queries the user directory, which may be slow, outside the runtime's worker threads.
     pub(super) async fn ask_users<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&Users) -> T + Send + 'static,
+        ask: impl FnOnce(&UserDirectory) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let users = self.users.clone();
         blocking(move || ask(&users)).await

@@ -16,7 +16,7 @@ use super::{
     read::estimate::{Estimate, JobRequest, estimate},
     service::Service,
 };
-use crate::{log::propose::clock_now, users::Users};
+use crate::{log::propose::clock_now, users::UserDirectory};
 
 /// A caller's request for a job, or for the components of a heterogeneous job.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl Service {
         }
         let who = self.ask_users(move |users| {
             let mut who = match user {
-                Some(uid) => Identity { uid, gid: users.gid(uid).unwrap_or(uid) },
+                Some(uid) => Identity { uid, gid: users.primary_gid(uid).unwrap_or(uid) },
                 None => own,
             };
             if let Some(gid) = group {
@@ -161,12 +161,12 @@ fn blob_of(bytes: Vec<u8>) -> Blob {
 
 /// Returns the uid and the gid for those of the two names that are given.
 fn resolve_ids(
-    users: &Users,
+    users: &UserDirectory,
     user: Option<String>,
     group: Option<String>,
 ) -> Result<(Option<u32>, Option<u32>), Error> {
-    let uid = user.map(|name| users.uid(&name));
-    let gid = group.map(|name| users.group(&name));
+    let uid = user.map(|name| users.uid_of_user(&name));
+    let gid = group.map(|name| users.gid_of_group(&name));
     if uid == Some(None) || gid == Some(None) {
         return Err(Error::Invalid("the controller does not know the job's user or group".to_owned()));
     }

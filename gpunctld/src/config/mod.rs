@@ -105,7 +105,7 @@ pub struct Config {
     pub link_address: SocketAddr,
     /// The address at which Prometheus finds the metrics. `None` means that they are not served.
     pub metrics_address: Option<SocketAddr>,
-    pub rest: rest::Rest,
+    pub rest: rest::RestSettings,
     /// Writes are refused while the disk of the state has less free space than this.
     pub min_free_disk_mib: u64,
     /// Most commands in one log entry.
@@ -149,7 +149,7 @@ impl Config {
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
-            rest: rest::Rest::from_table(&file.controller)?,
+            rest: rest::RestSettings::from_table(&file.controller)?,
             min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(DEFAULT_MIN_FREE_DISK_MIB),
             log_batch_max: file.controller.log_batch_max.unwrap_or(DEFAULT_LOG_BATCH_MAX).max(1),
             heartbeat_interval: HEARTBEAT_INTERVAL,

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use gpun_compat::text::{checkpoint, hostlist};
 use gpun_core::{
     TimeLimit,
-    checkpoint::Wanted,
+    checkpoint::CheckpointOptions,
     partition::{MemoryLimit, Partition, PartitionState},
     settings::GpuDefaults,
 };
@@ -204,6 +204,6 @@ fn parse_default_time(text: &str) -> anyhow::Result<TimeLimit> {
     }
 }
 
-fn parse_checkpoint(text: &str) -> anyhow::Result<Wanted> {
+fn parse_checkpoint(text: &str) -> anyhow::Result<CheckpointOptions> {
     Ok(checkpoint::parse(text)?)
 }

@@ -4,7 +4,7 @@ use anyhow::Context;
 use gpun_compat::text::weights;
 use gpun_core::{
     accounting::PreemptMode,
-    preempt::{By, Rules},
+    preempt::{PreemptRules, PreemptType},
     priority::Weights,
 };
 use serde::Deserialize;
@@ -68,12 +68,12 @@ enum PreemptBy {
 }
 
 impl PreemptTable {
-    pub fn rules(&self, source: SourceText<'_>) -> anyhow::Result<Rules> {
+    pub fn rules(&self, source: SourceText<'_>) -> anyhow::Result<PreemptRules> {
         let exempt_s = source.parse(&self.exempt_time, "preempt.exempt_time", parse_seconds)?.unwrap_or(0);
-        Ok(Rules {
+        Ok(PreemptRules {
             by: match self.by {
-                PreemptBy::Qos => By::Qos,
-                PreemptBy::Partition => By::Partition,
+                PreemptBy::Qos => PreemptType::Qos,
+                PreemptBy::Partition => PreemptType::Partition,
             },
             mode: source.parse(&self.mode, "preempt.mode", parse_preempt_mode)?.unwrap_or(PreemptMode::Checkpoint),
             exempt_s: u32::try_from(exempt_s).unwrap_or(u32::MAX),

@@ -8,7 +8,7 @@ use super::ControllerTable;
 
 /// The `rest_` keys of `[controller]`.
 #[derive(Debug, Clone, Default)]
-pub struct Rest {
+pub struct RestSettings {
     /// The address at which HTTP is served. `None` means that only the Unix socket is.
     pub address: Option<SocketAddr>,
     /// The files of the certificate and of its key, in that order.
@@ -23,7 +23,7 @@ pub struct Rest {
     pub token_max_s: Option<u64>,
 }
 
-impl Rest {
+impl RestSettings {
     pub(super) fn from_table(table: &ControllerTable) -> anyhow::Result<Self> {
         let tls = match (&table.rest_certificate, &table.rest_certificate_key) {
             (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),

@@ -14,12 +14,12 @@ use std::{
 
 use gpun_core::{
     JobId, State,
-    dependency::Kind,
+    dependency::DependencyKind,
     job::{Hold, Job},
 };
 use gpun_depot::list;
 use gpun_proto::{
-    file::{self, gone_is_fine},
+    file::{self, ignore_not_found},
     pb::{FileEntry, FileList},
 };
 
@@ -52,7 +52,7 @@ impl ReturnerName {
         }
         let mut conditions = successor.spec.dependency.iter().flat_map(|dependency| &dependency.conditions);
         conditions.any(|condition| match condition.kind {
-            Kind::Singleton => self.name_hash == own.name_hash,
+            DependencyKind::Singleton => self.name_hash == own.name_hash,
             _ => condition.job == self.family || condition.job == self.job,
         })
     }
@@ -122,7 +122,7 @@ pub fn is_copy_due(state: &State, job: &Job) -> bool {
 
 pub fn remove_unused(store: &BlobStore, uid: u32) -> io::Result<()> {
     for file in entries(&folder(store, uid)).filter(|file| age(file) > UNUSED) {
-        gone_is_fine(fs::remove_file(file))?;
+        ignore_not_found(fs::remove_file(file))?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::{
 
 use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{KEPT_FOR, client::name, error::DepotError, list};
-use gpun_proto::file::gone_is_fine;
+use gpun_proto::file::ignore_not_found;
 
 use super::{
     Depot, chains,
@@ -62,7 +62,7 @@ impl Depot {
             self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), SweepDepth::Routine)?;
         }
         for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
-            gone_is_fine(fs::remove_file(path))?;
+            ignore_not_found(fs::remove_file(path))?;
         }
         self.jobs.forget_all_but(state);
         Ok(())
@@ -98,14 +98,14 @@ impl Depot {
         let mut lists = self.sweep_jobs(uid, jobs)?;
         for latest in entries(&folder.join("latest")) {
             if age(&latest) > depth.keeps_latest_for() {
-                gone_is_fine(fs::remove_file(latest))?;
+                ignore_not_found(fs::remove_file(latest))?;
             } else if let Ok(bytes) = fs::read(latest) {
                 lists.extend(name(&bytes));
             }
         }
         for pin in entries(&folder.join("pins")) {
             if age(&pin) > YOUNG {
-                gone_is_fine(fs::remove_file(pin))?;
+                ignore_not_found(fs::remove_file(pin))?;
             } else {
                 lists.extend(name_of(&pin));
             }
@@ -113,7 +113,7 @@ impl Depot {
         let named = self.contents_of(uid, lists)?;
         for file in entries(&folder.join("files")) {
             if name_of(&file).is_none_or(|name| !named.contains(&name)) && age(&file) > depth.keeps_unnamed_for() {
-                gone_is_fine(fs::remove_file(file))?;
+                ignore_not_found(fs::remove_file(file))?;
             }
         }
         chains::remove_unused(&self.store, uid)?;

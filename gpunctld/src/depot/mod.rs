@@ -1,7 +1,7 @@
 //! The depot stores images from registries, workspaces, and the output, files and checkpoints of sealed jobs.
 //!
 //! The controller with the lowest number keeps it, whichever leads. Its files are not replicated. It reads the
-//! replicated state, and tells the leader what it has ([`News`]). It uses blocking I/O, and each connection has a
+//! replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O, and each connection has a
 //! thread.
 //!
 //! These words are used throughout:
@@ -47,11 +47,11 @@ use gpun_core::{
     State, TimeMs,
     authz::Caller,
     command::Act,
-    depot::{News, Undelivered},
+    depot::{DepotEvent, Undelivered},
     job::Job,
 };
 use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
-use gpun_proto::{admission::Pass, encode, pb};
+use gpun_proto::{admission::ConnectionPermit, encode, pb};
 use gpun_raft_store::{Member, Store};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
@@ -61,7 +61,7 @@ use self::{
     settings::Settings,
     store::BlobStore,
 };
-use crate::log::{app::App, propose::clock_now};
+use crate::log::{app::StateMachine, propose::clock_now};
 
 /// How often the depot checks on the jobs that wait for it. The end of a download triggers a check at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ trait ClusterLink: Send + Sync {
     fn version(&self) -> u64;
 
     /// Sends news to the leader, and returns once it is in the log.
-    fn tell(&self, news: &News) -> Result<(), DepotError>;
+    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError>;
 
     /// Returns the address of the member that keeps the depot, if that is another.
     fn keeper_elsewhere(&self) -> Option<String>;
@@ -90,7 +90,7 @@ trait ClusterLink: Send + Sync {
 
 /// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
-    store: Store<App>,
+    store: Store<StateMachine>,
     cluster_folder: PathBuf,
     own: Member,
 }
@@ -104,7 +104,7 @@ impl ClusterLink for RaftLink {
         self.store.view().applied_index
     }
 
-    fn tell(&self, news: &News) -> Result<(), DepotError> {
+    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError> {
         let request = pb::ActRequest { act: encode(&Act::Depot(news.clone())) };
         let own = std::slice::from_ref(&self.own.addr);
         match gpun_proto::peers::ask(&self.cluster_folder, own, |quick| quick.act(&request)) {
@@ -144,7 +144,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Depot {
     /// Creates the depot of the member `own`, and writes nothing yet. `keep_free` bytes of its disk are left to the
     /// cluster's state.
-    pub fn new(store: Store<App>, cluster: &Path, own: Member, settings: Settings, keep_free: u64) -> Arc<Self> {
+    pub fn new(
+        store: Store<StateMachine>,
+        cluster: &Path,
+        own: Member,
+        settings: Settings,
+        keep_free: u64,
+    ) -> Arc<Self> {
         let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
         let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
         Self::with_link(Box::new(link), folder, settings, keep_free)
@@ -169,7 +175,12 @@ impl Depot {
     }
 
     /// Serves a connection on a thread of its own.
-    pub fn serve(self: Arc<Self>, stream: tokio::net::UnixStream, caller: Caller, pass: Pass) -> io::Result<()> {
+    pub fn serve(
+        self: Arc<Self>,
+        stream: tokio::net::UnixStream,
+        caller: Caller,
+        pass: ConnectionPermit,
+    ) -> io::Result<()> {
         let stream = stream.into_std()?;
         std::thread::Builder::new().name("depot".to_owned()).spawn(move || {
             let Err(error) = session::serve(&self, &stream, caller);
@@ -217,16 +228,16 @@ impl Depot {
     }
 
     /// Returns the news for an ended job whose files have not come home in time, or `None` if it still has time.
-    fn overdue(&self, state: &State, job: &Job, now: TimeMs) -> Option<News> {
+    fn overdue(&self, state: &State, job: &Job, now: TimeMs) -> Option<DepotEvent> {
         let waited_s = now.since_s(job.ended?);
         match job.undelivered.as_ref()? {
             Undelivered::Due if job.is_returning() && waited_s >= self.settings.deliver_within_s => {
                 let context = JobContext::new(state, JobKey::of(job), &self.settings);
                 let why = self.jobs.with_job(job, |files| files.why_overdue(context));
-                Some(News::Kept(job.id, why.unwrap_or_else(|error| error.to_string())))
+                Some(DepotEvent::Kept(job.id, why.unwrap_or_else(|error| error.to_string())))
             }
             Undelivered::Kept(_) if waited_s >= KEPT_FOR.as_secs() => {
-                Some(News::Failed(job.id, format!("its files have not come home within {KEPT_DAYS} days")))
+                Some(DepotEvent::Failed(job.id, format!("its files have not come home within {KEPT_DAYS} days")))
             }
             _ => None,
         }

@@ -89,7 +89,7 @@ impl Repository {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Err(io::Error::other(format!("{} does not accept this name and password", self.name.registry)))
             }
-            result => gpun_proto::file::gone_is_fine(result),
+            result => gpun_proto::file::ignore_not_found(result),
         }
     }
 

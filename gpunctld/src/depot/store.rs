@@ -21,7 +21,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_depot::{client::BUFFER, list};
-use gpun_proto::{file::gone_is_fine, pb::FileList};
+use gpun_proto::{file::ignore_not_found, pb::FileList};
 
 use super::quota::Quota;
 
@@ -206,7 +206,7 @@ impl BlobStore {
         }
         let folders: BTreeSet<&Path> = files.iter().filter_map(|file| file.parent()).collect();
         for path in files.iter().map(PathBuf::as_path).chain(folders) {
-            gone_is_fine(File::open(path).and_then(|file| file.sync_all()))?;
+            ignore_not_found(File::open(path).and_then(|file| file.sync_all()))?;
         }
         Ok(())
     }

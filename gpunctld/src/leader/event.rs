@@ -13,7 +13,7 @@ use crate::network::relay::RelayCall;
 
 /// An input of the leader's loop.
 #[derive(Debug)]
-pub enum Event {
+pub enum LoopEvent {
     /// An event that needs no I/O first, and is passed straight to [`gpun_control::Leader`].
     Leader(gpun_control::Event),
     /// A plan was made, and the log has answered its placements.
@@ -38,11 +38,11 @@ pub enum Event {
         /// Receives the node's call. The loop drops it if the node is not attached.
         waiter: oneshot::Sender<RelayCall>,
     },
-    /// A node has made the call that an [`Event::Relay`] asked for.
+    /// A node has made the call that an [`LoopEvent::Relay`] asked for.
     Relayed { node_name: String, number: u64, call: RelayCall },
     /// A client wants to know what a job uses on some of its nodes.
     Measure { job: JobId, nodes: Vec<NodeId>, answers: MeasurementSender },
-    /// A node answers an [`Event::Measure`].
+    /// A node answers an [`LoopEvent::Measure`].
     Measured { node: NodeId, measured: pb::Measured },
     /// The dashboard has a request for a node.
     Ask {
@@ -51,7 +51,7 @@ pub enum Event {
         /// Receives the node's answer. The loop drops it if the node is not attached or its queue is too full.
         answer: oneshot::Sender<pb::node_answer::Answer>,
     },
-    /// A node answers an [`Event::Ask`].
+    /// A node answers an [`LoopEvent::Ask`].
     Answered { node: NodeId, answer: pb::NodeAnswer },
     /// The set of controllers has changed.
     OtherControllers {
@@ -64,5 +64,5 @@ pub enum Event {
     Detached { stream: StreamId, node: NodeId },
 }
 
-/// Receives each node's answer to an [`Event::Measure`].
+/// Receives each node's answer to an [`LoopEvent::Measure`].
 pub type MeasurementSender = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;

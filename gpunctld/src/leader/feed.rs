@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use gpun_core::{Attempt, JobId, NodeId, State, desired::Desired, run::Part};
+use gpun_core::{Attempt, JobId, NodeId, State, desired::Desired, run::PartState};
 use gpun_proto::{
     MESSAGE_MAX_BYTES, encode,
     pb::{self, to_node},
@@ -89,9 +89,9 @@ impl NodeFeed {
         assemble: impl Fn(AttemptId) -> Option<pb::Launch>,
     ) -> Vec<pb::Launch> {
         self.queue.retain_waiting(|attempt| {
-            matches!(wanted_part(state, self.node, attempt), Some(Part::Assigned | Part::Launching { .. }))
+            matches!(wanted_part(state, self.node, attempt), Some(PartState::Assigned | PartState::Launching { .. }))
         });
-        self.queue.retain_unstarted(|attempt| wanted_part(state, self.node, attempt) == Some(Part::Assigned));
+        self.queue.retain_unstarted(|attempt| wanted_part(state, self.node, attempt) == Some(PartState::Assigned));
         // An earlier version does not wait long for inherited launches.
         let is_urgent = self.is_new_stream && self.format == SyncFormat::Whole;
         let round_bytes = if is_urgent { UNSTARTED_BYTES } else { ROUND_BYTES };
@@ -152,7 +152,7 @@ pub(super) fn attempt_of(launch: &pb::Launch) -> AttemptId {
 }
 
 /// Returns how far a node is with an attempt, unless the attempt is over or has been ordered to end.
-pub(super) fn wanted_part(state: &State, node: NodeId, (job, attempt): AttemptId) -> Option<Part> {
+pub(super) fn wanted_part(state: &State, node: NodeId, (job, attempt): AttemptId) -> Option<PartState> {
     let record = state.job(job)?;
     if state.attempt_on(job, node) != Some(attempt) || record.end_order.is_some() {
         return None;

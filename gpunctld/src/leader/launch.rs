@@ -3,7 +3,7 @@
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
 use gpun_compat::{
-    submit::environment::{Facts, Place, environment},
+    submit::environment::{AllocatedNode, AllocationFacts, environment},
     text::{array, mount::Mount, pattern},
 };
 use gpun_core::{
@@ -103,7 +103,7 @@ pub fn assemble(
 }
 
 /// Returns a node and the run's allocation on it.
-fn place_on<'a>(state: &'a State, run: &'a Run, node_id: NodeId) -> Option<Place<'a>> {
+fn place_on<'a>(state: &'a State, run: &'a Run, node_id: NodeId) -> Option<AllocatedNode<'a>> {
     let node = state.node(node_id)?;
     let alloc = run.allocs.iter().find(|alloc| alloc.node == node_id)?;
     Some((node, alloc))
@@ -215,7 +215,7 @@ fn script_environment(state: &State, job: &Job, run: &Run, submitted: &[u8], clu
             components.push((component, run, places_of(state, run)));
         }
     }
-    let component_facts: Vec<Facts<'_>> =
+    let component_facts: Vec<AllocationFacts<'_>> =
         components.iter().map(|(job, run, places)| facts(state, job, run, places, &[], cluster_dir)).collect();
     let places = places_of(state, run);
     environment(&facts(state, job, run, &places, &component_facts, cluster_dir), submitted)
@@ -232,7 +232,7 @@ pub fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u
     variables
 }
 
-fn places_of<'a>(state: &'a State, run: &'a Run) -> Vec<Place<'a>> {
+fn places_of<'a>(state: &'a State, run: &'a Run) -> Vec<AllocatedNode<'a>> {
     run.allocs.iter().filter_map(|alloc| Some((&**state.node(alloc.node)?, alloc))).collect()
 }
 
@@ -240,12 +240,12 @@ fn facts<'a>(
     state: &'a State,
     job: &'a Job,
     run: &'a Run,
-    places: &'a [Place<'a>],
-    components: &'a [Facts<'a>],
+    places: &'a [AllocatedNode<'a>],
+    components: &'a [AllocationFacts<'a>],
     cluster_dir: &'a str,
-) -> Facts<'a> {
+) -> AllocationFacts<'a> {
     let partition = state.partition(&run.partition).map(|partition| &**partition);
-    Facts { job, run, places, partition, settings: state.settings(), components, cluster_dir }
+    AllocationFacts { job, run, places, partition, settings: state.settings(), components, cluster_dir }
 }
 
 fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: MemoryMib) -> pb::Limits {

@@ -7,13 +7,13 @@ use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use gpun_core::{
     Command, Digest, State, TimeMs,
-    history::{Forget, KEY_LEN, Record, RecordKey},
+    history::{AttemptRecord, KEY_LEN, RecordDeletion, RecordKey},
     mirror::{Table, decode},
     view::HistoryView,
 };
 use gpun_raft_store::{BoxError, MirrorRead, Store};
 
-use crate::log::{app::App, propose::Proposer};
+use crate::log::{app::StateMachine, propose::Proposer};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Most records that one command deletes, so that no entry takes long to apply.
@@ -23,7 +23,7 @@ const FORGET_STEPS_MAX: u32 = 10_000;
 const DAY_S: u64 = 86_400;
 
 /// Returns the size of the history on disk and the end of its oldest job.
-pub fn size(store: &Store<App>) -> std::io::Result<HistoryView> {
+pub fn history_size(store: &Store<StateMachine>) -> std::io::Result<HistoryView> {
     let mut oldest = None;
     let scanned = store.mirror().scan(Table::RecordByTime as u8, Bound::Unbounded, Bound::Unbounded, &mut |key, _| {
         oldest = RecordKey::from_time_key(key).map(|record| record.ended);
@@ -34,7 +34,7 @@ pub fn size(store: &Store<App>) -> std::io::Result<HistoryView> {
 }
 
 /// Deletes old records at intervals, until the task is aborted.
-pub async fn run(store: Store<App>, proposer: Proposer) {
+pub async fn run(store: Store<StateMachine>, proposer: Proposer) {
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         sweeps.tick().await;
@@ -42,7 +42,7 @@ pub async fn run(store: Store<App>, proposer: Proposer) {
     }
 }
 
-async fn forget_old(store: &Store<App>, proposer: &Proposer) {
+async fn forget_old(store: &Store<StateMachine>, proposer: &Proposer) {
     // Each scan starts where the last one ended. Otherwise the store would step over all deleted keys again.
     let mut from_key = Vec::new();
     while let Some(batch) = next_batch(store, from_key).await {
@@ -55,7 +55,7 @@ async fn forget_old(store: &Store<App>, proposer: &Proposer) {
 }
 
 /// Returns the records for the next command, or `None` if none is too old or the store cannot be read.
-async fn next_batch(store: &Store<App>, from_key: Vec<u8>) -> Option<Vec<Forget>> {
+async fn next_batch(store: &Store<StateMachine>, from_key: Vec<u8>) -> Option<Vec<RecordDeletion>> {
     let cutoff = cutoff(&store.view().view)?;
     let mirror = store.mirror();
     match tokio::task::spawn_blocking(move || find_old(&*mirror, &from_key, cutoff, FORGET_RECORDS_MAX)).await {
@@ -75,7 +75,12 @@ fn cutoff(state: &State) -> Option<TimeMs> {
 }
 
 /// Returns at most `limit` records that ended before `cutoff`, oldest first, starting at the time key `from_key`.
-fn find_old(mirror: &dyn MirrorRead, from_key: &[u8], cutoff: TimeMs, limit: usize) -> Result<Vec<Forget>, BoxError> {
+fn find_old(
+    mirror: &dyn MirrorRead,
+    from_key: &[u8],
+    cutoff: TimeMs,
+    limit: usize,
+) -> Result<Vec<RecordDeletion>, BoxError> {
     let mut keys = Vec::new();
     let end_key = cutoff.key();
     mirror.scan(Table::RecordByTime as u8, Bound::Included(from_key), Bound::Excluded(&end_key), &mut |key, _| {
@@ -86,9 +91,9 @@ fn find_old(mirror: &dyn MirrorRead, from_key: &[u8], cutoff: TimeMs, limit: usi
     let mut total_step_places = 0;
     for record in keys {
         let Some(bytes) = mirror.get(Table::Record as u8, &record.key())? else { continue };
-        let Record { view, step_places, .. } = decode(&bytes)?;
+        let AttemptRecord { view, step_places, .. } = decode(&bytes)?;
         let job = view.job;
-        batch.push(Forget {
+        batch.push(RecordDeletion {
             record,
             uid: job.owner.uid,
             uses: job.blobs().collect(),
@@ -106,7 +111,7 @@ fn find_old(mirror: &dyn MirrorRead, from_key: &[u8], cutoff: TimeMs, limit: usi
 }
 
 /// Marks each blob that only the batch uses, so that it is deleted with the last of its records.
-fn mark_last_uses(mirror: &dyn MirrorRead, batch: &mut [Forget]) -> Result<(), BoxError> {
+fn mark_last_uses(mirror: &dyn MirrorRead, batch: &mut [RecordDeletion]) -> Result<(), BoxError> {
     let batch_keys: BTreeSet<RecordKey> = batch.iter().map(|forget| forget.record).collect();
     let mut seen = BTreeSet::new();
     for forget in batch.iter_mut().rev() {
@@ -256,7 +261,7 @@ mod tests {
         let count: u32 = std::env::var("GPUN_RECORDS").map_or(2_000, |text| text.parse().unwrap());
         let dir = tempfile::tempdir().unwrap();
         let config = Config { min_free_mib: 0, reserve_mib: 1, ..Config::new(dir.path(), 1) };
-        let store = Store::open(config, App::default(), Arc::new(NoTransport)).await.unwrap();
+        let store = Store::open(config, StateMachine::default(), Arc::new(NoTransport)).await.unwrap();
         store.initialize_single("here").await.unwrap();
         let start = clock_now().0 - 10 * DAY_MS;
         let write = async |stamp: u64, commands: Vec<Command>| {

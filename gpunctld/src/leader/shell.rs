@@ -29,7 +29,7 @@ use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    event::{Event, MeasurementSender},
+    event::{LoopEvent, MeasurementSender},
     feed::{NodeFeed, attempt_of},
     launch,
     mail::{self, Mail},
@@ -37,11 +37,11 @@ use super::{
     planner::{PlanProgress, PlannerThread, make_plan},
     reports::{self, ReportBatch},
     start_faults::{self, StartWatch},
-    volatile::{Greeting, Volatile},
+    volatile::{Greeting, VolatileState},
 };
 use crate::{
     log::{
-        app::App,
+        app::StateMachine,
         propose::{Proposer, clock_now},
     },
     network::relay::RelayCall,
@@ -58,11 +58,11 @@ const SILENT_AFTER_S: u64 = 60;
 
 /// The state of the leader's event loop.
 pub struct Shell {
-    store: Store<App>,
+    store: Store<StateMachine>,
     proposer: Proposer,
-    volatile: Arc<Volatile>,
+    volatile: Arc<VolatileState>,
     /// The loop's own inbox, to which its tasks report.
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<LoopEvent>,
     cluster_dir: String,
     leader: Leader,
     /// The time at which `leader` wants its next [`ControlEvent::Wake`].
@@ -111,10 +111,10 @@ impl NodeOutlet {
 impl Shell {
     /// Creates the loop. `events` must send to the receiver that [`Shell::run`] gets.
     pub fn new(
-        store: Store<App>,
+        store: Store<StateMachine>,
         proposer: Proposer,
-        volatile: Arc<Volatile>,
-        events: mpsc::Sender<Event>,
+        volatile: Arc<VolatileState>,
+        events: mpsc::Sender<LoopEvent>,
         cluster_dir: String,
         mailer: Option<mpsc::Sender<Mail>>,
     ) -> Self {
@@ -144,7 +144,7 @@ impl Shell {
     }
 
     /// Handles events until the task is aborted or `inbox` is closed.
-    pub async fn run(mut self, mut inbox: mpsc::Receiver<Event>) {
+    pub async fn run(mut self, mut inbox: mpsc::Receiver<LoopEvent>) {
         loop {
             let wake_at = self.wake_at.unwrap_or_else(Instant::now);
             tokio::select! {
@@ -159,54 +159,54 @@ impl Shell {
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: LoopEvent) {
         match event {
-            Event::Leader(ControlEvent::Second) => {
+            LoopEvent::Leader(ControlEvent::Second) => {
                 self.announce_members();
                 self.check_starts();
                 self.step_leader(ControlEvent::Second);
             }
-            Event::Leader(ControlEvent::Applied) => {
+            LoopEvent::Leader(ControlEvent::Applied) => {
                 self.step_leader(ControlEvent::Applied);
                 self.send_waiting_launches();
             }
-            Event::Leader(event) => self.step_leader(event),
-            Event::Planned { number, plan } => self.finish_plan(number, plan),
-            Event::Attached { stream, node, to_node, steps_at, greeting } => {
+            LoopEvent::Leader(event) => self.step_leader(event),
+            LoopEvent::Planned { number, plan } => self.finish_plan(number, plan),
+            LoopEvent::Attached { stream, node, to_node, steps_at, greeting } => {
                 self.attach(node, NodeOutlet { stream, sender: to_node }, steps_at, greeting);
             }
-            Event::Reports { stream, node, reports } => {
+            LoopEvent::Reports { stream, node, reports } => {
                 self.note_contact(node, None);
                 if self.leader.listens_to(node, stream) {
                     self.record_reports(node, reports);
                 }
             }
-            Event::Health { node, health } => self.answer_heartbeat(node, health),
-            Event::Relay { node, waiter } => self.request_relay(node, waiter),
-            Event::Relayed { node_name, number, call } => match self.relays.answer(&node_name, number) {
+            LoopEvent::Health { node, health } => self.answer_heartbeat(node, health),
+            LoopEvent::Relay { node, waiter } => self.request_relay(node, waiter),
+            LoopEvent::Relayed { node_name, number, call } => match self.relays.answer(&node_name, number) {
                 Some(waiter) => drop(waiter.send(call)),
                 None => tracing::warn!("a node opened a relay that nobody waits for; closing it"),
             },
-            Event::Measure { job, nodes, answers } => self.request_measurements(job, &nodes, &answers),
-            Event::Measured { node, measured } => {
+            LoopEvent::Measure { job, nodes, answers } => self.request_measurements(job, &nodes, &answers),
+            LoopEvent::Measured { node, measured } => {
                 if let Some(answers) = self.measurements.answer(&node, measured.number) {
                     // The channel has room for the answers of all nodes that were asked.
                     let _ = answers.try_send((node, measured.steps));
                 }
             }
-            Event::Ask { node, ask, answer } => self.send_dashboard_request(node, ask, answer),
-            Event::Answered { node, answer } => {
+            LoopEvent::Ask { node, ask, answer } => self.send_dashboard_request(node, ask, answer),
+            LoopEvent::Answered { node, answer } => {
                 if let Some(waiter) = self.dashboard_requests.answer(&node, answer.number)
                     && let Some(answer) = answer.answer
                 {
                     let _ = waiter.send(answer);
                 }
             }
-            Event::OtherControllers { addresses, told } => {
+            LoopEvent::OtherControllers { addresses, told } => {
                 self.announce_controllers(addresses);
                 drop(told);
             }
-            Event::Detached { stream, node } => self.detach(node, stream),
+            LoopEvent::Detached { stream, node } => self.detach(node, stream),
         }
     }
 
@@ -622,17 +622,17 @@ async fn propose_plan(
     plan: oneshot::Receiver<Plan>,
     progress: Arc<PlanProgress>,
     proposer: Proposer,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<LoopEvent>,
 ) {
     let Ok(mut plan) = plan.await else {
         let job = progress.current_job();
         tracing::error!(job = job.0, "the planner failed at a job; it is left out for a while");
-        let _ = events.send(Event::Leader(ControlEvent::PlanFailed { number, job })).await;
+        let _ = events.send(LoopEvent::Leader(ControlEvent::PlanFailed { number, job })).await;
         return;
     };
-    let _ = events.send(Event::Leader(ControlEvent::PlanMade { number })).await;
+    let _ = events.send(LoopEvent::Leader(ControlEvent::PlanMade { number })).await;
     propose_placements(&proposer, plan.take_commands()).await;
-    let _ = events.send(Event::Planned { number, plan }).await;
+    let _ = events.send(LoopEvent::Planned { number, plan }).await;
 }
 
 /// Proposes all commands at once, so that they can share log entries, and waits for their outcomes.

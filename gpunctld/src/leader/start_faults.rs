@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_control::Now;
 use gpun_core::{
     Command, State,
-    command::{Act, EndedHow, Identity, JobEvent, JobReport, NodeChange},
+    command::{Act, EndKind, Identity, JobEvent, JobReport, NodeChange},
     node::Node,
-    run::Part,
+    run::PartState,
 };
 use gpun_proto::pb;
 
@@ -69,7 +69,7 @@ impl StartWatch {
         let JobEvent::Ended(ended) = &report.event else { return None };
         let origin = self.sent.remove(&attempt)?;
         // A failed prolog drains the node by itself, until an operator resumes it.
-        if ended.how != EndedHow::Lost || ended.drain.is_some() {
+        if ended.how != EndKind::Lost || ended.drain.is_some() {
             return None;
         }
         let uid = origin.uid;
@@ -134,8 +134,8 @@ fn unbegun_attempts(state: &State, node: &Node) -> BTreeSet<AttemptId> {
     for &job in &node.taken.jobs {
         let Some(attempt) = state.attempt_on(job, node.id) else { continue };
         match wanted_part(state, node.id, (job, attempt)) {
-            Some(Part::Launching { .. }) => return BTreeSet::new(),
-            Some(Part::Assigned) => {
+            Some(PartState::Launching { .. }) => return BTreeSet::new(),
+            Some(PartState::Assigned) => {
                 unbegun.insert((job, attempt));
             }
             _ => {}

@@ -11,10 +11,10 @@ use gpun_core::{
     job::JobState,
     stats::{Calls, Cycles, JobCounts, StatsView},
 };
-use gpun_proto::{CONTROLLER_CALLS, meter::Watch};
+use gpun_proto::{CONTROLLER_CALLS, meter::CallObserver};
 use gpun_sched::Plan;
 
-use super::volatile::Volatile;
+use super::volatile::VolatileState;
 use crate::log::propose::clock_now;
 
 /// Most users whose calls are counted separately. Further users share [`OTHER_USERS_UID`].
@@ -92,7 +92,7 @@ impl Stats {
     }
 }
 
-impl Watch for Volatile {
+impl CallObserver for VolatileState {
     fn begun(&self) {
         self.stats.lock().calls_under_way += 1;
     }

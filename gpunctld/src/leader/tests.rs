@@ -6,7 +6,9 @@ use gpun_control::Now;
 use gpun_core::{
     Attempt, Command, Digest, Entry, JobId, MemoryMib, NodeId, Outcome, RequestId, State, TimeMs,
     bounds::{ENVIRONMENT_MAX, SCRIPT_MAX},
-    command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobRef, JobReport, NodeChange, Submit},
+    command::{
+        Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobRef, JobReport, NodeChange, PartEndReport, Submit,
+    },
     desired::{Desired, desired},
     job::Owner,
     mirror::Discard,
@@ -161,9 +163,9 @@ fn only_an_earlier_version_cannot_get_a_document_above_the_message_limit() {
 /// Sends a launch that is then lost, in the way that `case` names.
 fn lose_launch(watch: &mut StartWatch, case: &str) -> Option<String> {
     let mut launch = pb::Launch { job_id: 1, attempt: 1, ..pb::Launch::default() };
-    let mut ended = Ended {
+    let mut ended = PartEndReport {
         at: START,
-        how: EndedHow::Lost,
+        how: EndKind::Lost,
         exit: Default::default(),
         text: Some("no runtime".to_owned()),
         usage: Default::default(),
@@ -174,7 +176,7 @@ fn lose_launch(watch: &mut StartWatch, case: &str) -> Option<String> {
     match case {
         "image" => launch.image = Some(pb::Image::default()),
         "other user" => launch.user = Some(pb::User { uid: 7, ..pb::User::default() }),
-        "bad request" => ended.how = EndedHow::LaunchFailed,
+        "bad request" => ended.how = EndKind::LaunchFailed,
         "prolog" => ended.drain = Some("Prolog error".to_owned()),
         _ => {}
     }

@@ -9,7 +9,7 @@ use std::{
 use arc_swap::ArcSwap;
 use gpun_core::{
     MemoryMib, NodeId, TimeMs,
-    gpu::Reading,
+    gpu::GpuReading,
     node::{Liveness, Node},
 };
 use gpun_sched::Plan;
@@ -26,7 +26,7 @@ pub struct NodeHealth {
     /// The address at which the node serves steps over the network, if it does.
     pub steps_at: Option<SocketAddr>,
     /// The usage of the node's GPUs.
-    pub readings: Vec<Reading>,
+    pub readings: Vec<GpuReading>,
     pub greeting: Option<Greeting>,
 }
 
@@ -42,14 +42,14 @@ pub struct Greeting {
 
 /// The unreplicated state that the leader's loop writes and the API shows.
 #[derive(Default)]
-pub struct Volatile {
+pub struct VolatileState {
     /// The last plan. Its verdicts are the reasons that are shown for waiting jobs.
     pub plan: ArcSwap<Plan>,
     pub health: Mutex<BTreeMap<NodeId, NodeHealth>>,
     pub stats: Stats,
 }
 
-impl Volatile {
+impl VolatileState {
     /// Returns the latest news from a node, or the default if it has not spoken to this leader.
     pub fn health_of(&self, node: NodeId) -> NodeHealth {
         let Ok(health) = self.health.lock() else { return NodeHealth::default() };
@@ -57,14 +57,14 @@ impl Volatile {
     }
 
     /// Returns the usage of a node's GPUs, or nothing if the node is not up.
-    pub fn readings_of(&self, node: &Node) -> Vec<Reading> {
+    pub fn readings_of(&self, node: &Node) -> Vec<GpuReading> {
         if node.liveness == Liveness::Up { self.health_of(node.id).readings } else { Vec::new() }
     }
 }
 
 /// Facts about this controller's process, as clients are shown them.
 #[derive(Debug, Clone)]
-pub struct About {
+pub struct ControllerInfo {
     pub host: String,
     pub started: TimeMs,
     /// The canonical path of the cluster's folder.

@@ -12,7 +12,7 @@ use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead, Store};
 
 /// The state machine of the controller.
 #[derive(Default)]
-pub struct App {
+pub struct StateMachine {
     state: State,
     /// The message for the operator, set when an entry of a later version stops the applying. Raft itself would report
     /// that as a fault of the storage.
@@ -20,7 +20,7 @@ pub struct App {
 }
 
 /// Returns the version of entries that this member writes while it leads: the latest that all members read.
-pub fn version_to_write(store: &Store<App>) -> u16 {
+pub fn version_to_write(store: &Store<StateMachine>) -> u16 {
     let written = store.view().view.entry_version();
     if written == ENTRY_VERSION {
         return written;
@@ -30,8 +30,8 @@ pub fn version_to_write(store: &Store<App>) -> u16 {
     version::common(written, versions.chain([ENTRY_VERSION]))
 }
 
-fn version_read_by(store: &Store<App>, member: u64) -> u16 {
-    version::said(store.last_answer(member).map_or(0, |answer| answer.version))
+fn version_read_by(store: &Store<StateMachine>, member: u64) -> u16 {
+    version::from_announced(store.last_answer(member).map_or(0, |answer| answer.version))
 }
 
 /// Collects the records that an entry changes in the store's write batch.
@@ -47,7 +47,7 @@ impl MirrorSink for BatchSink<'_> {
     }
 }
 
-impl Apply for App {
+impl Apply for StateMachine {
     type Response = Vec<Outcome>;
     type View = State;
 

@@ -19,7 +19,7 @@ pub fn read(store: &dyn MirrorRead, digest: &Digest) -> Result<Option<LongParts>
 
 /// Puts the long parts of its request into a job that is about to be shown. If they have been deleted with the history
 /// meanwhile, the job stays without them.
-pub fn put_back(store: &dyn MirrorRead, job: &mut Shared<Job>) -> Result<(), MirrorError> {
+pub fn restore_long_parts(store: &dyn MirrorRead, job: &mut Shared<Job>) -> Result<(), MirrorError> {
     let Some(digest) = job.spec.long else { return Ok(()) };
     if let Some(parts) = read(store, &digest)? {
         job.make_mut().put_back(parts);

@@ -14,7 +14,7 @@ use gpun_raft_store::{ProposeError, Store};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::{
-    app::{App, version_to_write},
+    app::{StateMachine, version_to_write},
     freeing::frees_resources,
 };
 
@@ -84,7 +84,7 @@ pub struct Proposer {
 
 impl Proposer {
     /// Starts the task that writes entries of at most `batch_max` commands. It exits when the last handle is dropped.
-    pub fn start(store: Store<App>, batch_max: usize) -> Self {
+    pub fn start(store: Store<StateMachine>, batch_max: usize) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_MAX);
         let clock = Arc::new(SharedLogClock::new(store.view().view.now()));
         tokio::spawn(write_batches(store, clock.clone(), proposals, batch_max));
@@ -115,7 +115,7 @@ impl Proposer {
 
 /// Gathers proposals into batches, and writes each batch in a task of its own.
 async fn write_batches(
-    store: Store<App>,
+    store: Store<StateMachine>,
     clock: Arc<SharedLogClock>,
     mut proposals: mpsc::Receiver<Proposal>,
     batch_max: usize,
@@ -158,7 +158,7 @@ async fn write_batches(
 }
 
 /// Writes the commands that free resources as a separate entry, because the store refuses an ordinary entry whole.
-async fn write_on_full_disk(store: &Store<App>, clock: &SharedLogClock, batch: Vec<Proposal>) {
+async fn write_on_full_disk(store: &Store<StateMachine>, clock: &SharedLogClock, batch: Vec<Proposal>) {
     let (freeing, ordinary) = batch.into_iter().partition(|proposal| frees_resources(&proposal.command));
     tokio::join!(
         write_entry(store, clock, ordinary, EntryKind::Ordinary),
@@ -167,7 +167,7 @@ async fn write_on_full_disk(store: &Store<App>, clock: &SharedLogClock, batch: V
 }
 
 /// Writes proposals as one entry, and replies to each.
-async fn write_entry(store: &Store<App>, clock: &SharedLogClock, batch: Vec<Proposal>, kind: EntryKind) {
+async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch: Vec<Proposal>, kind: EntryKind) {
     let version = version_to_write(store);
     let mut commands = Vec::with_capacity(batch.len());
     let mut replies = Vec::with_capacity(batch.len());

@@ -3,8 +3,8 @@
 use gpun_core::authz::Caller;
 use gpun_proto::{
     caller::{Opening, UserSocket, caller_from_controller, sealed_job_from_node},
-    errand::{Errand, Local},
-    trust::{Role, Who},
+    errand::{Errand, NodeUser},
+    trust::{MachineIdentity, Role},
 };
 
 /// The service that a user's or a browser's connection is meant for.
@@ -36,14 +36,14 @@ impl Destination {
 pub struct Forwarded {
     pub destination: Destination,
     /// The name that a node has for its user. The cluster must have the same name for that uid.
-    pub local: Option<Local>,
+    pub local: Option<NodeUser>,
 }
 
 /// Returns the destination and caller of a connection from `machine`, or `None` if the machine may not open one in this
 /// way.
 ///
 /// Only a controller can choose the kind of caller. For a node, the kind follows from the certificate.
-pub fn forwarded(machine: &Who, opening: Opening) -> Option<Forwarded> {
+pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarded> {
     if machine.role == Role::Controller {
         return Some(Forwarded { destination: from_controller(opening)?, local: None });
     }
@@ -56,7 +56,7 @@ pub fn forwarded(machine: &Who, opening: Opening) -> Option<Forwarded> {
         }
         Opening::Errand(errand) => {
             let (socket, user) = UserSocket::of(errand)?;
-            let local = Local::from(user);
+            let local = NodeUser::from(user);
             let user = local.who.clone();
             let caller = if machine.role.is_lent() {
                 Caller::LentMachine { user, machine: name }
@@ -105,7 +105,7 @@ mod tests {
             (Role::Apart, &Opening::Errand(Errand::Http(None)), None),
         ];
         for (role, opening, wanted) in rows {
-            let machine = Who { role, name: lab.clone(), key: PublicKey([0; 32]) };
+            let machine = MachineIdentity { role, name: lab.clone(), key: PublicKey([0; 32]) };
             let got = forwarded(&machine, opening.clone()).map(|forwarded| forwarded.destination);
             assert_eq!(
                 got,

@@ -3,9 +3,9 @@
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use gpun_proto::{
-    admission::{Handle, Newcomers},
+    admission::{AnonymousConnections, ConnectionHandle},
     http::TlsAcceptor,
-    trust::carry,
+    trust::bridge,
 };
 use tokio::{
     net::{TcpListener, TcpStream, UnixStream},
@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::listeners::Listeners;
-use crate::api::http::SEND_WAIT;
+use crate::api::http::REQUEST_TIMEOUT;
 
 /// The pause after an error of `bind` or `accept`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,19 +40,24 @@ pub async fn listen(address: SocketAddr, service: &str) -> TcpListener {
 pub async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<TlsAcceptor>) {
     let listener = listen(address, "HTTP").await;
     // No gate counts a connection during its handshake. If there are too many of those, the oldest is closed.
-    let mut handshakes = Newcomers::new(listeners.limits.total / 4);
+    let mut handshakes = AnonymousConnections::new(listeners.limits.total / 4);
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let handshake = Handle::default();
+        let handshake = ConnectionHandle::default();
         handshakes.add(handshake.clone());
         tokio::spawn(serve_connection(listeners.clone(), stream, tls.clone(), handshake));
     }
 }
 
-async fn serve_connection(listeners: Arc<Listeners>, stream: TcpStream, tls: Option<TlsAcceptor>, handshake: Handle) {
+async fn serve_connection(
+    listeners: Arc<Listeners>,
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    handshake: ConnectionHandle,
+) {
     let opened = tokio::select! {
         opened = into_plain_stream(stream, tls) => opened,
         () = handshake.hung_up() => return,
@@ -67,7 +72,7 @@ async fn serve_connection(listeners: Arc<Listeners>, stream: TcpStream, tls: Opt
 async fn into_plain_stream(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<UnixStream> {
     stream.set_nodelay(true)?;
     match tls {
-        Some(tls) => carry(timeout(SEND_WAIT, tls.accept(stream)).await??),
-        None => carry(stream),
+        Some(tls) => bridge(timeout(REQUEST_TIMEOUT, tls.accept(stream)).await??),
+        None => bridge(stream),
     }
 }

@@ -9,16 +9,16 @@ use gpun_core::{Command, Digest, Outcome, machine::Role};
 use gpun_proto::{
     pb,
     step::{first_frame, frame},
-    trust::{Authority, Far, PublicKey, Who},
+    trust::{Authority, MachineIdentity, PublicKey, RemoteStream},
 };
 use gpun_raft_store::Store;
 use tokio::{io::AsyncWriteExt, time::timeout};
 
 use crate::{
-    api::members::take_number,
+    api::members::reserve_controller_number,
     config::offer,
     keys::Keys,
-    log::{app::App, propose::Proposer},
+    log::{app::StateMachine, propose::Proposer},
 };
 
 /// How long a machine may take to send its request.
@@ -27,7 +27,7 @@ const REQUEST_MAX_BYTES: usize = 1024;
 
 /// The leader's service for machines that join.
 pub struct Admission {
-    pub store: Store<App>,
+    pub store: Store<StateMachine>,
     pub proposer: Proposer,
     pub keys: Arc<Keys>,
     pub cluster_name: String,
@@ -36,7 +36,7 @@ pub struct Admission {
 }
 
 /// Answers one request to join. `admission` is `None` if this member does not lead: the machine must ask another.
-pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::Result<()> {
+pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut RemoteStream) -> io::Result<()> {
     let request: pb::Join = timeout(REQUEST_TIMEOUT, first_frame(stream, REQUEST_MAX_BYTES)).await??;
     let answer = match admission {
         Some(admission) => match admission.join(request).await {
@@ -52,7 +52,7 @@ pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::R
 impl Admission {
     /// Admits a machine. The error is the refusal that its user is shown.
     async fn join(&self, request: pb::Join) -> Result<pb::Joined, String> {
-        let key = key(&request.key)?;
+        let key = parse_public_key(&request.key)?;
         let secret = Digest(*blake3::hash(&request.secret).as_bytes());
         // This is `None` for a repeated request, because the first one has used the invitation up.
         let invited_as = self.store.view().view.machines().invited.get(&secret).map(|invitation| invitation.role);
@@ -82,7 +82,7 @@ impl Admission {
         if invited_as != Some(Role::Controller) {
             return Err(gpun_core::Refusal::Invitation.to_string());
         }
-        let number = take_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
+        let number = reserve_controller_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
         let settings = offer::for_new_controller(&self.shared_config, self.store.view().view.settings());
         Ok(pb::Joined { number, keys: authority.to_text(), settings, ..joined })
     }
@@ -101,17 +101,17 @@ fn check_apart(invited_as: Role, request: &pb::Join) -> Result<(), String> {
 }
 
 /// Returns true if the state lists a machine with this name, role and key. A certificate outlasts a dismissal.
-pub(super) fn is_admitted(store: &Store<App>, machine: &Who) -> bool {
+pub(super) fn is_admitted(store: &Store<StateMachine>, machine: &MachineIdentity) -> bool {
     store.view().view.machines().has(&machine.name, machine.role, Digest(machine.key.0))
 }
 
 /// Parses a machine's public key from the wire.
-pub fn key(bytes: &[u8]) -> Result<PublicKey, String> {
+pub fn parse_public_key(bytes: &[u8]) -> Result<PublicKey, String> {
     bytes.try_into().map(PublicKey).map_err(|_| "a machine's key has 32 bytes".to_owned())
 }
 
 /// Issues the certificate of a machine that has been admitted.
 pub fn certify(authority: &Authority, role: Role, name: String, key: PublicKey) -> Result<Vec<u8>, String> {
-    let certificate = authority.certify(&Who { role, name, key }).map_err(|error| error.to_string())?;
+    let certificate = authority.certify(&MachineIdentity { role, name, key }).map_err(|error| error.to_string())?;
     Ok(certificate.to_vec())
 }

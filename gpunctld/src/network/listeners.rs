@@ -12,7 +12,7 @@
 //! | another controller's Raft messages | is served here | is served here |
 //!
 //! Connections for the depot go to the member that keeps it, whichever leads. No connection is passed from controller
-//! to controller twice. Each counts towards the limits of a [`Gate`] for as long as it holds its [`Pass`].
+//! to controller twice. Each counts towards the limits of a [`ConnectionLimiter`] for as long as it holds its [`ConnectionPermit`].
 
 use std::{
     io,
@@ -27,12 +27,15 @@ use gpun_core::{
     version,
 };
 use gpun_proto::{
-    admission::{Connection, Gate, Handle, Limits, Newcomers, Pass, Patience, Refused},
+    admission::{
+        AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
+        ConnectionRefused, IdleTimeouts,
+    },
     caller::{Opening, UserSocket},
-    errand::{Errand, Local},
-    known::{Known, Node, NodeStream, local_name},
+    errand::{Errand, NodeUser},
+    known::{IdentifiedStream, Node, NodeStream, local_name},
     quick,
-    trust::{Far, Purpose, Role, Who, carry, carry_until},
+    trust::{MachineIdentity, Purpose, RemoteStream, Role, bridge, carry_until},
 };
 use gpun_raft_store::Store;
 use tokio::{
@@ -49,14 +52,14 @@ use super::{
     peers, relay,
 };
 use crate::{
-    api::http::{self, Visitor},
+    api::http::{self, HttpConnection},
     depot::Depot,
     keys::Keys,
-    log::app::App,
+    log::app::StateMachine,
 };
 
 /// The timeouts of a connection. Clients wait at most a minute for an answer, and nodes speak every few seconds.
-const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
+const PATIENCE: IdleTimeouts = IdleTimeouts { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
 /// The pause after an error of `accept`, such as a lack of memory.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a user's connection waits for a leader. Elections take less than a second.
@@ -71,9 +74,9 @@ pub type Accepted<S> = io::Result<Connection<S>>;
 /// The services that take connections while this member leads.
 #[derive(Clone)]
 pub struct LeaderServices {
-    pub users: mpsc::Sender<Accepted<Known<UnixStream, Caller>>>,
+    pub users: mpsc::Sender<Accepted<IdentifiedStream<UnixStream, Caller>>>,
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
-    pub http: mpsc::Sender<Visitor>,
+    pub http: mpsc::Sender<HttpConnection>,
     pub relays: Arc<relay::RelayService>,
     pub admission: Arc<Admission>,
 }
@@ -82,29 +85,29 @@ pub struct LeaderServices {
 pub struct Listeners {
     own_number: u64,
     keys: Arc<Keys>,
-    store: Store<App>,
+    store: Store<StateMachine>,
     /// Holds `None` while this member does not lead.
     services: watch::Receiver<Option<LeaderServices>>,
     depot: Arc<Depot>,
-    calls_gate: Gate,
-    relay_gate: Gate,
-    depot_gate: Gate,
-    rest_socket_gate: Gate,
+    calls_gate: ConnectionLimiter,
+    relay_gate: ConnectionLimiter,
+    depot_gate: ConnectionLimiter,
+    rest_socket_gate: ConnectionLimiter,
     /// Counts the connections to `rest_address`. Only the leader finds out whose they are.
-    rest_address_gate: Gate,
+    rest_address_gate: ConnectionLimiter,
     /// Counts the connections to the address that nodes and controllers dial.
-    network_gate: Gate,
+    network_gate: ConnectionLimiter,
     /// The limits of each gate. The two gates for TCP have no limit per user.
-    pub limits: Limits,
+    pub limits: ConnectionLimits,
     /// The TCP connections that have not finished their handshake. If there are too many, the oldest is closed.
-    handshakes: Mutex<Newcomers>,
+    handshakes: Mutex<AnonymousConnections>,
 }
 
 /// A user's connection that has been counted, and has yet to be routed.
 struct UserConnection {
     stream: UnixStream,
     destination: Destination,
-    pass: Pass,
+    pass: ConnectionPermit,
     /// Another controller has passed the connection on, so it must not be passed on again.
     is_passed_on: bool,
 }
@@ -114,28 +117,28 @@ impl Listeners {
     pub fn new(
         own_number: u64,
         keys: Arc<Keys>,
-        store: Store<App>,
+        store: Store<StateMachine>,
         services: watch::Receiver<Option<LeaderServices>>,
         depot: Arc<Depot>,
         open_files_max: u64,
     ) -> Arc<Self> {
-        let limits = Limits::for_files(open_files_max);
+        let limits = ConnectionLimits::for_files(open_files_max);
         // The kernel does not say which user is behind a TCP connection.
-        let tcp_limits = Limits { per_user: limits.total, ..limits };
+        let tcp_limits = ConnectionLimits { per_user: limits.total, ..limits };
         Arc::new(Self {
             own_number,
             keys,
             store,
             services,
             depot,
-            calls_gate: Gate::new(limits),
-            relay_gate: Gate::new(limits),
-            depot_gate: Gate::new(limits),
-            rest_socket_gate: Gate::new(limits),
-            rest_address_gate: Gate::new(tcp_limits),
-            network_gate: Gate::new(tcp_limits),
+            calls_gate: ConnectionLimiter::new(limits),
+            relay_gate: ConnectionLimiter::new(limits),
+            depot_gate: ConnectionLimiter::new(limits),
+            rest_socket_gate: ConnectionLimiter::new(limits),
+            rest_address_gate: ConnectionLimiter::new(tcp_limits),
+            network_gate: ConnectionLimiter::new(tcp_limits),
             limits,
-            handshakes: Mutex::new(Newcomers::new(limits.total / 2)),
+            handshakes: Mutex::new(AnonymousConnections::new(limits.total / 2)),
         })
     }
 
@@ -199,7 +202,7 @@ impl Listeners {
         }
     }
 
-    fn gate_of(&self, socket: UserSocket) -> &Gate {
+    fn gate_of(&self, socket: UserSocket) -> &ConnectionLimiter {
         match socket {
             UserSocket::Calls => &self.calls_gate,
             UserSocket::Relay => &self.relay_gate,
@@ -209,7 +212,7 @@ impl Listeners {
     }
 
     /// Counts a connection towards its user's limit.
-    fn count(&self, destination: &Destination) -> Result<Pass, Refused> {
+    fn count(&self, destination: &Destination) -> Result<ConnectionPermit, ConnectionRefused> {
         match destination {
             Destination::Socket(socket, caller) => self.gate_of(*socket).enter(caller.uid()),
             Destination::RestAddress => self.rest_address_gate.enter(0),
@@ -217,12 +220,12 @@ impl Listeners {
     }
 
     /// Does the TLS handshake of a connection from the network, and serves it according to its purpose.
-    async fn serve_machine(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
+    async fn serve_machine(self: Arc<Self>, stream: TcpStream, pass: ConnectionPermit) -> io::Result<()> {
         let address = stream.peer_addr()?.ip().to_canonical();
         // This must begin before the handshake, so that it misses no change of the key that the handshake used.
         let key_outdated = self.keys.outdated();
         // Anybody may dial. Until the peer has shown its key, later connections can push this one out.
-        let handshake = Handle::default();
+        let handshake = ConnectionHandle::default();
         self.handshakes.lock().unwrap_or_else(PoisonError::into_inner).add(handshake.clone());
         let (mut stream, peer) = tokio::select! {
             welcomed = self.keys.tls.welcome(stream) => welcomed?,
@@ -246,8 +249,8 @@ impl Listeners {
     /// Any other machine must also be listed in the state.
     async fn serve_errand(
         self: Arc<Self>,
-        mut stream: Far,
-        machine: Who,
+        mut stream: RemoteStream,
+        machine: MachineIdentity,
         key_outdated: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
         let is_controller = machine.role == Role::Controller;
@@ -270,8 +273,8 @@ impl Listeners {
     /// Checks, counts and routes a user's connection that `machine` passes on.
     async fn serve_forwarded(
         self: Arc<Self>,
-        stream: Far,
-        machine: &Who,
+        stream: RemoteStream,
+        machine: &MachineIdentity,
         forwarded: Forwarded,
         key_outdated: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
@@ -294,7 +297,7 @@ impl Listeners {
             return deny(stream, &answer).await;
         }
         let is_controller = machine.role == Role::Controller;
-        let stream = if is_controller { carry_until(stream, key_outdated)? } else { carry(stream)? };
+        let stream = if is_controller { carry_until(stream, key_outdated)? } else { bridge(stream)? };
         match counted {
             Ok(pass) => {
                 // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.
@@ -306,7 +309,7 @@ impl Listeners {
         Ok(())
     }
 
-    async fn serve_controller(&self, errand: Errand, stream: Far) -> io::Result<()> {
+    async fn serve_controller(&self, errand: Errand, stream: RemoteStream) -> io::Result<()> {
         match errand {
             Errand::Snapshot => peers::serve_snapshot(&self.store, stream).await,
             Errand::Keys => self.keys.receive(stream).await,
@@ -315,7 +318,7 @@ impl Listeners {
     }
 
     /// Sends a node the Raft term whenever this member begins to lead, until the node closes the connection.
-    async fn announce_terms(&self, mut stream: Far) -> io::Result<()> {
+    async fn announce_terms(&self, mut stream: RemoteStream) -> io::Result<()> {
         let mut services = self.services.clone();
         loop {
             if services.borrow_and_update().is_some() {
@@ -330,7 +333,7 @@ impl Listeners {
         }
     }
 
-    async fn serve_node(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
+    async fn serve_node(&self, stream: RemoteStream, node: Node, pass: ConnectionPermit) -> io::Result<()> {
         // If another member leads, the connection is closed, and the node tries the next address on its list.
         let Some(services) = self.services.borrow().clone() else { return Ok(()) };
         let connection = Connection::new(NodeStream::new(stream, node), pass, PATIENCE);
@@ -409,7 +412,7 @@ impl Listeners {
     }
 
     /// Opens a connection on which the controller at `address` serves a user of this one.
-    async fn dial(&self, address: &str, destination: &Destination) -> io::Result<Far> {
+    async fn dial(&self, address: &str, destination: &Destination) -> io::Result<RemoteStream> {
         let opening = match destination {
             Destination::RestAddress => Opening::Errand(Errand::Http(None)),
             Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
@@ -433,7 +436,7 @@ impl LeaderServices {
             }
             Destination::Socket(UserSocket::Calls, caller) => {
                 let Ok(permit) = self.users.reserve().await else { return ControlFlow::Continue(connection) };
-                let stream = Known::new(connection.stream, caller.clone());
+                let stream = IdentifiedStream::new(connection.stream, caller.clone());
                 permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));
             }
             Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => {
@@ -451,7 +454,7 @@ impl LeaderServices {
 /// Copies bytes between a user and the leader until the connection ends, or the leader changes.
 async fn pass_on(
     mut connection: UserConnection,
-    mut to_leader: Far,
+    mut to_leader: RemoteStream,
     mut role: watch::Receiver<gpun_raft_store::Role>,
     leader_number: u64,
 ) {
@@ -468,7 +471,7 @@ async fn pass_on(
 }
 
 /// Checks that a caller's uid has the same name here as on the caller's machine. The error is the text for the caller.
-async fn check_user_name(local: Local, machine: &str) -> Result<(), String> {
+async fn check_user_name(local: NodeUser, machine: &str) -> Result<(), String> {
     let uid = local.who.uid;
     let Some(name_there) = local.name else { return Ok(()) };
     match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
@@ -483,7 +486,7 @@ async fn check_user_name(local: Local, machine: &str) -> Result<(), String> {
 
 /// Sends `answer`, and waits a moment for the caller to close. Closing while its request is unread would reset the
 /// connection, and the answer would be lost.
-async fn deny(mut stream: Far, answer: &[u8]) -> io::Result<()> {
+async fn deny(mut stream: RemoteStream, answer: &[u8]) -> io::Result<()> {
     stream.write_all(answer).await?;
     stream.flush().await?;
     timeout(DENIAL_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await??;

@@ -31,9 +31,9 @@ use super::{join::is_admitted, relay::RelayCall};
 use crate::{
     api::Error,
     keys::Keys,
-    leader::{event::Event, feed::SyncFormat, volatile::Greeting},
+    leader::{event::LoopEvent, feed::SyncFormat, volatile::Greeting},
     log::{
-        app::{App, version_to_write},
+        app::{StateMachine, version_to_write},
         propose::Proposer,
     },
 };
@@ -47,9 +47,9 @@ const TO_NODE_QUEUE_MAX: usize = 256;
 /// The gRPC service that nodes dial.
 pub struct NodeService {
     /// The inbox of the leader's loop.
-    pub events: mpsc::Sender<Event>,
+    pub events: mpsc::Sender<LoopEvent>,
     pub proposer: Proposer,
-    pub store: Store<App>,
+    pub store: Store<StateMachine>,
     pub cluster_name: String,
     pub heartbeat_interval: Duration,
     pub keys: Arc<Keys>,
@@ -71,7 +71,7 @@ impl NodeLink for NodeService {
         let first = first_message(&mut from_node, "the node did not say which relay it opens").await?;
         let (to_node, messages) = mpsc::channel(RELAYED_MAX);
         // If nobody has asked for this relay, the loop drops the call, which ends it.
-        let event = Event::Relayed { node_name, number: first.number, call: RelayCall { from_node, to_node } };
+        let event = LoopEvent::Relayed { node_name, number: first.number, call: RelayCall { from_node, to_node } };
         send_event(&self.events, event).await?;
         Ok(Response::new(ReceiverStream::new(messages)))
     }
@@ -108,9 +108,9 @@ impl NodeLink for NodeService {
 
 /// The controller's side of one stream of a node.
 struct NodeSession {
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<LoopEvent>,
     proposer: Proposer,
-    store: Store<App>,
+    store: Store<StateMachine>,
     keys: Arc<Keys>,
     /// The part of the welcome that is the same for all nodes.
     welcome: pb::Welcome,
@@ -139,7 +139,7 @@ impl NodeSession {
         let stream = self.stream;
         // From here on only the loop keeps the sending half alive, and drops it to end the stream.
         let weak_to_node = to_node.downgrade();
-        send_event(&self.events, Event::Attached { stream, node, to_node, steps_at, greeting }).await?;
+        send_event(&self.events, LoopEvent::Attached { stream, node, to_node, steps_at, greeting }).await?;
         let result = loop {
             let received = from_node.message().await;
             if let Err(status) = self.check_admitted() {
@@ -160,15 +160,15 @@ impl NodeSession {
                 Err(status) => break Err(status),
             };
             let event = match message {
-                Some(from_node::Message::Reports(reports)) => Event::Reports { stream, node, reports },
-                Some(from_node::Message::Health(health)) => Event::Health { node, health },
-                Some(from_node::Message::Measured(measured)) => Event::Measured { node, measured },
-                Some(from_node::Message::Answer(answer)) => Event::Answered { node, answer },
+                Some(from_node::Message::Reports(reports)) => LoopEvent::Reports { stream, node, reports },
+                Some(from_node::Message::Health(health)) => LoopEvent::Health { node, health },
+                Some(from_node::Message::Measured(measured)) => LoopEvent::Measured { node, measured },
+                Some(from_node::Message::Answer(answer)) => LoopEvent::Answered { node, answer },
                 _ => continue,
             };
             send_event(&self.events, event).await?;
         };
-        send_event(&self.events, Event::Detached { stream, node }).await?;
+        send_event(&self.events, LoopEvent::Detached { stream, node }).await?;
         result
     }
 
@@ -199,7 +199,7 @@ impl NodeSession {
             Ok(0) | Err(_) => None,
             Ok(port) => Some(SocketAddr::new(self.machine.address, port)),
         };
-        let version = version::said(hello.version);
+        let version = version::from_announced(hello.version);
         let greeting = Greeting { version, cluster: trusted_key, sync_format: self.sync_format };
         Ok(Registration { node, steps_at, greeting })
     }
@@ -251,7 +251,7 @@ async fn first_message<T>(from_node: &mut Streaming<T>, timeout_text: &str) -> R
     }
 }
 
-async fn send_event(events: &mpsc::Sender<Event>, event: Event) -> Result<(), Status> {
+async fn send_event(events: &mpsc::Sender<LoopEvent>, event: LoopEvent) -> Result<(), Status> {
     events.send(event).await.map_err(|_| Status::unavailable("the controller is stopping"))
 }
 

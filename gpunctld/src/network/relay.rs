@@ -11,7 +11,7 @@ use gpun_core::{
     authz::{Call, Caller, Subject, authorize},
 };
 use gpun_proto::{
-    admission::Pass,
+    admission::ConnectionPermit,
     pb::{FromStep, RelayTo, Relayed, from_step},
     relay,
     step::{first_frame, frame},
@@ -25,7 +25,7 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use crate::{leader::event::Event, log::app::App};
+use crate::{leader::event::LoopEvent, log::app::StateMachine};
 
 /// How long `srun` may take to name the job and the node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,14 +42,14 @@ pub struct RelayCall {
 
 /// The leader's service behind the relay socket.
 pub struct RelayService {
-    pub store: Store<App>,
+    pub store: Store<StateMachine>,
     /// The inbox of the leader's loop.
-    pub events: mpsc::Sender<Event>,
+    pub events: mpsc::Sender<LoopEvent>,
 }
 
 impl RelayService {
     /// Serves one connection of `srun`. Holding `_pass` makes it count towards the caller's limit until it ends.
-    pub async fn serve(&self, mut stream: UnixStream, caller: &Caller, _pass: Pass) -> io::Result<()> {
+    pub async fn serve(&self, mut stream: UnixStream, caller: &Caller, _pass: ConnectionPermit) -> io::Result<()> {
         let request: RelayTo = timeout(REQUEST_TIMEOUT, first_frame(&mut stream, REQUEST_MAX_BYTES)).await??;
         let Some(node) = self.find_node(caller, &request) else {
             let why = format!("you have no job {} on node {}", request.job_id, request.node);
@@ -74,7 +74,7 @@ impl RelayService {
 
     async fn ask_node_to_call(&self, node: NodeId) -> Option<RelayCall> {
         let (waiter, call) = oneshot::channel();
-        self.events.send(Event::Relay { node, waiter }).await.ok()?;
+        self.events.send(LoopEvent::Relay { node, waiter }).await.ok()?;
         timeout(CALL_BACK_TIMEOUT, call).await.ok()?.ok()
     }
 }

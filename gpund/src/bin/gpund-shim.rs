@@ -107,8 +107,8 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         }
         ShimMode::Pmix => pmi::helper::run()?,
         ShimMode::Gpu => match args.text()?.as_str() {
-            "off" => checkpoint::gpu::off(&args.job_dir()?)?,
-            "on" => checkpoint::gpu::on(&args.job_dir()?)?,
+            "off" => checkpoint::gpu::run_take_off(&args.job_dir()?)?,
+            "on" => checkpoint::gpu::run_put_on(&args.job_dir()?)?,
             task => gpu::run(task, args.word()?.as_ref())?,
         },
         ShimMode::Unpack => unpack(&args.job_dir()?)?,

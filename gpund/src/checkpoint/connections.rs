@@ -23,7 +23,7 @@ use super::held::OpenFiles;
 use super::images::{Image, Message, descriptor, file, inet, plain};
 use super::ports::{self, loopback_like, state};
 use super::view::ContainerView;
-use crate::sys::{Held, raw};
+use crate::sys::{ProcessHandle, raw};
 
 /// The level and name of each socket option that a connection keeps. The sizes of its buffers are left to the kernel.
 const SAVED_OPTIONS: [(i32, i32); 11] = [
@@ -135,11 +135,11 @@ impl FrozenSocket {
     }
 
     fn peek_received(&self) -> io::Result<Vec<u8>> {
-        self.peek(raw::queued(self.stream.as_fd(), libc::FIONREAD)?)
+        self.peek(raw::queued_bytes(self.stream.as_fd(), libc::FIONREAD)?)
     }
 
     fn send_queue_length(&self) -> io::Result<usize> {
-        raw::queued(self.stream.as_fd(), libc::TIOCOUTQ)
+        raw::queued_bytes(self.stream.as_fd(), libc::TIOCOUTQ)
     }
 
     /// Returns the bytes in a queue, and the sequence number that follows the last of them. The kernel reveals these
@@ -201,7 +201,7 @@ impl JobSockets {
     fn duplicate(open: &OpenFiles) -> io::Result<Self> {
         let mut sockets = Self::default();
         for (&inode, held) in &open.sockets {
-            let stream = TcpStream::from(Held::open(held.pid)?.descriptor(held.descriptor)?);
+            let stream = TcpStream::from(ProcessHandle::open(held.pid)?.descriptor(held.descriptor)?);
             let Ok(local) = stream.local_addr() else { continue };
             let peer = stream.peer_addr().ok().map(canonical);
             let socket = FrozenSocket { stream, local, peer };

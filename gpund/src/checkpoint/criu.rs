@@ -20,9 +20,9 @@ static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpu
 /// and the vault compresses it anyway. Archives that an earlier version compressed are still unpacked.
 const GZIP_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
 
-/// Creates [`JobDir::programs`] with the wrapper around `criu` and its helpers. The folder must not exist yet.
+/// Creates [`JobDir::criu_wrapper_dir`] with the wrapper around `criu` and its helpers. The folder must not exist yet.
 pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity) -> io::Result<()> {
-    let folder = dir.programs();
+    let folder = dir.criu_wrapper_dir();
     sys.make_dir(&folder, 0o700, None)?;
     sys.symlink(criu, &folder.join("criu-program"))?;
     sys.create(&folder.join("preload.so"), PRELOAD_LIBRARY, 0o500, None)?;
@@ -112,13 +112,18 @@ mod tests {
         let rows = [(61003, vec![], ""), (61002, vec![], "[] False None\n"), (61003, vec![61100], "[] False None\n")];
         for (number, (uid, groups, expected)) in rows.into_iter().enumerate() {
             let dir = JobDir::new(temp.path().join(number.to_string()));
-            fs::create_dir_all(dir.programs().parent().unwrap()).unwrap();
+            fs::create_dir_all(dir.criu_wrapper_dir().parent().unwrap()).unwrap();
             let who = Identity { uid, gid: uid, groups, ..crate::container::tests::spec().identity };
             install_wrapper(&Linux, &dir, Path::new("/usr/bin/python3"), &who).unwrap();
             // Without these capabilities, root is refused here as it would be by a file server.
             let mut squashed = Command::new("setpriv");
             squashed.args(["--clear-groups", "--bounding-set=-dac_override,-dac_read_search"]);
-            let ran = squashed.arg(dir.programs().join("criu")).arg("swrk").current_dir(temp.path()).output().unwrap();
+            let ran = squashed
+                .arg(dir.criu_wrapper_dir().join("criu"))
+                .arg("swrk")
+                .current_dir(temp.path())
+                .output()
+                .unwrap();
             assert_eq!(String::from_utf8_lossy(&ran.stdout), expected, "{ran:?}");
             assert_eq!(fs::read(home.join("out")).unwrap().is_empty(), expected.is_empty());
         }
@@ -128,10 +133,10 @@ mod tests {
     fn shared_memory_is_not_compressed_and_unpacked_if_it_was() {
         let temp = tempfile::tempdir().unwrap();
         let dir = JobDir::new(temp.path());
-        fs::create_dir_all(dir.programs().parent().unwrap()).unwrap();
+        fs::create_dir_all(dir.criu_wrapper_dir().parent().unwrap()).unwrap();
         install_wrapper(&Linux, &dir, Path::new("/bin/true"), &crate::container::tests::spec().identity).unwrap();
         for line in ["echo data | \"$0\"", "echo data | \"$0\" -d", "echo data | gzip | \"$0\" -d"] {
-            let ran = Command::new("sh").args(["-c", line]).arg(dir.programs().join("gzip")).output().unwrap();
+            let ran = Command::new("sh").args(["-c", line]).arg(dir.criu_wrapper_dir().join("gzip")).output().unwrap();
             assert_eq!(ran.stdout, b"data\n", "{line}: {ran:?}");
         }
     }

@@ -20,10 +20,10 @@ use super::{DumpPurpose, PRIVATE_FOLDERS, criu, gpu, in_depot, notes, swrk};
 use crate::container::{bundle, direct};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::step::away::{self, Standing};
+use crate::step::away::{self, PausedSteps};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
-use crate::sys::{self, Held, Linux, Sys};
+use crate::sys::{self, Linux, ProcessHandle, Sys};
 
 /// How often a dump is tried. The count starts again whenever a process that was in the way has been ended.
 const DUMP_TRIES: u32 = 3;
@@ -42,8 +42,8 @@ const OPEN_INIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// `stays` says that the job will run on. Its dump then leaves room in the vault for jobs that have to leave.
 ///
 /// # Errors
-/// The message tells the job's user why it cannot be saved. The caller must let the job continue with [`go_on`].
-pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
+/// The message tells the job's user why it cannot be saved. The caller must let the job continue with [`resume_steps`].
+pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSteps> {
     let purpose = if stays { DumpPurpose::Periodic } else { DumpPurpose::Leaving };
     let reservation = Reservation::open(dir)?;
     dump_into(&reservation, dir, dump_time(within), purpose).inspect_err(|_| discard_failed_dump(dir))
@@ -69,7 +69,7 @@ pub(super) fn dump_into(
     dir: &JobDir,
     within: Duration,
     purpose: DumpPurpose,
-) -> io::Result<Standing> {
+) -> io::Result<PausedSteps> {
     let deadline = Instant::now() + within;
     let is_periodic = purpose == DumpPurpose::Periodic;
     let spec = dir.read_launch()?;
@@ -98,7 +98,7 @@ pub(super) fn dump_into(
 
     let mut obstacles = ObstacleRemover::new(dir, &spec, &cgroups, purpose)?;
     obstacles.end_processes_in_other_namespaces()?;
-    let mut standing = Standing::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
+    let mut standing = PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
         .map_err(cannot_save)?;
     let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
     dumper.dump_with_retries(&mut standing, &mut obstacles)?;
@@ -136,7 +136,7 @@ struct Dumper<'a> {
 impl Dumper<'_> {
     /// Takes the job off its GPUs and dumps it. A failure is often transient: a command in the job may have been
     /// talking to the controller, or have just begun to use a GPU. So the job runs for a moment and is tried again.
-    fn dump_with_retries(&self, standing: &mut Standing, obstacles: &mut ObstacleRemover<'_>) -> io::Result<()> {
+    fn dump_with_retries(&self, standing: &mut PausedSteps, obstacles: &mut ObstacleRemover<'_>) -> io::Result<()> {
         let mut tries_left = DUMP_TRIES;
         loop {
             tries_left -= 1;
@@ -184,7 +184,7 @@ impl Dumper<'_> {
         self.reservation.reserve(memory_bytes.saturating_add(self.copy_bytes)).map_err(cannot_save)
     }
 
-    fn freeze_and_dump(&self, standing: &mut Standing) -> io::Result<()> {
+    fn freeze_and_dump(&self, standing: &mut PausedSteps) -> io::Result<()> {
         freeze(self.cgroups, &self.spec.cgroup())?;
         self.prepare_folders(standing)?;
         self.run_criu()?;
@@ -198,7 +198,7 @@ impl Dumper<'_> {
     }
 
     /// Replaces the job's checkpoint folder by one that holds the state of the steps and what CRIU needs to run.
-    fn prepare_folders(&self, standing: &mut Standing) -> io::Result<()> {
+    fn prepare_folders(&self, standing: &mut PausedSteps) -> io::Result<()> {
         let folder = self.dir.checkpoint();
         sys::tree::remove(&folder)?;
         for name in ["img", "work"] {
@@ -249,7 +249,7 @@ pub(super) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
     let mut stopped = Vec::new();
     for pid in cgroups.processes(&Linux, group) {
         if gpu::is_stopped(pid)
-            && let Ok(process) = Held::open(pid)
+            && let Ok(process) = ProcessHandle::open(pid)
         {
             stopped.push((pid, process));
         }
@@ -285,9 +285,9 @@ fn freeze_outside_vfork(cgroups: &Cgroups, group: &str) -> io::Result<Vec<i32>> 
 }
 
 /// Thaws a job and resumes its steps after a dump, successful or not. Its programs must be back on their GPUs.
-pub fn go_on(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
+pub fn resume_after_dump(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
     // The job is thawed even if its steps cannot be resumed.
-    let steps_resumed = away::go_on(sys, dir);
+    let steps_resumed = away::resume_steps(sys, dir);
     let thawed = cgroups.freeze(sys, &spec.cgroup(), false);
     steps_resumed.and(thawed)?;
     if let Some(running) = dir.read_running()?

@@ -10,7 +10,7 @@ use gpun_depot::error::DepotError;
 use gpun_depot::size;
 use gpun_proto::pb::{DepotNeeds, DepotOccasion, depot_ask::Ask};
 
-use super::save::{kept, manifest_of, saved};
+use super::save::{last_saved, manifest_of, periodic_checkpoints};
 use super::vault::Vault;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
@@ -24,7 +24,7 @@ fn uses_depot(spec: &LaunchSpec) -> bool {
 /// Returns the manifests of the job's last checkpoints, at most `count`, the newest last.
 fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
     let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
-    for manifest in kept(dir).into_iter().chain(saved(&Linux, dir)).filter_map(manifest_of) {
+    for manifest in periodic_checkpoints(dir).into_iter().chain(last_saved(&Linux, dir)).filter_map(manifest_of) {
         manifests.retain(|known| *known != manifest);
         manifests.push(manifest);
     }

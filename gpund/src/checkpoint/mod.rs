@@ -8,10 +8,10 @@
 //! - A job that leaves its node is dumped by [`dump()`]: its steps are paused, its CUDA programs are taken off their
 //!   GPUs ([`gpu`]), its control group is frozen, and CRIU writes the images. The supervisor kills the frozen job, and
 //!   [`save()`] stores the images and the private folders.
-//! - A job that runs on is saved by [`keep`]: it is dumped in the same way, its private folders are copied on the
+//! - A job that runs on is saved by [`take_periodic`]: it is dumped in the same way, its private folders are copied on the
 //!   node's disk, and it is thawed before the slow work of storing the copy begins.
-//! - A job is restored in four steps. [`fetch`] downloads the checkpoint, [`furnish`] moves the private folders into
-//!   place, [`put_back`] completes the prepared container, and [`restore()`] adapts the images to this machine and
+//! - A job is restored in four steps. [`fetch`] downloads the checkpoint, [`install_private_folders`] moves the private folders into
+//!   place, [`prepare_restore`] completes the prepared container, and [`restore()`] adapts the images to this machine and
 //!   executes the OCI runtime.
 //!
 //! Dumping, storing, fetching and restoring each run in a short-lived process. It is a child of the job's supervisor,
@@ -19,7 +19,7 @@
 //!
 //! # Invariants
 //!
-//! - A dump leaves the job frozen. Either the job is killed next, or it is put back on its GPUs and [`go_on`] resumes
+//! - A dump leaves the job frozen. Either the job is killed next, or it is put back on its GPUs and [`resume_after_dump`] resumes
 //!   it. It does not run before its private folders are copied.
 //! - A dump begins only if the node's disk and the vault have room for it.
 //! - Processes are ended to make a dump possible only if the job has to leave anyway (`unsavable`).
@@ -54,14 +54,24 @@ mod watches;
 mod written;
 
 pub(crate) use dump::dump_time;
-pub use dump::{dump, go_on};
+pub use dump::{dump, resume_after_dump};
 pub use restore::{
-    NOT_HERE, NOWHERE, fetch, furnish, put_back, restore, restore_problem, stream_lengths, unmount_remains,
+    EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, restore, restore_problem,
+    stream_lengths, unmount_remains,
 };
-pub use save::{KEPT, forget, keep, keep_and_log, kept, save, saved};
-pub(crate) use unsavable::ended;
+pub use save::{
+    PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, take_periodic,
+};
+pub(crate) use unsavable::ended_processes;
 
 use crate::container::editors;
+
+#[doc(hidden)]
+pub use self::{
+    EXIT_NOT_ON_THIS_NODE as NOT_HERE, EXIT_OUTDATED as NOWHERE, PERIODIC_CHECKPOINTS_FILE as KEPT,
+    install_private_folders as furnish, last_saved as saved, periodic_checkpoints as kept, prepare_restore as put_back,
+    resume_after_dump as go_on, take_periodic as keep,
+};
 
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
 const PRIVATE_FOLDERS: [&str; 7] = ["tmp", "vartmp", "upper", "workspace", "home", editors::FOLDER, "run"];

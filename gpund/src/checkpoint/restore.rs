@@ -1,4 +1,4 @@
-//! Restores a job from its checkpoint. The steps are [`fetch`], [`furnish`], [`put_back`] and [`restore`], in this
+//! Restores a job from its checkpoint. The steps are [`fetch`], [`install_private_folders`], [`prepare_restore`] and [`restore`], in this
 //! order.
 
 use std::ffi::OsString;
@@ -18,15 +18,15 @@ use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, notes};
 use crate::container::hosts::RESOLVER_COPY;
 use crate::launch::folder::{JobDir, NOTICE, STREAMS};
 use crate::launch::shim_mode::ShimMode;
-use crate::launch::spec::{AWAY, LaunchSpec};
+use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::step::away;
 use crate::sys::{self, Sys};
 
 /// The exit code of `gpund-shim restore` when the job cannot continue on this node. Its last line of output says why.
-pub const NOT_HERE: i32 = 66;
+pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
 
 /// The exit code of `gpund-shim restore` when the job cannot continue on any node. Its last line of output says why.
-pub const NOWHERE: i32 = 67;
+pub const EXIT_OUTDATED: i32 = 67;
 
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
 const NOT_RESTORED: [&str; 3] = [RESOLVER_COPY, NOTICE, door::STAY];
@@ -49,7 +49,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
         match Vault::open(&spec.means.vault)?.fetch(manifest, &fetched, spec.resume_at) {
             Ok(()) => break,
-            Err(error) if error.kind() == io::ErrorKind::TimedOut && started.elapsed() < AWAY => {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && started.elapsed() < UNREACHABLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_secs(1));
             }
             Err(error) => return Err(error),
@@ -67,7 +67,7 @@ pub fn stream_lengths(dir: &JobDir) -> Vec<u64> {
 }
 
 /// Moves the fetched private folders into place, except the run folder. Call it before the container is prepared.
-pub fn furnish(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+pub fn install_private_folders(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let fetched = fetched_folder(dir);
     for name in PRIVATE_FOLDERS {
         let source = fetched.join(name);
@@ -83,10 +83,10 @@ pub fn furnish(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
 
 /// Completes a prepared container from the checkpoint: restores its run folder and its steps, and installs CRIU's
 /// wrapper. Returns the arguments with which [`restore`] must start the OCI runtime.
-pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Vec<String>> {
+pub fn prepare_restore(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Vec<String>> {
     restore_run_folder(sys, dir)?;
     away::arrive(sys, dir, &spec.node_name)?;
-    if !away::saved(&dir.images()).is_empty() {
+    if !away::saved_steps(&dir.images()).is_empty() {
         let arguments = [ShimMode::Steps.word(), dir.path().to_string_lossy().into_owned()];
         let (succeeded, output) = sys.run(Path::new("/proc/self/exe"), &arguments)?;
         if !succeeded {
@@ -127,14 +127,14 @@ fn runtime_arguments(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
 
 /// Adapts the checkpoint to this machine, and replaces this process by the OCI runtime with these arguments.
 ///
-/// Returns only on failure, with the exit code to use ([`NOT_HERE`] or [`NOWHERE`]) and the cause.
+/// Returns only on failure, with the exit code to use ([`EXIT_NOT_ON_THIS_NODE`] or [`EXIT_OUTDATED`]) and the cause.
 pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32, io::Error) {
     let error = match prepare_runtime(dir) {
         Ok(mut runtime) => runtime.args(arguments).exec(),
         Err(error) => error,
     };
     let is_outdated = error.get_ref().is_some_and(|cause| cause.is::<FilesChanged>());
-    let code = if is_outdated { NOWHERE } else { NOT_HERE };
+    let code = if is_outdated { EXIT_OUTDATED } else { EXIT_NOT_ON_THIS_NODE };
     (code, error)
 }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::launch::folder::JobDir;
-use crate::sys::tree::{self, Amount};
+use crate::sys::tree::{self, DiskUsage};
 
 const RESERVATION_FILE: &str = "dump.room";
 
@@ -63,7 +63,7 @@ impl<'a> Reservation<'a> {
         // The file is created anew, because a dumper that was killed may be stuck in the kernel and still hold its
         // lock.
         let path = dir.path().join(RESERVATION_FILE);
-        crate::sys::gone_is_fine(fs::remove_file(&path))?;
+        crate::sys::ignore_not_found(fs::remove_file(&path))?;
         let file = File::create_new(path)?;
         file.lock()?;
         Ok(Self { dir, file })
@@ -108,7 +108,7 @@ fn reserved_bytes(dir: &JobDir) -> Option<u64> {
 }
 
 /// Returns the bytes that a dump in progress takes on the disk.
-pub(crate) fn in_use(dir: &JobDir) -> u64 {
+pub(crate) fn dump_bytes_on_disk(dir: &JobDir) -> u64 {
     if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 }
 }
 
@@ -129,7 +129,7 @@ fn shares_blocks(dir: &JobDir) -> bool {
 
 /// Returns the size of a tree. A folder that is missing or cannot be measured counts as empty.
 fn bytes_below(folder: &Path) -> u64 {
-    let no_limit = Amount { bytes: u64::MAX, files: u64::MAX };
+    let no_limit = DiskUsage { bytes: u64::MAX, files: u64::MAX };
     tree::measure(folder, no_limit).ok().flatten().map_or(0, |amount| amount.bytes)
 }
 
@@ -161,11 +161,11 @@ mod tests {
         fs::write(dir.images().join("pages"), [1; 8192]).unwrap();
         let reservation = Reservation::open(&dir).unwrap();
         assert_eq!(reservation.reserve(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_eq!((reserved_bytes(&dir), in_use(&dir)), (None, 0));
+        assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));
         reservation.reserve(9000).unwrap();
         assert_eq!(reserved_bytes(&dir), Some(9000));
-        assert!(in_use(&dir) >= 8192);
+        assert!(dump_bytes_on_disk(&dir) >= 8192);
         drop(reservation);
-        assert_eq!((reserved_bytes(&dir), in_use(&dir)), (None, 0));
+        assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));
     }
 }

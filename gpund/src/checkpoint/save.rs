@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use gpun_node::phase::Leaving;
 
-use super::dump::{discard_failed_dump, dump_into, go_on};
+use super::dump::{discard_failed_dump, dump_into, resume_after_dump};
 use super::room::Reservation;
 use super::vault::Vault;
 use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, gpu, in_depot};
@@ -20,9 +20,9 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::{self, Linux, Sys};
 
 /// The file in a job's folder that lists the checkpoints taken while the job ran.
-pub const KEPT: &str = "kept.json";
+pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
 
-/// Stores a dumped job in the vault. No process of the job may be left. [`saved`] returns the result.
+/// Stores a dumped job in the vault. No process of the job may be left. [`last_saved`] returns the result.
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let stored = store(dir, dir.path(), at_ms);
     // The depot is pruned after a failure too: the chunks of the failed try would take the room of the job's files.
@@ -31,15 +31,15 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
 }
 
 /// Takes a checkpoint of a job that runs on. The job is frozen only while its memory and its private folders are copied
-/// to this machine's disk. [`saved`] returns the result.
+/// to this machine's disk. [`last_saved`] returns the result.
 ///
 /// # Errors
 /// The message tells the job's user why it cannot be saved. The job's supervisor must then let it continue.
-pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
+pub fn take_periodic(dir: &JobDir, within: Duration) -> io::Result<()> {
     keep_and_log(dir, within, |line| tracing::warn!("{line}"))
 }
 
-/// Works like [`keep`], and passes to `log` each failure that leaves the checkpoint itself whole.
+/// Works like [`take_periodic`], and passes to `log` each failure that leaves the checkpoint itself whole.
 pub fn keep_and_log(dir: &JobDir, within: Duration, log: fn(&str)) -> io::Result<()> {
     let reservation = Reservation::open(dir)?;
     take_periodic_checkpoint(&reservation, dir, within, log).inspect_err(|_| discard_failed_dump(dir))
@@ -58,7 +58,7 @@ fn take_periodic_checkpoint(
     let standing = dump_into(reservation, dir, within, DumpPurpose::Periodic)?;
     copy_private_folders(dir, &copy)?;
     gpu::put_on(dir, Instant::now() + within)?;
-    go_on(&Linux, dir, &spec, &Cgroups::detect(&Linux)?)?;
+    resume_after_dump(&Linux, dir, &spec, &Cgroups::detect(&Linux)?)?;
     drop(standing);
 
     // With the images, the copy has the layout of a job's folder.
@@ -94,9 +94,9 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
     let mut names = vec![IMAGES_FOLDER];
     names.extend(private_folders_in(base));
     let spec = dir.read_launch()?;
-    let previous = kept(dir).into_iter().filter_map(manifest_of).next_back().or(spec.resume);
+    let previous = periodic_checkpoints(dir).into_iter().filter_map(manifest_of).next_back().or(spec.resume);
     let images = base.join(IMAGES_FOLDER);
-    let steps = away::saved(&images);
+    let steps = away::saved_steps(&images);
     let gpus = gpu::required_gpus(&images).map(Box::new);
     let stored = Vault::open(&spec.means.vault)?
         .store_with_cleanup(base, &names, previous.as_deref(), || sys::tree::remove(&images))?;
@@ -116,14 +116,14 @@ fn result_file(dir: &JobDir) -> PathBuf {
     dir.path().join("saved.json")
 }
 
-/// Returns the checkpoint that [`save`] or [`keep`] stored last.
-pub fn saved(sys: &dyn Sys, dir: &JobDir) -> Option<Leaving> {
+/// Returns the checkpoint that [`save`] or [`take_periodic`] stored last.
+pub fn last_saved(sys: &dyn Sys, dir: &JobDir) -> Option<Leaving> {
     serde_json::from_slice(&sys.read(&result_file(dir)).ok()?).ok()
 }
 
-/// Returns the checkpoints listed in [`KEPT`], oldest first. A missing or damaged file counts as empty.
-pub fn kept(dir: &JobDir) -> Vec<Leaving> {
-    let Ok(bytes) = fs::read(dir.path().join(KEPT)) else { return Vec::new() };
+/// Returns the checkpoints listed in [`PERIODIC_CHECKPOINTS_FILE`], oldest first. A missing or damaged file counts as empty.
+pub fn periodic_checkpoints(dir: &JobDir) -> Vec<Leaving> {
+    let Ok(bytes) = fs::read(dir.path().join(PERIODIC_CHECKPOINTS_FILE)) else { return Vec::new() };
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 

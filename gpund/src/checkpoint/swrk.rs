@@ -98,7 +98,7 @@ pub fn dump_command(dir: &JobDir, spec: &LaunchSpec) -> io::Result<(Command, [Fi
     let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
     let mut ours = File::from(ours);
     ours.write_all(&message.encode())?;
-    let mut command = Command::new(dir.programs().join("criu"));
+    let mut command = Command::new(dir.criu_wrapper_dir().join("criu"));
     command.args(["swrk", "0"]).stdin(theirs);
     Ok((command, [ours, images, work]))
 }

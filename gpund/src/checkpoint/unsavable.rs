@@ -16,7 +16,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::record::StepFiles;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Held, Linux, gone_is_fine};
+use crate::sys::{Linux, ProcessHandle, ignore_not_found};
 
 /// How long processes have to exit after SIGTERM, and again after SIGKILL.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,7 +43,7 @@ fn ended_file(dir: &JobDir) -> PathBuf {
 }
 
 /// Returns one line that says what was ended so that the job could be saved, or `None` if nothing was.
-pub(crate) fn ended(dir: &JobDir) -> Option<String> {
+pub(crate) fn ended_processes(dir: &JobDir) -> Option<String> {
     let text = fs::read_to_string(ended_file(dir)).ok()?;
     Some(text.lines().collect::<Vec<_>>().join("; "))
 }
@@ -56,7 +56,7 @@ impl<'a> ObstacleRemover<'a> {
         cgroups: &'a Cgroups,
         purpose: DumpPurpose,
     ) -> io::Result<Self> {
-        gone_is_fine(fs::remove_file(ended_file(dir)))?;
+        ignore_not_found(fs::remove_file(ended_file(dir)))?;
         Ok(Self { dir, spec, cgroups, purpose, suspects: Vec::new() })
     }
 
@@ -116,7 +116,8 @@ impl<'a> ObstacleRemover<'a> {
         if self.purpose != DumpPurpose::Leaving || !self.spec.moves.session {
             return Ok(false);
         }
-        let mut victims: Vec<(i32, Held)> = pids.iter().filter_map(|&pid| Some((pid, Held::open(pid).ok()?))).collect();
+        let mut victims: Vec<(i32, ProcessHandle)> =
+            pids.iter().filter_map(|&pid| Some((pid, ProcessHandle::open(pid).ok()?))).collect();
         // Membership is checked only once the processes are held, because a pid may have been reused.
         let members = self.processes();
         victims.retain(|(pid, _)| *pid != running.init_pid && members.contains(pid));
@@ -134,7 +135,7 @@ impl<'a> ObstacleRemover<'a> {
     }
 
     /// Sends the signals, and waits at most [`EXIT_TIMEOUT`] for the processes to exit.
-    fn signal_and_wait(&self, victims: &[(i32, Held)], signals: &[i32]) {
+    fn signal_and_wait(&self, victims: &[(i32, ProcessHandle)], signals: &[i32]) {
         for &signal in signals {
             for (_, process) in victims {
                 let _ = process.signal(signal);

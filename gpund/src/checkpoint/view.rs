@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PRIVATE_FOLDERS;
 use crate::container::editors;
-use crate::container::pin::named;
+use crate::container::pin::user_sources_folder;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::identity::Identity;
@@ -45,8 +45,8 @@ impl ContainerView {
         let BundleConfig { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.path().join(name)).collect();
         for Mount { source, .. } in &mounts {
-            let is_staged = spec.sealed.is_some() && source.starts_with(named(spec));
-            if is_staged || editors::is_one(dir, source) {
+            let is_staged = spec.sealed.is_some() && source.starts_with(user_sources_folder(spec));
+            if is_staged || editors::is_editor_folder(dir, source) {
                 private_sources.push(source.clone());
             }
         }
@@ -65,7 +65,7 @@ impl ContainerView {
         // Only root can change these components of the path.
         let mounted_folder: PathBuf = host_path.components().take(dir.path().components().count() + depth).collect();
         let mut private_mounts = self.mounts.iter().filter(|mount| self.private_sources.contains(&mount.source));
-        let mount = private_mounts.find(|mount| editors::is_same(&mounted_folder, &mount.source))?;
+        let mount = private_mounts.find(|mount| editors::is_same_file(&mounted_folder, &mount.source))?;
         Some(mount.destination.join(host_path.strip_prefix(&mounted_folder).ok()?))
     }
 

@@ -178,7 +178,7 @@ fn bind_extended_copy(
 mod tests {
     use super::*;
     use crate::container::tests::spec;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     #[test]
     fn a_number_with_another_name_is_refused() {
@@ -220,7 +220,7 @@ mod tests {
             ("", &[], "7001", false, &[]),
         ];
         for (files, directory, name, is_restored, right) in rows {
-            let sys = Record::with(&[(PASSWD, files), (GROUP, files)]);
+            let sys = RecordingSys::with(&[(PASSWD, files), (GROUP, files)]);
             sys.directory.replace(directory.iter().map(|(id, name)| (*id, (*name).to_owned())).collect());
             let mut spec = LaunchSpec { resume: is_restored.then(String::new), ..spec() };
             spec.identity.user_name = name.to_owned();

@@ -55,12 +55,12 @@ fn is_nvidia_gpu(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
     use gpun_node::phase::ExitKind;
 
     #[test]
     fn control_devices_come_with_nvidias_gpus_only() {
-        let sys = Record::with(&[
+        let sys = RecordingSys::with(&[
             ("/dev/nvidia0", "c 195 0"),
             ("/dev/nvidia12", "c 195 12"),
             ("/dev/nvidiactl", "c 195 255"),
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_device_that_vanished_is_the_nodes_fault() {
-        let error = of_job(&Record::default(), &["/dev/nvidia0".into()]).unwrap_err();
+        let error = of_job(&RecordingSys::default(), &["/dev/nvidia0".into()]).unwrap_err();
         assert_eq!(error.kind, ExitKind::NodeFailed);
         assert!(error.reason.starts_with("cannot give the job /dev/nvidia0: "), "{error}");
     }

@@ -51,12 +51,12 @@ fn ensure_mount_point(target: &Path, user: &Identity) -> bool {
 }
 
 /// Returns true if a mount's source is one of the editors' folders, wherever the supervisor has staged it.
-pub(crate) fn is_one(dir: &JobDir, source: &Path) -> bool {
-    EDITORS.into_iter().any(|name| is_same(&dir.path().join(FOLDER).join(name), source))
+pub(crate) fn is_editor_folder(dir: &JobDir, source: &Path) -> bool {
+    EDITORS.into_iter().any(|name| is_same_file(&dir.path().join(FOLDER).join(name), source))
 }
 
 /// Returns true if both paths lead to the same file. `other` is examined only if `own` exists.
-pub(crate) fn is_same(own: &Path, other: &Path) -> bool {
+pub(crate) fn is_same_file(own: &Path, other: &Path) -> bool {
     let Ok(own) = fs::metadata(own) else { return false };
     fs::metadata(other).is_ok_and(|other| other.dev() == own.dev() && other.ino() == own.ino())
 }

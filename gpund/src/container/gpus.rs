@@ -6,11 +6,11 @@ use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::hostroot::Bind;
-use crate::launch::gpus::{Found, Sort};
+use crate::launch::gpus::{GpuKind, GpuSet};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::cuda::library_folders;
 use crate::sys::text::RawText;
-use crate::sys::{gone_is_fine, raw, tree};
+use crate::sys::{ignore_not_found, raw, tree};
 
 /// The folder in which NVIDIA's images expect the driver.
 const DRIVER_IN_IMAGE: &str = "/usr/local/nvidia";
@@ -58,7 +58,7 @@ fn link_libraries(driver: &Bind, image: &Path) -> io::Result<()> {
         let name = entry?.file_name();
         let link = raw::descriptor_path(&folder).join(&name);
         // If the image has a folder of that name, only this link is missing.
-        if gone_is_fine(fs::remove_file(&link)).is_ok() {
+        if ignore_not_found(fs::remove_file(&link)).is_ok() {
             symlink(driver.target.join("lib64").join(name), link)?;
         }
     }
@@ -72,8 +72,8 @@ fn open_folder_in(image: &Path, folder: &str) -> Option<File> {
 
 /// Returns the folder in `drivers` with the files of the GPUs' driver version, and makes it at its first use. It has no
 /// files for AMD's GPUs, because ROCm comes with the image.
-fn ensure_driver_folder(found: &Found, drivers: &Path) -> io::Result<PathBuf> {
-    let version = found.units.iter().find(|unit| unit.sort != Sort::Amd).map(|unit| unit.chip.driver.as_str());
+fn ensure_driver_folder(found: &GpuSet, drivers: &Path) -> io::Result<PathBuf> {
+    let version = found.units.iter().find(|unit| unit.sort != GpuKind::Amd).map(|unit| unit.chip.driver.as_str());
     let folder = drivers.join(version.unwrap_or("none"));
     make_folders(drivers)?;
     // Only one supervisor at a time builds a folder.
@@ -90,7 +90,7 @@ fn ensure_driver_folder(found: &Found, drivers: &Path) -> io::Result<PathBuf> {
         && let Some(libraries) = &found.libraries
     {
         copy_libraries(libraries, version, &unfinished.join("lib64"))?;
-        gone_is_fine(fs::copy(found.root.join("usr/bin/nvidia-smi"), unfinished.join("bin/nvidia-smi")).map(drop))?;
+        ignore_not_found(fs::copy(found.root.join("usr/bin/nvidia-smi"), unfinished.join("bin/nvidia-smi")).map(drop))?;
     }
     nix::unistd::syncfs(&lock)?;
     fs::rename(&unfinished, &folder)?;

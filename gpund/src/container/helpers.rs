@@ -182,7 +182,7 @@ pub(crate) async fn keep_limited(cgroups: Cgroups, cgroup_parent: String, mut wa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     const V1: &str = "1 1 0:1 / /cpuset rw - cgroup cgroup rw,cpuset\n1 1 0:2 / /memory rw - cgroup cgroup rw,memory\n";
     const V2: &str = "1 1 0:1 / /all rw - cgroup2 cgroup2 rw\n";
@@ -212,7 +212,7 @@ mod tests {
         files.push(("/all/n1/cgroup.controllers".to_owned(), "cpuset memory\n"));
         files.push(("/all/n1/helpers/cgroup.controllers".to_owned(), "cpuset\n"));
         let files: Vec<(&str, &str)> = files.iter().map(|(path, text)| (path.as_str(), *text)).collect();
-        let sys = Record::with(&files);
+        let sys = RecordingSys::with(&files);
         limits.apply(&sys, &Cgroups::parse(mounts), "/n1", 4).unwrap();
         let acts = sys.acts.borrow();
         let writes: Vec<&str> = acts.iter().filter_map(|act| Some(act.strip_prefix("write ")?.trim_end())).collect();
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn memory_is_limited_on_a_kernel_without_cpusets() {
-        let sys = Record::with(&[]);
+        let sys = RecordingSys::with(&[]);
         let limits = HelperLimits { cpus: None, memory: Some(MemoryMib(1)) };
         assert!(limits.apply(&sys, &Cgroups::parse(V2), "/n1", 4).is_err());
         assert!(sys.acts.borrow().iter().any(|act| act == "write /all/n1/helpers/memory.max 1048576"));

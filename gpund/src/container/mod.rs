@@ -41,7 +41,7 @@ use crate::launch::parcel::PARCEL_FOLDER;
 use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::text::RawText;
-use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, gone_is_fine, slot};
+use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot};
 use bundle::BundleParts;
 use hostroot::Bind;
 use pin::StagingArea;
@@ -179,13 +179,13 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     for name in sys.list(dir.path()).unwrap_or_default() {
         let path = dir.path().join(name);
         if path.as_os_str().as_encoded_bytes().starts_with(temporary_prefix.as_os_str().as_encoded_bytes()) {
-            gone_is_fine(sys.remove_file(&path))?;
+            ignore_not_found(sys.remove_file(&path))?;
         }
     }
     if spec.sealed.is_some() {
         slot::release(|folder| folder == dir.path());
     }
-    gone_is_fine(sys.remove_file(&dir.running()))
+    ignore_not_found(sys.remove_file(&dir.running()))
 }
 
 /// Fills the folder that the job sees as `/.gpun`. The folder belongs to root, so the job cannot exchange the files in
@@ -205,7 +205,7 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     sys.own(&dir.script(), 0o500, owner)?;
     sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner))?;
     if !spec.moves.notice.is_empty() {
-        sys.create(&dir.notice(), crate::notice::line(&spec.moves.notice).as_bytes(), 0o644, None)?;
+        sys.create(&dir.notice(), crate::notice::expand(&spec.moves.notice).as_bytes(), 0o644, None)?;
     }
     sys.create(&run.join("task"), &script_task(spec, root).encode(), 0o400, Some(owner))
 }
@@ -302,7 +302,7 @@ pub(crate) mod tests {
     use super::rootfs::host_facts;
     use super::*;
     use crate::launch::spec::Stdio;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     /// Returns a launch for tests.
     pub fn spec() -> LaunchSpec {
@@ -326,8 +326,8 @@ pub(crate) mod tests {
 
     pub(crate) const MOUNTS: &str = "1 1 0:1 / / rw - ext4 x rw\n30 25 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
 
-    fn host() -> Record {
-        Record::with(&[
+    fn host() -> RecordingSys {
+        RecordingSys::with(&[
             ("/proc/self/mountinfo", MOUNTS),
             ("/usr/bin/sh", ""),
             ("/etc/passwd", ""),

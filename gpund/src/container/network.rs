@@ -25,7 +25,7 @@ use super::runtime_error::last_line;
 use crate::launch::spec::{LaunchSpec, Sealed};
 use crate::sys::device::Device;
 use crate::sys::raw::{Lifeline, NetworkNamespace, descriptor_path};
-use crate::sys::{Linux, Sys, ensure_dirs, firewall, program, raw, slot};
+use crate::sys::{Linux, Sys, ensure_dirs, find_program, firewall, raw, slot};
 
 /// The job's address. All jobs have the same one, so that it stays valid after a move.
 const ADDRESS: &str = "169.254.77.2";
@@ -45,9 +45,9 @@ const PASTA_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the reason why this machine cannot run sealed jobs, or `None` if it can.
 pub fn lacking() -> Option<&'static str> {
-    if program("pasta").is_none() {
+    if find_program("pasta").is_none() {
         Some("pasta is not installed")
-    } else if program("nft").is_none() {
+    } else if find_program("nft").is_none() {
         Some("nftables is not installed")
     } else if !Path::new(TUN).exists() {
         Some("there is no /dev/net/tun")
@@ -59,7 +59,7 @@ pub fn lacking() -> Option<&'static str> {
 }
 
 /// Returns the interface of the default route in this thread's network namespace.
-pub(crate) fn way_out() -> Option<String> {
+pub(crate) fn default_route_interface() -> Option<String> {
     let routes = fs::read_to_string("/proc/thread-self/net/route").ok()?;
     for line in routes.lines() {
         let fields: Vec<&str> = line.split('\t').collect();
@@ -130,10 +130,10 @@ impl Network {
     /// machine has no default route itself. pasta is killed when the network is dropped or this process ends.
     pub fn connect(&self) -> io::Result<Option<i32>> {
         self.guard()?;
-        let Some(interface) = way_out() else { return Ok(None) };
+        let Some(interface) = default_route_interface() else { return Ok(None) };
         let mut pasta = self.spawn_pasta(&interface)?;
         let started = Instant::now();
-        while self.inside(way_out)?.is_none() {
+        while self.inside(default_route_interface)?.is_none() {
             if started.elapsed() > PASTA_START_TIMEOUT {
                 pasta.kill()?;
                 pasta.wait()?;
@@ -159,7 +159,8 @@ impl Network {
 
     fn spawn_pasta(&self, interface: &str) -> io::Result<Child> {
         let namespace = Path::new(NAMESPACE_FOLDER).join("job");
-        let mut command = Command::new(program("pasta").ok_or_else(|| io::Error::other("pasta is not installed"))?);
+        let mut command =
+            Command::new(find_program("pasta").ok_or_else(|| io::Error::other("pasta is not installed"))?);
         command.args(["--foreground", "--quiet", "--runas", "0:0"]);
         command.args(["--config-net", "-4", "-i", interface, "-I", "eth0"]);
         command.args(["-a", ADDRESS, "-n", "24", "-g", GATEWAY, "--dns-forward", RESOLVER, "--no-map-gw"]);

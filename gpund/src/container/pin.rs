@@ -57,7 +57,7 @@ fn staging_folder(spec: &LaunchSpec) -> PathBuf {
 }
 
 /// Returns the folder in which the sources that the user names are staged.
-pub fn named(spec: &LaunchSpec) -> PathBuf {
+pub fn user_sources_folder(spec: &LaunchSpec) -> PathBuf {
     Section::User.folder(spec)
 }
 
@@ -112,7 +112,7 @@ impl<'a> StagingArea<'a> {
     }
 
     /// Stages a sealed job's root file system and returns its staged path, because that job's runtime cannot enter the
-    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`named`] folder.
+    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder.
     pub fn stage_sealed(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
         for folder in [staging_folder(self.spec), Section::User.folder(self.spec), Section::Node.folder(self.spec)] {
             self.sys.own(&folder, 0o711, (0, 0)).map_err(on_node("cannot open", &folder))?;
@@ -144,7 +144,8 @@ impl<'a> StagingArea<'a> {
         }
         let staging = staging_folder(self.spec);
         let is_staged = bind.source.starts_with(&staging);
-        let section = if bind.source.starts_with(named(self.spec)) { Section::User } else { Section::Node };
+        let section =
+            if bind.source.starts_with(user_sources_folder(self.spec)) { Section::User } else { Section::Node };
         let submounts = table.points_below(&bind.source);
         // The runtime mounts something in its own folder while it restores a container.
         let has_submounts = !submounts.is_empty() || self.spec.runc_root.starts_with(&bind.source);
@@ -269,11 +270,11 @@ fn source_refused(bind: &Bind, error: &io::Error) -> PrepareError {
 mod tests {
     use super::*;
     use crate::container::tests::spec;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     #[test]
     fn only_what_users_name_is_held_and_the_runtime_sees_the_place() {
-        let sys = Record::with(&[("/data/p/x", ""), ("/tmp/out", "")]);
+        let sys = RecordingSys::with(&[("/data/p/x", ""), ("/tmp/out", "")]);
         let [data, out, usr] = ["/data/p", "/tmp/out", "/usr"].map(Path::new);
         let recursive = Bind { recursive: true, ..Bind::of_user(data, Path::new("/work"), false) };
         let mut binds = [Bind::plain(usr, usr, true), recursive, Bind::of_user(out, out, false)];
@@ -294,7 +295,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_held_is_the_requests_fault() {
-        let sys = Record::with(&[("/data/p/x", "")]);
+        let sys = RecordingSys::with(&[("/data/p/x", "")]);
         let data = Path::new("/data/p");
         *sys.fail.borrow_mut() = Some(("pin ".into(), libc::EACCES));
         let spec = spec();
@@ -323,7 +324,7 @@ mod tests {
         ];
         let spec = spec();
         for (source, read_only, recursive, bound, targets) in rows {
-            let sys = Record::with(&files);
+            let sys = RecordingSys::with(&files);
             let staging = StagingArea::open(&sys, &spec).unwrap();
             let bind = Bind { recursive, ..Bind::plain(Path::new(source), Path::new(source), read_only) };
             let flat = staging.split_by_file_system(vec![bind]).unwrap();
@@ -337,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_folder_that_is_closed_to_root_is_looked_at_as_the_user() {
-        let sys = Record::with(&[("/projects/lab/run1/x", "")]);
+        let sys = RecordingSys::with(&[("/projects/lab/run1/x", "")]);
         sys.squashed.borrow_mut().push("/projects/lab".into());
         let run = Path::new("/projects/lab/run1");
         let spec = spec();
@@ -353,8 +354,12 @@ mod tests {
         let mounts =
             [("/data", indirect), ("/data/a", "nfs4"), ("/s/on", indirect), ("/s/on/b", "nfs4"), ("/s/one", direct)];
         let table: String = mounts.iter().map(|(at, kind)| format!("1 1 0:1 / {at} rw - {kind}\n")).collect();
-        let sys =
-            Record::with(&[("/data/a/x", ""), ("/s/on/b/x", ""), ("/s/one/x", ""), ("/proc/self/mountinfo", &table)]);
+        let sys = RecordingSys::with(&[
+            ("/data/a/x", ""),
+            ("/s/on/b/x", ""),
+            ("/s/one/x", ""),
+            ("/proc/self/mountinfo", &table),
+        ]);
         let whole = |at| Bind { recursive: true, ..Bind::plain(Path::new(at), Path::new(at), false) };
         let spec = spec();
         let flat =

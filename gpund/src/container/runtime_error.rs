@@ -55,7 +55,7 @@ fn is_fault_of_request(message: &str, spec: &LaunchSpec) -> bool {
         return true;
     }
     let Some((_, source)) = message.split_once("error mounting \"") else { return false };
-    let is_users_mount = Path::new(source).starts_with(pin::named(spec));
+    let is_users_mount = Path::new(source).starts_with(pin::user_sources_folder(spec));
     is_users_mount || (matches!(spec.root, Root::Image(_)) && contains_any(message, &IMAGE_CONFLICTS))
 }
 

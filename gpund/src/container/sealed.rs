@@ -15,7 +15,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Mount, Sealed};
 use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
-use crate::sys::{Sys, ensure_dir, ensure_dirs, gone_is_fine};
+use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found};
 
 /// The daemon's two sockets for sealed jobs, in the node's folder: one for calls to the controller, one for `srun`.
 pub const SOCKETS: [&str; 2] = ["guest-calls.sock", "guest-steps.sock"];
@@ -60,7 +60,7 @@ pub fn binds(
         }
     }
     fill_command_folder(sys, dir, spec, sealed).map_err(on_node("cannot fill", dir.path()))?;
-    binds.push(Bind::plain(&dir.doors(), Path::new(SEALED_DIR), true));
+    binds.push(Bind::plain(&dir.socket_dir(), Path::new(SEALED_DIR), true));
     Ok(binds)
 }
 
@@ -103,7 +103,7 @@ fn bind_network_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
 
 /// Fills the folder that the job sees as [`SEALED_DIR`] with the commands and their sockets.
 fn fill_command_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, sealed: &Sealed) -> io::Result<()> {
-    let folder = dir.doors();
+    let folder = dir.socket_dir();
     sys.remove_tree(&folder)?;
     for name in ["bin", "lib", SOCKET_FOLDER] {
         ensure_dirs(sys, &folder.join(name))?;
@@ -130,8 +130,8 @@ fn write_wrapper(sys: &dyn Sys, path: &Path, command: &str) -> io::Result<()> {
 pub fn link_sockets(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     let names = [PathBuf::from(CONTROLLER_SOCKET), Path::new(SOCKET_FOLDER).join(socket_name(&spec.node_name))];
     for (socket, name) in SOCKETS.iter().zip(names) {
-        let link = dir.doors().join(name);
-        gone_is_fine(fs::remove_file(&link))?;
+        let link = dir.socket_dir().join(name);
+        ignore_not_found(fs::remove_file(&link))?;
         fs::hard_link(spec.node_dir().join(socket), link)?;
     }
     Ok(())

@@ -171,11 +171,11 @@ pub fn attach(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     #[test]
     fn no_mount_point_is_left_to_the_runtime_below_a_users_folder() {
-        let sys = Record::with(&[
+        let sys = RecordingSys::with(&[
             ("/home/bob/x", ""),
             ("/usr/share/zone", ""),
             ("/data/alice/x", ""),
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn attached_mounts_leave_the_runtimes_list_and_come_along_with_their_cover() {
-        let sys = Record::default();
+        let sys = RecordingSys::default();
         let bind = |target: &str| Bind::of_user(Path::new("/node/pins/file0"), Path::new(target), true);
         let binds = vec![Bind::plain(Path::new("/home"), Path::new("/home"), false), bind("/home/a/f"), bind("/x")];
         let placements =

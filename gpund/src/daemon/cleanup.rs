@@ -95,7 +95,7 @@ fn release_checkpoints(dir: &JobDir, cause: Option<Cause>) -> io::Result<()> {
 /// Lists the checkpoints that an attempt was launched with or took while it ran, the oldest first.
 fn known_manifests(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
     let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
-    for kept in checkpoint::kept(dir) {
+    for kept in checkpoint::periodic_checkpoints(dir) {
         if let Leaving::Saved { manifest, .. } = kept {
             manifests.push(manifest);
         }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use gpun_core::checkpoint::WHY_MAX;
-use gpun_core::command::EndedHow;
+use gpun_core::command::EndKind;
 use gpun_node::agent::Sent;
 use gpun_node::phase::ExitRecord;
 use gpun_proto::pb::FormerGuest;
@@ -18,7 +18,7 @@ impl FormerGuests {
     /// Remembers an attempt that has ended, if it was sent away.
     pub(crate) fn record(&mut self, exit: &ExitRecord, done: &Sent) {
         let ended = gpun_node::ledger::ended(exit, done, &[]);
-        if !matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) {
+        if !matches!(ended.how, EndKind::Released | EndKind::GpuUnsavable) {
             return;
         }
         if self.0.len() == REMEMBERED_MAX {

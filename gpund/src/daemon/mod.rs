@@ -46,8 +46,8 @@ use tokio::time::Instant;
 use crate::container::helpers::{self, HelperLimits};
 use crate::disk_use::DiskUse;
 use crate::eviction::{self, EvictionOrder};
-use crate::launch::attempts::Disk;
-use crate::launcher::Site;
+use crate::launch::attempts::AttemptStore;
+use crate::launcher::NodeSettings;
 use crate::network::controller::RegisteredTerms;
 use crate::policy::sleep::SleepLock;
 use crate::policy::{Lender, Offer};
@@ -72,11 +72,11 @@ type NodeEvent = gpun_node::Event<Box<pb::Launch>>;
 
 /// The node daemon: the I/O around a [`Node`].
 pub struct Daemon {
-    site: Site,
+    site: NodeSettings,
     cgroups: Cgroups,
     /// The path of the `gpund-shim` program.
     shim: PathBuf,
-    disk: Disk,
+    disk: AttemptStore,
     node: Node<Box<pb::Launch>>,
     events: UnboundedSender<Event>,
 
@@ -115,9 +115,13 @@ pub struct Daemon {
 
 impl Daemon {
     /// Creates a daemon that takes over the jobs of an earlier one. Returns it with the receiver for [`Daemon::run`].
-    pub fn start(site: Site, shim: PathBuf, launches_max: usize) -> io::Result<(Self, UnboundedReceiver<Event>)> {
+    pub fn start(
+        site: NodeSettings,
+        shim: PathBuf,
+        launches_max: usize,
+    ) -> io::Result<(Self, UnboundedReceiver<Event>)> {
         let (events, receiver) = unbounded_channel();
-        let disk = Disk::open(&site.node_dir)?;
+        let disk = AttemptStore::open(&site.node_dir)?;
         let floor = disk.floor()?;
         let found = disk.load()?;
         let unfinished: Vec<Key> = found.iter().filter(|saved| saved.exit.is_none()).map(|saved| saved.key).collect();
@@ -140,7 +144,7 @@ impl Daemon {
             link: None,
             link_lost: None,
             registered: watch::Sender::default(),
-            report_version: gpun_core::version::UNSAID,
+            report_version: gpun_core::version::ASSUMED_FOR_PEERS,
             reports_sent: None,
             porters: watch::Sender::default(),
             eviction_order: None,
@@ -151,7 +155,7 @@ impl Daemon {
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
         };
-        daemon.node.ledger.processor = processor::found();
+        daemon.node.ledger.processor = processor::features();
         daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
         let order = eviction::read(&daemon.site.node_dir)?;
         daemon.set_eviction_order(order);
@@ -248,7 +252,7 @@ impl Daemon {
     }
 }
 
-fn gpu_count(site: &Site) -> u32 {
+fn gpu_count(site: &NodeSettings) -> u32 {
     site.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).fold(0, u32::saturating_add)
 }
 

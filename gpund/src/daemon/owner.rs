@@ -11,7 +11,7 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 use super::{Daemon, gpu_count};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
-use crate::gpu::monitor::Faults;
+use crate::gpu::monitor::GpuFaults;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, probe};
 
@@ -42,7 +42,7 @@ impl Daemon {
     }
 
     fn resume(&mut self, uid: u32) -> Result<(), String> {
-        if let Err(error) = Faults::clear(&self.site.node_dir) {
+        if let Err(error) = GpuFaults::clear(&self.site.node_dir) {
             tracing::error!(%error, "cannot offer failed GPUs again");
         }
         self.store_eviction_order(None, uid)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gpun_init::door::{self, Stay};
+use gpun_init::door::{self, JobStay};
 use gpun_node::Now;
 use gpun_node::agent::Key;
 use gpun_node::idle::Work;
@@ -35,7 +35,7 @@ impl Daemon {
         wait
     }
 
-    /// Writes the [`Stay`] of each job that has had a step, if its end has changed.
+    /// Writes the [`JobStay`] of each job that has had a step, if its end has changed.
     fn announce_ends(&mut self, now: Now) {
         let announced = &mut self.sessions.announced_end_ms;
         announced.retain(|key, _| self.node.runs(*key));
@@ -52,7 +52,7 @@ impl Daemon {
                 continue;
             }
             let end = end_ms.and_then(|end_ms| to_wall_clock(end_ms, now));
-            let stay = Stay { job: job.job.0, node: self.site.node_name.clone(), end };
+            let stay = JobStay { job: job.job.0, node: self.site.node_name.clone(), end };
             let file = self.disk.job_dir(key).run().join(door::STAY);
             if let Err(error) = gpun_proto::file::replace_unsynced(&file, stay.encode().as_bytes(), 0o644) {
                 tracing::debug!(job = %key, %error, "cannot tell a job's terminals when it ends");
@@ -84,7 +84,7 @@ impl Daemon {
     fn read_work(&self, key: Key) -> Option<Work> {
         let dir = self.disk.job_dir(key);
         let usage = self.cgroups.usage(&Linux, &dir.read_launch().ok()?.cgroup());
-        let gpu = monitor::used(&dir).map_or(0, |used| used.work());
+        let gpu = monitor::read_usage(&dir).map_or(0, |used| used.work());
         Some(Work { cpu_us: usage.user_us.saturating_add(usage.sys_us), gpu })
     }
 }

@@ -17,13 +17,13 @@ use serde::Serialize;
 use super::Finding;
 use super::trial::{self, TrialJob};
 use crate::checkpoint::gpu;
-use crate::config::Machine;
-use crate::gpu::Gpus;
+use crate::config::MachineConfig;
+use crate::gpu::NodeGpus;
 use crate::gpu::monitor::GpuJobCache;
 use crate::gpu::program::{self, ProgramMode};
 use crate::gpu::proof::{TrialOutcome, TrialResults, why_never_saved};
 use crate::launch::folder::JobDir;
-use crate::launch::gpus::{Found, Given, Permit, Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit, JobGpus, SavePermit};
 use crate::launch::spec::Mount;
 use crate::sys::cuda::raw_uuid;
 use crate::sys::raw::open_in_root;
@@ -53,7 +53,7 @@ pub use GpuReport as Report;
 /// Tries the GPUs of all nodes in a cluster's folder, or of the named one, and records the outcomes there. Fails if
 /// there is no GPU to try. `settle` is how long the machine has to stay healthy after a restored program was killed.
 pub fn run(
-    machine: &Machine,
+    machine: &MachineConfig,
     cluster_dir: &Path,
     shim: &Path,
     node: Option<&str>,
@@ -64,8 +64,8 @@ pub fn run(
     crate::sys::become_session_leader();
     let mut report = GpuReport::default();
     for node_dir in node_folders(cluster_dir, node) {
-        let found = Gpus::of_node(&node_dir);
-        let nvidia_gpus = found.units.iter().filter(|unit| unit.sort != Sort::Amd);
+        let found = NodeGpus::of_node(&node_dir);
+        let nvidia_gpus = found.units.iter().filter(|unit| unit.sort != GpuKind::Amd);
         let one_per_model: BTreeMap<_, _> = nvidia_gpus.map(|unit| (&unit.chip, unit)).collect();
         for model in one_per_model.into_values() {
             ensure!(!trial::is_abandoned(), "the trial was broken off");
@@ -109,10 +109,10 @@ fn node_folders(cluster_dir: &Path, only: Option<&str>) -> Vec<PathBuf> {
 }
 
 /// Returns the GPUs of a model that no job has and on which nobody computes.
-fn idle_gpus<'a>(node_dir: &Path, found: &'a Found, model: &Unit, shim: &Path) -> Result<Vec<&'a Unit>> {
-    let samples = Gpus::sample_once(shim, node_dir).context("the driver does not answer")?;
+fn idle_gpus<'a>(node_dir: &Path, found: &'a GpuSet, model: &GpuUnit, shim: &Path) -> Result<Vec<&'a GpuUnit>> {
+    let samples = NodeGpus::sample_once(shim, node_dir).context("the driver does not answer")?;
     let mut jobs = GpuJobCache::default();
-    let taken: Vec<&Unit> = jobs.current(node_dir).flat_map(|job| &job.given.found.units).collect();
+    let taken: Vec<&GpuUnit> = jobs.current(node_dir).flat_map(|job| &job.given.found.units).collect();
     let mut idle = Vec::new();
     for (unit, sample) in found.units.iter().zip(samples) {
         let is_busy = sample.computing_pids().next().is_some() || taken.iter().any(|other| other.uuid == unit.uuid);
@@ -124,17 +124,17 @@ fn idle_gpus<'a>(node_dir: &Path, found: &'a Found, model: &Unit, shim: &Path) -
 }
 
 /// Returns how much GPU memory the trial's program takes: 1 GiB, or an eighth of a small GPU.
-fn program_mib(gpu: &Unit) -> u64 {
+fn program_mib(gpu: &GpuUnit) -> u64 {
     gpu.memory_mib.map_or(1024, |total| (total / 8).clamp(1, 1024))
 }
 
 /// The trial of one model of GPU.
 struct ModelTrial<'a> {
-    machine: &'a Machine,
+    machine: &'a MachineConfig,
     /// The trial's scratch folder.
     dir: &'a Path,
     shim: &'a Path,
-    found: &'a Found,
+    found: &'a GpuSet,
     settle: Duration,
     /// The number of jobs started so far. Each gets the next number as its attempt.
     attempts: u32,
@@ -143,7 +143,7 @@ struct ModelTrial<'a> {
 
 impl ModelTrial<'_> {
     /// Runs the checks in order on the first of these idle GPUs. Only `fork` may fail without ending the trial.
-    fn run_checks(&mut self, gpus: &[&Unit]) -> TrialOutcome {
+    fn run_checks(&mut self, gpus: &[&GpuUnit]) -> TrialOutcome {
         let gpu = gpus[0];
         if let Err(why) = self.check("use", USE_ADVICE, gpu, |trial| trial.try_computing(gpu)) {
             return TrialOutcome::Unusable(why);
@@ -154,7 +154,7 @@ impl ModelTrial<'_> {
         }
     }
 
-    fn run_saving_checks(&mut self, gpu: &Unit, second_gpu: Option<&Unit>) -> Result<Permit, String> {
+    fn run_saving_checks(&mut self, gpu: &GpuUnit, second_gpu: Option<&GpuUnit>) -> Result<SavePermit, String> {
         let mut bytes_s = 0;
         self.check("free", SAVE_ADVICE, gpu, |trial| {
             bytes_s = trial.measure_checkpoint(gpu)?;
@@ -167,7 +167,7 @@ impl ModelTrial<'_> {
         self.check("save", SAVE_ADVICE, gpu, |trial| trial.try_saving(gpu))?;
         let forks = self.check("fork", FORK_ADVICE, gpu, |trial| trial.try_forking(gpu)).is_ok();
         self.check("move", SAVE_ADVICE, gpu, |trial| trial.try_moving(gpu, second_gpu))?;
-        Ok(Permit { bytes_s, forks })
+        Ok(SavePermit { bytes_s, forks })
     }
 
     /// Announces a check, runs it, and adds its finding to the report. `work` returns the text for a success.
@@ -175,7 +175,7 @@ impl ModelTrial<'_> {
         &mut self,
         name: &'static str,
         advice: &str,
-        gpu: &Unit,
+        gpu: &GpuUnit,
         work: impl FnOnce(&mut Self) -> Result<String>,
     ) -> Result<(), String> {
         let model = &gpu.chip.name;
@@ -193,7 +193,7 @@ impl ModelTrial<'_> {
         }
     }
 
-    fn try_computing(&mut self, gpu: &Unit) -> Result<String> {
+    fn try_computing(&mut self, gpu: &GpuUnit) -> Result<String> {
         let job = self.start_job(gpu, ProgramMode::Compute, None)?;
         let uuid = read_job_file(&job.dir, program::UUID_FILE).unwrap_or_default();
         ensure!(uuid == to_hex(&raw_uuid(&gpu.uuid)?), "the job was given {} and sees another GPU", gpu.uuid);
@@ -202,7 +202,7 @@ impl ModelTrial<'_> {
     }
 
     /// Takes a checkpoint of a job that runs on, and returns how many bytes a second the driver copied off the GPU.
-    fn measure_checkpoint(&mut self, gpu: &Unit) -> Result<u64> {
+    fn measure_checkpoint(&mut self, gpu: &GpuUnit) -> Result<u64> {
         if let Some(why) = why_never_saved(gpu) {
             bail!(why);
         }
@@ -217,7 +217,7 @@ impl ModelTrial<'_> {
         Ok((program_mib(gpu) << 20) * 1000 / copy_ms.max(1))
     }
 
-    fn try_saving(&mut self, gpu: &Unit) -> Result<String> {
+    fn try_saving(&mut self, gpu: &GpuUnit) -> Result<String> {
         self.move_along(ProgramMode::Compute, &[gpu, gpu, gpu])?;
         let settle_s = self.settle.as_secs();
         let _ = writeln!(stderr(), "a restored program was killed; waiting {settle_s} s for the machine to stay well");
@@ -228,12 +228,12 @@ impl ModelTrial<'_> {
         Ok("it was saved twice and continued in a new container, every word right".to_owned())
     }
 
-    fn try_forking(&mut self, gpu: &Unit) -> Result<String> {
+    fn try_forking(&mut self, gpu: &GpuUnit) -> Result<String> {
         self.move_along(ProgramMode::Fork, &[gpu, gpu])?;
         Ok("a program with a forked child was saved".to_owned())
     }
 
-    fn try_moving(&mut self, gpu: &Unit, second_gpu: Option<&Unit>) -> Result<String> {
+    fn try_moving(&mut self, gpu: &GpuUnit, second_gpu: Option<&GpuUnit>) -> Result<String> {
         let Some(second_gpu) = second_gpu else {
             return Ok("not proven: there is no second idle GPU of this model".to_owned());
         };
@@ -242,7 +242,7 @@ impl ModelTrial<'_> {
     }
 
     /// Starts the program on the first GPU of `route`, moves it to each of the others, and kills it while it computes.
-    fn move_along(&mut self, mode: ProgramMode, route: &[&Unit]) -> Result<()> {
+    fn move_along(&mut self, mode: ProgramMode, route: &[&GpuUnit]) -> Result<()> {
         let mut job = self.start_job(route[0], mode, None)?;
         for gpu in &route[1..] {
             let dir = job.dir.clone();
@@ -266,7 +266,7 @@ impl ModelTrial<'_> {
     }
 
     /// Starts a job, or restores it from the checkpoint `resume`. Returns once it has verified its GPU memory.
-    fn start_job(&mut self, gpu: &Unit, mode: ProgramMode, resume: Option<String>) -> Result<TrialJob> {
+    fn start_job(&mut self, gpu: &GpuUnit, mode: ProgramMode, resume: Option<String>) -> Result<TrialJob> {
         self.attempts += 1;
         let mut spec = trial::spec(self.machine, self.dir, trial::NODES[0])?;
         spec.attempt = self.attempts;
@@ -279,9 +279,9 @@ impl ModelTrial<'_> {
             optional: false,
             by_user: false,
         });
-        spec.gpus = Some(Given {
-            found: Found { units: vec![gpu.clone()], ..self.found.clone() },
-            permit: Ok(Permit { bytes_s: 0, forks: true }),
+        spec.gpus = Some(JobGpus {
+            found: GpuSet { units: vec![gpu.clone()], ..self.found.clone() },
+            permit: Ok(SavePermit { bytes_s: 0, forks: true }),
             node_dir: self.dir.to_owned(),
             is_equipped: true,
         });

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use serde::Serialize;
 
-use crate::config::Machine;
+use crate::config::MachineConfig;
 use crate::container::{allows_user_namespaces, network};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
@@ -79,14 +79,14 @@ impl InstalledProgram {
 
 /// Checks the kernel, control groups, runc, CRIU, the tools for sealed jobs and what `gpund.toml` names. Changes
 /// nothing.
-pub fn examine(machine: &Machine) -> Vec<Finding> {
+pub fn examine(machine: &MachineConfig) -> Vec<Finding> {
     let cgroups = Cgroups::detect(&Linux).unwrap_or_else(|_| Cgroups::parse(""));
     let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
     let mut findings = judge(&MachineFacts {
         kernel: kernel.unwrap_or_default(),
         user_namespaces: allows_user_namespaces(&Linux),
         cgroup_v2: cgroups.is_v2(),
-        lacking_controllers: cgroups.lacking(&Linux, &["cpu", "cpuset", "freezer", "memory", "pids"]),
+        lacking_controllers: cgroups.missing_controllers(&Linux, &["cpu", "cpuset", "freezer", "memory", "pids"]),
         runc: machine.runtime().ok().map(InstalledProgram::ask_version),
         criu: machine.criu().map(InstalledProgram::ask_version),
     });
@@ -99,7 +99,7 @@ pub fn examine(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Saves a small job of an ordinary user, and restores it as another node would. Works below the cluster's folder.
-pub fn try_move(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Finding {
+pub fn try_move(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Finding {
     const CHECK: &str = "trial";
     if !nix::unistd::geteuid().is_root() {
         return Finding::failed(CHECK, "only root can start containers", "run this as root");
@@ -110,7 +110,7 @@ pub fn try_move(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Finding {
 
 /// Starts a sealed job, and then moves one. The first result decides whether the machine's nodes offer to run sealed
 /// jobs. Returns no findings if something is missing that [`examine`] or [`try_move`] reports.
-pub fn try_sealed(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Vec<Finding> {
+pub fn try_sealed(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Vec<Finding> {
     const START: &str = "sealed start";
     const MOVE: &str = "sealed move";
     if !nix::unistd::geteuid().is_root() || network::lacking().is_some() {
@@ -120,7 +120,7 @@ pub fn try_sealed(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Vec<Fin
         let advice = "mend the cause; `journalctl -k -g DENIED` shows what AppArmor has refused";
         return vec![Finding::failed(START, format!("{error:#}"), advice)];
     }
-    let started = match network::way_out() {
+    let started = match network::default_route_interface() {
         Some(_) => "a sealed job ran, and had a network",
         None => "a sealed job ran; pasta was not tried, because this machine has no default route",
     };
@@ -187,7 +187,7 @@ fn check_program(name: &'static str, program: Option<&InstalledProgram>, minimum
     }
 }
 
-fn check_sealing_tools(machine: &Machine) -> Finding {
+fn check_sealing_tools(machine: &MachineConfig) -> Finding {
     const CHECK: &str = "sealed jobs";
     let Some(lacking) = network::lacking() else { return Finding::passed(CHECK, "pasta and nftables are there") };
     let found = format!("none run here: {lacking}");

@@ -16,8 +16,8 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::trial::{self, NODES, ScriptJob};
-use crate::config::Machine;
-use crate::container::network::{GATEWAY, way_out};
+use crate::config::MachineConfig;
+use crate::container::network::{GATEWAY, default_route_interface};
 use crate::container::sealed::SOCKETS;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -35,14 +35,14 @@ const OFFERED_FOLDERS: [&str; 4] = ["usr", "bin", "lib", "lib64"];
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a job in the trial's folder, and checks its network.
-pub(super) fn start(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
+pub(super) fn start(machine: &MachineConfig, dir: &Path, shim: &Path) -> Result<()> {
     let job = ScriptJob::start(dir, shim, &prepare(machine, dir, NODES[0])?)?;
     check_network(job.init_pid)?;
     job.verify_and_end()
 }
 
 /// Moves a job in the trial's folder to other user ids, and checks its network there.
-pub(super) fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
+pub(super) fn move_job(machine: &MachineConfig, dir: &Path, shim: &Path) -> Result<()> {
     let [from, to] = NODES.map(|node| prepare(machine, dir, node));
     let job = trial::move_job(dir, shim, &from?, to?)?;
     check_network(job.init_pid)?;
@@ -50,7 +50,7 @@ pub(super) fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()>
 }
 
 /// Creates what a node and the depot would provide, and returns the launch.
-fn prepare(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
+fn prepare(machine: &MachineConfig, dir: &Path, node: &str) -> Result<LaunchSpec> {
     // The runtime and the unpacker work under the job's ids.
     fs::set_permissions(dir, Permissions::from_mode(0o711))?;
     let image = dir.join(format!("{node}.tar"));
@@ -121,7 +121,7 @@ fn sha256(bytes: &[u8]) -> String {
 /// has set the route, and that may still fail.
 fn check_network(init_pid: i32) -> Result<()> {
     // pasta is not started if the machine has no route.
-    if way_out().is_none() {
+    if default_route_interface().is_none() {
         return Ok(());
     }
     let network = File::open(format!("/proc/{init_pid}/ns/net"))?;

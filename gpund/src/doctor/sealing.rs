@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::{Result, bail, ensure};
-use gpun_proto::file::{gone_is_fine, replace_unsynced};
+use gpun_proto::file::{ignore_not_found, replace_unsynced};
 use gpun_proto::step::SOCKET_FOLDER;
 use tokio::sync::watch;
 
 use super::{sealed_trial, trial};
-use crate::config::Machine;
+use crate::config::MachineConfig;
 use crate::container::network;
 use crate::launch::attempts::boot_id;
 use crate::launch::spec::SEALING_PROOF;
-use crate::sys::program;
+use crate::sys::find_program;
 
 /// How long a starting node waits for the first trial. It then continues without the offer, so that its other jobs keep
 /// their lease.
@@ -46,10 +46,10 @@ struct SealingEvidence {
 }
 
 impl SealingEvidence {
-    fn read(machine: &Machine, cluster_dir: &Path) -> Self {
-        let has_route = network::way_out().is_some();
+    fn read(machine: &MachineConfig, cluster_dir: &Path) -> Self {
+        let has_route = network::default_route_interface().is_some();
         let mut conditions = format!("version {}\nboot {}\nroute {has_route}\n", env!("CARGO_PKG_VERSION"), boot_id());
-        for path in [machine.runtime().ok(), program("pasta"), program("nft")].into_iter().flatten() {
+        for path in [machine.runtime().ok(), find_program("pasta"), find_program("nft")].into_iter().flatten() {
             if let Ok(file) = fs::metadata(&path) {
                 conditions += &format!("{} {} {}.{}\n", path.display(), file.ino(), file.ctime(), file.ctime_nsec());
             }
@@ -70,7 +70,7 @@ pub(super) enum RepeatTrial {
 }
 
 /// Starts a sealed job, and writes or removes the proof.
-pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repeat: RepeatTrial) -> Result<()> {
+pub(super) fn try_start(machine: &MachineConfig, cluster_dir: &Path, shim: &Path, repeat: RepeatTrial) -> Result<()> {
     trial::in_scratch_folder(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
         let evidence = SealingEvidence::read(machine, cluster_dir);
         if repeat == RepeatTrial::UnlessProven && evidence.is_proven() {
@@ -79,7 +79,7 @@ pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repe
         let started = sealed_trial::start(machine, dir, shim);
         let proof = proof_file(cluster_dir);
         // The proof's folder is missing on a machine without a node, which needs no proof.
-        gone_is_fine(match started {
+        ignore_not_found(match started {
             Ok(()) => replace_unsynced(&proof, evidence.conditions.as_bytes(), 0o644),
             Err(_) => fs::remove_file(&proof),
         })?;
@@ -88,13 +88,13 @@ pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repe
 }
 
 /// Starts a sealed job unless one has started under the same conditions. `gpund try-sealing` calls it.
-pub fn prove(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
+pub fn prove(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Result<()> {
     try_start(machine, cluster_dir, shim, RepeatTrial::UnlessProven)
 }
 
 /// Starts a thread that keeps the returned value `true` while sealed jobs start here, and waits briefly for its first
 /// result.
-pub fn watch(machine: &Machine, cluster_dir: &Path) -> io::Result<watch::Receiver<bool>> {
+pub fn watch(machine: &MachineConfig, cluster_dir: &Path) -> io::Result<watch::Receiver<bool>> {
     let watcher = SealingWatcher {
         machine: machine.clone(),
         cluster_dir: cluster_dir.to_owned(),
@@ -108,7 +108,7 @@ pub fn watch(machine: &Machine, cluster_dir: &Path) -> io::Result<watch::Receive
 }
 
 struct SealingWatcher {
-    machine: Machine,
+    machine: MachineConfig,
     cluster_dir: PathBuf,
     gpund: PathBuf,
 }

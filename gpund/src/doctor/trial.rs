@@ -17,11 +17,11 @@ use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpun_proto::pb;
 
-use crate::config::Machine;
+use crate::config::MachineConfig;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
-use crate::launcher::{Site, cgroup_parent};
+use crate::launcher::{NodeSettings, cgroup_parent};
 use crate::shim::recover;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, firewall, slot, tree};
@@ -40,7 +40,7 @@ const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/re
                       i=0; while [ $((i += 1)) -le 3000 ]; do sleep 0.1; done\n";
 
 /// Moves a plain job from one node to the other, and leaves nothing behind.
-pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
+pub fn run(machine: &MachineConfig, cluster_dir: &Path, shim: &Path) -> Result<()> {
     in_scratch_folder(machine, cluster_dir, FOLDER, |machine, dir| {
         let [from, to] = NODES.map(|node| spec(machine, dir, node));
         move_job(dir, shim, &from?, to?)?.verify_and_end()
@@ -50,10 +50,10 @@ pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
 /// Calls `work` with a copy of the machine's settings that has no hooks, and with an empty folder for its nodes.
 /// Removes whatever `work` leaves there. Trials with the same `folder` take turns.
 pub(super) fn in_scratch_folder<T>(
-    machine: &Machine,
+    machine: &MachineConfig,
     cluster_dir: &Path,
     folder: &str,
-    work: impl FnOnce(&Machine, &Path) -> Result<T>,
+    work: impl FnOnce(&MachineConfig, &Path) -> Result<T>,
 ) -> Result<T> {
     let is_new = !cluster_dir.exists();
     if is_new {
@@ -65,12 +65,12 @@ pub(super) fn in_scratch_folder<T>(
     let _lock = Linux.lock_file(&lock_path)?;
     clean(&dir)?;
     DirBuilder::new().mode(0o700).create(&dir)?;
-    let plain_machine = Machine {
+    let plain_machine = MachineConfig {
         runc: machine.runc.clone(),
         criu: machine.criu.clone(),
         direct_start: machine.direct_start,
         writable: machine.writable.clone(),
-        ..Machine::default()
+        ..MachineConfig::default()
     };
     let result = work(&plain_machine, &dir);
     let cleaned = clean(&dir).with_context(|| format!("cannot remove {}", dir.display()));
@@ -94,14 +94,14 @@ fn clean(dir: &Path) -> std::io::Result<()> {
 }
 
 /// Sets up one of [`NODES`] in the trial's folder.
-pub(super) fn site(machine: &Machine, dir: &Path, node: &str) -> Result<Site> {
+pub(super) fn site(machine: &MachineConfig, dir: &Path, node: &str) -> Result<NodeSettings> {
     let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
     // The trial is the owner's own job.
-    Ok(Site { apart: false, ..Site::new(machine, dir, node, &inventory)? })
+    Ok(NodeSettings { apart: false, ..NodeSettings::new(machine, dir, node, &inventory)? })
 }
 
 /// Returns the launch of a plain job on one of [`NODES`].
-pub(super) fn spec(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
+pub(super) fn spec(machine: &MachineConfig, dir: &Path, node: &str) -> Result<LaunchSpec> {
     Ok(site(machine, dir, node)?.spec(&launch())?)
 }
 

@@ -9,7 +9,7 @@ use gpun_node::phase::Chip;
 
 use super::sample::GpuSample;
 use super::{LinkedGpu, character_device, number_link_groups};
-use crate::launch::gpus::{Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuUnit};
 use crate::sys::device::Device;
 
 /// The major number of `/dev/dri/renderDN`.
@@ -47,7 +47,7 @@ fn properties_below(folder: &Path) -> Vec<TopologyProperties> {
     numbered_entries(folder).values().map(|child| TopologyProperties::read(child)).collect()
 }
 
-pub(super) fn find(root: &Path) -> io::Result<Vec<Unit>> {
+pub(super) fn find(root: &Path) -> io::Result<Vec<GpuUnit>> {
     let driver = fs::read_to_string(root.join("sys/module/amdgpu/version")).unwrap_or_else(|_| "amdgpu".to_owned());
     let mut gpus = Vec::new();
     for (number, folder) in numbered_entries(&root.join("sys/class/kfd/kfd/topology/nodes")) {
@@ -68,7 +68,7 @@ pub(super) fn find(root: &Path) -> io::Result<Vec<Unit>> {
 }
 
 /// Describes the GPU that is the topology's `node` in `folder`.
-fn describe_gpu(node: &TopologyProperties, folder: &Path, driver: &str, kfd: Device) -> Unit {
+fn describe_gpu(node: &TopologyProperties, folder: &Path, driver: &str, kfd: Device) -> GpuUnit {
     let banks = properties_below(&folder.join("mem_banks"));
     let vram_banks = banks.iter().filter(|bank| VRAM_HEAPS.contains(&bank.get("heap_type")));
     let vram_bytes = vram_banks.map(|bank| bank.get("size_in_bytes")).reduce(u64::saturating_add);
@@ -76,7 +76,7 @@ fn describe_gpu(node: &TopologyProperties, folder: &Path, driver: &str, kfd: Dev
     let location = node.get("location_id");
     let version = node.get("gfx_target_version");
     let render_minor = node.get("drm_render_minor") as u32;
-    Unit {
+    GpuUnit {
         // The partitions of one GPU share its unique id, so the location is added.
         uuid: format!("AMD-{:016x}-{domain:04x}-{location:04x}", node.get("unique_id")),
         pci: format!("{domain:04x}:{:02x}:{:02x}.{}", location >> 8, location >> 3 & 31, location & 7),
@@ -86,17 +86,17 @@ fn describe_gpu(node: &TopologyProperties, folder: &Path, driver: &str, kfd: Dev
             driver: driver.to_owned(),
         },
         memory_mib: vram_bytes.map(|bytes| bytes >> 20),
-        sort: Sort::Amd,
+        sort: GpuKind::Amd,
         devices: vec![
             character_device(format!("/dev/dri/renderD{render_minor}"), RENDER_MAJOR, render_minor),
             Device { path: "/dev/kfd".into(), ..kfd },
         ],
-        ..Unit::default()
+        ..GpuUnit::default()
     }
 }
 
 /// Reads how a GPU is used. The driver does not say by which processes.
-pub(super) fn sample(root: &Path, unit: &Unit) -> GpuSample {
+pub(super) fn sample(root: &Path, unit: &GpuUnit) -> GpuSample {
     let name = unit.devices.first().and_then(|device| device.path.file_name()).unwrap_or_default();
     let folder = root.join("sys/class/drm").join(name);
     GpuSample {

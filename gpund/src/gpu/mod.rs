@@ -19,13 +19,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::launch::folder::{JobDir, read_json};
-use crate::launch::gpus::{Found, Unit};
+use crate::launch::gpus::{GpuSet, GpuUnit};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::device::Device;
 use crate::sys::raw::die_with_parent;
 
-pub use offer::Gpus;
+pub use offer::NodeGpus;
 pub(crate) use sample::Sampler;
+
+#[doc(hidden)]
+pub use self::NodeGpus as Gpus;
 
 /// Carries out `gpund-shim gpu WHAT PATH`.
 ///
@@ -58,7 +61,7 @@ pub(crate) fn driver_command(shim: &Path, what: &str, path: &Path) -> Command {
 }
 
 /// Returns all GPUs of a machine, ordered by their PCI addresses.
-fn find(root: &Path) -> Found {
+fn find(root: &Path) -> GpuSet {
     let mut found = nvidia::find(root);
     match amd::find(root) {
         Ok(units) => found.units.extend(units),
@@ -75,14 +78,14 @@ fn find(root: &Path) -> Found {
 
 /// A GPU and what it is wired to by NVLink or XGMI.
 struct LinkedGpu<T> {
-    unit: Unit,
+    unit: GpuUnit,
     /// The GPU's own name and those of its peers, which may be switches.
     endpoints: BTreeSet<T>,
 }
 
-/// Sets [`Unit::link`]: GPUs that reach each other get the same number, counted from `first`. A GPU that reaches no
+/// Sets [`GpuUnit::link`]: GPUs that reach each other get the same number, counted from `first`. A GPU that reaches no
 /// other GPU gets none.
-fn number_link_groups<T: Ord + Clone>(gpus: Vec<LinkedGpu<T>>, first: u32) -> Vec<Unit> {
+fn number_link_groups<T: Ord + Clone>(gpus: Vec<LinkedGpu<T>>, first: u32) -> Vec<GpuUnit> {
     let mut groups: Vec<BTreeSet<T>> = Vec::new();
     for gpu in &gpus {
         let mut merged = gpu.endpoints.clone();
@@ -94,7 +97,7 @@ fn number_link_groups<T: Ord + Clone>(gpus: Vec<LinkedGpu<T>>, first: u32) -> Ve
     let mut units = Vec::new();
     for LinkedGpu { unit, endpoints } in gpus {
         let index = groups.iter().position(|group| !group.is_disjoint(&endpoints));
-        units.push(Unit { link: index.map(|index| first + index as u32), ..unit });
+        units.push(GpuUnit { link: index.map(|index| first + index as u32), ..unit });
     }
     units
 }

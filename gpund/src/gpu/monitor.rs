@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use gpun_core::gpu::Reading;
+use gpun_core::gpu::GpuReading;
 use gpun_core::{JobId, MemoryMib};
 use gpun_node::shimlink::{Event, ShimCommand};
 use serde::{Deserialize, Serialize};
@@ -21,15 +21,18 @@ use serde::{Deserialize, Serialize};
 use super::account::{self, GpuUsageTotals};
 use super::offer::{LatestSamples, list_file};
 use super::sample::{EMPTY_TIMEOUT, GpuSample};
-use super::{Gpus, driver_command};
+use super::{NodeGpus, driver_command};
 use crate::launch::folder::{JobDir, read_json, write_json};
-use crate::launch::gpus::{Given, Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuUnit, JobGpus};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
-use crate::sys::{Linux, gone_is_fine, wait_until};
+use crate::sys::{Linux, ignore_not_found, wait_until};
 use crate::{eviction, notice};
+
+#[doc(hidden)]
+pub use self::IdleGpuPolicy as Idle;
 
 /// A driver that delivers no sample for this long counts as hung.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +45,7 @@ const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The policy for jobs that leave their GPUs idle.
 #[derive(Clone, Copy, Debug)]
-pub struct Idle {
+pub struct IdleGpuPolicy {
     /// The idle time after which the job is told. 0 means never.
     pub after_s: u64,
     /// The job is also ended then.
@@ -51,14 +54,14 @@ pub struct Idle {
 
 /// The GPUs that have failed since the machine was booted.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Faults {
+pub(crate) struct GpuFaults {
     /// The kernel's id of the boot to which the faults belong.
     boot: String,
     /// The reason of each fault.
     by_uuid: BTreeMap<String, String>,
 }
 
-impl Faults {
+impl GpuFaults {
     fn file(node_dir: &Path) -> PathBuf {
         node_dir.join("gpu-faults.json")
     }
@@ -74,15 +77,15 @@ impl Faults {
 
     /// Forgets all faults, so that the node offers those GPUs again.
     pub(crate) fn clear(node_dir: &Path) -> io::Result<()> {
-        gone_is_fine(fs::remove_file(Self::file(node_dir)))
+        ignore_not_found(fs::remove_file(Self::file(node_dir)))
     }
 
-    pub(super) fn of(&self, unit: &Unit) -> Option<&str> {
+    pub(super) fn of(&self, unit: &GpuUnit) -> Option<&str> {
         self.by_uuid.get(&unit.uuid).map(String::as_str)
     }
 
     /// Returns why a job with these GPUs cannot stay, or `None` if none of them has failed.
-    pub(crate) fn against(&self, given: &Given) -> Option<String> {
+    pub(crate) fn reason_to_leave(&self, given: &JobGpus) -> Option<String> {
         for unit in &given.found.units {
             if let Some(fault) = self.of(unit) {
                 return Some(format!("{} at {}: {fault}", unit.chip.name, unit.pci));
@@ -96,7 +99,7 @@ impl Faults {
 pub(crate) struct GpuJob<'a> {
     pub dir: JobDir,
     pub spec: &'a LaunchSpec,
-    pub given: &'a Given,
+    pub given: &'a JobGpus,
 }
 
 /// Finds the [`GpuJob`]s of a node, and reads each job's launch only once.
@@ -135,15 +138,15 @@ fn usage_file(dir: &JobDir) -> PathBuf {
 }
 
 /// Returns what a job has used of its GPUs, or `None` if they were never sampled.
-pub(crate) fn used(dir: &JobDir) -> Option<GpuUsageTotals> {
+pub(crate) fn read_usage(dir: &JobDir) -> Option<GpuUsageTotals> {
     read_json(&usage_file(dir)).ok()
 }
 
 /// Waits until a job that has ended is off its GPUs. Returns `false` if the driver still lists one of its processes,
 /// which the job's log then names. A driver that does not answer is left to the monitor, and yields `true`.
-pub(crate) fn wait_until_empty(dir: &JobDir, given: &Given) -> bool {
+pub(crate) fn wait_until_empty(dir: &JobDir, given: &JobGpus) -> bool {
     // AMD's driver lists no processes.
-    if given.found.units.iter().all(|unit| unit.sort == Sort::Amd) {
+    if given.found.units.iter().all(|unit| unit.sort == GpuKind::Amd) {
         return true;
     }
     let Ok(mut waiter) = driver_command(Path::new("/proc/self/exe"), "empty", dir.path()).stdout(Stdio::null()).spawn()
@@ -157,7 +160,7 @@ pub(crate) fn wait_until_empty(dir: &JobDir, given: &Given) -> bool {
 }
 
 /// Starts the monitor's thread, if the node has GPUs. `trial` is the command that repeats `gpun doctor --gpu`.
-pub fn start(gpus: Arc<Gpus>, shim: PathBuf, idle: Idle, trial: Command) -> io::Result<()> {
+pub fn start(gpus: Arc<NodeGpus>, shim: PathBuf, idle: IdleGpuPolicy, trial: Command) -> io::Result<()> {
     if gpus.found.units.is_empty() {
         return Ok(());
     }
@@ -168,8 +171,8 @@ pub fn start(gpus: Arc<Gpus>, shim: PathBuf, idle: Idle, trial: Command) -> io::
 }
 
 struct GpuMonitor {
-    gpus: Arc<Gpus>,
-    idle: Idle,
+    gpus: Arc<NodeGpus>,
+    idle: IdleGpuPolicy,
     cgroups: Cgroups,
     jobs: GpuJobCache,
     trial: Command,
@@ -216,7 +219,7 @@ impl GpuMonitor {
     fn handle_samples(&mut self, samples: Vec<GpuSample>) {
         let faults = self.record_faults(&samples);
         self.gpus.refresh_descriptions(None);
-        let mut readings: Vec<Reading> =
+        let mut readings: Vec<GpuReading> =
             (0..).zip(&samples).map(|(position, sample)| to_reading(position, sample)).collect();
         let mut has_jobs = false;
         for job in self.jobs.current(&self.gpus.node_dir) {
@@ -230,12 +233,12 @@ impl GpuMonitor {
                     shares.push(share);
                 }
             }
-            let mut totals = used(&job.dir).unwrap_or_default();
+            let mut totals = read_usage(&job.dir).unwrap_or_default();
             let can_run = !pids.is_empty() && !self.cgroups.is_frozen(&Linux, &job.spec.cgroup());
             let has_become_idle = totals.add(&shares, can_run, boot_ms(), self.idle.after_s);
             // Failures are ignored from here on, because the job may end at any moment.
             let _ = write_json(&usage_file(&job.dir), &totals, false);
-            if let Some(reason) = faults.against(job.given) {
+            if let Some(reason) = faults.reason_to_leave(job.given) {
                 let _ = send_to_supervisor(&job.dir, ShimCommand::Evict { reason });
             } else if has_become_idle {
                 let _ = warn_or_end_idle_job(&job, self.idle);
@@ -248,8 +251,8 @@ impl GpuMonitor {
     }
 
     /// Adds the faults that these samples show to the node's file, and returns all faults.
-    fn record_faults(&self, samples: &[GpuSample]) -> Faults {
-        let mut faults = Faults::read(&self.gpus.node_dir);
+    fn record_faults(&self, samples: &[GpuSample]) -> GpuFaults {
+        let mut faults = GpuFaults::read(&self.gpus.node_dir);
         for (unit, sample) in self.gpus.found.units.iter().zip(samples) {
             if faults.of(unit).is_some() {
                 continue;
@@ -257,7 +260,7 @@ impl GpuMonitor {
             let Some(fault) = account::fault(sample) else { continue };
             tracing::error!(gpu = unit.uuid, fault, "a GPU has failed; a reboot or `gpun resume` offers it again");
             faults.by_uuid.insert(unit.uuid.clone(), fault);
-            if let Err(error) = write_json(&Faults::file(&self.gpus.node_dir), &faults, false) {
+            if let Err(error) = write_json(&GpuFaults::file(&self.gpus.node_dir), &faults, false) {
                 tracing::error!(%error, "cannot record the GPU's fault");
             }
         }
@@ -289,8 +292,8 @@ impl GpuMonitor {
 }
 
 /// Returns a GPU's reading for the controller, as yet without the shares of its jobs.
-fn to_reading(position: u32, sample: &GpuSample) -> Reading {
-    Reading {
+fn to_reading(position: u32, sample: &GpuSample) -> GpuReading {
+    GpuReading {
         position,
         percent: sample.percent,
         memory: sample.used_mib.map(MemoryMib),
@@ -305,19 +308,19 @@ fn reap_in_background(mut child: Child) {
     let _ = std::thread::Builder::new().spawn(move || child.wait());
 }
 
-fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: Idle) -> io::Result<()> {
+fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: IdleGpuPolicy) -> io::Result<()> {
     let time =
         if idle.after_s < 120 { format!("{} s", idle.after_s) } else { format!("{} minutes", idle.after_s / 60) };
     let reason = format!("it has not used its GPUs for {time}");
     let consequence = if idle.ends { "it is ended" } else { "others may be waiting for them" };
     let signature = job.spec.signature();
     let text =
-        notice::line(&format!("{signature}: *** JOB {} AT {{time}}: {reason}; {consequence} ***", job.spec.job_id));
+        notice::expand(&format!("{signature}: *** JOB {} AT {{time}}: {reason}; {consequence} ***", job.spec.job_id));
     if !idle.ends {
         return send_to_supervisor(&job.dir, ShimCommand::Notice { text });
     }
     // The notice is written from outside, because process 1 may be killed before it has written one.
-    notice::append_apart(job.spec, text);
+    notice::append_in_background(job.spec, text);
     send_to_supervisor(&job.dir, ShimCommand::Fail { reason })
 }
 

@@ -12,8 +12,8 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device as NvmlDevice, Nvml};
 
 use super::{LinkedGpu, character_device, number_link_groups};
-use crate::launch::gpus::{Found, Sort, Unit};
-use crate::sys::cuda::{self, Cuda, library};
+use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
+use crate::sys::cuda::{self, Cuda, library_path};
 use crate::sys::device::Device;
 
 /// The major number of `/dev/nvidiaN` and `/dev/nvidiactl`.
@@ -24,7 +24,7 @@ const CONTROL_MINOR: u32 = 255;
 const NVLINKS_MAX: u32 = 36;
 
 pub(super) fn load_nvml(root: &Path) -> Result<Nvml, NvmlError> {
-    Nvml::builder().lib_path(library(root, "libnvidia-ml.so.1").as_os_str()).init()
+    Nvml::builder().lib_path(library_path(root, "libnvidia-ml.so.1").as_os_str()).init()
 }
 
 /// Turns an error of NVML into one that tells the machine's owner what to do.
@@ -40,9 +40,9 @@ pub(super) fn explain(error: NvmlError) -> io::Error {
     }
 }
 
-/// Returns NVIDIA's GPUs below `root`. A failure is reported in [`Found::problem`]; a missing library is not a failure.
-pub(super) fn find(root: &Path) -> Found {
-    let mut found = Found { root: root.to_owned(), ..Found::default() };
+/// Returns NVIDIA's GPUs below `root`. A failure is reported in [`GpuSet::problem`]; a missing library is not a failure.
+pub(super) fn find(root: &Path) -> GpuSet {
+    let mut found = GpuSet { root: root.to_owned(), ..GpuSet::default() };
     let listed = match load_nvml(root) {
         Ok(nvml) => list_gpus(&nvml, &mut found),
         Err(NvmlError::LibloadingError(_)) => Ok(()),
@@ -55,7 +55,7 @@ pub(super) fn find(root: &Path) -> Found {
     found
 }
 
-fn list_gpus(nvml: &Nvml, found: &mut Found) -> io::Result<()> {
+fn list_gpus(nvml: &Nvml, found: &mut GpuSet) -> io::Result<()> {
     let count = nvml.device_count().map_err(explain)?;
     let driver = nvml.sys_driver_version().map_err(explain)?;
     let mut gpus = Vec::new();
@@ -70,7 +70,7 @@ fn list_gpus(nvml: &Nvml, found: &mut Found) -> io::Result<()> {
         return Ok(());
     }
     let cuda = Cuda::load(&found.root)?;
-    found.libraries = cuda::folder();
+    found.libraries = cuda::loaded_library_folder();
     let uvm_major = find_uvm_major(&cuda, &found.root)?;
     let shared_devices = [
         character_device("/dev/nvidiactl".to_owned(), NVIDIA_MAJOR, CONTROL_MINOR),
@@ -105,14 +105,14 @@ fn units_of(nvml: &Nvml, index: u32, driver: &str, root: &Path) -> io::Result<Ve
     let minor = gpu.minor_number().map_err(io::Error::other)?;
     let pci = gpu.pci_info().map_err(io::Error::other)?;
     let is_virtual = matches!(gpu.virtualization_mode(), Ok(GpuVirtualizationMode::Vgpu));
-    let whole = Unit {
+    let whole = GpuUnit {
         uuid,
         pci: sysfs_address(&pci.bus_id),
         chip: Chip { name, device_id: pci.pci_device_id >> 16, driver: driver.to_owned() },
         memory_mib: memory_mib(&gpu),
-        sort: if is_virtual { Sort::Virtual } else { Sort::Nvidia },
+        sort: if is_virtual { GpuKind::Virtual } else { GpuKind::Nvidia },
         devices: vec![character_device(format!("/dev/nvidia{minor}"), NVIDIA_MAJOR, minor)],
-        ..Unit::default()
+        ..GpuUnit::default()
     };
     let is_in_mig_mode = gpu.mig_mode().is_ok_and(|mode| mode.current == 1);
     if !is_in_mig_mode {
@@ -149,16 +149,16 @@ fn nvlink_peers(gpu: &NvmlDevice<'_>) -> BTreeSet<String> {
 }
 
 /// Describes a MIG instance of the GPU `whole`, which has this minor number.
-fn mig_unit(instance: &NvmlDevice<'_>, whole: &Unit, minor: u32, root: &Path) -> io::Result<Unit> {
+fn mig_unit(instance: &NvmlDevice<'_>, whole: &GpuUnit, minor: u32, root: &Path) -> io::Result<GpuUnit> {
     let (gpu_instance, compute_instance) = cuda::mig_ids(instance)?;
     let mut devices = whole.devices.clone();
     devices.push(capability_device(root, &format!("gpu{minor}/gi{gpu_instance}/access"))?);
     devices.push(capability_device(root, &format!("gpu{minor}/gi{gpu_instance}/ci{compute_instance}/access"))?);
-    Ok(Unit {
+    Ok(GpuUnit {
         uuid: instance.uuid().map_err(io::Error::other)?,
         chip: Chip { name: instance.name().map_err(io::Error::other)?, ..whole.chip.clone() },
         memory_mib: memory_mib(instance),
-        sort: Sort::Mig,
+        sort: GpuKind::Mig,
         devices,
         ..whole.clone()
     })

@@ -9,18 +9,18 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use gpun_core::MemoryMib;
-use gpun_core::gpu::{Gpu, Reading, Vendor};
+use gpun_core::gpu::{Gpu, GpuReading, Vendor};
 use gpun_core::layout::GPU;
 use gpun_core::node::GresInventory;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::driver_command;
-use super::monitor::{Faults, GpuJobCache};
+use super::monitor::{GpuFaults, GpuJobCache};
 use super::proof::TrialResults;
 use super::sample::GpuSample;
 use crate::launch::folder::{read_json, write_json};
-use crate::launch::gpus::{Found, Given, Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit, JobGpus};
 use crate::sys::wait_until;
 
 /// How long a child may take to query the driver. A machine with many GPUs and no persistence daemon is slow.
@@ -28,9 +28,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The GPUs of a node. All parts of the daemon share this; the monitor keeps it up to date.
 #[derive(Debug, Default)]
-pub struct Gpus {
+pub struct NodeGpus {
     /// The GPUs that the node offers. A GPU's *position* is its index in `found.units`.
-    pub found: Found,
+    pub found: GpuSet,
     /// The description of each GPU for the controller, by position.
     pub described: watch::Sender<Vec<Gpu>>,
     pub(super) node_dir: PathBuf,
@@ -43,14 +43,14 @@ pub struct Gpus {
 pub(super) struct LatestSamples {
     pub samples: Vec<GpuSample>,
     /// The part of the samples that is reported to the controller.
-    pub readings: Vec<Reading>,
+    pub readings: Vec<GpuReading>,
 }
 
 /// A GPU that the node offers.
 struct OfferedGpu {
     /// The type by which jobs ask for it, as in `--gres=gpu:TYPE:1`.
     gres_type: Option<String>,
-    unit: Unit,
+    unit: GpuUnit,
 }
 
 /// Returns the file in which a node lists the GPUs that it offers.
@@ -58,7 +58,7 @@ pub(super) fn list_file(node_dir: &Path) -> PathBuf {
     node_dir.join("gpus.json")
 }
 
-impl Gpus {
+impl NodeGpus {
     /// Finds the GPUs below `root`, or none without a `root`, and decides which are offered.
     ///
     /// `gres` holds the resources that the node's configuration states. If it states no GPUs, all that were found are
@@ -90,7 +90,7 @@ impl Gpus {
     }
 
     /// Returns the GPUs that a node offered when it last started.
-    pub(crate) fn of_node(node_dir: &Path) -> Found {
+    pub(crate) fn of_node(node_dir: &Path) -> GpuSet {
         read_json(&list_file(node_dir)).unwrap_or_default()
     }
 
@@ -124,21 +124,21 @@ impl Gpus {
         TrialResults::read(&self.node_dir, self.criu.as_deref())
     }
 
-    /// Brings [`Gpus::described`] up to date. `common_fault` is a fault that affects all GPUs.
+    /// Brings [`NodeGpus::described`] up to date. `common_fault` is a fault that affects all GPUs.
     pub(super) fn refresh_descriptions(&self, common_fault: Option<&str>) {
-        let faults = Faults::read(&self.node_dir);
+        let faults = GpuFaults::read(&self.node_dir);
         let trials = self.trial_results();
         let mut descriptions = Vec::new();
         for unit in &self.found.units {
             descriptions.push(Gpu {
                 uuid: unit.uuid.clone(),
                 pci: unit.pci.clone(),
-                vendor: if unit.sort == Sort::Amd { Vendor::Amd } else { Vendor::Nvidia },
+                vendor: if unit.sort == GpuKind::Amd { Vendor::Amd } else { Vendor::Nvidia },
                 model: (&unit.chip).into(),
                 memory: unit.memory_mib.map(MemoryMib),
                 numa: unit.numa,
                 link: unit.link,
-                is_mig: unit.sort == Sort::Mig,
+                is_mig: unit.sort == GpuKind::Mig,
                 is_named: unit.is_named,
                 unsaved: trials.permit(unit).err(),
                 fault: faults.of(unit).or(common_fault).map(str::to_owned).or_else(|| trials.fault(unit)),
@@ -153,11 +153,11 @@ impl Gpus {
 
     /// Returns the GPUs at these positions for a job's launch, or `None` if the node has found none of them.
     /// `is_unsavable` says that saving the job's GPU program has ended an earlier attempt.
-    pub(crate) fn give(&self, positions: impl Iterator<Item = u32>, is_unsavable: bool) -> Option<Given> {
+    pub(crate) fn for_launch(&self, positions: impl Iterator<Item = u32>, is_unsavable: bool) -> Option<JobGpus> {
         let mut positions: Vec<u32> = positions.collect();
         positions.sort_unstable();
         positions.dedup();
-        let units: Vec<Unit> =
+        let units: Vec<GpuUnit> =
             positions.iter().filter_map(|position| self.found.units.get(*position as usize).cloned()).collect();
         let first = units.first()?;
         let permit = if is_unsavable {
@@ -167,8 +167,8 @@ impl Gpus {
         } else {
             self.trial_results().permit(first)
         };
-        Some(Given {
-            found: Found { units, ..self.found.clone() },
+        Some(JobGpus {
+            found: GpuSet { units, ..self.found.clone() },
             permit,
             node_dir: self.node_dir.clone(),
             is_equipped: true,
@@ -176,7 +176,7 @@ impl Gpus {
     }
 
     /// Returns the newest reading of each GPU.
-    pub(crate) fn readings(&self) -> Vec<Reading> {
+    pub(crate) fn readings(&self) -> Vec<GpuReading> {
         self.latest.lock().map(|latest| latest.readings.clone()).unwrap_or_default()
     }
 
@@ -205,16 +205,16 @@ fn is_foreign_process(pid: i32) -> bool {
 
 /// Returns all GPUs of the machine. While jobs have GPUs, the previous result is reused: positions must not shift under
 /// those jobs, whatever has become of a GPU.
-fn find_machine_gpus(shim: &Path, node_dir: &Path, root: Option<&Path>) -> Found {
+fn find_machine_gpus(shim: &Path, node_dir: &Path, root: Option<&Path>) -> GpuSet {
     let result_file = node_dir.join("gpus-found.json");
     let is_in_use = GpuJobCache::default().current(node_dir).any(|job| job.dir.shim_alive().unwrap_or(false));
-    let Some(root) = root else { return Found::default() };
+    let Some(root) = root else { return GpuSet::default() };
     if is_in_use {
         return read_json(&result_file).unwrap_or_default();
     }
     match query_driver(driver_command(shim, "find", root), &result_file) {
         Ok(found) => found,
-        Err(error) => Found { problem: Some(format!("GPUs cannot be looked for: {error}")), ..Found::default() },
+        Err(error) => GpuSet { problem: Some(format!("GPUs cannot be looked for: {error}")), ..GpuSet::default() },
     }
 }
 
@@ -261,20 +261,20 @@ enum OfferOrder {
 }
 
 /// Returns the GPUs to offer: those that are stated, or all if none is. Returns `None` if a stated one was not found.
-fn choose(found: &[Unit], stated: &[&GresInventory]) -> Option<Vec<OfferedGpu>> {
+fn choose(found: &[GpuUnit], stated: &[&GresInventory]) -> Option<Vec<OfferedGpu>> {
     if stated.is_empty() {
         let all =
             found.iter().map(|unit| OfferedGpu { gres_type: Some(default_type(&unit.chip.name)), unit: unit.clone() });
         return Some(all.collect());
     }
-    let mut unclaimed: Vec<Option<&Unit>> = found.iter().map(Some).collect();
+    let mut unclaimed: Vec<Option<&GpuUnit>> = found.iter().map(Some).collect();
     let mut chosen = BTreeMap::new();
     for resource in stated {
         let is_named = !resource.files.is_empty();
         for nth in 0..resource.count as usize {
             let index =
                 unclaimed.iter().position(|unit| unit.is_some_and(|unit| matches_stated(unit, resource, nth)))?;
-            let unit = Unit { is_named, ..unclaimed[index].take()?.clone() };
+            let unit = GpuUnit { is_named, ..unclaimed[index].take()?.clone() };
             let order = if is_named { OfferOrder::Named(chosen.len()) } else { OfferOrder::Found(index) };
             chosen.insert(order, OfferedGpu { gres_type: resource.kind.clone(), unit });
         }
@@ -283,9 +283,9 @@ fn choose(found: &[Unit], stated: &[&GresInventory]) -> Option<Vec<OfferedGpu>> 
 }
 
 /// Returns whether a GPU can be the `nth` of a stated resource. As in Slurm, a stated type may be a part of its name.
-fn matches_stated(unit: &Unit, resource: &GresInventory, nth: usize) -> bool {
+fn matches_stated(unit: &GpuUnit, resource: &GresInventory, nth: usize) -> bool {
     match resource.files.get(nth) {
-        Some(file) => unit.sort != Sort::Mig && unit.devices.first().is_some_and(|own| own.path == Path::new(file)),
+        Some(file) => unit.sort != GpuKind::Mig && unit.devices.first().is_some_and(|own| own.path == Path::new(file)),
         None => normalize(&unit.chip.name).contains(&normalize(resource.kind.as_deref().unwrap_or_default())),
     }
 }
@@ -335,10 +335,10 @@ mod tests {
 
     #[test]
     fn what_is_stated_chooses_among_what_is_found() {
-        let found = [("Tesla T4", 2), ("NVIDIA A100-PCIE", 0), ("NVIDIA A100-PCIE", 1)].map(|(name, minor)| Unit {
+        let found = [("Tesla T4", 2), ("NVIDIA A100-PCIE", 0), ("NVIDIA A100-PCIE", 1)].map(|(name, minor)| GpuUnit {
             chip: Chip { name: name.to_owned(), ..Chip::default() },
             devices: vec![character_device(format!("/dev/nvidia{minor}"), 195, minor)],
-            ..Unit::default()
+            ..GpuUnit::default()
         });
         let rows: [(&[&str], Option<&str>); 6] = [
             (&[], Some("t4=2 a100=0,1")),

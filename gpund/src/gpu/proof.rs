@@ -11,7 +11,7 @@ use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::{read_json, write_json};
-use crate::launch::gpus::{Permit, Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuUnit, SavePermit};
 
 /// The first major version of the driver that restores a program on another GPU.
 const DRIVER_MIN: u32 = 580;
@@ -26,7 +26,7 @@ pub(crate) enum TrialOutcome {
     Unusable(String),
     /// Jobs can compute on the GPU, but cannot be saved.
     Failed(String),
-    Passed(Permit),
+    Passed(SavePermit),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl TrialResults {
     }
 
     /// Returns the outcome of the trial with this GPU's driver and the installed software.
-    fn current(&self, unit: &Unit) -> Option<&TrialOutcome> {
+    fn current(&self, unit: &GpuUnit) -> Option<&TrialOutcome> {
         self.records
             .iter()
             .find(|record| record.chip == unit.chip && record.software == self.software)
@@ -83,18 +83,18 @@ impl TrialResults {
     }
 
     /// Returns whether a trial has passed for one of these GPUs, but something was updated since.
-    pub(super) fn is_stale(&self, units: &[Unit]) -> bool {
+    pub(super) fn is_stale(&self, units: &[GpuUnit]) -> bool {
         units.iter().any(|unit| self.has_passed_with_any_software(unit) && self.current(unit).is_none())
     }
 
-    fn has_passed_with_any_software(&self, unit: &Unit) -> bool {
+    fn has_passed_with_any_software(&self, unit: &GpuUnit) -> bool {
         self.records
             .iter()
             .any(|record| record.chip.name == unit.chip.name && matches!(record.outcome, TrialOutcome::Passed(_)))
     }
 
     /// Returns the terms on which programs on a GPU may be saved, or why they may not.
-    pub(super) fn permit(&self, unit: &Unit) -> Result<Permit, String> {
+    pub(super) fn permit(&self, unit: &GpuUnit) -> Result<SavePermit, String> {
         if let Some(why) = why_never_saved(unit) {
             return Err(why);
         }
@@ -109,7 +109,7 @@ impl TrialResults {
     }
 
     /// Returns why no job may get a GPU: it has failed the most basic check, or a trial is running on its model.
-    pub(super) fn fault(&self, unit: &Unit) -> Option<String> {
+    pub(super) fn fault(&self, unit: &GpuUnit) -> Option<String> {
         match self.current(unit)? {
             TrialOutcome::Unusable(why) => Some(format!("`gpun doctor --gpu` could not use it: {why}")),
             TrialOutcome::Begun if Self::lock_file(&self.node_dir).ok()?.try_lock().is_err() => {
@@ -121,14 +121,14 @@ impl TrialResults {
 }
 
 /// Returns why programs on a GPU cannot be saved whatever a trial finds, or `None` if they might be.
-pub(crate) fn why_never_saved(unit: &Unit) -> Option<String> {
+pub(crate) fn why_never_saved(unit: &GpuUnit) -> Option<String> {
     let driver_major = unit.chip.driver.split('.').next().and_then(|major| major.parse::<u32>().ok());
     let is_old = driver_major.is_none_or(|major| major < DRIVER_MIN);
     match unit.sort {
-        Sort::Amd => Some("AMD's GPUs have no checkpoints in containers".to_owned()),
-        Sort::Mig => Some("MIG instances have no checkpoints".to_owned()),
-        Sort::Virtual => Some("vGPUs have no checkpoints".to_owned()),
-        Sort::Nvidia => is_old.then(|| format!("driver {} is older than {DRIVER_MIN}", unit.chip.driver)),
+        GpuKind::Amd => Some("AMD's GPUs have no checkpoints in containers".to_owned()),
+        GpuKind::Mig => Some("MIG instances have no checkpoints".to_owned()),
+        GpuKind::Virtual => Some("vGPUs have no checkpoints".to_owned()),
+        GpuKind::Nvidia => is_old.then(|| format!("driver {} is older than {DRIVER_MIN}", unit.chip.driver)),
     }
 }
 
@@ -139,8 +139,10 @@ mod tests {
     #[test]
     fn a_trial_holds_for_one_driver_and_one_that_never_ended_has_failed() {
         let dir = tempfile::tempdir().unwrap();
-        let unit =
-            |driver: &str| Unit { chip: Chip { driver: driver.to_owned(), ..Chip::default() }, ..Unit::default() };
+        let unit = |driver: &str| GpuUnit {
+            chip: Chip { driver: driver.to_owned(), ..Chip::default() },
+            ..GpuUnit::default()
+        };
         let gpu = unit("595.1");
         let updated = [unit("595.2")];
         let read = || TrialResults::read(dir.path(), None);
@@ -154,7 +156,7 @@ mod tests {
         lock.unlock().unwrap();
         assert!(read().fault(&gpu).is_none() && read().permit(&gpu).is_err() && !read().is_stale(&updated));
 
-        let permit = Permit { bytes_s: 1, forks: true };
+        let permit = SavePermit { bytes_s: 1, forks: true };
         read().record(&gpu.chip, TrialOutcome::Passed(permit)).unwrap();
         assert_eq!(read().permit(&gpu), Ok(permit));
         assert!(read().permit(&updated[0]).is_err() && read().is_stale(&updated));

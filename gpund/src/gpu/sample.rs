@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{amd, nvidia};
 use crate::launch::folder::JobDir;
-use crate::launch::gpus::{Found, Sort, Unit};
+use crate::launch::gpus::{GpuKind, GpuSet, GpuUnit};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 
@@ -66,7 +66,7 @@ struct XidEvent {
 
 /// Takes samples of a list of GPUs.
 pub struct Sampler<'a> {
-    found: &'a Found,
+    found: &'a GpuSet,
     /// `None` if all GPUs are AMD's.
     nvml: Option<Nvml>,
     /// For each UUID, the driver's timestamp of the newest utilisation that has been read.
@@ -74,8 +74,8 @@ pub struct Sampler<'a> {
 }
 
 impl<'a> Sampler<'a> {
-    pub fn open(found: &'a Found) -> io::Result<Self> {
-        let has_nvidia = found.units.iter().any(|unit| unit.sort != Sort::Amd);
+    pub fn open(found: &'a GpuSet) -> io::Result<Self> {
+        let has_nvidia = found.units.iter().any(|unit| unit.sort != GpuKind::Amd);
         let nvml = if has_nvidia { Some(nvidia::load_nvml(&found.root).map_err(nvidia::explain)?) } else { None };
         Ok(Self { found, nvml, read_until: RefCell::default() })
     }
@@ -85,9 +85,9 @@ impl<'a> Sampler<'a> {
         self.found.units.iter().map(|unit| self.sample_gpu(unit)).collect()
     }
 
-    fn sample_gpu(&self, unit: &'a Unit) -> GpuSample {
+    fn sample_gpu(&self, unit: &'a GpuUnit) -> GpuSample {
         let nvml = match &self.nvml {
-            Some(nvml) if unit.sort != Sort::Amd => nvml,
+            Some(nvml) if unit.sort != GpuKind::Amd => nvml,
             _ => return amd::sample(&self.found.root, unit),
         };
         match self.sample_nvidia(nvml, unit) {
@@ -98,7 +98,7 @@ impl<'a> Sampler<'a> {
         }
     }
 
-    fn sample_nvidia(&self, nvml: &Nvml, unit: &'a Unit) -> Result<GpuSample, NvmlError> {
+    fn sample_nvidia(&self, nvml: &Nvml, unit: &'a GpuUnit) -> Result<GpuSample, NvmlError> {
         let gpu = nvml.device_by_uuid(unit.uuid.as_str())?;
         let memory = match gpu.memory_info() {
             Err(NvmlError::GpuLost) => return Err(NvmlError::GpuLost),

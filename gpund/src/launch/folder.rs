@@ -68,7 +68,7 @@ impl JobDir {
     pub fn shim_command(&self, shim: &Path) -> io::Result<Command> {
         let lock = self.lock()?.ok_or(io::ErrorKind::WouldBlock)?;
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.path.join("shim.log"))?;
-        file::gone_is_fine(fs::remove_file(self.path.join(SOCKET)))?;
+        file::ignore_not_found(fs::remove_file(self.path.join(SOCKET)))?;
         let dir = File::open(&self.path)?;
         let socket: OwnedFd = UnixListener::bind(socket_path(&dir))?.into();
         let mut command = Command::new(shim);
@@ -224,7 +224,7 @@ impl JobDir {
     }
 
     /// Returns the folder with commands and sockets that a sealed job gets in place of the cluster's folder.
-    pub(crate) fn doors(&self) -> PathBuf {
+    pub(crate) fn socket_dir(&self) -> PathBuf {
         self.path.join("doors")
     }
 
@@ -241,13 +241,13 @@ impl JobDir {
 
     /// Returns the folder with the `criu` that the runtime must find in its `PATH`. Some versions of runc have no
     /// option to name it.
-    pub(crate) fn programs(&self) -> PathBuf {
+    pub(crate) fn criu_wrapper_dir(&self) -> PathBuf {
         self.checkpoint().join("bin")
     }
 
     /// Returns the `PATH` of the supervisor and of the runtime.
     fn search_path(&self) -> OsString {
-        [self.programs().as_os_str(), SYSTEM_PATH.as_ref()].join(":".as_ref())
+        [self.criu_wrapper_dir().as_os_str(), SYSTEM_PATH.as_ref()].join(":".as_ref())
     }
 
     /// Returns the copy of the batch script.

@@ -7,10 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::device::Device;
 
+#[doc(hidden)]
+pub use self::{GpuKind as Sort, GpuSet as Found, GpuUnit as Unit, JobGpus as Given, SavePermit as Permit};
+
 /// One GPU, or one MIG instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Unit {
+pub struct GpuUnit {
     pub uuid: String,
     /// The PCI address, in the form that sysfs uses.
     pub pci: String,
@@ -22,7 +25,7 @@ pub struct Unit {
     pub numa: Option<u32>,
     /// See [`gpun_core::gpu::Gpu::link`].
     pub link: Option<u32>,
-    pub sort: Sort,
+    pub sort: GpuKind,
     /// The node's configuration names the GPU's device file.
     pub is_named: bool,
     /// The devices that a program opens to use the GPU. The GPU's own comes first.
@@ -31,7 +34,7 @@ pub struct Unit {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Sort {
+pub enum GpuKind {
     /// A whole NVIDIA GPU.
     #[default]
     Nvidia,
@@ -46,23 +49,23 @@ pub enum Sort {
 /// A list of GPUs with their driver: those of a machine, a node or a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Found {
+pub struct GpuSet {
     /// The folder below which the driver's libraries, `dev`, `proc` and `sys` lie.
     pub root: PathBuf,
     /// The folder of the real libcuda.
     pub libraries: Option<PathBuf>,
     /// The GPUs in the order of their positions.
-    pub units: Vec<Unit>,
+    pub units: Vec<GpuUnit>,
     /// The reason why the list may be incomplete.
     pub problem: Option<String>,
 }
 
 /// The GPUs that a job gets from those which its node has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Given {
-    pub found: Found,
+pub struct JobGpus {
+    pub found: GpuSet,
     /// The terms on which the job's programs on these GPUs may be saved, or why they may not.
-    pub permit: Result<Permit, String>,
+    pub permit: Result<SavePermit, String>,
     pub node_dir: PathBuf,
     /// The job's `/dev` is one bind mount of a folder that the node fills, and the job gets the driver's libraries.
     /// This is `false` for a job whose checkpoint had neither.
@@ -71,7 +74,7 @@ pub struct Given {
 
 /// The terms on which programs on a model of GPU may be saved, as `gpun doctor --gpu` has found them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permit {
+pub struct SavePermit {
     /// How fast the driver copied a GPU's memory, in bytes per second. 0 means unknown.
     pub bytes_s: u64,
     /// A program with forked children was saved too.

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use super::attempts::boot_id;
 use super::folder::{JobDir, STREAMS, read_json, write_json};
 use super::spec::LaunchSpec;
-use crate::sys::{gone_is_fine, tree};
+use crate::sys::{ignore_not_found, tree};
 
 /// The parcel's folder in that of a running attempt.
 pub(crate) const PARCEL_FOLDER: &str = "parcel";
@@ -152,7 +152,7 @@ impl Parcel {
         if occasion != DepotOccasion::NotStarted {
             let folders = [dir.workspace(), dir.path().join("home")];
             for path in folders.into_iter().chain(dir.streams()) {
-                gone_is_fine(fs::rename(&path, parcel.0.join(path.file_name().unwrap_or_default())))?;
+                ignore_not_found(fs::rename(&path, parcel.0.join(path.file_name().unwrap_or_default())))?;
             }
         }
         File::open(parcel.0.join(LABEL_FILE))?.sync_all()?;

@@ -10,13 +10,18 @@ use std::path::{Path, PathBuf};
 use gpun_core::node::signature;
 use serde::{Deserialize, Serialize};
 
-use super::gpus::Given;
+use super::gpus::JobGpus;
 use crate::sys::identity::Identity;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 
+#[doc(hidden)]
+pub use self::{
+    CheckpointTools as Means, DepotImage as InDepot, MoveFacts as Moves, VaultLocation as Place, VaultRateLimit as Pace,
+};
+
 /// How long a job waits for an unreachable vault or depot, so that it need not start over.
-pub(crate) const AWAY: std::time::Duration = std::time::Duration::from_secs(600);
+pub(crate) const UNREACHABLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// The name of the file beside [`Sealed::stage`] which proves that a sealed job has started on this machine. If it is
 /// removed, the nodes run another trial.
@@ -77,7 +82,7 @@ pub struct LaunchSpec {
     #[serde(default)]
     pub hooks: Hooks,
     #[serde(default)]
-    pub means: Means,
+    pub means: CheckpointTools,
     /// The manifest of the checkpoint from which the job continues, or `None` if it starts from its beginning.
     #[serde(default)]
     pub resume: Option<String>,
@@ -88,10 +93,10 @@ pub struct LaunchSpec {
     #[serde(default)]
     pub resume_at: Option<SocketAddr>,
     #[serde(default)]
-    pub moves: Moves,
+    pub moves: MoveFacts,
     /// The job's GPUs, if the node has found them.
     #[serde(default)]
-    pub gpus: Option<Given>,
+    pub gpus: Option<JobGpus>,
     /// The socket that leads to the depot. It is empty for the doctor's sealed job, whose files stay on the node.
     #[serde(default)]
     pub depot: PathBuf,
@@ -117,17 +122,17 @@ pub struct Sealed {
 
 /// An image that is stored in the depot.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct InDepot {
-    /// See [`gpun_core::depot::Pinned::digest`].
+pub struct DepotImage {
+    /// See [`gpun_core::depot::PinnedImage::digest`].
     pub digest: [u8; 32],
     /// The image is a file or folder that the job's user has sent.
     pub is_sent: bool,
 }
 
-impl InDepot {
-    /// Decodes a [`gpun_core::depot::Pinned`] as the wire carries it. Returns `None` if it is empty or invalid.
+impl DepotImage {
+    /// Decodes a [`gpun_core::depot::PinnedImage`] as the wire carries it. Returns `None` if it is empty or invalid.
     pub fn read(pinned: &[u8]) -> Option<Self> {
-        let pinned: gpun_core::depot::Pinned = gpun_proto::decode(pinned).ok()?;
+        let pinned: gpun_core::depot::PinnedImage = gpun_proto::decode(pinned).ok()?;
         Some(Self { digest: pinned.digest.0, is_sent: pinned.is_sent })
     }
 }
@@ -135,7 +140,7 @@ impl InDepot {
 /// The facts about how a job came to this node, and how it can leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Moves {
+pub struct MoveFacts {
     /// A line for the job's standard error that says how it continues. `{time}` is filled in.
     pub notice: String,
     /// The job has not run since its checkpoint.
@@ -275,7 +280,7 @@ pub struct ImageRoot {
     pub env_override: Vec<String>,
     /// Set if the image comes from the depot. `path` is then only its name.
     #[serde(default)]
-    pub in_depot: Option<InDepot>,
+    pub in_depot: Option<DepotImage>,
 }
 
 /// A bind mount of a file or folder of the host.
@@ -326,8 +331,8 @@ impl LaunchSpec {
         gpun_depot::client::Depot::for_job(&self.depot, self.job_id, self.attempt)
     }
 
-    /// Returns the job's GPUs, if its container is [equipped](Given::is_equipped) for them.
-    pub(crate) fn equipped(&self) -> Option<&Given> {
+    /// Returns the job's GPUs, if its container is [equipped](JobGpus::is_equipped) for them.
+    pub(crate) fn equipped(&self) -> Option<&JobGpus> {
         self.gpus.as_ref().filter(|given| given.is_equipped)
     }
 
@@ -363,11 +368,11 @@ impl LaunchSpec {
 
 /// The tools with which a node saves and restores jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Means {
+pub struct CheckpointTools {
     /// The `criu` program, or `None` if it is not installed.
     pub criu: Option<PathBuf>,
     #[serde(flatten)]
-    pub vault: Place,
+    pub vault: VaultLocation,
 }
 
 /// The administrator's programs that run around each job.
@@ -381,7 +386,7 @@ pub struct Hooks {
 
 /// The location of the vault and the terms of its use, as `gpund.toml` sets them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct VaultLocation {
     /// A folder, or `s3://BUCKET/PREFIX`.
     #[serde(rename = "vault")]
     pub at: String,
@@ -390,7 +395,7 @@ pub struct Place {
     pub options: BTreeMap<String, String>,
     /// The limit on this node's traffic with the vault, over all its jobs.
     #[serde(default, rename = "vault_pace")]
-    pub pace: Option<Pace>,
+    pub pace: Option<VaultRateLimit>,
     /// A job and its attempt, if the vault is theirs in the depot. `at` is then the depot's socket.
     #[serde(default, rename = "vault_job")]
     pub job: Option<(u32, u32)>,
@@ -402,7 +407,7 @@ pub struct Place {
 
 /// A limit on the rate of a node's traffic with the vault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pace {
+pub struct VaultRateLimit {
     /// The rate in MiB per second.
     pub mib_s: u32,
     /// The file through which the node's processes share the limit.

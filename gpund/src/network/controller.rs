@@ -33,7 +33,7 @@ use tonic::Streaming;
 use super::leaders::{self, Leader};
 use super::relay;
 use crate::event::{Event, LinkEvent};
-use crate::gpu::Gpus;
+use crate::gpu::NodeGpus;
 use crate::launch::attempts::write_dialled;
 use crate::sys::clock::boot_ms;
 use crate::sys::probe;
@@ -101,7 +101,7 @@ pub struct ControllerLink {
     /// The terms on which the machine is lent. A change starts a new stream.
     pub offer: watch::Receiver<crate::policy::Offer>,
     /// This node's GPUs. A change of their description starts a new stream.
-    pub gpus: Arc<Gpus>,
+    pub gpus: Arc<NodeGpus>,
     /// The address at which other machines reach this node's steps.
     pub steps_at: Option<SocketAddr>,
     /// The channel to the daemon's loop.
@@ -281,7 +281,7 @@ impl ControllerLink {
         }
 
         self.notify(LinkEvent::Answered(sent_ms))?;
-        self.notify(LinkEvent::Reads(version::said(welcome.version)))?;
+        self.notify(LinkEvent::Reads(version::from_announced(welcome.version)))?;
         self.notify(LinkEvent::Up(out.clone()))?;
         let beat = Duration::from_millis(welcome.beat_ms.max(BEAT_MIN_MS).into());
         let end = tokio::select! {
@@ -400,7 +400,7 @@ fn send(out: &UnboundedSender<FromNode>, message: from_node::Message) -> Result<
     out.send(FromNode { message: Some(message) }).map_err(|_| LinkError::Closed)
 }
 
-fn health(gpus: &Gpus) -> pb::Health {
+fn health(gpus: &NodeGpus) -> pb::Health {
     let health = probe::health();
     pb::Health {
         gpus: gpus.readings().iter().map(gpun_proto::encode).collect(),

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use gpun_core::lending::{InForce, Policy};
+use gpun_core::lending::{ActivePolicy, LendingPolicy};
 use gpun_proto::pb::{
     ByTicket, NodeAnswer, NodeAsk, OwnerAnswer, OwnerLook, Publish, node_answer::Answer, node_ask, owner_ask::Ask,
 };
@@ -100,9 +100,9 @@ impl Dashboard {
 
 /// Returns true if two encoded policies differ at most in their hours, and in the text that they were parsed from.
 fn changes_only_hours(in_force: &[u8], sent: &[u8]) -> bool {
-    let Ok(InForce { policy, .. }) = decode(in_force) else { return false };
-    let Ok(sent) = decode::<Policy>(sent) else { return false };
-    policy == Policy { text: policy.text.clone(), hours: policy.hours.clone(), ..sent }
+    let Ok(ActivePolicy { policy, .. }) = decode(in_force) else { return false };
+    let Ok(sent) = decode::<LendingPolicy>(sent) else { return false };
+    policy == LendingPolicy { text: policy.text.clone(), hours: policy.hours.clone(), ..sent }
 }
 
 #[cfg(test)]
@@ -118,17 +118,17 @@ mod tests {
         tokio::spawn(async move {
             while let Some(Event::Owner(request)) = events.recv().await {
                 let node = request.uid.to_string();
-                let policy = encode(&InForce::default());
+                let policy = encode(&ActivePolicy::default());
                 let _ = request.answer.send(OwnerAnswer { node, policy, ..OwnerAnswer::default() });
             }
         });
         let dashboard = Dashboard { news, shim: PathBuf::new(), cluster_dir: PathBuf::new(), apart: true };
-        let policy = |policy: Policy| Ask::Policy(OwnerPolicy { policy: encode(&policy), is_test: false });
+        let policy = |policy: LendingPolicy| Ask::Policy(OwnerPolicy { policy: encode(&policy), is_test: false });
         let forged = token::sign(b"another key", &json!({"uid": 0, "exp": u64::MAX}));
         let rows = [
             (ticket(7), Ask::Resume(OwnerResume {}), true),
-            (ticket(7), policy(Policy { hours: vec![(0, 60)], ..Policy::default() }), true),
-            (ticket(7), policy(Policy { cpus: Some(1), ..Policy::default() }), false),
+            (ticket(7), policy(LendingPolicy { hours: vec![(0, 60)], ..LendingPolicy::default() }), true),
+            (ticket(7), policy(LendingPolicy { cpus: Some(1), ..LendingPolicy::default() }), false),
             (ticket(7), Ask::Shutdown(OwnerDrain::default()), false),
             (forged, Ask::Resume(OwnerResume {}), false),
             (String::new(), Ask::Look(OwnerLook {}), false),

@@ -6,9 +6,9 @@
 use std::io;
 use std::time::Duration;
 
-use gpun_proto::admission::Gate;
+use gpun_proto::admission::ConnectionLimiter;
 use gpun_proto::pb::{OwnerAnswer, OwnerAsk, owner_ask::Ask};
-use gpun_proto::step::{Frames, frame};
+use gpun_proto::step::{FrameReader, frame};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -23,7 +23,12 @@ const REQUEST_MAX_BYTES: usize = 32 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Passes the owner's requests to the daemon's loop. Never returns.
-pub async fn serve(listener: UnixListener, gate: Gate, owners: Option<String>, events: UnboundedSender<Event>) {
+pub async fn serve(
+    listener: UnixListener,
+    gate: ConnectionLimiter,
+    owners: Option<String>,
+    events: UnboundedSender<Event>,
+) {
     loop {
         let (stream, pass) = gate.accept(&listener, |why| frame(&refusal(why))).await;
         let owners = owners.clone();
@@ -43,7 +48,7 @@ async fn serve_connection(
     events: &UnboundedSender<Event>,
 ) -> io::Result<()> {
     let uid = stream.peer_cred()?.uid();
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     let mut buffer = vec![0; REQUEST_MAX_BYTES];
     loop {
         let Ok(read) = timeout(IDLE_TIMEOUT, stream.read(&mut buffer)).await else { return Ok(()) };

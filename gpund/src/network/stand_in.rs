@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use gpun_core::command::Identity;
-use gpun_proto::admission::{Gate, Pass};
+use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
 use gpun_proto::folders::{self, CLUSTER_KEY_FILE, has_several_controllers};
 use gpun_proto::known::User;
 use gpun_proto::sockets::{SocketsLock, is_abandoned};
@@ -34,7 +34,7 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Takes over each socket that the controller has abandoned. Returns when the machine's controllers have all left the
 /// cluster.
-pub(super) async fn run(dir: &Path, gate: &Gate, route: &ControllerRoute) {
+pub(super) async fn run(dir: &Path, gate: &ConnectionLimiter, route: &ControllerRoute) {
     let stand_in =
         StandIn { dir: dir.to_owned(), gate: gate.clone(), route: route.clone(), is_removed: Arc::default() };
     let mut listeners = Listeners::default();
@@ -97,7 +97,7 @@ fn take_over(dir: &Path, name: &str) -> io::Result<Option<(UnixListener, u64)>> 
 #[derive(Clone)]
 struct StandIn {
     dir: PathBuf,
-    gate: Gate,
+    gate: ConnectionLimiter,
     route: ControllerRoute,
     /// True if the leader has said that no controller of this machine is a member. The machine's users then have only
     /// the rights of a node's users.
@@ -128,7 +128,7 @@ impl StandIn {
         }
     }
 
-    async fn forward(self, mut stream: UnixStream, pass: Pass, socket: ClusterSocket) {
+    async fn forward(self, mut stream: UnixStream, pass: ConnectionPermit, socket: ClusterSocket) {
         // A peer that is not known has exited.
         let Ok(peer) = stream.peer_cred() else { return };
         let who = Identity { uid: peer.uid(), gid: peer.gid() };

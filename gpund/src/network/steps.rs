@@ -9,17 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use gpun_proto::admission::{Gate, Pass};
+use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
 use gpun_proto::pb::{FromStep, StepChallenge, StepHello, ToStep, from_step, to_step};
-use gpun_proto::step::{across, by_folder, first_frame, frame};
+use gpun_proto::step::{first_frame, frame, from_tcp, with_short_path};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::timeout;
 
-use crate::checkpoint::vault::direct::Desk;
+use crate::checkpoint::vault::direct::VaultServer;
 use crate::event::{Event, StepRequest};
-use crate::sys::gone_is_fine;
+use crate::sys::ignore_not_found;
 
 /// How long a client may take to send its first frame.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -32,8 +32,8 @@ const HELLO_MAX_BYTES: usize = 1024;
 
 /// Listens on a socket to which every user of the machine may connect. An existing socket is replaced.
 pub fn open(path: &Path) -> io::Result<UnixListener> {
-    gone_is_fine(fs::remove_file(path))?;
-    let listener = by_folder(path, UnixListener::bind)?;
+    ignore_not_found(fs::remove_file(path))?;
+    let listener = with_short_path(path, UnixListener::bind)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     Ok(listener)
 }
@@ -71,14 +71,14 @@ pub(super) fn busy_frame(why: &str) -> Vec<u8> {
 }
 
 /// Passes the requests from this machine to the daemon's loop. Never returns.
-pub async fn serve(listener: UnixListener, gate: Gate, events: UnboundedSender<Event>) {
+pub async fn serve(listener: UnixListener, gate: ConnectionLimiter, events: UnboundedSender<Event>) {
     loop {
         let (stream, pass) = gate.accept(&listener, |why| refuse(&gate, why)).await;
         tokio::spawn(submit(read_local_request(stream, pass), events.clone()));
     }
 }
 
-fn refuse(gate: &Gate, why: &str) -> Vec<u8> {
+fn refuse(gate: &ConnectionLimiter, why: &str) -> Vec<u8> {
     if gate.should_tell() {
         tracing::warn!(why, "connection for a step refused");
     }
@@ -88,7 +88,12 @@ fn refuse(gate: &Gate, why: &str) -> Vec<u8> {
 /// Passes the requests from other machines to the daemon's loop. Never returns.
 ///
 /// A node that continues a job fetches the job's checkpoint through the same port, from `desk`.
-pub async fn serve_network(listener: TcpListener, gate: Gate, events: UnboundedSender<Event>, desk: Option<Desk>) {
+pub async fn serve_network(
+    listener: TcpListener,
+    gate: ConnectionLimiter,
+    events: UnboundedSender<Event>,
+    desk: Option<VaultServer>,
+) {
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
@@ -122,7 +127,7 @@ fn pseudo_uid(machine: IpAddr) -> u32 {
     folded | 1 << 31
 }
 
-async fn read_local_request(mut stream: UnixStream, pass: Pass) -> io::Result<Option<StepRequest>> {
+async fn read_local_request(mut stream: UnixStream, pass: ConnectionPermit) -> io::Result<Option<StepRequest>> {
     match first_frame::<ToStep>(&mut stream, HELLO_MAX_BYTES).await?.message {
         Some(to_step::Message::Hello(hello)) => to_request(hello, stream, pass, None).map(Some),
         _ => Err(io::Error::other("its first frame is not a hello")),
@@ -131,8 +136,12 @@ async fn read_local_request(mut stream: UnixStream, pass: Pass) -> io::Result<Op
 
 /// Sends a challenge, and reads the answer. Returns `None` if that asks for a checkpoint, which is then served in the
 /// background.
-async fn read_remote_request(stream: TcpStream, pass: Pass, desk: Option<Desk>) -> io::Result<Option<StepRequest>> {
-    let mut stream = UnixStream::from_std(across(stream.into_std()?)?)?;
+async fn read_remote_request(
+    stream: TcpStream,
+    pass: ConnectionPermit,
+    desk: Option<VaultServer>,
+) -> io::Result<Option<StepRequest>> {
+    let mut stream = UnixStream::from_std(from_tcp(stream.into_std()?)?)?;
     let nonce: [u8; 32] = rand::random();
     let challenge = from_step::Message::Challenge(StepChallenge { nonce: nonce.to_vec() });
     stream.write_all(&frame(&FromStep { message: Some(challenge) })).await?;
@@ -152,7 +161,12 @@ async fn read_remote_request(stream: TcpStream, pass: Pass, desk: Option<Desk>) 
     }
 }
 
-fn to_request(hello: StepHello, stream: UnixStream, pass: Pass, nonce: Option<[u8; 32]>) -> io::Result<StepRequest> {
+fn to_request(
+    hello: StepHello,
+    stream: UnixStream,
+    pass: ConnectionPermit,
+    nonce: Option<[u8; 32]>,
+) -> io::Result<StepRequest> {
     let stream = stream.into_std()?;
     stream.set_nonblocking(false)?;
     Ok(StepRequest { hello, stream, nonce, pass })

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::TryFutureExt;
 use gpun_core::JobId;
 use gpun_core::command::Identity;
-use gpun_proto::admission::{Gate, Pass};
+use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
 use gpun_proto::caller::sealed_job_as_user;
-use gpun_proto::errand::{Errand, Local, dial_any};
+use gpun_proto::errand::{Errand, NodeUser, dial_any};
 use gpun_proto::known::{User, local_name};
 use gpun_proto::step::RELAY_SOCKET;
 use gpun_proto::trust::Tls;
@@ -58,7 +58,7 @@ const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
 #[derive(Clone, Copy)]
 pub(super) struct SocketRole {
     /// Returns the identity under which a caller is forwarded. It may block on a directory server.
-    identify: fn(Identity, &ControllerRoute) -> io::Result<Local>,
+    identify: fn(Identity, &ControllerRoute) -> io::Result<NodeUser>,
     errand: fn(User) -> Errand,
     refusal: fn(&str) -> Vec<u8>,
 }
@@ -88,7 +88,7 @@ pub(super) const SOCKETS: [ClusterSocket; 4] = [
 ];
 
 /// Opens the sockets that a controller would have in the cluster's folder, and serves them in the background.
-pub fn serve(dir: &Path, gate: &Gate, route: &ControllerRoute) -> io::Result<()> {
+pub fn serve(dir: &Path, gate: &ConnectionLimiter, route: &ControllerRoute) -> io::Result<()> {
     for socket in SOCKETS {
         if route.apart && socket.name == REST_SOCKET {
             continue;
@@ -99,15 +99,15 @@ pub fn serve(dir: &Path, gate: &Gate, route: &ControllerRoute) -> io::Result<()>
     Ok(())
 }
 
-fn identify_person(who: Identity, route: &ControllerRoute) -> io::Result<Local> {
+fn identify_person(who: Identity, route: &ControllerRoute) -> io::Result<NodeUser> {
     if route.apart && who.uid != 0 {
-        return Ok(Local { who: STRANGER, name: None });
+        return Ok(NodeUser { who: STRANGER, name: None });
     }
-    Ok(Local { name: local_name(who.uid)?, who })
+    Ok(NodeUser { name: local_name(who.uid)?, who })
 }
 
 /// Identifies a caller as the sealed job that holds its uid, acting for that job's user.
-fn identify_sealed_job(who: Identity, _: &ControllerRoute) -> io::Result<Local> {
+fn identify_sealed_job(who: Identity, _: &ControllerRoute) -> io::Result<NodeUser> {
     let job_dir = slot::holder(who.uid).ok_or_else(|| io::Error::other("it belongs to no job"))?;
     let launch = JobDir::new(job_dir).read_launch()?;
     let (uid, gid) = launch.user();
@@ -117,7 +117,7 @@ fn identify_sealed_job(who: Identity, _: &ControllerRoute) -> io::Result<Local> 
 /// Opens the sockets for the node's sealed jobs, serves them in the background, and links them into the jobs that run.
 pub fn serve_guests(
     node_dir: &Path,
-    gate: &Gate,
+    gate: &ConnectionLimiter,
     route: &ControllerRoute,
     events: UnboundedSender<Event>,
 ) -> io::Result<()> {
@@ -139,14 +139,14 @@ pub fn serve_guests(
 
 /// Stands in for this machine's controller whenever it is down. Once the machine's controllers have all left the
 /// cluster, continues as [`serve`].
-pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, route: ControllerRoute) {
+pub async fn serve_after_controllers(dir: PathBuf, gate: ConnectionLimiter, route: ControllerRoute) {
     stand_in::run(&dir, &gate, &route).await;
     if let Err(error) = serve(&dir, &gate, &route) {
         tracing::error!(%error, "cannot open the sockets for users");
     }
 }
 
-async fn accept(listener: UnixListener, gate: Gate, route: ControllerRoute, role: SocketRole) {
+async fn accept(listener: UnixListener, gate: ConnectionLimiter, route: ControllerRoute, role: SocketRole) {
     loop {
         let (stream, pass) = gate.accept(&listener, role.refusal).await;
         // A peer that is not known has exited.
@@ -159,7 +159,7 @@ async fn accept(listener: UnixListener, gate: Gate, route: ControllerRoute, role
 /// Looks up the caller, and forwards its connection. `_pass` counts the connection until it ends.
 pub(super) async fn identify_and_forward(
     mut stream: UnixStream,
-    _pass: Pass,
+    _pass: ConnectionPermit,
     route: ControllerRoute,
     role: SocketRole,
     who: Identity,

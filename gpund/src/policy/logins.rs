@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::sys::program;
+use crate::sys::find_program;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,11 +42,11 @@ pub fn watch() -> LoginWatch {
 
 /// Returns whether the machine has a logind to ask.
 pub fn has_logind() -> bool {
-    Path::new("/run/systemd/seats").exists() && program("loginctl").is_some()
+    Path::new("/run/systemd/seats").exists() && find_program("loginctl").is_some()
 }
 
 fn loginctl(arguments: &[&str]) -> Option<String> {
-    let output = Command::new(program("loginctl")?).args(arguments).stdin(Stdio::null()).output().ok()?;
+    let output = Command::new(find_program("loginctl")?).args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

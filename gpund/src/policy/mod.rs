@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::checkpoint::EvictionNotice;
-use gpun_core::lending::{InForce, Policy, WEEK};
+use gpun_core::lending::{ActivePolicy, LendingPolicy, WEEK};
 use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
@@ -30,16 +30,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The terms that the controller is told: the policy, and the time at which jobs are sent away because the current
 /// hours end.
-pub type Offer = (Policy, Option<TimeMs>);
+pub type Offer = (LendingPolicy, Option<TimeMs>);
 
 fn policy_file(node_dir: &Path) -> PathBuf {
     node_dir.join("policy")
 }
 
 /// Reads a node's policy. A node without a policy file has the default one.
-pub fn read(node_dir: &Path) -> io::Result<InForce> {
+pub fn read(node_dir: &Path) -> io::Result<ActivePolicy> {
     match fs::read(policy_file(node_dir)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(InForce::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ActivePolicy::default()),
         Err(error) => Err(error),
         Ok(bytes) => gpun_proto::decode(&bytes)
             .map_err(|error| io::Error::other(format!("{} is damaged: {error}", policy_file(node_dir).display()))),
@@ -50,7 +50,7 @@ pub fn read(node_dir: &Path) -> io::Result<InForce> {
 #[derive(Clone)]
 pub struct Lender {
     node_dir: PathBuf,
-    in_force: InForce,
+    in_force: ActivePolicy,
     sight: Sight,
     logins: Option<logins::LoginWatch>,
     /// The description of the login that was last in use.
@@ -89,7 +89,8 @@ impl Lender {
     /// Returns a copy under the encoded `policy` that the user `uid` has sent, or the reason why it is refused. The new
     /// policy is not on disk before [`Lender::keep`] is called.
     pub fn under(&self, policy: &[u8], uid: u32, now: TimeMs) -> Result<Self, String> {
-        let policy: Policy = gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
+        let policy: LendingPolicy =
+            gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
         if uid != 0 && policy.opening != self.in_force.policy.opening {
             return Err("only root may change `network` and `offer`".to_owned());
         }
@@ -107,7 +108,7 @@ impl Lender {
         if policy.reclaims_login && !logins::has_logind() {
             return Err("`reclaim` has \"login\", and this machine has no logind to ask".to_owned());
         }
-        Ok(Self { in_force: InForce { policy, since: now, ..self.in_force }, observed_s: 0, ..self.clone() })
+        Ok(Self { in_force: ActivePolicy { policy, since: now, ..self.in_force }, observed_s: 0, ..self.clone() })
     }
 
     /// Writes the policy to disk.
@@ -214,7 +215,7 @@ impl Lender {
     }
 
     pub(crate) fn has_policy(&self) -> bool {
-        self.in_force.policy != Policy::default()
+        self.in_force.policy != LendingPolicy::default()
     }
 
     pub(crate) fn cpu_cap(&self) -> Option<u32> {
@@ -317,13 +318,13 @@ mod tests {
 
     const NOW: TimeMs = TimeMs(1_800_000_000_000);
 
-    fn lender(policy: &Policy) -> Lender {
+    fn lender(policy: &LendingPolicy) -> Lender {
         let without = Lender::open(Path::new("/no/such/node"), 1).unwrap();
         without.under(&gpun_proto::encode(policy), 0, NOW).unwrap()
     }
 
-    fn lending() -> Policy {
-        Policy { reclaims_gpu: true, ..Policy::default() }
+    fn lending() -> LendingPolicy {
+        LendingPolicy { reclaims_gpu: true, ..LendingPolicy::default() }
     }
 
     fn offer_of(lender: &Lender) -> Offer {
@@ -334,7 +335,7 @@ mod tests {
 
     #[test]
     fn no_job_is_sent_away_before_the_moment_that_the_controller_is_told() {
-        let mut lender = lender(&Policy { hours: vec![(0, WEEK - 1)], ..Policy::default() });
+        let mut lender = lender(&LendingPolicy { hours: vec![(0, WEEK - 1)], ..LendingPolicy::default() });
         lender.admit(&spec(), &BTreeSet::new(), NOW);
         lender.look(NOW, Vec::new);
         let closes = offer_of(&lender).1.unwrap();
@@ -346,11 +347,11 @@ mod tests {
 
     #[test]
     fn a_policy_limits_the_cpu_time_and_the_disk_of_each_job() {
-        let capped = Policy { disk: Some(MemoryMib(5)), ..Policy::default() };
+        let capped = LendingPolicy { disk: Some(MemoryMib(5)), ..LendingPolicy::default() };
         // Each row has a policy, whether the job gets a CPU quota, and its limits for its own files and for unused
         // images.
         let rows = [
-            (Policy::default(), false, None, 1 << 30),
+            (LendingPolicy::default(), false, None, 1 << 30),
             (lending(), true, None, 1 << 30),
             (capped, true, Some(5 << 20), 5 << 20),
         ];
@@ -367,11 +368,11 @@ mod tests {
     #[test]
     fn only_a_machine_with_a_policy_keeps_a_reserve_and_reclaims() {
         let lendable = probe::machine_memory().unwrap().lendable();
-        let all = Policy { memory: Some(MemoryMib(u64::MAX)), ..lending() };
+        let all = LendingPolicy { memory: Some(MemoryMib(u64::MAX)), ..lending() };
         // Each row has a policy, the most memory that is offered, and whether a GPU on which the owner computes is
         // withheld.
         let rows = [
-            (Policy::default(), None, false),
+            (LendingPolicy::default(), None, false),
             (lending(), Some(lendable), true),
             (all, Some(MemoryMib(u64::MAX)), true),
         ];

@@ -31,7 +31,7 @@ impl SleepLock {
                 return None;
             }
             self.last_taken = Some(Instant::now());
-            let mut command = Command::new(crate::sys::program("systemd-inhibit")?);
+            let mut command = Command::new(crate::sys::find_program("systemd-inhibit")?);
             command.args(["--what=sleep", "--mode=block", "--who=gpunion", "--why", REASON, "/bin/cat"]);
             self.holder = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().ok();
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use gpun_init::End;
+use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Phase};
 use gpun_proto::pb::DepotOccasion;
@@ -120,8 +120,8 @@ fn power_cut_record(sys: &dyn Sys, job_dir: &Path) -> io::Result<ExitRecord> {
 }
 
 /// Reads the script's end, which process 1 writes before it exits.
-pub(super) fn read_script_end(sys: &dyn Sys, dir: &JobDir) -> Option<End> {
-    End::decode(&sys.read(&dir.run().join("exit")).ok()?)
+pub(super) fn read_script_end(sys: &dyn Sys, dir: &JobDir) -> Option<ScriptExit> {
+    ScriptExit::decode(&sys.read(&dir.run().join("exit")).ok()?)
 }
 
 fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<ExitRecord> {
@@ -135,7 +135,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         Some(end) if can_deliver => (ExitKind::Exited, end),
         _ => {
             let reason = "the job's supervisor was killed, and the job with it".to_owned();
-            (ExitKind::NodeFailed, End { reason, ..End::default() })
+            (ExitKind::NodeFailed, ScriptExit { reason, ..ScriptExit::default() })
         }
     };
     Ok(ExitRecord {
@@ -293,15 +293,15 @@ pub fn end_node_cgroup(sys: &dyn Sys, cgroup_parent: &str) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::container::tests::{MOUNTS, spec};
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     /// Creates a half-made launch without a supervisor. The folder is real, and the rest of the system is a double.
-    fn orphan(more: &[(&str, &str)]) -> (tempfile::TempDir, Record) {
+    fn orphan(more: &[(&str, &str)]) -> (tempfile::TempDir, RecordingSys) {
         let folder = tempfile::tempdir().unwrap();
         JobDir::prepare(folder.path(), &spec(), b"#!/bin/sh\n").unwrap();
         let mut files = vec![("/proc/1/cmdline", "init\0")];
         files.extend(more);
-        let sys = Record::with(&files);
+        let sys = RecordingSys::with(&files);
         let mounts = format!(
             "{MOUNTS}40 1 0:9 / {0}/bundle/rootfs rw - overlay o rw\n41 1 0:9 / {0}/bundle/rootfs/x rw - tmpfs t rw\n",
             folder.path().display()
@@ -319,7 +319,7 @@ mod tests {
         for file in [dir.launch(), dir.running(), folder.join("agent.json"), dir.exit()] {
             std::fs::write(file, "").unwrap();
         }
-        let sys = Record::with(&[("/proc/self/mountinfo", "")]);
+        let sys = RecordingSys::with(&[("/proc/self/mountinfo", "")]);
         let exit = clean_orphan(&sys, &folder).unwrap();
         assert_eq!((exit.job_id, exit.attempt, exit.kind), (7, 2, ExitKind::NodeFailed));
         assert_eq!(clean_orphan(&sys, &folder).unwrap(), exit, "it is told again");

@@ -10,7 +10,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::supervisor::Supervisor;
 use crate::launch::folder::JobDir;
-use crate::sys::{self, Sys, gone_is_fine};
+use crate::sys::{self, Sys, ignore_not_found};
 
 /// The most bytes of unhandled requests. A client that sends more is disconnected.
 const INPUT_MAX: usize = 64 << 10;
@@ -79,7 +79,7 @@ pub fn run(
         let is_signalled = wait(children.as_fd(), listener.as_fd(), &clients, timeout)?;
         accept(listener, &mut clients, supervisor);
         if is_signalled {
-            supervisor.is_shutting_down |= sys::raw::hears_shutdown(children);
+            supervisor.is_shutting_down |= sys::raw::read_shutdown_signal(children);
             let has_changed = reap_children(supervisor);
             if has_changed && !supervisor.has_ended() {
                 broadcast(&mut clients, supervisor);
@@ -156,5 +156,5 @@ fn answer(supervisor: &mut Supervisor<'_>, line: &[u8]) -> Event {
 
 /// Removes the supervisor's socket, once nothing listens on it any more.
 pub fn remove_socket(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
-    gone_is_fine(sys.remove_file(&dir.path().join(crate::launch::shim_client::SOCKET)))
+    ignore_not_found(sys.remove_file(&dir.path().join(crate::launch::shim_client::SOCKET)))
 }

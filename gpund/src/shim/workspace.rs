@@ -19,7 +19,7 @@ use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
-use crate::launch::spec::{AWAY, LaunchSpec};
+use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::{raw, tree};
 
 /// The exit code of `gpund-shim send` when it has sent only a part of the parcel.
@@ -44,7 +44,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let Some(slot) = spec.slot() else { return Ok(()) };
     Parcel::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
-    patiently(AWAY, || {
+    patiently(UNREACHABLE_TIMEOUT, || {
         if spec.resume.is_some() {
             return Ok(attempt.resume(checkpoint::stream_lengths(dir))?);
         }

@@ -1,7 +1,7 @@
 //! Pauses a job's steps while the job is saved, and continues them where it is restored.
 //!
 //! srun's connection leads out of the job, and cannot be saved. So srun closes it before the dump, and reconnects when
-//! the file [`AWAY`] has disappeared from the container. The step's process is outside the job too. Its state is stored
+//! the file [`SAVING_MARKER_FILE`] has disappeared from the container. The step's process is outside the job too. Its state is stored
 //! beside the job's images as a [`SavedStep`], from which a new process continues.
 //!
 //! The dumping process hands each step's process a connection, on which they exchange:
@@ -19,7 +19,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use gpun_proto::step::{AWAY, HERE};
+use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -30,13 +30,16 @@ use super::record::{StepEnd, StepFiles};
 use super::returns;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::{Sys, gone_is_fine};
+use crate::sys::{Sys, ignore_not_found};
 
 #[doc(hidden)]
 pub use {
     DumperConnection as Dumper, NOT_NOW as AGAIN, PauseRequest as Ask, PausedSteps as Standing, SavedStep as Session,
     SavedTask as TaskLeft,
 };
+
+#[doc(hidden)]
+pub use self::{resume_steps as go_on, saved_steps as saved};
 
 /// How long a step that is starting or ending may take to reach a state in which it can pause.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
@@ -117,7 +120,7 @@ fn step_in_file_name(name: &str) -> Option<u32> {
 }
 
 /// Lists the steps in a checkpoint, in ascending order.
-pub fn saved(images: &Path) -> Vec<u32> {
+pub fn saved_steps(images: &Path) -> Vec<u32> {
     let Ok(entries) = fs::read_dir(images) else { return Vec::new() };
     let mut steps: Vec<u32> =
         entries.flatten().filter_map(|entry| step_in_file_name(entry.file_name().to_str()?)).collect();
@@ -150,7 +153,7 @@ impl PausedSteps {
         dir: &JobDir,
         mut on_failure: impl FnMut(u32, &StepFiles, io::Error) -> io::Result<()>,
     ) -> io::Result<Self> {
-        fs::write(host_path(dir, AWAY), b"")?;
+        fs::write(host_path(dir, SAVING_MARKER_FILE), b"")?;
         let mut paused = Self { dir: dir.clone(), steps: Vec::new() };
         // The steps are asked in parallel, because each may take seconds while the machine's owner waits.
         for batch in StepFiles::begun_steps(dir.path()).chunks(gpun_core::checkpoint::STEPS_MAX) {
@@ -209,31 +212,31 @@ fn pause_step(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
 /// Returns true while the job is being saved, and once it has left. A step that began then would be missing from the
 /// checkpoint.
 pub(super) fn is_away(dir: &JobDir) -> bool {
-    host_path(dir, AWAY).exists() || matches!(dir.read_exit(), Ok(Some(exit)) if exit.leaving.is_some())
+    host_path(dir, SAVING_MARKER_FILE).exists() || matches!(dir.read_exit(), Ok(Some(exit)) if exit.leaving.is_some())
 }
 
 /// Lets srun reconnect and new steps begin, for a job that continues on this node after a dump.
-pub fn go_on(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+pub fn resume_steps(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let folder = dir.path().join("steps");
     for name in sys.list(&folder).unwrap_or_default() {
         if name.ends_with(".left") {
-            gone_is_fine(sys.remove_file(&folder.join(name)))?;
+            ignore_not_found(sys.remove_file(&folder.join(name)))?;
         }
     }
-    gone_is_fine(sys.remove_file(&host_path(dir, AWAY)))
+    ignore_not_found(sys.remove_file(&host_path(dir, SAVING_MARKER_FILE)))
 }
 
 /// Tells a restored job the name of its new node, by which srun finds that node, and lets srun reconnect.
 pub fn arrive(sys: &dyn Sys, dir: &JobDir, node: &str) -> io::Result<()> {
-    gone_is_fine(sys.remove_file(&host_path(dir, HERE)))?;
-    sys.create(&host_path(dir, HERE), node.as_bytes(), 0o644, None)?;
-    gone_is_fine(sys.remove_file(&host_path(dir, AWAY)))
+    ignore_not_found(sys.remove_file(&host_path(dir, NODE_NAME_FILE)))?;
+    sys.create(&host_path(dir, NODE_NAME_FILE), node.as_bytes(), 0o644, None)?;
+    ignore_not_found(sys.remove_file(&host_path(dir, SAVING_MARKER_FILE)))
 }
 
 /// Starts a process for each step in a checkpoint, and waits until each is ready. This must precede the restore, so
 /// that the tasks' pipes have a reader.
 pub fn start_again(dir: &JobDir, images: &Path) -> io::Result<()> {
-    for step in saved(images) {
+    for step in saved_steps(images) {
         let mut command = Command::new("/proc/self/exe");
         command.arg(ShimMode::StepAgain.word()).arg(dir.path()).arg(step.to_string());
         // The child must not inherit this process's standard error, because the parent waits for that to close.

@@ -4,7 +4,7 @@ use gpun_core::desired::DesiredStep;
 use gpun_proto::pb::StepBind;
 use serde::{Deserialize, Serialize};
 
-use crate::sys::probe::Place;
+use crate::sys::probe::CpuLocation;
 
 #[doc(hidden)]
 pub use {SESSION_KEY_VARIABLE as SESSION, StepGrant as Grant};
@@ -37,7 +37,7 @@ impl StepGrant {
         bind: &StepBind,
         tasks: usize,
         local: usize,
-        place: &dyn Fn(u32) -> Place,
+        place: &dyn Fn(u32) -> CpuLocation,
     ) -> Option<Vec<u32>> {
         let cpus = match bind.kind.as_str() {
             "none" => return None,
@@ -100,7 +100,7 @@ mod tests {
     fn tasks_get_the_cpus_that_they_are_bound_to() {
         let list = |cpus: &[&[u32]]| cpus.iter().map(|cpus| StepCpus { numbers: cpus.to_vec() }).collect::<Vec<_>>();
         // Two threads to a core, four cores to a socket.
-        let place = |cpu: u32| Place { socket: cpu as i32 % 8 / 4, core: cpu as i32 % 8 };
+        let place = |cpu: u32| CpuLocation { socket: cpu as i32 % 8 / 4, core: cpu as i32 % 8 };
         type Row<'a> = (&'a str, u32, &'a [&'a [u32]], usize, &'a [Option<&'a [u32]>]);
         let rows: [Row<'_>; 12] = [
             ("", 0, &[], 2, &[Some(&[0, 1]), Some(&[2, 8])]),

@@ -14,7 +14,7 @@ use gpun_core::desired::{Desired, DesiredStep};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_node::agent::Key;
 use gpun_node::told::{StepKey, Told};
-use gpun_proto::step::{BEING_SAVED, opens};
+use gpun_proto::step::{BEING_SAVED, knows_secret};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
@@ -184,7 +184,7 @@ impl StepKeeper {
                 continue;
             };
             let process = process.filter(|(attempt, _)| *attempt == key).map(|(_, process)| process);
-            if !opens(&step.token, hello, request.nonce.as_ref().map(|nonce| &nonce[..]), context.node) {
+            if !knows_secret(&step.token, hello, request.nonce.as_ref().map(|nonce| &nonce[..]), context.node) {
                 request.refuse("the step is another's");
             } else if (context.runs)(key) {
                 self.admit(key, step, request, process, context, events);

@@ -11,7 +11,7 @@ use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep};
 use gpun_proto::seal::{Session, Side};
-use gpun_proto::step::{Frames, PIECE_BYTES, frame, is_afar};
+use gpun_proto::step::{FrameReader, PIECE_BYTES, frame, is_remote};
 use tokio::io::{Interest, Ready};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout_at};
@@ -54,7 +54,7 @@ enum ConnectionState {
 /// The step's side of the link to srun.
 pub struct SrunLink {
     stream: Option<UnixStream>,
-    frames: Frames,
+    frames: FrameReader,
     outbox: Outbox,
     inbox: Inbox,
     /// While there is no connection, the time at which srun counts as gone.
@@ -69,7 +69,7 @@ impl SrunLink {
     pub fn new(stream: UnixStream, session: Option<Session>, handovers: HandoverSocket) -> Self {
         let mut link = Self {
             stream: None,
-            frames: Frames::default(),
+            frames: FrameReader::default(),
             outbox: Outbox::default(),
             inbox: Inbox::default(),
             reconnect_deadline: Instant::now(),
@@ -84,7 +84,7 @@ impl SrunLink {
     pub fn again(saved: &SavedStep, handovers: HandoverSocket) -> Self {
         Self {
             stream: None,
-            frames: Frames::default(),
+            frames: FrameReader::default(),
             outbox: Outbox::again(saved.heard, saved.unheard.clone()),
             inbox: Inbox::again(saved.taken),
             reconnect_deadline: Instant::now() + SILENCE_WAIT,
@@ -181,7 +181,7 @@ impl SrunLink {
                 self.expect_back();
                 Some(SrunEvent::Left)
             }
-            Err(error) if is_afar(stream) => {
+            Err(error) if is_remote(stream) => {
                 let is_reset = matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
                 self.reconnect_deadline = Instant::now() + if is_reset { RESET_WAIT } else { SILENCE_WAIT };
                 self.stream = None;
@@ -211,7 +211,7 @@ impl SrunLink {
         let ready = StepReady { heard: self.inbox.tell() };
         let ready = frame(&FromStep { message: Some(ToSrun::Ready(ready)) });
         if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
-            self.frames = Frames::default();
+            self.frames = FrameReader::default();
             self.frames.open_with(session.and_then(|key| key.seal(Side::Client)));
             self.stream = Some(stream);
             self.is_leaving = false;
@@ -224,7 +224,7 @@ fn transfer(
     stream: &UnixStream,
     ready: Ready,
     outbox: &mut Outbox,
-    frames: &mut Frames,
+    frames: &mut FrameReader,
 ) -> io::Result<ConnectionState> {
     let mut write_error = None;
     if ready.is_writable() && !outbox.rest().is_empty() {

@@ -39,11 +39,11 @@ fn read_stat(sys: &dyn Sys, pid: i32) -> Option<ProcessStat> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     #[test]
     fn children_and_orphans_of_a_task_are_found() {
-        let sys = Record::with(&[
+        let sys = RecordingSys::with(&[
             ("/proc/10/stat", "10 (init) S 9 10 10 0"),
             ("/proc/11/stat", "11 (script) S 10 11 11 0"),
             ("/proc/20/stat", "20 (task) S 10 20 20 0"),

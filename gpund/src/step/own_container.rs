@@ -15,7 +15,7 @@ use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 
 use crate::launch::folder::JobDir;
-use crate::launch::spec::{Hooks, ImageRoot, InDepot, LaunchSpec, Mount, Moves, OpenMode, Root, Stdio};
+use crate::launch::spec::{DepotImage, Hooks, ImageRoot, LaunchSpec, Mount, MoveFacts, OpenMode, Root, Stdio};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::hold_init;
 use crate::sys::text::RawText;
@@ -110,7 +110,7 @@ fn make_room(containers: &Path, dir: &JobDir, job_spec: &LaunchSpec) -> io::Resu
     if std::fs::read_dir(containers)?.count() > CONTAINERS_MAX {
         return Err(io::Error::other(format!("the job has {CONTAINERS_MAX} containers, and may have no more")));
     }
-    Cgroups::detect(&Linux)?.make_room_below(&Linux, &job_spec.cgroup())
+    Cgroups::detect(&Linux)?.allow_limits_below(&Linux, &job_spec.cgroup())
 }
 
 /// Returns the name of the container's folder and cgroup. `name` is the user's, and may be empty.
@@ -153,7 +153,7 @@ fn container_spec(job_spec: &LaunchSpec, name: &str, wanted: &StepContainer, lau
             mount_home: wanted.mount_home,
             work_dir: (!wanted.work_dir.is_empty()).then(|| RawText::from(wanted.work_dir.as_str())),
             env_override: wanted.environment.clone(),
-            in_depot: InDepot::read(&wanted.pinned),
+            in_depot: DepotImage::read(&wanted.pinned),
         }),
         // The node's own mounts, such as the cluster's folder, are inherited from the job.
         mounts: job_spec.mounts.iter().filter(|mount| !mount.by_user).cloned().chain(mounts).collect(),
@@ -165,7 +165,7 @@ fn container_spec(job_spec: &LaunchSpec, name: &str, wanted: &StepContainer, lau
         resume_before: None,
         resume_at: None,
         // No job with such a container is saved.
-        moves: Moves { by_itself: true, ..Moves::default() },
+        moves: MoveFacts { by_itself: true, ..MoveFacts::default() },
         ..job_spec.clone()
     }
 }

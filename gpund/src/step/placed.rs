@@ -21,7 +21,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::hold_init;
-use crate::sys::{Held, Linux, Sys, probe};
+use crate::sys::{Linux, ProcessHandle, Sys, probe};
 
 /// How long processes may resist SIGKILL.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ const SCATTERED_PIDS: std::ops::Range<u16> = 2000..26_000;
 pub(super) struct ContainerInit {
     /// The pid on the host.
     pub(super) pid: i32,
-    pub(super) process: Held,
+    pub(super) process: ProcessHandle,
 }
 
 /// A child of a container's process 1.
@@ -191,7 +191,7 @@ impl<'a> Placement<'a> {
     }
 
     fn gather_descendants(&self, controller: &str, task_pids: &[i32]) {
-        self.cgroups.gather(&Linux, controller, &self.job_cgroup, &self.step_cgroup, &|pid| {
+        self.cgroups.move_into_group(&Linux, controller, &self.job_cgroup, &self.step_cgroup, &|pid| {
             self.init.is_alive() && lineage::descends_from(&Linux, pid, task_pids)
         });
     }
@@ -202,7 +202,7 @@ impl<'a> Placement<'a> {
     /// With cgroup v1 the task moves only in the freezer's hierarchy, because the counters are the job's. It also moves
     /// in the memory hierarchy if the step has a limit of its own.
     pub(super) fn enter(&self, pid: i32, task_count: usize, local: usize) -> io::Result<Option<Vec<u32>>> {
-        let task = Held::open(pid)?;
+        let task = ProcessHandle::open(pid)?;
         if self.init.container_pid_of_child(pid).is_none() {
             return Err(io::Error::other("it has ended"));
         }

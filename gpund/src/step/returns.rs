@@ -9,7 +9,7 @@ use std::os::unix::net::{UnixDatagram as StdDatagram, UnixStream as StdStream};
 use std::path::Path;
 
 use gpun_proto::pb::StepHello;
-use gpun_proto::step::{Frames, by_folder, frame};
+use gpun_proto::step::{FrameReader, frame, with_short_path};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use tokio::io::Interest;
 use tokio::net::{UnixDatagram, UnixStream};
@@ -39,7 +39,7 @@ pub enum Handover {
 impl HandoverSocket {
     /// Listens at `path`, which must be in a folder that only root may enter.
     pub fn open(path: &Path) -> io::Result<Self> {
-        by_folder(path, UnixDatagram::bind).map(Self)
+        with_short_path(path, UnixDatagram::bind).map(Self)
     }
 
     /// Waits for the next connection. Invalid messages are skipped.
@@ -61,7 +61,7 @@ fn decode(message: &[u8], descriptor: OwnedFd) -> Option<Handover> {
     if message == PAUSE_REQUEST {
         return Some(Handover::Dumper(to_async(descriptor).ok()?));
     }
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     frames.push(message);
     let hello = frames.next_message::<StepHello>().ok()??;
     Some(Handover::Back(hello, to_async(descriptor).ok()?))
@@ -84,7 +84,7 @@ pub fn ask_to_stand(path: &Path, stream: &StdStream) -> io::Result<()> {
 }
 
 fn send(path: &Path, bytes: &[u8], stream: &StdStream) -> io::Result<()> {
-    by_folder(path, |path| {
+    with_short_path(path, |path| {
         let socket = StdDatagram::unbound()?;
         let descriptors = [stream.as_raw_fd()];
         let control = [ControlMessage::ScmRights(&descriptors)];

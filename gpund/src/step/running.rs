@@ -485,7 +485,7 @@ impl RunningStep<'_> {
 }
 
 fn has_unread_bytes(pipe: &File) -> bool {
-    raw::queued(pipe.as_fd(), libc::FIONREAD).is_ok_and(|bytes| bytes > 0)
+    raw::queued_bytes(pipe.as_fd(), libc::FIONREAD).is_ok_and(|bytes| bytes > 0)
 }
 
 /// Waits for the next event of an MPI program. Never returns for other steps.

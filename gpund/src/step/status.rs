@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-use gpun_proto::step::by_folder;
+use gpun_proto::step::with_short_path;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixAddr, UnixCredentials, recvmsg, setsockopt, sockopt};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
@@ -53,7 +53,7 @@ pub struct StatusSocket(UnixDatagram);
 impl StatusSocket {
     /// Listens at `path`, for processes of the given user.
     pub fn open(path: &Path, (uid, gid): (u32, u32)) -> io::Result<Self> {
-        let socket = by_folder(path, UnixDatagram::bind)?;
+        let socket = with_short_path(path, UnixDatagram::bind)?;
         setsockopt(&socket, sockopt::PassCred, &true)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         chown(path, Some(uid), Some(gid))?;

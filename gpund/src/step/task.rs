@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use gpun_init::{RUN_DIR, STEP_TASKS, STEPS, Task};
 use gpun_proto::pb::{StepLaunch, StepTask, WindowSize};
-use gpun_proto::step::by_folder;
+use gpun_proto::step::with_short_path;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use tokio::net::UnixListener;
@@ -18,7 +18,7 @@ use tokio::net::unix::pipe;
 use super::status::StatusSocket;
 use super::terminal::Terminal;
 use crate::launch::spec::{LaunchSpec, Root};
-use crate::sys::{gone_is_fine, raw};
+use crate::sys::{ignore_not_found, raw};
 
 #[doc(hidden)]
 pub use {PipeFolder as Place, TaskContext as Common, TaskStreams as Ends};
@@ -60,7 +60,7 @@ impl PipeFolder {
     /// number left there, so that is removed.
     fn fresh_path(&self, name: &str) -> io::Result<PathBuf> {
         let path = self.outside.join(name);
-        gone_is_fine(fs::remove_file(&path))?;
+        ignore_not_found(fs::remove_file(&path))?;
         Ok(path)
     }
 
@@ -88,7 +88,7 @@ impl PipeFolder {
     /// Creates a socket to which only the job's user may connect. Returns it with its path inside the container.
     pub fn socket(&mut self, name: &str) -> io::Result<(UnixListener, Vec<u8>)> {
         let path = self.fresh_path(name)?;
-        let socket = by_folder(&path, UnixListener::bind)?;
+        let socket = with_short_path(&path, UnixListener::bind)?;
         self.created.push(path.clone());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         self.give_to_user(&path)?;

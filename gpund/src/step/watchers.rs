@@ -9,7 +9,7 @@ use gpun_proto::pb::{
     FromStep, StepLeave, StepReady, ToStep, from_step::Message as ToSrun, to_step::Message as FromSrun,
 };
 use gpun_proto::seal::{Seal, Session, Side};
-use gpun_proto::step::{Frames, PIECE_BYTES, frame};
+use gpun_proto::step::{FrameReader, PIECE_BYTES, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -120,7 +120,7 @@ async fn serve_watcher(
     mut queue: Receiver<Vec<u8>>,
     to_step: Sender<FromSrun>,
 ) {
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     frames.open_with(session.and_then(|key| key.seal(Side::Client)));
     // The first frame, which admits the watcher, is not encrypted.
     let mut seal: Option<Seal> = None;
@@ -173,7 +173,7 @@ mod tests {
         let piece = TaskBytes { task: 1, bytes: vec![7; PIECE_BYTES] };
         let message = FromStep { message: Some(ToSrun::Output(piece.clone())) };
         watchers.tell(&message);
-        let mut frames = Frames::default();
+        let mut frames = FrameReader::default();
         let mut heard: Vec<FromStep> = Vec::new();
         while heard.len() < 2 {
             let mut buffer = vec![0; PIECE_BYTES];

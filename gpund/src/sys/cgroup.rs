@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gpun_node::phase::Usage;
 
-use crate::sys::{Sys, ensure_dir, ensure_dirs, gone_is_fine, raw};
+use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found, raw};
 
 /// In v2, the subgroup into which a job's own processes move once one of its steps has a memory limit or a container.
 pub const BESIDE: &str = "beside_steps";
@@ -144,7 +144,7 @@ impl Cgroups {
     }
 
     /// Returns the controllers among `wanted` that the machine lacks.
-    pub(crate) fn lacking(&self, sys: &dyn Sys, wanted: &[&'static str]) -> Vec<&'static str> {
+    pub(crate) fn missing_controllers(&self, sys: &dyn Sys, wanted: &[&'static str]) -> Vec<&'static str> {
         wanted.iter().copied().filter(|controller| !self.has_controller(sys, controller)).collect()
     }
 
@@ -256,7 +256,7 @@ impl Cgroups {
             return Err(io::Error::other("the kernel's memory controller is not mounted"));
         };
         if self.is_v2() {
-            self.make_room_below(sys, job)?;
+            self.allow_limits_below(sys, job)?;
             sys.write(&self.folder("memory", job).unwrap_or_default().join("cgroup.subtree_control"), b"+memory")?;
         }
         sys.write(&folder.join(self.memory_limit_file()), bytes.to_string().as_bytes())
@@ -264,7 +264,7 @@ impl Cgroups {
 
     /// Allows limits on the groups below a job's. v2 refuses them while the parent group has processes, so the job's
     /// own move into [`BESIDE`]. Does nothing in v1.
-    pub(crate) fn make_room_below(&self, sys: &dyn Sys, job: &str) -> io::Result<()> {
+    pub(crate) fn allow_limits_below(&self, sys: &dyn Sys, job: &str) -> io::Result<()> {
         if !self.is_v2() {
             return Ok(());
         }
@@ -276,7 +276,7 @@ impl Cgroups {
     }
 
     /// Moves the job's own processes for which `belongs` returns true into `group`, in the controller's hierarchy.
-    pub(crate) fn gather(
+    pub(crate) fn move_into_group(
         &self,
         sys: &dyn Sys,
         controller: &str,
@@ -433,7 +433,7 @@ impl Cgroups {
     /// Removes a group that is empty, which is the usual case when a job ends. Returns false if it has, or just had,
     /// processes or subgroups.
     pub fn remove_idle(&self, sys: &dyn Sys, group: &str) -> bool {
-        self.folders(group).iter().all(|folder| gone_is_fine(sys.remove_dir(folder)).is_ok())
+        self.folders(group).iter().all(|folder| ignore_not_found(sys.remove_dir(folder)).is_ok())
     }
 
     /// Removes a group and its descendants, which must have no processes. Tries every hierarchy, and returns the first
@@ -528,13 +528,13 @@ fn remove_with_retries(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
 }
 
 fn remove_recursively(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
-    match gone_is_fine(sys.remove_dir(folder)) {
+    match ignore_not_found(sys.remove_dir(folder)) {
         // Most groups have no subgroups, so the folder is listed only after a failure.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTEMPTY)) => {
             for child in children(sys, folder) {
                 remove_recursively(sys, &child)?;
             }
-            gone_is_fine(sys.remove_dir(folder))
+            ignore_not_found(sys.remove_dir(folder))
         }
         other => other,
     }
@@ -577,7 +577,7 @@ fn parse_octal(digits: &[u8]) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::record::Record;
+    use crate::sys::record::RecordingSys;
 
     /// Long enough that only a hang reaches it.
     const HANG: Duration = Duration::from_secs(120);
@@ -627,19 +627,19 @@ mod tests {
 
     #[test]
     fn usage_and_oom_are_read_in_both_versions() {
-        let v1 = Record::with(&[
+        let v1 = RecordingSys::with(&[
             ("/sys/fs/cgroup/memory/j/memory.max_usage_in_bytes", "2097152\n"),
             ("/sys/fs/cgroup/cpu,cpuacct/j/cpuacct.usage_user", "1500000\n"),
             ("/sys/fs/cgroup/cpu,cpuacct/j/cpuacct.usage_sys", "999\n"),
             ("/sys/fs/cgroup/memory/j/memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n"),
         ]);
-        let v2 = Record::with(&[
+        let v2 = RecordingSys::with(&[
             ("/sys/fs/cgroup/j/memory.peak", "2097152\n"),
             ("/sys/fs/cgroup/j/cpu.stat", "usage_usec 1510\nuser_usec 1500\nsystem_usec 0\nnr_periods 0\n"),
             ("/sys/fs/cgroup/j/memory.events", "low 0\nhigh 0\nmax 9\noom 4\noom_kill 3\noom_group_kill 0\n"),
         ]);
         let full = Usage { max_rss_kib: 2048, user_us: 1500, sys_us: 0, gpu: None };
-        let none = Record::default();
+        let none = RecordingSys::default();
         let rows = [
             (V1, &v1, full, 3),
             (V2, &v2, full, 3),
@@ -655,7 +655,7 @@ mod tests {
 
     #[test]
     fn all_are_frozen_killed_and_thawed_in_version_1() {
-        let sys = Record::with(&[
+        let sys = RecordingSys::with(&[
             ("/sys/fs/cgroup/memory/j/cgroup.procs", "11\n12\n"),
             ("/sys/fs/cgroup/memory/j/step_0/cgroup.procs", "13\n"),
             ("/sys/fs/cgroup/freezer/j/cgroup.procs", "11\n"),
@@ -678,19 +678,19 @@ mod tests {
             (V2, false, "write /sys/fs/cgroup/j/cgroup.freeze 0"),
         ];
         for (mounts, on, want) in rows {
-            let sys = Record::with(&[
+            let sys = RecordingSys::with(&[
                 ("/sys/fs/cgroup/freezer/j/freezer.state", "THAWED\n"),
                 ("/sys/fs/cgroup/j/cgroup.freeze", "0\n"),
             ]);
             Cgroups::parse(mounts).freeze(&sys, "/j", on).unwrap();
             assert_eq!(*sys.acts.borrow(), [want]);
         }
-        assert!(Cgroups::parse("").freeze(&Record::default(), "/j", true).is_err());
+        assert!(Cgroups::parse("").freeze(&RecordingSys::default(), "/j", true).is_err());
     }
 
     #[test]
     fn a_steps_memory_is_limited_beside_the_jobs_processes() {
-        let sys = Record::with(&[("/sys/fs/cgroup/j/cgroup.procs", "11\n"), ("/sys/fs/cgroup/j/step_0/x", "")]);
+        let sys = RecordingSys::with(&[("/sys/fs/cgroup/j/cgroup.procs", "11\n"), ("/sys/fs/cgroup/j/step_0/x", "")]);
         Cgroups::parse(V2).limit_memory(&sys, "/j", "/j/step_0", 4096).unwrap();
         let mut acts = sys.acts.borrow().clone();
         // The double never moves a process, so the move is repeated.
@@ -704,17 +704,17 @@ mod tests {
                 "write /sys/fs/cgroup/j/step_0/memory.max 4096",
             ]
         );
-        let sys = Record::with(&[("/sys/fs/cgroup/j/beside_steps/cgroup.procs", "")]);
+        let sys = RecordingSys::with(&[("/sys/fs/cgroup/j/beside_steps/cgroup.procs", "")]);
         Cgroups::parse(V2).adopt(&sys, "/j", 12).unwrap();
         assert_eq!(*sys.acts.borrow(), ["write /sys/fs/cgroup/j/beside_steps/cgroup.procs 12"]);
-        let sys = Record::default();
+        let sys = RecordingSys::default();
         Cgroups::parse(V1).limit_memory(&sys, "/j", "/j/step_0", 4096).unwrap();
         assert_eq!(*sys.acts.borrow(), ["write /sys/fs/cgroup/memory/j/step_0/memory.limit_in_bytes 4096"]);
     }
 
     #[test]
     fn what_does_not_die_is_named() {
-        let stubborn = Record::with(&[("/sys/fs/cgroup/j/cgroup.procs", "11\n")]);
+        let stubborn = RecordingSys::with(&[("/sys/fs/cgroup/j/cgroup.procs", "11\n")]);
         *stubborn.fail.borrow_mut() = Some(("kill -9".into(), libc::EPERM));
         let error = Cgroups::parse(V2).kill(&stubborn, "/j", Duration::from_millis(5)).unwrap_err();
         assert_eq!(error.to_string(), "processes do not die: 11");
@@ -723,7 +723,8 @@ mod tests {
 
     #[test]
     fn groups_are_removed_from_the_inside_out() {
-        let sys = Record::with(&[("/sys/fs/cgroup/j/step_0/cgroup.procs", ""), ("/sys/fs/cgroup/j/cgroup.procs", "")]);
+        let sys =
+            RecordingSys::with(&[("/sys/fs/cgroup/j/step_0/cgroup.procs", ""), ("/sys/fs/cgroup/j/cgroup.procs", "")]);
         // A group with groups in it is busy.
         *sys.fail.borrow_mut() = Some(("rmdir /sys/fs/cgroup/j".into(), libc::EBUSY));
         assert!(Cgroups::parse(V2).remove(&sys, "/j").is_err(), "everything is busy");
@@ -750,7 +751,8 @@ mod tests {
         for (mounts, own, expected) in rows {
             assert_eq!(Cgroups::parse(mounts).service_mount(own), expected.map(Path::new), "{own}");
         }
-        let sys = Record::with(&[("/proc/self/cgroup", "0::/system.slice/gpund.service\n"), ("/sys/fs/cgroup/x", "")]);
+        let sys =
+            RecordingSys::with(&[("/proc/self/cgroup", "0::/system.slice/gpund.service\n"), ("/sys/fs/cgroup/x", "")]);
         Cgroups::parse(V2).leave_service(&sys, "/n1").unwrap();
         let expected = ["mkdir /sys/fs/cgroup/n1/shims 755", "write /sys/fs/cgroup/n1/shims/cgroup.procs 0"];
         assert_eq!(*sys.acts.borrow(), expected);

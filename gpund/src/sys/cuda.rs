@@ -108,7 +108,7 @@ impl Cuda {
     /// Loads libcuda from the driver that is installed below `root`.
     pub fn load(root: &Path) -> io::Result<Self> {
         // SAFETY: this is the driver's library, whose initialisers are meant to run in any process.
-        match unsafe { Library::new(library(root, "libcuda.so.1")) } {
+        match unsafe { Library::new(library_path(root, "libcuda.so.1")) } {
             Ok(library) => Ok(Self(ManuallyDrop::new(library))),
             Err(error) => Err(io::Error::other(format!("CUDA cannot be loaded: {error}"))),
         }
@@ -259,7 +259,7 @@ pub(crate) fn raw_uuid(text: &str) -> io::Result<[u8; 16]> {
 }
 
 /// Returns the folder of the libcuda that this process has loaded, with all links resolved.
-pub(crate) fn folder() -> Option<PathBuf> {
+pub(crate) fn loaded_library_folder() -> Option<PathBuf> {
     let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
     let line = maps.lines().find(|line| line.contains("/libcuda.so"))?;
     Some(Path::new(&line[line.find('/')?..]).parent()?.to_owned())
@@ -292,7 +292,7 @@ pub(crate) fn mig_ids(instance: &nvml_wrapper::Device<'_>) -> io::Result<(u32, u
 
 /// Returns the path from which to load one of NVIDIA's libraries. For the machine's own `/` that is the bare name,
 /// which the dynamic linker resolves.
-pub(crate) fn library(root: &Path, name: &str) -> PathBuf {
+pub(crate) fn library_path(root: &Path, name: &str) -> PathBuf {
     if root == Path::new("/") {
         return name.into();
     }

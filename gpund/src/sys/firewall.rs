@@ -13,11 +13,11 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use gpun_core::lending::Opening;
+use gpun_core::lending::SealedAccess;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
 use serde::{Deserialize, Serialize};
 
-use super::{program, slot};
+use super::{find_program, slot};
 
 /// Private, shared, link-local, benchmarking, multicast and reserved addresses.
 const PRIVATE_RANGES: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16, \
@@ -78,7 +78,7 @@ fn table_name(uid: u32) -> String {
 }
 
 /// Returns a script for `nft` that replaces the table in one step.
-fn rules(uid: u32, machine: &MachineNetwork, opening: &Opening) -> String {
+fn rules(uid: u32, machine: &MachineNetwork, opening: &SealedAccess) -> String {
     let name = table_name(uid);
     let guest_rules: String = guest_rules(machine, opening).iter().map(|rule| format!("    {rule}\n")).collect();
     // The first line makes the table if it is missing, so that deleting it cannot fail.
@@ -104,7 +104,7 @@ table inet {name} {{
 
 /// Returns the rules for the guests' packets. The first that matches decides, and a packet that matches none is
 /// refused.
-fn guest_rules(machine: &MachineNetwork, opening: &Opening) -> Vec<String> {
+fn guest_rules(machine: &MachineNetwork, opening: &SealedAccess) -> Vec<String> {
     let mut rules = Vec::new();
     for (bits, prefix_length) in &opening.ranges {
         let address = Ipv4Addr::from(*bits);
@@ -170,7 +170,7 @@ fn generation() -> io::Result<u32> {
 
 /// Runs a script with `nft` and returns its output.
 fn run_nft(script: &str) -> io::Result<String> {
-    let mut command = Command::new(program("nft").ok_or_else(|| io::Error::other("nftables is not installed"))?);
+    let mut command = Command::new(find_program("nft").ok_or_else(|| io::Error::other("nftables is not installed"))?);
     let mut child =
         command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
@@ -188,7 +188,7 @@ fn run_nft(script: &str) -> io::Result<String> {
 /// have changed. While the machine's firewall is unchanged, this costs only a few system calls.
 ///
 /// `read_opening` returns what the owner has opened. It is called while the node's folder is locked.
-pub fn ensure(node_dir: &Path, read_opening: impl Fn() -> io::Result<Opening>) -> io::Result<()> {
+pub fn ensure(node_dir: &Path, read_opening: impl Fn() -> io::Result<SealedAccess>) -> io::Result<()> {
     let uid = slot::of_network(node_dir);
     let name = table_name(uid);
     let record_path = node_dir.join(APPLIED_RULES_FILE);
@@ -238,7 +238,7 @@ mod tests {
             subnets: [Subnet { address: [203, 0, 113, 0].into(), prefix_length: 24 }].into(),
             resolvers: [[127, 0, 0, 53].into()].into(),
         };
-        let verdicts = |reach: &Opening| {
+        let verdicts = |reach: &SealedAccess| {
             let rules = rules(7, &machine, reach);
             let guests =
                 rules.split("chain guests {").nth(1).unwrap().lines().map(str::trim).filter(|line| line.len() > 1);
@@ -254,7 +254,7 @@ mod tests {
             "meta nfproto ipv4 fib daddr type unicast accept",
             "goto closed",
         ];
-        assert_eq!(verdicts(&Opening { ranges, ..Opening::default() }), right);
-        assert_eq!(verdicts(&Opening { no_network: true, ..Opening::default() }), ["goto closed"]);
+        assert_eq!(verdicts(&SealedAccess { ranges, ..SealedAccess::default() }), right);
+        assert_eq!(verdicts(&SealedAccess { no_network: true, ..SealedAccess::default() }), ["goto closed"]);
     }
 }

@@ -38,7 +38,7 @@ use device::Device;
 use identity::Identity;
 
 pub use confine::reset_cpu_affinity;
-pub use gpun_proto::file::gone_is_fine;
+pub use gpun_proto::file::ignore_not_found;
 pub use linux::{Linux, OWNED_LAYERS, wait_for_orders};
 pub use raw::{
     ProcessHandle, ReapedChild, as_user, become_session_leader, become_subreaper, child_signal_fd, has_xattr, reap,
@@ -47,6 +47,9 @@ pub use raw::{
 
 #[doc(hidden)]
 pub use self::{AttachPoint as Place, FileKind as Kind, ProcessHandle as Held, ReapedChild as Reaped};
+
+#[doc(hidden)]
+pub use self::ignore_not_found as gone_is_fine;
 
 /// The uid and gid of a new file or folder. With `None` it belongs to this process.
 pub type Owner = Option<(u32, u32)>;
@@ -255,7 +258,7 @@ pub fn behind_links(sys: &dyn Sys, path: &Path) -> PathBuf {
 }
 
 /// Finds a program in the system's usual folders. `PATH` is ignored.
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
     usual.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.is_file())
 }

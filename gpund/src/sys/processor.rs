@@ -87,7 +87,7 @@ const RELEVANT_FEATURES: [&str; 75] = [
 ];
 
 /// Returns the features that all of this machine's processors have, sorted.
-pub fn found() -> Vec<String> {
+pub fn features() -> Vec<String> {
     static FOUND: LazyLock<Vec<String>> =
         LazyLock::new(|| common_features(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
     FOUND.clone()

@@ -14,10 +14,13 @@ use super::device::Device;
 use super::identity::Identity;
 use super::{AttachPoint, FileKind, Overlay, Owner, Sys};
 
+#[doc(hidden)]
+pub use self::RecordingSys as Record;
+
 /// Records operations as lines of text. Reads are answered from `files`, in which a folder also exists if anything
 /// below it does.
 #[derive(Default)]
-pub struct Record {
+pub struct RecordingSys {
     /// The content of each file, and `None` for each folder.
     pub files: RefCell<BTreeMap<PathBuf, Option<Vec<u8>>>>,
     /// The operations that would change something, in order.
@@ -36,7 +39,7 @@ pub struct Record {
     pub killed: RefCell<Vec<i32>>,
 }
 
-impl Record {
+impl RecordingSys {
     /// Returns a double that has these files, each given as path and content.
     pub fn with(files: &[(&str, &str)]) -> Self {
         let record = Self::default();
@@ -59,7 +62,7 @@ impl Record {
     }
 }
 
-impl Sys for Record {
+impl Sys for RecordingSys {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let bytes = self.files.borrow().get(path).cloned().flatten().ok_or(io::ErrorKind::NotFound)?;
         // A killed process has no command line any more.

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{gone_is_fine, raw};
+use super::{ignore_not_found, raw};
 
 #[doc(hidden)]
 pub use self::DiskUsage as Amount;
@@ -22,8 +22,8 @@ pub use self::DiskUsage as Amount;
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => {}
-        Ok(_) => return gone_is_fine(fs::remove_file(path)),
-        Err(error) => return gone_is_fine(Err(error)),
+        Ok(_) => return ignore_not_found(fs::remove_file(path)),
+        Err(error) => return ignore_not_found(Err(error)),
     }
     let top = OpenFolder::open(path)?;
     let mut remover = Remover { top: &top, salt: RandomState::new().hash_one(0), folders_moved: 0 };
@@ -40,7 +40,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
         if !has_removed_any {
             return match first_error {
                 Some(error) => Err(error),
-                None => gone_is_fine(fs::remove_dir(path)),
+                None => ignore_not_found(fs::remove_dir(path)),
             };
         }
     }

@@ -8,7 +8,7 @@ use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitSta
 use std::sync::{Arc, Weak};
 
 use gpun_init::door;
-use gpun_ssh::flow::{PIECE, QueueReader, send};
+use gpun_ssh::flow::{QueueReader, READ_BYTES, send};
 use nix::unistd::Pid;
 use russh::ChannelWriteHalf;
 use russh::server::{Handle, Msg};
@@ -145,7 +145,9 @@ async fn carry_pipes(
 ) -> io::Result<ExitStatus> {
     let mut stdin = pipe::Sender::from_owned_fd(pipes.stdin.into())?;
     // The input has a task of its own, so that the program gets all of it even after the client has closed the channel.
-    tokio::spawn(async move { tokio::io::copy_buf(&mut BufReader::with_capacity(PIECE, input), &mut stdin).await });
+    tokio::spawn(
+        async move { tokio::io::copy_buf(&mut BufReader::with_capacity(READ_BYTES, input), &mut stdin).await },
+    );
     let stdout = send(pipe::Receiver::from_owned_fd(pipes.stdout.into())?, output, false);
     let stderr = send(pipe::Receiver::from_owned_fd(pipes.stderr.into())?, output, true);
     let ((), (), status) = tokio::try_join!(stdout, stderr, exited)?;
@@ -169,7 +171,7 @@ async fn forward_screen(
     output: &ChannelWriteHalf<Msg>,
     exited: impl Future<Output = io::Result<ExitStatus>>,
 ) -> io::Result<ExitStatus> {
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; READ_BYTES];
     let mut exited = std::pin::pin!(exited);
     let status = loop {
         tokio::select! {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
-use gpun_ssh::flow::Flow;
+use gpun_ssh::flow::FlowControl;
 use nix::unistd::Pid;
 use russh::server::{Auth, ChannelOpenHandle, Handler, Msg, Session, VerifiedPublicKey};
 use russh::{ChannelId, Error, Pty, Sig};
@@ -21,7 +21,7 @@ use crate::terminal::Terminal;
 
 pub struct Connection {
     login: Arc<LoginEnvironment>,
-    flow: Flow,
+    flow: FlowControl,
     /// The session channels on which no program runs yet.
     pending: HashMap<ChannelId, PendingChannel>,
     terminals: HashMap<ChannelId, Weak<Terminal>>,
@@ -37,7 +37,7 @@ impl Connection {
     pub fn new(login: Arc<LoginEnvironment>) -> Self {
         Self {
             login,
-            flow: Flow::default(),
+            flow: FlowControl::default(),
             pending: HashMap::new(),
             terminals: HashMap::new(),
             programs: HashMap::new(),

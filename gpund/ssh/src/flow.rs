@@ -21,10 +21,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// The window of a channel whose reader keeps up, in bytes.
-pub const WINDOW: u32 = 2 << 20;
+pub const WINDOW_BYTES: u32 = 2 << 20;
 
 /// The most bytes that are read from a stream at once.
-pub const PIECE: usize = 64 << 10;
+pub const READ_BYTES: usize = 64 << 10;
 
 /// The window of a channel whose reader is behind. It is the smallest that russh still reopens.
 const TRICKLE_WINDOW: u32 = 2;
@@ -49,7 +49,7 @@ const STDERR_CODE: u32 = 1;
 ///
 /// Room is counted by semaphores that have one permit for each free byte.
 #[derive(Clone)]
-pub struct Flow {
+pub struct FlowControl {
     connection_room: Arc<Semaphore>,
     channel_rooms: Arc<Mutex<HashMap<ChannelId, Arc<Semaphore>>>>,
 }
@@ -98,13 +98,13 @@ impl QueueWriter {
     }
 }
 
-impl Default for Flow {
+impl Default for FlowControl {
     fn default() -> Self {
         Self { connection_room: new_room(), channel_rooms: Arc::default() }
     }
 }
 
-impl Flow {
+impl FlowControl {
     fn channel_rooms(&self) -> MutexGuard<'_, HashMap<ChannelId, Arc<Semaphore>>> {
         self.channel_rooms.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,7 +138,7 @@ impl Flow {
         let (stream_reader, mut stream_writer) = tokio::io::split(stream);
         let (input, closed) = self.read(output.id(), channel_reader);
         let to_stream = async {
-            let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(PIECE, input), &mut stream_writer).await;
+            let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(READ_BYTES, input), &mut stream_writer).await;
             let _ = stream_writer.shutdown().await;
         };
         let to_channel = async {
@@ -159,7 +159,7 @@ impl Flow {
 
     /// Returns the size to which a channel's window is reopened. Call it from russh's `adjust_window`.
     pub fn window(&self, id: ChannelId) -> u32 {
-        if self.is_behind(id) { TRICKLE_WINDOW } else { WINDOW }
+        if self.is_behind(id) { TRICKLE_WINDOW } else { WINDOW_BYTES }
     }
 
     /// Waits briefly if the channel is being slowed down, so that its tiny packets do not keep both ends busy. Await it
@@ -177,6 +177,9 @@ pub trait ChannelSide: From<(ChannelId, ChannelMsg)> + Send + Sync + 'static {}
 #[doc(hidden)]
 pub use ChannelSide as Side;
 
+#[doc(hidden)]
+pub use self::{FlowControl as Flow, READ_BYTES as PIECE, WINDOW_BYTES as WINDOW};
+
 impl ChannelSide for russh::server::Msg {}
 
 impl ChannelSide for russh::client::Msg {}
@@ -189,7 +192,7 @@ pub async fn send(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        buffer.reserve(PIECE);
+        buffer.reserve(READ_BYTES);
         if from.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
@@ -206,7 +209,7 @@ pub fn read_ahead(mut from: impl AsyncRead + Unpin + Send + 'static) -> QueueRea
     tokio::spawn(async move {
         let mut buffer = BytesMut::new();
         while !writer.pieces.is_closed() {
-            buffer.reserve(PIECE);
+            buffer.reserve(READ_BYTES);
             let Ok(1..) = from.read_buf(&mut buffer).await else { break };
             writer.push(buffer.split().freeze()).await;
         }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-use gpun_ssh::flow::Flow;
+use gpun_ssh::flow::FlowControl;
 use russh::server::{ChannelOpenHandle, Handle, Msg};
 use russh::{Channel, ChannelOpenFailure};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -39,7 +39,7 @@ pub async fn connect(host: String, port: u32) -> io::Result<TcpStream> {
 /// Accepts the client's request for a channel if `connecting` succeeds, and then carries the stream. Rejects it
 /// otherwise.
 pub fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
-    flow: &Flow,
+    flow: &FlowControl,
     channel: Channel<Msg>,
     reply: ChannelOpenHandle,
     connecting: impl Future<Output = io::Result<S>> + Send + 'static,
@@ -70,7 +70,7 @@ pub struct ForwardingListener {
 impl ForwardingListener {
     /// Listens on loopback, whatever `address` the client has named. Also returns the port, which the kernel picks if
     /// it is 0.
-    pub async fn on_port(flow: Flow, client: Handle, address: String, port: u32) -> io::Result<(Self, u32)> {
+    pub async fn on_port(flow: FlowControl, client: Handle, address: String, port: u32) -> io::Result<(Self, u32)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, u16::try_from(port).map_err(io::Error::other)?)).await?;
         let port = u32::from(listener.local_addr()?.port());
         let task = tokio::spawn(async move {
@@ -87,7 +87,7 @@ impl ForwardingListener {
     }
 
     /// Listens on a Unix socket at `path`. A socket there on which nobody listens is replaced.
-    pub fn on_socket(flow: Flow, client: Handle, path: &Path, peer: SocketPeer) -> io::Result<Self> {
+    pub fn on_socket(flow: FlowControl, client: Handle, path: &Path, peer: SocketPeer) -> io::Result<Self> {
         let is_left_over = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket())
             && std::os::unix::net::UnixStream::connect(path).is_err();
         if is_left_over {

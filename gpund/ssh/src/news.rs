@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use gpun_init::door::{self, Stay};
+use gpun_init::door::{self, JobStay};
 
 use crate::{node_file, terminal};
 
@@ -20,17 +20,17 @@ fn read_node_file(name: &str) -> String {
     fs::read_to_string(node_file(name)).unwrap_or_default()
 }
 
-fn read_stay() -> Option<Stay> {
-    Stay::decode(&read_node_file(door::STAY))
+fn read_stay() -> Option<JobStay> {
+    JobStay::decode(&read_node_file(door::STAY))
 }
 
 /// Returns the text that a login shell begins with.
 pub fn greeting() -> String {
     let mut text = match read_stay() {
-        Some(Stay { job, node, end: Some((_, local_end)) }) => {
+        Some(JobStay { job, node, end: Some((_, local_end)) }) => {
             format!("Job {job} runs on {node} until {local_end}. For more time: gpun extend {job} 1h\n")
         }
-        Some(Stay { job, node, end: None }) => format!("Job {job} runs on {node}, without a time limit.\n"),
+        Some(JobStay { job, node, end: None }) => format!("Job {job} runs on {node}, without a time limit.\n"),
         None => String::new(),
     };
     text.extend(NOTICE_FILES.map(read_node_file));
@@ -62,7 +62,7 @@ impl Announcer {
     }
 
     /// Takes the current state, and returns the text that is new since the last call.
-    fn advance(&mut self, notices: [String; 2], stay: Option<Stay>, now_s: u64) -> String {
+    fn advance(&mut self, notices: [String; 2], stay: Option<JobStay>, now_s: u64) -> String {
         let mut text = String::new();
         for (current, previous) in notices.iter().zip(&self.notices) {
             text.push_str(current.strip_prefix(previous.as_str()).unwrap_or(current));
@@ -78,7 +78,7 @@ impl Announcer {
     }
 
     /// Returns a warning if the remaining time has fallen to another of [`WARNINGS_S`]. An extension rearms them.
-    fn time_warning(&mut self, stay: Stay, now_s: u64) -> Option<String> {
+    fn time_warning(&mut self, stay: JobStay, now_s: u64) -> Option<String> {
         let reached_before_s = self.reached_s.take();
         let (end_s, local_end) = stay.end?;
         let left_s = end_s.saturating_sub(now_s);
@@ -114,7 +114,7 @@ mod tests {
             ("new\n", "a\nb\n", None, 4991, String::new()),
         ];
         for (notice, ended, end_s, now_s, expected) in rows {
-            let stay = Stay { job: 7, node: "n1".to_owned(), end: end_s.map(|at_s| (at_s, "17:12".to_owned())) };
+            let stay = JobStay { job: 7, node: "n1".to_owned(), end: end_s.map(|at_s| (at_s, "17:12".to_owned())) };
             assert_eq!(
                 announcer.advance([notice, ended].map(str::to_owned), Some(stay), now_s),
                 expected,

@@ -44,7 +44,7 @@ pub async fn serve() -> io::Result<()> {
     let config = Arc::new(Config {
         keys: vec![host_key().ok_or_else(|| io::Error::other("it was given no host key"))?],
         inactivity_timeout: None,
-        window_size: flow::WINDOW,
+        window_size: flow::WINDOW_BYTES,
         auth_rejection_time: Duration::ZERO,
         ..Config::default()
     });

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use gpun_core::command::{Ended, JobEvent, JobReport};
+use gpun_core::command::{JobEvent, JobReport, PartEndReport};
 use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{EndCause, EndOrder, SignalOrder};
 use gpun_core::node::Inventory;
@@ -18,8 +18,8 @@ use gpun_core::{Attempt, JobId, TimeLimit, TimeMs};
 use gpun_proto::folders::BADGE_FILE;
 use gpun_proto::known::{Node, NodeStream};
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, node_link_server, to_node};
-use gpun_proto::trust::{Authority, Badge, Key, Role, Tls, Who};
-use gpund::launcher::Site;
+use gpun_proto::trust::{Authority, Badge, MachineIdentity, MachineKey, Role, Tls};
+use gpund::launcher::NodeSettings;
 use gpund::shim::recover::{self, NodePlaces};
 use gpund::sys::Linux;
 use nix::sys::signal::{Signal, kill};
@@ -241,11 +241,11 @@ impl Controller {
         });
     }
 
-    pub fn ended(&self, job: u32) -> Ended {
+    pub fn ended(&self, job: u32) -> PartEndReport {
         self.ended_attempt(job, 1)
     }
 
-    pub fn ended_attempt(&self, job: u32, attempt: u32) -> Ended {
+    pub fn ended_attempt(&self, job: u32, attempt: u32) -> PartEndReport {
         let mut ended = None;
         until(&format!("job {job}.{attempt} ended"), || {
             ended = self.reports(job, attempt).into_iter().find_map(|event| match event {
@@ -309,8 +309,8 @@ impl node_link_server::NodeLink for Service {
 }
 
 fn badge(authority: &Authority, role: Role, name: &str) -> Badge {
-    let key = Key::new().unwrap();
-    let who = Who { role, name: name.to_owned(), key: key.public().unwrap() };
+    let key = MachineKey::new().unwrap();
+    let who = MachineIdentity { role, name: name.to_owned(), key: key.public().unwrap() };
     key.certified(authority.public(), authority.certify(&who).unwrap().to_vec())
 }
 
@@ -451,8 +451,8 @@ impl Cluster {
         Wanted { job, launch }
     }
 
-    fn site(&self) -> Site {
-        Site {
+    fn site(&self) -> NodeSettings {
+        NodeSettings {
             apart: false,
             image_cache: None,
             node_name: "n1".into(),

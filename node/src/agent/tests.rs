@@ -769,12 +769,12 @@ fn a_job_that_was_warned_leaves_although_the_machine_is_lent_again() {
 
 #[test]
 fn a_job_that_stays_ends_by_itself_unless_it_was_warned() {
-    use gpun_core::command::EndedHow;
+    use gpun_core::command::EndKind;
 
     use crate::phase::{ExitKind, ExitRecord};
 
     for (warned_ms, how) in
-        [(None, EndedHow::Exited), (Some(80_000), EndedHow::Exited), (Some(91_000), EndedHow::Released)]
+        [(None, EndKind::Exited), (Some(80_000), EndKind::Exited), (Some(91_000), EndKind::Released)]
     {
         let mut held = at(RUNNING);
         held.done = Sent { released_ms: Some(90_000), unsaved: true, warned_ms, ..Sent::default() };

@@ -4,7 +4,7 @@
 //!
 //! A call that a busy controller turned away is retried for a few seconds. If the cluster has other controllers, so is a
 //! call that reached no leader, and one whose connection broke if it is harmless to do twice. Otherwise the error is
-//! returned, and [`Quick::is_in_doubt`] tells the caller to find out what became of it.
+//! returned, and [`BlockingClient::is_in_doubt`] tells the caller to find out what became of it.
 
 mod call;
 mod connection;
@@ -28,7 +28,10 @@ use connection::{Connection, WaitLimits, first_readable};
 pub use error::{CallError, denial, refusal};
 pub use tonic::Code;
 
-/// Most calls of [`Quick::acts`] in progress at a time. This is fewer than the streams that servers allow.
+#[doc(hidden)]
+pub use self::BlockingClient as Quick;
+
+/// Most calls of [`BlockingClient::acts`] in progress at a time. This is fewer than the streams that servers allow.
 const IN_FLIGHT_MAX: usize = 100;
 /// How long a call is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +46,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(8);
 const STAND_IN_WAIT: Duration = Duration::from_secs(3);
 
 /// A blocking connection to the controller on this machine.
-pub struct Quick {
+pub struct BlockingClient {
     /// The stream's read timeout is the longest wait for each part of an answer.
     stream: UnixStream,
     /// The socket to reconnect to. `None` if the client was created from a stream.
@@ -55,7 +58,7 @@ pub struct Quick {
     is_in_doubt: bool,
 }
 
-impl fmt::Debug for Quick {
+impl fmt::Debug for BlockingClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Quick").field("socket", &self.socket).finish_non_exhaustive()
     }
@@ -70,7 +73,7 @@ enum Repetition {
     Unsafe,
 }
 
-impl Quick {
+impl BlockingClient {
     /// Connects to the controller behind a Unix socket. If that one is not running or stays silent, connects to another
     /// controller of the cluster on this machine.
     pub fn connect(socket: &Path) -> Result<Self, CallError> {
@@ -301,7 +304,7 @@ macro_rules! unary {
     };
 }
 
-impl Quick {
+impl BlockingClient {
     unary!(
         /// Submits a job.
         submit, "Submit", SubmitRequest, SubmitReply

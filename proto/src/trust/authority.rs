@@ -18,7 +18,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, Der, TrustAnchor};
 
-use super::{Key, Role, Tls, Who, file, wire::TrustedKeys};
+use super::{MachineIdentity, MachineKey, Role, Tls, file, wire::TrustedKeys};
 
 /// Most former keys that are kept. A machine that has missed more changes of the key must join again.
 const FORMER_KEYS_MAX: usize = 8;
@@ -205,8 +205,8 @@ impl Authority {
 
     /// Returns a TLS configuration for the controller `name`, with a newly generated key of its own.
     pub fn controller(&self, name: &str) -> io::Result<Tls> {
-        let own = Key::new()?;
-        let who = Who { role: Role::Controller, name: name.to_owned(), key: own.public()? };
+        let own = MachineKey::new()?;
+        let who = MachineIdentity { role: Role::Controller, name: name.to_owned(), key: own.public()? };
         let newest = self.next.as_ref().unwrap_or(&self.key);
         let mut chain = vec![newest.sign(&machine_params(&who)?, &who.key)?];
         // Each older key certifies the newest, for machines that trust only the older one.
@@ -223,7 +223,7 @@ impl Authority {
     }
 
     /// Issues a certificate for a machine. Fails if its name cannot be encoded in one.
-    pub fn certify(&self, who: &Who) -> io::Result<CertificateDer<'static>> {
+    pub fn certify(&self, who: &MachineIdentity) -> io::Result<CertificateDer<'static>> {
         self.key.sign(&machine_params(who)?, &who.key)
     }
 }
@@ -235,7 +235,7 @@ fn issuer_params() -> CertificateParams {
     params
 }
 
-fn machine_params(who: &Who) -> io::Result<CertificateParams> {
+fn machine_params(who: &MachineIdentity) -> io::Result<CertificateParams> {
     let mut params = base_params();
     params.subject_alt_names = vec![SanType::URI(identity_uri(who.role, &who.name).try_into().map_err(invalid_name)?)];
     if who.role == Role::Controller {

@@ -12,9 +12,9 @@ use super::{
 };
 
 /// A machine's own key, before anybody has certified it.
-pub struct Key(KeyPair);
+pub struct MachineKey(KeyPair);
 
-impl Key {
+impl MachineKey {
     /// Generates a key.
     pub fn new() -> io::Result<Self> {
         KeyPair::generate_for(&PKCS_ED25519).map(Self).map_err(io::Error::other)

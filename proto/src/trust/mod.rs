@@ -12,15 +12,20 @@ mod file;
 mod wire;
 
 pub use authority::{Authority, PublicKey};
-pub use badge::{Badge, Key};
+pub use badge::{Badge, MachineKey};
 pub use gpun_core::machine::Role;
-pub use wire::{Far, Peer, Purpose, Tls, carry, carry_until, reach};
+pub use wire::{Peer, Purpose, RemoteStream, Tls, bridge, carry_until, dial_to_join};
 
 pub(crate) use wire::dial_blocking;
 
+#[doc(hidden)]
+pub use self::{
+    MachineIdentity as Who, MachineKey as Key, RemoteStream as Far, bridge as carry, dial_to_join as reach,
+};
+
 /// The machine that a certificate identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Who {
+pub struct MachineIdentity {
     pub role: Role,
     /// The name under which the machine was admitted. For a node, this is the node's name.
     pub name: String,

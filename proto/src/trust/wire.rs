@@ -21,14 +21,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::EndEntityCert;
 
 use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
-use super::{PublicKey, Role, Who};
+use super::{MachineIdentity, PublicKey, Role};
 use crate::step::enable_keepalive;
 
 /// How long connecting and the TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to another machine.
-pub type Far = TlsStream<TcpStream>;
+pub type RemoteStream = TlsStream<TcpStream>;
 
 /// The purpose of a connection. It is agreed on in the handshake, by ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Purpose {
 pub struct Peer {
     pub purpose: Purpose,
     /// `None` if the peer has shown no valid certificate, which is allowed only for [`Purpose::Join`].
-    pub who: Option<Who>,
+    pub who: Option<MachineIdentity>,
 }
 
 /// The cluster's keys whose certificates a machine accepts.
@@ -116,7 +116,7 @@ impl ServerSide {
 
     /// Returns the identity in a chain that the handshake has accepted. Returns `None` for a controller's certificate
     /// from a former key.
-    fn identify(&self, chain: &[CertificateDer<'_>]) -> Option<Who> {
+    fn identify(&self, chain: &[CertificateDer<'_>]) -> Option<MachineIdentity> {
         let (own, intermediates) = chain.split_first()?;
         let who = identity_in(own)?;
         if who.role == Role::Controller {
@@ -184,7 +184,7 @@ impl Tls {
     }
 
     /// Dials a controller. Fails with `PermissionDenied` if the server is not a controller of this cluster.
-    pub async fn dial(&self, address: &str, purpose: Purpose) -> io::Result<Far> {
+    pub async fn dial(&self, address: &str, purpose: Purpose) -> io::Result<RemoteStream> {
         let mut config = ClientConfig::clone(&self.0.borrow().client);
         config.alpn_protocols = vec![purpose.alpn_name().to_vec()];
         let name = ServerName::try_from(CONTROLLER_DNS_NAME).map_err(io::Error::other)?;
@@ -203,7 +203,7 @@ impl Tls {
 
     /// Performs the server's side of the handshake, and identifies the peer. Fails if the peer's purpose is unknown, or
     /// if it does not belong to the cluster and is not asking to join.
-    pub async fn welcome(&self, stream: TcpStream) -> io::Result<(Far, Peer)> {
+    pub async fn welcome(&self, stream: TcpStream) -> io::Result<(RemoteStream, Peer)> {
         let server = self.0.borrow().server.clone();
         let server = server.ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
         stream.set_nodelay(true)?;
@@ -221,13 +221,13 @@ impl Tls {
 }
 
 /// Returns the identity in a certificate, which must have been verified already.
-fn identity_in(certificate: &CertificateDer<'_>) -> Option<Who> {
+fn identity_in(certificate: &CertificateDer<'_>) -> Option<MachineIdentity> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let (role, name) = certificate.valid_uri_names().find_map(parse_uri)?;
     let info = certificate.subject_public_key_info();
     // The encoded information ends with the 32 bytes of the Ed25519 key.
     let key = PublicKey(*info.last_chunk()?);
-    Some(Who { role, name: name.to_owned(), key })
+    Some(MachineIdentity { role, name: name.to_owned(), key })
 }
 
 /// Replaces rustls's error about an invalid certificate with one that a user understands.
@@ -245,11 +245,11 @@ async fn within_handshake_timeout<T>(handshake: impl Future<Output = io::Result<
 }
 
 /// Returns a local stream that is connected to `far`, for code and processes that know no TLS. A task copies the bytes.
-pub fn carry(far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<UnixStream> {
+pub fn bridge(far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<UnixStream> {
     carry_until(far, std::future::pending())
 }
 
-/// Works like [`carry`], but breaks the connection when `end` completes.
+/// Works like [`bridge`], but breaks the connection when `end` completes.
 pub fn carry_until(
     mut far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     end: impl Future<Output = ()> + Send + 'static,
@@ -266,12 +266,15 @@ pub fn carry_until(
 }
 
 /// Dials a controller in order to join, for a program that knows neither TLS nor tokio. A thread copies the bytes.
-pub fn reach(cluster: PublicKey, address: &str, wait: Duration) -> io::Result<StdStream> {
+pub fn dial_to_join(cluster: PublicKey, address: &str, wait: Duration) -> io::Result<StdStream> {
     dial_blocking(Tls::stranger(cluster)?.dial(address, Purpose::Join), wait)
 }
 
 /// Runs `dial` on a runtime of its own, and returns a blocking local stream to the peer. A thread copies the bytes.
-pub(crate) fn dial_blocking(dial: impl Future<Output = io::Result<Far>>, wait: Duration) -> io::Result<StdStream> {
+pub(crate) fn dial_blocking(
+    dial: impl Future<Output = io::Result<RemoteStream>>,
+    wait: Duration,
+) -> io::Result<StdStream> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut far = runtime.block_on(async { timeout(wait, dial).await? })?;
     let (near, ours) = StdStream::pair()?;
@@ -291,15 +294,15 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::{Authority, Badge, Key};
+    use super::super::{Authority, Badge, MachineKey};
     use super::*;
 
     /// This timeout is reached only if a test hangs.
     const HANG: Duration = Duration::from_secs(120);
 
-    fn badge(authority: &Authority, role: Role, name: &str) -> (Badge, Who) {
-        let key = Key::new().unwrap();
-        let who = Who { role, name: name.to_owned(), key: key.public().unwrap() };
+    fn badge(authority: &Authority, role: Role, name: &str) -> (Badge, MachineIdentity) {
+        let key = MachineKey::new().unwrap();
+        let who = MachineIdentity { role, name: name.to_owned(), key: key.public().unwrap() };
         let certificate = authority.certify(&who).unwrap();
         (key.certified(authority.public(), certificate.to_vec()), who)
     }
@@ -315,7 +318,7 @@ mod tests {
         };
         let visit = async {
             let mut heard = String::new();
-            carry(dials.dial(&address, purpose).await?)?.read_to_string(&mut heard).await?;
+            bridge(dials.dial(&address, purpose).await?)?.read_to_string(&mut heard).await?;
             io::Result::Ok(heard)
         };
         let (visited, answered) = tokio::join!(visit, answer);
@@ -370,8 +373,8 @@ mod tests {
             assert_eq!(met.is_ok(), is_near, "{dials} dials {answers}: {met:?}");
         }
         // The holder of a leaked first key may trust the second, but cannot pass as a controller.
-        let leaked = Key::new().unwrap();
-        let who = Who { role: Role::Controller, name: "1".to_owned(), key: leaked.public().unwrap() };
+        let leaked = MachineKey::new().unwrap();
+        let who = MachineIdentity { role: Role::Controller, name: "1".to_owned(), key: leaked.public().unwrap() };
         let leaked = leaked.certified(second.public(), first.certify(&who).unwrap().to_vec()).tls().unwrap();
         meet(leaked, controller(2), Purpose::Peer).await.unwrap_err();
 
@@ -396,12 +399,12 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         runtime.spawn(async move {
             let (stream, _) = controller.welcome(listener.accept().await.unwrap().0).await.unwrap();
-            let mut stream = carry(stream).unwrap();
+            let mut stream = bridge(stream).unwrap();
             let mut said = vec![0; 100_000];
             stream.read_exact(&mut said).await.unwrap();
             stream.write_all(&said).await.unwrap();
         });
-        let mut stream = reach(authority.public(), &address, HANG).unwrap();
+        let mut stream = dial_to_join(authority.public(), &address, HANG).unwrap();
         io::Write::write_all(&mut stream, &[7; 100_000]).unwrap();
         let mut heard = Vec::new();
         io::Read::read_to_end(&mut stream, &mut heard).unwrap();

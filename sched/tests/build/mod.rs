@@ -2,10 +2,10 @@
 
 use gpun_core::{
     Command, Digest, Entry, IndexSet, JobId, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
-    accounting::{Change, Fairshare, QosChange, RuleChange, change::Place},
+    accounting::{AssociationChange, Change, Fairshare, QosChange, change::AssociationKey},
     checkpoint::Checkpoint,
     command::{
-        Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, NodeChange, Placement, Submit,
+        Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobReport, NodeChange, PartEndReport, Placement, Submit,
     },
     job::{ExitStatus, Job, Owner, Usage},
     mirror::Discard,
@@ -133,13 +133,16 @@ impl Cluster {
         let (description, organization) = (String::new(), String::new());
         let add = Change::AddAccount { name: name.into(), description, organization, parent: parent.map(Into::into) };
         let shares_at = |user: Option<String>, shares| Change::ChangeAssociation {
-            place: Place { account: name.into(), user, partition: None },
-            change: Box::new(RuleChange { fairshare: Some(Fairshare::Shares(shares)), ..RuleChange::default() }),
+            place: AssociationKey { account: name.into(), user, partition: None },
+            change: Box::new(AssociationChange {
+                fairshare: Some(Fairshare::Shares(shares)),
+                ..AssociationChange::default()
+            }),
         };
         let mut changes = vec![Change::Found, add, shares_at(None, shares)];
         for (uid, shares) in users {
             let user = format!("u{uid}");
-            let place = Place { account: name.into(), user: Some(user.clone()), partition: None };
+            let place = AssociationKey { account: name.into(), user: Some(user.clone()), partition: None };
             changes.extend([Change::AddUser { name: user.clone(), uid: Some(*uid) }, Change::AddAssociation { place }]);
             changes.push(shares_at(Some(user), *shares));
         }
@@ -167,7 +170,7 @@ impl Cluster {
     }
 
     pub fn end(&mut self, job: JobId) {
-        self.end_as(job, EndedHow::Exited, None);
+        self.end_as(job, EndKind::Exited, None);
     }
 
     /// Ends the job with a checkpoint from a processor that can do this.
@@ -186,13 +189,13 @@ impl Cluster {
             gpus: None,
             took_ms: None,
         };
-        self.end_as(job, EndedHow::Released, Some(checkpoint));
+        self.end_as(job, EndKind::Released, Some(checkpoint));
     }
 
-    pub fn end_as(&mut self, job: JobId, how: EndedHow, checkpoint: Option<Checkpoint>) {
+    pub fn end_as(&mut self, job: JobId, how: EndKind, checkpoint: Option<Checkpoint>) {
         let (node, attempt) = self.place_of(job);
         let exit = ExitStatus::default();
-        let ended = Ended {
+        let ended = PartEndReport {
             at: self.now,
             how,
             exit,

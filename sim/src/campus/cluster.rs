@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     Command, Digest, RequestId, TimeLimit,
-    accounting::{Change, Limit, Rule, RuleChange, Tres, change::Place, limit::LimitEdit},
-    checkpoint::Wanted,
+    accounting::{AssociationChange, Change, Limit, Rule, Tres, change::AssociationKey, limit::LimitEdit},
+    checkpoint::CheckpointOptions,
     command::{Act, Blob, Identity, Submit},
-    gpu::{Gpu, Model},
+    gpu::{Gpu, GpuModel},
     job::Owner,
     layout::GPU,
     node::{GresInventory, Inventory},
@@ -16,7 +16,7 @@ use gpun_core::{
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
-use super::{Arm, Campus, Machine, Work};
+use super::{Arm, Campus, CampusJob, Machine};
 
 /// Builds the commands for a campus in one arm.
 pub(super) struct CommandBuilder<'a> {
@@ -76,7 +76,7 @@ impl<'a> CommandBuilder<'a> {
         let members: BTreeSet<(&str, u32)> =
             self.campus.work.iter().map(|work| (work.lab.as_str(), self.uid(work))).collect();
         for (lab, uid) in members {
-            let place = Place { account: lab.to_owned(), user: Some(user_name(uid)), partition: None };
+            let place = AssociationKey { account: lab.to_owned(), user: Some(user_name(uid)), partition: None };
             changes.push(Change::AddAssociation { place });
         }
         for (lab, max_gpus) in &self.campus.max_gpus {
@@ -87,12 +87,12 @@ impl<'a> CommandBuilder<'a> {
         changes
     }
 
-    fn uid(&self, work: &Work) -> u32 {
+    fn uid(&self, work: &CampusJob) -> u32 {
         self.uids.get(work.user.as_str()).copied().unwrap_or_default()
     }
 
     /// Returns the command that submits `work`. `number` makes its request id unique.
-    pub fn submit(&self, number: usize, work: &Work) -> Command {
+    pub fn submit(&self, number: usize, work: &CampusJob) -> Command {
         let fits_one_node =
             self.campus.machines.iter().any(|machine| machine.cpus >= work.cpus && machine.gpus >= work.gpus);
         let gpus =
@@ -107,7 +107,8 @@ impl<'a> CommandBuilder<'a> {
             gres: gres.into_iter().collect(),
             gres_total: gres_total.into_iter().collect(),
             time_limit: work.limit_s.map(TimeLimit::Seconds),
-            checkpoint: (self.arm != Arm::Gpunion).then(|| Wanted { by_itself: true, ..Wanted::default() }),
+            checkpoint: (self.arm != Arm::Gpunion)
+                .then(|| CheckpointOptions { by_itself: true, ..CheckpointOptions::default() }),
             ..JobSpec::default()
         };
         let uid = self.uid(work);
@@ -130,8 +131,8 @@ fn gpu_limit(lab: &str, max_gpus: u32) -> Change {
     let limit = Limit { rule: Rule::GrpTres, tres: Some(Tres::Gres { name: GPU.to_owned(), kind: None }) };
     let limits = vec![LimitEdit { limit, value: Some(max_gpus.into()) }];
     Change::ChangeAssociation {
-        place: Place { account: lab.to_owned(), user: None, partition: None },
-        change: Box::new(RuleChange { limits, ..RuleChange::default() }),
+        place: AssociationKey { account: lab.to_owned(), user: None, partition: None },
+        change: Box::new(AssociationChange { limits, ..AssociationChange::default() }),
     }
 }
 
@@ -143,7 +144,7 @@ fn user_name(uid: u32) -> String {
 impl Machine {
     /// Returns the inventory with which the machine registers.
     pub fn inventory(&self) -> Inventory {
-        let gpu = Gpu { model: Model { name: self.gpu.clone(), ..Model::default() }, ..Gpu::default() };
+        let gpu = Gpu { model: GpuModel { name: self.gpu.clone(), ..GpuModel::default() }, ..Gpu::default() };
         let gres = (self.gpus > 0).then(|| GresInventory {
             name: GPU.to_owned(),
             kind: None,

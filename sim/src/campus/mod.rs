@@ -7,9 +7,12 @@ mod cluster;
 mod host;
 mod run;
 
-use gpun_core::{MemoryMib, history::Record};
+use gpun_core::{MemoryMib, history::AttemptRecord};
 
-use crate::{invariant::Broken, message::Ms};
+use crate::{invariant::Violation, message::Ms};
+
+#[doc(hidden)]
+pub use self::{CampusJob as Work, CampusOutcome as Outcome};
 
 /// A machine of the campus.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -37,7 +40,7 @@ pub struct Absence {
 
 /// A job of the load.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Work {
+pub struct CampusJob {
     pub submitted: Ms,
     pub user: String,
     pub lab: String,
@@ -61,7 +64,7 @@ pub struct Work {
 pub struct Campus {
     pub machines: Vec<Machine>,
     /// The jobs, in the order of their submission.
-    pub work: Vec<Work>,
+    pub work: Vec<CampusJob>,
     /// The labs that have a limit, each with the most GPUs that its running jobs may have.
     pub max_gpus: Vec<(String, u32)>,
     /// The length of the simulated period.
@@ -85,7 +88,7 @@ pub enum Arm {
 
 /// The results of a run that the records of its jobs do not show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Outcome {
+pub struct CampusOutcome {
     /// Jobs that no machine could ever run.
     pub refused: u64,
     /// Interactive sessions that were asked for.
@@ -106,8 +109,8 @@ pub struct Outcome {
 pub fn run(
     campus: &Campus,
     arm: Arm,
-    on_record: &mut dyn FnMut(Record),
+    on_record: &mut dyn FnMut(AttemptRecord),
     progress: &mut dyn FnMut(Ms),
-) -> Result<Outcome, Broken> {
+) -> Result<CampusOutcome, Violation> {
     run::CampusRun::new(campus, arm, on_record).finish(progress)
 }

@@ -9,7 +9,7 @@ use gpun_control::{self as control, Leader, Now, StreamId};
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome as CommandOutcome, State, TimeMs,
     command::{Act, ENTRY_VERSION, Identity, JobRef},
-    history::{self, Record},
+    history::{self, AttemptRecord},
     job::JobState,
     mirror::{MirrorSink, Table, decode},
     node::Inventory,
@@ -22,13 +22,13 @@ use gpun_node::{
 use gpun_sched::{Plan, PlanLimits};
 
 use super::{
-    Arm, Campus, Machine, Outcome, Work,
+    Arm, Campus, CampusJob, CampusOutcome, Machine,
     cluster::CommandBuilder,
     host::{Host, Launch},
 };
 use crate::{
     START,
-    invariant::{Broken, limits, promises::Promises},
+    invariant::{Violation, limits, promises::Promises},
     message::Ms,
     node::eviction_notice,
 };
@@ -57,7 +57,7 @@ enum CampusEvent {
 }
 
 /// A mirror that passes history records to a callback and stores nothing.
-struct RecordSink<'a>(&'a mut dyn FnMut(Record));
+struct RecordSink<'a>(&'a mut dyn FnMut(AttemptRecord));
 
 impl MirrorSink for RecordSink<'_> {
     fn put(&mut self, table: Table, _: &[u8], value: Vec<u8>) {
@@ -87,8 +87,8 @@ pub(super) struct CampusRun<'a> {
     promises: Promises,
     /// The machines whose power is on. Node ids follow the order of the machines.
     hosts: BTreeMap<NodeId, Host>,
-    work: BTreeMap<JobId, &'a Work>,
-    outcome: Outcome,
+    work: BTreeMap<JobId, &'a CampusJob>,
+    outcome: CampusOutcome,
 }
 
 fn node_of(machine: usize) -> NodeId {
@@ -96,7 +96,7 @@ fn node_of(machine: usize) -> NodeId {
 }
 
 impl<'a> CampusRun<'a> {
-    pub fn new(campus: &'a Campus, arm: Arm, on_record: &'a mut dyn FnMut(Record)) -> Self {
+    pub fn new(campus: &'a Campus, arm: Arm, on_record: &'a mut dyn FnMut(AttemptRecord)) -> Self {
         let mut agenda = BTreeSet::from([(TICK, CampusEvent::Tick)]);
         agenda.extend(campus.work.iter().enumerate().map(|(at, work)| (work.submitted, CampusEvent::Submitted(at))));
         for (machine, Machine { absences, .. }) in campus.machines.iter().enumerate() {
@@ -120,15 +120,15 @@ impl<'a> CampusRun<'a> {
             promises: Promises::default(),
             hosts: BTreeMap::new(),
             work: BTreeMap::new(),
-            outcome: Outcome::default(),
+            outcome: CampusOutcome::default(),
         }
     }
 
     /// Runs to the end of the period.
-    pub fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<Outcome, Broken> {
+    pub fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<CampusOutcome, Violation> {
         for outcome in self.apply(self.commands.set_up()) {
             if let CommandOutcome::Refused(why) = outcome {
-                return Err(Broken::new("the campus can be set up", why.to_string()));
+                return Err(Violation::new("the campus can be set up", why.to_string()));
             }
         }
         while self.now < self.campus.length {
@@ -148,9 +148,14 @@ impl<'a> CampusRun<'a> {
         }
         for job in self.state.jobs().filter(|job| !job.is_over()) {
             let view = history::view(&self.state, job);
-            (self.records.0)(Record { view, end: history::AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 });
+            (self.records.0)(AttemptRecord {
+                view,
+                end: history::AttemptEnd::WithJob,
+                steps: Vec::new(),
+                step_places: 0,
+            });
         }
-        Ok(Outcome { promises: self.promises.made, ..self.outcome })
+        Ok(CampusOutcome { promises: self.promises.made, ..self.outcome })
     }
 
     fn wall(&self) -> TimeMs {
@@ -242,7 +247,7 @@ impl<'a> CampusRun<'a> {
     }
 
     /// Lets the leader and the nodes act until neither has anything left to do at this time.
-    fn settle(&mut self) -> Result<(), Broken> {
+    fn settle(&mut self) -> Result<(), Violation> {
         let now = self.now;
         loop {
             while let Some(act) = self.acts.pop_front() {
@@ -258,7 +263,7 @@ impl<'a> CampusRun<'a> {
         }
     }
 
-    fn carry_out(&mut self, act: control::Act) -> Result<(), Broken> {
+    fn carry_out(&mut self, act: control::Act) -> Result<(), Violation> {
         match act {
             control::Act::Propose(command) => {
                 self.apply(vec![*command]);
@@ -279,7 +284,7 @@ impl<'a> CampusRun<'a> {
     }
 
     /// Makes a plan, applies its placements, and checks the limits and the promises.
-    fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Broken> {
+    fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Violation> {
         let last = std::mem::take(&mut self.last_plan);
         let last = if self.campus.forgets_promises { Plan::default() } else { last };
         let mut plan =

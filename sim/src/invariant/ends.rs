@@ -3,7 +3,7 @@
 use gpun_core::job::{Job, JobState, Reason};
 use gpun_node::{agent::Key, phase::ExitKind};
 
-use super::Broken;
+use super::Violation;
 use crate::{message::Ms, world::World};
 
 /// The largest error that a recorded run time may have.
@@ -20,14 +20,14 @@ pub fn witness(world: &mut World) {
 }
 
 /// Checks the recorded end and run time of every job against what really happened.
-pub fn are_true(world: &World) -> Result<(), Broken> {
+pub fn are_true(world: &World) -> Result<(), Violation> {
     let name = "ends are true";
-    let history = world.controller.mirror.history().map_err(|how| Broken::new(name, how))?;
+    let history = world.controller.mirror.history().map_err(|how| Violation::new(name, how))?;
     let state = world.controller.state.jobs().map(|job| (**job).clone());
     // Allocations are left out, because their clients decide how they end.
     for job in state.chain(history).filter(|job| job.spec.client.is_none()) {
-        check_end(world, &job).map_err(|how| Broken::new(name, how))?;
-        check_run_time(world, &job).map_err(|how| Broken::new(name, how))?;
+        check_end(world, &job).map_err(|how| Violation::new(name, how))?;
+        check_run_time(world, &job).map_err(|how| Violation::new(name, how))?;
     }
     Ok(())
 }

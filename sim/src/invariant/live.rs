@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use gpun_core::JobId;
 
-use super::Broken;
+use super::Violation;
 use crate::world::World;
 
 /// Checks that no two attempts of a job run at the same time. Nodes without a daemon are exempt, as they cannot freeze
 /// anything.
-pub fn only_one(world: &World) -> Result<(), Broken> {
+pub fn only_one(world: &World) -> Result<(), Violation> {
     let mut live: BTreeMap<JobId, (usize, u32)> = BTreeMap::new();
     for (at, node) in world.nodes.iter().enumerate().filter(|(_, node)| node.daemon) {
         for (key, _) in node.processes.iter().filter(|(_, process)| process.is_live(world.now)) {
@@ -17,7 +17,7 @@ pub fn only_one(world: &World) -> Result<(), Broken> {
                 && attempt != key.attempt.0
             {
                 let how = format!("{key} runs on node {at}, and attempt {attempt} on node {other}");
-                return Err(Broken::new("never two live runs", how));
+                return Err(Violation::new("never two live runs", how));
             }
         }
     }

@@ -32,22 +32,25 @@ use gpun_node::{agent::Key, phase::ExitKind};
 
 use crate::{message::Ms, world::World};
 
+#[doc(hidden)]
+pub use self::Violation as Broken;
+
 /// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct Violation {
     /// The name of the invariant.
     pub name: &'static str,
     /// A description of the violation.
     pub how: String,
 }
 
-impl Broken {
+impl Violation {
     pub fn new(name: &'static str, how: impl Into<String>) -> Self {
         Self { name, how: how.into() }
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\" does not hold: {}", self.name, self.how)
     }
@@ -115,7 +118,7 @@ impl Witness {
 }
 
 /// Checks the invariants that must hold after every event, and returns the first violation.
-pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
+pub fn after_each_event(world: &mut World) -> Result<(), Violation> {
     launches::once(world)?;
     live::only_one(world)?;
     owner::has_his_machine(world)?;
@@ -127,7 +130,7 @@ pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
 }
 
 /// Checks the invariants that must hold after every log entry, and returns the first violation.
-pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
+pub fn after_each_entry(world: &mut World) -> Result<(), Violation> {
     soundness::holds(world)?;
     resources::witness(world);
     apart::has_only_sealed_jobs(world)?;
@@ -136,7 +139,7 @@ pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
 }
 
 /// Checks the invariants that must hold at the end of a run, and returns the first violation.
-pub fn at_the_end(world: &mut World) -> Result<(), Broken> {
+pub fn at_the_end(world: &mut World) -> Result<(), Violation> {
     replicas::mirror_holds_the_state(world)?;
     acknowledged::all_exist(world)?;
     ends::are_true(world)?;

@@ -5,20 +5,20 @@
 
 use gpun_node::agent::Key;
 
-use super::Broken;
+use super::Violation;
 use crate::{message::Ms, world::World};
 
 /// How long a node that is in contact may take to end an attempt that is no longer desired.
 const END_TIMEOUT: Ms = 20_000;
 
 /// Checks that only nodes that were marked down have orphans, and that none keeps one for long while it is in contact.
-pub fn only_for_a_while(world: &mut World) -> Result<(), Broken> {
+pub fn only_for_a_while(world: &mut World) -> Result<(), Violation> {
     let orphans = find_orphans(world);
     world.witness.orphans.retain(|orphan, _| orphans.contains(orphan));
     for (at, key) in orphans {
         if !world.witness.given_up.contains_key(&at) {
             let how = format!("{key} runs on node {at}, which was never given up, and the controller does not know");
-            return Err(Broken::new("the controller knows what runs", how));
+            return Err(Violation::new("the controller knows what runs", how));
         }
         let attached = world.is_attached(at);
         let since = world.witness.orphans.entry((at, key)).or_insert(world.now);
@@ -27,7 +27,7 @@ pub fn only_for_a_while(world: &mut World) -> Result<(), Broken> {
         }
         if world.now - *since > END_TIMEOUT {
             let how = format!("{key} still runs on node {at}, which is in contact and was told otherwise");
-            return Err(Broken::new("what is not wanted ends", how));
+            return Err(Violation::new("what is not wanted ends", how));
         }
     }
     Ok(())

@@ -3,14 +3,14 @@
 use gpun_core::State;
 use gpun_node::agent::Key;
 
-use super::Broken;
+use super::Violation;
 use crate::{message::Ms, world::World};
 
 /// How long a node that is in contact may take to end its part. SIGKILL follows SIGTERM after at most 20 seconds.
 const END_TIMEOUT: Ms = 40_000;
 
 /// Checks that every node that is in contact ends its part soon after the job was ordered to end.
-pub fn end_with_their_job(world: &mut World) -> Result<(), Broken> {
+pub fn end_with_their_job(world: &mut World) -> Result<(), Violation> {
     let state = &world.controller.state;
     let mut ending = Vec::new();
     for (at, node) in world.nodes.iter().enumerate() {
@@ -25,7 +25,7 @@ pub fn end_with_their_job(world: &mut World) -> Result<(), Broken> {
         }
         if world.now - *since > END_TIMEOUT {
             let how = format!("{key} still runs on node {at}, which is in contact, though the job was to end");
-            return Err(Broken::new("all nodes end a job", how));
+            return Err(Violation::new("all nodes end a job", how));
         }
     }
     Ok(())

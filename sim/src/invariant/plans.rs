@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 use gpun_core::{State, TimeMs};
 use gpun_sched::{Plan, PlanLimits};
 
-use super::Broken;
+use super::Violation;
 
 /// Checks that planning again, without a previous plan, produces `plan`.
-pub fn same_again(state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
+pub fn same_again(state: &State, now: TimeMs, plan: &Plan) -> Result<(), Violation> {
     same_after(&Plan::default(), state, now, plan)
 }
 
 /// Checks that planning again after `last` produces `plan`.
-pub fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
+pub fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Violation> {
     let again =
         gpun_sched::plan_after(last, &state.clone(), now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
     if again == *plan {
         Ok(())
     } else {
-        Err(Broken::new("plans are the same again", format!("{plan:?} and {again:?}")))
+        Err(Violation::new("plans are the same again", format!("{plan:?} and {again:?}")))
     }
 }

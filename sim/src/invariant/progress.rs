@@ -2,11 +2,11 @@
 
 use gpun_sched::PlanLimits;
 
-use super::Broken;
+use super::Violation;
 use crate::world::World;
 
 /// Returns a violation that lists the jobs, nodes and clients that have not come to rest.
-pub fn still_open(world: &World) -> Broken {
+pub fn still_open(world: &World) -> Violation {
     let state = &world.controller.state;
     let plan = gpun_sched::plan(state, world.controller.wall(world.now), &PlanLimits::default());
     let open: Vec<String> = state
@@ -31,11 +31,11 @@ pub fn still_open(world: &World) -> Broken {
     let waiting = world.submissions.values().filter(|submission| submission.is_open()).count();
     let how =
         format!("jobs {open:?}; nodes {busy_nodes:?}; {waiting} clients wait; controller up: {}", world.controller.up);
-    Broken::new("everything comes to an end", how)
+    Violation::new("everything comes to an end", how)
 }
 
 /// Checks that every node is empty and that no job holds resources.
-pub fn nothing_is_left(world: &World) -> Result<(), Broken> {
+pub fn nothing_is_left(world: &World) -> Result<(), Violation> {
     let holds_resources = world.controller.state.jobs().any(|job| job.holds_resources());
     let has_leftovers = world.nodes.iter().any(|node| !node.is_empty());
     if holds_resources || has_leftovers { Err(still_open(world)) } else { Ok(()) }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use gpun_core::{Attempt, JobId, State, TimeMs, job::Reason};
 use gpun_sched::Plan;
 
-use super::Broken;
+use super::Violation;
 
 /// How many seconds a start may slip. A job that reaches its limit takes a moment to end, and so does the next plan to
 /// come.
@@ -31,14 +31,14 @@ impl Promises {
     /// Checks that `plan` expects every job with an open promise in time, and records the plan's new promises.
     ///
     /// The plan's placements must already be applied to `state`.
-    pub fn are_kept(&mut self, state: &State, plan: &Plan) -> Result<(), Broken> {
+    pub fn are_kept(&mut self, state: &State, plan: &Plan) -> Result<(), Violation> {
         self.open.retain(|(job, attempt), _| is_binding(state, plan, *job, *attempt));
         for ((job, _), promised) in &self.open {
             let expected = plan.verdicts.get(job).and_then(|verdict| verdict.start_estimate);
             if expected.is_none_or(|expected| expected > promised.plus_s(SLACK_S)) {
                 let how =
                     format!("job {job} was promised {promised:?}; at {:?} it is expected {expected:?}", plan.made_at);
-                return Err(Broken::new("a promise is never delayed", how));
+                return Err(Violation::new("a promise is never delayed", how));
             }
         }
         for (id, start) in &plan.promises {

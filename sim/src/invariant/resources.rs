@@ -3,11 +3,11 @@
 use gpun_core::IndexSet;
 use gpun_node::agent::Key;
 
-use super::Broken;
+use super::Violation;
 use crate::world::World;
 
 /// Checks that the containers of each node have disjoint CPUs, except those that a preemption has suspended.
-pub fn once_on_each_node(world: &World) -> Result<(), Broken> {
+pub fn once_on_each_node(world: &World) -> Result<(), Violation> {
     for node in &world.nodes {
         let mut taken = IndexSet::default();
         for (key, process) in node.processes.iter().filter(|(key, _)| !world.witness.lenders.contains(key)) {
@@ -15,7 +15,7 @@ pub fn once_on_each_node(world: &World) -> Result<(), Broken> {
                 let all: Vec<String> =
                     node.processes.iter().map(|(key, process)| format!("{key} on {:?}", process.cpus)).collect();
                 let how = format!("{key} shares a CPU of {}: {all:?}", node.name);
-                return Err(Broken::new("no CPU is given twice", how));
+                return Err(Violation::new("no CPU is given twice", how));
             }
             taken.insert_all(&process.cpus);
         }

@@ -12,7 +12,7 @@ use gpun_core::{
 use super::{AllocationClient, HEAL_TIME, Submission, World};
 use crate::{
     Break,
-    invariant::Broken,
+    invariant::Violation,
     load,
     message::{Event, Waiter},
 };
@@ -43,7 +43,7 @@ impl World {
     }
 
     /// Delivers a job id to a client, and checks that the client was never told another.
-    pub(super) fn acknowledge(&mut self, request: RequestId, job: JobId) -> Result<(), Broken> {
+    pub(super) fn acknowledge(&mut self, request: RequestId, job: JobId) -> Result<(), Violation> {
         let Some(submission) = self.submissions.get_mut(&request) else { return Ok(()) };
         match submission.acknowledged {
             None => {
@@ -51,7 +51,7 @@ impl World {
                 self.report.acknowledged += 1;
             }
             Some(before) if before == job => {}
-            Some(before) => return Err(Broken::new("acknowledged once", format!("{before} and then {job}"))),
+            Some(before) => return Err(Violation::new("acknowledged once", format!("{before} and then {job}"))),
         }
         Ok(())
     }
@@ -76,7 +76,7 @@ impl World {
 
     /// Lets the client of an allocation act. It holds the job and, as `srun`, creates its step; at last it finishes or
     /// dies.
-    pub(super) fn advance_client(&mut self, id: JobId) -> Result<(), Broken> {
+    pub(super) fn advance_client(&mut self, id: JobId) -> Result<(), Violation> {
         let Some(client) = self.clients.get(&id).copied().filter(|client| client.gone.is_none()) else { return Ok(()) };
         let job = self.controller.state.job(id).cloned();
         if job.as_ref().is_some_and(|job| !job.needs_client()) {

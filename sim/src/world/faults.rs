@@ -3,7 +3,7 @@
 use gpun_core::{
     Command, Digest,
     command::{Act, JobRef, NodeChange},
-    depot::News,
+    depot::DepotEvent,
     job::Hold,
     node::Liveness,
     spec::JobSpec,
@@ -12,13 +12,13 @@ use gpun_node::agent::Eviction;
 
 use super::World;
 use crate::{
-    invariant::Broken,
+    invariant::Violation,
     load,
     message::{Event, Fault, Session, Waiter},
 };
 
 impl World {
-    pub(super) fn inject_fault(&mut self, fault: Fault) -> Result<(), Broken> {
+    pub(super) fn inject_fault(&mut self, fault: Fault) -> Result<(), Violation> {
         self.report.faults += 1;
         match fault {
             Fault::Unplug(at, duration) => {
@@ -55,7 +55,9 @@ impl World {
                 }
             }
             Fault::Clock(off) => self.controller.clock_off = off,
-            Fault::Snapshot => self.controller.restart_replica().map_err(|what| Broken::new("replicas agree", what))?,
+            Fault::Snapshot => {
+                self.controller.restart_replica().map_err(|what| Violation::new("replicas agree", what))?
+            }
         }
         Ok(())
     }
@@ -74,7 +76,7 @@ impl World {
     }
 
     /// Ends all faults.
-    pub(super) fn heal(&mut self) -> Result<(), Broken> {
+    pub(super) fn heal(&mut self) -> Result<(), Violation> {
         self.controller.clock_off = 0;
         self.start_controller()?;
         for at in 0..self.nodes.len() {
@@ -95,12 +97,12 @@ impl World {
             }
         }
         acts.extend(state.reservations().map(|reservation| Act::DeleteReservation { name: reservation.name.clone() }));
-        acts.extend(state.undelivered().map(|job| Act::Depot(News::Delivered(job.id))));
+        acts.extend(state.undelivered().map(|job| Act::Depot(DepotEvent::Delivered(job.id))));
         for job in state.queue() {
             // This stands in for the delivery worker. Each task of a chained array waits for a new copy of the
             // workspace.
             if job.awaits_copy() {
-                acts.push(Act::Depot(News::Copied(job.id, Digest([1; 32]), 1)));
+                acts.push(Act::Depot(DepotEvent::Copied(job.id, Digest([1; 32]), 1)));
             }
             let jobs = JobRef { job: job.id, tasks: None, component: None };
             // A job that was submitted on hold was not checked against the cluster then.

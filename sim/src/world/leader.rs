@@ -11,18 +11,18 @@ use crate::{
     Break,
     controller::PendingPlan,
     dice::Dice,
-    invariant::{self, Broken},
+    invariant::{self, Violation},
     load,
     message::{Event, ToNode, Waiter},
 };
 
 impl World {
     /// Starts the controller, unless it is running.
-    pub(super) fn start_controller(&mut self) -> Result<(), Broken> {
+    pub(super) fn start_controller(&mut self) -> Result<(), Violation> {
         if self.controller.up {
             return Ok(());
         }
-        self.controller.start(self.now).map_err(|what| Broken::new("the mirror holds the state", what))?;
+        self.controller.start(self.now).map_err(|what| Violation::new("the mirror holds the state", what))?;
         let settings = load::settings(&mut Dice::new(self.plan.seed));
         let partitions = load::partitions(self.nodes.len(), self.plan.seed);
         self.propose(Command::Configure { settings: Box::new(settings), partitions }, Waiter::Nobody);
@@ -32,7 +32,7 @@ impl World {
     }
 
     /// Passes an event to the leader and carries out the resulting actions, as `gpunctld` does.
-    pub(super) fn notify_leader(&mut self, event: control::Event) -> Result<(), Broken> {
+    pub(super) fn notify_leader(&mut self, event: control::Event) -> Result<(), Violation> {
         let now = self.controller.clock(self.now);
         let is_applied = event == control::Event::Applied;
         if event == control::Event::Second && self.controller.state.now() <= now.wall {
@@ -53,7 +53,7 @@ impl World {
                 control::Act::NothingToPlan => {}
                 control::Act::Post => self.take_letters(),
                 control::Act::GiveUpPlan { number } => {
-                    return Err(Broken::new("plans end", format!("plan {number} was given up")));
+                    return Err(Violation::new("plans end", format!("plan {number} was given up")));
                 }
                 control::Act::Send { .. } if is_applied && self.plan.broken == Some(Break::SendsOnce) => {}
                 control::Act::Send { node, stream, document, launches } => {
@@ -88,7 +88,7 @@ impl World {
         life == self.controller.life && self.controller.up
     }
 
-    pub(super) fn wake_leader(&mut self, life: u64) -> Result<(), Broken> {
+    pub(super) fn wake_leader(&mut self, life: u64) -> Result<(), Violation> {
         if !self.is_running(life) {
             return Ok(());
         }
@@ -96,7 +96,7 @@ impl World {
     }
 
     /// Makes a plan that leaves out the jobs in `aside`, and queues the commits of its placements.
-    fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Broken> {
+    fn make_plan(&mut self, number: u64, aside: &BTreeSet<JobId>) -> Result<(), Violation> {
         let life = self.controller.life;
         let now = self.controller.wall(self.now);
         let state = &self.controller.state;
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Tells the leader that all placements of the pending plan are in the log.
-    pub(super) fn finish_plan(&mut self, life: u64) -> Result<(), Broken> {
+    pub(super) fn finish_plan(&mut self, life: u64) -> Result<(), Violation> {
         if !self.is_running(life) {
             return Ok(());
         }
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Lets a second pass for the leader, and after the faults calls the operator at intervals.
-    pub(super) fn tick(&mut self, life: u64) -> Result<(), Broken> {
+    pub(super) fn tick(&mut self, life: u64) -> Result<(), Violation> {
         if !self.is_running(life) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use gpun_core::{Command, NodeId, Outcome, node::Liveness};
 use super::World;
 use crate::{
     controller::NodeStream,
-    invariant::{self, Broken},
+    invariant::{self, Violation},
     message::{Event, ToNode, Waiter},
 };
 
@@ -20,7 +20,7 @@ impl World {
     }
 
     /// Applies a command, checks the invariants, and notifies the waiter and the leader.
-    pub(super) fn commit(&mut self, life: u64, command: Command, waits: Waiter) -> Result<(), Broken> {
+    pub(super) fn commit(&mut self, life: u64, command: Command, waits: Waiter) -> Result<(), Violation> {
         // A command is lost if it had not reached the disk when its proposer died.
         if !self.is_running(life) {
             return Ok(());
@@ -35,7 +35,7 @@ impl World {
             Command::CreateStep { new, .. } => Some(new.job),
             _ => None,
         };
-        let outcome = self.controller.apply(stamp, command).map_err(|what| Broken::new("replicas agree", what))?;
+        let outcome = self.controller.apply(stamp, command).map_err(|what| Violation::new("replicas agree", what))?;
         self.report.entries += 1;
         if let (Some(id), Outcome::StepMade { step, .. }) = (step_job, &outcome) {
             let restarts = self.controller.state.job(id).map_or(0, |job| job.restarts);
@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Passes the outcome of a command to the party that waits for it.
-    fn notify_waiter(&mut self, waits: Waiter, outcome: &Outcome) -> Result<(), Broken> {
+    fn notify_waiter(&mut self, waits: Waiter, outcome: &Outcome) -> Result<(), Violation> {
         match (waits, outcome) {
             (Waiter::Client(request), Outcome::Submitted { job }) => {
                 self.start_client(*job);

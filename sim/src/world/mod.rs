@@ -22,10 +22,10 @@ use gpun_control::HoldId;
 use gpun_core::{Command, JobId, RequestId, command::Submit};
 
 use crate::{
-    Failure, Plan, Report,
+    RunConfig, RunFailure, RunReport,
     controller::Controller,
     dice::Dice,
-    invariant::{self, Broken},
+    invariant::{self, Violation},
     load,
     message::{Event, Ms, Session, Waiter},
     node::SimNode,
@@ -81,7 +81,7 @@ pub struct AllocationClient {
 
 /// The whole state of a run.
 pub struct World {
-    pub plan: Plan,
+    pub plan: RunConfig,
     /// The current virtual time.
     pub now: Ms,
     pub controller: Controller,
@@ -107,12 +107,12 @@ pub struct World {
     turns: BTreeMap<usize, Ms>,
     /// The latest events, for the report of a failure.
     recent_events: VecDeque<(Ms, String)>,
-    report: Report,
+    report: RunReport,
 }
 
 impl World {
     /// Creates a world whose whole load and all faults are already queued.
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: RunConfig) -> Self {
         let mut dice = Dice::new(plan.seed);
         let count = dice.range(1, 5) as usize;
         let mut nodes = Vec::new();
@@ -141,7 +141,7 @@ impl World {
             cut_streams: BTreeSet::new(),
             turns: BTreeMap::new(),
             recent_events: VecDeque::new(),
-            report: Report { trace: FNV_OFFSET_BASIS, ..Report::default() },
+            report: RunReport { trace: FNV_OFFSET_BASIS, ..RunReport::default() },
         };
         world.schedule_scenario(count);
         world
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Runs until the cluster is at rest or an invariant is violated.
-    pub fn run(mut self) -> Result<Report, Box<Failure>> {
+    pub fn run(mut self) -> Result<RunReport, Box<RunFailure>> {
         while let Some(((when, _), event)) = self.queue.pop_first() {
             self.now = when;
             self.record_event(&event);
@@ -185,7 +185,7 @@ impl World {
         match invariant::at_the_end(&mut self) {
             Ok(()) => {
                 let moves = self.nodes.iter().map(|node| node.moves).sum();
-                Ok(Report { launches: self.witness.launches(), moves, ..self.report })
+                Ok(RunReport { launches: self.witness.launches(), moves, ..self.report })
             }
             Err(broken) => Err(self.failure(broken)),
         }
@@ -206,9 +206,9 @@ impl World {
         }
     }
 
-    fn failure(&self, broken: Broken) -> Box<Failure> {
+    fn failure(&self, broken: Violation) -> Box<RunFailure> {
         let last = self.recent_events.iter().map(|(when, text)| format!("{when:>9} {text}")).collect();
-        Box::new(Failure { what: format!("at {} ms: {broken}", self.now), last })
+        Box::new(RunFailure { what: format!("at {} ms: {broken}", self.now), last })
     }
 
     /// Returns true if every submission is answered, every job has ended, and the nodes have nothing left.
@@ -220,7 +220,7 @@ impl World {
             && self.nodes.iter().all(SimNode::is_empty)
     }
 
-    fn handle(&mut self, event: Event) -> Result<(), Broken> {
+    fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Submit(request) => self.send_submission(request),
             Event::SubmitArrives(request) => self.receive_submission(request),

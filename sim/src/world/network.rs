@@ -5,7 +5,7 @@ use gpun_core::Command;
 
 use super::{Direction, World};
 use crate::{
-    invariant::Broken,
+    invariant::Violation,
     message::{Event, FromNode, Ms, Session, ToNode, Waiter},
 };
 
@@ -42,7 +42,7 @@ impl World {
         at: usize,
         session: Session,
         message: FromNode,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         if !self.can_deliver(at, session) || !self.controller.up {
             self.cut_streams.insert(session);
             return Ok(());

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use gpun_proto::quick::Quick;
+use gpun_proto::quick::BlockingClient;
 use tempfile::TempDir;
 
 /// The length of a clock tick in `/proc/PID/stat`.
@@ -45,8 +45,8 @@ impl Cluster {
         output(Command::new(self.dir().join("bin").join(program)).args(arguments).env("GPUN_DIR", self.dir()))
     }
 
-    pub fn connect(&self) -> Result<Quick> {
-        Ok(Quick::connect(&self.dir().join(gpun_proto::CONTROLLER_SOCKET))?)
+    pub fn connect(&self) -> Result<BlockingClient> {
+        Ok(BlockingClient::connect(&self.dir().join(gpun_proto::CONTROLLER_SOCKET))?)
     }
 
     /// Returns the controller's folder in `/proc`.

@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use gpun_core::command::{ENTRY_VERSION, Ended, EndedHow, JobEvent, JobReport};
+use gpun_core::command::{ENTRY_VERSION, EndKind, JobEvent, JobReport, PartEndReport};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::node::Inventory;
 use gpun_core::{Attempt, JobId, MemoryMib, TimeMs};
 use gpun_proto::pb::{self, from_node, to_node};
-use gpun_proto::trust::{Key, PublicKey, Role, Tls};
+use gpun_proto::trust::{MachineKey, PublicKey, Role, Tls};
 use gpun_proto::{WIRE_VERSION, client, encode, folders};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
@@ -69,7 +69,7 @@ pub fn run(options: &Options) -> Result<()> {
     eprintln!("attaching {nodes} simulated nodes");
     let mut tasks = Vec::new();
     for number in 0..nodes {
-        let key = Key::new()?;
+        let key = MachineKey::new()?;
         let name = format!("simulated{number}");
         let role = Role::Submit.name().to_owned();
         let admitted = client.admit(&pb::AdmitRequest { name, role, key: key.public()?.0.to_vec() })?;
@@ -141,9 +141,9 @@ fn send(sender: &UnboundedSender<pb::FromNode>, message: from_node::Message) -> 
 /// Returns a message which reports that each launched job has started and exited with 0.
 fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
     let at = TimeMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64);
-    let ended = Ended {
+    let ended = PartEndReport {
         at,
-        how: EndedHow::Exited,
+        how: EndKind::Exited,
         exit: ExitStatus::default(),
         text: None,
         usage: Usage::default(),

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use gpun_compat::{
-    names::error::{self, Doing},
-    scontrol::update::{self, JobsMeant, Update},
+    names::error::{self, Operation},
+    scontrol::update::{self, JobSelection, Update},
     text::{array, hostlist, jobid},
 };
 use gpun_proto::{
@@ -15,7 +15,7 @@ use gpun_proto::{
         job::ArrayRole,
     },
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 
 use crate::{
@@ -63,8 +63,8 @@ impl JobAction {
         matches!(self, Self::Hold { .. } | Self::Release)
     }
 
-    fn doing(self) -> Doing {
-        if self.has_summary_line() { Doing::Change } else { Doing::Other }
+    fn doing(self) -> Operation {
+        if self.has_summary_line() { Operation::Change } else { Operation::Other }
     }
 }
 
@@ -132,7 +132,7 @@ fn fail_with_summary(action: JobAction, reason: &str) -> u8 {
 }
 
 /// Returns the jobs that a word names, such as `17`, `17,18_3`, `jobid=17` or `name=x`.
-fn resolve_word(client: &mut Quick, word: &str) -> Result<Vec<NamedJob>, ResolveError> {
+fn resolve_word(client: &mut BlockingClient, word: &str) -> Result<Vec<NamedJob>, ResolveError> {
     match word.split_once('=') {
         Some((key, name)) if key.to_ascii_lowercase().contains("name") => resolve_name(client, name),
         Some((key, ids)) if key.to_ascii_lowercase().starts_with("job") => parse_ids(ids),
@@ -144,7 +144,7 @@ fn parse_ids(ids: &str) -> Result<Vec<NamedJob>, ResolveError> {
     let mut jobs = Vec::new();
     for text in jobid::split(ids) {
         let Some(selector) = jobid::parse(text) else {
-            let reason = error::of(&Refusal::UnknownJob, Doing::Other);
+            let reason = error::of(&Refusal::UnknownJob, Operation::Other);
             complain(&format!("{reason} for job {ids}"));
             return Err(ResolveError::InvalidId(reason));
         };
@@ -154,7 +154,7 @@ fn parse_ids(ids: &str) -> Result<Vec<NamedJob>, ResolveError> {
 }
 
 /// Returns the jobs that have this name. An array counts as one job.
-fn resolve_name(client: &mut Quick, name: &str) -> Result<Vec<NamedJob>, ResolveError> {
+fn resolve_name(client: &mut BlockingClient, name: &str) -> Result<Vec<NamedJob>, ResolveError> {
     let request = pb::ListJobsRequest { names: vec![name.to_owned()], ..Default::default() };
     let listed = match controller::list_jobs(client, &request) {
         Ok(listed) => listed,
@@ -179,12 +179,12 @@ fn resolve_name(client: &mut Quick, name: &str) -> Result<Vec<NamedJob>, Resolve
 }
 
 /// Requests a change of one job. A failure is printed, and its reason is returned as the error.
-fn change_job(client: &mut Quick, job: &NamedJob, act: &Act, doing: Doing) -> Result<(), String> {
+fn change_job(client: &mut BlockingClient, job: &NamedJob, act: &Act, doing: Operation) -> Result<(), String> {
     let reason = match controller::act(client, act) {
         // Slurm says "Invalid user id" for another user's job, and "Access denied" for a change that only an
         // operator may make.
         Ok(Outcome::Refused(Refusal::AccessDenied)) if caller_owns(client, &job.jobs) => {
-            error::of(&Refusal::AccessDenied, Doing::Other)
+            error::of(&Refusal::AccessDenied, Operation::Other)
         }
         Ok(Outcome::Refused(refusal)) => error::of(&refusal, doing),
         Ok(_) => return Ok(()),
@@ -198,7 +198,7 @@ fn change_job(client: &mut Quick, job: &NamedJob, act: &Act, doing: Doing) -> Re
 }
 
 /// Returns the task list by which messages name a whole array, or `None` if `jobs` is not a whole array.
-fn array_tasks(client: &mut Quick, jobs: &JobRef) -> Option<String> {
+fn array_tasks(client: &mut BlockingClient, jobs: &JobRef) -> Option<String> {
     if jobs.tasks.is_some() {
         return None;
     }
@@ -242,9 +242,9 @@ pub fn update(words: &[String], out: &mut Out) -> u8 {
 }
 
 /// Requests a change of a node or a partition.
-fn request_update(client: &mut Quick, act: &Act) -> u8 {
+fn request_update(client: &mut BlockingClient, act: &Act) -> u8 {
     let reason = match controller::act(client, act) {
-        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Doing::Change),
+        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Operation::Change),
         Ok(_) => return 0,
         Err(error) => controller::error_message(&error),
     };
@@ -254,15 +254,15 @@ fn request_update(client: &mut Quick, act: &Act) -> u8 {
 
 /// Applies `change` to each job. `limit_delta_s` is added to each job's own time limit, for `TimeLimit+=` and `-=`.
 fn update_jobs(
-    client: &mut Quick,
-    jobs: &JobsMeant,
+    client: &mut BlockingClient,
+    jobs: &JobSelection,
     change: &JobChange,
     limit_delta_s: Option<i64>,
     out: &mut Out,
 ) -> u8 {
     let resolved = match jobs {
-        JobsMeant::Ids(ids) => parse_ids(ids),
-        JobsMeant::Named(name) => resolve_name(client, name),
+        JobSelection::Ids(ids) => parse_ids(ids),
+        JobSelection::Named(name) => resolve_name(client, name),
     };
     let Ok(jobs) = resolved else { return 1 };
     let mut status = 0;
@@ -277,7 +277,7 @@ fn update_jobs(
             job_change.time_limit = Some(limit);
         }
         let act = Act::UpdateJob { jobs: job.jobs.clone(), change: job_change };
-        if change_job(client, job, &act, Doing::Change).is_err() {
+        if change_job(client, job, &act, Operation::Change).is_err() {
             status = 1;
         } else if change.nodes_min.is_some() || change.node_list.is_some() {
             status = status.max(super::resize::write_scripts(client, &job.jobs, out));
@@ -286,7 +286,7 @@ fn update_jobs(
     status
 }
 
-fn caller_owns(client: &mut Quick, jobs: &JobRef) -> bool {
+fn caller_owns(client: &mut BlockingClient, jobs: &JobRef) -> bool {
     let own_uid = nix::unistd::Uid::effective().as_raw();
     let listed = controller::list_jobs(client, &controller::request_jobs([jobs]));
     listed.is_ok_and(|listed| listed.jobs.iter().all(|view| view.job.owner.uid == own_uid))
@@ -294,14 +294,14 @@ fn caller_owns(client: &mut Quick, jobs: &JobRef) -> bool {
 
 /// Returns the job's time limit plus `delta_s`, or `None` if the job is unknown, has no limit, or would get a negative
 /// one.
-fn shifted_time_limit(client: &mut Quick, job: &NamedJob, delta_s: i64) -> Option<TimeLimit> {
+fn shifted_time_limit(client: &mut BlockingClient, job: &NamedJob, delta_s: i64) -> Option<TimeLimit> {
     let listed = controller::list_jobs(client, &controller::request_jobs([&job.jobs])).ok()?;
     let limit_s = listed.jobs.first()?.job.time_limit.seconds()?;
     limit_s.checked_add_signed(delta_s).map(TimeLimit::Seconds)
 }
 
 /// Applies `changes` to each node in `host_list`. After a failure, the remaining changes of that node are skipped.
-fn update_nodes(client: &mut Quick, host_list: &str, changes: &[NodeChange]) -> u8 {
+fn update_nodes(client: &mut BlockingClient, host_list: &str, changes: &[NodeChange]) -> u8 {
     let names = match resolve_nodes(client, host_list) {
         Ok(Some(names)) => names,
         Ok(None) => return super::fail("slurm_update error: Invalid node name specified"),
@@ -320,7 +320,7 @@ fn update_nodes(client: &mut Quick, host_list: &str, changes: &[NodeChange]) -> 
 }
 
 /// Returns the nodes that a host list or `ALL` names, or `None` if the list is invalid or has an unknown node.
-fn resolve_nodes(client: &mut Quick, host_list: &str) -> Result<Option<BTreeSet<String>>, CallError> {
+fn resolve_nodes(client: &mut BlockingClient, host_list: &str) -> Result<Option<BTreeSet<String>>, CallError> {
     let requested = if host_list.eq_ignore_ascii_case("ALL") {
         Vec::new()
     } else {

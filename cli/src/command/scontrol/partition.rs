@@ -1,7 +1,7 @@
 //! Creates and deletes partitions for `scontrol`.
 
 use gpun_compat::{
-    names::error::{self, Doing},
+    names::error::{self, Operation},
     scontrol::update::create_partition,
 };
 use gpun_proto::core::{Outcome, Refusal, command::Act};
@@ -33,9 +33,9 @@ fn request_change(act: &Act, error_prefix: &str) -> u8 {
         Ok(Outcome::Refused(Refusal::RecordInUse { .. })) => "Partition is in use".to_owned(),
         Ok(Outcome::Refused(Refusal::AccessDenied)) => "Invalid user id".to_owned(),
         Ok(Outcome::Refused(Refusal::RecordExists { .. } | Refusal::Invalid { .. })) => {
-            error::of(&Refusal::UnknownPartition, Doing::Change)
+            error::of(&Refusal::UnknownPartition, Operation::Change)
         }
-        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Doing::Change),
+        Ok(Outcome::Refused(refusal)) => error::of(&refusal, Operation::Change),
         Ok(_) => return 0,
         Err(error) => return slurm::failed(error_prefix, &error),
     };

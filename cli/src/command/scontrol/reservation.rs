@@ -1,12 +1,12 @@
 //! Creates, updates and deletes reservations for `scontrol`.
 
 use gpun_compat::{
-    names::error::{self, Doing},
-    scontrol::reservation_keys::{self, Change},
+    names::error::{self, Operation},
+    scontrol::reservation_keys::{self, ReservationUpdate},
 };
 use gpun_proto::{
     core::{Outcome, Refusal, command::Act},
-    quick::Quick,
+    quick::BlockingClient,
 };
 
 use super::fail;
@@ -52,7 +52,7 @@ fn create(words: &[String], out: &mut Out) -> u8 {
             0
         }
         Ok(Outcome::Refused(refusal)) => {
-            let text = format!("Error creating the reservation: {}", error::of(&refusal, Doing::Change));
+            let text = format!("Error creating the reservation: {}", error::of(&refusal, Operation::Change));
             let needs_note = names_no_nodes && refusal == Refusal::ReservationBusy;
             fail(&if needs_note { format!("{text}\n{PARTITION_NOTE}") } else { text })
         }
@@ -68,7 +68,7 @@ fn delete(as_typed: &str, name: &str) -> u8 {
         Ok(Outcome::Refused(refusal)) => {
             let text = match refusal {
                 Refusal::ReservationBusy => "Requested reservation is in use".to_owned(),
-                other => error::of(&other, Doing::Change),
+                other => error::of(&other, Operation::Change),
             };
             fail(&format!("delete_reservation {as_typed}: {text}"))
         }
@@ -78,7 +78,7 @@ fn delete(as_typed: &str, name: &str) -> u8 {
 }
 
 /// Runs `scontrol update reservation=NAME ...`.
-pub fn update(client: &mut Quick, change: Change, out: &mut Out) -> u8 {
+pub fn update(client: &mut BlockingClient, change: ReservationUpdate, out: &mut Out) -> u8 {
     let views = if change.users.is_some() || change.accounts.is_some() {
         match controller::list_reservations(client) {
             Ok((views, _)) => views,
@@ -88,7 +88,9 @@ pub fn update(client: &mut Quick, change: Change, out: &mut Out) -> u8 {
         Vec::new()
     };
     match controller::act(client, &change.act(&views)) {
-        Ok(Outcome::Refused(refusal)) => fail(&format!("slurm_update error: {}", error::of(&refusal, Doing::Change))),
+        Ok(Outcome::Refused(refusal)) => {
+            fail(&format!("slurm_update error: {}", error::of(&refusal, Operation::Change)))
+        }
         Ok(_) => {
             out.line("Reservation updated.");
             0

@@ -5,7 +5,7 @@ use std::fs;
 use gpun_compat::text::{count::condensed, hostlist};
 use gpun_proto::{
     core::{command::JobRef, view::JobView},
-    quick::Quick,
+    quick::BlockingClient,
 };
 
 use crate::{
@@ -31,7 +31,7 @@ const SHELLS: [Shell; 2] = [
 ];
 
 /// Writes the scripts to the current folder, if the caller runs in one of `jobs`.
-pub fn write_scripts(client: &mut Quick, jobs: &JobRef, out: &mut Out) -> u8 {
+pub fn write_scripts(client: &mut BlockingClient, jobs: &JobRef, out: &mut Out) -> u8 {
     let Some(own_job) = slurm::variable("SLURM_JOB_ID") else { return 0 };
     let listed = match controller::list_jobs(client, &controller::request_jobs([jobs])) {
         Ok(listed) => listed,

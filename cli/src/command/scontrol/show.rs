@@ -1,7 +1,7 @@
 //! `scontrol show`: prints each record as a block of `Key=Value` fields.
 
 use gpun_compat::{
-    format::{Shown, json},
+    format::{FormatContext, json},
     scontrol::{
         self, config,
         job::{self, Detail},
@@ -18,7 +18,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::{command::JobRef, view::JobView},
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 
 use super::{fail, hosts};
@@ -66,7 +66,7 @@ fn print_document(
     out: &mut Out,
     name: &str,
     list: Vec<serde_json::Value>,
-    shown: &Shown<'_>,
+    shown: &FormatContext<'_>,
     syntax: json::Syntax,
 ) -> u8 {
     out.text(&json::document(name, list, shown.now(), &slurm::meta("scontrol", shown.cluster), syntax));
@@ -149,7 +149,11 @@ fn show_job(options: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     0
 }
 
-fn load_jobs(client: &mut Quick, wanted: Option<&JobRef>, all: bool) -> Result<(Vec<JobView>, Display), CallError> {
+fn load_jobs(
+    client: &mut BlockingClient,
+    wanted: Option<&JobRef>,
+    all: bool,
+) -> Result<(Vec<JobView>, Display), CallError> {
     let cluster = controller::show_cluster(client)?;
     let request = match wanted {
         Some(job) => pb::ListJobsRequest { long: true, ..controller::request_jobs([job]) },

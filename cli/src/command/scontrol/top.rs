@@ -1,7 +1,7 @@
 //! `scontrol top`: moves jobs ahead of the others with the same user, account, quality of service and partition.
 
 use gpun_compat::{
-    names::error::{self, Doing},
+    names::error::{self, Operation},
     text::jobid,
 };
 use gpun_proto::{
@@ -12,7 +12,7 @@ use gpun_proto::{
         view::JobView,
     },
     pb,
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 
 use crate::{controller, out::complain, slurm};
@@ -26,7 +26,7 @@ pub fn run(words: &[String]) -> u8 {
     let mut jobs = Vec::new();
     for text in words.iter().flat_map(|word| jobid::split(word)) {
         let Some(selector) = jobid::parse(text) else {
-            complain(&format!("{} for job {text}", error::of(&Refusal::UnknownJob, Doing::Other)));
+            complain(&format!("{} for job {text}", error::of(&Refusal::UnknownJob, Operation::Other)));
             return 1;
         };
         jobs.push((text, selector));
@@ -36,7 +36,7 @@ pub fn run(words: &[String]) -> u8 {
     for (text, selector) in jobs.into_iter().rev() {
         let reason = match move_to_front(&mut client, &selector.reference()) {
             Ok(None) => continue,
-            Ok(Some(refusal)) => error::of(&refusal, Doing::Other),
+            Ok(Some(refusal)) => error::of(&refusal, Operation::Other),
             Err(error) => controller::error_message(&error),
         };
         complain(&format!("{reason} for job {text}"));
@@ -54,7 +54,7 @@ fn share_queue(a: &JobView, b: &JobView) -> bool {
 }
 
 /// Raises a job's priority above that of the jobs in its queue. Returns the refusal if that is not allowed.
-fn move_to_front(client: &mut Quick, jobs: &JobRef) -> Result<Option<Refusal>, CallError> {
+fn move_to_front(client: &mut BlockingClient, jobs: &JobRef) -> Result<Option<Refusal>, CallError> {
     let listed = controller::list_jobs(client, &controller::request_jobs([jobs]))?;
     let Some(target) = listed.jobs.first() else { return Ok(Some(Refusal::UnknownJob)) };
     // Only root may do this, as in Slurm without `enable_user_top`.

@@ -19,7 +19,7 @@ use gpun_proto::{
     },
     folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer},
-    quick::Quick,
+    quick::BlockingClient,
 };
 
 use super::{NodeSocket, POLL_INTERVAL};
@@ -80,7 +80,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
 }
 
 /// Asks the controller for the guests' jobs. After a failure, `client` is cleared and no more calls are made.
-fn fetch_jobs(client: &mut Option<Quick>, guests: &[&Guest]) -> Vec<JobView> {
+fn fetch_jobs(client: &mut Option<BlockingClient>, guests: &[&Guest]) -> Vec<JobView> {
     let Some(connection) = client else { return Vec::new() };
     let jobs: Vec<JobRef> =
         guests.iter().map(|guest| JobRef { job: JobId(guest.job_id), tasks: None, component: None }).collect();

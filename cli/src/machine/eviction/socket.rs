@@ -10,9 +10,9 @@ use std::{
 
 use anyhow::{Context, bail};
 use gpun_proto::{
-    core::lending::Policy,
+    core::lending::LendingPolicy,
     pb::{OwnerAnswer, OwnerAsk, OwnerLook, owner_ask::Ask},
-    step::{Frames, SOCKET_FOLDER, by_folder, frame},
+    step::{FrameReader, SOCKET_FOLDER, frame, with_short_path},
 };
 
 use crate::{
@@ -44,7 +44,7 @@ impl WhichNode {
 pub(crate) struct NodeSocket {
     node: String,
     stream: UnixStream,
-    frames: Frames,
+    frames: FrameReader,
 }
 
 impl NodeSocket {
@@ -66,20 +66,20 @@ impl NodeSocket {
 
     fn open_in(dir: &Path, node: &str) -> anyhow::Result<Self> {
         let path = dir.join(SOCKET_FOLDER).join(gpun_proto::step::owner_socket_name(node));
-        let stream = by_folder(&path, UnixStream::connect)
+        let stream = with_short_path(&path, UnixStream::connect)
             .with_context(|| format!("the daemon of node {node} does not answer at {}", path.display()))?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(Self { node: node.to_owned(), stream, frames: Frames::default() })
+        Ok(Self { node: node.to_owned(), stream, frames: FrameReader::default() })
     }
 
     /// Puts a policy in force. With `is_test`, only asks what it would do.
-    pub(crate) fn send_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
+    pub(crate) fn send_policy(&mut self, policy: &LendingPolicy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
         let policy = gpun_proto::encode(policy);
         self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy, is_test }))
     }
 
     /// Calls [`Self::send_policy`], and waits until a controller has recorded the change.
-    pub(crate) fn set_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
+    pub(crate) fn set_policy(&mut self, policy: &LendingPolicy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
         let answer = self.send_policy(policy, is_test)?;
         if !is_test {
             self.wait_until_registered()?;

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_proto::{
-    core::lending::InForce,
+    core::lending::ActivePolicy,
     folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer},
 };
@@ -27,7 +27,7 @@ pub fn guests() -> String {
 }
 
 /// Decodes the policy in a node's answer. One that cannot be decoded counts as the default policy.
-pub(crate) fn in_force(answer: &OwnerAnswer) -> InForce {
+pub(crate) fn in_force(answer: &OwnerAnswer) -> ActivePolicy {
     gpun_proto::decode(&answer.policy).unwrap_or_default()
 }
 

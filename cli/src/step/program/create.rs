@@ -7,7 +7,7 @@ use gpun_proto::{
     core::{Refusal, TimeLimit, spec::GresRequest, step::StepSpec},
     decode, encode,
     pb::{CreateStepRequest, StepMade, create_step_reply},
-    quick::{CallError, Quick},
+    quick::{BlockingClient, CallError},
 };
 use nix::sys::signalfd::SignalFd;
 
@@ -74,7 +74,7 @@ impl ProgramPart {
                     decode::<Refusal>(&refusal).map_err(|error| creation_error(job, &error.to_string()))?
                 }
             };
-            let reason = error::of(&refusal, error::Doing::Other);
+            let reason = error::of(&refusal, error::Operation::Other);
             if refusal == Refusal::UnknownJob {
                 return Err(format!(
                     "srun: error: Unable to confirm allocation for job {job}: {reason}\n\
@@ -92,7 +92,7 @@ impl ProgramPart {
             // No connection is held during the pause, because a script may start hundreds of steps that all wait.
             drop(client);
             if let Some(signal) = sleep_unless_ended(signals, interval) {
-                let error_line = creation_error(job, &error::of(&Refusal::AlreadyDone, error::Doing::Other));
+                let error_line = creation_error(job, &error::of(&Refusal::AlreadyDone, error::Operation::Other));
                 return Err(format!("srun: Cancelled pending job step with signal {signal}\n{error_line}"));
             }
             interval = (interval * 3 / 2).min(MAX_RETRY_INTERVAL);
@@ -148,7 +148,10 @@ impl ProgramPart {
 }
 
 /// Sends the request, and repeats it on a new connection if the controller goes away.
-fn call_create_step(client: &mut Quick, request: &CreateStepRequest) -> Result<create_step_reply::Result, String> {
+fn call_create_step(
+    client: &mut BlockingClient,
+    request: &CreateStepRequest,
+) -> Result<create_step_reply::Result, String> {
     let job = request.job_id;
     loop {
         match client.create_step(request) {
@@ -160,7 +163,7 @@ fn call_create_step(client: &mut Quick, request: &CreateStepRequest) -> Result<c
     }
 }
 
-fn connect(job: u32) -> Result<Quick, String> {
+fn connect(job: u32) -> Result<BlockingClient, String> {
     controller::connect().map_err(|error| creation_error(job, &controller::error_message(&error)))
 }
 

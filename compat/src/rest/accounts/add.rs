@@ -1,6 +1,6 @@
 //! POST `accounts_association` and `users_association`, which apply one set of settings to combinations of lists.
 
-use gpun_core::accounting::{QosListChange, RuleChange, change::Place};
+use gpun_core::accounting::{AssociationChange, QosListChange, change::AssociationKey};
 use serde_json::json;
 
 use super::{
@@ -21,7 +21,7 @@ use crate::{
 struct Condition<'a> {
     /// The fields that have not been read yet.
     rest: Fields<'a>,
-    rules: RuleChange,
+    rules: AssociationChange,
     parent: Option<String>,
 }
 
@@ -78,7 +78,7 @@ pub fn accounts(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, 
     for account in names {
         draft.write_account(&account, description.clone(), organization.clone(), condition.parent.clone())?;
         added.push_str(&format!("  {account}\n"));
-        let place = Place { account, ..Place::default() };
+        let place = AssociationKey { account, ..AssociationKey::default() };
         places.push_str(&place_line(&draft.world.cluster, &place));
         draft.change_association(place, &condition.rules)?;
     }
@@ -116,7 +116,8 @@ pub fn users(draft: &mut Draft<'_>, body: &mut Fields<'_>) -> Result<Answer, Pro
         }
         for account in &accounts {
             for partition in &partitions {
-                let place = Place { account: account.clone(), user: Some(user.clone()), partition: partition.clone() };
+                let place =
+                    AssociationKey { account: account.clone(), user: Some(user.clone()), partition: partition.clone() };
                 if draft.book.at(&place).is_none() {
                     places.push_str(&place_line(&draft.world.cluster, &place));
                     draft.ensure_association(&place)?;

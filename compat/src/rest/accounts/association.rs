@@ -1,6 +1,6 @@
 //! Reads the associations in a body.
 
-use gpun_core::accounting::{Edit, Fairshare, RuleChange, change::Place};
+use gpun_core::accounting::{AssociationChange, Edit, Fairshare, change::AssociationKey};
 
 use super::{draft::Draft, read, records::UserChange, unsupported};
 use crate::{
@@ -45,7 +45,11 @@ pub fn write_all(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<(), 
 }
 
 /// Reads the account, user and partition that identify an association. `account` is the default for the first.
-pub fn read_place(draft: &Draft<'_>, record: &mut Fields<'_>, account: Option<&str>) -> Result<Place, Problem> {
+pub fn read_place(
+    draft: &Draft<'_>,
+    record: &mut Fields<'_>,
+    account: Option<&str>,
+) -> Result<AssociationKey, Problem> {
     let user = read::exact_name(record, "user")?.ok_or_else(|| read::missing("user", record.source("user")))?;
     let user = if user.is_empty() { None } else { Some(user.to_lowercase()) };
     let account = read::name(record, "account")?.or_else(|| account.map(str::to_owned));
@@ -58,11 +62,11 @@ pub fn read_place(draft: &Draft<'_>, record: &mut Fields<'_>, account: Option<&s
     if user.is_none() && partition.is_some() {
         return Err(unsupported("Only the association of a user can have a partition").at(record.source("partition")));
     }
-    Ok(Place { account, user, partition })
+    Ok(AssociationKey { account, user, partition })
 }
 
 /// Reads an association's settings from fields that are named as in `sacctmgr`.
-pub fn settings(record: &mut Fields<'_>) -> Result<RuleChange, Problem> {
+pub fn settings(record: &mut Fields<'_>) -> Result<AssociationChange, Problem> {
     let mut rules = read_common_rules(record, "fairshare", "qoslevel")?;
     rules.default_qos = read_default_qos(record, "defaultqos")?;
     for (name, rule, _) in limit::ASSOCIATION.iter().filter(|(_, _, tres)| tres.is_none()) {
@@ -73,15 +77,15 @@ pub fn settings(record: &mut Fields<'_>) -> Result<RuleChange, Problem> {
 }
 
 /// Reads the priority, and the shares and qualities of service from the fields named `shares` and `qos`.
-fn read_common_rules(record: &mut Fields<'_>, shares: &str, qos: &str) -> Result<RuleChange, Problem> {
-    Ok(RuleChange {
+fn read_common_rules(record: &mut Fields<'_>, shares: &str, qos: &str) -> Result<AssociationChange, Problem> {
+    Ok(AssociationChange {
         fairshare: read::number_or(record, shares, 1)?.map(|shares| match shares {
             PARENT_SHARES => Fairshare::Parent,
             shares => Fairshare::Shares(shares),
         }),
         priority: read::edit(record, "priority")?,
         qos: read::qos_list(record, qos)?,
-        ..RuleChange::default()
+        ..AssociationChange::default()
     })
 }
 

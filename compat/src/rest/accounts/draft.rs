@@ -1,12 +1,12 @@
 //! Collects the changes of a request on a copy of the book, and bounds the size of a request.
 
-use gpun_core::accounting::{Book, Change, RuleChange, change::Place};
+use gpun_core::accounting::{AssociationChange, Book, Change, change::AssociationKey};
 use serde_json::Value;
 
 use super::{Proposal, problem, unsupported};
 use crate::{
     rest::answer::{Answer, Problem},
-    sacctmgr::World,
+    sacctmgr::AccountingContext,
 };
 
 /// The most records that one request may name, counting every combination of its lists.
@@ -46,7 +46,7 @@ pub fn check_size(body: &Value) -> Result<(), Problem> {
 /// The changes of a request so far, each of which has been tried on a copy of the book.
 pub struct Draft<'a> {
     /// The state before the request.
-    pub world: &'a World,
+    pub world: &'a AccountingContext,
     /// The book after the changes so far.
     pub book: Book,
     changes: Vec<Change>,
@@ -56,7 +56,7 @@ pub struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     /// Runs `make` on a new draft and proposes its changes. If it fails or answers 304, no change is proposed.
-    pub fn propose(world: &'a World, make: impl FnOnce(&mut Self) -> Result<Answer, Problem>) -> Proposal {
+    pub fn propose(world: &'a AccountingContext, make: impl FnOnce(&mut Self) -> Result<Answer, Problem>) -> Proposal {
         let mut draft = Self { world, book: world.book.clone(), changes: Vec::new(), records: 0 };
         let done = make(&mut draft).unwrap_or_else(Answer::from);
         let is_made = done.errors.is_empty() && !done.is_unchanged;
@@ -114,7 +114,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds a user's association and the user, unless they exist. Does nothing for an account's association.
-    pub fn ensure_association(&mut self, place: &Place) -> Result<(), Problem> {
+    pub fn ensure_association(&mut self, place: &AssociationKey) -> Result<(), Problem> {
         let Some(user) = &place.user else { return Ok(()) };
         if self.book.at(place).is_some() {
             return Ok(());
@@ -124,8 +124,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Changes the settings of an association, unless `change` is empty.
-    pub fn change_association(&mut self, place: Place, change: &RuleChange) -> Result<(), Problem> {
-        if *change == RuleChange::default() {
+    pub fn change_association(&mut self, place: AssociationKey, change: &AssociationChange) -> Result<(), Problem> {
+        if *change == AssociationChange::default() {
             return Ok(());
         }
         self.push(Change::ChangeAssociation { place, change: Box::new(change.clone()) })

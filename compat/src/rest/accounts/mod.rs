@@ -34,7 +34,7 @@ use super::{
     fields::{Fields, Warnings},
     query::Query,
 };
-use crate::{names::error::Doing, sacctmgr::World};
+use crate::{names::error::Operation, sacctmgr::AccountingContext};
 
 /// The changes that a request asks for, and its answer if they succeed.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +70,7 @@ fn refuse_any(records: &[Fields<'_>], why: &str) -> Result<(), Problem> {
 /// Returns what a POST would do, or `None` if there is no such path.
 ///
 /// `path` holds the segments after the version. The query has no effect.
-pub fn post(path: &[&str], _query: &Query, body: Value, world: &World) -> Option<Proposal> {
+pub fn post(path: &[&str], _query: &Query, body: Value, world: &AccountingContext) -> Option<Proposal> {
     let [name] = *path else { return None };
     let lists: Vec<_> = LISTS.into_iter().filter(|(list, _)| name == "config" || *list == name).collect();
     if lists.is_empty() && !["accounts_association", "users_association"].contains(&name) {
@@ -123,7 +123,7 @@ fn write_body(
 /// Returns what a DELETE would do, or `None` if there is no such path.
 ///
 /// `meant` holds the associations that the query selects.
-pub fn delete(path: &[&str], query: &Query, meant: &[&Association], world: &World) -> Option<Proposal> {
+pub fn delete(path: &[&str], query: &Query, meant: &[&Association], world: &AccountingContext) -> Option<Proposal> {
     Some(match *path {
         ["account", name] => Draft::propose(world, |draft| remove::account(draft, name.to_lowercase())),
         ["user", name] => Draft::propose(world, |draft| remove::user(draft, name.to_lowercase())),
@@ -142,7 +142,7 @@ pub fn refused(done: Answer, refusal: &Refusal) -> Answer {
 }
 
 fn problem(refusal: &Refusal) -> Problem {
-    Problem::refused(refusal, Doing::Other, format!("Nothing was changed: {refusal}"))
+    Problem::refused(refusal, Operation::Other, format!("Nothing was changed: {refusal}"))
 }
 
 /// Returns the error for something that the book cannot store.

@@ -11,7 +11,7 @@ use crate::{
         fields::Fields,
     },
     sacctmgr::{
-        settings::{self, Taken},
+        settings::{self, ParsedWord},
         words::Word,
     },
 };
@@ -64,7 +64,7 @@ fn read_factor(book: &Book, record: &mut Fields<'_>, field: &str, change: &mut Q
     if let Some(number) = number.as_f64().or_else(|| number.as_str()?.parse().ok()) {
         let text = if number == -1.0 { "-1".to_owned() } else { format!("{number:.6}") };
         let word = Word::read(&format!("{}={text}", field.replace('_', "")));
-        if matches!(settings::qos(book, &word, change), Taken::Yes) {
+        if matches!(settings::parse_qos_setting(book, &word, change), ParsedWord::Yes) {
             return Ok(());
         }
     }

@@ -1,6 +1,6 @@
 //! Reads the accounts, users and clusters in a body.
 
-use gpun_core::accounting::{AdminLevel, Change, change::Place};
+use gpun_core::accounting::{AdminLevel, Change, change::AssociationKey};
 
 use super::{association, draft::Draft, read, unsupported};
 use crate::{
@@ -54,7 +54,11 @@ pub fn write_users(draft: &mut Draft<'_>, records: Vec<Fields<'_>>) -> Result<()
         if let Some(account) = &change.account
             && draft.book.associations_of(&name).next().is_none()
         {
-            draft.ensure_association(&Place { account: account.clone(), user: Some(name.clone()), partition: None })?;
+            draft.ensure_association(&AssociationKey {
+                account: account.clone(),
+                user: Some(name.clone()),
+                partition: None,
+            })?;
         }
         change.apply(draft, &name)?;
         for account in read_coordinators(draft, &mut record)? {

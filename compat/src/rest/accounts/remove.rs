@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     Refusal,
-    accounting::{Association, Change, User, change::Place},
+    accounting::{Association, Change, User, change::AssociationKey},
 };
 use serde_json::json;
 
@@ -107,7 +107,7 @@ fn remove_from_user(draft: &mut Draft<'_>, name: &str, removed: &[&Association])
         return recreate_without_associations(draft, name, &old);
     }
     for association in removed {
-        let place = Place {
+        let place = AssociationKey {
             account: association.account.clone(),
             user: association.user.clone(),
             partition: association.partition.clone(),

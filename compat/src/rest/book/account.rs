@@ -9,7 +9,7 @@ use super::{
     association,
     filter::{self, Details, Filter, QuerySchema},
 };
-use crate::{rest::query::Query, sacctmgr::World};
+use crate::{rest::query::Query, sacctmgr::AccountingContext};
 
 /// The flags that the list of all accounts accepts in place of [`filter::DETAILS`].
 pub(super) const DETAILS: [&str; 2] = ["WithAssociations", "WithCoordinators"];
@@ -30,7 +30,7 @@ pub(super) const SINGLE_QUERY: QuerySchema = QuerySchema {
 };
 
 /// Returns the accounts that a query selects.
-pub(super) fn all(query: &Query, world: &World) -> Vec<Value> {
+pub(super) fn all(query: &Query, world: &AccountingContext) -> Vec<Value> {
     if query.flag(USERS_COORDINATE) {
         return Vec::new();
     }
@@ -41,12 +41,16 @@ pub(super) fn all(query: &Query, world: &World) -> Vec<Value> {
 }
 
 /// Returns the account with this name, as a list of at most one entry.
-pub(super) fn one(name: &str, query: &Query, world: &World) -> Vec<Value> {
+pub(super) fn one(name: &str, query: &Query, world: &AccountingContext) -> Vec<Value> {
     let account = world.book.account(name).map(|account| &**account);
     accounts_json(account.into_iter(), Details::read(query, filter::DETAILS), world)
 }
 
-fn accounts_json<'a>(accounts: impl Iterator<Item = &'a Account>, details: Details, world: &World) -> Vec<Value> {
+fn accounts_json<'a>(
+    accounts: impl Iterator<Item = &'a Account>,
+    details: Details,
+    world: &AccountingContext,
+) -> Vec<Value> {
     let book = &world.book;
     let mut direct_coordinators: HashMap<&str, Vec<&str>> = HashMap::new();
     if details.coordinators {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     rest::query::Query,
-    sacctmgr::{World, show::lineage},
+    sacctmgr::{AccountingContext, show::lineage},
 };
 
 /// The number of shares that stands for `Fairshare=parent`.
@@ -82,7 +82,7 @@ impl AssociationFilter {
         }
     }
 
-    fn allows(&self, association: &Association, world: &World) -> bool {
+    fn allows(&self, association: &Association, world: &AccountingContext) -> bool {
         let book = &world.book;
         self.allows_account(&association.account, book)
             && self.cluster.allows(&world.cluster)
@@ -110,14 +110,14 @@ fn qos_ids_and_names(book: &Book, ids: &[QosId]) -> Vec<String> {
 ///
 /// A query without filters selects all. An empty `user=` selects those of accounts, and an empty `partition=` those
 /// that apply to all partitions.
-pub fn associations<'a>(query: &Query, world: &'a World) -> Vec<&'a Association> {
+pub fn associations<'a>(query: &Query, world: &'a AccountingContext) -> Vec<&'a Association> {
     let filter = AssociationFilter::new(query);
     let all = world.book.tree().into_iter().map(|(_, association)| &**association);
     all.filter(|association| filter.allows(association, world)).collect()
 }
 
 /// Returns the associations that a query selects, with all their fields.
-pub(super) fn list(query: &Query, world: &World, resources: &Resources) -> Vec<Value> {
+pub(super) fn list(query: &Query, world: &AccountingContext, resources: &Resources) -> Vec<Value> {
     let book = &world.book;
     let own_limits = query.flag(OWN_LIMITS);
     let raw_qos = query.flag(RAW_QOS);

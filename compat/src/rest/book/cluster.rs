@@ -8,7 +8,7 @@ use super::{
     filter::{Filter, QuerySchema},
     tres::Resources,
 };
-use crate::{rest::query::Query, sacctmgr::World};
+use crate::{rest::query::Query, sacctmgr::AccountingContext};
 
 /// The protocol version of Slurm 24.11.
 const RPC_VERSION: u32 = 10752;
@@ -33,7 +33,13 @@ pub(super) const QUERY: QuerySchema = QuerySchema {
 };
 
 /// Returns the cluster if the name and the query select it, and an empty list otherwise.
-pub(super) fn list(name: Option<&str>, query: &Query, world: &World, site: &Site, resources: &Resources) -> Vec<Value> {
+pub(super) fn list(
+    name: Option<&str>,
+    query: &Query,
+    world: &AccountingContext,
+    site: &Site,
+    resources: &Resources,
+) -> Vec<Value> {
     let own = [
         ("classification", "UNCLASSIFIED"),
         ("cluster", &world.cluster),

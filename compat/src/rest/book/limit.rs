@@ -4,7 +4,7 @@ use gpun_core::accounting::{Limits, Rule};
 use serde_json::Value;
 
 use super::tres::Resources;
-use crate::format::json::{endless, number};
+use crate::format::json::{infinite, number};
 
 /// The paths of an association's limits, with dots between the levels.
 pub const ASSOCIATION: &[(&str, Rule)] = &[
@@ -54,7 +54,7 @@ pub const QOS: &[(&str, Rule)] = &[
 
 /// Converts a number to Slurm's object, in which a missing number is infinite.
 pub(super) fn number_or_infinite(value: Option<impl Into<u64>>) -> Value {
-    value.map_or_else(endless, |value| number(Some(value.into())))
+    value.map_or_else(infinite, |value| number(Some(value.into())))
 }
 
 /// Adds every limit of the table `fields` to a record.

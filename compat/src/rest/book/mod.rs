@@ -29,7 +29,7 @@ use super::{
     query::Query,
 };
 use crate::{
-    sacctmgr::{World, show::Controller},
+    sacctmgr::{AccountingContext, show::ControllerAddress},
     text::hostlist,
 };
 
@@ -48,7 +48,7 @@ const INSTANCES: QuerySchema = QuerySchema {
 /// The facts about the cluster that the accounting records do not hold.
 #[derive(Debug, Clone, Default)]
 pub struct Site {
-    pub controller: Controller,
+    pub controller: ControllerAddress,
     /// All nodes, as a hostlist.
     pub nodes: String,
     /// The cluster's total of each resource. A resource that is not listed counts as 0.
@@ -57,7 +57,7 @@ pub struct Site {
 
 impl Site {
     /// Sums up the resources of these nodes.
-    pub fn new(controller: Controller, nodes: &[&Node]) -> Self {
+    pub fn new(controller: ControllerAddress, nodes: &[&Node]) -> Self {
         let mut tres = BTreeMap::new();
         for inventory in nodes.iter().map(|node| &node.inventory) {
             let cpus = u64::from(inventory.cpus);
@@ -80,7 +80,7 @@ impl Site {
 }
 
 /// Answers a GET. `path` holds the segments after the version. Returns `None` if there is no such path.
-pub fn get(path: &[&str], query: &Query, world: &World, site: &Site) -> Option<Answer> {
+pub fn get(path: &[&str], query: &Query, world: &AccountingContext, site: &Site) -> Option<Answer> {
     let (kind, name) = match path {
         [kind] => (*kind, None),
         [kind, name] => (*kind, Some(name.to_lowercase())),
@@ -143,7 +143,7 @@ fn query_with(flags: &[&str]) -> Query {
 }
 
 /// Returns the answer to `config`, which holds all records.
-fn config(world: &World, site: &Site, resources: &Resources) -> Answer {
+fn config(world: &AccountingContext, site: &Site, resources: &Resources) -> Answer {
     let plain = Query::default();
     let lists = [
         ("clusters", cluster::list(None, &plain, world, site, resources)),

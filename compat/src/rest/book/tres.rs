@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::accounting::Tres;
 use serde_json::{Value, json};
 
-use crate::sacctmgr::{World, limit::tres_name, show};
+use crate::sacctmgr::{AccountingContext, limit::tres_name, show};
 
 /// The placeholder in Slurm's list that separates the built-in resources from those of a site.
 const OFFSET: (&str, u32) = ("dynamic_offset", 1000);
@@ -15,9 +15,9 @@ pub(super) struct Resources(BTreeMap<String, u32>);
 
 impl Resources {
     /// Collects the resources that `sacctmgr show tres` lists, then numbers those that occur only in limits.
-    pub(super) fn of(world: &World) -> Self {
+    pub(super) fn of(world: &AccountingContext) -> Self {
         let mut ids = BTreeMap::new();
-        for (kind, name, id) in show::counted(world) {
+        for (kind, name, id) in show::trackable_resources(world) {
             ids.insert(if name.is_empty() { kind.to_owned() } else { format!("{kind}/{name}") }, id);
         }
         ids.insert(OFFSET.0.to_owned(), OFFSET.1);

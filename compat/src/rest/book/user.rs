@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     rest::query::Query,
-    sacctmgr::{World, show::admin_name},
+    sacctmgr::{AccountingContext, show::admin_name},
 };
 
 const NO_DEFAULTS: &str = "without_defaults";
@@ -24,7 +24,7 @@ pub(super) const QUERY: QuerySchema = QuerySchema {
 };
 
 /// Returns the users that a query selects, restricted to `name` if there is one.
-pub(super) fn list(name: Option<&str>, query: &Query, world: &World) -> Vec<Value> {
+pub(super) fn list(name: Option<&str>, query: &Query, world: &AccountingContext) -> Vec<Value> {
     let book = &world.book;
     let details = Details::read(query, DETAILS);
     let with_defaults = !query.flag(NO_DEFAULTS);

@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 
 use crate::{
     format::{
-        Shown,
-        json::{number, time, with, words},
+        FormatContext,
+        json::{comma_list, merge, number, time},
     },
     scontrol::{self, reservation_keys::flag_names},
     text::{hostlist, preempt},
 };
 
 /// Returns an entry of `nodes`.
-pub fn node(view: &NodeView, shown: &Shown<'_>) -> Value {
+pub fn node(view: &NodeView, shown: &FormatContext<'_>) -> Value {
     let planned = view.planned.then(|| view.node.name.clone()).into_iter().collect();
     let more =
         json!({"tls_cert_last_renewal": time(None), "cert_flags": [], "topology": "", "suspend_time": number(None)});
-    with(scontrol::json::node(view, &planned, shown), more)
+    merge(scontrol::json::node(view, &planned, shown), more)
 }
 
 /// Returns an entry of `partitions`. `nodes` is every node of the cluster.
@@ -40,20 +40,20 @@ pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
         "partition": {"exclusive": exclusive(partition.exclusive), "oversubscribe": "NO"},
         "preempt_mode": [partition.preempt_mode.map_or("CLUSTER_GLOBAL", preempt_word)],
     });
-    with(scontrol::json::partition(view, nodes), more)
+    merge(scontrol::json::partition(view, nodes), more)
 }
 
 /// Returns an entry of `reservations`.
 pub fn reservation(view: &ReservationView) -> Value {
     let reservation = &view.reservation;
     let more = json!({
-        "accounts": words(&reservation.accounts), "users": words(&reservation.users), "groups": "",
+        "accounts": comma_list(&reservation.accounts), "users": comma_list(&reservation.users), "groups": "",
         "node_list": hostlist::compress(&reservation.nodes), "node_count": reservation.nodes.len(),
         "core_count": view.cores, "core_specializations": [], "tres": format!("cpu={}", view.cpus),
         "burst_buffer": "", "features": "", "licenses": "", "max_start_delay": 0,
         "purge_completed": {"time": number(None)}, "watts": number(None),
     });
-    with(reservation_description(reservation), more)
+    merge(reservation_description(reservation), more)
 }
 
 /// Returns an entry of `reservations` in the answer to a POST, which has the form of the request.

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use super::cluster::{names_of_set_flags, preempt_word};
 use crate::{
     format::{
-        Shown,
-        json::{bare, count, number, with},
+        FormatContext,
+        json::{count, merge, null_to_empty, number},
     },
     scontrol::config,
 };
@@ -57,14 +57,14 @@ const TYPED: [(Convert, &[&str]); 4] = [
 ];
 
 /// Returns the members of the answer to `conf`. Settings that gpunion does not have are left out.
-pub fn conf(view: &ClusterView, shown: &Shown<'_>) -> Map<String, Value> {
+pub fn conf(view: &ClusterView, shown: &FormatContext<'_>) -> Map<String, Value> {
     let settings = &view.settings;
     let rows = config::rows(view, shown);
     let mut converted = Map::new();
     for (convert, names) in TYPED {
         for name in names {
             if let Some((_, text)) = rows.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)) {
-                converted.insert((*name).to_owned(), convert(&bare(text.clone())));
+                converted.insert((*name).to_owned(), convert(&null_to_empty(text.clone())));
             }
         }
     }
@@ -91,5 +91,5 @@ pub fn conf(view: &ClusterView, shown: &Shown<'_>) -> Map<String, Value> {
         "BOOT_TIME": view.started.as_s(), "LastUpdate": view.now.as_s(), "NEXT_JOB_ID": count(Some(view.next_job)),
         "SLURM_VERSION": view.version,
     });
-    Map::from_iter([("slurm_conf".to_owned(), with(converted.into(), more)), ("slurm_conf_meta".to_owned(), meta)])
+    Map::from_iter([("slurm_conf".to_owned(), merge(converted.into(), more)), ("slurm_conf_meta".to_owned(), meta)])
 }

@@ -1,7 +1,7 @@
 //! The JSON objects of jobs, in the queue and in the history.
 
 use gpun_core::{
-    history::Record,
+    history::AttemptRecord,
     job::{ArrayRole, GresAlloc},
     view::JobView,
 };
@@ -9,20 +9,20 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     format::{
-        Shown,
+        FormatContext,
         job::JobRow,
-        json::{count, number, with},
+        json::{count, merge, number},
     },
     sacct::{
         self,
-        report::{Line, Part},
+        report::{LinePart, SacctLine},
     },
     squeue,
     text::array,
 };
 
 /// Returns an entry of `jobs` below `/slurm`.
-pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
+pub fn job(view: &JobView, shown: &FormatContext<'_>) -> Value {
     let job = squeue::json::job(view, shown);
     let licenses_allocated = if view.job.holds_resources() { job["licenses"].as_str() } else { None };
     let more = json!({
@@ -37,7 +37,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "memory_update_delay": 0,
         "memory_update_margin": 0,
     });
-    with(job, more)
+    merge(job, more)
 }
 
 /// Returns a job's entries of `jobs/state`: one, or one for each pending task of an array.
@@ -80,21 +80,21 @@ fn gres_json(gres: &GresAlloc) -> Value {
 }
 
 /// Returns a record's entries of `jobs` below `/slurmdb`, with their steps.
-pub fn record(record: &Record, shown: &Shown<'_>) -> Vec<Value> {
-    sacct::json::values(record, shown, |line, value| with(value, newer_fields(line)))
+pub fn record(record: &AttemptRecord, shown: &FormatContext<'_>) -> Vec<Value> {
+    sacct::json::values(record, shown, |line, value| merge(value, newer_fields(line)))
 }
 
 /// Returns the fields that versions after v0.0.42 add to a job or a step of the history.
-fn newer_fields(line: &Line<'_>) -> Value {
+fn newer_fields(line: &SacctLine<'_>) -> Value {
     let spec = &line.record.view.job.spec;
     match line.part {
-        Part::Job => json!({
+        LinePart::Job => json!({
             "reservation": {"requested": spec.reservation.as_deref().unwrap_or_default()},
             "segment_size": 0, "sluid": "", "original_sluid": "",
             "exclusive": super::cluster::exclusive(spec.exclusive), "oversubscribe": line.row.over_subscribe(),
         }),
-        Part::Batch => newer_step_fields(sacct::json::files(&line.row), None, None),
-        Part::Step(step) => {
+        LinePart::Batch => newer_step_fields(sacct::json::files(&line.row), None, None),
+        LinePart::Step(step) => {
             // The files of other steps are not recorded.
             let files = json!({
                 "stdin": "", "stdout": "", "stderr": "", "stdin_expanded": "", "stdout_expanded": "", "stderr_expanded": "",

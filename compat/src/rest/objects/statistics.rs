@@ -4,7 +4,7 @@ use gpun_core::{accounting::book::BookView, stats::StatsView, view::ShareView};
 use serde_json::{Value, json};
 
 use crate::{
-    format::Shown,
+    format::FormatContext,
     sdiag::{self, options::Order},
     sshare::{self, options::Options},
 };
@@ -20,7 +20,7 @@ pub fn shares(views: &[ShareView], accounting: &BookView) -> Value {
 }
 
 /// Returns `statistics` below `/slurm`.
-pub fn diag(stats: &StatsView, shown: &Shown<'_>) -> Value {
+pub fn diag(stats: &StatsView, shown: &FormatContext<'_>) -> Value {
     sdiag::report::value(stats, Order::Count, &mut |uid| shown.user(uid))
 }
 

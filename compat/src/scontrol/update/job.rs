@@ -3,7 +3,7 @@
 use gpun_core::{MemoryMib, TimeMs, command::JobChange, dependency::Dependency, spec::GresRequest};
 
 use super::{
-    Assignment, FixedKey, JobsMeant, Update, UpdateError, abbreviates, parse_hosts, parse_time_limit, parse_yes_no,
+    Assignment, FixedKey, JobSelection, Update, UpdateError, abbreviates, parse_hosts, parse_time_limit, parse_yes_no,
     refuse, refuse_unsupported, split_list,
 };
 use crate::{
@@ -45,9 +45,9 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
     let jobs = match (id_pair, &name) {
         (Some((_, ids)), _) => {
             change.name = name;
-            JobsMeant::Ids(ids.to_owned())
+            JobSelection::Ids(ids.to_owned())
         }
-        (None, Some(name)) => JobsMeant::Named(name.clone()),
+        (None, Some(name)) => JobSelection::Named(name.clone()),
         (None, None) => return refuse("No changes specified"),
     };
     if change == JobChange::default() && time_limit_by_s.is_none() {

@@ -21,9 +21,12 @@ use crate::{
     text::{hostlist, time::Limit},
 };
 
+#[doc(hidden)]
+pub use self::JobSelection as JobsMeant;
+
 /// The jobs that an update applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JobsMeant {
+pub enum JobSelection {
     /// A list of job ids, unparsed.
     Ids(String),
     /// All jobs with this name.
@@ -34,7 +37,7 @@ pub enum JobsMeant {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Update {
     Jobs {
-        jobs: JobsMeant,
+        jobs: JobSelection,
         change: Box<JobChange>,
         /// Seconds to add to the time limit, from `TimeLimit+=` or, as a negative number, from `TimeLimit-=`.
         time_limit_by_s: Option<i64>,
@@ -45,7 +48,7 @@ pub enum Update {
         /// The changes, to be applied in order.
         changes: Vec<NodeChange>,
     },
-    Reservation(Box<reservation_keys::Change>),
+    Reservation(Box<reservation_keys::ReservationUpdate>),
     Partition {
         name: String,
         change: Box<PartitionChange>,
@@ -214,7 +217,7 @@ mod tests {
     #[test]
     fn changes_of_a_job() {
         let job = |change: JobChange| Update::Jobs {
-            jobs: JobsMeant::Ids("17".to_owned()),
+            jobs: JobSelection::Ids("17".to_owned()),
             change: Box::new(change),
             time_limit_by_s: None,
         };
@@ -274,7 +277,7 @@ mod tests {
         assert!(matches!(read("jobid=17 timelimit-=1"), Ok(Update::Jobs { time_limit_by_s: Some(-60), .. })));
         assert!(matches!(relative, Update::Jobs { time_limit_by_s: Some(-120), .. }), "{relative:?}");
         let by_name = read("jobname=two timelimit=6").unwrap();
-        assert!(matches!(by_name, Update::Jobs { jobs: JobsMeant::Named(name), .. } if name == "two"));
+        assert!(matches!(by_name, Update::Jobs { jobs: JobSelection::Named(name), .. } if name == "two"));
     }
 
     #[test]

@@ -20,9 +20,11 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::Response,
 };
-use gpun_compat::{format::Shown, option::Context, rest::fields, text::moment::Style};
+use gpun_compat::{format::FormatContext, option::Context, rest::fields, text::moment::Style};
 use gpun_core::authz::Caller;
-use gpun_proto::admission::{Connection, Gate, Handle, Limits, Newcomers, Pass};
+use gpun_proto::admission::{
+    AnonymousConnections, Connection, ConnectionHandle, ConnectionLimiter, ConnectionLimits, ConnectionPermit,
+};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::tz::TimeZone;
@@ -43,10 +45,10 @@ use super::{
     read::listing::{Listings, Slot},
     service::Service,
 };
-use crate::{log::propose::clock_now, users::Users};
+use crate::{log::propose::clock_now, users::UserDirectory};
 
 /// How long a client may take to send the head of a request, and then again for its body.
-pub const SEND_WAIT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const HEAD_MAX_BYTES: usize = 16 << 10;
 const BODY_MAX_BYTES: usize = 16 << 20;
 /// At most [`LARGE_BODIES_MAX`] bodies above this size are in memory at a time.
@@ -66,7 +68,7 @@ const RESPONSE_HEADERS: [(header::HeaderName, &str); 4] = [
 ];
 
 /// A new connection, with its caller if the kernel has identified one.
-pub type Visitor = (Connection<UnixStream>, Option<Caller>);
+pub type HttpConnection = (Connection<UnixStream>, Option<Caller>);
 
 /// The state that all requests share.
 struct HttpState {
@@ -75,7 +77,7 @@ struct HttpState {
     /// Limits the requests in progress for each user.
     requests: Listings,
     /// Limits each user's connections from the network, once they are authenticated.
-    users: Gate,
+    users: ConnectionLimiter,
     large_bodies: Semaphore,
     page_cache: web::PageCache,
 }
@@ -85,24 +87,24 @@ struct HttpState {
 struct ClientConnection {
     /// The caller on `rest.sock`. A connection to `rest_address` has none.
     peer: Option<Caller>,
-    connection: Handle,
+    connection: ConnectionHandle,
     /// Holds the connection's place in [`HttpState::users`] from its first authenticated request on.
-    pass: Arc<OnceLock<Pass>>,
+    pass: Arc<OnceLock<ConnectionPermit>>,
 }
 
 /// Serves the connections from `visitors` until the future is dropped.
-pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<Visitor>, limits: Limits) {
+pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<HttpConnection>, limits: ConnectionLimits) {
     let http = HttpState {
         service,
         zone: TimeZone::system(),
         requests: Listings::default(),
-        users: Gate::new(limits),
+        users: ConnectionLimiter::new(limits),
         large_bodies: Semaphore::new(LARGE_BODIES_MAX),
         page_cache: web::PageCache::default(),
     };
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
     let mut connections = JoinSet::new();
-    let mut anonymous = Newcomers::new(limits.total / 4);
+    let mut anonymous = AnonymousConnections::new(limits.total / 4);
     while let Some((stream, peer)) = visitors.recv().await {
         let connection = stream.handle();
         if peer.is_none() {
@@ -127,7 +129,7 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
         }
     });
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(SEND_WAIT).max_buf_size(HEAD_MAX_BYTES);
+    server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(HEAD_MAX_BYTES);
     // hyper tells a client that breaks the protocol so. That is not worth a log line.
     let _ = server.serve_connection(TokioIo::new(&mut stream), answer).await;
     close(stream).await;
@@ -137,7 +139,7 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
 /// client could lose the response.
 pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
-    let _ = timeout(SEND_WAIT, drain).await;
+    let _ = timeout(REQUEST_TIMEOUT, drain).await;
 }
 
 /// The reason why a request's body is refused, with the status to answer with.
@@ -152,7 +154,7 @@ impl BodyError {
     }
 
     fn too_slow() -> Self {
-        let message = format!("the body has not arrived within {} s", SEND_WAIT.as_secs());
+        let message = format!("the body has not arrived within {} s", REQUEST_TIMEOUT.as_secs());
         Self { status: StatusCode::REQUEST_TIMEOUT, message }
     }
 
@@ -182,7 +184,7 @@ impl HttpState {
         if announced.is_some_and(|length| length > max_bytes as u64) {
             return Err(BodyError::too_large(max_bytes));
         }
-        let read = timeout(SEND_WAIT, self.read_bytes(body, max_bytes)).await;
+        let read = timeout(REQUEST_TIMEOUT, self.read_bytes(body, max_bytes)).await;
         let (bytes, permit) = read.map_err(|_| BodyError::too_slow())??;
 
         let media_type = header_text(headers, "content-type").and_then(|value| value.split(';').next());
@@ -235,7 +237,7 @@ struct RenderContext {
     def_mem_per_cpu_mib: Option<u64>,
     now_s: i64,
     zone: TimeZone,
-    users: Arc<Users>,
+    users: Arc<UserDirectory>,
     is_root: bool,
 }
 
@@ -245,8 +247,8 @@ impl RenderContext {
     }
 
     /// Calls `write` with the settings for showing jobs. Looking up a user's name in them may block.
-    fn show<T>(&self, write: impl FnOnce(&Shown<'_>) -> T) -> T {
-        write(&Shown {
+    fn show<T>(&self, write: impl FnOnce(&FormatContext<'_>) -> T) -> T {
+        write(&FormatContext {
             now_s: self.now_s,
             zone: &self.zone,
             style: Style::Standard,

@@ -2,21 +2,21 @@
 
 use gpun_core::{
     MemoryMib, State,
-    gpu::{Gpu, GpuUsage, Reading},
+    gpu::{Gpu, GpuReading, GpuUsage},
 };
 
 use super::page::{Labels, MetricsPage};
-use crate::leader::volatile::Volatile;
+use crate::leader::volatile::VolatileState;
 
 /// A GPU with its latest reading, which is empty if its node has sent none.
 struct GpuSample<'a> {
     labels: Labels<'static>,
     gpu: &'a Gpu,
-    reading: Reading,
+    reading: GpuReading,
 }
 
 /// Each metric of a GPU: its name, its help text and its value.
-const GPU_METRICS: [(&str, &str, fn(&Gpu, &Reading) -> Option<u64>); 6] = [
+const GPU_METRICS: [(&str, &str, fn(&Gpu, &GpuReading) -> Option<u64>); 6] = [
     ("gpunion_gpu_fault", "1 if no job gets it", |gpu, _| Some(gpu.fault.is_some().into())),
     ("gpunion_gpu_memory_bytes", "Its memory", |gpu, _| gpu.memory.map(bytes)),
     ("gpunion_gpu_memory_used_bytes", "Memory in use, by anybody", |_, reading| reading.memory.map(bytes)),
@@ -31,7 +31,7 @@ const JOB_METRICS: [(&str, &str, fn(&GpuUsage) -> Option<u64>); 2] = [
     ("gpunion_job_gpu_utilisation_percent", "Utilisation of a GPU by a job", |usage| usage.percent.map(u64::from)),
 ];
 
-pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &Volatile) {
+pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &VolatileState) {
     let samples = collect_samples(state, volatile);
     for (name, help, value_of) in GPU_METRICS {
         let mut lines = Vec::new();
@@ -57,7 +57,7 @@ pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &Volat
     }
 }
 
-fn collect_samples<'a>(state: &'a State, volatile: &Volatile) -> Vec<GpuSample<'a>> {
+fn collect_samples<'a>(state: &'a State, volatile: &VolatileState) -> Vec<GpuSample<'a>> {
     let mut samples = Vec::new();
     for node in state.nodes().filter(|node| !node.inventory.gpus.is_empty()) {
         let readings = volatile.readings_of(node);

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use self::page::MetricsPage;
-use crate::{leader::volatile::Volatile, log::app::App};
+use crate::{leader::volatile::VolatileState, log::app::StateMachine};
 
 /// Most connections that are served at the same time.
 const CONNECTIONS_MAX: usize = 16;
@@ -31,7 +31,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves metrics at `address` until the future is dropped.
-pub async fn serve(address: SocketAddr, store: Store<App>, volatile: Arc<Volatile>) {
+pub async fn serve(address: SocketAddr, store: Store<StateMachine>, volatile: Arc<VolatileState>) {
     let listener = crate::network::http::listen(address, "metrics").await;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
@@ -56,7 +56,7 @@ pub async fn serve(address: SocketAddr, store: Store<App>, volatile: Arc<Volatil
     }
 }
 
-fn answer<B>(request: &Request<B>, store: &Store<App>, volatile: &Volatile) -> Response<String> {
+fn answer<B>(request: &Request<B>, store: &Store<StateMachine>, volatile: &VolatileState) -> Response<String> {
     let view = store.view();
     let text = render_page(request.uri().path(), &view.view, volatile, &store.status());
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
@@ -67,7 +67,7 @@ fn answer<B>(request: &Request<B>, store: &Store<App>, volatile: &Volatile) -> R
 }
 
 /// Returns the page at `path`, if there is one. `/metrics` has all metrics except those by user and account.
-fn render_page(path: &str, state: &State, volatile: &Volatile, status: &Status) -> Option<String> {
+fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Status) -> Option<String> {
     let mut page = MetricsPage::default();
     let stats = &volatile.stats.view(state);
     match path {

@@ -7,11 +7,11 @@ use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     JobId, State,
     accounting::PreemptMode,
-    dependency::{Condition, Dependency, Kind},
-    gpu::Model,
+    dependency::{Condition, Dependency, DependencyKind},
+    gpu::GpuModel,
     job::{Hold, Job, Reason},
     layout::GPU,
-    lending::Bar,
+    lending::TermsViolation,
     node::Node,
     run::Run,
     spec::MemoryRequest,
@@ -177,9 +177,9 @@ fn drained_by_owner(state: &State, job: &Job) -> Option<Cause> {
 fn barred_by_terms(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     let nodes = nodes_short_of(state, why, &Shortage::Terms);
     let bars = [
-        (Bar::Who, "jobs of other users or accounts"),
-        (Bar::Time, "jobs with a shorter --time"),
-        (Bar::Hours, "jobs that can be saved, or whose --time ends within its hours"),
+        (TermsViolation::Who, "jobs of other users or accounts"),
+        (TermsViolation::Time, "jobs with a shorter --time"),
+        (TermsViolation::Hours, "jobs that can be saved, or whose --time ends within its hours"),
     ];
     let mut causes = Vec::new();
     for (bar, what) in bars {
@@ -223,7 +223,7 @@ fn needed_gpus(state: &State, job: &Job) -> Option<Cause> {
     } else {
         "; none is offered, and after as long as it had run it is held"
     };
-    let Model { name, driver, .. } = &saved.model;
+    let GpuModel { name, driver, .. } = &saved.model;
     Some(text_cause(format!("its checkpoint needs {} x {name} with driver {driver}{outlook}", saved.count)))
 }
 
@@ -341,12 +341,12 @@ fn describe_condition(condition: &Condition) -> String {
         None => condition.job.to_string(),
     };
     match condition.kind {
-        Kind::After => format!("for job {id} to start"),
-        Kind::AfterAny | Kind::AfterBurstBuffer => format!("for job {id} to end"),
-        Kind::AfterOk => format!("for job {id} to end with success"),
-        Kind::AfterNotOk => format!("for job {id} to fail"),
-        Kind::AfterCorr => format!("for the same task of job {id} to end with success"),
-        Kind::Singleton => "until no earlier job of its user with the same name is left".to_owned(),
+        DependencyKind::After => format!("for job {id} to start"),
+        DependencyKind::AfterAny | DependencyKind::AfterBurstBuffer => format!("for job {id} to end"),
+        DependencyKind::AfterOk => format!("for job {id} to end with success"),
+        DependencyKind::AfterNotOk => format!("for job {id} to fail"),
+        DependencyKind::AfterCorr => format!("for the same task of job {id} to end with success"),
+        DependencyKind::Singleton => "until no earlier job of its user with the same name is left".to_owned(),
     }
 }
 

@@ -6,7 +6,7 @@ use gpun_core::{NodeId, Shared, State, authz::is_operator, command::Identity, jo
 use gpun_proto::pb;
 
 use super::selection::Selection;
-use crate::{api::Error, users::Users};
+use crate::{api::Error, users::UserDirectory};
 
 /// The conditions of a request for jobs, with names resolved to numbers.
 pub struct JobFilter {
@@ -27,7 +27,7 @@ impl JobFilter {
     pub fn new(
         request: &pb::ListJobsRequest,
         caller: &Identity,
-        users: &Users,
+        users: &UserDirectory,
         state: &State,
     ) -> Result<(Self, Vec<String>), Error> {
         let hides = request.no_hidden && request.partitions.is_empty() && !is_operator(state, caller);
@@ -155,7 +155,7 @@ mod tests {
         ];
         for (uid, request, expected) in rows {
             let caller = Identity { uid, gid: uid };
-            let (filter, _) = JobFilter::new(&request, &caller, &Users::default(), &state).expect("understood");
+            let (filter, _) = JobFilter::new(&request, &caller, &UserDirectory::default(), &state).expect("understood");
             let seen: Vec<u32> = state.jobs().filter(|job| filter.matches(job)).map(|job| job.id.0).collect();
             assert_eq!(seen, expected, "{uid} {request:?}");
         }

@@ -19,7 +19,7 @@ use crate::{
         service::{may_see, require_a_visible_job},
     },
     log::long,
-    users::Users,
+    users::UserDirectory,
 };
 
 /// A listing of jobs in progress. All chunks are made from the same state and plan.
@@ -28,7 +28,7 @@ pub struct JobListing {
     pub caller: Caller,
     pub state: Arc<State>,
     pub plan: Arc<Plan>,
-    pub users: Arc<Users>,
+    pub users: Arc<UserDirectory>,
     pub mirror: Arc<dyn MirrorRead + Send + Sync>,
     pub now: TimeMs,
     /// The jobs that have not been sent yet. `None` until the first chunk selects them.
@@ -52,7 +52,7 @@ impl JobListing {
         let mut bytes = 0;
         for mut view in views {
             if self.request.long {
-                long::put_back(&*self.mirror, &mut view.job)?;
+                long::restore_long_parts(&*self.mirror, &mut view.job)?;
             }
             let encoded = encode(&view);
             bytes += encoded.len();

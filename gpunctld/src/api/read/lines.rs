@@ -3,7 +3,7 @@
 //! A line costs the controller less than encoding its job would, and it costs the client nothing.
 
 use gpun_compat::{
-    format::Shown,
+    format::FormatContext,
     squeue::{
         options::Options,
         report::{Caller, Lines, Listing},
@@ -19,7 +19,7 @@ use super::listing::CHUNK_BYTES;
 /// Formats as many jobs as fit into a chunk. The others stay in the iterator.
 pub fn format_chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
     // Of all these fields, the default columns use only the time.
-    let shown = Shown {
+    let shown = FormatContext {
         now_s: i64::try_from(now.0 / 1000).unwrap_or(i64::MAX),
         zone: &TimeZone::UTC,
         style: Style::Standard,

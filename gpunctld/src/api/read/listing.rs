@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use gpun_core::{history::Record, view::JobView};
-use gpun_proto::{admission::Handle, decode, pb};
+use gpun_core::{history::AttemptRecord, view::JobView};
+use gpun_proto::{admission::ConnectionHandle, decode, pb};
 use minicbor::Decode;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
@@ -123,7 +123,7 @@ impl Listing<pb::ListJobsReply> {
 
 impl Listing<pb::ListRecordsReply> {
     /// Returns the records, as [`Listing::entries`] does. An unknown user or group is an error.
-    pub fn records(self) -> (Slot, impl Iterator<Item = Result<Record, Error>> + Send) {
+    pub fn records(self) -> (Slot, impl Iterator<Item = Result<AttemptRecord, Error>> + Send) {
         self.entries(|chunk| {
             require_known(&[chunk.unknown_users, chunk.unknown_groups].concat()).map(|()| chunk.records)
         })
@@ -170,7 +170,7 @@ impl Listings {
     }
 
     /// Sends a listing up to its last chunk or error. A client that does not read loses its connection.
-    pub fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: Handle) -> ChunkStream<T> {
+    pub fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: ConnectionHandle) -> ChunkStream<T> {
         let Listing { slot, next } = listing;
         let (chunks, answer) = mpsc::channel(1);
         tokio::spawn(send_chunks(self.threads.clone(), chunks, next, connection, READ_TIMEOUT));
@@ -187,7 +187,7 @@ async fn send_chunks<T: Send + 'static>(
     threads: Arc<Semaphore>,
     chunks: mpsc::Sender<Result<T, Error>>,
     mut next: ChunkMaker<T>,
-    connection: Handle,
+    connection: ConnectionHandle,
     read_timeout: Duration,
 ) {
     loop {
@@ -269,7 +269,8 @@ mod tests {
     async fn an_answer_has_all_chunks_or_an_error() {
         let listings = Listings::default();
         let slot = listings.slot(7).await.unwrap();
-        let answer: Vec<_> = listings.send(Listing::new(slot, count_to(5)), Handle::default()).collect().await;
+        let answer: Vec<_> =
+            listings.send(Listing::new(slot, count_to(5)), ConnectionHandle::default()).collect().await;
         assert_eq!(answer.into_iter().map(Result::unwrap).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         let mut counted = count_to(9);
         let breaks = move || match counted()? {
@@ -277,7 +278,7 @@ mod tests {
             chunk => Ok(chunk),
         };
         let slot = listings.slot(7).await.unwrap();
-        let answer: Vec<_> = listings.send(Listing::new(slot, breaks), Handle::default()).collect().await;
+        let answer: Vec<_> = listings.send(Listing::new(slot, breaks), ConnectionHandle::default()).collect().await;
         assert_eq!(answer.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, false]);
     }
 
@@ -288,11 +289,17 @@ mod tests {
         for _ in 0..20 {
             let (chunks, answer) = mpsc::channel(1);
             unread.push(answer);
-            tokio::spawn(send_chunks(threads.clone(), chunks, Box::new(count_to(1000)), Handle::default(), BRIEFLY));
+            tokio::spawn(send_chunks(
+                threads.clone(),
+                chunks,
+                Box::new(count_to(1000)),
+                ConnectionHandle::default(),
+                BRIEFLY,
+            ));
         }
         // This listing needs the only thread.
         let (chunks, mut answer) = mpsc::channel(1);
-        tokio::spawn(send_chunks(threads, chunks, Box::new(count_to(50)), Handle::default(), HANG));
+        tokio::spawn(send_chunks(threads, chunks, Box::new(count_to(50)), ConnectionHandle::default(), HANG));
         let mut got = 0;
         while let Some(chunk) = answer.recv().await {
             got = chunk.unwrap();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gpun_core::{Shared, State, command::JobRef, job::Job};
 use gpun_proto::decode;
 
-use crate::{api::Error, users::Users};
+use crate::{api::Error, users::UserDirectory};
 
 /// Conditions that a job has to meet, all of them. An empty list sets no condition.
 pub struct Selection {
@@ -24,13 +24,13 @@ impl Selection {
         user_names: &[String],
         names: &[String],
         accounts: &[String],
-        users: &Users,
+        users: &UserDirectory,
     ) -> Result<Self, Error> {
         let jobs = jobs.iter().map(|job| decode(job).map_err(Error::unreadable)).collect::<Result<_, _>>()?;
         let mut uids = BTreeSet::new();
         let mut unknown_users = Vec::new();
         for name in user_names {
-            if let Some(uid) = users.uid(name) {
+            if let Some(uid) = users.uid_of_user(name) {
                 uids.insert(uid);
             } else {
                 unknown_users.push(name.clone());

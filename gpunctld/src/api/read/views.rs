@@ -10,14 +10,14 @@ use gpun_core::{
     job::{GresAlloc, Job, Reason},
     node::Node,
     partition::Partition,
-    reservation::{Flag, Reservation},
+    reservation::{Reservation, ReservationFlag},
     settings::License,
     view::{ClusterView, HistoryView, JobView, LicenseView, NodeView, PartitionView, ReservationView, WhyView, shown},
 };
 use gpun_sched::Plan;
 
 use super::{causes, hints};
-use crate::leader::volatile::{About, Volatile};
+use crate::leader::volatile::{ControllerInfo, VolatileState};
 
 /// Returns a job's view. A waiting job gets its priority, reason and expected start from the plan.
 pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
@@ -62,7 +62,7 @@ pub fn planned_nodes(plan: &Plan) -> BTreeSet<NodeId> {
 pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reservation> {
     let mut active: Vec<&Reservation> = state.reservations().filter(|reservation| reservation.is_active(now)).collect();
     // Maintenance is sorted last, so that it overwrites the others.
-    active.sort_by_key(|reservation| reservation.has(Flag::Maint));
+    active.sort_by_key(|reservation| reservation.has(ReservationFlag::Maint));
     let mut by_node = BTreeMap::new();
     for reservation in active {
         for node in &reservation.nodes {
@@ -75,7 +75,7 @@ pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reserv
 /// Returns a node's view. `planned` and `reservation` come from [`planned_nodes`] and [`active_reservations`].
 pub fn node_view(
     state: &State,
-    volatile: &Volatile,
+    volatile: &VolatileState,
     node: &Node,
     planned: bool,
     reservation: Option<&Reservation>,
@@ -96,7 +96,7 @@ pub fn node_view(
         cpu_numbers_taken: node.taken.cpus.clone(),
         planned,
         reservation: reservation.map(|reservation| reservation.name.clone()),
-        maint: reservation.is_some_and(|reservation| reservation.has(Flag::Maint)),
+        maint: reservation.is_some_and(|reservation| reservation.has(ReservationFlag::Maint)),
         node: node.clone(),
     }
 }
@@ -150,7 +150,7 @@ fn reservation_view(state: &State, reservation: &Reservation) -> ReservationView
 }
 
 /// Returns the cluster's view, without the size of the history.
-pub fn cluster_view(state: &State, about: &About, now: TimeMs) -> ClusterView {
+pub fn cluster_view(state: &State, about: &ControllerInfo, now: TimeMs) -> ClusterView {
     ClusterView {
         settings: state.settings().clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),

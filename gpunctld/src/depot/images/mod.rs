@@ -27,7 +27,7 @@ use std::{
 
 use gpun_core::{
     Digest, State,
-    depot::{News, Pinned},
+    depot::{DepotEvent, PinnedImage},
     job::Job,
 };
 use gpun_depot::{
@@ -191,7 +191,7 @@ impl ImageStore {
         name: &Name,
         login: Login,
         architectures: &BTreeSet<String>,
-    ) -> io::Result<Pinned> {
+    ) -> io::Result<PinnedImage> {
         let (digest, record) = match self.cached_image(uid, name) {
             Some(cached) => cached,
             None => {
@@ -205,7 +205,7 @@ impl ImageStore {
         if !is_there {
             self.restart_download(digest, login);
         }
-        Ok(Pinned { digest, bytes: record.bytes, architectures: record.architectures, is_sent: false, is_there })
+        Ok(PinnedImage { digest, bytes: record.bytes, architectures: record.architectures, is_sent: false, is_there })
     }
 
     /// Returns the image that a name has lately resolved to for this user, if the depot still has it.
@@ -294,7 +294,7 @@ impl ImageStore {
 
     /// Returns the news for the jobs that wait for images: one item for each complete image, and one for each job whose
     /// image cannot be fetched.
-    pub fn news(self: &Arc<Self>, state: &State) -> Vec<News> {
+    pub fn news(self: &Arc<Self>, state: &State) -> Vec<DepotEvent> {
         let mut news = Vec::new();
         let mut progress_by_image = BTreeMap::new();
         for (image, id) in state.awaiting_images() {
@@ -302,10 +302,10 @@ impl ImageStore {
             let is_first_job = !progress_by_image.contains_key(&image);
             let progress = progress_by_image.entry(image).or_insert_with(|| self.progress_for(state, job, image));
             if progress.done && is_first_job {
-                news.push(News::Image(image));
+                news.push(DepotEvent::Image(image));
             }
             if progress.failed {
-                news.push(News::Failed(id, format!("its image cannot be fetched: {}", progress.problem)));
+                news.push(DepotEvent::Failed(id, format!("its image cannot be fetched: {}", progress.problem)));
             }
         }
         news
@@ -327,7 +327,7 @@ impl ImageStore {
             let bytes_with_image = kept_bytes.saturating_add(total_size(added.iter().copied()));
             let lifetime = if bytes_with_image > limit { YOUNG } else { UNUSED };
             if unused_for.is_some_and(|unused_for| unused_for > lifetime) {
-                file::gone_is_fine(fs::remove_dir_all(self.grants_folder(image)))?;
+                file::ignore_not_found(fs::remove_dir_all(self.grants_folder(image)))?;
                 fs::remove_file(self.record_path(image))?;
             } else {
                 kept_blobs.extend(added.into_iter().map(|(blob, _)| blob));

@@ -8,7 +8,7 @@ use std::{
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError};
 use gpun_proto::{
-    file::gone_is_fine,
+    file::ignore_not_found,
     pb::{DepotAnswer, DepotCopy, DepotStart},
 };
 
@@ -90,7 +90,7 @@ impl JobFiles {
     fn remove_pins(&self, job: &Job) -> io::Result<()> {
         let image = job.spec.image.as_ref().map(|image| image.digest);
         for list in name(&self.record.base).into_iter().chain(image) {
-            gone_is_fine(fs::remove_file(self.store.pin(self.key.uid, list)))?;
+            ignore_not_found(fs::remove_file(self.store.pin(self.key.uid, list)))?;
         }
         Ok(())
     }

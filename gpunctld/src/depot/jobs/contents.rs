@@ -15,7 +15,7 @@ use std::{
 use gpun_core::Digest;
 use gpun_depot::{client::name, error::DepotError, list};
 use gpun_proto::{
-    file::{self, gone_is_fine},
+    file::{self, ignore_not_found},
     pb::{DepotSnapshot, FileEntry, FileList, file_entry::Kind},
 };
 use prost::Message;
@@ -316,7 +316,7 @@ impl JobFiles {
             for content in self.sent_contents().intersection(&kept).chain(&name(&self.record.base)) {
                 self.adopt(*content)?;
             }
-            gone_is_fine(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
+            ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
         }
         kept.extend(lists_of(&self.record).into_iter().filter_map(|list| name(list).ok()));
 
@@ -355,7 +355,7 @@ impl JobFiles {
     pub fn remove_vault(&self) -> io::Result<()> {
         let vault = self.folder.join("vault");
         let bytes = bytes_below(&vault);
-        gone_is_fine(fs::remove_dir_all(vault))?;
+        ignore_not_found(fs::remove_dir_all(vault))?;
         self.store.quota.release(self.key.uid, bytes);
         Ok(())
     }

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use gpun_core::{
     Digest,
-    depot::{News, Undelivered},
+    depot::{DepotEvent, Undelivered},
     job::{Job, JobState},
-    run::Part,
+    run::PartState,
 };
 use gpun_depot::{client::name, error::DepotError, file_count, merge::Diversions, size};
 use gpun_proto::pb::{
@@ -65,7 +65,7 @@ pub enum Work {
     /// The job is claimed until [`JobFiles::release_claim`].
     Tasks(Vec<DepotTask>),
     /// The leader must be told this news.
-    Tell(News),
+    Tell(DepotEvent),
     Nothing,
 }
 
@@ -251,7 +251,7 @@ impl JobFiles {
         let job = context.job?;
         let owing = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot && !attempt.is_abandoned);
         let node = self.node_of_unrecorded_attempt(context).or(owing.map(|attempt| attempt.node.as_str()))?;
-        let has_reported = job.run.as_ref().is_some_and(|run| matches!(run.parts.first(), Some(Part::Ended(_))));
+        let has_reported = job.run.as_ref().is_some_and(|run| matches!(run.parts.first(), Some(PartState::Ended(_))));
         let is_last_run = job.attempt.0 == self.record.attempt || self.node_of_unrecorded_attempt(context).is_some();
         if has_reported && is_last_run && job.state != JobState::NodeFail {
             return Some(node.to_owned());
@@ -298,12 +298,12 @@ impl JobFiles {
     }
 
     /// Returns the news about an ended job for which nothing can be done now, or `None` if there is nothing new.
-    fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<News>, DepotError> {
+    fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<DepotEvent>, DepotError> {
         let is_at_home = self.plan()?.is_at_home;
         if job.state == JobState::Completed
             && let Some(why) = self.why_results_are_lost(context)
         {
-            return Ok(Some(News::Failed(job.id, why)));
+            return Ok(Some(DepotEvent::Failed(job.id, why)));
         }
         let why = if let Some(why) = &self.record.needs_pull
             && !is_at_home
@@ -321,12 +321,12 @@ impl JobFiles {
                 _ => return Ok(None),
             }
         } else {
-            return Ok(Some(News::Delivered(job.id)));
+            return Ok(Some(DepotEvent::Delivered(job.id)));
         };
         let is_known =
             matches!(&job.undelivered, Some(Undelivered::Kept(_))) && self.activity.told_kept.as_ref() == Some(&why);
         self.activity.told_kept = Some(why.clone());
-        Ok((!is_known).then_some(News::Kept(job.id, why)))
+        Ok((!is_known).then_some(DepotEvent::Kept(job.id, why)))
     }
 
     /// Returns the reason if the last attempt's node had results that it will never send.
@@ -413,7 +413,12 @@ impl JobFiles {
     }
 
     /// Records the end of a task, which the job's own user reports, and returns any news for the leader.
-    pub fn done(&mut self, context: JobContext<'_>, what: What, done: DepotDone) -> Result<Option<News>, DepotError> {
+    pub fn done(
+        &mut self,
+        context: JobContext<'_>,
+        what: What,
+        done: DepotDone,
+    ) -> Result<Option<DepotEvent>, DepotError> {
         match what {
             What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
             What::Output(_) if !done.problem.is_empty() => {
@@ -461,14 +466,14 @@ impl JobFiles {
 
     /// Handles the porter's answer to [`JobFiles::copy_task`]. The copy is the job's first, a refresh, or replaces a
     /// lost one.
-    fn copy_done(&mut self, context: JobContext<'_>, done: &DepotDone) -> Result<Option<News>, DepotError> {
+    fn copy_done(&mut self, context: JobContext<'_>, done: &DepotDone) -> Result<Option<DepotEvent>, DepotError> {
         let Some(job) = context.job else { return Ok(None) };
         let list: Option<Digest> = if done.problem.is_empty() { Some(name(&done.list)?) } else { None };
         let lost = self.activity.lost_copy.take();
         if job.awaits_copy() {
-            let Some(list) = list else { return Ok(Some(News::Failed(job.id, done.problem.clone()))) };
+            let Some(list) = list else { return Ok(Some(DepotEvent::Failed(job.id, done.problem.clone()))) };
             self.take_copy(list)?;
-            return Ok(Some(News::Copied(job.id, list, done.bytes)));
+            return Ok(Some(DepotEvent::Copied(job.id, list, done.bytes)));
         }
         let Some(lost) = lost else {
             self.refresh_sent(list.ok_or_else(|| done.problem.clone()));
@@ -489,7 +494,7 @@ impl JobFiles {
         } else {
             format!("the depot no longer has its workspace, and the folder {problem}; {release}")
         };
-        Ok(Some(News::Held(job.id, why)))
+        Ok(Some(DepotEvent::Held(job.id, why)))
     }
 
     /// Returns the node that may have newer or further files for a pull.

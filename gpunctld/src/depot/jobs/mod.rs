@@ -35,7 +35,7 @@ use std::{
 use gpun_core::{JobId, State, TimeMs, job::Job, node::Liveness, spec::OpenMode};
 use gpun_depot::error::DepotError;
 use gpun_proto::{
-    file::{self, gone_is_fine},
+    file::{self, ignore_not_found},
     pb::DepotCopy,
 };
 use prost::Message;
@@ -228,7 +228,7 @@ impl JobFiles {
 
     pub fn remove_all(&mut self) -> io::Result<()> {
         self.record = JobRecord::default();
-        gone_is_fine(fs::remove_dir_all(&self.folder))
+        ignore_not_found(fs::remove_dir_all(&self.folder))
     }
 }
 

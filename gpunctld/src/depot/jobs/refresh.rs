@@ -15,7 +15,7 @@ use std::{
 use gpun_core::{Attempt, Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list, merge::Diversions};
 use gpun_proto::{
-    file::{self, gone_is_fine},
+    file::{self, ignore_not_found},
     pb::{FileEntry, FileList, file_entry::Kind},
 };
 use prost::Message;
@@ -149,7 +149,7 @@ impl JobFiles {
         for content in self.sent_contents().symmetric_difference(&contents) {
             self.adopt(*content)?;
         }
-        gone_is_fine(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
+        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
 
         for attempt in &mut record.attempts {
             attempt.is_continued = false;

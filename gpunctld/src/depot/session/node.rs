@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, JobId, Shared, State, TimeMs, depot::News, job::Job};
+use gpun_core::{Digest, JobId, Shared, State, TimeMs, depot::DepotEvent, job::Job};
 use gpun_depot::{error::DepotError, list};
 use gpun_proto::pb::{
     DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotJob, DepotNeeds, DepotOccasion, DepotSnapshot,
@@ -123,7 +123,7 @@ impl Session<'_> {
                  {}",
                 job.id, progress.problem
             );
-            self.depot.cluster.tell(&News::Held(job.id, why))?;
+            self.depot.cluster.tell(&DepotEvent::Held(job.id, why))?;
         }
         Err(DepotError::Unavailable("the depot is fetching the image again".to_owned()))
     }

@@ -9,7 +9,7 @@ use std::{
 
 use gpun_depot::{client::name, error::DepotError};
 use gpun_proto::{
-    file::gone_is_fine,
+    file::ignore_not_found,
     pb::{DepotAnswer, DepotObject, depot_object::Act},
 };
 
@@ -74,7 +74,7 @@ impl Session<'_> {
         let (key, _) = self.kind_folder(object)?;
         let path = self.object_path(object)?;
         let bytes = bytes_below(&path);
-        gone_is_fine(fs::remove_file(path))?;
+        ignore_not_found(fs::remove_file(path))?;
         self.depot.store.quota.release(key.uid, bytes);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Which files of the depot a user and a lent machine get, and which a machine may write.
 
-use gpun_core::{Digest, command::EndedHow, spec::JobSpec};
+use gpun_core::{Digest, command::EndKind, spec::JobSpec};
 use gpun_depot::client::{Depot as Client, Source};
 use gpun_proto::pb::{DepotAppend, DepotOccasion, depot_ask::Ask};
 
@@ -32,7 +32,7 @@ fn a_user_gets_only_their_own_files_and_a_lent_machine_only_those_of_its_jobs() 
     assert_eq!(world.with_depot_for(Some("lab"), || files.map(as_node)), [true, false, false]);
     assert_eq!(world.with_depot_for(Some("lab"), || files.map(as_user)), [false; 3]);
     assert_eq!(world.with_depot_for(Some("another"), || files.map(as_node)), [false; 3]);
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     assert_eq!(world.with_depot_for(Some("lab"), || files.map(as_node)), [false; 3]);
 }
 
@@ -41,7 +41,7 @@ fn a_machine_adds_no_file_once_it_has_sent_all() {
     let (_temp, world) = World::create();
     world.submit(JobSpec::default());
     let attempt = world.start();
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     for name in ["result", "late"] {
         write(&attempt.files.workspace, name, name);
         world.with_depot_for(Some("lab"), || attempt.deposit(DepotOccasion::Ended)).unwrap();
@@ -62,7 +62,7 @@ fn a_machine_writes_only_to_the_output_file_that_was_submitted() {
         world.with_depot_for(Some("lab"), append).is_ok()
     });
     assert_eq!(is_accepted, [true, true, false, false]);
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     world.deliver(&attempt);
     assert_eq!(world.output(), "stream 0\n");
     assert_eq!(std::fs::read_dir(world.workspace()).unwrap().count(), 0);

@@ -8,8 +8,8 @@ use std::{
 
 use gpun_core::{
     Command, JobId,
-    command::{Act, EndedHow, JobRef},
-    dependency::{Condition, Dependency, Kind},
+    command::{Act, EndKind, JobRef},
+    dependency::{Condition, Dependency, DependencyKind},
     depot::Undelivered,
     job::{Hold, JobState},
     spec::{ArrayRequest, JobSpec, OpenMode},
@@ -39,7 +39,7 @@ fn read(folder: &Path, path: &str) -> String {
 }
 
 fn finish(world: &World, attempt: &SealedAttempt) {
-    world.end(attempt, EndedHow::Exited);
+    world.end(attempt, EndKind::Exited);
     world.deliver(attempt);
 }
 
@@ -50,12 +50,12 @@ fn train(world: &World) {
     let workspace = &attempt.files.workspace;
     assert!(!workspace.join("checkpoints/mine.pt").exists());
     write(workspace, "checkpoints/last.pt", format!("\0{}e", read(workspace, "checkpoints/last.pt").replace('\0', "")));
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     assert_eq!(world.place(), [], "its successor waits for its files");
     world.deliver(&attempt);
 }
 
-fn waiting_for(kind: Kind, job: JobId) -> JobSpec {
+fn waiting_for(kind: DependencyKind, job: JobId) -> JobSpec {
     let dependency = Dependency { conditions: vec![Condition::new(kind, job)], ..Dependency::default() };
     JobSpec { dependency: Some(dependency), ..JobSpec::default() }
 }
@@ -73,9 +73,9 @@ fn a_chain_passes_on_what_git_ignores() {
             let mut last = world.submit(JobSpec::default());
             for _ in 0..2 {
                 let spec = if chain == "afterok" {
-                    waiting_for(Kind::AfterOk, last)
+                    waiting_for(DependencyKind::AfterOk, last)
                 } else {
-                    waiting_for(Kind::Singleton, JobId(0))
+                    waiting_for(DependencyKind::Singleton, JobId(0))
                 };
                 last = world.submit(spec);
             }
@@ -127,7 +127,7 @@ fn a_restart_without_a_file_is_announced_and_brings_no_deleted_file_back() {
     fs::rename(first.files.workspace.join("input"), first.files.workspace.join("done")).unwrap();
     write(&first.files.workspace, "model", vec![1; 300_000]);
     world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
-    world.end(&first, EndedHow::Released);
+    world.end(&first, EndKind::Released);
     let second = world.start();
     assert_eq!(["input", "done", "model"].map(|name| read(&second.files.workspace, name)), ["", "1", "old"]);
     finish(&world, &second);
@@ -180,7 +180,7 @@ fn a_job_that_goes_back_deletes_nothing_that_was_pulled() {
     write(&lost.files.workspace, "e9.pt", "9");
     write(&lost.files.workspace, "last.pt", "9");
     world.with_depot(|| world.pull(&lost, PullScope::Results)).unwrap();
-    world.end(&lost, EndedHow::Lost);
+    world.end(&lost, EndKind::Lost);
     world.place();
     let resumed = world.attempt(job, 2);
     world.with_depot(|| resumed.resume(vec![0, 0])).unwrap();
@@ -197,7 +197,7 @@ fn results_that_a_restart_may_have_torn_wait_for_a_pull() {
     let job = world.submit(JobSpec::default());
     let attempt = world.start();
     write(&attempt.files.workspace, "model", "torn");
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     world.with_depot(|| attempt.deposit(DepotOccasion::EndedUnsynced).and_then(|_| world.run_porter())).unwrap();
     assert!(!world.job(job).is_settled() && world.output().contains("lab restarted"), "{}", world.output());
     world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
@@ -226,7 +226,7 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
 
     let changed = world.submit(JobSpec::default());
     fs::remove_dir_all(world.path("depot")).unwrap();
-    world.end(&attempt, EndedHow::Exited);
+    world.end(&attempt, EndKind::Exited);
     world.with_depot(|| world.run_porter()).unwrap();
     assert!(world.job(running).is_returning(), "an empty depot does not count as delivered");
     world.deliver(&attempt);
@@ -236,7 +236,7 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
     world.place();
     let third = world.attempt(changed, 1);
     world.with_depot(|| third.start(own_ids()).or_else(|_| world.run_porter())).unwrap();
-    world.end(&third, EndedHow::Ordered);
+    world.end(&third, EndKind::Ordered);
     world.with_depot(|| third.deposit(DepotOccasion::NotStarted)).unwrap();
     let held = world.job(changed);
     assert!(held.hold == Hold::User && held.reason_text.unwrap().contains("has changed since the job was submitted"));
@@ -305,7 +305,7 @@ fn a_requeued_job_gets_the_changes_at_home_and_keeps_its_own_files() {
         write(&first.files.workspace, path, text);
     }
     world.act(Act::Requeue { jobs: JobRef { job, tasks: None, component: None }, hold: false });
-    world.end(&first, EndedHow::Ordered);
+    world.end(&first, EndKind::Ordered);
     world.deliver(&first);
     for (path, text) in [("code", "right"), ("both", "mine"), ("lib/new", "2")] {
         write(&home, path, text);
@@ -313,7 +313,7 @@ fn a_requeued_job_gets_the_changes_at_home_and_keeps_its_own_files() {
     fs::remove_file(home.join("unused")).unwrap();
 
     let second = start_after_requeue(&world, job);
-    world.end(&second, EndedHow::Lost);
+    world.end(&second, EndKind::Lost);
     world.with_depot(|| second.deposit(DepotOccasion::Rescued)).unwrap();
     // The new versions also outlast the collector.
     set_age(&world.path("depot"), UNUSED + YOUNG);
@@ -344,7 +344,7 @@ fn a_requeued_job_gets_what_was_done_to_its_pulled_files() {
     }
     write(&home, "both", "mine");
     world.act(Act::Requeue { jobs: JobRef { job, tasks: None, component: None }, hold: false });
-    world.end(&first, EndedHow::Ordered);
+    world.end(&first, EndKind::Ordered);
     world.deliver(&first);
     world.with_depot(|| world.pull(&first, PullScope::Results)).unwrap();
     fs::remove_file(home.join("out/bad")).unwrap();
@@ -466,7 +466,7 @@ fn a_node_a_porter_and_a_record_of_version_20_still_work() {
             send::for_job(&mut depot, &attempt.files.workspace, &before)?;
             depot.ask(Ask::Begin(DepotBegin::default())).map(|answer| answer.names)
         });
-        world.end(&attempt, EndedHow::Exited);
+        world.end(&attempt, EndKind::Exited);
         if has_old_record {
             // Attempt 1, two streams without files at home, and the list of results.
             let record = [&b"\x08\x01\x12\x00\x12\x00\x1a\x20"[..], &results.unwrap()].concat();

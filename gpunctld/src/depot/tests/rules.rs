@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use gpun_core::{JobId, command::EndedHow, spec::JobSpec};
+use gpun_core::{JobId, command::EndKind, spec::JobSpec};
 use gpun_depot::{
     attempt::{DepositOutcome, SealedAttempt},
     porter::PullScope,
@@ -154,7 +154,7 @@ impl Trial {
         self.disturb(ClientStep::Deposit(DepotOccasion::Evicted.into()));
         let outcome = self.world.with_depot(|| self.attempt.deposit(DepotOccasion::Evicted)).unwrap();
         assert_eq!(outcome, DepositOutcome::Complete);
-        self.world.end(&self.attempt, EndedHow::Released);
+        self.world.end(&self.attempt, EndKind::Released);
         let left = [&self.attempt.files.workspace, &self.attempt.files.home].map(|folder| files_in(folder));
         self.attempt = self.world.start();
         assert_eq!([&self.attempt.files.workspace, &self.attempt.files.home].map(|folder| files_in(folder)), left);
@@ -184,7 +184,7 @@ impl Trial {
             self.world.set_quota(quota);
             self.history.push(format!("quota {quota}"));
         }
-        self.world.end(&self.attempt, EndedHow::Exited);
+        self.world.end(&self.attempt, EndKind::Exited);
         self.disturb(ClientStep::Deposit(DepotOccasion::Ended.into()));
         self.world.with_depot(|| self.attempt.deposit(DepotOccasion::Ended)).unwrap();
         self.disturb(ClientStep::Porter);

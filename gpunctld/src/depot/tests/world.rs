@@ -17,8 +17,8 @@ use std::{
 use gpun_core::{
     Command, Digest, Entry, JobId, MemoryMib, Outcome, RequestId, State, TimeMs,
     authz::Caller,
-    command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, Submit},
-    depot::{News, Pinned, Workspace},
+    command::{Act, Blob, ENTRY_VERSION, EndKind, Identity, JobEvent, JobReport, PartEndReport, Submit},
+    depot::{DepotEvent, PinnedImage, Workspace},
     job::{ExitStatus, Job, Owner, Usage},
     machine::Role,
     mirror::Discard,
@@ -32,7 +32,7 @@ use gpun_depot::{
     error::DepotError,
     porter::{Porter, PullReport, PullScope},
     send,
-    walk::{Way, walk},
+    walk::{ListingPurpose, walk},
 };
 use gpun_proto::{decode, encode, pb::DepotOccasion};
 
@@ -65,7 +65,7 @@ impl ClusterLink for World {
         fs::metadata(self.path("log")).unwrap().len()
     }
 
-    fn tell(&self, news: &News) -> Result<(), DepotError> {
+    fn tell(&self, news: &DepotEvent) -> Result<(), DepotError> {
         self.apply(Command::Act { who: ROOT, act: Act::Depot(news.clone()) });
         Ok(())
     }
@@ -181,7 +181,7 @@ impl World {
     pub fn submit(&self, mut spec: JobSpec) -> JobId {
         let mut list = None;
         if spec.dependency.is_none() {
-            let found = walk(&self.workspace(), Way::Out).unwrap();
+            let found = walk(&self.workspace(), ListingPurpose::Out).unwrap();
             let sent = self.with_depot(|| {
                 send::for_user(&mut Client::connect(&self.socket())?, &self.workspace(), found, &mut |_, _| {})
             });
@@ -193,7 +193,7 @@ impl World {
         spec.nodes_max = Some(1);
         spec.container_image = Some("/image".into());
         spec.image =
-            Some(Box::new(Pinned { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true }));
+            Some(Box::new(PinnedImage { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true }));
         spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1 }));
         let submit = Submit {
             request: RequestId(u128::from(self.version()).to_be_bytes()),
@@ -259,8 +259,8 @@ impl World {
         self.apply(Command::Report { node, reports: vec![JobReport { job: job.id, attempt: job.attempt, event }] });
     }
 
-    pub fn end(&self, attempt: &SealedAttempt, how: EndedHow) {
-        let ended = Ended {
+    pub fn end(&self, attempt: &SealedAttempt, how: EndKind) {
+        let ended = PartEndReport {
             at: clock_now(),
             how,
             exit: ExitStatus::default(),

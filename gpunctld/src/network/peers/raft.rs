@@ -15,7 +15,7 @@ use std::{
 
 use gpun_proto::{
     errand::{Errand, dial},
-    trust::{Far, Tls},
+    trust::{RemoteStream, Tls},
 };
 use gpun_raft_store::{
     Bytes, Lane, Member, ServeError, SnapshotStream, Store, Transport, TransportError, TransportFuture,
@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::log::app::App;
+use crate::log::app::StateMachine;
 
 /// The largest message. The store's own limit is lower.
 const MESSAGE_MAX_BYTES: u32 = 16 << 20;
@@ -56,7 +56,7 @@ pub struct RaftTransport {
 struct PeerConnection {
     address: String,
     lane: Lane,
-    stream: Far,
+    stream: RemoteStream,
     idle_since: Instant,
     /// Completes if the cluster's key has changed since the connection was made.
     key_replaced: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -187,7 +187,7 @@ impl Transport for RaftTransport {
 }
 
 /// Sends all chunks of a snapshot, and returns the answer.
-async fn exchange_snapshot(stream: &mut Far, chunks: &mut SnapshotStream) -> io::Result<Bytes> {
+async fn exchange_snapshot(stream: &mut RemoteStream, chunks: &mut SnapshotStream) -> io::Result<Bytes> {
     while let Some(chunk) = chunks.next().await {
         write_message(stream, &chunk?).await?;
     }
@@ -211,7 +211,7 @@ fn decode_answer(mut message: Bytes) -> Result<Bytes, TransportError> {
 }
 
 /// Answers another controller's messages until the connection breaks or stays idle.
-pub async fn serve_messages(store: &Store<App>, mut stream: Far) -> io::Result<()> {
+pub async fn serve_messages(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
     while let Ok(request) = timeout(SERVER_IDLE_TIMEOUT, read_message(&mut stream)).await {
         let answer = store.serve(request?).await;
         write_answer(&mut stream, answer).await?;
@@ -220,7 +220,7 @@ pub async fn serve_messages(store: &Store<App>, mut stream: Far) -> io::Result<(
 }
 
 /// Receives a snapshot from another controller, and hands it to the store while it arrives.
-pub async fn serve_snapshot(store: &Store<App>, mut stream: Far) -> io::Result<()> {
+pub async fn serve_snapshot(store: &Store<StateMachine>, mut stream: RemoteStream) -> io::Result<()> {
     let (to_store, snapshot) = SnapshotStream::channel();
     let receive = async {
         while let Some(chunk) = read_chunk(&mut stream).await.transpose() {
@@ -238,12 +238,12 @@ pub async fn serve_snapshot(store: &Store<App>, mut stream: Far) -> io::Result<(
 }
 
 /// Returns the next chunk of a snapshot, or `None` at its end.
-async fn read_chunk(stream: &mut Far) -> io::Result<Option<Bytes>> {
+async fn read_chunk(stream: &mut RemoteStream) -> io::Result<Option<Bytes>> {
     let chunk = timeout(SERVER_IDLE_TIMEOUT, read_message(stream)).await??;
     Ok(if chunk.is_empty() { None } else { Some(chunk) })
 }
 
-async fn write_answer(stream: &mut Far, answer: Result<Bytes, ServeError>) -> io::Result<()> {
+async fn write_answer(stream: &mut RemoteStream, answer: Result<Bytes, ServeError>) -> io::Result<()> {
     let (status, body) = match answer {
         Ok(bytes) => (status::OK, bytes),
         Err(error @ ServeError::Stopped(_)) => (status::STOPPED, error.to_string().into()),
@@ -253,7 +253,7 @@ async fn write_answer(stream: &mut Far, answer: Result<Bytes, ServeError>) -> io
 }
 
 /// Writes a message, preceded by its length.
-pub async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
+pub async fn write_message(stream: &mut RemoteStream, message: &[u8]) -> io::Result<()> {
     let length = match u32::try_from(message.len()) {
         Ok(length) if length <= MESSAGE_MAX_BYTES => length,
         _ => return Err(message_too_large()),
@@ -264,7 +264,7 @@ pub async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
 }
 
 /// Reads a message that [`write_message`] has written.
-pub async fn read_message(stream: &mut Far) -> io::Result<Bytes> {
+pub async fn read_message(stream: &mut RemoteStream) -> io::Result<Bytes> {
     let length = stream.read_u32().await?;
     if length > MESSAGE_MAX_BYTES {
         return Err(message_too_large());

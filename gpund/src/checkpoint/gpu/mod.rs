@@ -3,7 +3,7 @@
 //! # Method
 //!
 //! The driver does the copying through its checkpoint API, on a *restore thread* that it runs inside each program. A
-//! call can hang or crash, so [`off`] and [`on`] each run in a child process, the *mover*, which has a deadline. The
+//! call can hang or crash, so [`run_take_off`] and [`run_put_on`] each run in a child process, the *mover*, which has a deadline. The
 //! restore thread cannot work in a frozen job. So the mover holds all other threads of the programs with ptrace, and
 //! then thaws the job.
 //!
@@ -11,7 +11,7 @@
 //!
 //! - The mover may be killed at any moment. It writes each stage into `gpu.json` in the job's folder before it begins
 //!   that stage, so that the next mover knows what to undo.
-//! - While that record exists the job is frozen or held, and only [`on`] lets it run.
+//! - While that record exists the job is frozen or held, and only [`run_put_on`] lets it run.
 //!
 //! # Limits
 //!
@@ -35,7 +35,7 @@ use crate::container::bundle;
 use crate::container::runtime_error::last_line;
 use crate::gpu::driver_command;
 use crate::launch::folder::{JobDir, read_json, write_json};
-use crate::launch::gpus::{Found, Given};
+use crate::launch::gpus::{GpuSet, JobGpus};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, probe, wait_until};
@@ -44,13 +44,16 @@ use obstacle::GpuHolder;
 
 pub(crate) use obstacle::is_stopped;
 
+#[doc(hidden)]
+pub use self::{run_put_on as on, run_take_off as off};
+
 /// The name of the [`MoveRecord`], both in the job's folder and among the images of its checkpoint.
 const RECORD_FILE: &str = "gpu.json";
 
-/// The environment variable that tells the mover how long [`off`] may take, in milliseconds.
+/// The environment variable that tells the mover how long [`run_take_off`] may take, in milliseconds.
 const TIME_VARIABLE: &str = "GPUN_WITHIN_MS";
 
-/// How long [`on`] may take, in addition to four times the copy at the speed that `gpun doctor --gpu` measured.
+/// How long [`run_put_on`] may take, in addition to four times the copy at the speed that `gpun doctor --gpu` measured.
 const ON_BASE_TIMEOUT_S: u64 = 120;
 
 /// How far a move has come.
@@ -106,7 +109,7 @@ pub(crate) fn log_file(dir: &JobDir) -> PathBuf {
     dir.path().join("gpu.log")
 }
 
-/// Returns whether the job is wholly or partly off its GPUs, and so must not run before [`on`] has succeeded.
+/// Returns whether the job is wholly or partly off its GPUs, and so must not run before [`run_put_on`] has succeeded.
 pub(crate) fn is_off(dir: &JobDir) -> bool {
     record_file(dir).exists()
 }
@@ -127,7 +130,7 @@ pub(super) fn add_record_to_dump(dir: &JobDir) -> io::Result<()> {
     write_json(&dir.images().join(RECORD_FILE), &record, false)
 }
 
-/// Runs [`off`] in a mover, if any process of the job holds its GPUs.
+/// Runs [`run_take_off`] in a mover, if any process of the job holds its GPUs.
 ///
 /// # Errors
 /// An error of kind `Interrupted` is worth another try.
@@ -149,7 +152,7 @@ pub(super) fn user_pids(spec: &LaunchSpec, cgroups: &Cgroups) -> Vec<i32> {
     find_holders(cgroups, spec, &given.found).iter().map(|holder| holder.pid).collect()
 }
 
-/// Runs [`on`] in a mover, if the job is off its GPUs.
+/// Runs [`run_put_on`] in a mover, if the job is off its GPUs.
 pub(super) fn put_on(dir: &JobDir, deadline: Instant) -> io::Result<()> {
     if !is_off(dir) {
         return Ok(());
@@ -182,7 +185,7 @@ fn run_mover(dir: &JobDir, task: &str, within: Duration) -> io::Result<()> {
 ///
 /// # Errors
 /// The message says why the job cannot continue here.
-pub(crate) fn arrive(dir: &JobDir, spec: &mut LaunchSpec) -> io::Result<LaunchSpec> {
+pub(crate) fn adapt_launch(dir: &JobDir, spec: &mut LaunchSpec) -> io::Result<LaunchSpec> {
     let file = dir.images().join(RECORD_FILE);
     let record: Option<MoveRecord> = if file.exists() { Some(read_json(&file)?) } else { None };
     if record.is_some() != spec.gpus.is_some() {
@@ -211,13 +214,13 @@ pub(crate) fn arrive(dir: &JobDir, spec: &mut LaunchSpec) -> io::Result<LaunchSp
 fn keep_earlier_mounts(spec: &mut LaunchSpec, was_equipped: bool) {
     let (found, node_dir) = match spec.gpus.take() {
         Some(given) => (given.found, given.node_dir),
-        None => (Found { root: "/".into(), ..Found::default() }, PathBuf::new()),
+        None => (GpuSet { root: "/".into(), ..GpuSet::default() }, PathBuf::new()),
     };
     let permit = Err("it has run on GPUs that their node had not found".to_owned());
-    spec.gpus = Some(Given { found, permit, node_dir, is_equipped: was_equipped });
+    spec.gpus = Some(JobGpus { found, permit, node_dir, is_equipped: was_equipped });
 }
 
-fn check_same_gpus(record: &MoveRecord, found: &Found) -> io::Result<()> {
+fn check_same_gpus(record: &MoveRecord, found: &GpuSet) -> io::Result<()> {
     let count = record.gpus.len();
     if found.units.len() != count || found.units.iter().any(|unit| unit.chip != record.chip) {
         let Chip { name, driver, .. } = &record.chip;
@@ -230,12 +233,12 @@ fn available_memory_bytes() -> u64 {
     probe::health().memory_unused_mib << 20
 }
 
-fn find_holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &Found) -> Vec<GpuHolder> {
+fn find_holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &GpuSet) -> Vec<GpuHolder> {
     cgroups.processes(&Linux, &spec.cgroup()).into_iter().filter_map(|pid| GpuHolder::inspect(pid, found)).collect()
 }
 
 /// Takes the job off its GPUs, and leaves it frozen. Runs in the mover.
-pub fn off(dir: &JobDir) -> io::Result<()> {
+pub fn run_take_off(dir: &JobDir) -> io::Result<()> {
     Mover::run(dir, Mover::take_off)
 }
 
@@ -244,7 +247,7 @@ pub fn off(dir: &JobDir) -> io::Result<()> {
 ///
 /// # Errors
 /// After an error the job is lost.
-pub fn on(dir: &JobDir) -> io::Result<()> {
+pub fn run_put_on(dir: &JobDir) -> io::Result<()> {
     let record: MoveRecord = read_json(&record_file(dir))?;
     let permit = dir.read_launch()?.gpus.and_then(|given| given.permit.ok());
     let copy_s = permit.and_then(|permit| record.gpu_bytes().checked_div(permit.bytes_s)).unwrap_or(0);

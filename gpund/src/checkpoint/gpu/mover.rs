@@ -14,11 +14,11 @@ use super::{
 use crate::checkpoint::dump::freeze;
 use crate::gpu::{Sampler, account};
 use crate::launch::folder::{JobDir, read_json};
-use crate::launch::gpus::Given;
+use crate::launch::gpus::JobGpus;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::cuda::{Cuda, State};
-use crate::sys::{Held, Linux};
+use crate::sys::cuda::{Cuda, ProcessState};
+use crate::sys::{Linux, ProcessHandle};
 
 /// How much more GPU memory a restore needs than the program had.
 const RESTORE_MARGIN_MIB: u64 = 512;
@@ -29,7 +29,7 @@ type RestoreThreads = BTreeMap<i32, i32>;
 pub(super) struct Mover<'a> {
     dir: &'a JobDir,
     spec: LaunchSpec,
-    given: Given,
+    given: JobGpus,
     cgroups: Cgroups,
     cuda: Cuda,
     /// The log is also the movers' lock: one that was killed may still be in the driver, and hold threads.
@@ -167,7 +167,7 @@ impl<'a> Mover<'a> {
             let why = format!("{error}; the driver cannot save managed memory, or memory that is shared by cuIpc");
             return Err(io::Error::other(why));
         }
-        if self.call("GetState", |cuda| cuda.state(pid))? != State::Checkpointed {
+        if self.call("GetState", |cuda| cuda.state(pid))? != ProcessState::Checkpointed {
             return Err(io::Error::other("the GPU's driver has not saved its program"));
         }
         Ok(())
@@ -196,7 +196,7 @@ impl<'a> Mover<'a> {
             // CRIU has left all processes stopped. They are continued while frozen, so that no parent notices.
             for (job_pid, &host_pid) in &host_pids {
                 if !record.stopped.contains(job_pid) {
-                    Held::open(host_pid)?.signal(libc::SIGCONT)?;
+                    ProcessHandle::open(host_pid)?.signal(libc::SIGCONT)?;
                 }
             }
         }
@@ -218,22 +218,22 @@ impl<'a> Mover<'a> {
         for &pid in pids {
             states.push(self.call("GetState", |cuda| cuda.state(pid))?);
         }
-        if states.contains(&State::Failed) {
+        if states.contains(&ProcessState::Failed) {
             return Err(io::Error::other("the GPU's driver has lost its program"));
         }
-        if record.stage == MoveStage::Arriving && states.iter().all(|state| *state == State::Checkpointed) {
+        if record.stage == MoveStage::Arriving && states.iter().all(|state| *state == ProcessState::Checkpointed) {
             self.check_free_gpu_memory(record)?;
         }
         let old_uuids: Vec<&str> = record.gpus.iter().map(|(uuid, _)| uuid.as_str()).collect();
         let new_uuids: Vec<&str> = self.given.found.units.iter().map(|unit| unit.uuid.as_str()).collect();
         let pairs = pair_gpus(&old_uuids, &new_uuids);
         for (&pid, state) in pids.iter().zip(&states) {
-            if *state == State::Checkpointed {
+            if *state == ProcessState::Checkpointed {
                 self.call("Restore", |cuda| cuda.restore(pid, &pairs))?;
             }
         }
         for (&pid, state) in pids.iter().zip(&states) {
-            if matches!(state, State::Checkpointed | State::Locked) {
+            if matches!(state, ProcessState::Checkpointed | ProcessState::Locked) {
                 self.call("Unlock", |cuda| cuda.unlock(pid))?;
             }
         }

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::launch::gpus::{Found, Permit};
+use crate::launch::gpus::{GpuSet, SavePermit};
 use crate::sys::device::Device;
 
 /// A process that has one of the job's GPU devices open or mapped, according to `/proc`.
@@ -22,7 +22,7 @@ pub(super) struct GpuHolder {
 
 impl GpuHolder {
     /// Inspects a process. Returns `None` if it holds none of these GPUs.
-    pub(super) fn inspect(pid: i32, found: &Found) -> Option<Self> {
+    pub(super) fn inspect(pid: i32, found: &GpuSet) -> Option<Self> {
         let process = Path::new("/proc").join(pid.to_string());
         let mut holder = Self { pid, ..Self::default() };
         holder.read_descriptors(&process.join("fd"), found);
@@ -39,7 +39,7 @@ impl GpuHolder {
         Some(holder)
     }
 
-    fn read_descriptors(&mut self, fd_folder: &Path, found: &Found) {
+    fn read_descriptors(&mut self, fd_folder: &Path, found: &GpuSet) {
         let Ok(entries) = fs::read_dir(fd_folder) else { return };
         for entry in entries.flatten() {
             let Ok(target) = fs::read_link(entry.path()) else { continue };
@@ -57,7 +57,7 @@ impl GpuHolder {
         }
     }
 
-    fn read_maps(&mut self, maps: &str, found: &Found) {
+    fn read_maps(&mut self, maps: &str, found: &GpuSet) {
         for line in maps.lines() {
             let Some(path) = line.split_whitespace().nth(5).map(Path::new) else { continue };
             let libcuda_version = path.file_name().and_then(|name| name.to_str()?.strip_prefix("libcuda.so."));
@@ -73,11 +73,11 @@ impl GpuHolder {
     }
 }
 
-fn devices(found: &Found) -> impl Iterator<Item = &Device> {
+fn devices(found: &GpuSet) -> impl Iterator<Item = &Device> {
     found.units.iter().flat_map(|unit| &unit.devices)
 }
 
-fn is_gpu_device(path: &Path, found: &Found) -> bool {
+fn is_gpu_device(path: &Path, found: &GpuSet) -> bool {
     let Ok(metadata) = fs::metadata(path) else { return false };
     metadata.file_type().is_char_device()
         && devices(found).any(|device| libc::makedev(device.major, device.minor) == metadata.rdev())
@@ -118,7 +118,7 @@ pub(super) struct GpuWorkload {
 
 impl GpuWorkload {
     /// Fails with the reason why the driver is not asked to save this job.
-    pub(super) fn check(&self, permit: Permit) -> Result<(), String> {
+    pub(super) fn check(&self, permit: SavePermit) -> Result<(), String> {
         if self.programs > 1 && self.gpus > 1 {
             return Err("it has several processes on several GPUs, and the driver hangs on NCCL".to_owned());
         }
@@ -159,7 +159,7 @@ pub(super) fn check_host_memory(gpu_bytes: u64, available_bytes: u64) -> Result<
 mod tests {
     use super::*;
     use crate::gpu::character_device;
-    use crate::launch::gpus::Unit;
+    use crate::launch::gpus::GpuUnit;
     use gpun_node::phase::Chip;
 
     #[test]
@@ -185,7 +185,7 @@ mod tests {
             (GpuWorkload { time: Duration::from_secs(9), ..plain }, "take 10 s to copy, and there are 9 s"),
         ];
         for (workload, expected) in rows {
-            let why = workload.check(Permit { bytes_s: 1 << 30, forks: false }).err().unwrap_or_default();
+            let why = workload.check(SavePermit { bytes_s: 1 << 30, forks: false }).err().unwrap_or_default();
             assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{workload:?}: {why}");
         }
     }
@@ -193,8 +193,9 @@ mod tests {
     #[test]
     fn mappings_of_devices_and_foreign_libraries_are_seen() {
         let chip = Chip { driver: "595.1".to_owned(), ..Chip::default() };
-        let unit = Unit { chip, devices: vec![character_device("/dev/nvidia3".to_owned(), 195, 3)], ..Unit::default() };
-        let found = Found { units: vec![unit], ..Found::default() };
+        let unit =
+            GpuUnit { chip, devices: vec![character_device("/dev/nvidia3".to_owned(), 195, 3)], ..GpuUnit::default() };
+        let found = GpuSet { units: vec![unit], ..GpuSet::default() };
         for (path, mappings, has_obstacle) in [
             ("/dev/nvidia3", vec![(0x7000, 0x2000)], false),
             ("/usr/lib/libcuda.so.595.1", vec![], false),

@@ -19,7 +19,10 @@ use tokio::time::timeout;
 use super::place::VaultBackend;
 use super::secret::SecretName;
 use super::{CHUNKS, LISTS, ObjectParts, object_limit};
-use crate::launch::spec::Place;
+use crate::launch::spec::VaultLocation;
+
+#[doc(hidden)]
+pub use self::VaultServer as Desk;
 
 /// How long the other node may take for one object.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,11 +38,11 @@ const NO_OBJECT: u8 = 0;
 
 /// Serves the objects in a node's vault to other nodes.
 #[derive(Clone, Debug)]
-pub struct Desk(Arc<VaultBackend>);
+pub struct VaultServer(Arc<VaultBackend>);
 
-impl Desk {
+impl VaultServer {
     /// Opens the vault for serving. Returns `None` if it is not a folder, because then every node reaches it.
-    pub fn open(place: &Place) -> io::Result<Option<Self>> {
+    pub fn open(place: &VaultLocation) -> io::Result<Option<Self>> {
         let backend = VaultBackend::open(place)?;
         Ok(backend.is_folder().then(|| Self(Arc::new(backend))))
     }
@@ -123,7 +126,7 @@ mod tests {
     use std::fs;
     use std::io::ErrorKind;
 
-    use gpun_proto::admission::{Gate, Limits};
+    use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits};
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
@@ -134,7 +137,7 @@ mod tests {
     fn a_checkpoint_comes_from_the_node_that_has_it() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        let [here, there] = ["here", "there"].map(|name| Place::folder(at(name)));
+        let [here, there] = ["here", "there"].map(|name| VaultLocation::folder(at(name)));
         fs::create_dir_all(at("from/tmp")).unwrap();
         let data: Vec<u8> = (0..3_000_000_u32).map(|i| (i / 7) as u8).collect();
         fs::write(at("from/tmp/data"), &data).unwrap();
@@ -145,8 +148,8 @@ mod tests {
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let node = listener.local_addr().unwrap();
         let (news, _events) = unbounded_channel();
-        let gate = Gate::new(Limits::for_files(1024));
-        runtime.spawn(serve_network(listener, gate, news, Desk::open(&there).unwrap()));
+        let gate = ConnectionLimiter::new(ConnectionLimits::for_files(1024));
+        runtime.spawn(serve_network(listener, gate, news, VaultServer::open(&there).unwrap()));
 
         let ours = Vault::open(&here).unwrap();
         let fetch = |vault: &Vault, to: &str, from| {

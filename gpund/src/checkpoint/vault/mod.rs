@@ -52,8 +52,8 @@ use self::place::VaultBackend;
 use self::secret::SecretName;
 use self::tree::{CHUNK_BYTES, ChunkSource, EntryKind};
 
-pub use crate::launch::spec::Pace;
-pub use crate::launch::spec::Place;
+pub use crate::launch::spec::VaultLocation;
+pub use crate::launch::spec::VaultRateLimit;
 use crate::sys::slot::Slot;
 
 // The kinds of objects. Each is a folder or a prefix in the vault.
@@ -107,6 +107,9 @@ pub struct StoredCheckpoint {
 #[doc(hidden)]
 pub use StoredCheckpoint as Stored;
 
+#[doc(hidden)]
+pub use self::{VaultLocation as Place, VaultRateLimit as Pace};
+
 /// A chunk that has been read from its files and stored.
 struct StoredChunk {
     /// The index of its file in the list, or `None` for a pack.
@@ -121,13 +124,13 @@ struct StoredChunk {
 pub struct Vault {
     backend: VaultBackend,
     runtime: Runtime,
-    /// See [`Place::slot`].
+    /// See [`VaultLocation::slot`].
     slot: Option<Slot>,
 }
 
 impl Vault {
     /// Opens the vault at `place`, and creates it if it is a folder. An S3 service or the depot is not contacted yet.
-    pub fn open(place: &Place) -> io::Result<Self> {
+    pub fn open(place: &VaultLocation) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         Ok(Self { backend: VaultBackend::open(place)?, runtime, slot: place.slot })
     }
@@ -498,7 +501,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
         let to = dir.path().join("to");
-        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("tmp/deep/empty")).unwrap();
         fs::create_dir(&to).unwrap();
         let big: Vec<u8> =
@@ -560,7 +563,7 @@ mod tests {
         let name = "Zq8-private_Name";
         fs::create_dir_all(from.join("tmp")).unwrap();
         fs::write(from.join("tmp").join(name), contents).unwrap();
-        let stored = Vault::open(&Place::folder(vault.clone())).unwrap().store(&from, &["tmp"], None).unwrap();
+        let stored = Vault::open(&VaultLocation::folder(vault.clone())).unwrap().store(&from, &["tmp"], None).unwrap();
         for part in [&contents[100..132], name.as_bytes()] {
             assert_eq!((shows(&from, part), shows(&vault, part)), (true, false));
         }
@@ -570,7 +573,7 @@ mod tests {
     #[test]
     fn a_fifth_of_the_free_space_is_kept_for_jobs_that_must_leave() {
         let dir = tempfile::tempdir().unwrap();
-        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
         for (percent, is_periodic, fits) in [(70, true, true), (90, true, false), (90, false, true)] {
             let disk = nix::sys::statvfs::statvfs(dir.path()).unwrap();
             let bytes = disk.blocks_available() * disk.fragment_size() / 100 * percent;
@@ -582,7 +585,7 @@ mod tests {
     fn small_files_share_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
-        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("tmp")).and(fs::create_dir(&to)).unwrap();
         let files: Vec<_> =
             (0..300_usize).map(|number| (format!("tmp/{number}"), vec![number as u8; number * 50])).collect();
@@ -601,7 +604,7 @@ mod tests {
     fn chunks_go_when_no_list_names_them() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
-        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("a")).unwrap();
         fs::create_dir_all(from.join("b")).unwrap();
         fs::write(from.join("a/x"), b"of both".repeat(CHUNK_BYTES / 8)).unwrap();

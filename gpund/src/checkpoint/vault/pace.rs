@@ -8,13 +8,13 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
-use crate::launch::spec::Pace;
+use crate::launch::spec::VaultRateLimit;
 use crate::sys::clock::boot_ms;
 
 /// The line is never booked further ahead than this. A file that says so is wrong, as after a reboot.
 const BOOKING_MAX_MS: u64 = 3_600_000;
 
-impl Pace {
+impl VaultRateLimit {
     /// Books the line for `bytes`, and returns how long to wait before they are transferred.
     pub fn take(&self, bytes: u64) -> io::Result<Duration> {
         let mut file =
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn who_comes_later_waits_for_those_before() {
-        let pace = Pace { mib_s: 2, file: PathBuf::new() };
+        let pace = VaultRateLimit { mib_s: 2, file: PathBuf::new() };
         let ms = Duration::from_millis;
         let rows = [
             ("free since long", 5, 1_000_000, 1 << 20, (1_500_000, ms(0))),
@@ -60,7 +60,7 @@ mod tests {
             assert_eq!(pace.book(until_us, now_us, bytes), expected, "{what}");
         }
         let dir = tempfile::tempdir().unwrap();
-        let pace = Pace { mib_s: 1, file: dir.path().join("pace") };
+        let pace = VaultRateLimit { mib_s: 1, file: dir.path().join("pace") };
         assert_eq!(pace.take(100 << 20).unwrap(), ms(0));
         assert!(pace.take(1).unwrap() > ms(90_000));
     }

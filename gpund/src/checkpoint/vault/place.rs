@@ -21,8 +21,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use super::depot::DepotObjects;
-use crate::launch::spec::{Pace, Place};
-use crate::sys::gone_is_fine;
+use crate::launch::spec::{VaultLocation, VaultRateLimit};
+use crate::sys::ignore_not_found;
 
 /// How long an S3 service may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const S3_SCHEME: &str = "s3://";
 
-impl Place {
+impl VaultLocation {
     /// Returns the location of a vault in this folder.
     pub fn folder(path: impl Into<PathBuf>) -> Self {
         Self { at: path.into().to_string_lossy().into_owned(), ..Self::default() }
@@ -49,7 +49,7 @@ pub struct VaultBackend {
     store: Storage,
     /// The vault's folder, or `None` for a bucket or the depot.
     folder: Option<PathBuf>,
-    pace: Option<Pace>,
+    pace: Option<VaultRateLimit>,
 }
 
 #[derive(Debug)]
@@ -60,7 +60,7 @@ enum Storage {
 
 impl VaultBackend {
     /// Creates the folder or checks the address. An S3 service or the depot is not contacted yet.
-    pub fn open(place: &Place) -> io::Result<Self> {
+    pub fn open(place: &VaultLocation) -> io::Result<Self> {
         let pace = place.pace.clone();
         if let Some((job, attempt)) = place.job {
             let depot = DepotObjects::new(place.at.clone().into(), job, attempt);
@@ -153,7 +153,7 @@ impl VaultBackend {
 
     /// Removes an object, if it exists.
     pub async fn delete(&self, kind: &str, name: &Hash) -> io::Result<()> {
-        gone_is_fine(match &self.store {
+        ignore_not_found(match &self.store {
             Storage::Objects(store) => store.delete(&object_path(kind, name)).await.map_err(to_io_error),
             Storage::Depot(depot) => depot.call(Act::Delete, kind, Some(name), Vec::new(), 0).await.map(drop),
         })
@@ -235,7 +235,7 @@ fn readable_entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
-fn open_bucket(place: &Place) -> io::Result<Arc<dyn ObjectStore>> {
+fn open_bucket(place: &VaultLocation) -> io::Result<Arc<dyn ObjectStore>> {
     #[expect(deprecated, reason = "the other one needs cmake, and what is sent is encrypted already")]
     let provider = rustls::crypto::ring::default_provider();
     // This fails only if a provider is installed already.
@@ -295,8 +295,11 @@ mod tests {
         ];
         for (at, option, expected) in rows {
             let options = [(option.to_owned(), "x".to_owned())].into_iter().filter(|(name, _)| !name.is_empty());
-            let opened =
-                VaultBackend::open(&Place { at: at.to_owned(), options: options.collect(), ..Place::default() });
+            let opened = VaultBackend::open(&VaultLocation {
+                at: at.to_owned(),
+                options: options.collect(),
+                ..VaultLocation::default()
+            });
             match (opened, expected) {
                 (Ok(_), Ok(())) => {}
                 (Err(error), Err(text)) => {

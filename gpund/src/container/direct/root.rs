@@ -129,6 +129,6 @@ fn mask(path: &Path) -> io::Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_RDONLY, NONE)?),
         Ok(_) => Linux.bind(Path::new("/dev/null"), path),
-        Err(error) => crate::sys::gone_is_fine(Err(error)),
+        Err(error) => crate::sys::ignore_not_found(Err(error)),
     }
 }

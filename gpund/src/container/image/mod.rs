@@ -24,7 +24,7 @@ use crate::launch::spec::{ImageRoot, LaunchSpec, Root, Stdio};
 use crate::sys::budget::Budget;
 use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
-use crate::sys::{FileKind, Overlay, Sys, behind_links, ensure_dir, ensure_dirs, gone_is_fine};
+use crate::sys::{FileKind, Overlay, Sys, behind_links, ensure_dir, ensure_dirs, ignore_not_found};
 
 #[doc(hidden)]
 pub use self::MountedImage as ImageRooted;
@@ -93,7 +93,7 @@ pub(crate) fn sent_copy(dir: &JobDir) -> PathBuf {
 pub fn remove_remains(sys: &dyn Sys, spec: &LaunchSpec) -> io::Result<()> {
     let store = LayerStore::new(sys, spec);
     sys.remove_tree(&store.unfinished_layer())?;
-    gone_is_fine(sys.remove_file(&store.unfinished_use_file()))
+    ignore_not_found(sys.remove_file(&store.unfinished_use_file()))
 }
 
 /// Returns the file in which [`unpack_for`] records the job's [`Image`].

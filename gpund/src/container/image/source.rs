@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::compression::Compression;
 use super::manifest::{self, Image};
-use crate::launch::spec::{AWAY, ImageRoot, InDepot, LaunchSpec};
+use crate::launch::spec::{DepotImage, ImageRoot, LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::budget::{BadImage, Budget};
 use crate::sys::identity::Identity;
 use crate::sys::text::to_hex;
@@ -29,7 +29,7 @@ pub enum BlobSource<'a> {
     Depot {
         /// The job on whose behalf the depot is asked.
         spec: &'a LaunchSpec,
-        image: InDepot,
+        image: DepotImage,
         /// The folder in which a blob is stored, as an unnamed file, while it is read.
         scratch: PathBuf,
     },
@@ -76,7 +76,7 @@ impl<'a> BlobSource<'a> {
         match self {
             Self::Folder { sys, user, path } => Ok(Box::new(sys.open_as(&path.join(name), user)?)),
             Self::Depot { spec, image, scratch } => {
-                Ok(Box::new(patiently(AWAY, || download_blob(spec, image, name, scratch))?))
+                Ok(Box::new(patiently(UNREACHABLE_TIMEOUT, || download_blob(spec, image, name, scratch))?))
             }
             Self::Archive { file, members } => {
                 let member = members.get(name).ok_or(io::ErrorKind::NotFound)?;
@@ -109,7 +109,7 @@ impl<'a> BlobSource<'a> {
     }
 
     /// Reads an image whose digest names either its manifest or an index of platforms.
-    fn read_registry_image(&self, image: &InDepot) -> Result<Image, BadImage> {
+    fn read_registry_image(&self, image: &DepotImage) -> Result<Image, BadImage> {
         let digest = format!("sha256:{}", to_hex(&image.digest));
         let chosen_from_index = manifest::for_this_machine(&self.read_by_digest(&digest)?)?;
         self.read_manifest(&chosen_from_index.unwrap_or(digest))
@@ -178,7 +178,7 @@ fn index_archive(file: &File) -> io::Result<BTreeMap<String, ArchiveMember>> {
 }
 
 /// Downloads one blob of `image` from the depot into an unnamed file in `scratch`.
-fn download_blob(spec: &LaunchSpec, image: &InDepot, name: &str, scratch: &Path) -> io::Result<File> {
+fn download_blob(spec: &LaunchSpec, image: &DepotImage, name: &str, scratch: &Path) -> io::Result<File> {
     let digest = name.rsplit('/').next().and_then(gpun_core::Digest::from_hex).ok_or(io::ErrorKind::NotFound)?;
     let mut depot = spec.open_depot()?;
     let mut file = Linux.unnamed_file(scratch)?;
@@ -194,8 +194,8 @@ fn digest_of(bytes: &[u8]) -> String {
 
 /// Downloads an image that its user has sent to the depot into the new folder `into`. Returns the path of its archive
 /// or layout.
-pub fn fetch_sent(spec: &LaunchSpec, image: InDepot, into: &Path) -> io::Result<PathBuf> {
-    patiently(AWAY, || {
+pub fn fetch_sent(spec: &LaunchSpec, image: DepotImage, into: &Path) -> io::Result<PathBuf> {
+    patiently(UNREACHABLE_TIMEOUT, || {
         let mut depot = spec.open_depot()?;
         let mut files = list::fetch(&mut depot, gpun_core::Digest(image.digest))?;
         // Root reads these files, so a link could expose any file of the node.

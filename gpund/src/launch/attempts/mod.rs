@@ -17,7 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::folder::{JobDir, read_json, write_json};
 
-/// The contents of `answered.json`. See [`Disk::answered`].
+#[doc(hidden)]
+pub use self::AttemptStore as Disk;
+
+/// The contents of `answered.json`. See [`AttemptStore::answered`].
 #[derive(Serialize, Deserialize)]
 struct LastAnswer {
     boot_id: String,
@@ -29,7 +32,7 @@ pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-/// The contents of `floor.json`. See [`Disk::floor`].
+/// The contents of `floor.json`. See [`AttemptStore::floor`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct DocumentFloor {
     as_of_ms: u64,
@@ -37,11 +40,11 @@ struct DocumentFloor {
 
 /// The daemon's persistent state in the node's folder.
 #[derive(Clone, Debug)]
-pub struct Disk {
+pub struct AttemptStore {
     dir: PathBuf,
 }
 
-impl Disk {
+impl AttemptStore {
     /// Opens the state in `dir`, and creates the folders that are missing.
     pub fn open(dir: &Path) -> io::Result<Self> {
         for name in ["jobs", "trash"] {
@@ -63,7 +66,7 @@ impl Disk {
         Ok(TimeMs(floor.as_of_ms))
     }
 
-    /// Stores the time for [`Disk::floor`]. A failure is only logged.
+    /// Stores the time for [`AttemptStore::floor`]. A failure is only logged.
     pub fn write_floor(&self, floor: TimeMs) {
         if let Err(error) = write_json(&self.dir.join("floor.json"), &DocumentFloor { as_of_ms: floor.0 }, false) {
             tracing::error!(%error, "cannot write floor.json");
@@ -77,7 +80,7 @@ impl Disk {
         (last.boot_id == boot_id()).then_some(last.said_ms)
     }
 
-    /// Stores the time for [`Disk::answered`]. A failure is only logged.
+    /// Stores the time for [`AttemptStore::answered`]. A failure is only logged.
     pub fn write_answered(&self, said_ms: u64) {
         let answered = LastAnswer { boot_id: boot_id(), said_ms };
         if let Err(error) = write_json(&self.dir.join("answered.json"), &answered, false) {
@@ -199,7 +202,7 @@ pub(crate) fn write_dialled(node_dir: &Path, addresses: &[String]) {
 
 /// The state of an attempt's lease, as the daemon has stored it.
 pub(crate) struct KeptLease {
-    /// See [`Disk::answered`].
+    /// See [`AttemptStore::answered`].
     pub answered_ms: u64,
     /// See [`gpun_node::agent::Instructions::node_down_s`].
     pub node_down_s: u64,
@@ -210,7 +213,7 @@ pub(crate) struct KeptLease {
 impl KeptLease {
     /// Returns `None` for a launch that no daemon has made.
     pub(crate) fn read(dir: &JobDir) -> Option<Self> {
-        let disk = Disk { dir: dir.path().ancestors().nth(2)?.to_owned() };
+        let disk = AttemptStore { dir: dir.path().ancestors().nth(2)?.to_owned() };
         Some(Self {
             answered_ms: disk.answered()?,
             node_down_s: read_record(dir)?.wish.node_down_s,

@@ -1,6 +1,6 @@
 use std::os::unix::fs::PermissionsExt;
 
-use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
+use gpun_core::command::{EndKind, JobEvent, JobReport, PartEndReport};
 use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::{Attempt, JobId, TimeLimit};
@@ -55,13 +55,13 @@ fn exit(attempt: u32) -> ExitRecord {
 
 /// The ledger with its disk, as the daemon keeps them together.
 struct StoredLedger {
-    disk: Disk,
+    disk: AttemptStore,
     ledger: Ledger<()>,
 }
 
 impl StoredLedger {
     fn open(dir: &Path) -> (Self, Vec<(Key, bool)>) {
-        let disk = Disk::open(dir).unwrap();
+        let disk = AttemptStore::open(dir).unwrap();
         let saved = disk.load().unwrap();
         let found = saved.iter().map(|saved| (saved.key, saved.exit.is_some())).collect();
         let ledger = Ledger::new(4, disk.floor().unwrap(), saved);
@@ -167,7 +167,7 @@ fn what_was_asked_and_done_survives_a_restart() {
     assert!(!restarted.ledger.accept(launch(1)), "never started twice");
     restarted.ledger.ended(key(1), exit(1));
     assert!(
-        matches!(&restarted.ledger.reports(key(1))[1].event, JobEvent::Ended(ended) if ended.how == EndedHow::TimeLimit)
+        matches!(&restarted.ledger.reports(key(1))[1].event, JobEvent::Ended(ended) if ended.how == EndKind::TimeLimit)
     );
 }
 
@@ -208,9 +208,9 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         stored.ledger.reports(key(1)).into_iter().map(|report| report.event).collect::<Vec<_>>()
     };
     let started = JobEvent::Launched { at: TimeMs(1_000) };
-    let over = JobEvent::Ended(Ended {
+    let over = JobEvent::Ended(PartEndReport {
         at: TimeMs(2_000),
-        how: EndedHow::Exited,
+        how: EndKind::Exited,
         exit: ExitStatus { code: 3, signal: 0 },
         text: None,
         usage: Usage { max_rss_kib: 10, user_ms: 20, system_ms: 0, gpu: None },
@@ -285,7 +285,7 @@ fn an_attempt_without_a_supervisor_is_given_up_on_disk() {
     stored.disk.write_end(key(1), &exit, &stored.ledger.saved(key(1)).unwrap()).unwrap();
     let told = stored.ledger.reports(key(1));
     assert!(
-        matches!(&told[..], [JobReport { event: JobEvent::Ended(e), .. }] if e.how == EndedHow::Lost && e.at == TimeMs(5))
+        matches!(&told[..], [JobReport { event: JobEvent::Ended(e), .. }] if e.how == EndKind::Lost && e.at == TimeMs(5))
     );
     let (restarted, found) = StoredLedger::open(dir.path());
     assert_eq!(found, [(key(1), OVER)]);

@@ -11,7 +11,7 @@ use crate::checkpoint::{self, gpu};
 use crate::container::runtime_error::last_line;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::Reaped;
+use crate::sys::ReapedChild;
 
 /// How long a job may be frozen for a checkpoint.
 const CHECKPOINT_WITHIN_S: u64 = 120;
@@ -79,7 +79,7 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    pub(super) fn on_dump_exit(&mut self, child: &Reaped, purpose: DumpPurpose) {
+    pub(super) fn on_dump_exit(&mut self, child: &ReapedChild, purpose: DumpPurpose) {
         if !self.is_running() {
             return;
         }
@@ -89,12 +89,12 @@ impl Supervisor<'_> {
         }
     }
 
-    fn complete_checkpoint(&mut self, child: &Reaped) {
+    fn complete_checkpoint(&mut self, child: &ReapedChild) {
         // The dump may lack a process that the kernel has killed.
         if self.is_starved() {
             return;
         }
-        let saved = if has_succeeded(child) { checkpoint::saved(self.sys, &self.dir) } else { None };
+        let saved = if has_succeeded(child) { checkpoint::last_saved(self.sys, &self.dir) } else { None };
         let Some(saved) = saved else {
             let why = self.last_log_line();
             self.pending_events.push(Event::NotSaved { why: why.clone() });
@@ -109,11 +109,11 @@ impl Supervisor<'_> {
                 checkpoint::forget(&self.spec, &manifest);
             }
         }
-        let _ = write_json(&self.dir.path().join(checkpoint::KEPT), &self.checkpoints, false);
+        let _ = write_json(&self.dir.path().join(checkpoint::PERIODIC_CHECKPOINTS_FILE), &self.checkpoints, false);
         self.pending_events.push(Event::Saved(saved));
     }
 
-    fn complete_eviction(&mut self, child: &Reaped) {
+    fn complete_eviction(&mut self, child: &ReapedChild) {
         if self.is_eviction_withdrawn {
             return self.resume_after_dump();
         }
@@ -133,7 +133,7 @@ impl Supervisor<'_> {
         if gpu::is_off(&self.dir) {
             return self.start_gpu_move(0);
         }
-        if let Err(error) = checkpoint::go_on(self.sys, &self.dir, &self.spec, &self.cgroups) {
+        if let Err(error) = checkpoint::resume_after_dump(self.sys, &self.dir, &self.spec, &self.cgroups) {
             log(&format!("cannot resume the job after the dump: {error}"));
         }
     }
@@ -146,6 +146,6 @@ impl Supervisor<'_> {
         if !has_succeeded {
             return Err(last_line(&output).to_owned());
         }
-        checkpoint::saved(self.sys, &self.dir).ok_or_else(|| "it is not in the vault".to_owned())
+        checkpoint::last_saved(self.sys, &self.dir).ok_or_else(|| "it is not in the vault".to_owned())
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_init::End;
+use gpun_init::ScriptExit;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Usage};
 
 use super::{KILL_PATIENCE, Supervisor, log};
@@ -129,7 +129,7 @@ impl Supervisor<'_> {
     fn record_leaving(&mut self, record: &mut ExitRecord) {
         if let Some(dumped_ms) = self.dumped_ms.take() {
             if record.reason.is_none() {
-                record.reason = checkpoint::ended(&self.dir);
+                record.reason = checkpoint::ended_processes(&self.dir);
             }
             match self.save_dump(dumped_ms) {
                 Ok(saved) => record.leaving = Some(saved),
@@ -169,7 +169,7 @@ impl Supervisor<'_> {
 
 /// Copies the script's end into the record. Without one, process 1 was killed before it could write it, either by the
 /// supervisor or because memory ran out.
-fn record_script_end(record: &mut ExitRecord, end: Option<End>, init_signal: i32) {
+fn record_script_end(record: &mut ExitRecord, end: Option<ScriptExit>, init_signal: i32) {
     let Some(end) = end else {
         record.signal = match u8::try_from(init_signal) {
             Ok(0) | Err(_) => SIGKILL,

@@ -10,7 +10,7 @@ use crate::checkpoint::gpu;
 use crate::gpu::monitor;
 use crate::launch::error::PrepareError;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::Reaped;
+use crate::sys::ReapedChild;
 
 /// The most children that may die while they put one job on its GPUs.
 const MOVE_DEATHS_MAX: u32 = 3;
@@ -26,7 +26,7 @@ impl Supervisor<'_> {
         }
     }
 
-    pub(super) fn on_gpu_move_exit(&mut self, child: &Reaped, deaths: u32) {
+    pub(super) fn on_gpu_move_exit(&mut self, child: &ReapedChild, deaths: u32) {
         if self.has_ended() {
             return;
         }
@@ -84,8 +84,8 @@ impl Supervisor<'_> {
         let Some(gpus) = &self.spec.gpus else { return };
         let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
         let is_empty = are_dead && monitor::wait_until_empty(&self.dir, gpus);
-        record.usage.gpu = monitor::used(&self.dir).map(|used| used.figures());
-        let fault = monitor::Faults::read(&gpus.node_dir).against(gpus);
+        record.usage.gpu = monitor::read_usage(&self.dir).map(|used| used.figures());
+        let fault = monitor::GpuFaults::read(&gpus.node_dir).reason_to_leave(gpus);
         if fault.is_none() && !is_empty {
             self.drain_reason = Some(if are_dead {
                 self.last_log_line()

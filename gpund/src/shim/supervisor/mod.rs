@@ -54,7 +54,7 @@ use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Reaped, Sys};
+use crate::sys::{ReapedChild, Sys};
 
 pub use finish::clean;
 
@@ -121,7 +121,7 @@ pub struct Supervisor<'a> {
     /// The time at which the runtime was started, in Unix milliseconds.
     runtime_started_ms: u64,
     /// Children that exited before the pid of process 1 was known. Process 1 may be among them.
-    early_exits: Vec<Reaped>,
+    early_exits: Vec<ReapedChild>,
     /// Orders that arrived before process 1 could take them.
     queued_orders: VecDeque<Order>,
     /// The restored container, while it waits for [`ChildTask::PutOnGpus`].
@@ -159,7 +159,7 @@ fn log(line: &str) {
     eprintln!("{line}");
 }
 
-fn has_succeeded(child: &Reaped) -> bool {
+fn has_succeeded(child: &ReapedChild) -> bool {
     child.code_signal() == (0, 0)
 }
 
@@ -226,7 +226,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Handles the exit of any child. Returns true if the job's state may have changed.
-    pub fn child_ended(&mut self, child: Reaped) -> bool {
+    pub fn child_ended(&mut self, child: ReapedChild) -> bool {
         if let Some(working) = self.child.take_if(|working| working.pid == child.pid) {
             match working.task {
                 ChildTask::Prolog => self.on_prolog_exit(&child),

@@ -15,7 +15,7 @@ use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::shim::hooks;
-use crate::sys::Reaped;
+use crate::sys::ReapedChild;
 use crate::sys::process::start_ticks;
 
 impl Supervisor<'_> {
@@ -40,7 +40,7 @@ impl Supervisor<'_> {
         self.finish(Outcome::NotStarted(error));
     }
 
-    pub(super) fn on_prolog_exit(&mut self, child: &Reaped) {
+    pub(super) fn on_prolog_exit(&mut self, child: &ReapedChild) {
         if self.is_killed {
             return self.fail_start(PrepareError::node("killed"));
         }
@@ -62,7 +62,7 @@ impl Supervisor<'_> {
         }
     }
 
-    pub(super) fn on_unpack_exit(&mut self, child: &Reaped) {
+    pub(super) fn on_unpack_exit(&mut self, child: &ReapedChild) {
         let error = match child.code_signal() {
             (0, 0) if !self.is_killed => return self.fetch_files(),
             (UNPACK_REFUSED, 0) => PrepareError::request(self.last_log_line()),
@@ -85,7 +85,7 @@ impl Supervisor<'_> {
         }
     }
 
-    pub(super) fn on_fetch_exit(&mut self, child: &Reaped) {
+    pub(super) fn on_fetch_exit(&mut self, child: &ReapedChild) {
         if has_succeeded(child) && !self.is_killed {
             return self.create_container();
         }
@@ -101,7 +101,7 @@ impl Supervisor<'_> {
     /// Prepares the container, and starts it: directly if that is possible, and otherwise through the OCI runtime.
     fn create_container(&mut self) {
         let launch = if self.is_restore() {
-            match gpu::arrive(&self.dir, &mut self.spec) {
+            match gpu::adapt_launch(&self.dir, &mut self.spec) {
                 Ok(launch) => launch,
                 Err(error) => return self.fail_start(PrepareError::node(error.to_string())),
             }
@@ -126,12 +126,14 @@ impl Supervisor<'_> {
     fn prepare_container(&mut self, launch: &LaunchSpec) -> Result<Vec<String>, PrepareError> {
         const CANNOT_PUT_BACK: &str = "cannot put back the files of";
         if self.is_restore() {
-            checkpoint::furnish(self.sys, &self.dir).map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))?;
+            checkpoint::install_private_folders(self.sys, &self.dir)
+                .map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))?;
         }
         container::prepare(self.sys, &self.dir, launch, &self.cgroups)?;
         self.open_network()?;
         if self.is_restore() {
-            checkpoint::put_back(self.sys, &self.dir, &self.spec).map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))
+            checkpoint::prepare_restore(self.sys, &self.dir, &self.spec)
+                .map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))
         } else {
             Ok(container::runtime_args(&self.dir, &self.spec))
         }
@@ -144,10 +146,10 @@ impl Supervisor<'_> {
         self.sys.spawn(&self.spec.runc, arguments).map_err(on_node("cannot start the OCI runtime", &self.spec.runc))
     }
 
-    pub(super) fn on_runtime_exit(&mut self, child: &Reaped) {
+    pub(super) fn on_runtime_exit(&mut self, child: &ReapedChild) {
         if !has_succeeded(child) {
             self.restore_failure = match child.code_signal() {
-                (checkpoint::NOWHERE, 0) => Some(Leaving::Outdated),
+                (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
                 (_, 0) => Some(Leaving::NotRestored),
                 // The runtime was killed, so the job may have run for a moment.
                 _ => None,
@@ -167,7 +169,7 @@ impl Supervisor<'_> {
         self.enter_running(running);
     }
 
-    fn explain_runtime_failure(&self, child: &Reaped) -> PrepareError {
+    fn explain_runtime_failure(&self, child: &ReapedChild) -> PrepareError {
         let (code, signal) = child.code_signal();
         if signal != 0 {
             return PrepareError::node(format!("the OCI runtime was killed by signal {signal}"));
@@ -175,7 +177,7 @@ impl Supervisor<'_> {
         if self.is_restore() {
             return PrepareError::node(match code {
                 // These codes come from the shim's own checks, and not from CRIU.
-                checkpoint::NOT_HERE | checkpoint::NOWHERE => self.last_log_line(),
+                checkpoint::EXIT_NOT_ON_THIS_NODE | checkpoint::EXIT_OUTDATED => self.last_log_line(),
                 _ => checkpoint::restore_problem(&self.dir),
             });
         }

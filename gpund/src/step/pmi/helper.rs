@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::{Pmi, PmiEvent, ServerCommand};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::identity::Identity;
-use crate::sys::pmix::{self, Fence, Told};
+use crate::sys::pmix::{self, Fence, TaskEvents};
 
 /// How long the library may take to be ready.
 const READY_WAIT: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ mod kind {
     pub const JOINED: u8 = b'J';
 }
 
-/// The fields of a [`pmix::Program`], as they are sent to the helper.
+/// The fields of a [`pmix::MpiProgram`], as they are sent to the helper.
 #[derive(Serialize, Deserialize)]
 struct ProgramDescription {
     name: String,
@@ -90,7 +90,7 @@ fn write_frame(kind: u8, rank: u32, bytes: &[u8]) {
         .and_then(|()| out.flush());
 }
 
-impl Told for LibraryCallbacks {
+impl TaskEvents for LibraryCallbacks {
     fn connected(&self, rank: u32) {
         write_frame(kind::CONNECTED, rank, &[]);
     }
@@ -118,7 +118,7 @@ pub fn run() -> io::Result<()> {
     input.read_line(&mut line)?;
     let ProgramDescription { name, nodes, ranks, here, owner } = serde_json::from_str(&line)?;
     let fences = Arc::new(Mutex::new(VecDeque::new()));
-    let program = pmix::Program { name, nodes, ranks, here, owner };
+    let program = pmix::MpiProgram { name, nodes, ranks, here, owner };
     let variables = pmix::serve(&program, Box::new(LibraryCallbacks { fences: fences.clone() }))
         .inspect_err(|error| write_frame(kind::FAILED, 0, error.to_string().as_bytes()))?;
     for (rank, variables) in variables {

@@ -116,7 +116,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         daemon_start: now(),
         stated: has_stated_cpus,
         taken_back: None,
-        processor: processor::found(),
+        processor: processor::features(),
         gpu_problem: None,
         gpus: Vec::new(),
         lab: None,

@@ -163,7 +163,7 @@ pub fn child_signal_fd() -> io::Result<OwnedFd> {
 
 /// Reads all pending signals from [`child_signal_fd`]. Returns true if one is a SIGTERM from process 1, which sends it
 /// to every process when the machine shuts down.
-pub fn hears_shutdown(signals: &OwnedFd) -> bool {
+pub fn read_shutdown_signal(signals: &OwnedFd) -> bool {
     let mut info = [0; size_of::<libc::signalfd_siginfo>()];
     let mut is_shutdown = false;
     while nix::unistd::read(signals, &mut info) == Ok(info.len()) {

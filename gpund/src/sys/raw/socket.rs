@@ -42,7 +42,7 @@ pub fn set_socket_option(socket: BorrowedFd<'_>, level: i32, name: i32, value: &
 
 /// Returns the bytes in a socket's queue: those received for `FIONREAD`, those sent but not acknowledged for
 /// `TIOCOUTQ`.
-pub fn queued(socket: BorrowedFd<'_>, which: libc::Ioctl) -> io::Result<usize> {
+pub fn queued_bytes(socket: BorrowedFd<'_>, which: libc::Ioctl) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: both requests take a pointer to an integer, which lives through the call.
     check(unsafe { libc::ioctl(socket.as_raw_fd(), which, &raw mut bytes) })?;

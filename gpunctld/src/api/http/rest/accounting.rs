@@ -10,7 +10,7 @@ use gpun_compat::{
         update::selector,
     },
     sacct::options::Options,
-    sacctmgr::{World, show::Controller},
+    sacctmgr::{AccountingContext, show::ControllerAddress},
     text::{hostlist, moment},
 };
 use gpun_core::{command::Act, job::JobState};
@@ -103,7 +103,7 @@ impl Handler<'_> {
     async fn with_accounts<T: Send + 'static>(
         &self,
         path: &[&str],
-        work: impl FnOnce(&[&str], &World) -> Option<T> + Send + 'static,
+        work: impl FnOnce(&[&str], &AccountingContext) -> Option<T> + Send + 'static,
     ) -> Result<T, Problem> {
         let view = self.service.accounting(&self.request.caller).await?;
         let path: Vec<String> = path.iter().map(|part| (*part).to_owned()).collect();
@@ -115,7 +115,7 @@ impl Handler<'_> {
     pub(super) async fn read_accounts(&self, path: &[&str]) -> RestResult {
         let state = self.service.view();
         let query = self.request.query.clone();
-        let controller = Controller { host: self.service.about.host.clone(), port: 0 };
+        let controller = ControllerAddress { host: self.service.about.host.clone(), port: 0 };
         let answer = self.with_accounts(path, move |path, world| {
             let site = Site::new(controller, &Vec::from_iter(state.nodes().map(|node| &**node)));
             book::get(path, &query, world, &site)

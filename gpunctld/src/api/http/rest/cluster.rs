@@ -1,7 +1,7 @@
 //! The operations on nodes, partitions, reservations and the controller itself.
 
 use gpun_compat::{
-    names::error::Doing,
+    names::error::Operation,
     rest::{
         answer::{Answer, Problem},
         objects, reservation, update,
@@ -93,7 +93,7 @@ impl Handler<'_> {
     /// Carries out acts, and reports a refusal with the description `failure`.
     async fn apply_or_fail(&self, acts: Vec<Act>, failure: String) -> RestResult {
         match self.apply_acts(acts).await? {
-            Some(refusal) => Err(Problem::refused(&refusal, Doing::Change, failure)),
+            Some(refusal) => Err(Problem::refused(&refusal, Operation::Change, failure)),
             None => Ok(Answer::default().into()),
         }
     }
@@ -145,7 +145,7 @@ impl Handler<'_> {
                 Outcome::Refused(refusal) => {
                     answer.errors.push(Problem::refused(
                         &refusal,
-                        Doing::Change,
+                        Operation::Change,
                         "Error creating or updating reservation",
                     ));
                     break;

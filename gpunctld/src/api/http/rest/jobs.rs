@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use gpun_compat::{
-    names::error::Doing,
+    names::error::Operation,
     rest::{
         answer::{Answer, Problem},
         objects, submit,
@@ -49,7 +49,7 @@ fn unknown_job(id: &str) -> Problem {
 
 /// Returns the entry of the answer's `status` list for a job that could not be signalled.
 fn refusal_status(refusal: &Refusal, target: &SignalTarget) -> Value {
-    let Problem { error, number: code, .. } = Problem::refused(refusal, Doing::Other, "");
+    let Problem { error, number: code, .. } = Problem::refused(refusal, Operation::Other, "");
     let job_id = if *refusal == Refusal::UnknownJob { None } else { Some(target.jobs.job.0.into()) };
     json!({
         "error": {"string": error, "code": code, "message": error},
@@ -120,7 +120,7 @@ impl Handler<'_> {
         let job = self.service.submit_parsed(&self.request.caller, id, job).await.map_err(|error| match error {
             Error::Refused(refusal) => {
                 let why = submit::advice(&refusal).map_or_else(|| refusal.to_string(), str::to_owned);
-                let doing = if refusal == Refusal::AccessDenied { Doing::Change } else { Doing::Submit };
+                let doing = if refusal == Refusal::AccessDenied { Operation::Change } else { Operation::Submit };
                 Problem::refused(&refusal, doing, format!("Batch job submission failed: {why}"))
             }
             other => other.into(),
@@ -136,7 +136,7 @@ impl Handler<'_> {
         let Some(refusal) = self.apply_acts(acts).await? else { return Ok(answer.into()) };
         // Slurm reports a change to another user's job as "Invalid user id", and a change that the owner may not make
         // as "Access denied".
-        let doing = if is_own && refusal == Refusal::AccessDenied { Doing::Other } else { Doing::Change };
+        let doing = if is_own && refusal == Refusal::AccessDenied { Operation::Other } else { Operation::Change };
         Ok(answer.failed(Problem::refused(&refusal, doing, "Job update requested failed")).into())
     }
 

@@ -17,8 +17,8 @@ use axum::{
 };
 use gpun_compat::{
     SLURM_SPOKEN,
-    format::{Shown, json::Meta},
-    names::error::Doing,
+    format::{FormatContext, json::Meta},
+    names::error,
     option::Context,
     rest::{
         Version,
@@ -33,7 +33,7 @@ use gpun_core::{
     authz::{Call, Caller},
     command::Act,
 };
-use gpun_proto::admission::Handle;
+use gpun_proto::admission::ConnectionHandle;
 use serde_json::{Value, json};
 
 use self::reply::{Reply, ReplyFormat};
@@ -59,7 +59,7 @@ struct RestRequest {
     render: RenderContext,
     query: Query,
     format: ReplyFormat,
-    connection: Handle,
+    connection: ConnectionHandle,
     /// The value of the header `Idempotency-Key`.
     idempotency_key: Option<String>,
     warnings: Vec<Warning>,
@@ -89,7 +89,7 @@ impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let text = error.to_string();
         match error {
-            Error::Refused(refusal) => Self::refused(&refusal, Doing::Other, text),
+            Error::Refused(refusal) => Self::refused(&refusal, error::Operation::Other, text),
             Error::Invalid(_) | Error::NotFound(_) => Self::invalid(text),
             Error::Unauthenticated(_) => Self::new(AUTHENTICATION_ERROR, text),
             Error::Denied(_) => Self::new(ACCESS_DENIED, text),
@@ -338,7 +338,7 @@ impl Handler<'_> {
     }
 
     /// Builds the fields of an answer outside the runtime's worker threads.
-    async fn build_answer(&self, write: impl FnOnce(&Shown<'_>) -> Value + Send + 'static) -> RestResult {
+    async fn build_answer(&self, write: impl FnOnce(&FormatContext<'_>) -> Value + Send + 'static) -> RestResult {
         let render = self.request.render.clone();
         Ok(Answer::of(blocking(move || render.show(write)).await?).into())
     }

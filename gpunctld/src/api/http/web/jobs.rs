@@ -15,7 +15,7 @@ use gpun_core::{
     JobId, Outcome, Refusal, RequestId, Shared, State, TimeMs,
     authz::{Call, Subject, authorize},
     command::{Act, JobRef},
-    history::{AttemptEnd, Record},
+    history::{AttemptEnd, AttemptRecord},
     job::{Job, JobState},
     node::Node,
     run::Run,
@@ -84,7 +84,7 @@ pub fn started_s(run: &Run) -> u64 {
 
 impl Browser {
     /// Returns the records of a job's attempts, oldest first, and the view of the last.
-    async fn find_attempts(&self, id: u32) -> Result<(Vec<Record>, JobView), Error> {
+    async fn find_attempts(&self, id: u32) -> Result<(Vec<AttemptRecord>, JobView), Error> {
         let request = pb::ListRecordsRequest {
             jobs: vec![encode(&JobRef { job: JobId(id), tasks: None, component: None })],
             duplicates: true,
@@ -281,7 +281,7 @@ pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): Raw
 
 /// Returns the nodes to ask for a job's output, in order. The output of a job with a workspace is on the node that
 /// delivers its files. For another job, ask the node that last ran its script, then the one where it was submitted.
-fn nodes_with_output<'a>(state: &'a State, job: &Job, attempts: &[Record]) -> [Option<&'a Node>; 2] {
+fn nodes_with_output<'a>(state: &'a State, job: &Job, attempts: &[AttemptRecord]) -> [Option<&'a Node>; 2] {
     if let Some(workspace) = &job.spec.workspace {
         return [state.node_named(&workspace.porter).map(|node| &**node), None];
     }

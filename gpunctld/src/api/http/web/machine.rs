@@ -5,7 +5,7 @@
 
 use axum::extract::Path;
 use gpun_compat::policy;
-use gpun_core::{JobId, State, authz::Call, lending::InForce};
+use gpun_core::{JobId, State, authz::Call, lending::ActivePolicy};
 use gpun_proto::{
     EVICTION_GRACE_S, decode, encode,
     pb::{self, node_answer, node_ask, owner_ask::Ask},
@@ -25,7 +25,7 @@ use crate::{
 
 impl Browser {
     /// Sends a request to a machine with the login's ticket for it. Returns the answer and the policy in force.
-    async fn ask_as_owner(&self, name: &str, ask: Ask) -> Result<(pb::OwnerAnswer, InForce), Error> {
+    async fn ask_as_owner(&self, name: &str, ask: Ask) -> Result<(pb::OwnerAnswer, ActivePolicy), Error> {
         let Some(ticket) = self.login.tickets.get(name).cloned() else {
             return Err(Error::Denied(format!("Only its owner may do that: run `gpun web` on {name} itself.")));
         };
@@ -47,7 +47,7 @@ impl Browser {
 
     /// Sends a request to a machine, and returns its page as it is afterwards.
     async fn machine_page(&self, name: String, ask: Ask) -> JsonResult {
-        let (answer, InForce { policy, .. }) = self.ask_as_owner(&name, ask).await?;
+        let (answer, ActivePolicy { policy, .. }) = self.ask_as_owner(&name, ask).await?;
         let state = self.service.view();
         blocking(move || {
             Json::of(&types::Machine {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gpun_core::{
     Shared, State, TimeLimit, TimeMs,
-    history::{AttemptEnd, Record, RecordKey},
+    history::{AttemptEnd, AttemptRecord, RecordKey},
     job::{Job, JobState},
     run::Run,
 };
@@ -17,7 +17,7 @@ use crate::{
         Error,
         read::selection::{Selection, is_listed},
     },
-    users::Users,
+    users::UserDirectory,
 };
 
 /// The conditions of a request, with names resolved to numbers.
@@ -34,7 +34,7 @@ impl RecordFilter {
     /// Builds the filter. Unknown users and groups are reported in `reply`.
     pub(super) fn new(
         request: &pb::ListRecordsRequest,
-        users: &Users,
+        users: &UserDirectory,
         state: &State,
         reply: &mut pb::ListRecordsReply,
     ) -> Result<Self, Error> {
@@ -42,7 +42,7 @@ impl RecordFilter {
         reply.unknown_users = std::mem::take(&mut selection.unknown_users);
         let mut gids = BTreeSet::new();
         for name in &request.groups {
-            if let Some(gid) = users.group(name) {
+            if let Some(gid) = users.gid_of_group(name) {
                 gids.insert(gid);
             } else {
                 reply.unknown_groups.push(name.clone());
@@ -82,7 +82,7 @@ impl RecordFilter {
         Ok(keys)
     }
 
-    pub(super) fn matches(&self, record: &Record) -> bool {
+    pub(super) fn matches(&self, record: &AttemptRecord) -> bool {
         let job = &record.view.job;
         let run = job.run.as_ref();
         let node_count = run.map_or(0, |run| run.allocs.len() as u64);
@@ -104,7 +104,7 @@ impl RecordFilter {
             && self.window.as_ref().is_none_or(|window| window.matches(record))
     }
 
-    fn partition_matches(&self, record: &Record) -> bool {
+    fn partition_matches(&self, record: &AttemptRecord) -> bool {
         let wanted = &self.request.partitions;
         if wanted.is_empty() {
             return true;
@@ -150,7 +150,7 @@ impl TimeWindow {
 
     /// Returns whether the job had one of the states at some time in the window. Without states, it only has to have
     /// been in the queue.
-    fn matches(&self, record: &Record) -> bool {
+    fn matches(&self, record: &AttemptRecord) -> bool {
         if self.states.is_empty() && !self.requeued {
             // A job that is named is shown even while it waits for its begin time.
             let job = &record.view.job;
@@ -163,7 +163,7 @@ impl TimeWindow {
         JobState::ALL.into_iter().any(|state| self.states.contains(&state.number()) && self.had_state(record, state))
     }
 
-    fn had_state(&self, record: &Record, state: JobState) -> bool {
+    fn had_state(&self, record: &AttemptRecord, state: JobState) -> bool {
         let job = &record.view.job;
         let started_s = job.run.as_ref().map(|run| run.launched.unwrap_or(run.placed).as_s());
         let ran = started_s.is_some_and(|started_s| started_s < self.until_s) && !self.ended_before(record);
@@ -187,17 +187,17 @@ impl TimeWindow {
         job.eligible.unwrap_or(job.submitted).as_s() <= self.until_s
     }
 
-    fn ended_before(&self, record: &Record) -> bool {
+    fn ended_before(&self, record: &AttemptRecord) -> bool {
         attempt_end_s(record).is_some_and(|end_s| end_s < self.from_s)
     }
 
-    fn ended_within(&self, record: &Record) -> bool {
+    fn ended_within(&self, record: &AttemptRecord) -> bool {
         attempt_end_s(record).is_some_and(|end_s| (self.from_s..=self.until_s).contains(&end_s))
     }
 }
 
 /// Returns when the attempt ended, if it has.
-fn attempt_end_s(record: &Record) -> Option<u64> {
+fn attempt_end_s(record: &AttemptRecord) -> Option<u64> {
     let job = &record.view.job;
     if job.state.is_final() || record.end != AttemptEnd::WithJob { job.ended.map(TimeMs::as_s) } else { None }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use gpun_core::{
     JobId, Shared, TimeMs,
-    history::{Record, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
+    history::{AttemptRecord, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
     job::Job,
     mirror::Table,
 };
@@ -85,7 +85,7 @@ pub fn last_recorded_job(mirror: &dyn MirrorRead, job: JobId) -> Result<Option<S
     let range = KeyRange::of_jobs(job, job);
     let mut found = None;
     let take_first = &mut |_: &[u8], value: &[u8]| {
-        found = Some(decode::<Record>(value));
+        found = Some(decode::<AttemptRecord>(value));
         false
     };
     mirror.scan_back(Table::Record as u8, Bound::Included(&range.first), Bound::Included(&range.last), take_first)?;
@@ -127,7 +127,7 @@ pub(super) fn add_keys_of_job(
     let mut components = 0;
     KeyRange::of_jobs(job, job).scan(mirror, Table::Record, |key, value| {
         keys.extend(RecordKey::from_key(key));
-        if let Ok(record) = decode::<Record>(value)
+        if let Ok(record) = decode::<AttemptRecord>(value)
             && let Some(het) = record.view.job.het
             && het.leader == job
         {

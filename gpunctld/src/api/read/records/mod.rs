@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, vec};
 use gpun_core::{
     JobId, Shared, State,
     authz::Caller,
-    history::{AttemptEnd, Record, RecordKey},
+    history::{AttemptEnd, AttemptRecord, RecordKey},
     job::{ArrayRole, Job},
 };
 use gpun_proto::{decode, encode, pb};
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     api::{Error, service::may_see},
     log::{long, propose::clock_now},
-    users::Users,
+    users::UserDirectory,
 };
 
 /// The jobs whose records a listing may contain.
@@ -98,7 +98,7 @@ impl SortKey {
 pub struct RecordListing {
     request: pb::ListRecordsRequest,
     visibility: Visibility,
-    users: Arc<Users>,
+    users: Arc<UserDirectory>,
     state: Arc<State>,
     plan: Arc<Plan>,
     mirror: Arc<dyn MirrorRead + Send + Sync>,
@@ -111,7 +111,7 @@ impl RecordListing {
     pub fn new(
         request: pb::ListRecordsRequest,
         visibility: Visibility,
-        users: Arc<Users>,
+        users: Arc<UserDirectory>,
         state: Arc<State>,
         plan: Arc<Plan>,
         mirror: Arc<dyn MirrorRead + Send + Sync>,
@@ -156,7 +156,7 @@ impl RecordListing {
         let mut damage = None;
         for key in filter.stored_candidates(&*self.mirror)? {
             let Some(bytes) = history::read_record(&*self.mirror, key)? else { continue };
-            match decode::<Record>(&bytes) {
+            match decode::<AttemptRecord>(&bytes) {
                 Ok(record) if self.is_wanted(filter, &record) => {
                     let job = &record.view.job;
                     let has_more = record.step_places > 0 || job.spec.long.is_some();
@@ -176,14 +176,14 @@ impl RecordListing {
         Ok(selected.into_values().collect())
     }
 
-    fn is_wanted(&self, filter: &RecordFilter, record: &Record) -> bool {
+    fn is_wanted(&self, filter: &RecordFilter, record: &AttemptRecord) -> bool {
         filter.matches(record) && self.visibility.includes(&self.state, &record.view.job)
     }
 
     /// Returns the record, without steps, of a job that has not ended.
-    fn live_record(&self, job: &Shared<Job>) -> Record {
+    fn live_record(&self, job: &Shared<Job>) -> AttemptRecord {
         let view = job_view(&self.state, &self.plan, job);
-        Record { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
+        AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
     }
 
     /// Returns an encoded record, or `None` if it has been deleted since it was selected.
@@ -205,7 +205,7 @@ impl RecordListing {
     }
 
     /// Encodes a record with its steps, and with the long parts of its request if the client wants them.
-    fn encode_in_full(&self, mut record: Record) -> Result<Vec<u8>, Error> {
+    fn encode_in_full(&self, mut record: AttemptRecord) -> Result<Vec<u8>, Error> {
         let job = &record.view.job;
         let is_live = record.end == AttemptEnd::WithJob && !job.is_over();
         if is_live || record.step_places > 0 {
@@ -218,7 +218,7 @@ impl RecordListing {
             record.steps = steps.into_values().collect();
         }
         if self.request.long {
-            long::put_back(&*self.mirror, &mut record.view.job)?;
+            long::restore_long_parts(&*self.mirror, &mut record.view.job)?;
         }
         Ok(encode(&record))
     }
