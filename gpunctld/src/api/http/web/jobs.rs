@@ -323,7 +323,7 @@ pub async fn submit(
         .map_err(Error::Invalid)?;
     match service.submit_parsed(caller, RequestId(rand::random()), job).await {
         Err(Error::Refused(refusal)) if let Some(advice) = advice(&refusal) => Err(Error::Invalid(advice.to_owned())),
-        submitted => Ok(Json(json!({"id": submitted?.0}))),
+        submitted => Ok(Json::of(&types::Submitted { id: submitted?.0 })),
     }
 }
 
@@ -357,7 +357,7 @@ pub async fn extend(
         Some(why) if got_s == 0 => format!("The job gets no more time: {why}."),
         Some(why) => format!("The job gets only {} more: {why}.", time::long(got_s)),
     };
-    Ok(Json(json!({"message": message})))
+    Ok(Json::of(&types::Extended { message: &message }))
 }
 
 /// Returns a one-time link to a job's notebook.
@@ -365,7 +365,7 @@ pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find_attempts(id).await?;
     match browser.find_notebook(&view.job, true).await? {
-        Some(published) => Ok(Json(json!({"link": published.link}))),
+        Some(published) => Ok(Json::of(&types::Notebook { link: &published.link })),
         None => Err(Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."))),
     }
 }

@@ -214,7 +214,7 @@ async fn log_in(
     JsonBody(LoginRequest { link }): JsonBody<LoginRequest>,
 ) -> Result<impl IntoResponse, Error> {
     let Credentials { cookie, proof } = http.service.authenticator().log_in(&link)?;
-    Ok((set_cookie(&http, &cookie, LOGIN_LIFETIME_S), Json(json!({"proof": proof}))))
+    Ok((set_cookie(&http, &cookie, LOGIN_LIFETIME_S), Json::of(&types::Login { proof: &proof })))
 }
 
 async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {

@@ -1,58 +1,76 @@
-//! The JSON that the dashboard's API answers with.
+//! The JSON that the dashboard's API below `/gpunion/v1/` answers with.
 //!
-//! `gpunctld/web/types.d.ts` describes the same types, under the same names where they have any, for the JavaScript,
-//! and explains the fields. Change both together. Times are seconds since 1970.
+//! A test generates `gpunctld/web/types.d.ts` from these types and their comments, so that `tsc` checks the JavaScript
+//! against them. Times are seconds since 1970. A browser sends its cookie, and the proof of its login in the header
+//! `X-Gpunion-Proof`.
 
 use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+/// The body of every answer with a status of 400 or more.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Failure {
+    /// What failed, why, and what to do.
     pub error: String,
 }
 
+/// The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 5 s.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Me<'a> {
     pub cluster: &'a str,
-    /// `None` for the owner of a lent machine, who has no jobs.
+    /// The owner of a lent machine, who has no jobs, has no name here.
     pub user: Option<&'a str>,
     pub home: &'a str,
+    /// The machines that the caller has shown to own.
     pub machines: Vec<&'a String>,
+    /// The default partition is first.
     pub partitions: Vec<&'a String>,
+    /// The values of KIND in `--gres=gpu:KIND:1`.
     pub gpu_kinds: BTreeSet<&'a String>,
 }
 
 /// One row of a table of jobs.
 #[derive(Clone, Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Job {
     pub id: u32,
+    /// The id as `squeue` shows it, such as `17_3` or `17_[4-9]`.
     pub label: String,
     pub name: String,
     pub user: String,
+    /// The state as `squeue` shows it, such as PENDING.
     pub state: &'static str,
     pub is_over: bool,
+    /// Why the job waits, as `squeue` shows it.
     pub reason: String,
+    /// A host list, such as `n[1-2]`.
     pub nodes: String,
     pub gpus: u64,
     pub cpus: u64,
     pub submitted: u64,
+    /// For a job that waits, this is the expected start.
     pub start: Option<u64>,
+    /// For a job that runs, this is when it reaches its time limit.
     pub end: Option<u64>,
 }
 
-/// A table of jobs.
+/// A table of jobs. `GET jobs` lists the caller's, the newest first and those that have ended last.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Jobs {
     pub now: i64,
     pub running: usize,
     pub waiting: usize,
-    /// The count includes jobs that do not fit into `jobs`.
+    /// The count includes jobs beyond the 200 that fit into `jobs`.
     pub total: usize,
     pub jobs: Vec<Job>,
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
 pub enum GpuState {
     Free,
@@ -66,19 +84,26 @@ pub enum GpuState {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Gpu<'a> {
     pub index: u32,
     pub kind: &'a str,
     pub state: GpuState,
+    /// The users whose jobs hold the GPU.
     pub users: BTreeSet<&'a str>,
+    /// The utilisation, if the node reports it.
     pub percent: Option<u32>,
+    /// Why the GPU is taken back, faulty or offline.
     pub note: String,
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Node<'a> {
     pub name: &'a str,
+    /// The state as `sinfo` shows it.
     pub state: String,
+    /// Why the node is drained or down.
     pub note: String,
     pub lab: Option<&'a str>,
     pub cpus: u32,
@@ -86,14 +111,19 @@ pub struct Node<'a> {
     pub gpus: Vec<Gpu<'a>>,
 }
 
+/// The answer to `GET campus`.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Campus<'a> {
     pub nodes: Vec<Node<'a>>,
+    /// Everybody's unfinished jobs. Those that wait come first, in the order of the queue.
     pub queue: Jobs,
 }
 
-/// The mean number of GPUs and CPUs that jobs held in each step of the last day.
+/// The answer to `GET usage`: the mean number of GPUs and CPUs that jobs held in each step of the last day. It changes
+/// once a minute.
 #[derive(Clone, Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Usage {
     pub start: u64,
     pub step: u64,
@@ -105,6 +135,7 @@ pub struct Usage {
 
 /// The nodes and the time of one attempt of a job.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Stay {
     pub nodes: String,
     pub start: u64,
@@ -113,6 +144,7 @@ pub struct Stay {
 
 /// A GPU that a job holds.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct JobGpu {
     pub node: String,
     pub index: u32,
@@ -120,20 +152,27 @@ pub struct JobGpu {
     pub memory_mib: Option<u64>,
 }
 
+/// The answer to `GET jobs/ID`.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct JobDetail<'a> {
     pub now: i64,
     pub job: Job,
     pub comment: &'a str,
+    /// The lines of `gpun why`.
     pub why: Vec<&'a str>,
+    /// The oldest is first.
     pub stays: Vec<Stay>,
     pub gpus: Vec<JobGpu>,
+    /// The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
     pub is_yours: bool,
     pub has_notebook: bool,
 }
 
-/// A part of a job's output. `from` and `next` are offsets in bytes.
+/// The answer to `GET jobs/ID/output`: the last 64 KiB of the output. With `?from=`, it is up to 64 KiB from that byte
+/// on, or the last 64 KiB if the file is shorter. `from` and `next` are offsets in bytes.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Output {
     pub path: String,
     pub from: u64,
@@ -142,6 +181,7 @@ pub struct Output {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
 pub enum GuestStage {
     Running,
@@ -153,6 +193,7 @@ pub enum GuestStage {
 
 /// A job on an owner's machine.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Guest<'a> {
     pub job: u32,
     pub user: &'a str,
@@ -164,22 +205,109 @@ pub struct Guest<'a> {
 
 /// The GPU time that a lab has lent, and the priority that this adds to its jobs.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Earned<'a> {
     pub lab: &'a str,
     pub gpu_hours: f64,
     pub priority: f64,
 }
 
+/// The answer to `GET machines/NAME`, and to a `POST` to `take-back`, `lend` or `hours` (with `{hours}`) below it.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Machine<'a> {
     pub now: u64,
     pub name: &'a str,
     pub guests: Vec<Guest<'a>>,
+    /// When the owner took the machine back, unless it is lent.
     pub taken: Option<u64>,
+    /// When the machine is lent again by itself.
     pub until: Option<u64>,
+    /// The GPUs that were taken back. An empty list means the whole machine.
     pub taken_gpus: &'a [u32],
+    /// What the policy keeps back now, and why. It is empty if all is lent.
     pub withheld: &'a str,
+    /// The lending hours, such as `["Mon-Fri 19:00-08:00", "Sat-Sun"]`. An empty list means always.
     pub hours: Vec<String>,
+    /// When the hours next begin or end.
     pub hours_change: Option<u64>,
+    /// This is missing if the policy names no lab.
     pub earned: Option<Earned<'a>>,
+}
+
+/// The answer to `POST login` with `{link}`, which is the part of `gpun web`'s link after `#login=`. `POST logout` ends
+/// the login.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Login<'a> {
+    pub proof: &'a str,
+}
+
+/// The answer to `POST jobs` with `{script, directory}`, which submits as `sbatch` does.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Submitted {
+    pub id: u32,
+}
+
+/// The answer to `POST jobs/ID/extend` with `{seconds}`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Extended<'a> {
+    pub message: &'a str,
+}
+
+/// The answer to `POST jobs/ID/notebook`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Notebook<'a> {
+    /// The link works once.
+    pub link: &'a str,
+}
+
+#[cfg(test)]
+mod tests {
+    use ts_rs::{Config, TS};
+
+    use super::*;
+
+    fn declaration<T: TS>() -> String {
+        let config = Config::new().with_large_int("number");
+        let text = format!("\n{}export {}\n", T::docs().unwrap_or_default(), T::decl(&config));
+        text.lines().map(|line| format!("{}\n", line.trim_end())).collect()
+    }
+
+    #[test]
+    fn the_dashboards_types_are_the_servers() {
+        let declarations = [
+            declaration::<Failure>(),
+            declaration::<Me>(),
+            declaration::<Job>(),
+            declaration::<Jobs>(),
+            declaration::<GpuState>(),
+            declaration::<Gpu>(),
+            declaration::<Node>(),
+            declaration::<Campus>(),
+            declaration::<Usage>(),
+            declaration::<Stay>(),
+            declaration::<JobGpu>(),
+            declaration::<JobDetail>(),
+            declaration::<Output>(),
+            declaration::<GuestStage>(),
+            declaration::<Guest>(),
+            declaration::<Earned>(),
+            declaration::<Machine>(),
+            declaration::<Login>(),
+            declaration::<Submitted>(),
+            declaration::<Extended>(),
+            declaration::<Notebook>(),
+        ];
+        let generated = format!("// Generated from gpunctld/src/api/http/web/types.rs.\n{}", declarations.concat());
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/web/types.d.ts");
+        if std::env::var_os("GPUN_WRITE_GOLDEN").is_some() {
+            std::fs::write(path, &generated).unwrap();
+        }
+        let is_current = std::fs::read_to_string(path).unwrap() == generated;
+        assert!(is_current, "{path} is outdated: run this test with GPUN_WRITE_GOLDEN=1");
+    }
 }
