@@ -244,10 +244,6 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|b| format!("{b:02x}")).collect()
-    }
-
     fn log_id(term: u64, node_id: u64, index: u64) -> types::LogId {
         types::LogId::new(types::LeaderId { term, node_id }, index)
     }
@@ -264,19 +260,22 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let vote = types::Vote::new_committed(7, 3);
-        assert_eq!(hex(&encode(Kind::Vote, &Vote::from(&vote))), "01010807100318".to_string() + "01");
-        assert_eq!(hex(&encode(Kind::LogId, &LogId::from(&log_id(7, 3, 300)))), "01020807100318ac02");
+        assert_eq!(hex::encode(encode(Kind::Vote, &Vote::from(&vote))), "01010807100318".to_string() + "01");
+        assert_eq!(hex::encode(encode(Kind::LogId, &LogId::from(&log_id(7, 3, 300)))), "01020807100318ac02");
         let stored = types::StoredMembership::new(Some(log_id(1, 1, 0)), membership());
         assert_eq!(
-            hex(&encode(Kind::Membership, &Membership::from(&stored))),
+            hex::encode(encode(Kind::Membership, &Membership::from(&stored))),
             "01030a040a020102120708011203613a3112070802120362".to_string() + "3a3212070803120363" + "3a331a0408011001"
         );
         let entry =
             types::Entry { log_id: log_id(2, 1, 9), payload: EntryPayload::Normal(types::Payload("job".into())) };
-        assert_eq!(hex(&encode(Kind::Entry, &Entry::from(&entry))), "01040a06080210011809".to_string() + "12036a6f62");
-        assert_eq!(hex(&encode(Kind::Slot, &Slot { slot: 2 })), "01060802");
+        assert_eq!(
+            hex::encode(encode(Kind::Entry, &Entry::from(&entry))),
+            "01040a06080210011809".to_string() + "12036a6f62"
+        );
+        assert_eq!(hex::encode(encode(Kind::Slot, &Slot { slot: 2 })), "01060802");
         let identity = Identity { node_id: 1, cluster: "c".into() };
-        assert_eq!(hex(&encode(Kind::Identity, &identity)), "01050801120163");
+        assert_eq!(hex::encode(encode(Kind::Identity, &identity)), "01050801120163");
     }
 
     #[test]

@@ -4,11 +4,12 @@ use std::{fs, io::ErrorKind, path::Path};
 
 use anyhow::{Context, bail};
 use gpun_proto::{
-    core::{Digest, command::Act, outcome::Outcome},
+    core::{command::Act, outcome::Outcome},
     folders::JOINED_FILE,
     quick::BlockingClient,
     trust::PublicKey,
 };
+use hex::FromHex;
 
 use crate::controller;
 
@@ -31,22 +32,17 @@ impl Invitation {
     pub fn parse(text: &str) -> Option<Self> {
         let (controllers, code) = text.trim().rsplit_once('/')?;
         let (cluster, secret) = code.split_at_checked(64)?;
-        // The secret is padded to the length of a digest, so that the digest's parser can decode it.
-        let padded = Digest::from_hex(&format!("{secret}{}", "0".repeat(64 - 2 * SECRET_BYTES)))?;
+        let secret = <[u8; SECRET_BYTES]>::from_hex(secret).ok()?;
         let controllers: Vec<String> = controllers.split(',').map(str::to_owned).collect();
         if !controllers.iter().all(|address| address.contains(':')) {
             return None;
         }
-        Some(Self {
-            controllers,
-            cluster: PublicKey::parse(cluster)?,
-            secret: *padded.0.first_chunk::<SECRET_BYTES>()?,
-        })
+        Some(Self { controllers, cluster: PublicKey::parse(cluster)?, secret })
     }
 
     /// Formats the invitation as a single word: the addresses, a slash, and then the key and the secret in hexadecimal.
     pub fn to_text(&self) -> String {
-        let secret: String = self.secret.iter().map(|byte| format!("{byte:02x}")).collect();
+        let secret = hex::encode(self.secret);
         format!("{}/{}{secret}", self.controllers.join(","), self.cluster)
     }
 }

@@ -92,7 +92,7 @@ impl<'de> Deserialize<'de> for RawText {
                 let entry: Option<(String, String)> = map.next_entry()?;
                 match entry {
                     Some((key, value)) if key == "hex" => {
-                        from_hex(&value).map(RawText).ok_or_else(|| de::Error::custom("not hexadecimal"))
+                        hex::decode(value).map(RawText).map_err(|_| de::Error::custom("not hexadecimal"))
                     }
                     _ => Err(de::Error::custom("expected the one key `hex`")),
                 }
@@ -104,26 +104,7 @@ impl<'de> Deserialize<'de> for RawText {
 
 /// Encodes bytes as lower-case hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut out = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        out.push(char::from(DIGITS[usize::from(byte >> 4)]));
-        out.push(char::from(DIGITS[usize::from(byte & 15)]));
-    }
-    out
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) {
-        return None;
-    }
-    let mut bytes = Vec::with_capacity(text.len() / 2);
-    for pair in text.as_bytes().chunks(2) {
-        let high = char::from(pair[0]).to_digit(16)?;
-        let low = char::from(pair[1]).to_digit(16)?;
-        bytes.push((high << 4 | low) as u8);
-    }
-    Some(bytes)
+    hex::encode(bytes)
 }
 
 #[cfg(test)]

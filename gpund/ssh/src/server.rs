@@ -69,11 +69,9 @@ pub async fn serve() -> io::Result<()> {
 
 /// Returns the host key, whose seed the node passes in hexadecimal in the environment.
 fn host_key() -> Option<PrivateKey> {
-    let hex = std::env::var(door::KEY).ok()?;
+    let digits = std::env::var(door::KEY).ok()?;
     let mut seed = [0; 32];
-    for (index, byte) in seed.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()?;
-    }
+    hex::decode_to_slice(digits.get(..64)?, &mut seed).ok()?;
     Some(Ed25519Keypair::from_seed(&seed).into())
 }
 

@@ -32,19 +32,12 @@ pub fn values(text: &str, name: &str) -> impl Iterator<Item = Vec<u8>> {
     text.lines().filter_map(move |line| unhex(line.strip_prefix(name)?.strip_prefix(' ')?.trim()))
 }
 
+/// Encodes bytes as lower-case hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
+    hex::encode(bytes)
 }
 
+/// Decodes pairs of hexadecimal digits. Returns `None` for any other text.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
-    pairs.iter().map(|&[high, low]| Some(hex_digit(high)? << 4 | hex_digit(low)?)).collect()
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).map(|digit| digit as u8)
+    hex::decode(text).ok()
 }
