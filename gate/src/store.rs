@@ -3,9 +3,9 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::apps::Apps;
 
@@ -34,7 +34,7 @@ impl AppStore {
 
     /// Locks the apps for reading. To change them, use [`AppStore::change`].
     pub fn lock(&self) -> MutexGuard<'_, Apps> {
-        self.apps.lock().unwrap_or_else(PoisonError::into_inner)
+        self.apps.lock()
     }
 
     /// Calls `edit`, which returns whether it has changed the apps, and if so saves them. Returns what `edit` returned.

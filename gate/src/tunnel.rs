@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use gpun_proto::step::NO_SUCH_JOB;
 use gpun_ssh::flow::{self, FlowControl};
+use parking_lot::Mutex;
 use russh::ChannelId;
 use russh::client::{self, Handle, Session};
 use russh::keys::PublicKeyOrCertificate;
@@ -105,7 +106,7 @@ impl Tunnels {
     /// Returns the open tunnel to the endpoint's job, or opens one.
     async fn tunnel_to(&self, endpoint: &Endpoint) -> Result<Arc<Tunnel>, TunnelError> {
         let slot = {
-            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = self.slots.lock();
             // Forget the slots that no request is using and whose tunnel has closed.
             slots.retain(|_, slot| {
                 Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.strong_count() > 0)

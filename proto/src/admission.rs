@@ -10,7 +10,7 @@ use std::{
     io::{self, Write},
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker, ready},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -136,13 +137,8 @@ pub struct ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        lock(&self.counts).remove(self.uid);
+        self.counts.lock().remove(self.uid);
     }
-}
-
-/// Locks a mutex even if it is poisoned. The data in this module stays consistent after a panic.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ConnectionLimiter {
@@ -152,7 +148,7 @@ impl ConnectionLimiter {
 
     /// Counts one more connection of a user, unless that would exceed a limit.
     pub fn enter(&self, uid: u32) -> Result<ConnectionPermit, ConnectionRefused> {
-        lock(&self.counts).add(uid)?;
+        self.counts.lock().add(uid)?;
         Ok(ConnectionPermit { counts: self.counts.clone(), uid })
     }
 
@@ -181,7 +177,7 @@ impl ConnectionLimiter {
 
     /// Returns whether a refusal should be logged, which is the case at most once a minute.
     pub fn should_tell(&self) -> bool {
-        let mut last_logged = lock(&self.last_logged);
+        let mut last_logged = self.last_logged.lock();
         let is_due = last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if is_due {
             *last_logged = Some(Instant::now());
@@ -227,7 +223,7 @@ impl ConnectionHandle {
     /// Makes the connection fail now.
     pub fn hang_up(&self) {
         self.0.ended.store(true, Ordering::SeqCst);
-        if let Some(waker) = lock(&self.0.waker).take() {
+        if let Some(waker) = self.0.waker.lock().take() {
             waker.wake();
         }
     }
@@ -244,7 +240,7 @@ impl ConnectionHandle {
 
     /// Also registers the task to be woken by [`ConnectionHandle::hang_up`].
     fn is_hung_up(&self, cx: &Context<'_>) -> bool {
-        let mut waker = lock(&self.0.waker);
+        let mut waker = self.0.waker.lock();
         if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             *waker = Some(cx.waker().clone());
         }
@@ -438,7 +434,7 @@ mod tests {
         );
         drop(passes);
         gate.enter(7).unwrap();
-        assert!(lock(&gate.counts).users.is_empty());
+        assert!(gate.counts.lock().users.is_empty());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
     convert::Infallible,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
@@ -17,6 +17,7 @@ use std::{
 
 use gpun_core::authz::Caller;
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{
     Response, Status,
@@ -54,7 +55,7 @@ impl CallCharge {
     }
 
     fn add(&self, bytes: usize) -> Result<(), Status> {
-        let mut users = self.meter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.meter.0.lock();
         let held = users.get(&self.uid).copied().unwrap_or(0).saturating_add(bytes);
         if self.uid != 0 && held > USER_BYTES_MAX {
             // `UNAVAILABLE` tells the client that nothing was done, and that it may try again.
@@ -73,7 +74,7 @@ impl CallCharge {
 
 impl Drop for CallCharge {
     fn drop(&mut self) {
-        let mut users = self.meter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.meter.0.lock();
         let Some(held) = users.get_mut(&self.uid) else { return };
         *held = held.saturating_sub(*self.bytes.get_mut());
         if *held == 0 {
@@ -250,7 +251,7 @@ mod tests {
         drop(first);
         second.add(USER_BYTES_MAX - CALL_BYTES).unwrap();
         drop(second);
-        assert_eq!(*meter.0.lock().unwrap(), BTreeMap::new());
+        assert_eq!(*meter.0.lock(), BTreeMap::new());
     }
 
     /// A body that delivers some bytes and then never ends.

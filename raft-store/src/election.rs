@@ -14,13 +14,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{Instant as _, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -56,7 +57,7 @@ pub(crate) struct Contact(Arc<Mutex<LastHeard>>);
 
 impl Contact {
     pub(crate) fn heard(&self) -> MutexGuard<'_, LastHeard> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

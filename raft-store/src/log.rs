@@ -9,10 +9,11 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 use rocksdb::{IteratorMode, ReadOptions};
 use tokio::sync::{Notify, oneshot};
 
@@ -64,15 +65,10 @@ struct TailState {
 }
 
 impl LogTail {
-    fn lock(&self) -> MutexGuard<'_, TailState> {
-        // The data stays usable after a panic under this lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that the writer is done with `bytes` of entries. `synced` is their last index, or `None` if the write
     /// failed.
     pub(crate) fn finish_append(&self, bytes: usize, synced: Option<u64>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.queued = state.queued.saturating_sub(bytes);
         if synced.is_some() {
             state.flushed = state.flushed.max(synced);
@@ -83,7 +79,7 @@ impl LogTail {
     }
 
     pub(crate) fn log_size(&self) -> LogSize {
-        let state = self.lock();
+        let state = self.state.lock();
         LogSize { bytes: state.log_bytes, last_index: state.last.map(|id| id.index) }
     }
 }
@@ -230,7 +226,7 @@ impl LogStore {
             let shrunk = self.tail.queue_shrunk.notified();
             tokio::pin!(shrunk);
             shrunk.as_mut().enable();
-            if self.tail.lock().queued < QUEUED_BYTES_MAX {
+            if self.tail.state.lock().queued < QUEUED_BYTES_MAX {
                 return;
             }
             shrunk.await;
@@ -246,7 +242,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let state = self.tail.lock();
+        let state = self.tail.state.lock();
         Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
     }
 
@@ -257,7 +253,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
         self.write_and_wait(|done| WriteRequest::Vote { vote, done }).await?;
-        self.tail.lock().vote = Some(vote);
+        self.tail.state.lock().vote = Some(vote);
         Ok(())
     }
 
@@ -269,14 +265,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.wait_for_queue_space().await;
         let bytes = entries.iter().map(entry_size).sum();
-        self.tail.lock().push(&entries, bytes)?;
+        self.tail.state.lock().push(&entries, bytes)?;
         self.send(WriteRequest::Append { entries, bytes, done: callback })
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let keep = last_log_id.map(|id| id.index);
         let last = {
-            let mut state = self.tail.lock();
+            let mut state = self.tail.state.lock();
             let last = state.last.map(|id| id.index);
             if last <= keep {
                 return Ok(());
@@ -287,14 +283,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let from = keep.map_or(0, |index| index + 1);
         self.write_and_wait(|done| WriteRequest::Truncate { from, last: last.unwrap_or(from), done }).await?;
-        let mut state = self.tail.lock();
+        let mut state = self.tail.state.lock();
         state.flushed = state.flushed.min(keep);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let first = {
-            let mut state = self.tail.lock();
+            let mut state = self.tail.state.lock();
             let first = state.first_index();
             state.purge(log_id);
             first
@@ -322,7 +318,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.tail.lock().vote)
+        Ok(self.tail.state.lock().vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -343,7 +339,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
 impl LogReader {
     /// Returns the entries with indexes in `from..to`, as far as the log has them.
     fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
-        let state = self.tail.lock();
+        let state = self.tail.state.lock();
         let from = from.max(state.first_index());
         let to = to.min(state.next_index());
         let cache_start = state.entries.front().map_or(state.next_index(), |entry| entry.log_id.index);

@@ -4,9 +4,9 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::fcntl::{FallocateFlags, fallocate};
+use parking_lot::Mutex;
 
 /// The name of the file in the store's folder.
 const FILE_NAME: &str = "reserve";
@@ -33,18 +33,14 @@ impl Reserve {
         reserve
     }
 
-    fn lock(&self) -> MutexGuard<'_, u64> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the bytes that can still be released.
     pub(crate) fn held(&self) -> u64 {
-        *self.lock()
+        *self.held.lock()
     }
 
     /// Releases `bytes` of disk space, or as many as are left.
     pub(crate) fn release(&self, bytes: u64) {
-        let mut held = self.lock();
+        let mut held = self.held.lock();
         let left = held.saturating_sub(bytes);
         if left < *held
             && let Some(file) = &self.file
@@ -60,7 +56,7 @@ impl Reserve {
     ///
     /// A file system without `fallocate` gets no reserve: writing that many zeros would cost more than it helps.
     pub(crate) fn refill(&self, spare: u64) {
-        let mut held = self.lock();
+        let mut held = self.held.lock();
         let more = self.size.saturating_sub(*held).min(spare);
         let Some(file) = &self.file else { return };
         if more == 0 {

@@ -8,7 +8,6 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io,
     path::Path,
-    sync::{Mutex, PoisonError},
 };
 
 use gpun_core::{
@@ -18,6 +17,7 @@ use gpun_core::{
     logins::{LoginId, LoginOwner},
 };
 use gpun_proto::{pb, token};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -108,7 +108,7 @@ impl HttpAuth {
     }
 
     fn add_link(&self, secret: &str, login: Login, now_s: u64) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         links.retain(|_, own| own.back().is_some_and(|newest| newest.login.exp > now_s));
         let own = links.entry(login.owner()).or_default();
         while own.len() >= LINKS_MAX {
@@ -119,7 +119,7 @@ impl HttpAuth {
 
     /// Removes the link with this secret, and returns its login unless the link has expired.
     fn take_link(&self, secret: &str, now_s: u64) -> Option<Login> {
-        let mut links = self.links.lock().ok()?;
+        let mut links = self.links.lock();
         let digest = blake3::hash(secret.as_bytes());
         for own in links.values_mut() {
             if let Some(position) = own.iter().position(|link| link.digest == digest) {

@@ -17,7 +17,6 @@ use gpun_proto::file::ignore_not_found;
 use super::{
     Depot, chains,
     jobs::{JobFiles, JobKey},
-    lock,
     store::{UNUSED, YOUNG, age, entries, name_of, read_list},
 };
 
@@ -80,7 +79,7 @@ impl Depot {
             let of_user = state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed());
             let jobs: Vec<&Job> = of_user.map(|job| &**job).collect();
             let oldest_upload =
-                lock(&self.uploads).iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
+                self.uploads.lock().iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
             self.sweep_user(uid, &jobs, SweepDepth::MakingRoom(oldest_upload.unwrap_or_else(Instant::now)))?;
         }
         Ok(quota.limit.saturating_sub(quota.used(uid).unwrap_or(0)))

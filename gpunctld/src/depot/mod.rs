@@ -39,7 +39,7 @@ mod tests;
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -53,6 +53,7 @@ use gpun_core::{
 use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
 use gpun_proto::{admission::ConnectionPermit, encode, pb};
 use gpun_raft_store::{Member, Store};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
 use self::{
@@ -135,10 +136,6 @@ pub struct Depot {
 struct FolderUpload {
     uid: u32,
     started: Instant,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Depot {

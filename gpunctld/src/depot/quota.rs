@@ -8,13 +8,13 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::Path,
-    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use gpun_depot::{error::DepotError, size};
+use parking_lot::Mutex;
 
-use super::{lock, store::entries};
+use super::store::entries;
 
 /// The shortest time between two counts of a user's folder.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,19 +42,19 @@ impl Quota {
 
     /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
     pub fn used(&self, uid: u32) -> Option<u64> {
-        lock(&self.usage).get(&uid).map(|usage| usage.bytes)
+        self.usage.lock().get(&uid).map(|usage| usage.bytes)
     }
 
     /// Replaces a user's sum with the size of the user's folder.
     pub fn count(&self, uid: u32, folder: &Path) {
         let bytes = bytes_below(folder);
-        lock(&self.usage).entry(uid).or_insert(UserUsage { bytes, counted: None }).bytes = bytes;
+        self.usage.lock().entry(uid).or_insert(UserUsage { bytes, counted: None }).bytes = bytes;
     }
 
     /// Returns true if the caller should clean and count the folder of a user who has no room. That is the case at most
     /// once in [`RECOUNT_INTERVAL`].
     pub fn begin_recount(&self, uid: u32) -> bool {
-        let mut all = lock(&self.usage);
+        let mut all = self.usage.lock();
         let Some(usage) = all.get_mut(&uid) else { return true };
         let is_due = usage.counted.is_none_or(|at| at.elapsed() > RECOUNT_INTERVAL);
         if is_due {
@@ -65,14 +65,14 @@ impl Quota {
 
     /// Notes that files of a user are no longer needed, so that cleaning would gain room.
     pub fn allow_recount(&self, uid: u32) {
-        if let Some(usage) = lock(&self.usage).get_mut(&uid) {
+        if let Some(usage) = self.usage.lock().get_mut(&uid) {
             usage.counted = None;
         }
     }
 
     /// Adds bytes to a counted user's sum, unless it would exceed the limit by more than `overdraft`.
     pub fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
-        if let Some(usage) = lock(&self.usage).get_mut(&uid)
+        if let Some(usage) = self.usage.lock().get_mut(&uid)
             && usage.bytes.saturating_add(bytes) <= self.limit.saturating_add(overdraft)
         {
             usage.bytes += bytes;
@@ -87,7 +87,7 @@ impl Quota {
 
     /// Subtracts the size of a removed file from a user's sum.
     pub fn release(&self, uid: u32, bytes: u64) {
-        if let Some(usage) = lock(&self.usage).get_mut(&uid) {
+        if let Some(usage) = self.usage.lock().get_mut(&uid) {
             usage.bytes = usage.bytes.saturating_sub(bytes);
         }
     }

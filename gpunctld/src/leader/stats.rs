@@ -1,10 +1,6 @@
 //! Counts plans and clients' calls while this controller leads. `sdiag` and the metrics show the counts.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use gpun_core::{
     State,
@@ -13,6 +9,7 @@ use gpun_core::{
 };
 use gpun_proto::{CONTROLLER_CALLS, meter::CallObserver};
 use gpun_sched::Plan;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::volatile::VolatileState;
 use crate::log::propose::clock_now;
@@ -38,7 +35,7 @@ struct Counters {
 
 impl Stats {
     fn lock(&self) -> MutexGuard<'_, Counters> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets all counters to zero, except that of the calls under way.

@@ -4,13 +4,14 @@
 //! wait for the outcome of the first before it proposes the second.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
 use gpun_control::{LogClock, Now};
 use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
 use gpun_raft_store::{ProposeError, Store};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::{
@@ -45,11 +46,11 @@ impl SharedLogClock {
     }
 
     fn read(&self) -> TimeMs {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner).read(machine_now(self.started))
+        self.clock.lock().read(machine_now(self.started))
     }
 
     fn follow_machine(&self) {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner).follow_machine(machine_now(self.started));
+        self.clock.lock().follow_machine(machine_now(self.started));
     }
 }
 

@@ -14,12 +14,7 @@
 //! Connections for the depot go to the member that keeps it, whichever leads. No connection is passed from controller
 //! to controller twice. Each counts towards the limits of a [`ConnectionLimiter`] for as long as it holds its [`ConnectionPermit`].
 
-use std::{
-    io,
-    ops::ControlFlow,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
 
 use gpun_core::{
     authz::{Call, Caller, Subject, authorize},
@@ -38,6 +33,7 @@ use gpun_proto::{
     trust::{MachineIdentity, Purpose, RemoteStream, Role, bridge, carry_until},
 };
 use gpun_raft_store::Store;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
@@ -226,7 +222,7 @@ impl Listeners {
         let key_outdated = self.keys.outdated();
         // Anybody may dial. Until the peer has shown its key, later connections can push this one out.
         let handshake = ConnectionHandle::default();
-        self.handshakes.lock().unwrap_or_else(PoisonError::into_inner).add(handshake.clone());
+        self.handshakes.lock().add(handshake.clone());
         let (mut stream, peer) = tokio::select! {
             welcomed = self.keys.tls.welcome(stream) => welcomed?,
             () = handshake.hung_up() => return Ok(()),

@@ -2,11 +2,12 @@
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::{FromStep, TaskBytes};
 use gpun_proto::step::PIECE_BYTES;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc::error::TrySendError;
@@ -65,7 +66,7 @@ impl Valve {
     pub(super) fn drain_outputs(&self) -> Vec<FromStep> {
         let mut pieces = Vec::new();
         let mut buffer = vec![0; PIECE_BYTES];
-        for output in self.outputs.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for output in self.outputs.lock().iter() {
             let Some(pipe) = output.pipe.upgrade() else { continue };
             while let Ok(length @ 1..) = nix::unistd::read(&pipe, &mut buffer) {
                 pieces.push(output.kind.message(output.task, &buffer[..length]));
@@ -107,7 +108,7 @@ pub(super) async fn forward_output(
     let mut buffer = vec![0; PIECE_BYTES];
     let pipe = Arc::new(pipe);
     let output = OutputPipe { pipe: Arc::downgrade(&pipe), task, kind };
-    valve.outputs.lock().unwrap_or_else(PoisonError::into_inner).push(output);
+    valve.outputs.lock().push(output);
     while pipe.readable().await.is_ok() {
         let _open = valve.output_lock.read().await;
         let length = match pipe.try_read(&mut buffer) {

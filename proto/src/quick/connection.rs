@@ -5,7 +5,7 @@ use std::{
     io::{self, Read},
     os::{fd::AsFd, unix::net::UnixStream},
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
 };
+use parking_lot::Mutex;
 use tokio::{
     runtime::{self, Handle, Runtime},
     time::sleep,
@@ -107,7 +108,7 @@ impl Connection {
 }
 
 fn record_first_bytes(first_bytes: &Mutex<Vec<u8>>, received: &[u8]) {
-    let mut first_bytes = first_bytes.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut first_bytes = first_bytes.lock();
     let room = FIRST_BYTES_MAX.saturating_sub(first_bytes.len());
     first_bytes.extend(received.iter().take(room));
 }
@@ -115,7 +116,7 @@ fn record_first_bytes(first_bytes: &Mutex<Vec<u8>>, received: &[u8]) {
 /// Replaces an error by the server's reason for turning the client away, if it sent one. The server may have closed the
 /// connection before anything was written, so the reason may still be unread.
 fn explain_failure(error: CallError, socket: &UnixStream, first_bytes: &Mutex<Vec<u8>>) -> CallError {
-    let mut sent = first_bytes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut sent = first_bytes.lock().clone();
     if sent.is_empty() {
         let _ = socket.take(FIRST_BYTES_MAX as u64).read_to_end(&mut sent);
     }

@@ -4,16 +4,12 @@
 //! chunk, never while the client takes its time to read. Each listing holds a [`Slot`]; a user has only a few, and
 //! further requests wait, so unread answers cannot fill the memory either.
 
-use std::{
-    collections::BTreeMap,
-    pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use gpun_core::{history::AttemptRecord, view::JobView};
 use gpun_proto::{admission::ConnectionHandle, decode, pb};
 use minicbor::Decode;
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::timeout,
@@ -151,7 +147,7 @@ impl Listings {
 
     async fn slot_within(&self, uid: u32, max_wait: Duration) -> Result<Slot, Error> {
         let own = {
-            let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut users = self.users.lock();
             // Forget the users who neither hold nor await a slot.
             users.retain(|_, slots| Arc::strong_count(slots) > 1);
             users.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_USER))).clone()
@@ -254,7 +250,7 @@ mod tests {
         listings.slot_within(0, HANG).await.unwrap();
         held.clear();
         listings.slot_within(8, HANG).await.unwrap();
-        assert_eq!(listings.users.lock().unwrap().len(), 1, "who has no listing is not remembered");
+        assert_eq!(listings.users.lock().len(), 1, "who has no listing is not remembered");
     }
 
     fn count_to(last: u32) -> impl FnMut() -> Result<Chunk<u32>, Error> + Send + 'static {

@@ -6,7 +6,7 @@
 use std::{
     fs::File,
     io::{self, ErrorKind},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -14,10 +14,7 @@ use gpun_core::Digest;
 use gpun_depot::{client::is_passing, name::Name};
 
 use super::ImageStore;
-use crate::depot::{
-    lock,
-    registry::{Login, Repository},
-};
+use crate::depot::registry::{Login, Repository};
 
 /// Most images that are downloaded at the same time.
 const DOWNLOADS_MAX: usize = 8;
@@ -80,7 +77,7 @@ impl Download {
 impl ImageStore {
     /// Forgets an image's failures, and starts its download with `login`. A try that is running keeps its own login.
     pub(super) fn restart_download(self: &Arc<Self>, image: Digest, login: Login) {
-        let mut transient = lock(&self.transient);
+        let mut transient = self.transient.lock();
         let download = transient.downloads.entry(image).or_default();
         *download = Download {
             login,
@@ -93,7 +90,7 @@ impl ImageStore {
     }
 
     pub(super) fn start_download_if_due(self: &Arc<Self>, image: Digest) {
-        let mut transient = lock(&self.transient);
+        let mut transient = self.transient.lock();
         let running = transient.downloads.values().filter(|download| download.is_running).count();
         let download = transient.downloads.entry(image).or_default();
         if running >= DOWNLOADS_MAX || !download.is_due() {
@@ -125,14 +122,14 @@ impl ImageStore {
 
     /// Waits until no other download is fetching this blob, and marks it as being fetched. Images often share layers.
     fn claim_blob(&self, blob: Digest) {
-        let mut transient = lock(&self.transient);
+        let mut transient = self.transient.lock();
         while !transient.claimed_blobs.insert(blob) {
-            transient = self.blob_released.wait(transient).unwrap_or_else(PoisonError::into_inner);
+            self.blob_released.wait(&mut transient);
         }
     }
 
     fn release_blob(&self, blob: Digest) {
-        lock(&self.transient).claimed_blobs.remove(&blob);
+        self.transient.lock().claimed_blobs.remove(&blob);
         self.blob_released.notify_all();
     }
 
@@ -154,13 +151,13 @@ impl ImageStore {
     }
 
     fn update_download(&self, image: Digest, change: impl FnOnce(&mut Download)) {
-        if let Some(download) = lock(&self.transient).downloads.get_mut(&image) {
+        if let Some(download) = self.transient.lock().downloads.get_mut(&image) {
             change(download);
         }
     }
 
     fn finish_download(&self, image: Digest, result: io::Result<()>) {
-        let mut transient = lock(&self.transient);
+        let mut transient = self.transient.lock();
         if let Err(error) = result
             && let Some(download) = transient.downloads.get_mut(&image)
         {

@@ -21,7 +21,7 @@ use std::{
     fs,
     io::{self, ErrorKind},
     path::PathBuf,
-    sync::{Arc, Condvar, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -35,12 +35,12 @@ use gpun_depot::{
     name::{self, Name},
 };
 use gpun_proto::{file, pb::DepotProgress};
+use parking_lot::{Condvar, Mutex};
 use prost::Message;
 use tokio::{runtime::Handle, sync::Notify};
 
 use self::download::Download;
 use super::{
-    lock,
     registry::{Login, Repository},
     settings::{self, Settings},
     store::{BlobStore, UNUSED, YOUNG, age, entries, in_folder, name_of, touch},
@@ -210,12 +210,12 @@ impl ImageStore {
 
     /// Returns the image that a name has lately resolved to for this user, if the depot still has it.
     fn cached_image(&self, uid: u32, name: &Name) -> Option<(Digest, ImageRecord)> {
-        let image = lock(&self.transient).tags.get(&(uid, name.clone())).filter(|tag| tag.is_fresh())?.image;
+        let image = self.transient.lock().tags.get(&(uid, name.clone())).filter(|tag| tag.is_fresh())?.image;
         Some((image, self.read_record(image).ok()?))
     }
 
     fn cache_tag(&self, uid: u32, name: &Name, image: Digest) {
-        let mut transient = lock(&self.transient);
+        let mut transient = self.transient.lock();
         transient.tags.retain(|_, tag| tag.is_fresh());
         transient.tags.insert((uid, name.clone()), CachedTag { image, resolved_at: Instant::now() });
     }
@@ -246,7 +246,7 @@ impl ImageStore {
         // A login can only be checked against a repository. This one need not exist.
         let probe = Name::parse(&format!("{registry}#gpunion/login")).map_err(io::Error::other)?;
         self.repository(&probe, login)?.check_login()?;
-        let unfinished: Vec<Digest> = lock(&self.transient).downloads.keys().copied().collect();
+        let unfinished: Vec<Digest> = self.transient.lock().downloads.keys().copied().collect();
         for image in unfinished {
             let is_granted = self.open(uid, image).is_ok();
             if is_granted && self.read_record(image).is_ok_and(|record| record.is_from(&probe.registry)) {
@@ -272,7 +272,7 @@ impl ImageStore {
         self.start_download_if_due(image);
         let mut progress =
             DepotProgress { bytes: of_bytes - total_size(missing), of_bytes, ..DepotProgress::default() };
-        if let Some(download) = lock(&self.transient).downloads.get(&image) {
+        if let Some(download) = self.transient.lock().downloads.get(&image) {
             progress.bytes = progress.bytes.saturating_add(download.partial_bytes).min(of_bytes);
             progress.problem = download.problem();
             progress.failed = download.is_given_up();
@@ -317,7 +317,7 @@ impl ImageStore {
     /// after their last use, and the others only for [`YOUNG`].
     pub fn sweep(&self, state: &State) -> io::Result<()> {
         let named: BTreeSet<Digest> = state.jobs().filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
-        lock(&self.transient).downloads.retain(|image, download| download.is_running || named.contains(image));
+        self.transient.lock().downloads.retain(|image, download| download.is_running || named.contains(image));
         let limit = settings::bytes(self.settings.images_gib);
         let mut kept_blobs = HashSet::new();
         let mut kept_bytes = 0_u64;

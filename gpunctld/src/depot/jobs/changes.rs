@@ -1,12 +1,8 @@
 //! Wakes the porters and pulls of one user when one of that user's jobs may have work for them.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Condvar, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use crate::depot::lock;
+use parking_lot::{Condvar, Mutex};
 
 #[derive(Default)]
 struct ChangeCounter {
@@ -20,20 +16,21 @@ pub(super) struct UserChanges(Mutex<BTreeMap<u32, Arc<ChangeCounter>>>);
 
 impl UserChanges {
     fn counter(&self, uid: u32) -> Arc<ChangeCounter> {
-        lock(&self.0).entry(uid).or_default().clone()
+        self.0.lock().entry(uid).or_default().clone()
     }
 
     pub(super) fn notify(&self, uid: u32) {
         let counter = self.counter(uid);
-        *lock(&counter.count) += 1;
+        *counter.count.lock() += 1;
         counter.changed.notify_all();
     }
 
     /// Waits until a user's count of changes differs from `seen`, for at most `longest`, and returns the count.
     pub(super) fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
         let counter = self.counter(uid);
-        let waited = counter.changed.wait_timeout_while(lock(&counter.count), longest, |count| *count == seen);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut count = counter.count.lock();
+        counter.changed.wait_while_for(&mut count, |count| *count == seen, longest);
+        *count
     }
 }
 

@@ -28,7 +28,7 @@ use std::{
     fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -38,6 +38,7 @@ use gpun_proto::{
     file::{self, ignore_not_found},
     pb::DepotCopy,
 };
+use parking_lot::Mutex;
 use prost::Message;
 
 pub use self::{
@@ -53,7 +54,6 @@ use self::{
     refresh::RefreshRequest,
 };
 use super::{
-    lock,
     settings::Settings,
     store::{BlobStore, age, entries, in_folder},
 };
@@ -255,8 +255,8 @@ impl JobTable {
         key: JobKey,
         act: impl FnOnce(&mut JobFiles) -> Result<T, DepotError>,
     ) -> Result<T, DepotError> {
-        let slot = lock(&self.loaded).entry(key).or_default().clone();
-        let mut slot = lock(&slot);
+        let slot = self.loaded.lock().entry(key).or_default().clone();
+        let mut slot = slot.lock();
         let files = match &mut *slot {
             Some(files) => files,
             empty => empty.insert(JobFiles::load(self.store.clone(), key)?),
@@ -301,8 +301,8 @@ impl JobTable {
 
     /// Drops from memory the jobs that have left the state and are not in use.
     pub fn forget_all_but(&self, state: &State) {
-        lock(&self.loaded).retain(|key, slot| {
-            let is_busy = Arc::strong_count(slot) > 1 || lock(slot).as_ref().is_some_and(JobFiles::is_busy);
+        self.loaded.lock().retain(|key, slot| {
+            let is_busy = Arc::strong_count(slot) > 1 || slot.lock().as_ref().is_some_and(JobFiles::is_busy);
             is_busy || state.job(key.id).is_some()
         });
     }

@@ -40,7 +40,6 @@ use prost::Message;
 use super::{
     Depot, FolderUpload,
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
-    lock,
     quota::BLOCK_BYTES,
     store::BlobStore,
 };
@@ -136,7 +135,7 @@ impl Drop for Session<'_> {
     fn drop(&mut self) {
         self.release_claims();
         self.set_scope(SessionScope::User);
-        let mut uploads = lock(&self.depot.uploads);
+        let mut uploads = self.depot.uploads.lock();
         if let Some(index) = uploads.iter().position(|upload| Some(*upload) == self.upload) {
             uploads.swap_remove(index);
         }
@@ -288,7 +287,7 @@ impl Session<'_> {
     fn begin_upload(&mut self, uid: u32) {
         if self.upload.is_none() {
             self.upload = Some(FolderUpload { uid, started: Instant::now() });
-            lock(&self.depot.uploads).extend(self.upload);
+            self.depot.uploads.lock().extend(self.upload);
         }
     }
 

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeSet,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Waker},
     time::Duration,
 };
@@ -20,6 +20,7 @@ use gpun_proto::{
 use gpun_raft_store::{
     Bytes, Lane, Member, ServeError, SnapshotStream, Store, Transport, TransportError, TransportFuture,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::oneshot,
@@ -86,7 +87,7 @@ struct ConnectionPool(Arc<Mutex<Vec<PeerConnection>>>);
 
 impl ConnectionPool {
     fn lock(&self) -> MutexGuard<'_, Vec<PeerConnection>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn take(&self, address: &str, lane: Lane) -> Option<PeerConnection> {
@@ -130,7 +131,7 @@ impl RaftTransport {
 
     /// Logs once when a controller falls silent, and once when it answers again.
     fn log_reachability(&self, peer: &Member, answer: &Result<Bytes, TransportError>) {
-        let mut silent = self.silent_peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.silent_peers.lock();
         if answer.is_ok() {
             if silent.remove(&peer.node_id) {
                 tracing::info!(controller = peer.node_id, "another controller answers again");

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blake3::Hash;
 use gpun_depot::client::{Depot, patiently};
 use gpun_proto::pb::depot_object::Act;
 use gpun_proto::pb::{DepotAnswer, DepotObject, depot_ask::Ask};
+use parking_lot::Mutex;
 
 /// How long a request is repeated while the depot is unreachable. It is short, because a machine's owner is waiting.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,7 +54,7 @@ impl DepotObjects {
                 Err(error) => error.kind() == io::ErrorKind::NotFound,
             };
             if is_reusable {
-                self.idle_connections().push(connection);
+                self.idle_connections.lock().push(connection);
             }
             reply
         })
@@ -76,15 +77,11 @@ impl DepotObjects {
 
     fn take_connection(&self) -> io::Result<Depot> {
         // The pool must not stay locked while a connection is made.
-        let idle = self.idle_connections().pop();
+        let idle = self.idle_connections.lock().pop();
         match idle {
             Some(connection) => Ok(connection),
             None => Depot::for_job(&self.socket, self.job, self.attempt),
         }
-    }
-
-    fn idle_connections(&self) -> MutexGuard<'_, Vec<Depot>> {
-        self.idle_connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, BufRead, Read, Write};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gpun_proto::pb::StepMpi;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, ChildStdout, Command};
@@ -104,7 +105,7 @@ impl TaskEvents for LibraryCallbacks {
     }
 
     fn fence(&self, data: Vec<u8>, fence: Fence) {
-        self.fences.lock().unwrap_or_else(PoisonError::into_inner).push_back(fence);
+        self.fences.lock().push_back(fence);
         write_frame(kind::FENCE, 0, &data);
     }
 }
@@ -130,7 +131,7 @@ pub fn run() -> io::Result<()> {
         let (kind, _, length) = decode_header(header)?;
         let mut bytes = vec![0; length];
         input.read_exact(&mut bytes)?;
-        let waiting = fences.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let waiting = fences.lock().pop_front();
         if let Some(fence) = waiting
             && kind == kind::JOINED
         {

@@ -3,10 +3,11 @@
 use std::{
     collections::HashMap,
     hash::Hash,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::api::Error;
@@ -36,7 +37,7 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
         make: impl Future<Output = Result<V, Error>>,
     ) -> Result<V, Error> {
         let cell = {
-            let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.0.lock();
             let now = Instant::now();
             entries.retain(|_, entry| entry.expires > now);
             let entry =
