@@ -18,7 +18,7 @@ use gpun_proto::{
         priority::Weights,
         view::{ClusterView, JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
     },
-    decode, encode, pb,
+    decode, encode, mountinfo, pb,
     quick::{BlockingClient, CallError, Code},
     step::SAVING_MARKER_FILE,
 };
@@ -119,14 +119,13 @@ pub fn hint(error: &CallError) {
 fn is_on_read_only_disk(path: &Path) -> bool {
     let Ok(metadata) = std::fs::metadata(path) else { return false };
     let device = format!("{}:{}", nix::sys::stat::major(metadata.dev()), nix::sys::stat::minor(metadata.dev()));
-    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    for line in mountinfo.lines() {
-        if line.split(' ').nth(2) != Some(&device) {
+    let table = std::fs::read_to_string(mountinfo::PATH).unwrap_or_default();
+    for mount in mountinfo::parse(&table) {
+        if mount.device != device {
             continue;
         }
-        let superblock_options = line.rsplit(' ').next().unwrap_or_default();
         // Since Linux 6.15, ext4 reports `emergency_ro` after an error.
-        if superblock_options.split(',').any(|option| matches!(option, "ro" | "emergency_ro")) {
+        if mount.superblock_options.split(',').any(|option| matches!(option, "ro" | "emergency_ro")) {
             return true;
         }
     }

@@ -17,7 +17,7 @@
 //! | [`folders`] | the files in a cluster's folder |
 //! | [`sockets`] | hands users' sockets over between a controller and a node's daemon |
 //! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
-//! | [`mod@file`], [`log`], [`gres`] | helpers that daemons and commands share |
+//! | [`mod@file`], [`log`], [`gres`], [`mountinfo`] | helpers that daemons and commands share |
 
 pub mod admission;
 pub mod caller;
@@ -32,6 +32,7 @@ pub mod http;
 pub mod known;
 pub mod log;
 pub mod meter;
+pub mod mountinfo;
 pub mod outbox;
 pub mod peers;
 pub mod pieces;

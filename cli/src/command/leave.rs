@@ -4,7 +4,7 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use gpun_proto::{core::command::Act, folders};
+use gpun_proto::{core::command::Act, folders, mountinfo};
 
 use crate::{
     catalog::examples,
@@ -113,9 +113,9 @@ fn dismiss_node(dir: &Path, name: &str) -> anyhow::Result<()> {
 
 /// Removes `dir`, unless something is mounted below it. If `dir` is a mount point itself, it is only emptied.
 fn remove_folder(dir: &Path) -> anyhow::Result<()> {
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut mount_points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
-    if let Some(inside) = mount_points.find(|path| *path != dir && path.starts_with(dir)) {
+    let table = fs::read_to_string(mountinfo::PATH).unwrap_or_default();
+    let mut mount_points = mountinfo::parse(&table).map(|mount| mount.point());
+    if let Some(inside) = mount_points.find(|path| path.as_path() != dir && path.starts_with(dir)) {
         bail!("{} is still mounted: end what uses it, then remove {}", inside.display(), dir.display());
     }
     match fs::remove_dir_all(dir) {

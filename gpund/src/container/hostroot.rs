@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use gpun_proto::mountinfo::{self, Mount};
+
 use crate::launch::error::{PrepareError, on_node};
-use crate::sys::cgroup::unescape;
 use crate::sys::{FileKind, Sys};
 
 #[doc(hidden)]
@@ -275,23 +276,23 @@ fn may_bind(folder: &Path) -> bool {
 
 /// Reads this process's mount table.
 pub(super) fn read_mountinfo(sys: &dyn Sys) -> Result<String, PrepareError> {
-    let path = Path::new("/proc/self/mountinfo");
+    let path = Path::new(mountinfo::PATH);
     let bytes = sys.read(path).map_err(on_node("cannot read", path))?;
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
 /// Returns the mount points in the text of `/proc/PID/mountinfo`.
-pub fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
-    mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(|point| unescape(point).into()).collect()
+pub fn mount_points(table: &str) -> Vec<PathBuf> {
+    mountinfo::parse(table).map(|mount| mount.point()).collect()
 }
 
 /// Returns the folders in `/proc/PID/mountinfo` in which an automounter makes and mounts subfolders on demand.
-pub(crate) fn automounts(mountinfo: &str) -> Vec<PathBuf> {
-    mountinfo.lines().filter(|line| is_indirect_automount(line)).flat_map(mount_points).collect()
+pub(crate) fn automounts(table: &str) -> Vec<PathBuf> {
+    mountinfo::parse(table).filter(is_indirect_automount).map(|mount| mount.point()).collect()
 }
 
-fn is_indirect_automount(line: &str) -> bool {
-    line.split_once(" - autofs ").is_some_and(|(_, options)| options.contains(",indirect"))
+fn is_indirect_automount(mount: &Mount<'_>) -> bool {
+    mount.file_system == "autofs" && mount.superblock_options.contains(",indirect")
 }
 
 #[cfg(test)]

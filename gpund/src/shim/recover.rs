@@ -8,6 +8,7 @@ use std::time::Duration;
 use gpun_init::ScriptExit;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Phase};
+use gpun_proto::mountinfo;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};
@@ -226,9 +227,9 @@ fn processes_with_argument(sys: &dyn Sys, path: &Path) -> Vec<i32> {
 
 /// Detaches what is mounted below these folders in this mount namespace, the innermost first.
 pub(crate) fn unmount_below(sys: &dyn Sys, folders: &[&Path]) -> io::Result<()> {
-    let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
+    let table = sys.read(Path::new(mountinfo::PATH))?;
     let mut result = Ok(());
-    for mount_point in mount_points(&String::from_utf8_lossy(&mountinfo)).iter().rev() {
+    for mount_point in mount_points(&String::from_utf8_lossy(&table)).iter().rev() {
         if folders.iter().any(|folder| mount_point.starts_with(folder)) {
             result = result.and(sys.unmount(mount_point));
         }

@@ -9,8 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_node::phase::Usage;
+use gpun_proto::mountinfo;
 
 use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found, raw};
+
+#[doc(hidden)]
+pub use gpun_proto::mountinfo::unescape;
 
 /// In v2, the subgroup into which a job's own processes move once one of its steps has a memory limit or a container.
 pub const BESIDE: &str = "beside_steps";
@@ -37,8 +41,8 @@ impl Hierarchy {
 /// this process may not change it.
 pub fn favor_moves(sys: &dyn Sys) -> io::Result<()> {
     const OPTION: &str = "favordynmods";
-    let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
-    let Some((mount, mut options)) = v2_options(&String::from_utf8_lossy(&mountinfo)) else {
+    let table = sys.read(Path::new(mountinfo::PATH))?;
+    let Some((mount, mut options)) = v2_options(&String::from_utf8_lossy(&table)) else {
         return raw::configure_cgroup2(None, &[OPTION.to_owned()]);
     };
     if options.iter().any(|option| option == OPTION) {
@@ -50,18 +54,11 @@ pub fn favor_moves(sys: &dyn Sys) -> io::Result<()> {
 }
 
 /// Returns a mount point of v2, and the options that apply to all its mounts.
-fn v2_options(mountinfo: &str) -> Option<(PathBuf, Vec<String>)> {
-    mountinfo.lines().find_map(|line| {
-        let (mount_fields, file_system_fields) = line.split_once(" - cgroup2 ")?;
-        let options = file_system_fields.split(' ').nth(1)?.split(',');
-        let options = options.filter(|option| !matches!(*option, "rw" | "ro")).map(str::to_owned).collect();
-        Some((mount_point(mount_fields)?, options))
-    })
-}
-
-/// Returns the mount point in a line of mountinfo.
-fn mount_point(line: &str) -> Option<PathBuf> {
-    Some(unescape(line.split(' ').nth(4)?).into())
+fn v2_options(table: &str) -> Option<(PathBuf, Vec<String>)> {
+    let mount =
+        mountinfo::parse(table).find(|mount| mount.file_system == "cgroup2" && !mount.superblock_options.is_empty())?;
+    let options = mount.superblock_options.split(',').filter(|option| !matches!(*option, "rw" | "ro"));
+    Some((mount.point(), options.map(str::to_owned).collect()))
 }
 
 /// Returns the controllers among the mount options of a v1 hierarchy.
@@ -85,24 +82,20 @@ pub struct Cgroups {
 impl Cgroups {
     /// Finds the hierarchies among this process's mounts.
     pub fn detect(sys: &dyn Sys) -> io::Result<Self> {
-        let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
-        Ok(Self::parse(&String::from_utf8_lossy(&mountinfo)))
+        let table = sys.read(Path::new(mountinfo::PATH))?;
+        Ok(Self::parse(&String::from_utf8_lossy(&table)))
     }
 
     /// Parses the text of `/proc/PID/mountinfo`. Of several mounts of one hierarchy, the first is used.
-    pub fn parse(mountinfo: &str) -> Self {
+    pub fn parse(table: &str) -> Self {
         let mut found = Self { v1: Vec::new(), v2: None };
-        for line in mountinfo.lines() {
-            let Some((mount_fields, file_system_fields)) = line.split_once(" - ") else { continue };
-            let Some(mount) = mount_point(mount_fields) else { continue };
-            // These fields are the type, the source and the options.
-            let mut fields = file_system_fields.split(' ');
-            match fields.next() {
-                Some("cgroup2") if found.v2.is_none() => found.v2 = Some(mount),
-                Some("cgroup") => {
-                    let controllers = v1_controllers(fields.nth(1).unwrap_or_default());
+        for mount in mountinfo::parse(table) {
+            match mount.file_system {
+                "cgroup2" if found.v2.is_none() => found.v2 = Some(mount.point()),
+                "cgroup" => {
+                    let controllers = v1_controllers(mount.superblock_options);
                     if !found.v1.iter().any(|hierarchy| hierarchy.controllers == controllers) {
-                        found.v1.push(Hierarchy { mount, controllers });
+                        found.v1.push(Hierarchy { mount: mount.point(), controllers });
                     }
                 }
                 _ => {}
@@ -549,29 +542,6 @@ fn number(text: &str) -> u64 {
 fn keyed_number(text: &str, key: &str) -> u64 {
     let entry = text.lines().filter_map(|line| line.split_once(' ')).find(|(name, _)| *name == key);
     entry.map_or(0, |(_, value)| number(value))
-}
-
-/// Decodes the octal escapes in a path from mountinfo, such as `\040` for a blank.
-pub fn unescape(text: &str) -> String {
-    let mut decoded = Vec::new();
-    let mut rest = text.as_bytes();
-    while let Some((&first, after_first)) = rest.split_first() {
-        if first == b'\\'
-            && let Some((digits, after_escape)) = after_first.split_at_checked(3)
-            && let Some(byte) = parse_octal(digits)
-        {
-            decoded.push(byte);
-            rest = after_escape;
-        } else {
-            decoded.push(first);
-            rest = after_first;
-        }
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
-}
-
-fn parse_octal(digits: &[u8]) -> Option<u8> {
-    u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
 }
 
 #[cfg(test)]
