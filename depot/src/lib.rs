@@ -4,7 +4,7 @@
 //! | module | subject |
 //! | --- | --- |
 //! | [`client`], [`error`] | the connection, and why a request fails |
-//! | [`name`] | names of images in registries |
+//! | [`name`], [`platform`] | names of images in registries, and the machines that an image is made for |
 //! | [`list`] | lists of files, and what makes one valid |
 //! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
 //! | [`send`] | sends a user's folder to the depot |
@@ -20,6 +20,7 @@ pub mod list;
 pub mod merge;
 pub mod name;
 pub mod outgoing;
+pub mod platform;
 pub mod porter;
 pub mod send;
 pub mod unpack;

@@ -58,11 +58,6 @@ pub fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Returns a new secret for a link or a cookie.
-pub fn random_secret() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
 fn digest(secret: &str) -> String {
     blake3::hash(secret.as_bytes()).to_string()
 }

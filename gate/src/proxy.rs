@@ -118,7 +118,7 @@ impl Gate {
     /// Redeems a link and sets the cookie. A browser that is admitted already may open a used link again, from its
     /// history.
     fn redeem_link(&self, label: &str, link: &str, is_admitted: bool) -> Response {
-        let cookie = apps::random_secret();
+        let cookie = gpun_proto::token::random_secret();
         if self.apps.change(|apps| apps.redeem(label, link, &cookie, apps::now_s())) {
             let name = self.site.cookie_name();
             let secure = if self.site.is_secure { "; Secure" } else { "" };

@@ -107,7 +107,7 @@ fn look_up(gate: &Gate, request: &Publish, again: PublishAgain) -> Result<Publis
 }
 
 fn publish(gate: &Gate, label: &str, endpoint: Endpoint) -> Result<Published, String> {
-    let secret = apps::random_secret();
+    let secret = gpun_proto::token::random_secret();
     let mut result = Ok(());
     gate.apps.change(|apps| {
         result = apps.publish(label, endpoint, &secret, apps::now_s());

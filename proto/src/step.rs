@@ -202,13 +202,22 @@ impl FrameReader {
 /// Reads the first frame of a conversation, of at most `longest` bytes. Reads not a byte more, because what follows may
 /// be meant for another process.
 pub async fn first_frame<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin), longest: usize) -> io::Result<M> {
+    let Some(body) = read_frame_body(stream, longest).await? else {
+        return Err(io::Error::other("the first frame is too long"));
+    };
+    M::decode(&*body).map_err(|_| io::Error::other(BadFrame))
+}
+
+/// Reads exactly one frame, and returns its body undecoded. Returns `None`, with the body unread, if that has more than
+/// `longest` bytes.
+pub async fn read_frame_body(stream: &mut (impl AsyncRead + Unpin), longest: usize) -> io::Result<Option<Vec<u8>>> {
     let length = stream.read_u32_le().await? as usize;
     if length > longest {
-        return Err(io::Error::other("the first frame is too long"));
+        return Ok(None);
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
-    M::decode(&*body).map_err(|_| io::Error::other(BadFrame))
+    Ok(Some(body))
 }
 
 #[cfg(test)]

@@ -51,6 +51,11 @@ fn decode_part(part: &str) -> Result<Value, TokenError> {
     serde_json::from_slice(&bytes).map_err(|_| TokenError::Contents)
 }
 
+/// Returns a new secret for a one-time link or a cookie: 128 random bits as 32 hexadecimal digits.
+pub fn random_secret() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

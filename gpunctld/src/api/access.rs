@@ -151,10 +151,6 @@ fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
     expires_s.saturating_sub(issued_s)
 }
 
-fn random_secret() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
 fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
     let uid = users.uid_of_name(name)?;
     Some(Identity { uid, gid: users.primary_gid(uid)? })
@@ -239,7 +235,7 @@ impl Service {
             proof: String::new(),
             exp: now_s + LINK_LIFETIME_S,
         };
-        let secret = random_secret();
+        let secret = token::random_secret();
         self.access.add_link(&secret, login, now_s);
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
     }
@@ -293,7 +289,7 @@ impl<'a> Authenticator<'a> {
         let Some(login) = self.0.access.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
             return Err(Error::Unauthenticated("This link does not work any more.".to_owned()));
         };
-        let proof = random_secret();
+        let proof = token::random_secret();
         let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_LIFETIME_S, ..login };
         let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
         Ok(Credentials { cookie, proof })

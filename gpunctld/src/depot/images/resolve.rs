@@ -6,7 +6,7 @@ use std::{
 };
 
 use gpun_core::Digest;
-use gpun_depot::{name::Name, size};
+use gpun_depot::{name::Name, platform::Platform, size};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{ImageRecord, ImageStore};
@@ -34,25 +34,6 @@ struct Descriptor {
     digest: String,
     size: u64,
     platform: Option<Platform>,
-}
-
-/// The platform of an index's entry. An image's configuration has the same two fields.
-#[derive(Deserialize)]
-struct Platform {
-    architecture: String,
-    os: String,
-}
-
-impl Platform {
-    /// Returns the architecture as `uname -m` names it. Other systems than Linux get a name that no node has.
-    fn uname_architecture(&self) -> String {
-        match (self.os.as_str(), self.architecture.as_str()) {
-            ("linux", "amd64") => "x86_64".to_owned(),
-            ("linux", "arm64") => "aarch64".to_owned(),
-            ("linux", other) => other.to_owned(),
-            (os, other) => format!("{os}/{other}"),
-        }
-    }
 }
 
 impl ImageStore {

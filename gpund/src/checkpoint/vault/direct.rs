@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use blake3::Hash;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
-use gpun_proto::step::frame;
+use gpun_proto::step::{frame, read_frame_body};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -109,12 +109,10 @@ pub async fn forget(at: SocketAddr, list: &SecretName) -> io::Result<()> {
 /// Sends one request, and returns the first byte of the answer and at most `limit` more.
 async fn exchange(at: SocketAddr, request: StepObject, limit: u64) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(at).await?;
-    let length = stream.read_u32_le().await? as usize;
-    if length > CHALLENGE_MAX {
+    // The challenge is skipped, because a request for an object needs no authentication.
+    if read_frame_body(&mut stream, CHALLENGE_MAX).await?.is_none() {
         return Err(io::Error::other("it is not a node of this version"));
     }
-    // The challenge is skipped, because a request for an object needs no authentication.
-    stream.read_exact(&mut vec![0; length]).await?;
     stream.write_all(&frame(&ToStep { message: Some(to_step::Message::Object(request)) })).await?;
     let mut answer = Vec::new();
     stream.take(limit + 1).read_to_end(&mut answer).await?;

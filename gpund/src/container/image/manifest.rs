@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use gpun_depot::platform::{Platform, own_architecture};
 use serde::{Deserialize, Serialize};
 
 use crate::sys::budget::BadImage;
@@ -42,12 +43,6 @@ pub struct Descriptor {
     #[serde(default)]
     annotations: BTreeMap<String, String>,
     platform: Option<Platform>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-struct Platform {
-    architecture: String,
-    os: String,
 }
 
 #[derive(Deserialize)]
@@ -114,12 +109,6 @@ impl Descriptor {
     }
 }
 
-impl Platform {
-    fn is_this_machine(&self) -> bool {
-        self.os == "linux" && self.architecture == architecture()
-    }
-}
-
 /// Returns the path of a blob in an OCI layout. Accepts only well-formed sha256 digests, so the path stays in the
 /// layout.
 pub fn blob_path(digest: &str) -> Result<String, BadImage> {
@@ -174,16 +163,7 @@ fn no_such_tag(tag: Option<&str>) -> BadImage {
 }
 
 fn no_image_for_this_machine() -> BadImage {
-    BadImage(format!("there is no image for linux/{}", architecture()))
-}
-
-/// Returns OCI's name for this machine's architecture.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
+    BadImage(format!("there is no image for linux/{}", own_architecture()))
 }
 
 /// Returns the digest of the configuration that a manifest names.
@@ -283,7 +263,7 @@ mod tests {
             )
         };
         let index = |entries: &[String]| format!(r#"{{"manifests":[{}]}}"#, entries.join(","));
-        let here = architecture();
+        let here = own_architecture();
         type Row<'a> = (&'a [String], Option<&'a str>, Result<char, &'a str>);
         let rows: [Row<'_>; 6] = [
             (&[entry('a', "x", "")], None, Ok('a')),
