@@ -100,7 +100,9 @@ impl<'a> Job<'a> {
     /// Takes its node back, and lends it again once the job has left.
     fn drain(&self, grace: &str) {
         // A job can print before its node knows that it runs. A drain in that moment ends it without trying to save it.
-        self.is_told(" started on ");
+        self.world
+            .cluster
+            .wait("its node reports the start", || (!self.why().contains("has not started")).then_some(()));
         let node = self.world.cluster.field(self.id, "%N").unwrap();
         self.world.gpun(&["drain", "--now", "--grace", grace, "--node", &node]);
         self.world.gpun(&["resume", "--node", &node]);

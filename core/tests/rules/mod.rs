@@ -68,8 +68,13 @@ fn a_user_gains_nothing_from_an_operators_suspension_or_hold() {
     site.act(&ROOT, Act::Suspend(one(job))).unwrap();
     site.world.now = START.plus_s(86_400);
     site.act(&ROOT, Act::Resume(one(job))).unwrap();
+    let end_before = site.world.job(job).runs_until().unwrap();
+    let later_end = JobChange { end_time: Some(end_before.plus_s(60)), ..JobChange::default() };
+    assert_eq!(site.act(&BOB, update(job, later_end)), Err(Refusal::AccessDenied));
+    // The day of the suspension does not become part of the limit.
     let past_end = JobChange { end_time: Some(START), ..JobChange::default() };
-    assert_eq!(site.act(&BOB, update(job, past_end)), Err(Refusal::AccessDenied));
+    assert_eq!(site.act(&BOB, update(job, past_end)), Ok(()));
+    assert!(site.world.job(job).runs_until().unwrap() < end_before);
 
     site.act(&ROOT, Act::Hold { jobs: one(job), as_user: false }).unwrap();
     site.act(&BOB, Act::Requeue { jobs: one(job), hold: true }).unwrap();
