@@ -8,7 +8,6 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io,
     path::Path,
-    sync::{Mutex, PoisonError},
 };
 
 use gpun_core::{
@@ -18,6 +17,7 @@ use gpun_core::{
     logins::{LoginId, LoginOwner},
 };
 use gpun_proto::{pb, token};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -108,7 +108,7 @@ impl HttpAuth {
     }
 
     fn add_link(&self, secret: &str, login: Login, now_s: u64) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         links.retain(|_, own| own.back().is_some_and(|newest| newest.login.exp > now_s));
         let own = links.entry(login.owner()).or_default();
         while own.len() >= LINKS_MAX {
@@ -119,7 +119,7 @@ impl HttpAuth {
 
     /// Removes the link with this secret, and returns its login unless the link has expired.
     fn take_link(&self, secret: &str, now_s: u64) -> Option<Login> {
-        let mut links = self.links.lock().ok()?;
+        let mut links = self.links.lock();
         let digest = blake3::hash(secret.as_bytes());
         for own in links.values_mut() {
             if let Some(position) = own.iter().position(|link| link.digest == digest) {
@@ -149,10 +149,6 @@ fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
     let issued_s = claims["iat"].as_f64().map_or(now_s, |seconds| now_s.min(seconds as u64));
     let expires_s = claims["exp"].as_f64().map_or(u64::MAX, |seconds| seconds as u64);
     expires_s.saturating_sub(issued_s)
-}
-
-fn random_secret() -> String {
-    format!("{:032x}", rand::random::<u128>())
 }
 
 fn user_named(users: &UserDirectory, name: &str) -> Option<Identity> {
@@ -239,7 +235,7 @@ impl Service {
             proof: String::new(),
             exp: now_s + LINK_LIFETIME_S,
         };
-        let secret = random_secret();
+        let secret = token::random_secret();
         self.access.add_link(&secret, login, now_s);
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
     }
@@ -293,7 +289,7 @@ impl<'a> Authenticator<'a> {
         let Some(login) = self.0.access.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
             return Err(Error::Unauthenticated("This link does not work any more.".to_owned()));
         };
-        let proof = random_secret();
+        let proof = token::random_secret();
         let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_LIFETIME_S, ..login };
         let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
         Ok(Credentials { cookie, proof })
