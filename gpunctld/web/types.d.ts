@@ -1,168 +1,213 @@
-// What the controller answers below /gpunion/v1/. Times are seconds since 1970; `null` is "none".
-// A failure has a status of 400 or more and a `Failure`. A browser sends its cookie and, in the header X-Gpunion-Proof, the proof
-// of its login.
-
-export interface Failure {
-  /** What failed, why, and what to do. */
-  error: string;
-}
-
-/** POST login, with `{link}`: the part of the link of `gpun web` after `#login=`. POST logout ends it. */
-export interface Login {
-  proof: string;
-}
-
-/** GET me. GET changes sends one line whenever something has changed, and one at least every 5 s. */
-export interface Me {
-  cluster: string;
-  /** Null for the owner of a lent machine, who has no jobs. */
-  user: string | null;
-  home: string;
-  /** Those that the caller has shown to own. */
-  machines: string[];
-  /** The default one first. */
-  partitions: string[];
-  /** For `--gres=gpu:KIND:1`. */
-  gpu_kinds: string[];
-}
-
-export interface Job {
-  id: number;
-  /** As squeue shows it, such as `17_3` or `17_[4-9]`. */
-  label: string;
-  name: string;
-  user: string;
-  /** As squeue shows it, such as PENDING. */
-  state: string;
-  is_over: boolean;
-  /** Of a job that waits, as squeue shows it. */
-  reason: string;
-  /** Such as `n[1-2]`. */
-  nodes: string;
-  gpus: number;
-  cpus: number;
-  submitted: number;
-  /** When it started; of a job that waits, when it is expected to. */
-  start: number | null;
-  /** When it ended; of a job that runs, when it reaches its limit. */
-  end: number | null;
-}
-
-/** GET jobs: the caller's, newest first; those that have ended, last. POST jobs, with `{script, directory}`, submits as sbatch does and answers `{id}`. */
-export interface Jobs {
-  now: number;
-  running: number;
-  waiting: number;
-  /** How many there are; `jobs` has at most 200. */
-  total: number;
-  jobs: Job[];
-}
-
-export interface Gpu {
-  index: number;
-  kind: string;
-  /** `away`: its node is down or drained. */
-  state: "free" | "lent" | "taken_back" | "ill" | "away";
-  /** Whose jobs have it. */
-  users: string[];
-  /** How busy it is, if its node says so. */
-  percent: number | null;
-  /** Why it is taken back, ill or away. */
-  note: string;
-}
-
-export interface Node {
-  name: string;
-  /** As sinfo shows it. */
-  state: string;
-  /** Why it is drained or down. */
-  note: string;
-  lab: string | null;
-  cpus: number;
-  cpus_taken: number;
-  gpus: Gpu[];
-}
-
-/** GET campus. */
-export interface Campus {
-  nodes: Node[];
-  /** Everybody's jobs that are not over: those that wait, next first, then the others. */
-  queue: Jobs;
-}
-
-/** GET usage: the mean of what jobs held in each step of the last day. It changes once a minute. */
-export interface Usage {
-  start: number;
-  step: number;
-  gpus: number[];
-  cpus: number[];
-  gpus_total: number;
-  cpus_total: number;
-}
-
-/** Where a job ran. */
-export interface Stay {
-  nodes: string;
-  start: number;
-  end: number | null;
-}
+// Generated from gpunctld/src/api/http/web/types.rs.
 
 /**
- * GET jobs/ID. POST jobs/ID/cancel; POST jobs/ID/extend, with `{seconds}`, answers `{message}`; POST jobs/ID/notebook answers
- * `{link}`, which works once.
+ * The body of every answer with a status of 400 or more.
  */
-export interface JobDetail {
-  now: number;
-  job: Job;
-  comment: string;
-  /** The lines of `gpun why`. */
-  why: string[];
-  /** Oldest first. */
-  stays: Stay[];
-  gpus: { node: string; index: number; percent: number | null; memory_mib: number | null }[];
-  /** The caller may cancel and extend it, and read its output. */
-  is_yours: boolean;
-  has_notebook: boolean;
-}
-
-/** GET jobs/ID/output: the last 64 KiB; with `?from=`, up to 64 KiB from that byte on, or the last if the file is shorter. */
-export interface Output {
-  path: string;
-  /** The byte at which `text` begins. */
-  from: number;
-  next: number;
-  text: string;
-}
-
-export interface Guest {
-  job: number;
-  user: string;
-  since: number | null;
-  cpus: number;
-  gpus: number;
-  /** `leaving`: it is being saved. `left`: its processes have ended, and its checkpoint is being sent. */
-  stage: "running" | "leaving" | "left";
-}
+export type Failure = {
+/**
+ * What failed, why, and what to do.
+ */
+error: string, };
 
 /**
- * GET machines/NAME. POST machines/NAME/take-back, machines/NAME/lend, and machines/NAME/hours with `{hours}` answer the same.
- * `hours` is a list such as `["Mon-Fri 19:00-08:00", "Sat-Sun"]`; empty: always.
+ * The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 5 s.
  */
-export interface Machine {
-  now: number;
-  name: string;
-  guests: Guest[];
-  /** Since when its owner has it; null: it is lent. */
-  taken: number | null;
-  /** When it is lent again by itself. */
-  until: number | null;
-  /** The GPUs that were taken; empty: the whole machine. */
-  taken_gpus: number[];
-  /** What the policy keeps back now, and why; empty: nothing. */
-  withheld: string;
-  hours: string[];
-  /** When the hours begin or end next. */
-  hours_change: number | null;
-  /** Null where the policy names no lab. */
-  earned: { lab: string; gpu_hours: number; priority: number } | null;
-}
+export type Me = { cluster: string,
+/**
+ * The owner of a lent machine, who has no jobs, has no name here.
+ */
+user: string | null, home: string,
+/**
+ * The machines that the caller has shown to own.
+ */
+machines: Array<string>,
+/**
+ * The default partition is first.
+ */
+partitions: Array<string>,
+/**
+ * The values of KIND in `--gres=gpu:KIND:1`.
+ */
+gpu_kinds: Array<string>, };
+
+/**
+ * One row of a table of jobs.
+ */
+export type Job = { id: number,
+/**
+ * The id as `squeue` shows it, such as `17_3` or `17_[4-9]`.
+ */
+label: string, name: string, user: string,
+/**
+ * The state as `squeue` shows it, such as PENDING.
+ */
+state: string, is_over: boolean,
+/**
+ * Why the job waits, as `squeue` shows it.
+ */
+reason: string,
+/**
+ * A host list, such as `n[1-2]`.
+ */
+nodes: string, gpus: number, cpus: number, submitted: number,
+/**
+ * For a job that waits, this is the expected start.
+ */
+start: number | null,
+/**
+ * For a job that runs, this is when it reaches its time limit.
+ */
+end: number | null, };
+
+/**
+ * A table of jobs. `GET jobs` lists the caller's, the newest first and those that have ended last.
+ */
+export type Jobs = { now: number, running: number, waiting: number,
+/**
+ * The count includes jobs beyond the 200 that fit into `jobs`.
+ */
+total: number, jobs: Array<Job>, };
+
+export type GpuState = "free" | "lent" | "taken_back" | "ill" | "away";
+
+export type Gpu = { index: number, kind: string, state: GpuState,
+/**
+ * The users whose jobs hold the GPU.
+ */
+users: Array<string>,
+/**
+ * The utilisation, if the node reports it.
+ */
+percent: number | null,
+/**
+ * Why the GPU is taken back, faulty or offline.
+ */
+note: string, };
+
+export type Node = { name: string,
+/**
+ * The state as `sinfo` shows it.
+ */
+state: string,
+/**
+ * Why the node is drained or down.
+ */
+note: string, lab: string | null, cpus: number, cpus_taken: number, gpus: Array<Gpu>, };
+
+/**
+ * The answer to `GET campus`.
+ */
+export type Campus = { nodes: Array<Node>,
+/**
+ * Everybody's unfinished jobs. Those that wait come first, in the order of the queue.
+ */
+queue: Jobs, };
+
+/**
+ * The answer to `GET usage`: the mean number of GPUs and CPUs that jobs held in each step of the last day. It changes
+ * once a minute.
+ */
+export type Usage = { start: number, step: number, gpus: Array<number>, cpus: Array<number>, gpus_total: number, cpus_total: number, };
+
+/**
+ * The nodes and the time of one attempt of a job.
+ */
+export type Stay = { nodes: string, start: number, end: number | null, };
+
+/**
+ * A GPU that a job holds.
+ */
+export type JobGpu = { node: string, index: number, percent: number | null, memory_mib: number | null, };
+
+/**
+ * The answer to `GET jobs/ID`.
+ */
+export type JobDetail = { now: number, job: Job, comment: string,
+/**
+ * The lines of `gpun why`.
+ */
+why: Array<string>,
+/**
+ * The oldest is first.
+ */
+stays: Array<Stay>, gpus: Array<JobGpu>,
+/**
+ * The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
+ */
+is_yours: boolean, has_notebook: boolean, };
+
+/**
+ * The answer to `GET jobs/ID/output`: the last 64 KiB of the output. With `?from=`, it is up to 64 KiB from that byte
+ * on, or the last 64 KiB if the file is shorter. `from` and `next` are offsets in bytes.
+ */
+export type Output = { path: string, from: number, next: number, text: string, };
+
+export type GuestStage = "running" | "leaving" | "left";
+
+/**
+ * A job on an owner's machine.
+ */
+export type Guest = { job: number, user: string, since: number | null, cpus: number, gpus: number, stage: GuestStage, };
+
+/**
+ * The GPU time that a lab has lent, and the priority that this adds to its jobs.
+ */
+export type Earned = { lab: string, gpu_hours: number, priority: number, };
+
+/**
+ * The answer to `GET machines/NAME`, and to a `POST` to `take-back`, `lend` or `hours` (with `{hours}`) below it.
+ */
+export type Machine = { now: number, name: string, guests: Array<Guest>,
+/**
+ * When the owner took the machine back, unless it is lent.
+ */
+taken: number | null,
+/**
+ * When the machine is lent again by itself.
+ */
+until: number | null,
+/**
+ * The GPUs that were taken back. An empty list means the whole machine.
+ */
+taken_gpus: Array<number>,
+/**
+ * What the policy keeps back now, and why. It is empty if all is lent.
+ */
+withheld: string,
+/**
+ * The lending hours, such as `["Mon-Fri 19:00-08:00", "Sat-Sun"]`. An empty list means always.
+ */
+hours: Array<string>,
+/**
+ * When the hours next begin or end.
+ */
+hours_change: number | null,
+/**
+ * This is missing if the policy names no lab.
+ */
+earned: Earned | null, };
+
+/**
+ * The answer to `POST login` with `{link}`, which is the part of `gpun web`'s link after `#login=`. `POST logout` ends
+ * the login.
+ */
+export type Login = { proof: string, };
+
+/**
+ * The answer to `POST jobs` with `{script, directory}`, which submits as `sbatch` does.
+ */
+export type Submitted = { id: number, };
+
+/**
+ * The answer to `POST jobs/ID/extend` with `{seconds}`.
+ */
+export type Extended = { message: string, };
+
+/**
+ * The answer to `POST jobs/ID/notebook`.
+ */
+export type Notebook = {
+/**
+ * The link works once.
+ */
+link: string, };

@@ -5,7 +5,9 @@
 //! or a test left one of our processes running.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Permissions;
 use std::io::{BufRead as _, BufReader, PipeReader};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
@@ -115,6 +117,9 @@ pub fn nextest(context: &Context, profile: &str) -> Command {
 ///
 /// Also fails if the command leaves a process running whose program is below `target`.
 pub fn run(command: &mut Command, target: &Path, limits: Limits, tally: &mut Tally) -> Result<()> {
+    // A store's thread can write files again after its test has removed them, so the run removes all temporary files.
+    let temporary = tempfile::Builder::new().permissions(Permissions::from_mode(0o1777)).tempdir()?;
+    command.env("TMPDIR", temporary.path());
     let before = processes::running_from(target);
     let status = run_with_time_limit(command, limits.run, tally)?;
     ensure!(status.success(), "{} failed: {status}", shown(command));
