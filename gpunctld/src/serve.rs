@@ -430,6 +430,16 @@ mod tests {
                 message.starts_with(&format!("entry {} of the log has ", before + 1)) && message.contains("unharmed"),
                 "{message}"
             );
+            // The log's writer closes the database after the failed start. RocksDB aborts if the process exits
+            // meanwhile, which is why the controller itself leaves through `_exit`.
+            while has_log_writer() {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            }
         }
+    }
+
+    fn has_log_writer() -> bool {
+        let mut threads = fs::read_dir("/proc/self/task").unwrap().flatten();
+        threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "gpun-log\n"))
     }
 }
