@@ -106,6 +106,9 @@ pub const SHORTAGES: u16 = 25;
 /// A batch job can be root in its image.
 pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 
+/// Adds what a Slurm site brings along: private data, partition limits at submission, and nodes that stay down.
+pub const SITES: u16 = 26;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;
