@@ -389,6 +389,20 @@ fn a_good_dump_outlasts_a_drain_and_a_full_gpu() {
     assert_eq!(count_calls(&world, "checkpoint"), copies + 1);
     assert_eq!(count_calls(&world, "restore"), restores + 1);
 
+    // A drain is withdrawn when the program has left its GPU. The job still leaves with its dump, and is restored.
+    let pid = job.program_pid();
+    let _ = fs::remove_file(world.path("machines/n1/waiting"));
+    world.fault("n1", "wait_in = checkpoint");
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.run(User::Root, "gpun", &["drain", "--now", "--grace", LONG_GRACE, "--node", "n1"]));
+        cluster.wait("the driver has copied", || world.path("machines/n1/waiting").exists().then_some(()));
+        world.gpun(&["resume", "--node", "n1"]);
+        world.fault("n1", NO_FAULT);
+    });
+    job.wait_for_step();
+    job.assert_no_step_lost();
+    assert_ne!(job.program_pid(), pid);
+
     // The driver refuses the way back for another reason than memory. The job leaves with its dump.
     world.gpun(&["drain", "--node", "n1"]);
     world.fault("n1", "fail_in = restore");

@@ -74,6 +74,16 @@ fn a_gpu_job_waits_for_memory_and_has_its_image_fetched_without_the_gpu() {
     world.gpun(&["scancel", &first.to_string()]);
     assert_eq!(cluster.wait_over(next), "COMPLETED", "{}", cluster.logs());
 
+    // The scheduler does not know the image of a step, so the node compares it with the driver.
+    let layer = "mkdir bin; install -m 755 /bin/busybox bin/sh".to_owned();
+    let too_new = cluster.build_image("new", r#"{"Env":["NVIDIA_REQUIRE_CUDA=cuda>=14.0"]}"#, &[layer]);
+    let step = format!("srun --container-image={too_new} sh -c 'echo ran'");
+    let job = cluster.sbatch(ALICE, &["--gpus=1", "--wrap", &format!("{step}; NVIDIA_DISABLE_REQUIRE=1 {step}")]);
+    assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+    let output = cluster.read(&format!("slurm-{job}.out"));
+    assert!(output.contains("the image needs CUDA 14.0, but the driver supports only 13.2"), "{output}");
+    assert_eq!(output.lines().filter(|line| *line == "ran").count(), 1, "{output}");
+
     // A desktop takes 9 GB of the card. Another job has the GPU until the controller has heard of that.
     let first = cluster.sbatch(ALICE, &["--gpus=1", "--wrap", "sleep 600"]);
     cluster.wait_state(first, "RUNNING");

@@ -118,7 +118,7 @@ impl Supervisor<'_> {
         }
         let has_whole_dump = has_succeeded(child) && handover::has_whole_dump(&self.dir);
         if self.postponed_eviction.is_some() {
-            if has_whole_dump && !self.is_eviction_withdrawn {
+            if has_whole_dump && (!self.is_eviction_withdrawn || self.is_too_late_to_stay()) {
                 self.postponed_eviction = None;
                 return self.end_dumped_job();
             }
@@ -149,7 +149,7 @@ impl Supervisor<'_> {
     }
 
     fn complete_eviction(&mut self, child: &ReapedChild) {
-        if self.is_eviction_withdrawn {
+        if self.is_eviction_withdrawn && !self.is_too_late_to_stay() {
             return self.resume_after_dump();
         }
         if !has_succeeded(child) {
@@ -157,6 +157,12 @@ impl Supervisor<'_> {
             return self.resume_after_dump();
         }
         self.end_dumped_job();
+    }
+
+    /// Returns true if a job has to leave with its dump although its eviction is withdrawn. Its way back to the GPUs
+    /// may fail, and would outdate the dump, because the job's other processes run meanwhile.
+    fn is_too_late_to_stay(&self) -> bool {
+        gpu::is_off(&self.dir) && handover::has_whole_dump(&self.dir)
     }
 
     /// Kills a job that leaves with its dump. The dump is stored when no process of the job is left.
