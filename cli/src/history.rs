@@ -5,15 +5,38 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use gpun_compat::text::moment;
 use gpun_proto::{
-    core::{TimeMs, history::AttemptRecord, node::Inventory, view::NodeView},
+    core::{
+        TimeMs, accounting::book::BookView, history::AttemptRecord, node::Inventory, settings::PrivateData,
+        view::NodeView,
+    },
     pb,
-    quick::BlockingClient,
+    quick::{BlockingClient, CallError},
 };
 
-use crate::{controller, out::Out};
+use crate::{
+    controller,
+    out::{Out, complain},
+};
 
 /// The length of a period for which no start is given.
 const DEFAULT_PERIOD_MS: u64 = 30 * 86_400_000;
+
+/// Warns that the sums of a report lack what the caller may not see.
+pub(crate) const PARTIAL_REPORT: &str =
+    "some data of this cluster is private, so this report covers only what you may see: ask an operator for the whole";
+
+/// Returns the kinds of data that are hidden from the caller, whose view of the accounts is `accounting`.
+pub(crate) fn private_data(client: &mut BlockingClient, accounting: &BookView) -> Result<Vec<PrivateData>, CallError> {
+    if accounting.is_operator {
+        return Ok(Vec::new());
+    }
+    Ok(controller::show_cluster(client)?.settings.private_data)
+}
+
+/// Returns whether reports lack something when these kinds of data are hidden.
+pub(crate) fn limits_reports(private: &[PrivateData]) -> bool {
+    private.iter().any(|kind| *kind != PrivateData::Partitions)
+}
 
 /// A period of the cluster's history, together with the cluster's machines.
 pub struct Period {
@@ -30,6 +53,11 @@ impl Period {
     pub fn new(start: Option<&str>, end: Option<&str>) -> anyhow::Result<Self> {
         let mut client = controller::connect()?;
         let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
+        // The settings come first, so that a cluster without private data is not asked for its accounts.
+        let private = controller::show_cluster(&mut client)?.settings.private_data;
+        if limits_reports(&private) && !controller::show_accounting(&mut client)?.is_operator {
+            complain(PARTIAL_REPORT);
+        }
         let until = match end {
             Some(text) => parse_moment("end", text, now_ms)?.min(TimeMs(now_ms)),
             None => TimeMs(now_ms),

@@ -2,7 +2,7 @@
 //! from the same lines.
 
 use gpun_compat::{
-    slurmconf::{ImportOutcome, Imported, Line, import, keys::KEYS, read},
+    slurmconf::{ImportOutcome, Imported, Line, SlurmFiles, import, import_files, keys::KEYS, read},
     text::saved::decode,
 };
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
@@ -52,7 +52,12 @@ const NODES_AND_PARTITION: &str =
 fn settings_of_the_cluster_are_carried_or_their_difference_is_named() {
     // Each row has lines of slurm.conf, a part of the result, and the beginning of each warning.
     let rows: &[(&str, &str, &[&str])] = &[
-        ("SelectTypeParameters=CR_Core", "[cluster]\ncount_memory = false\n\n", &[]),
+        ("SelectTypeParameters=CR_Core", "[cluster]\ncount_memory = false\nallocate = \"cores\"\n\n", &[]),
+        ("SelectTypeParameters=CR_Socket_Memory", "[cluster]\nallocate = \"sockets\"\n", &[]),
+        ("SelectTypeParameters=CR_CPU_Memory\nNodeName=t ThreadsPerCore=2", "[cluster]\n#", &[]),
+        ("NodeName=t ThreadsPerCore=2", "[cluster]\nallocate = \"cores\"\n", &[]),
+        ("TopologyPlugin=topology/tree", "", &["slurm.conf:1: TopologyPlugin=topology/tree: topology.conf was not"]),
+        ("TopologyPlugin=topology/block", "", &["slurm.conf:1: TopologyPlugin=topology/block: only the tree"]),
         (
             "SelectTypeParameters=CR_CPU,CR_LLN",
             "count_memory = false\n",
@@ -81,7 +86,26 @@ fn settings_of_the_cluster_are_carried_or_their_difference_is_named() {
         ("SlurmdTimeout=0", "node_down_s = 0\n", &[]),
         ("SlurmdTimeout=3", "node_down_s = 10\n", &["slurm.conf:1: SlurmdTimeout=3: a node is down after 10"]),
         ("MpiDefault=none SwitchType=switch/none", "[cluster]", &[]),
-        ("MpiDefault=pmix", "[cluster]", &["slurm.conf:1: MpiDefault=pmix: users pass --mpi"]),
+        ("MpiDefault=pmix_v4", "mpi = \"pmix\"\n", &["slurm.conf:1: MpiDefault=pmix_v4: srun uses it, and a job"]),
+        ("MpiDefault=cray_shasta", "[cluster]\n#", &["slurm.conf:1: MpiDefault=cray_shasta: srun has only"]),
+        ("KillOnBadExit=1 WaitTime=30", "kill_on_bad_exit = true\nstep_wait_s = 30\n", &[]),
+        ("KillOnBadExit=0 WaitTime=0 EnforcePartLimits=NO ReturnToService=2 PrivateData=cloud", "[cluster]\n#", &[]),
+        ("EnforcePartLimits=ALL", "enforce_partition_limits = \"all\"\n", &[]),
+        ("EnforcePartLimits=YES", "enforce_partition_limits = \"any\"\n", &[]),
+        ("ReturnToService=0", "return_to_service = \"never\"\n", &[]),
+        ("ReturnToService=1", "return_to_service = \"silent\"\n", &[]),
+        ("PrivateData=Usage,job,events,jobs", "private_data = [\"jobs\", \"usage\"]\n", &[]),
+        (
+            "PrivateData=jobs,jbos",
+            "private_data = [\"jobs\"]\n",
+            &["slurm.conf:1: PrivateData=jobs,jbos: a word of it"],
+        ),
+        ("JobSubmitPlugins=lua", "job_submit = \"/etc/slurm/job_submit.lua\"\n", &[]),
+        (
+            "JobSubmitPlugins=require_timelimit,lua",
+            "job_submit = ",
+            &["slurm.conf:1: JobSubmitPlugins=require_timelimit,lua: only the plugin lua"],
+        ),
         ("Prolog=/x", "[cluster]", &["slurm.conf:1: Prolog=/x: set prolog in each node's gpund.toml"]),
         (
             "MailProg=/bin/mail MailDomain=uni.example",
@@ -144,6 +168,7 @@ fn partitions_have_the_nodes_and_the_defaults_that_they_had() {
             "",
             &["slurm.conf:2: Shared=FORCE:2: CPUs are not"],
         ),
+        ("PartitionName=p MaxCPUsPerNode=6", "nodes = []\nmax_cpus_per_node = 6\n", &[]),
         ("PartitionName=p MaxTime=soon", "nodes = []\n\n", &["slurm.conf:1: MaxTime=soon: "]),
     ];
     for (line, toml, warning_prefixes) in rows {
@@ -202,6 +227,28 @@ fn device_files_are_carried_or_named() {
         "Name=gpu File=/dev/g[0-1]",
         expected,
         &["slurm.conf:1: Gres=gpu:k:1(S:0,1),gpu:v:1,shard:8,bw:no_consume:4K: no_consume"],
+    );
+}
+
+#[test]
+fn each_line_of_cgroup_conf_is_reported() {
+    let conf = parse_file("slurm.conf", NODES_AND_PARTITION.as_bytes());
+    let text = "CgroupPlugin=autodetect\nConstrainCores=yes\nConstrainDevices=no\nAllowedSwapSpace=0\n\
+                AllowedRAMSpace=101.5\nConstrainCors=yes\n";
+    let cgroup = parse_file("cgroup.conf", text.as_bytes());
+    let imported = import_files(SlurmFiles { cgroup: &cgroup, ..SlurmFiles::of(&conf) });
+    let notes = imported.notes.iter().filter(|note| note.file == "cgroup.conf");
+    assert_eq!(
+        notes.map(|note| (note.setting.as_str(), note.fate)).collect::<Vec<_>>(),
+        [
+            ("CgroupPlugin=autodetect", ImportOutcome::NotNeeded),
+            ("ConstrainCores=yes", ImportOutcome::NotNeeded),
+            ("ConstrainDevices=no", ImportOutcome::NotCarried),
+            ("AllowedSwapSpace=0", ImportOutcome::NotNeeded),
+            ("AllowedRAMSpace=101.5", ImportOutcome::NotCarried),
+            ("ConstrainCors=yes", ImportOutcome::Wrong),
+            ("ConstrainRAMSpace is not set", ImportOutcome::NotCarried),
+        ]
     );
 }
 

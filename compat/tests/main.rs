@@ -15,3 +15,4 @@ mod rest_objects;
 mod rest_shapes;
 mod sacct;
 mod shares;
+mod values;

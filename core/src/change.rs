@@ -259,6 +259,9 @@ pub struct PartitionChange {
     pub checkpoint: Option<CheckpointOptions>,
     #[n(115)]
     pub seals: Option<bool>,
+    /// `u32::MAX` removes the limit.
+    #[n(116)]
+    pub max_cpus_per_node: Option<u32>,
 }
 
 /// Replaces a field if the change has a value for it.

@@ -23,6 +23,7 @@
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
+//! | [`cpus`], [`topology`] | the cores and sockets of a node, and the switches between nodes |
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
@@ -50,6 +51,7 @@ pub mod check;
 pub mod checkpoint;
 pub mod client;
 pub mod command;
+pub mod cpus;
 pub mod cuda;
 pub mod dependency;
 pub mod depot;
@@ -96,6 +98,7 @@ pub mod stats;
 pub mod step;
 #[doc(hidden)]
 pub mod testing;
+pub mod topology;
 pub mod unit;
 pub mod version;
 pub mod view;

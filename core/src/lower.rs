@@ -28,6 +28,9 @@ impl Command {
                 report.lower_departure(version);
             }
         }
+        if version < version::SITES {
+            self.lower_below_sites()?;
+        }
         if version < version::SHORTAGES {
             self.lower_below_shortages()?;
         }
@@ -68,6 +71,23 @@ impl Command {
             Self::Configure { settings, .. } => settings.session_idle_s.is_some(),
             _ => false,
         }
+    }
+
+    fn lower_below_sites(&mut self) -> Result<(), Refusal> {
+        if let Self::RegisterNode { inventory, .. } = self {
+            inventory.cpu_layout = None;
+        }
+        let needs_sites = match self {
+            Self::Submit(submit) => specs(submit).any(|spec| spec.is_filtered),
+            Self::Configure { settings, partitions } => {
+                uses_site_settings(settings) || partitions.iter().any(|partition| partition.max_cpus_per_node.is_some())
+            }
+            Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
+                change.max_cpus_per_node.is_some()
+            }
+            _ => false,
+        };
+        if needs_sites { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
     fn lower_below_shortages(&mut self) -> Result<(), Refusal> {
@@ -205,6 +225,18 @@ fn specs(submit: &Submit) -> impl Iterator<Item = &JobSpec> {
 
 fn is_timed(wanted: Option<CheckpointOptions>) -> bool {
     wanted.is_some_and(|wanted| wanted.timed.is_some())
+}
+
+/// Returns whether the settings use a field that came with [`version::SITES`]. None can be dropped: an earlier leader
+/// would show private data, or let jobs pass that the site refuses.
+fn uses_site_settings(settings: &Settings) -> bool {
+    !settings.private_data.is_empty()
+        || settings.enforce_partition_limits.is_some()
+        || settings.stay_down.is_some()
+        || !settings.step_defaults.is_none()
+        || settings.job_submit.is_some()
+        || !settings.cpu_unit.is_thread()
+        || !settings.switches.is_empty()
 }
 
 /// Returns whether a partition uses a field that came with [`version::SHARES`].

@@ -6,10 +6,11 @@ use crate::{
     MemoryMib, TimeLimit,
     accounting::PreemptMode,
     checkpoint::CheckpointOptions,
+    job::Reason,
     need::MemoryNeed,
     priority::Billing,
     settings::{GpuDefaults, Settings},
-    spec::MemoryRequest,
+    spec::{JobSpec, MemoryRequest},
 };
 
 /// The state of a partition, which decides whether it accepts submissions and whether it starts jobs.
@@ -132,6 +133,9 @@ pub struct Partition {
     /// Whether a command created the partition. It then stays although the configuration does not name it.
     #[cbor(n(106), default, skip_if = "is_false")]
     pub by_command: bool,
+    /// The most CPUs of one node that the partition's jobs may hold together.
+    #[n(107)]
+    pub max_cpus_per_node: Option<u32>,
 }
 
 /// A limit on a job's memory, either on each node or for each CPU.
@@ -189,6 +193,7 @@ impl Partition {
             no_root: false,
             needs_reservation: false,
             by_command: false,
+            max_cpus_per_node: None,
         }
     }
 
@@ -239,6 +244,19 @@ impl Partition {
                 asked.0 <= limit.0.saturating_mul(cpus)
             }
         }
+    }
+
+    /// Returns the limit on memory, time or nodes that a request exceeds, as the reason for which it would wait.
+    pub fn exceeded_limit(&self, spec: &JobSpec, time_limit: TimeLimit) -> Option<Reason> {
+        if !self.takes_memory(spec.memory, spec.cpus_on_one_node_min()) {
+            return Some(Reason::MaxMemPerLimit);
+        }
+        if time_limit > self.max_time {
+            return Some(Reason::PartitionTimeLimit);
+        }
+        let too_many = self.max_nodes.is_some_and(|most| spec.nodes_min() > most);
+        let too_few = self.min_nodes.zip(spec.nodes_max).is_some_and(|(fewest, most)| most < fewest);
+        (too_many || too_few).then_some(Reason::PartitionNodeLimit)
     }
 
     /// Returns the request of a job that asks for no memory: the partition's default, or else the cluster's, or else

@@ -3,7 +3,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, IndexSet, MemoryMib};
+use crate::{Digest, IndexSet, MemoryMib, cpus::CpuUnit, topology::Switch};
 
 /// The settings that are part of the replicated state. Fields are only ever added, each with a new number.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -97,6 +97,112 @@ pub struct Settings {
     /// `None` if a version before [`crate::version::SETTINGS_SOURCE`] recorded these settings.
     #[n(55)]
     pub source: Option<SettingsSource>,
+    /// The kinds of data that only operators see in full, sorted.
+    #[cbor(n(56), default, skip_if = "Vec::is_empty")]
+    pub private_data: Vec<PrivateData>,
+    /// `None` means that a job beyond the limits of its partitions is accepted, and waits.
+    #[n(57)]
+    pub enforce_partition_limits: Option<PartitionCheck>,
+    /// `None` means that every node that is down returns to service when it registers.
+    #[n(58)]
+    pub stay_down: Option<StayDown>,
+    #[cbor(n(59), default, skip_if = "StepDefaults::is_none")]
+    pub step_defaults: StepDefaults,
+    /// The path of the site's `job_submit.lua` on each controller's machine. A relative one is in the cluster's folder.
+    #[n(70)]
+    pub job_submit: Option<String>,
+    /// The smallest part of a node's processors that a job gets.
+    #[cbor(n(75), default, skip_if = "CpuUnit::is_thread")]
+    pub cpu_unit: CpuUnit,
+    /// The switches of the network. Empty means that nodes are chosen without regard to it.
+    #[cbor(n(76), default, skip_if = "Vec::is_empty")]
+    pub switches: Vec<Switch>,
+}
+
+/// A kind of data that a site can hide from its users. [`crate::authz::Viewer`] has the rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PrivateData {
+    #[n(0)]
+    Accounts,
+    #[n(1)]
+    Jobs,
+    #[n(2)]
+    Nodes,
+    #[n(3)]
+    Partitions,
+    #[n(4)]
+    Reservations,
+    #[n(5)]
+    Usage,
+    #[n(6)]
+    Users,
+}
+
+impl PrivateData {
+    pub const ALL: [Self; 7] =
+        [Self::Accounts, Self::Jobs, Self::Nodes, Self::Partitions, Self::Reservations, Self::Usage, Self::Users];
+
+    /// Returns the word by which the configuration names this kind.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Accounts => "accounts",
+            Self::Jobs => "jobs",
+            Self::Nodes => "nodes",
+            Self::Partitions => "partitions",
+            Self::Reservations => "reservations",
+            Self::Usage => "usage",
+            Self::Users => "users",
+        }
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+}
+
+/// The partitions of a job whose limits it must keep to when it is submitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PartitionCheck {
+    #[n(0)]
+    Any,
+    #[n(1)]
+    All,
+}
+
+/// The nodes that stay down until an operator resumes them, even if they register again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum StayDown {
+    /// Those that an operator has set down.
+    #[n(0)]
+    Marked,
+    /// Also those that were given up for their silence.
+    #[n(1)]
+    All,
+}
+
+/// The options of a step whose `srun` does not state them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct StepDefaults {
+    /// The protocol by which tasks find each other: `pmi2` or `pmix`.
+    #[n(0)]
+    pub mpi: Option<String>,
+    /// Whether a step ends when one of its tasks fails.
+    #[cbor(n(1), default)]
+    pub kill_on_bad_exit: bool,
+    /// The time after the first task's exit at which the others are ended. 0 means never.
+    #[cbor(n(2), default)]
+    pub wait_s: u64,
+}
+
+impl StepDefaults {
+    /// Returns true if no default is set.
+    pub fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The text that settings and partitions were read from, with which each machine compares its own file.
@@ -194,6 +300,13 @@ impl Default for Settings {
             preempt: None,
             session_idle_s: None,
             source: None,
+            private_data: Vec::new(),
+            enforce_partition_limits: None,
+            stay_down: None,
+            step_defaults: StepDefaults::default(),
+            job_submit: None,
+            cpu_unit: CpuUnit::Thread,
+            switches: Vec::new(),
         }
     }
 }

@@ -329,6 +329,10 @@ pub struct JobSpec {
     /// Whether the job's client gives up unless it gets nodes soon, as with `--immediate`.
     #[cbor(n(105), default, skip_if = "is_false")]
     pub immediate: bool,
+    /// Whether the site's filter has written this request, which may then hold what only operators can ask for. Only
+    /// the controller sets it, after it has checked the user's own request. It is cleared when the job is accepted.
+    #[cbor(n(110), default, skip_if = "is_false")]
+    pub is_filtered: bool,
 }
 
 fn is_false(value: &bool) -> bool {

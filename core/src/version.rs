@@ -106,7 +106,10 @@ pub const SHORTAGES: u16 = 25;
 /// A batch job can be root in its image.
 pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 
-/// Adds what a Slurm site brings along: private data, partition limits at submission, and nodes that stay down.
+/// Adds what a Slurm site brings along. The settings can hide data, refuse jobs beyond their partitions' limits, keep
+/// nodes down, and name defaults for steps, a filter for submissions and switches. Nodes describe their cores and
+/// sockets. Jobs may get whole ones, and an exact step gets CPUs that share cores. A partition may limit its CPUs on a
+/// node.
 pub const SITES: u16 = 26;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

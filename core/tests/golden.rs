@@ -8,6 +8,7 @@ mod changes;
 mod departures;
 mod shares;
 mod shortages;
+mod sites;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf};
 
@@ -46,7 +47,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 29] = [
+const FILES: [&str; 30] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -76,6 +77,7 @@ const FILES: [&str; 29] = [
     "entries_v27",
     "entries_v28",
     "entries_v29",
+    "entries_v30",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -132,6 +134,7 @@ fn entries() -> Vec<Entry> {
         gpus: vec![found.clone(), Gpu { fault: text("XID 79"), unsaved: None, vendor: Vendor::Nvidia, ..found }],
         lab: None,
         fetches_ahead: false,
+        cpu_layout: None,
     };
     let full = JobSpec {
         name: "full".into(),
@@ -364,6 +367,7 @@ fn entries() -> Vec<Entry> {
         no_root: false,
         needs_reservation: false,
         by_command: false,
+        max_cpus_per_node: None,
     };
     let other = Partition {
         is_default: false,
@@ -602,6 +606,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, logouts()),
         entry(5002, [1, 1, 2].map(configure_revision).into()),
         entry(5002, shortages::commands(&submit)),
+        entry(5002, sites::commands(&act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -98,3 +98,29 @@ fn a_name_in_gpund_toml_that_does_not_exist_is_reported_at_the_start() {
     }
     assert!(!warnings.contains("cannot save jobs"), "{warnings}");
 }
+
+#[test]
+fn defaults_of_steps_and_limits_at_submission_hold() {
+    let cluster = start_imported(
+        b"MpiDefault=pmi2\nKillOnBadExit=1\nWaitTime=1\nEnforcePartLimits=ALL\nReturnToService=0\n\
+          NodeName=a CPUs=2 RealMemory=1000\nPartitionName=p Nodes=a Default=YES MaxTime=60 MaxCPUsPerNode=2\n",
+    );
+    let config = cluster.sh(ALICE, "scontrol show config | tr -d ' '");
+    for line in ["MpiDefault=pmi2", "KillOnBadExit=1", "WaitTime=1sec", "EnforcePartLimits=ALL", "ReturnToService=0"] {
+        assert!(config.lines().any(|shown| shown == line), "{line}\n{config}");
+    }
+    assert_eq!(cluster.sh(ALICE, "sinfo -h -o %B"), "2\n");
+    let refused = cluster.run(ALICE, "sbatch", &["-t", "61", "--wrap", "true"]);
+    assert!(refused.err.contains("Requested time limit is invalid"), "{refused:?}");
+
+    assert_eq!(cluster.sh(ALICE, "srun bash -c 'echo ${PMI_SIZE-none}'"), "1\n");
+    assert_eq!(cluster.sh(ALICE, "srun --mpi=none bash -c 'echo ${PMI_SIZE-none}'"), "none\n");
+    // Each default by itself ends the second task, once the first has exited.
+    let rows =
+        [("--wait=0", 3, "task 0: Exited with exit code 3"), ("--kill-on-bad-exit=0", 0, "First task exited 1s")];
+    for (other_default_off, code, message) in rows {
+        let script = format!("[ $SLURM_PROCID = 0 ] && exit {code}; sleep 100; echo survived");
+        let ran = cluster.run(ALICE, "srun", &["-n2", "--mpi=none", other_default_off, "bash", "-c", &script]);
+        assert!(ran.out.is_empty() && ran.err.contains(message), "{other_default_off}: {ran:?}");
+    }
+}

@@ -20,7 +20,7 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::import::*;
 
-/// Make a gpunion.toml from a slurm.conf, the files that it includes, and the gres.conf beside it.
+/// Make a gpunion.toml from a slurm.conf, the files that it includes, and gres.conf, cgroup.conf and topology.conf beside it.
 ///
 /// Prints the result, or writes it with -o. Each line that cannot be carried over is reported on standard error, with
 /// what to do instead.
@@ -115,6 +115,9 @@ mod tests {
         write("slurm.conf", "ClusterName=c\nInclude nodes.conf\nPartitionName=p Nodes=ALL\n");
         write("nodes.conf", "NodeName=n[1-2] CPUs=2 Gres=gpu:x:1\n");
         write("gres.conf", "Name=gpu Type=x File=/dev/x0\n");
+        write("cgroup.conf", "ConstrainCores=no\n");
+        let report = slurmconf::import(&dir.path().join("slurm.conf"), None).unwrap().report();
+        assert!(report.contains("cgroup.conf:1: ConstrainCores=no\n"), "{report}");
         let toml = slurmconf::import(&dir.path().join("slurm.conf"), None).unwrap().to_toml("f");
         assert!(toml.contains("name = \"n[1-2]\"\ncpus = 2\ngres = [\"gpu:x:1:/dev/x0\"]\n"), "{toml}");
         // `gpun up` must be able to read the nodes from the result.

@@ -1,10 +1,10 @@
-//! Reads a slurm.conf, the files that it includes, and its gres.conf.
+//! Reads a slurm.conf, the files that it includes, and the files beside it.
 
 use std::{collections::BTreeSet, fs, io::ErrorKind, path::Path};
 
 use anyhow::{Context, bail};
 use gpun_compat::{
-    slurmconf::{self, Imported, Line},
+    slurmconf::{self, Imported, Line, SlurmFiles},
     text::{hostlist, saved},
 };
 
@@ -16,7 +16,13 @@ pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
         Some(path) => required_lines(path)?,
         None => lines(&conf.with_file_name("gres.conf"))?.unwrap_or_default(),
     };
-    Ok(slurmconf::import(&conf_lines, &gres_lines))
+    let cgroup = lines(&conf.with_file_name("cgroup.conf"))?.unwrap_or_default();
+    let topology = lines(&conf.with_file_name("topology.conf"))?.unwrap_or_default();
+    let absolute = std::path::absolute(conf).with_context(|| format!("cannot locate {}", conf.display()))?;
+    let folder = absolute.parent().unwrap_or(Path::new("/")).to_string_lossy();
+    let files =
+        SlurmFiles { folder: &folder, conf: &conf_lines, gres: &gres_lines, cgroup: &cgroup, topology: &topology };
+    Ok(slurmconf::import_files(files))
 }
 
 fn required_lines(path: &Path) -> anyhow::Result<Vec<Line>> {

@@ -213,7 +213,7 @@ fn wait_for_nodes(
         let mut late = Vec::new();
         for node in nodes {
             let name = node.name.as_str();
-            let view = views.iter().find(|view| view.node.name == name && view.node.liveness == Liveness::Up);
+            let view = views.iter().find(|view| view.node.name == name && has_registered(view));
             // A node still counts as up for a while after its daemon has exited, so the view may be of the old daemon.
             let is_up = view.is_some_and(|view| {
                 view.node.inventory.daemon_start >= started_at || !was_started(&started, dir, name)
@@ -241,6 +241,12 @@ fn wait_for_nodes(
         }
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns whether a node is up, or answers and stays down until an operator resumes it.
+fn has_registered(view: &gpun_core::view::NodeView) -> bool {
+    let node = &view.node;
+    node.liveness == Liveness::Up || (node.liveness == Liveness::Down && !node.wants_back() && !node.is_gone())
 }
 
 fn was_started(started: &[StartedNode], dir: &Path, name: &str) -> bool {

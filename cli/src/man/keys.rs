@@ -86,6 +86,13 @@ const CLUSTER: &[Key] = &[
         "With false, jobs are placed by CPUs and GPUs alone, and together may ask for more memory than their node has. Each is still \
          limited to what it asks for or gets by default.",
     ),
+    (
+        "allocate",
+        "threads, cores or sockets",
+        "threads",
+        "The smallest part of a node that a job gets. A job's CPUs are rounded up to whole ones, and its memory per \
+         CPU grows with them.",
+    ),
     ("requeue", "true or false", "true", "With false, only jobs with --requeue may start again from their beginning."),
     (
         "requeue_exit",
@@ -123,6 +130,46 @@ const CLUSTER: &[Key] = &[
         "text",
         "none",
         "Licences that jobs share, as a comma-separated list of NAME:COUNT, such as \"matlab:10,ansys:2\".",
+    ),
+    (
+        "private_data",
+        "list",
+        "nothing",
+        "What only operators see in full, in commands, the REST interface and the dashboard. \"jobs\": users see their \
+         own jobs, past ones too. \"usage\": their own shares. \"users\": their own \
+         associations. \"accounts\": their own accounts and those above. Coordinators also see what is in their \
+         accounts. \"reservations\": those that they may use. \"nodes\", \"partitions\": they cannot be listed. Metrics that \
+         would show private data are left out.",
+    ),
+    (
+        "enforce_partition_limits",
+        "no, any or all",
+        "no",
+        "With any, a job is refused unless it keeps to the limits of one of its partitions; with all, to those of \
+         each. The limits are time, nodes, memory, accounts and qualities of service. With no, such a job waits.",
+    ),
+    (
+        "return_to_service",
+        "always, silent or never",
+        "always",
+        "Whether a node that is down takes jobs when it connects again. silent: not if an operator has set it down. \
+         never: only after `scontrol update nodename=NAME state=resume`, also if it is a lent machine that was \
+         switched off.",
+    ),
+    (
+        "mpi",
+        "none, pmi2 or pmix",
+        "none",
+        "The default of `srun --mpi`, except in sealed jobs. A job cannot be saved while a step with pmi2 or pmix runs.",
+    ),
+    ("kill_on_bad_exit", "true or false", "false", "The default of `srun --kill-on-bad-exit`."),
+    ("step_wait_s", "seconds", "0: for ever", "The default of `srun --wait`."),
+    (
+        "job_submit",
+        "path",
+        "none",
+        "A job_submit.lua, which checks and changes each submission and each update of a job. A relative path is in \
+         the cluster's folder. Every controller's machine needs the file; a leader that cannot run it refuses jobs.",
     ),
 ];
 
@@ -334,6 +381,7 @@ const PARTITION: &[Key] = &[
     ),
     ("min_nodes", "number", "none", "The minimum number of nodes of a job."),
     ("max_nodes", "number", "none", "The maximum number of nodes of a job."),
+    ("max_cpus_per_node", "number", "no limit", "The most CPUs of one node that its jobs may hold together."),
     ("root_only", "true or false", "false", "Only the superuser's jobs."),
     ("allow_accounts", "list of accounts", "all", "Only jobs of these accounts."),
     ("deny_accounts", "list of accounts", "none", "No jobs of these accounts. Ignored if allow_accounts is given."),
@@ -385,6 +433,13 @@ const PARTITION: &[Key] = &[
     ("workspace", "shared or sync", "shared", "The default for batch jobs without `--workspace`."),
 ];
 
+const SWITCH: &[Key] = &[
+    ("name", "text", "none: it is required", "Its name."),
+    ("nodes", "host list", "none", "The nodes at this switch."),
+    ("switches", "host list", "none", "The switches below this one. Give either this or nodes."),
+    ("link_speed", "number", "none", "Shown by `scontrol show topology`; it has no other effect."),
+];
+
 const NODE: &[Key] = &[
     (
         "name",
@@ -392,7 +447,12 @@ const NODE: &[Key] = &[
         "none: it is required",
         "A node that `gpun up` starts on this machine, or several alike: \"n[1-4]\".",
     ),
-    ("cpus", "number", "detected", "CPUs."),
+    (
+        "cpus",
+        "number",
+        "detected",
+        "CPUs. Jobs are confined to this many of the machine's, unless it has fewer or runs several nodes.",
+    ),
     ("sockets", "number", "detected", "Sockets."),
     ("cores", "number", "detected", "Cores of a socket."),
     ("threads", "number", "detected", "Threads of a core."),
@@ -473,8 +533,25 @@ const MACHINE: &[Key] = &[
         "writable",
         "list of paths",
         "/home, /scratch, /data",
-        "Folders of the host that a job without an image may write to, where they exist. The rest of the host is \
-         read-only.",
+        "Folders of the host that a job without an image sees and may write to, where they exist, also with \
+         `other_folders = false`.",
+    ),
+    (
+        "other_folders",
+        "true or false",
+        "true; false on a machine that has joined",
+        "A job without an image sees the machine's other folders as its user does. The system's folders stay \
+         read-only, and /run, /tmp and /var/tmp are the job's own. With false it sees only the system's folders, those \
+         in `writable` and `read_only`, and its home, work and output folders. `gpun join` writes true.",
+    ),
+    ("hidden", "list of paths", "none", "Folders that are empty in every job, and that no job can mount."),
+    ("read_only", "list of paths", "none", "Folders that jobs without an image see, and that no job can write."),
+    (
+        "scratch",
+        "path",
+        "none",
+        "A folder on a local disk. Each job that is not sealed sees a folder of its own there, which is stored on that \
+         disk, moves with the job and is removed at its end. `SLURM_TMPDIR` names its subfolder with the job's id.",
     ),
     (
         "private_tmp",
@@ -483,6 +560,15 @@ const MACHINE: &[Key] = &[
         "A job without an image has a /tmp and a /var/tmp of its own, which are empty at first and end with it. With \
          false it uses the machine's: it sees the files that users put there, but cannot be moved while it has files \
          open there.",
+    ),
+    (
+        "devices",
+        "list of paths",
+        "none",
+        "Further device files below /dev, or folders of them, that jobs get without asking, such as /dev/kvm. \
+         /dev/fuse, /dev/net/tun and the files in /dev/infiniband need not be listed. A job gets such a device only if \
+         its user may read and write it on the machine, and if it is not the file of a generic resource. Sealed jobs \
+         get none.",
     ),
     (
         "pids_max",
@@ -579,6 +665,7 @@ fn gpunion() -> Page {
         ),
         ("[depot]", "Where images of registries are kept, and the files of jobs with --workspace=sync.", DEPOT),
         ("[[partition]]", "One for each partition. If there is none, a partition named main has all nodes.", PARTITION),
+        ("[[switch]]", "One for each switch of the network. A job on several nodes gets the fewest switches.", SWITCH),
         (
             "[[node]]",
             "Nodes that `gpun up` starts on this machine. If there is none, this machine is the only node.",

@@ -5,11 +5,18 @@
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
 use gpun_compat::{
-    step::{bind::gpus_of_task, srun::Options},
+    step::{
+        bind::{gpus_of_task, is_closest},
+        srun::Options,
+    },
     text::{count::condensed, masks},
 };
 use gpun_proto::{
-    core::{layout::GPU, spec::MemoryRequest, step::Distribution},
+    core::{
+        layout::GPU,
+        spec::MemoryRequest,
+        step::{Distribution, StepLocality},
+    },
     pb::{StepMade, StepNode},
 };
 
@@ -191,7 +198,15 @@ fn gpu_variables(node: &StepNode, options: &Options, local_id: usize) -> Vec<Str
     }
     let spec = &options.job.spec;
     let gpus_per_task = spec.gres_per_task.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).sum();
-    let bound = gpus_of_task(&node.visible_gpus, spec.tres_bind.as_deref(), gpus_per_task, local_id);
+    let bind = spec.tres_bind.as_deref();
+    // A node that has not described its cores has an empty `locality`, which does not decode.
+    let bound = match gpun_proto::decode::<StepLocality>(&node.locality) {
+        Ok(locality) if is_closest(bind) => {
+            let binding = options.cpu_bind.binding(options.cpus_per_task.unwrap_or(0));
+            locality.closest_gpus(&node.visible_gpus, &binding, node.tasks as usize, local_id)
+        }
+        _ => gpus_of_task(&node.visible_gpus, bind, gpus_per_task, local_id),
+    };
     let job_masks = if node.masks.is_empty() {
         masks::of_job(&vec![None; node.job_gpus as usize])
     } else {
@@ -282,8 +297,7 @@ mod tests {
             environment: ["SLURM_NTASKS=4", "SLURM_JOB_ID=7", "HOME=/job"]
                 .map(|entry| entry.as_bytes().to_vec())
                 .into(),
-            ssh_key: Vec::new(),
-            sealed: false,
+            ..StepMade::default()
         };
         let own = [("HOME", "/mine"), ("SLURM_NTASKS", "9"), ("A", "x=y")];
         let own = own.map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()));

@@ -2,7 +2,13 @@
 //!
 //! gpunion has no plugins. Settings such as `SelectType` name the plugin of Slurm that is closest to what it does.
 
-use gpun_core::{IndexSet, preempt::PreemptType, view::ClusterView};
+use gpun_core::{
+    IndexSet,
+    cpus::CpuUnit,
+    preempt::PreemptType,
+    settings::{PartitionCheck, Settings, StayDown},
+    view::ClusterView,
+};
 
 use crate::{
     format::FormatContext,
@@ -21,6 +27,15 @@ pub fn show(view: &ClusterView, shown: &FormatContext<'_>) -> String {
 
 fn seconds(count: u64) -> String {
     format!("{count} sec")
+}
+
+fn consumable_resources(settings: &Settings) -> String {
+    let unit = match settings.cpu_unit {
+        CpuUnit::Thread => "CR_CPU",
+        CpuUnit::Core => "CR_CORE",
+        CpuUnit::Socket => "CR_SOCKET",
+    };
+    if settings.memory_uncounted { unit.to_owned() } else { format!("{unit}_MEMORY") }
 }
 
 fn exit_codes(codes: &IndexSet) -> String {
@@ -79,13 +94,40 @@ pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &FormatContext<'_>) -> Vec<
         ("RequeueExitHold", exit_codes(&settings.requeue_exit_hold)),
         ("SchedulerType", "sched/backfill".to_owned()),
         ("SelectType", "select/cons_tres".to_owned()),
-        ("SelectTypeParameters", if settings.memory_uncounted { "CR_CPU" } else { "CR_CPU_MEMORY" }.to_owned()),
+        ("SelectTypeParameters", consumable_resources(settings)),
         ("SlurmctldHost[0]", view.host.clone()),
         ("SlurmdTimeout", seconds(settings.node_down_s)),
         ("SLURM_VERSION", view.version.clone()),
         ("TaskPlugin", "task/cgroup".to_owned()),
+        ("TopologyPlugin", if settings.switches.is_empty() { "topology/default" } else { "topology/tree" }.to_owned()),
     ];
+    rows.extend(policy_rows(settings));
     rows.extend(view.more.iter().map(|(name, value)| (name.as_str(), value.clone())));
     rows.sort_by_key(|(name, _)| name.to_ascii_lowercase());
     rows
+}
+
+/// Returns the settings that say which jobs are accepted, what users see, and how steps and nodes behave.
+fn policy_rows(settings: &Settings) -> Vec<(&'static str, String)> {
+    let enforced_partitions = match settings.enforce_partition_limits {
+        None => "NO",
+        Some(PartitionCheck::Any) => "ANY",
+        Some(PartitionCheck::All) => "ALL",
+    };
+    let return_to_service = match settings.stay_down {
+        None => "2",
+        Some(StayDown::Marked) => "1",
+        Some(StayDown::All) => "0",
+    };
+    let private: Vec<&str> = settings.private_data.iter().map(|kind| kind.name()).collect();
+    let steps = &settings.step_defaults;
+    vec![
+        ("EnforcePartLimits", enforced_partitions.to_owned()),
+        ("JobSubmitPlugins", if settings.job_submit.is_some() { "lua" } else { "(null)" }.to_owned()),
+        ("KillOnBadExit", u8::from(steps.kill_on_bad_exit).to_string()),
+        ("MpiDefault", steps.mpi.as_deref().unwrap_or("(null)").to_owned()),
+        ("PrivateData", if private.is_empty() { "none".to_owned() } else { private.join(",") }),
+        ("ReturnToService", return_to_service.to_owned()),
+        ("WaitTime", seconds(steps.wait_s)),
+    ]
 }

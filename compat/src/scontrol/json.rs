@@ -93,7 +93,8 @@ pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
             "job": null_to_empty(partition::job_defaults(record.for_gpus)),
         },
         "maximums": {
-            "nodes": max_nodes, "time": limit(record.max_time), "cpus_per_node": infinite(),
+            "nodes": max_nodes, "time": limit(record.max_time),
+            "cpus_per_node": record.max_cpus_per_node.map_or_else(infinite, |cpus| number(Some(cpus.into()))),
             "cpus_per_socket": infinite(), "memory_per_cpu": max_per_cpu.unwrap_or(0),
             "partition_memory_per_cpu": number(max_per_cpu),
             "partition_memory_per_node": number(max_per_node), "shares": u32::from(!record.exclusive),

@@ -10,4 +10,5 @@ pub mod partition;
 pub mod reservation;
 pub mod reservation_keys;
 pub mod step;
+pub mod topology;
 pub mod update;

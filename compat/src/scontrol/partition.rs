@@ -36,10 +36,11 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
             yes_no(partition.hidden)
         ),
         format!(
-            "MaxNodes={} MaxTime={} MinNodes={} LLN=NO MaxCPUsPerNode=UNLIMITED MaxCPUsPerSocket=UNLIMITED",
-            partition.max_nodes.map_or_else(|| "UNLIMITED".to_owned(), |count| count.to_string()),
+            "MaxNodes={} MaxTime={} MinNodes={} LLN=NO MaxCPUsPerNode={} MaxCPUsPerSocket=UNLIMITED",
+            or_unlimited(partition.max_nodes),
             Limit::from(partition.max_time).long(),
-            partition.min_nodes.unwrap_or(0)
+            partition.min_nodes.unwrap_or(0),
+            or_unlimited(partition.max_cpus_per_node)
         ),
         format!("Nodes={}", or_null(hostlist::compress(&view.nodes))),
         format!(
@@ -73,6 +74,10 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
 
 fn yes_no(is_on: bool) -> &'static str {
     if is_on { "YES" } else { "NO" }
+}
+
+fn or_unlimited(limit: Option<u32>) -> String {
+    limit.map_or_else(|| "UNLIMITED".to_owned(), |count| count.to_string())
 }
 
 fn or_null(text: String) -> String {

@@ -165,7 +165,7 @@ pub static FIELDS: &[Field] = &[
     field('G', "Gres", "GRES", Node, |g, _| g.first(|n| gres(&n.node.inventory.gres))),
     named("GresUsed", "GRES_USED", Node, |g, _| g.first(gres_used)),
     field('g', "Groups", "GROUPS", Partition, |_, _| "all".to_owned()),
-    field('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", Partition, |_, _| "UNLIMITED".to_owned()),
+    field('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", Partition, |group, _| max_cpus_per_node(group)),
     field('m', "Memory", "MEMORY", Range, |g, _| g.least(|n| n.node.inventory.memory.0)),
     field('o', "NodeAddr", "NODE_ADDR", Node, |g, _| g.first(|n| n.node.inventory.address.clone())),
     field('A', "NodeAI", "NODES(A/I)", Sum, |g, _| g.node_counts().allocated_and_idle()),
@@ -235,6 +235,10 @@ fn host_name(node: &NodeView) -> String {
 fn version(node: &NodeView) -> String {
     let version = &node.node.inventory.version;
     if version.is_empty() { "N/A".to_owned() } else { version.clone() }
+}
+
+fn max_cpus_per_node(group: &Group<'_>) -> String {
+    group.partition.partition.max_cpus_per_node.map_or_else(|| "UNLIMITED".to_owned(), |cpus| cpus.to_string())
 }
 
 fn job_size(group: &Group<'_>) -> String {

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use gpun_core::settings::PrivateData;
+
 use super::{
     ImportNote, ImportOutcome,
-    keys::{ANYWAY, Conversion, becomes},
+    keys::{ANYWAY, Conversion, NO_TOPOLOGY, SWITCHES, becomes},
     lines::Line,
-    nodes::{DRAIN, Node},
+    nodes::DRAIN,
     partitions::{Value, preempt_mode},
     setting::{self, REPLACED, Setting},
 };
-use crate::text::{count, license, time::Limit, weights};
+use crate::{
+    step::srun::Mpi,
+    text::{count, license, time::Limit, weights},
+};
 
 /// The shortest timeout for a silent node. Nodes report every 5 seconds, so a shorter silence proves nothing.
 const NODE_DOWN_MIN_S: u64 = 10;
@@ -42,22 +47,34 @@ pub(super) fn key_location(key: &str) -> String {
     }
 }
 
+/// The facts beside slurm.conf on which the meaning of its settings depends.
+pub(super) struct SiteFacts<'a> {
+    /// The folder that holds slurm.conf.
+    pub folder: &'a str,
+    /// Whether any node has more than one thread per core.
+    pub has_threads: bool,
+    /// Whether topology.conf has a valid switch.
+    pub has_switches: bool,
+}
+
 /// Returns the keys of `gpunion.toml` with their values, in the order of slurm.conf.
-pub(super) fn convert(
-    conf: &[Line],
-    nodes: &[(String, Node)],
-    notes: &mut Vec<ImportNote>,
-) -> Vec<(&'static str, Value)> {
+pub(super) fn convert(conf: &[Line], site: &SiteFacts<'_>, notes: &mut Vec<ImportNote>) -> Vec<(&'static str, Value)> {
     let mut settings = last_settings(conf, notes);
     drop_inactive(&mut settings, notes);
+    if let Some((_, plugin)) = settings.remove(SWITCHES) {
+        notes.push(topology_note(&plugin, site));
+    }
+    let unit = cpu_unit(&settings, site);
     let mut settings: Vec<_> = settings.into_iter().collect();
     settings.sort_by_key(|(_, (position, _))| *position);
 
-    let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
     let mut keys = Vec::new();
     for (key, (_, setting)) in settings {
         let mut differences = Vec::new();
-        match convert_value(key, &setting, has_threads, &mut differences).transpose() {
+        match convert_value(key, &setting, site.folder, &mut differences).transpose() {
+            None if key == "count_memory" && unit.is_some() => {
+                notes.push(setting.note(ImportOutcome::Carried, key_location("allocate")));
+            }
             None if differences.is_empty() => notes.push(setting.note(ImportOutcome::NotNeeded, ANYWAY)),
             None => {}
             Some(converted) => {
@@ -68,8 +85,37 @@ pub(super) fn convert(
         }
         notes.extend(differences.into_iter().map(|text| setting.note(ImportOutcome::NotCarried, text)));
     }
+    keys.extend(unit.map(|unit| ("allocate", Value::Text(unit.to_owned()))));
     add_default_weights(&mut keys);
     keys
+}
+
+fn topology_note(plugin: &Setting<'_>, site: &SiteFacts<'_>) -> ImportNote {
+    if plugin.says(&["topology/default", "topology/none", "topology/flat"]) {
+        plugin.note(ImportOutcome::NotNeeded, ANYWAY)
+    } else if site.has_switches {
+        plugin.note(ImportOutcome::Carried, SWITCHES)
+    } else if plugin.says(&["topology/tree"]) {
+        plugin.note(ImportOutcome::NotCarried, "topology.conf was not found, or has no valid switch")
+    } else {
+        plugin.note(ImportOutcome::NotCarried, NO_TOPOLOGY)
+    }
+}
+
+/// Returns the value of `allocate`, or `None` if jobs get single CPUs.
+fn cpu_unit(settings: &SettingsByKey<'_>, site: &SiteFacts<'_>) -> Option<&'static str> {
+    // `count_memory` holds `SelectTypeParameters`.
+    let words = settings.get("count_memory").into_iter().flat_map(|(_, setting)| setting.list());
+    for word in words.map(str::to_lowercase) {
+        match word.strip_suffix("_memory").unwrap_or(&word) {
+            "cr_cpu" => return None,
+            "cr_core" => return Some("cores"),
+            "cr_socket" => return Some("sockets"),
+            _ => {}
+        }
+    }
+    // Slurm's default is whole cores, which matters only where a core has several threads.
+    site.has_threads.then_some("cores")
 }
 
 /// The setting that decides each key of `gpunion.toml`, with its position among the settings.
@@ -143,12 +189,11 @@ fn enables_tokens(setting: &Setting<'_>) -> bool {
 }
 
 /// Converts the value of `setting` for `key`. Returns `None` if the key need not be written. Each way in which gpunion
-/// will behave differently is added to `differences`. `has_threads` says whether any node has more than one thread per
-/// core.
+/// will behave differently is added to `differences`. `folder` holds slurm.conf.
 fn convert_value(
     key: &str,
     setting: &Setting<'_>,
-    has_threads: bool,
+    folder: &str,
     differences: &mut Vec<&str>,
 ) -> Result<Option<Value>, String> {
     let unchanged = if setting.value.is_empty() { None } else { Some(Value::Text(setting.value.to_owned())) };
@@ -168,7 +213,7 @@ fn convert_value(
         "def_mem_per_cpu" | "def_mem_per_node" | "def_mem_per_gpu" | "max_mem_per_node" => {
             setting.amount()?.map(|mib| Value::Text(format!("{mib}M")))
         }
-        "def_cpus_per_gpu" | "first_job_id" => setting.amount()?.map(Value::Count),
+        "def_cpus_per_gpu" | "first_job_id" | "step_wait_s" => setting.amount()?.map(Value::Count),
         "requeue" => (!setting.flag()?).then_some(Value::Flag(false)),
         // This key holds `PriorityType`. Writing one weight makes `add_default_weights` set the others to 0, which
         // is how `priority/basic` is expressed.
@@ -189,11 +234,21 @@ fn convert_value(
         "by" if setting.says(&["preempt/partition_prio"]) => Some(Value::Text("partition".to_owned())),
         "by" => return Err("it has to be preempt/qos, preempt/partition_prio or preempt/none".to_owned()),
         "mode" => Some(convert_preempt_mode(setting, differences)?),
-        "append_output" | "favor_small" => setting.flag()?.then_some(Value::Flag(true)),
+        "append_output" | "favor_small" | "kill_on_bad_exit" => setting.flag()?.then_some(Value::Flag(true)),
         "exclusive" if setting.says(&["select/linear"]) => Some(Value::Flag(true)),
         "exclusive" if setting.says(&["select/cons_tres", "select/cons_res"]) => None,
         "exclusive" => return Err("it has to be select/cons_tres or select/linear".to_owned()),
-        "count_memory" => (!counts_memory(setting, has_threads, differences)).then_some(Value::Flag(false)),
+        "count_memory" => (!counts_memory(setting, differences)).then_some(Value::Flag(false)),
+        "enforce_partition_limits" => convert_partition_check(setting)?,
+        "return_to_service" => match setting.value {
+            "0" => Some(Value::Text("never".to_owned())),
+            "1" => Some(Value::Text("silent".to_owned())),
+            "2" => None,
+            _ => return Err("it has to be 0, 1 or 2".to_owned()),
+        },
+        "mpi" => convert_mpi(setting, differences),
+        "private_data" => convert_private_data(setting, differences),
+        "job_submit" => convert_submit_plugins(setting, folder, differences),
         "node_down_s" => {
             let mut seconds = setting.amount()?.unwrap_or(0);
             if (1..NODE_DOWN_MIN_S).contains(&seconds) {
@@ -211,6 +266,65 @@ fn convert_value(
     })
 }
 
+fn convert_partition_check(setting: &Setting<'_>) -> Result<Option<Value>, String> {
+    if setting.says(&["ALL"]) {
+        return Ok(Some(Value::Text("all".to_owned())));
+    }
+    // Slurm still reads the flag that this parameter once was.
+    let is_on = setting.says(&["ANY"]) || setting.flag().map_err(|_| "it has to be ALL, ANY or NO")?;
+    Ok(is_on.then(|| Value::Text("any".to_owned())))
+}
+
+fn convert_mpi(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Option<Value> {
+    let plugin = setting.value.to_lowercase();
+    let plugin = plugin.strip_prefix("mpi/").unwrap_or(&plugin);
+    let name = match Mpi::named(plugin) {
+        Some(Mpi::Pmi2) => "pmi2",
+        Some(Mpi::Pmix) => "pmix",
+        None if plugin.is_empty() || plugin == "none" => return None,
+        None => {
+            differences.push("srun has only pmix and pmi2");
+            return None;
+        }
+    };
+    differences
+        .push("srun uses it, and a job cannot be saved while such a step runs; `srun --mpi=none` keeps it savable");
+    Some(Value::Text(name.to_owned()))
+}
+
+/// Converts `PrivateData`. An unknown word does not drop the others, which would make their data public.
+fn convert_private_data(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Option<Value> {
+    let mut kinds = Vec::new();
+    for word in setting.list().map(str::to_lowercase) {
+        // Slurm reads the singular too.
+        match PrivateData::named(&word).or_else(|| PrivateData::named(&format!("{word}s"))) {
+            Some(kind) => kinds.push(kind),
+            None if word == "all" => kinds.extend(PrivateData::ALL),
+            // No events are kept, and there are no cloud nodes.
+            None if matches!(word.as_str(), "none" | "cloud" | "event" | "events") => {}
+            None => differences
+                .push("a word of it is not one of accounts, jobs, nodes, partitions, reservations, usage, users"),
+        }
+    }
+    kinds.sort_unstable();
+    kinds.dedup();
+    let names: Vec<String> = kinds.into_iter().map(|kind| kind.name().to_owned()).collect();
+    if names.is_empty() { None } else { Some(Value::List(names)) }
+}
+
+/// Converts `JobSubmitPlugins`. Slurm looks for the script of its plugin `lua` beside slurm.conf.
+fn convert_submit_plugins(setting: &Setting<'_>, folder: &str, differences: &mut Vec<&str>) -> Option<Value> {
+    let (lua, others): (Vec<&str>, Vec<&str>) =
+        setting.list().partition(|plugin| matches!(*plugin, "lua" | "job_submit/lua"));
+    if !others.is_empty() {
+        differences.push("only the plugin lua exists here");
+    }
+    if lua.is_empty() {
+        return None;
+    }
+    Some(Value::Text(format!("{}/job_submit.lua", folder.trim_end_matches('/'))))
+}
+
 /// Converts `PreemptMode`, without the modifiers that gpunion lacks.
 fn convert_preempt_mode(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Result<Value, String> {
     const MODIFIERS: [&str; 3] = ["gang", "within", "priority"];
@@ -223,7 +337,7 @@ fn convert_preempt_mode(setting: &Setting<'_>, differences: &mut Vec<&str>) -> R
 }
 
 /// Returns whether `SelectTypeParameters` makes memory a consumable resource.
-fn counts_memory(setting: &Setting<'_>, has_threads: bool, differences: &mut Vec<&str>) -> bool {
+fn counts_memory(setting: &Setting<'_>, differences: &mut Vec<&str>) -> bool {
     let mut counts = true;
     for word in setting.list().map(str::to_lowercase) {
         let unit = word.strip_suffix("_memory").unwrap_or(&word);
@@ -231,13 +345,10 @@ fn counts_memory(setting: &Setting<'_>, has_threads: bool, differences: &mut Vec
             counts = unit != word;
         }
         differences.extend(match unit {
-            "cr_cpu" => None,
-            "cr_core" if !has_threads => None,
-            "cr_core" => Some("a job gets the threads that it asks for, not whole cores"),
-            "cr_socket" => Some("a job gets the CPUs that it asks for, not whole sockets"),
+            "cr_cpu" | "cr_core" | "cr_socket" => None,
             "cr" => Some("CPUs are not shared between jobs"),
             _ => Some(
-                "only the part that says whether memory is counted has an effect; \
+                "only the part that says what a job gets and whether memory is counted has an effect; \
                  nodes are taken by weight, fullest first",
             ),
         });

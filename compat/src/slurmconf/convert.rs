@@ -5,12 +5,16 @@ use std::{
     fmt::Write as _,
 };
 
+use gpun_core::topology::Switch;
+
 use super::{
-    ImportNote, ImportOutcome, cluster,
+    ImportNote, ImportOutcome, cgroup,
+    cluster::{self, SiteFacts},
     lines::Line,
     nodes::{self, Node},
     partitions::{self, Partition, Value},
     setting::REPLACED,
+    topology,
 };
 use crate::text::{hostlist, printable::printable};
 
@@ -23,6 +27,8 @@ pub struct Imported {
     pub partitions: Vec<Partition>,
     /// The nodes with their names, in the order of slurm.conf.
     pub nodes: Vec<(String, Node)>,
+    /// The switches of topology.conf.
+    pub switches: Vec<Switch>,
     /// A suggestion for `def_mem_per_cpu`, in MiB. It is set if a job that asks for no memory would otherwise take all
     /// the memory of its node.
     pub memory_each: Option<u64>,
@@ -30,13 +36,41 @@ pub struct Imported {
     pub notes: Vec<ImportNote>,
 }
 
+/// The lines of a site's files. A file that does not exist has none.
+#[derive(Debug, Clone, Copy)]
+pub struct SlurmFiles<'a> {
+    /// The absolute path of the folder that holds slurm.conf.
+    pub folder: &'a str,
+    pub conf: &'a [Line],
+    pub gres: &'a [Line],
+    pub cgroup: &'a [Line],
+    pub topology: &'a [Line],
+}
+
+impl<'a> SlurmFiles<'a> {
+    /// Returns a slurm.conf in its usual folder, with no file beside it.
+    pub fn of(conf: &'a [Line]) -> Self {
+        Self { folder: "/etc/slurm", conf, gres: &[], cgroup: &[], topology: &[] }
+    }
+}
+
 /// Converts the lines of slurm.conf and gres.conf.
 pub fn import(conf: &[Line], gres: &[Line]) -> Imported {
+    import_files(SlurmFiles { gres, ..SlurmFiles::of(conf) })
+}
+
+/// Converts slurm.conf and the files beside it.
+pub fn import_files(files: SlurmFiles<'_>) -> Imported {
+    let SlurmFiles { folder, conf, gres, .. } = files;
     let mut notes = Vec::new();
     let nodes = nodes::nodes(conf, gres, &mut notes);
     let sets = partitions::node_sets(conf, &nodes, &mut notes);
     let mut partitions = partitions::partitions(conf, &|name| sets.get(name).cloned(), &mut notes);
-    let keys = cluster::convert(conf, &nodes, &mut notes);
+    let switches = topology::convert(conf, files.topology, &mut notes);
+    let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
+    let site = SiteFacts { folder, has_threads, has_switches: !switches.is_empty() };
+    let keys = cluster::convert(conf, &site, &mut notes);
+    cgroup::note_all(files.cgroup, &mut notes);
     if partitions.is_empty() {
         notes.push(no_partition_note(conf));
         partitions.push(("main".to_owned(), Vec::new()));
@@ -50,12 +84,13 @@ pub fn import(conf: &[Line], gres: &[Line]) -> Imported {
     let mut seen = BTreeSet::new();
     notes.retain(|note| seen.insert(note.clone()));
     notes.sort_by_cached_key(|note| {
-        let is_from_gres_conf = gres.first().is_some_and(|line| line.file == note.file);
-        (is_from_gres_conf, note.file.clone(), note.line)
+        let beside = [gres, files.cgroup, files.topology];
+        let is_from_file_beside = beside.iter().any(|lines| lines.first().is_some_and(|line| line.file == note.file));
+        (is_from_file_beside, note.file.clone(), note.line)
     });
     let memory_each = suggest_memory_per_cpu(&keys, &partitions, &nodes);
     let cluster = keys.iter().map(|(key, value)| (*key, toml_value(value))).collect();
-    Imported { cluster, partitions, nodes, memory_each, notes }
+    Imported { cluster, partitions, nodes, switches, memory_each, notes }
 }
 
 fn no_partition_note(conf: &[Line]) -> ImportNote {
@@ -135,7 +170,7 @@ impl Imported {
                 write_key(&mut out, key, &toml_value(value));
             }
         }
-        out + &self.nodes_toml()
+        out + &topology::to_toml(&self.switches) + &self.nodes_toml()
     }
 
     /// Returns only the `[[node]]` tables.
@@ -169,6 +204,9 @@ impl Imported {
                     let _ = writeln!(out, "    {setting}");
                 }
             }
+        }
+        if let Some((_, path)) = self.cluster.iter().find(|(key, _)| *key == "job_submit") {
+            let _ = writeln!(out, "every controller's machine needs the file {path}");
         }
         if let Some(mib) = self.memory_each {
             let _ = writeln!(

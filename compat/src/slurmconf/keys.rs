@@ -25,9 +25,11 @@ const NO_SITE_FACTOR: &str = "there is no site factor; operators may change a jo
 const NO_HOOK: &str = "it is not run; each node has a prolog and an epilog in its gpund.toml";
 const HOOK_TIME: &str = "a node's prolog and epilog run with every job, and may take five minutes";
 pub(super) const NO_POWER_SAVING: &str = "nodes are not switched on and off";
-pub(super) const NO_TOPOLOGY: &str = "nodes are chosen without regard to the network";
+pub(super) const NO_TOPOLOGY: &str = "only the tree of switches in topology.conf is used";
 pub(super) const PER_CPU_LIMIT: &str =
     "a job may ask for any memory per CPU; max_mem_per_node of a partition limits it per node";
+/// The target of `TopologyPlugin`: the `[[switch]]` tables, which are made from topology.conf.
+pub(super) const SWITCHES: &str = "switch";
 const NO_HEALTH_CHECK: &str = "it is not run; let cron run it, and drain the node with scontrol";
 const MORE_CONTROLLERS: &str = "`gpun controller add` adds controllers, on the same machine";
 const FEDERATION: &str = "there is one cluster; leave it out";
@@ -71,8 +73,8 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("CertmgrParameters", NotNeeded(AUTHENTICATION)),
     ("CertmgrType", NotNeeded(AUTHENTICATION)),
     ("CheckpointType", NotNeeded(REMOVED)),
-    ("CliFilterParameters", NotCarried("submissions cannot be filtered by plugins")),
-    ("CliFilterPlugins", NotCarried("submissions cannot be filtered by plugins")),
+    ("CliFilterParameters", NotCarried("commands run no filter; a job_submit.lua filters on the controller")),
+    ("CliFilterPlugins", NotCarried("commands run no filter; a job_submit.lua filters on the controller")),
     ("ClusterName", Key("name")),
     ("CommunicationParameters", NotNeeded(MESSAGES)),
     ("CompleteWait", NotNeeded("what a job had is free when nothing of it is left")),
@@ -91,7 +93,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("DependencyParameters", NotCarried("--kill-on-invalid-dep says it for one job")),
     ("DisableRootJobs", NotCarried("root may submit")),
     ("EioTimeout", NotNeeded(MESSAGES)),
-    ("EnforcePartLimits", NotCarried("jobs beyond a partition's limits wait, with the reason")),
+    ("EnforcePartLimits", Key("enforce_partition_limits")),
     ("Epilog", NotCarried("set epilog in each node's gpund.toml, where it takes one program")),
     ("EpilogMsgTime", NotNeeded(MESSAGES)),
     ("EpilogSlurmctld", NotCarried(NO_HOOK)),
@@ -131,9 +133,9 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("JobCredentialPublicCertificate", NotNeeded(AUTHENTICATION)),
     ("JobFileAppend", Key("append_output")),
     ("JobRequeue", Key("requeue")),
-    ("JobSubmitPlugins", NotCarried("submissions cannot be filtered by plugins")),
+    ("JobSubmitPlugins", Key("job_submit")),
     ("KeepAliveTime", NotNeeded(MESSAGES)),
-    ("KillOnBadExit", NotCarried("users pass --kill-on-bad-exit, or set SLURM_KILL_BAD_EXIT=1")),
+    ("KillOnBadExit", Key("kill_on_bad_exit")),
     ("KillWait", Key("kill_wait_s")),
     ("LaunchParameters", NotCarried("there are no such options; salloc starts its shell where it is called")),
     ("Licenses", Key("licenses")),
@@ -156,10 +158,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("MessageTimeout", NotNeeded(MESSAGES)),
     ("MetricsType", NotCarried("set metrics_address in [controller]")),
     ("MinJobAge", Key("min_job_age_s")),
-    (
-        "MpiDefault",
-        NotCarried("users pass --mpi to srun, or set SLURM_MPI_TYPE; a job cannot be saved while such a step runs"),
-    ),
+    ("MpiDefault", Key("mpi")),
     ("MpiParams", NotNeeded("pmix and pmi2 need no ports set aside")),
     ("NamespaceType", NotNeeded(CONTAINERS)),
     ("NodeFeaturesPlugins", NotCarried("features are fixed")),
@@ -189,7 +188,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("PriorityWeightPartition", Key("weight_partition")),
     ("PriorityWeightQOS", Key("weight_qos")),
     ("PriorityWeightTRES", Key("weight_tres")),
-    ("PrivateData", NotCarried("everybody sees the queue")),
+    ("PrivateData", Key("private_data")),
     ("ProctrackType", NotNeeded(CONTAINERS)),
     ("Prolog", NotCarried("set prolog in each node's gpund.toml, where it takes one program")),
     ("PrologEpilogTimeout", NotCarried(HOOK_TIME)),
@@ -210,7 +209,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("ResvEpilog", NotCarried(NO_HOOK)),
     ("ResvOverRun", NotCarried("the end of a reservation gives its jobs no more time")),
     ("ResvProlog", NotCarried(NO_HOOK)),
-    ("ReturnToService", NotCarried("a node that was down for its silence takes jobs again as soon as it answers")),
+    ("ReturnToService", Key("return_to_service")),
     ("RoutePlugin", NotNeeded(MESSAGES)),
     ("SchedulerParameters", NotCarried(PLANNER)),
     ("SchedulerPort", NotNeeded(REMOVED)),
@@ -264,7 +263,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("TLSType", NotNeeded(AUTHENTICATION)),
     ("TmpFS", NotNeeded("every job has a /tmp of its own")),
     ("TopologyParam", NotCarried(NO_TOPOLOGY)),
-    ("TopologyPlugin", NotCarried(NO_TOPOLOGY)),
+    ("TopologyPlugin", Key(SWITCHES)),
     ("TrackWCKey", NotCarried("keys of workload are noted, not accounted")),
     ("TreeWidth", NotNeeded(MESSAGES)),
     ("UnkillableStepProgram", NotNeeded(CONTAINERS)),
@@ -272,7 +271,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("UrlParserType", NotNeeded(MESSAGES)),
     ("UsePAM", NotCarried("there are no PAM sessions")),
     ("VSizeFactor", NotCarried("address space is not limited")),
-    ("WaitTime", NotCarried("users pass --wait to srun, or set SLURM_WAIT")),
+    ("WaitTime", Key("step_wait_s")),
     ("X11Parameters", NotCarried("X11 is not forwarded")),
 ];
 
@@ -288,31 +287,23 @@ const USUAL: &[(&str, &[&str])] = &[
     ("AcctGatherProfileType", &["acct_gather_profile/none"]),
     ("AllocNodes", &["ALL"]),
     ("DisableRootJobs", &["NO"]),
-    ("EnforcePartLimits", &["NO"]),
     ("ExclusiveTopo", &["NO"]),
     ("ExclusiveUser", &["NO"]),
     ("HealthCheckInterval", &["0"]),
-    ("KillOnBadExit", &["0"]),
     ("LLN", &["NO"]),
-    ("MaxCPUsPerNode", &["UNLIMITED"]),
     ("MaxCPUsPerSocket", &["UNLIMITED"]),
     ("MaxMemPerCPU", &["0", "UNLIMITED"]),
-    ("MpiDefault", &["none"]),
     ("OverSubscribe", &["NO"]),
     ("OverTimeLimit", &["0", "NONE"]),
     ("PriorityUsageResetPeriod", &["NONE"]),
-    ("PrivateData", &["none"]),
-    ("ReturnToService", &["1", "2"]),
     ("SchedulerType", &["sched/backfill"]),
     ("Shared", &["NO"]),
     ("State", &["UNKNOWN", "IDLE"]),
     ("SwitchType", &["switch/none"]),
     ("TaskPlugin", &["task/cgroup", "task/affinity,task/cgroup", "task/cgroup,task/affinity", "affinity,cgroup"]),
-    ("TopologyPlugin", &["topology/default", "topology/none"]),
     ("TrackWCKey", &["NO"]),
     ("UsePAM", &["0"]),
     ("VSizeFactor", &["0"]),
-    ("WaitTime", &["0"]),
 ];
 
 /// Returns whether a parameter without an equivalent has a value that describes what gpunion does anyway.

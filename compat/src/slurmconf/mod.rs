@@ -1,4 +1,4 @@
-//! Converts `slurm.conf` and `gres.conf` into a `gpunion.toml`, for `gpun import`.
+//! Converts `slurm.conf` and the files beside it into a `gpunion.toml`, for `gpun import`.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -9,6 +9,8 @@
 //! | [`nodes`] | converts `NodeName` lines |
 //! | `gres` | combines the `Gres` of those lines with `gres.conf` |
 //! | [`partitions`] | converts `PartitionName` and `NodeSet` lines |
+//! | `cgroup` | compares `cgroup.conf` with how jobs are confined |
+//! | [`topology`] | converts `topology.conf` |
 //! | [`convert`] | runs the conversion, and writes the `gpunion.toml` and the report |
 //!
 //! Only a syntax error or a failed `Include` stops an import. Otherwise every setting gets at least one [`ImportNote`], so
@@ -16,6 +18,7 @@
 //!
 //! Source: slurm.conf(5) and gres.conf(5) of Slurm 24.11.
 
+mod cgroup;
 mod cluster;
 pub mod convert;
 mod gres;
@@ -24,8 +27,9 @@ pub mod lines;
 pub mod nodes;
 pub mod partitions;
 mod setting;
+pub mod topology;
 
-pub use convert::{Imported, import};
+pub use convert::{Imported, SlurmFiles, import, import_files};
 pub use lines::{Line, ReadError, read};
 
 #[doc(hidden)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     ImportNote, ImportOutcome,
     gres::GresConf,
+    keys::NO_TOPOLOGY,
     lines::Line,
     setting::{REPLACED, Record, Setting, look_up, records},
 };
@@ -65,7 +66,7 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("Reason", DRAIN),
     ("RestrictedCoresPerGPU", "cores cannot be kept for jobs with GPUs"),
     ("State", DRAIN),
-    ("Topology", "nodes are chosen without regard to the network"),
+    ("Topology", NO_TOPOLOGY),
     ("TRESWeights", "a node has no weights for its resources; for fair share, set TRESBillingWeights of its partition"),
 ];
 

@@ -31,6 +31,17 @@ pub enum Mpi {
     Pmix,
 }
 
+impl Mpi {
+    /// Returns the protocol of one of Slurm's plugins. The PMIx library also serves clients of other versions.
+    pub(crate) fn named(plugin: &str) -> Option<Self> {
+        match plugin {
+            "pmi2" => Some(Self::Pmi2),
+            "pmix" | "pmix_v2" | "pmix_v3" | "pmix_v4" | "pmix_v5" => Some(Self::Pmix),
+            _ => None,
+        }
+    }
+}
+
 /// The options for a step's container, as Pyxis, Slurm's container plugin, defines them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Container {
@@ -127,6 +138,27 @@ pub struct Options {
     ntasks_on_command_line: bool,
     /// The tasks are the daemons of an MPI launcher.
     external_launcher: bool,
+    /// Whether the command line or the environment decides `mpi`, so that the cluster's default does not.
+    mpi_said: bool,
+    /// The same for `kill_on_bad_exit`.
+    kill_said: bool,
+    /// The same for `wait_s`.
+    wait_said: bool,
+}
+
+impl Options {
+    /// Returns the step's MPI protocol, given the name of the cluster's default.
+    pub fn mpi_or(&self, default: &str) -> Option<Mpi> {
+        if self.mpi_said || self.external_launcher { self.mpi } else { Mpi::named(default) }
+    }
+
+    pub fn kill_on_bad_exit_or(&self, default: bool) -> bool {
+        if self.kill_said { self.kill_on_bad_exit } else { default }
+    }
+
+    pub fn wait_s_or(&self, default_s: u64) -> u64 {
+        if self.wait_said { self.wait_s } else { default_s }
+    }
 }
 
 define_row!(Options, man::STEP, man::SUBMISSION);
@@ -302,6 +334,7 @@ fn overcommit(options: &mut Options, _: &GivenOption<'_>) -> SetResult {
 
 fn wait(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
     options.wait_s = parse_seconds(given)?;
+    options.wait_said = true;
     Ok(())
 }
 
@@ -311,6 +344,7 @@ fn immediate(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
 }
 
 fn kill_on_bad_exit(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    options.kill_said = true;
     options.kill_on_bad_exit = match given.value {
         "" | "1" => true,
         "0" => false,
@@ -320,11 +354,10 @@ fn kill_on_bad_exit(options: &mut Options, given: &GivenOption<'_>) -> SetResult
 }
 
 fn mpi(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    options.mpi_said = true;
     options.mpi = match given.value {
         "none" => None,
-        "pmi2" => Some(Mpi::Pmi2),
-        // The PMIx library also serves clients of other versions.
-        "pmix" | "pmix_v2" | "pmix_v3" | "pmix_v4" | "pmix_v5" => Some(Mpi::Pmix),
+        plugin if Mpi::named(plugin).is_some() => Mpi::named(plugin),
         "list" => {
             options.lists_mpi = true;
             None
@@ -479,7 +512,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("open-mode", None, Value("append|truncate"), &["SLURM_OPEN_MODE"], Done, of_job!(set::open_mode), "how output files that exist are opened"),
     row("output", Some('o'), Value("file"), &["SLURM_STDOUTMODE"], Done, of_job!(set::output), "file for standard output; or the number of the only task to be seen; or none"),
     row("overcommit", Some('O'), Nothing, &["SLURM_OVERCOMMIT"], Done, overcommit, "more tasks than CPUs are fine"),
-    row("overlap", None, Nothing, &["SLURM_OVERLAP"], Done, on!(overlap), "share CPUs with other steps"),
+    row("overlap", None, Optional("force"), &["SLURM_OVERLAP"], Done, on!(overlap), "share CPUs with other steps"),
     row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SLURM_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
@@ -496,14 +529,14 @@ pub static ROWS: &[Row<Options>] = &[
     row("relative", Some('r'), Value("n"), &[], Done, relative, "skip this many of the job's nodes"),
     row("reservation", None, Value("name"), &["SLURM_RESERVATION"], Done, of_job!(set::reservation), "reservation to run in"),
     refused("resv-ports", None, Optional("n"), &[], "reserve ports", NO_EQUIVALENT),
-    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), ignore, "nodes of one block of the topology"),
+    row("segment", None, Value("n"), &[], Harmless("only a tree of switches is supported"), ignore, "nodes of one block of the topology"),
     row("send-libs", None, Optional("yes|no"), &["SLURM_SEND_LIBS"], Harmless("libraries are not copied"), ignore, "copy libraries with the program"),
     row("signal", None, Value("[B:]sig[@seconds]"), &[], Done, of_job!(set::signal), "send a signal before the time is over (default 60 seconds)"),
     row("slurmd-debug", None, Value("level"), &["SLURMD_DEBUG"], Harmless("nodes log what goes wrong"), ignore, "log level of the step's daemon"),
     row("sockets-per-node", None, Value("n"), &[], Done, of_job!(layout::sockets_per_node), "least sockets of a node"),
     row("spread-job", None, Nothing, &[], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
     row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &[], Harmless("nodes have no topology"), ignore, "most switches between the nodes"),
+    row("switches", None, Value("n[@time]"), &[], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
     row("task-epilog", None, Value("program"), &["SLURM_TASK_EPILOG"], Done, task_epilog, "program to run after each task, where it ran"),
     row("task-prolog", None, Value("program"), &["SLURM_TASK_PROLOG"], Done, task_prolog, "program to run before each task; its output sets variables"),
     row("tasks-per-node", None, Value("n"), &[], Done, of_job!(set::ntasks_per_node), "the same as --ntasks-per-node"),
@@ -716,6 +749,22 @@ mod tests {
         let line = parsed(&["-c", "2", "-K", "--exclusive", "x"], &[("SLURM_CPUS_PER_TASK", "8")]).unwrap();
         let o = &line.options;
         assert_eq!((o.cpus_per_task, o.exact, o.kill_on_bad_exit), (Some(2), true, true));
+    }
+
+    #[test]
+    fn the_clusters_defaults_hold_unless_the_user_says_otherwise() {
+        let rows: [(&[&str], &[(&str, &str)], _); 5] = [
+            (&["x"], &[], (Some(Mpi::Pmix), true, 7)),
+            (&["--mpi=none", "-K0", "-W0", "x"], &[], (None, false, 0)),
+            (&["--mpi=pmi2", "-W3", "x"], &[], (Some(Mpi::Pmi2), true, 3)),
+            (&["x"], &[("SLURM_MPI_TYPE", "none"), ("SLURM_KILL_BAD_EXIT", "0")], (None, false, 7)),
+            (&["--external-launcher", "x"], &[("SLURM_JOB_ID", "1")], (None, true, 7)),
+        ];
+        for (args, env, expected) in rows {
+            let options = parsed(args, env).unwrap().options;
+            let found = (options.mpi_or("pmix"), options.kill_on_bad_exit_or(true), options.wait_s_or(7));
+            assert_eq!(found, expected, "{args:?} {env:?}");
+        }
     }
 
     #[test]

@@ -8,10 +8,12 @@ use std::collections::BTreeSet;
 use super::{depend::admit_dependency, depot::admit_sealing, license::admit_licenses};
 use crate::{
     Refusal, State, TimeLimit,
-    job::Owner,
+    accounting::policy::ResolvedCharge,
+    job::{Owner, Reason},
     need::{MemoryNeed, NodeRequirements},
     node::Node,
     partition::Partition,
+    settings::PartitionCheck,
     spec::{GresRequest, JobSpec},
 };
 
@@ -35,6 +37,9 @@ impl State {
         let partitions_known = spec.partitions.iter().all(|name| self.partition(name).is_some());
         let charged = if partitions_known { self.charged(owner, spec)? } else { None };
         let limit = admit_resources(self, owner, spec)?;
+        if let Some(check) = self.settings.enforce_partition_limits {
+            admit_partition_limits(self, owner, spec, charged.as_ref(), check)?;
+        }
         if let Some(charged) = charged {
             self.admit_charge(charged.charge, owner, spec, new_jobs)?;
         }
@@ -68,6 +73,58 @@ pub(super) fn admit_resources(state: &State, owner: &Owner, spec: &JobSpec) -> R
         }
     }
     first_limit.ok_or(first_refusal.unwrap_or(Refusal::UnknownPartition))
+}
+
+/// Refuses a job that would wait for ever because of the limits of its partitions.
+fn admit_partition_limits(
+    state: &State,
+    owner: &Owner,
+    spec: &JobSpec,
+    charged: Option<&ResolvedCharge>,
+    check: PartitionCheck,
+) -> Result<(), Refusal> {
+    let mut partitions: Vec<_> = spec.partitions.iter().filter_map(|name| state.partition(name)).collect();
+    if partitions.is_empty() {
+        partitions.extend(state.default_partition());
+    }
+    partitions.retain(|partition| partition.takes_submissions());
+    let mut first_refusal = None;
+    for partition in partitions {
+        match admit_within_limits(owner, spec, charged, partition) {
+            Ok(()) if check == PartitionCheck::Any && admit_to_partition(state, owner, spec, partition).is_ok() => {
+                return Ok(());
+            }
+            Ok(()) => {}
+            Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
+        }
+    }
+    first_refusal.map_or(Ok(()), Err)
+}
+
+fn admit_within_limits(
+    owner: &Owner,
+    spec: &JobSpec,
+    charged: Option<&ResolvedCharge>,
+    partition: &Partition,
+) -> Result<(), Refusal> {
+    partition.check_access(owner, spec)?;
+    match partition.exceeded_limit(spec, time_limit_in(partition, spec)) {
+        None => {}
+        Some(Reason::MaxMemPerLimit) => return Err(Refusal::Memory),
+        Some(Reason::PartitionTimeLimit) => return Err(Refusal::TimeLimit),
+        Some(_) => return Err(Refusal::NodeCount),
+    }
+    if !partition.takes_account(charged.map_or(&spec.account, |charged| &charged.account).as_deref()) {
+        return Err(Refusal::Account);
+    }
+    if !partition.takes_qos(charged.map_or(&spec.qos, |charged| &charged.qos).as_deref()) {
+        return Err(Refusal::Qos);
+    }
+    Ok(())
+}
+
+fn time_limit_in(partition: &Partition, spec: &JobSpec) -> TimeLimit {
+    spec.time_limit.or(partition.default_time).unwrap_or(partition.max_time)
 }
 
 fn admit_array(state: &State, spec: &JobSpec) -> Result<(), Refusal> {
@@ -141,7 +198,7 @@ fn admit_to_partition(
         }
     }
     admit_sealing(state, spec, partition)?;
-    let limit = spec.time_limit.or(partition.default_time).unwrap_or(partition.max_time);
+    let limit = time_limit_in(partition, spec);
     if limit == TimeLimit::Seconds(0) {
         return Err(Refusal::TimeLimit);
     }
@@ -229,7 +286,7 @@ impl PartitionFit<'_> {
         let mut count = 0;
         for node in self.usable_nodes() {
             count += 1;
-            cpus += u64::from(node.inventory.cpus);
+            cpus += u64::from(self.cpus_of(node));
             if count > nodes_max {
                 return false;
             }
@@ -243,7 +300,7 @@ impl PartitionFit<'_> {
     /// Returns whether there are enough usable nodes, and the largest that the job may take have enough CPUs.
     fn largest_nodes_suffice(&self) -> bool {
         let spec = self.spec;
-        let mut cpus: Vec<u64> = self.usable_nodes().map(|node| u64::from(node.inventory.cpus)).collect();
+        let mut cpus: Vec<u64> = self.usable_nodes().map(|node| u64::from(self.cpus_of(node))).collect();
         cpus.sort_unstable_by(|a, b| b.cmp(a));
         let nodes_max = spec.nodes_max.unwrap_or(u32::MAX) as usize;
         let most_cpus: u64 = cpus.iter().take(nodes_max).sum();
@@ -263,6 +320,11 @@ impl PartitionFit<'_> {
         self.state.nodes_of(self.partition).filter(|node| test(node)).count() as u32 >= self.spec.nodes_min()
     }
 
+    /// Returns the CPUs of a node that the partition's jobs may hold.
+    fn cpus_of(&self, node: &Node) -> u32 {
+        node.inventory.cpus.min(self.partition.max_cpus_per_node.unwrap_or(u32::MAX))
+    }
+
     fn usable_nodes(&self) -> impl Iterator<Item = &Node> {
         self.state.nodes_of(self.partition).map(|node| &**node).filter(|node| self.is_usable(node))
     }
@@ -273,7 +335,7 @@ impl PartitionFit<'_> {
         let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
         memory_fits(spec, node, cpus)
             && NodeRequirements::new(spec).at_version(self.state.entry_version()).admits(&node.inventory)
-            && node.inventory.cpus >= spec.cpus_on_one_node_min()
+            && self.cpus_of(node) >= cpus.max(spec.cpus_on_one_node_min())
             && !self.excluded.contains(node.name.as_str())
             && spec.gres_of_node(1).all(|(name, kind, count)| node.gres_count(name, kind) >= count)
     }

@@ -7,12 +7,29 @@ use crate::{
     machine::is_name,
     node::{Inventory, Liveness, Node, NodeMark},
     run::{PartEvent, Run},
+    settings::StayDown,
     step::StepPartEnd,
     version,
 };
 
+/// The reason of a node that was given up for its silence.
+const NOT_RESPONDING: &str = "Not responding";
+
+/// Returns whether a node that registers has to wait for an operator. A machine that joins again never does.
+fn stays_down(node: &Node, rule: Option<StayDown>) -> bool {
+    let Some(mark) = &node.down else { return false };
+    if node.liveness != Liveness::Down || node.dismissed {
+        return false;
+    }
+    match rule {
+        None => false,
+        Some(StayDown::Marked) => mark.reason != NOT_RESPONDING,
+        Some(StayDown::All) => true,
+    }
+}
+
 impl Applier<'_> {
-    /// Adds a node or updates its inventory, and marks it as up.
+    /// Adds a node or updates its inventory, and marks it as up unless the settings keep it down.
     pub(super) fn register_node(&mut self, name: String, mut inventory: Inventory) -> Result<NodeId, Refusal> {
         // The inventory is what the node claims. The role with which its machine was admitted overrules that.
         inventory.apart |= self.state.machines.is_apart(&name);
@@ -27,20 +44,24 @@ impl Applier<'_> {
         self.state.count_lab(self.state.node(id).and_then(|node| node.inventory.lab.clone()), -1);
         self.state.count_lab(inventory.lab.clone(), 1);
         let mut is_lent_again = false;
+        let stay_down = self.state.settings.stay_down;
         if let Some(node) = self.state.nodes.get_mut(&id) {
             let node = node.make_mut();
             is_lent_again = node.inventory.taken_back.is_some() && inventory.taken_back.is_none();
+            let returns = !stays_down(node, stay_down);
             node.register(inventory);
             node.dismissed = false;
             if self.version >= version::SHARES {
                 node.watched_since.get_or_insert(self.now);
             }
-            if node.liveness != Liveness::Up {
-                node.since = self.now;
-            }
-            node.liveness = Liveness::Up;
             node.silent = false;
-            node.down = None;
+            if returns {
+                if node.liveness != Liveness::Up {
+                    node.since = self.now;
+                }
+                node.liveness = Liveness::Up;
+                node.down = None;
+            }
         }
         self.dirty.nodes.insert(id);
         self.open_node_to_all_users(id);
@@ -100,7 +121,7 @@ impl Applier<'_> {
         }
         node.liveness = Liveness::Down;
         node.since = now;
-        node.down = Some(mark.unwrap_or_else(|| NodeMark { reason: "Not responding".to_owned(), uid: 0, since: now }));
+        node.down = Some(mark.unwrap_or_else(|| NodeMark { reason: NOT_RESPONDING.to_owned(), uid: 0, since: now }));
         let jobs = node.taken.jobs.clone();
         self.dirty.nodes.insert(id);
         for &job in &jobs {

@@ -135,6 +135,8 @@ fn change_limits(partition: &mut Partition, change: &PartitionChange) {
     set_some(&mut partition.min_nodes, &change.min_nodes);
     set_some(&mut partition.max_nodes, &change.max_nodes);
     partition.max_nodes.take_if(|max| *max == u32::MAX);
+    set_some(&mut partition.max_cpus_per_node, &change.max_cpus_per_node);
+    partition.max_cpus_per_node.take_if(|max| *max == u32::MAX);
     set(&mut partition.for_gpus, &change.for_gpus);
     if let Some(limit) = change.max_mem {
         partition.max_mem = (limit.memory() != MemoryMib(0)).then_some(limit);

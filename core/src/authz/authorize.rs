@@ -1,6 +1,6 @@
 //! Applies the table of rights to a caller and to what the call is about.
 
-use super::{Call, Caller, Grant, is_operator};
+use super::{Call, Caller, Grant, Viewer, is_operator};
 use crate::{
     State,
     command::{Act, JobChange},
@@ -93,6 +93,7 @@ pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_
         Grant::Root | Grant::MachineRoot if caller.uid() != 0 => Err(Denial::NotRoot),
         Grant::Operator if !is_operator(state, caller.identity()) => Err(Denial::NotOperator),
         Grant::PlainJobHere if !has_plain_job_here(state, caller) => Err(Denial::WrongKind),
+        Grant::Yes if call == Call::ListJobs && is_private(state, caller, subject) => Err(Denial::WrongSubject),
         _ if grant_covers(state, caller, grant, subject) => Ok(()),
         _ => Err(Denial::WrongSubject),
     }
@@ -154,6 +155,10 @@ fn grant_covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'
         }
         _ => false,
     }
+}
+
+fn is_private(state: &State, caller: &Caller, subject: Subject<'_>) -> bool {
+    matches!(subject, Subject::Job(job) if !Viewer::new(state, caller).sees_job(job))
 }
 
 fn owns(caller: &Caller, job: &Job) -> bool {

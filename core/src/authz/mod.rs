@@ -6,11 +6,13 @@
 
 mod authorize;
 mod caller;
+mod private;
 mod table;
 
 pub use self::{
     authorize::{ASK_ELSEWHERE, Denial, Subject, authorize, authorize_act},
     caller::Caller,
+    private::Viewer,
     table::{Call, Grant, Rights},
 };
 use crate::{
@@ -81,7 +83,7 @@ fn extends_time(state: &State, job: &Job, change: &JobChange) -> bool {
 /// `--deadline`, `--oversubscribe`, `--ntasks-per-node` and any time limit, although it lets only operators change
 /// these later. None of them brings a job forward.
 pub fn decide_submission(state: &State, submitter: u32, spec: &mut JobSpec) -> Result<(), Refusal> {
-    if is_operator(state, &Identity { uid: submitter, gid: 0 }) {
+    if std::mem::take(&mut spec.is_filtered) || is_operator(state, &Identity { uid: submitter, gid: 0 }) {
         return Ok(());
     }
     if spec.admin_comment.is_some() {

@@ -2,7 +2,7 @@
 
 use gpun_core::{
     Command, JobId, Outcome, Refusal, State, TimeMs,
-    authz::{Call, Caller, Subject, authorize, is_operator},
+    authz::{Call, Caller, Subject, Viewer, authorize, is_operator},
     command::{Act, Identity, JobChange, JobRef},
     job::{Job, JobState},
     session::Obstacle,
@@ -15,7 +15,7 @@ use super::{
     Error, blocking,
     guard::require,
     read::listing::{Chunk, Listing},
-    service::Service,
+    service::{Service, may_see},
 };
 use crate::log::propose::clock_now;
 
@@ -31,12 +31,14 @@ impl Service {
         let slot = self.listings.slot(caller.uid()).await?;
         let state = self.fresh_view().await?;
         let now = clock_now();
+        let caller = caller.clone();
         // Ranking is slow, so it is done with the first chunk, on the listing's thread.
         let mut started = None;
         Ok(Listing::new(slot, move || {
             let weights = if started.is_none() { encode(state.weights()) } else { Vec::new() };
             let (ranking, jobs) = started.get_or_insert_with(|| {
-                let jobs: Vec<_> = state.jobs().filter(|job| is_eligible(job, now)).cloned().collect();
+                let listed = state.jobs().filter(|job| is_eligible(job, now) && may_see(&state, &caller, job));
+                let jobs: Vec<_> = listed.cloned().collect();
                 (Ranking::new(&state, now), jobs.into_iter())
             });
             let views = jobs.take(CHUNK_ENTRIES).flat_map(|job| ranking.views(&state, &job));
@@ -129,6 +131,11 @@ fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
         let subject = if is_account { Subject::Account(&share.account) } else { Subject::Other };
         authorize(state, caller, Call::ListShares, subject).is_ok()
     });
+    // The table of rights has left a lent machine only the row of its own lab.
+    if caller.confined_to().is_none() {
+        let viewer = Viewer::new(state, caller);
+        shares.retain(|share| viewer.sees_share(share));
+    }
     shares
 }
 

@@ -7,7 +7,7 @@ use gpun_core::{
     bounds::check_step,
     job::NodeAlloc,
     node::signature,
-    step::{NewStep, StepAlloc, StepSpec},
+    step::{NewStep, StepAlloc, StepLocality, StepSpec},
 };
 use gpun_proto::{pb, step::token_digest};
 
@@ -60,6 +60,8 @@ impl Service {
         let view = self.view();
         let run = view.job(job).and_then(|job| job.run.as_ref());
         let job_allocs: &[NodeAlloc] = run.map_or(&[], |run| run.allocs.as_slice());
+        let sealed = view.job(job).is_some_and(|job| job.spec.is_sealed());
+        let defaults = &view.settings().step_defaults;
         pb::StepMade {
             step,
             nodes: allocs.iter().map(|alloc| self.describe_step_node(&view, job_allocs, alloc)).collect(),
@@ -67,7 +69,11 @@ impl Service {
             environment: launch::job_environment(&view, job, &self.about.cluster_dir),
             // The gRPC handler fills this in, and only for a new step that asks for SSH.
             ssh_key: Vec::new(),
-            sealed: view.job(job).is_some_and(|job| job.spec.is_sealed()),
+            sealed,
+            // A sealed job does not use the site's MPI, and has to stay savable.
+            mpi_default: if sealed { String::new() } else { defaults.mpi.clone().unwrap_or_default() },
+            kill_on_bad_exit_default: defaults.kill_on_bad_exit,
+            wait_default_s: defaults.wait_s,
         }
     }
 
@@ -89,6 +95,7 @@ impl Service {
             entries: entries.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         });
         let address = self.volatile.health_of(alloc.node).steps_at;
+        let locality = node.and_then(|node| StepLocality::of(&node.inventory, &alloc.cpus, &gpus));
         pb::StepNode {
             name: node.map(|node| node.name.clone()).unwrap_or_default(),
             signature: node.map(|node| signature(&node.name, &node.inventory.host_name)).unwrap_or_default(),
@@ -98,6 +105,7 @@ impl Service {
             visible_gpus: positions.map(|position| position as u32).collect(),
             job_gpus: job_gpus.len() as u32,
             masks: masks.collect(),
+            locality: locality.map(|locality| gpun_proto::encode(&locality)).unwrap_or_default(),
             gpus,
         }
     }

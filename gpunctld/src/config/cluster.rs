@@ -5,7 +5,8 @@ use std::num::NonZeroU32;
 use anyhow::{Context, bail};
 use gpun_core::{
     IndexSet,
-    settings::{Enforce, GpuDefaults, License, Settings},
+    cpus::CpuUnit,
+    settings::{Enforce, GpuDefaults, License, PartitionCheck, PrivateData, Settings, StayDown, StepDefaults},
 };
 use serde::Deserialize;
 use toml::Spanned;
@@ -47,6 +48,50 @@ pub(super) struct ClusterTable {
     operators: Vec<Spanned<String>>,
     /// A list such as `matlab:10,ansys:2`.
     licenses: Option<Spanned<String>>,
+    private_data: Vec<Spanned<String>>,
+    enforce_partition_limits: EnforcedPartitions,
+    return_to_service: ReturnToService,
+    mpi: MpiValue,
+    kill_on_bad_exit: bool,
+    step_wait_s: u32,
+    job_submit: Option<String>,
+    allocate: AllocateValue,
+}
+
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum AllocateValue {
+    #[default]
+    Threads,
+    Cores,
+    Sockets,
+}
+
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum EnforcedPartitions {
+    #[default]
+    No,
+    Any,
+    All,
+}
+
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ReturnToService {
+    #[default]
+    Always,
+    Silent,
+    Never,
+}
+
+#[derive(Debug, Default, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum MpiValue {
+    #[default]
+    None,
+    Pmi2,
+    Pmix,
 }
 
 impl ClusterTable {
@@ -94,8 +139,53 @@ impl ClusterTable {
             session_idle_s: self.session_idle_s,
             operators: self.operators.iter().map(|name| operator_uid(name, source)).collect::<anyhow::Result<_>>()?,
             licenses: source.parse(&self.licenses, "cluster.licenses", parse_licenses)?.unwrap_or_default(),
+            private_data: self.private_data(source)?,
+            enforce_partition_limits: match self.enforce_partition_limits {
+                EnforcedPartitions::No => None,
+                EnforcedPartitions::Any => Some(PartitionCheck::Any),
+                EnforcedPartitions::All => Some(PartitionCheck::All),
+            },
+            stay_down: match self.return_to_service {
+                ReturnToService::Always => None,
+                ReturnToService::Silent => Some(StayDown::Marked),
+                ReturnToService::Never => Some(StayDown::All),
+            },
+            step_defaults: self.step_defaults(),
+            job_submit: self.job_submit.clone(),
+            cpu_unit: match self.allocate {
+                AllocateValue::Threads => CpuUnit::Thread,
+                AllocateValue::Cores => CpuUnit::Core,
+                AllocateValue::Sockets => CpuUnit::Socket,
+            },
             ..defaults
         })
+    }
+
+    fn private_data(&self, source: SourceText<'_>) -> anyhow::Result<Vec<PrivateData>> {
+        let mut kinds = Vec::new();
+        for word in &self.private_data {
+            let Some(kind) = PrivateData::named(word.get_ref()) else {
+                bail!(
+                    "{}: cluster.private_data names `{}`: use {}",
+                    source.line_of(word),
+                    word.get_ref(),
+                    PrivateData::ALL.map(PrivateData::name).join(", ")
+                );
+            };
+            kinds.push(kind);
+        }
+        kinds.sort_unstable();
+        kinds.dedup();
+        Ok(kinds)
+    }
+
+    fn step_defaults(&self) -> StepDefaults {
+        let mpi = match self.mpi {
+            MpiValue::None => None,
+            MpiValue::Pmi2 => Some("pmi2".to_owned()),
+            MpiValue::Pmix => Some("pmix".to_owned()),
+        };
+        StepDefaults { mpi, kill_on_bad_exit: self.kill_on_bad_exit, wait_s: self.step_wait_s.into() }
     }
 }
 

@@ -11,6 +11,7 @@ pub mod offer;
 mod partition;
 mod priority;
 pub mod rest;
+mod switch;
 mod value;
 
 use std::{
@@ -56,6 +57,8 @@ struct ConfigFile {
     depot: depot::settings::Settings,
     #[serde(rename = "partition")]
     partitions: Vec<PartitionTable>,
+    #[serde(rename = "switch")]
+    switches: Vec<switch::SwitchTable>,
     /// The nodes that `gpun up` starts on this machine. The controller ignores them, because nodes register themselves.
     #[serde(rename = "node")]
     _nodes: Vec<toml::Value>,
@@ -137,6 +140,7 @@ impl Config {
         settings.history_days = file.accounting.history_days();
         settings.priority = file.priority.map(|priority| priority.weights(source).map(Box::new)).transpose()?;
         settings.preempt = file.preempt.map(|preempt| preempt.rules(source)).transpose()?;
+        settings.switches = switch::switches(&file.switches)?;
         file.depot.check().map_err(anyhow::Error::msg)?;
         let mailer = Mailer::new(&file.mail)?;
         settings.mail = mailer.is_some();
@@ -189,7 +193,11 @@ fn shared_text(text: &str) -> anyhow::Result<String> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use gpun_core::{MemoryMib, TimeLimit, partition::MemoryLimit, settings::GpuDefaults};
+    use gpun_core::{
+        MemoryMib, TimeLimit,
+        partition::MemoryLimit,
+        settings::{GpuDefaults, PartitionCheck, PrivateData, StayDown, StepDefaults},
+    };
 
     use super::*;
 
@@ -211,9 +219,16 @@ mod tests {
     #[test]
     fn the_manual_page_has_every_key() {
         let page = include_str!("../../../man/man5/gpunion.toml.5");
-        for table in
-            ["[cluster]", "[controller]", "[accounting]", "[priority]", "[preempt]", "[depot]", "[[partition]]"]
-        {
+        for table in [
+            "[cluster]",
+            "[controller]",
+            "[accounting]",
+            "[priority]",
+            "[preempt]",
+            "[depot]",
+            "[[partition]]",
+            "[[switch]]",
+        ] {
             assert!(keys(table).len() > 1, "{table}");
             assert_eq!(keys(table), described(page, table), "{table}: the page is made from cli/src/man/keys.rs");
         }
@@ -244,6 +259,8 @@ mod tests {
             ),
             ("[cluster]\nnode_down_s = 1\n", "line 2: cluster.node_down_s is 1"),
             ("[cluster]\nlicenses = \"a:b\"\n", "line 2: cluster.licenses"),
+            ("[cluster]\nprivate_data = [\"job\"]\n", "line 2: cluster.private_data names `job`: use accounts, jobs"),
+            ("[cluster]\nmpi = \"openmpi\"\n", "line 2"),
             ("[accounting]\nenforce = [\"all\"]\n", "line 2"),
             ("[cluster]\noperators = [\"no-such-user\"]\n", "line 2: cluster.operators names"),
         ];
@@ -290,8 +307,9 @@ mod tests {
     fn all_that_an_import_writes_is_read() {
         let conf = "DefMemPerNode=4000 DefMemPerGPU=9 DefCpuPerGPU=2 SelectTypeParameters=CR_CPU JobRequeue=0 JobFileAppend=1\n\
             RequeueExit=1-2,99 RequeueExitHold=7 SlurmdTimeout=0 MaxMemPerNode=500 MailDomain=uni.example\n\
+            MpiDefault=pmi2 KillOnBadExit=1 WaitTime=7 EnforcePartLimits=ALL ReturnToService=0 PrivateData=users,jobs\n\
             PartitionName=p Default=YES AllowGroups=root,no-such-group AllowQos=a DenyQos=b OverSubscribe=EXCLUSIVE DefMemPerGPU=3\n\
-            PartitionName=q Default=YES Nodes=n[1-2] DefMemPerNode=5 DefCpuPerGPU=4";
+            PartitionName=q Default=YES Nodes=n[1-2] DefMemPerNode=5 DefCpuPerGPU=4 MaxCPUsPerNode=6";
         let lines = gpun_compat::slurmconf::read("f", conf, &mut |_| Err(String::new())).unwrap();
         let config = Config::parse(&gpun_compat::slurmconf::import(&lines, &[]).to_toml("f")).unwrap();
         let settings = &config.settings;
@@ -308,6 +326,11 @@ mod tests {
         assert!(
             q.is_default && q.has_node("n2") && q.for_gpus.cpus == Some(4) && q.def_mem_per_node == Some(MemoryMib(5))
         );
-        assert_eq!(q.max_mem, Some(MemoryLimit::PerNode(MemoryMib(500))));
+        assert_eq!((q.max_mem, q.max_cpus_per_node), (Some(MemoryLimit::PerNode(MemoryMib(500))), Some(6)));
+        let steps = StepDefaults { mpi: Some("pmi2".to_owned()), kill_on_bad_exit: true, wait_s: 7 };
+        assert_eq!(settings.step_defaults, steps);
+        assert_eq!(settings.enforce_partition_limits, Some(PartitionCheck::All));
+        assert_eq!(settings.stay_down, Some(StayDown::All));
+        assert_eq!(settings.private_data, [PrivateData::Jobs, PrivateData::Users]);
     }
 }

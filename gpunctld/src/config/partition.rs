@@ -28,6 +28,7 @@ pub(super) struct PartitionTable {
     state: Option<StateValue>,
     min_nodes: Option<u32>,
     max_nodes: Option<u32>,
+    max_cpus_per_node: Option<NonZeroU32>,
     checkpoint: Option<Spanned<String>>,
     #[serde(default)]
     root_only: bool,
@@ -109,6 +110,7 @@ impl PartitionTable {
             },
             min_nodes: self.min_nodes,
             max_nodes: self.max_nodes,
+            max_cpus_per_node: self.max_cpus_per_node.map(NonZeroU32::get),
             root_only: self.root_only,
             allow_accounts: self.allow_accounts.clone(),
             deny_accounts: self.deny_accounts.clone(),

@@ -56,7 +56,9 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
     if let Some(nodes) = nodes {
         words.extend(["-w", nodes]);
     }
-    words.extend([&job_option, "--overlap", "--ntasks-per-node=1", "--mpi=none", "--quiet", "-J", command]);
+    words.extend([&job_option, "--overlap", "--ntasks-per-node=1", "--quiet", "-J", command]);
+    // The cluster's defaults are meant for users' own programs.
+    words.extend(["--mpi=none", "--kill-on-bad-exit=0", "--wait=0"]);
     words.extend(argv);
     let args: Vec<String> = words.into_iter().map(str::to_owned).collect();
     // The environment is ignored, because the options in it are meant for the job's own steps.
@@ -299,7 +301,7 @@ impl Program {
             }
         }
 
-        let mpi = options.mpi.map(|kind| {
+        let mpi = options.mpi_or(&merged.mpi_default).map(|kind| {
             let secret = format!("{:032x}", rand::random::<u128>());
             mpi::describe_program(kind, &step_id, &secret, &layout)
         });
@@ -380,11 +382,12 @@ impl Program {
             Some(TimeLimit::Seconds(seconds)) if !is_own_job => Some(Duration::from_secs(seconds)),
             _ => None,
         };
+        let wait_s = options.wait_s_or(step.wait_default_s);
         SessionOptions {
             step: format!("StepId={job}.{}", step.step),
             tasks: task_count,
-            kill_on_bad_exit: options.kill_on_bad_exit,
-            wait: (options.wait_s > 0).then(|| Duration::from_secs(options.wait_s)),
+            kill_on_bad_exit: options.kill_on_bad_exit_or(step.kill_on_bad_exit_default),
+            wait: (wait_s > 0).then(|| Duration::from_secs(wait_s)),
             forwards_interrupts: options.disable_status || options.pty,
             quit_on_interrupt: options.quit_on_interrupt,
             pty: options.pty,

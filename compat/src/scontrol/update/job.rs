@@ -86,11 +86,11 @@ const FIXED_KEYS: &[FixedKey] = &[
     ("ReqSockets", 8, "submit the job again"),
     ("ReqThreads", 8, "submit the job again"),
     ("SiteFactor", 4, "use Priority or Nice"),
-    ("Switches", 2, "nodes have no switches here"),
+    ("Switches", 2, "a job does not wait for fewer switches"),
     ("ThreadSpec", 4, "threads are not kept for the system"),
     ("TresPerJob", 8, "submit the job again"),
     ("TresPerSocket", 8, "submit the job again"),
-    ("wait-for-switch", 4, "nodes have no switches here"),
+    ("wait-for-switch", 4, "a job does not wait for fewer switches"),
 ];
 
 /// Records one assignment in `change`.

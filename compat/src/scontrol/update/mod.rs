@@ -311,6 +311,7 @@ mod tests {
             ("nodename=n1", "No changes specified"),
             ("partition=p", "scontrol: error: No changes specified"),
             ("partition=p hidden=foo", "scontrol: error: Acceptable Hidden values are YES and NO"),
+            ("partition=p maxcpuspernode=x", "scontrol: error: Invalid MaxCPUsPerNode value: x"),
             ("partition=p maxnodes=x", "scontrol: error: Invalid numeric value \"x\" for MaxNodes."),
             ("partition=p prioritytier=x", "scontrol: error: Invalid PriorityTier value: x"),
             ("partition=p priorityjobfactor=99999999", "scontrol: error: Invalid PriorityJobFactor value: 99999999"),

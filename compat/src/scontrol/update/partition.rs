@@ -21,11 +21,10 @@ const FIXED_KEYS: &[FixedKey] = &[
     ("AllocNodes", 6, "jobs may be submitted from every host that reaches the controller"),
     ("Alternate", 3, "jobs name several partitions instead"),
     ("CpuBind", 7, "tasks are not bound by partition"),
-    ("ExclusiveTopo", 10, "nodes have no switches here"),
+    ("ExclusiveTopo", 10, "jobs share switches"),
     ("ExclusiveUser", 10, "use OverSubscribe=EXCLUSIVE"),
     ("LLN", 3, "nodes are filled one after the other"),
-    ("MaxCPUsPerNode", 10, "use OverSubscribe or a reservation"),
-    ("MaxCPUsPerSocket", 10, "use OverSubscribe or a reservation"),
+    ("MaxCPUsPerSocket", 11, "use MaxCPUsPerNode"),
     ("OverTimeLimit", 5, "a limit is a limit"),
     ("PowerDownOnIdle", 2, "nodes are not switched off"),
 ];
@@ -81,6 +80,14 @@ fn parse_name_and_change(words: &[String]) -> Result<(String, PartitionChange), 
     Ok((name, change))
 }
 
+/// Parses `MaxCPUsPerNode`. `u32::MAX` means that there is no limit.
+fn parse_cpu_limit(arg: Assignment<'_>) -> Result<u32, UpdateError> {
+    if matches!(arg.value.to_ascii_uppercase().as_str(), "UNLIMITED" | "INFINITE") {
+        return Ok(u32::MAX);
+    }
+    arg.value.parse().map_err(|_| arg.invalid_value("MaxCPUsPerNode"))
+}
+
 /// Records one assignment in `change`.
 fn apply_key(change: &mut PartitionChange, arg: Assignment<'_>) -> Result<(), UpdateError> {
     let Assignment { key, value, word } = arg;
@@ -105,6 +112,7 @@ fn apply_key(change: &mut PartitionChange, arg: Assignment<'_>) -> Result<(), Up
             change.max_nodes = Some(u32::MAX);
         }
         _ if arg.is("MaxNodes", 4) => change.max_nodes = Some(parse_count(value, "MaxNodes")?),
+        _ if arg.is("MaxCPUsPerNode", 10) => change.max_cpus_per_node = Some(parse_cpu_limit(arg)?),
         _ if arg.is("MinNodes", 4) => change.min_nodes = Some(parse_count(value, "MinNodes")?),
         _ if arg.is("PriorityTier", 9) => change.priority_tier = Some(parse_priority(arg, "PriorityTier")?),
         _ if arg.is("PriorityJobFactor", 9) && !arg.is("Priority", 3) => {

@@ -3,9 +3,13 @@
 use gpun_core::{
     MemoryMib, State,
     gpu::{Gpu, GpuReading, GpuUsage},
+    settings::PrivateData,
 };
 
-use super::page::{Labels, MetricsPage};
+use super::{
+    is_private,
+    page::{Labels, MetricsPage},
+};
 use crate::leader::volatile::VolatileState;
 
 /// A GPU with its latest reading, which is empty if its node has sent none.
@@ -32,6 +36,9 @@ const JOB_METRICS: [(&str, &str, fn(&GpuUsage) -> Option<u64>); 2] = [
 ];
 
 pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &VolatileState) {
+    if is_private(state, &[PrivateData::Nodes]) {
+        return;
+    }
     let samples = collect_samples(state, volatile);
     for (name, help, value_of) in GPU_METRICS {
         let mut lines = Vec::new();
@@ -41,6 +48,9 @@ pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &Volat
             }
         }
         page.gauges_with_labels(name, help, lines);
+    }
+    if is_private(state, &[PrivateData::Jobs]) {
+        return;
     }
     for (name, help, value_of) in JOB_METRICS {
         let mut lines = Vec::new();

@@ -10,6 +10,7 @@ use gpun_core::{
     job::{ArrayRole, Hold, Job, JobState},
     node::{Liveness, Node},
     partition::Partition,
+    settings::PrivateData,
     stats::StatsView,
 };
 use gpun_raft_store::{Status, Store};
@@ -238,7 +239,16 @@ fn gpus_taken(node: &Node) -> u64 {
     node.taken.gres.iter().filter(|gres| gres.name == "gpu").map(|gres| gres.indexes.len()).sum()
 }
 
+/// Returns whether any of these kinds of data is private. Anybody who can connect reads the metrics, so those that
+/// would show such data are left out.
+fn is_private(state: &State, kinds: &[PrivateData]) -> bool {
+    kinds.iter().any(|kind| state.settings().private_data.contains(kind))
+}
+
 fn write_nodes(page: &mut MetricsPage, state: &State) {
+    if is_private(state, &[PrivateData::Nodes]) {
+        return;
+    }
     for (name, help, is_counted) in NODE_COUNTS {
         page.gauge(name, help, state.nodes().filter(|node| is_counted(node)).count());
     }
@@ -248,6 +258,9 @@ fn write_nodes(page: &mut MetricsPage, state: &State) {
 }
 
 fn write_partitions(page: &mut MetricsPage, state: &State) {
+    if is_private(state, &[PrivateData::Partitions]) {
+        return;
+    }
     let mut by_partition: BTreeMap<&str, JobTotals> =
         state.partitions().map(|partition| (partition.name.as_str(), JobTotals::default())).collect();
     for job in state.jobs() {
@@ -280,6 +293,9 @@ fn sum_over_nodes(state: &State, partition: &Partition, value_of: fn(&Node) -> u
 }
 
 fn write_users(page: &mut MetricsPage, state: &State) {
+    if is_private(state, &[PrivateData::Accounts, PrivateData::Jobs, PrivateData::Usage, PrivateData::Users]) {
+        return;
+    }
     let mut by_user: BTreeMap<&str, JobTotals> = BTreeMap::new();
     let mut by_account: BTreeMap<&str, JobTotals> = BTreeMap::new();
     for job in state.jobs() {

@@ -14,6 +14,7 @@ use gpun_core::{
     lending::TermsViolation,
     node::Node,
     run::Run,
+    settings::PrivateData,
     spec::MemoryRequest,
     view::Cause,
 };
@@ -122,6 +123,9 @@ fn preemption(state: &State, job: &Job) -> Option<Cause> {
             PreemptMode::Requeue => "it returns to the queue",
             _ => "it is cancelled",
         };
+        if hides_jobs(state) {
+            return Some(text_cause(format!("it is preempted by another job: {how}")));
+        }
         return Some(text_cause(format!("it is preempted by job {}: {how}", own.to)));
     }
     let victims = state
@@ -131,7 +135,13 @@ fn preemption(state: &State, job: &Job) -> Option<Cause> {
     if ids.is_empty() {
         return None;
     }
-    Some(text_cause(format!("it preempts job {}, and will start when the resources are free", ids.join(", "))))
+    let named = if hides_jobs(state) { "other jobs".to_owned() } else { format!("job {}", ids.join(", ")) };
+    Some(text_cause(format!("it preempts {named}, and will start when the resources are free")))
+}
+
+/// Returns whether a text must not name other jobs, because it is made for any caller.
+fn hides_jobs(state: &State) -> bool {
+    state.settings().private_data.contains(&PrivateData::Jobs)
 }
 
 /// Says what the job awaits from the depot: its image, or the copy of its folder.
@@ -438,6 +448,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::TooSmall => "size".to_owned(),
         Shortage::Shared => "whole nodes".to_owned(),
         Shortage::Cpus => "cpus".to_owned(),
+        Shortage::PartitionCpus => "CPUs within its partition's MaxCPUsPerNode".to_owned(),
         Shortage::Memory => "memory".to_owned(),
         Shortage::Gres(name) => format!("gres/{name}"),
         Shortage::Kept => "kept for jobs before it".to_owned(),

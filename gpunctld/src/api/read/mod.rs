@@ -1,6 +1,7 @@
 //! Builds the answers to queries. Nothing here changes the state.
 
 pub mod causes;
+pub mod cluster;
 pub mod estimate;
 pub mod filter;
 mod hints;

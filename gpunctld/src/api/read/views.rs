@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, Shared, State, TimeMs,
     accounting::book::BookView,
-    authz::is_operator,
+    authz::{Caller, Viewer, is_operator},
     command::{Identity, JobRef},
     job::{GresAlloc, Job, Reason},
     node::Node,
@@ -225,11 +225,13 @@ pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
         .associations_all()
         .map(|association| (association.id, state.submitted_by(association.id)))
         .filter(|(_, jobs)| *jobs > 0);
-    BookView {
+    let mut view = BookView {
         is_operator: is_operator(state, who),
         caller,
         gres,
         active: active.collect(),
         ..book.view(&state.settings().cluster_name)
-    }
+    };
+    Viewer::new(state, &Caller::User(who.clone())).redact_book(&mut view);
+    view
 }

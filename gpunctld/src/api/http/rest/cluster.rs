@@ -48,12 +48,13 @@ impl Handler<'_> {
     }
 
     pub(super) async fn conf(&self) -> RestResult {
-        let cluster = self.service.cluster(false).await?;
+        let cluster = self.service.cluster(&self.request.caller, false).await?;
         self.build_answer(move |shown| objects::conf(&cluster, shown).into()).await
     }
 
     pub(super) async fn licenses(&self) -> RestResult {
-        let all: Value = self.service.cluster(false).await?.licenses.iter().map(objects::license).collect();
+        let all: Value =
+            self.service.cluster(&self.request.caller, false).await?.licenses.iter().map(objects::license).collect();
         Ok(Answer::of(json!({"licenses": all, "last_update": self.last_update()})).into())
     }
 
@@ -68,7 +69,7 @@ impl Handler<'_> {
         if self.is_unchanged()? {
             return Ok(Answer::unchanged().into());
         }
-        let nodes = self.service.nodes(&name_filter(name)).await?;
+        let nodes = self.service.nodes(&self.request.caller, &name_filter(name)).await?;
         let now = self.last_update();
         if let Some(name) = name
             && nodes.is_empty()
@@ -102,7 +103,7 @@ impl Handler<'_> {
         if self.is_unchanged()? {
             return Ok(Answer::unchanged().into());
         }
-        let mut all = self.service.partitions(&name_filter(name)).await?;
+        let mut all = self.service.partitions(&self.request.caller, &name_filter(name)).await?;
         let now = self.last_update();
         if let Some(name) = name
             && all.is_empty()
@@ -112,7 +113,7 @@ impl Handler<'_> {
         let sees_hidden =
             name.is_some() || self.wants_all()? || is_operator(&self.service.view(), self.request.caller.identity());
         all.retain(|view| sees_hidden || !view.partition.hidden);
-        let nodes = self.service.nodes(&[]).await?;
+        let nodes = self.service.nodes(&self.request.caller, &[]).await?;
         self.build_answer(move |_| {
             let partitions: Value = all.iter().map(|view| objects::partition(view, &nodes)).collect();
             json!({"partitions": partitions, "last_update": now})
@@ -121,7 +122,7 @@ impl Handler<'_> {
     }
 
     pub(super) async fn reservations(&self, name: Option<&str>) -> RestResult {
-        let mut all = self.service.reservations().await?;
+        let mut all = self.service.reservations(&self.request.caller).await?;
         all.retain(|view| name.is_none_or(|name| view.reservation.name == name));
         if let Some(name) = name
             && all.is_empty()
@@ -134,7 +135,7 @@ impl Handler<'_> {
 
     /// Creates or updates reservations up to the first refusal, and answers with those that succeeded.
     pub(super) async fn reserve(&mut self, body: Value) -> RestResult {
-        let existing = self.service.reservations().await?;
+        let existing = self.service.reservations(&self.request.caller).await?;
         let acts =
             self.parse_body(move |context, warnings| reservation::acts(body, &existing, context, warnings)).await?;
         let mut names = Vec::new();
@@ -154,7 +155,7 @@ impl Handler<'_> {
                 _ => names.extend(changed),
             }
         }
-        let all = self.service.reservations().await?;
+        let all = self.service.reservations(&self.request.caller).await?;
         let made = all.iter().map(|view| &view.reservation).filter(|reservation| names.contains(&reservation.name));
         answer.fields.insert("reservations".to_owned(), made.map(objects::reservation_description).collect());
         Ok(answer.into())

@@ -9,9 +9,10 @@ use std::{
 use gpun_compat::names::node_state;
 use gpun_core::{
     State, TimeMs,
-    authz::{Call, Caller},
+    authz::{Call, Caller, Viewer},
     job::{Job, JobState, NodeAlloc},
     node::{Liveness, Node},
+    settings::PrivateData,
     view::NodeView,
 };
 use gpun_proto::pb;
@@ -45,6 +46,9 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         None => Some(service.owner(caller.identity().clone()).await?),
     };
     let mut partitions: Vec<_> = state.partitions().filter(|partition| !partition.hidden).collect();
+    if Viewer::new(&state, &caller).is_barred_from(PrivateData::Partitions) {
+        partitions.clear();
+    }
     partitions.sort_by_key(|partition| (!partition.is_default, partition.rank));
     let gres = state.nodes().flat_map(|node| &node.inventory.gres).filter(|gres| gres.name == "gpu");
     Ok(Json::of(&types::Me {
@@ -59,7 +63,11 @@ pub async fn me(request: LoggedIn) -> JsonResult {
 
 pub async fn campus(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseDashboard)?;
-    let nodes = browser.service.nodes(&[]).await?;
+    // Where nodes are private, the page still shows the queue.
+    let nodes = match browser.service.nodes(&browser.caller, &[]).await {
+        Err(Error::Denied(_)) => Vec::new(),
+        nodes => nodes?,
+    };
     let state = browser.service.view();
     let plan = browser.service.volatile.plan.load_full();
     let render = browser.render_context();

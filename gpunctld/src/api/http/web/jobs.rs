@@ -227,8 +227,8 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
     let state = browser.service.view();
-    // All callers share the text, because `Service::why` answers them alike. A change of state shows at once.
-    let cache_key = (job.id, job.restarts, job.state.number());
+    // Each user has their own text, because it may name jobs that are private. A change of state shows at once.
+    let cache_key = (browser.caller.uid(), job.id, job.restarts, job.state.number());
     let why = browser.http.page_cache.why.get(cache_key, WHY_CACHE_TIME, browser.explain(&view)).await?;
     let is_yours = browser.may(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);

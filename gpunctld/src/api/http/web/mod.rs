@@ -65,8 +65,8 @@ pub struct PageCache {
     usage: Cache<(), types::Usage>,
     /// The jobs that have ended, by uid.
     ended: Cache<u32, Vec<types::Job>>,
-    /// The text of `gpun why`, by the job's id, its restarts and the number of its state.
-    why: Cache<(JobId, u32, u32), String>,
+    /// The text of `gpun why`, by the caller's uid, the job's id, its restarts and the number of its state.
+    why: Cache<(u32, JobId, u32, u32), String>,
 }
 
 pub fn routes() -> Router<Arc<HttpState>> {
