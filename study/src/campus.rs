@@ -329,6 +329,32 @@ impl CampusDescription {
         })
     }
 
+    /// Returns a warning for the labs that have only machines, and one for those that have only jobs.
+    ///
+    /// A misspelt lab is a new one. Its machines are idle in the arm `alone`, so sharing would seem to gain too much.
+    pub fn lab_warnings(&self, campus: &Campus) -> Vec<String> {
+        let described: BTreeSet<&str> = self.labs.iter().map(|lab| lab.name.as_str()).collect();
+        let with_jobs: BTreeSet<&str> = campus.work.iter().map(|job| job.lab.as_str()).collect();
+        let with_machines: BTreeSet<&str> =
+            campus.machines.iter().filter_map(|machine| machine.lab.as_deref()).collect();
+        let mut warnings = Vec::new();
+        for lab in with_machines.difference(&described) {
+            // A trace's numbered groups are dealt out to a misspelt lab too, so its jobs prove nothing.
+            if !described.is_empty() {
+                warnings.push(format!("warning: a [[machine]] belongs to {lab}, but no [[lab]] has that name"));
+            } else if !with_jobs.contains(lab) {
+                warnings.push(format!("warning: the lab {lab} has machines but no jobs; is its name right?"));
+            }
+        }
+        let guests: Vec<&str> = with_jobs.difference(&with_machines).copied().collect();
+        if !guests.is_empty() && campus.machines.iter().all(|machine| machine.lab.is_some()) {
+            let names = guests.join(", ");
+            warnings
+                .push(format!("warning: these labs have no machine, so they run nothing in the arm alone: {names}"));
+        }
+        warnings
+    }
+
     /// Draws how long a checkpoint of each job takes, and sets the patience of the interactive sessions.
     fn set_save_times_and_patience(&self, jobs: &mut [CampusJob]) {
         let mut dice = Dice::new(self.seed ^ 0x5a7e);

@@ -1,55 +1,105 @@
-//! Reads recorded loads: the Standard Workload Format (SWF), CSV, and a cluster's own history.
+//! Reads recorded loads: the Standard Workload Format (SWF), tables of jobs, and a cluster's own history.
 //!
 //! Every trace is shifted so that its first job is submitted at time 0. An interactive job gets a `patience` of
 //! `Some(0)`, which the campus description replaces with its own value.
 
+mod cells;
+mod columns;
+mod table;
+
 use std::collections::BTreeMap;
 
-use gpun_compat::text::{memory, moment, time};
 use gpun_core::{JobId, MemoryMib, history::AttemptRecord};
-use gpun_sim::{campus::CampusJob, message::Ms};
-use jiff::tz::TimeZone;
+use gpun_sim::campus::CampusJob;
+
+use cells::seconds_to_ms;
 
 /// The most jobs that a trace may have.
 pub const JOBS_MAX: usize = 1_000_000;
 
-/// The columns of a CSV trace, each with all the names that it may have. The first two are required.
-const COLUMNS: [&[&str]; 9] = [
-    &["submit", "submitted", "submit_time"],
-    &["runtime", "run_time", "duration", "elapsed"],
-    &["user"],
-    &["lab", "account", "group"],
-    &["gpus", "gpu"],
-    &["cpus", "cpu", "ncpus"],
-    &["memory", "mem"],
-    &["limit", "timelimit", "time_limit"],
-    &["interactive"],
-];
-
-/// Reads a trace, whose first line decides the format. With `as_gpus`, the processors of an SWF trace count as GPUs.
-///
-/// An error names the first invalid line and says what is wrong with it.
-pub fn read(text: &str, as_gpus: bool) -> Result<Vec<CampusJob>, String> {
-    let first =
-        text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#')).ok_or("it is empty")?;
-    let is_swf = first.starts_with(';') || first.split_whitespace().all(|word| word.parse::<f64>().is_ok());
-    let lines: Box<dyn Iterator<Item = ParsedLine>> =
-        if is_swf { Box::new(swf_lines(text, as_gpus)) } else { Box::new(csv_lines(text, first)?) };
-    let mut work = Vec::new();
-    for ParsedLine { number, job } in lines {
-        work.extend(job.map_err(|why| format!("line {number}: {why}"))?);
-        if work.len() > JOBS_MAX {
-            return Err(format!("line {number}: a trace may have at most {JOBS_MAX} jobs"));
-        }
-    }
-    Ok(shift_to_zero(work))
+/// How a trace is read.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ReadOptions<'a> {
+    /// Whether the processors of an SWF trace count as GPUs.
+    pub swf_gpus: bool,
+    /// Columns of a table that have unusual names, each as `ROLE=NAME`.
+    pub columns: &'a [String],
 }
 
-struct ParsedLine {
-    /// The line number, counted from 1.
-    number: u64,
-    /// `Ok(None)` means that the line is valid but has no job to simulate.
-    job: Result<Option<CampusJob>, String>,
+/// The jobs of a file, and how they were read.
+#[derive(Debug, Default)]
+pub struct Trace {
+    pub jobs: Vec<CampusJob>,
+    column_notes: Vec<String>,
+    skipped: BTreeMap<SkipReason, SkippedRows>,
+}
+
+enum ParsedRow {
+    Job(CampusJob),
+    Skipped(SkipReason),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SkipReason {
+    Step,
+    NoRunTime,
+    BrokenRow,
+}
+
+#[derive(Debug)]
+struct SkippedRows {
+    count: u64,
+    first_line: u64,
+}
+
+impl Trace {
+    /// Reads a trace, whose first line decides the format.
+    ///
+    /// An error names the first invalid line and says what is wrong with it.
+    pub fn read(text: &str, options: ReadOptions<'_>) -> Result<Self, String> {
+        let mut lines = text.lines().map(str::trim);
+        let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).ok_or("it is empty")?;
+        let is_swf = first.starts_with(';') || first.split_whitespace().all(|word| word.parse::<f64>().is_ok());
+        if is_swf && !options.columns.is_empty() {
+            return Err("it is in the Standard Workload Format, whose columns are fixed: leave --column out".to_owned());
+        }
+        let mut trace =
+            if is_swf { read_swf(text, options.swf_gpus)? } else { table::read(text, first, options.columns)? };
+        trace.jobs = shift_to_zero(trace.jobs);
+        Ok(trace)
+    }
+
+    /// Returns lines for the user that say which columns were used, and which rows were left out.
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = self.column_notes.clone();
+        for (reason, SkippedRows { count, first_line }) in &self.skipped {
+            let rows = match reason {
+                SkipReason::Step => "steps",
+                SkipReason::NoRunTime => "jobs without a run time",
+                SkipReason::BrokenRow => "lines with a `|` or a line break in a value",
+            };
+            notes.push(format!("{rows} skipped: {count}, the first in line {first_line}"));
+        }
+        notes
+    }
+
+    fn add(&mut self, line: u64, row: Result<ParsedRow, String>) -> Result<(), String> {
+        match row.map_err(|why| format!("line {line}: {why}"))? {
+            ParsedRow::Job(_) if self.jobs.len() >= JOBS_MAX => {
+                return Err(format!("line {line}: a trace may have at most {JOBS_MAX} jobs"));
+            }
+            ParsedRow::Job(job) => self.jobs.push(job),
+            ParsedRow::Skipped(reason) => {
+                self.skipped.entry(reason).or_insert(SkippedRows { count: 0, first_line: line }).count += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns only the jobs of [`Trace::read`]. With `as_gpus`, the processors of an SWF trace count as GPUs.
+pub fn read(text: &str, as_gpus: bool) -> Result<Vec<CampusJob>, String> {
+    Ok(Trace::read(text, ReadOptions { swf_gpus: as_gpus, columns: &[] })?.jobs)
 }
 
 fn shift_to_zero(mut work: Vec<CampusJob>) -> Vec<CampusJob> {
@@ -60,20 +110,18 @@ fn shift_to_zero(mut work: Vec<CampusJob>) -> Vec<CampusJob> {
     work
 }
 
-/// Converts seconds to milliseconds. Returns `None` for a time that is negative or absurdly large.
-fn seconds_to_ms(seconds: f64) -> Option<Ms> {
-    (0.0..1e11).contains(&seconds).then_some((seconds * 1000.0) as Ms)
-}
-
-fn swf_lines(text: &str, as_gpus: bool) -> impl Iterator<Item = ParsedLine> {
-    (1..)
-        .zip(text.lines().map(str::trim))
-        .filter(|(_, line)| !line.is_empty() && !line.starts_with([';', '#']))
-        .map(move |(number, line)| ParsedLine { number, job: swf_job(line, as_gpus) })
+fn read_swf(text: &str, as_gpus: bool) -> Result<Trace, String> {
+    let mut trace = Trace::default();
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        if !line.is_empty() && !line.starts_with([';', '#']) {
+            trace.add(number, swf_job(line, as_gpus))?;
+        }
+    }
+    Ok(trace)
 }
 
 /// Parses a job in the format of the Parallel Workloads Archive: 18 numbers, in which −1 means unknown.
-fn swf_job(line: &str, as_gpus: bool) -> Result<Option<CampusJob>, String> {
+fn swf_job(line: &str, as_gpus: bool) -> Result<ParsedRow, String> {
     let fields = line.split_whitespace().map(swf_number).collect::<Result<Vec<f64>, _>>()?;
     let [_, submit, _, runs, given, _, _, asked, limit, kib, _, user, group, _, queue, _, _, _] = fields[..] else {
         return Err(format!("it has {} fields, and a job of SWF has 18", fields.len()));
@@ -81,11 +129,11 @@ fn swf_job(line: &str, as_gpus: bool) -> Result<Option<CampusJob>, String> {
     let submitted = seconds_to_ms(submit).ok_or("the submit time is negative")?;
     let processors = if asked > 0.0 { asked } else { given } as u32;
     // A job without a run time or without processors was cancelled before it started.
-    let Some(runs) = seconds_to_ms(runs) else { return Ok(None) };
+    let Some(runs) = seconds_to_ms(runs) else { return Ok(ParsedRow::Skipped(SkipReason::NoRunTime)) };
     if processors == 0 {
-        return Ok(None);
+        return Ok(ParsedRow::Skipped(SkipReason::NoRunTime));
     }
-    Ok(Some(CampusJob {
+    Ok(ParsedRow::Job(CampusJob {
         submitted,
         user: user.to_string(),
         lab: if group < 0.0 { String::new() } else { group.to_string() },
@@ -106,130 +154,6 @@ fn swf_number(word: &str) -> Result<f64, String> {
         Ok(number) if number.abs() < 1e11 => Ok(number),
         _ => Err(format!("{word:?} is not a number")),
     }
-}
-
-/// Reads the header of a CSV trace, and returns the lines after it. `first_line` decides the delimiter.
-fn csv_lines<'a>(text: &'a str, first_line: &str) -> Result<impl Iterator<Item = ParsedLine> + 'a, String> {
-    let delimiter =
-        [b',', b';', b'\t', b'|'].into_iter().find(|byte| first_line.as_bytes().contains(byte)).unwrap_or(b',');
-    // Without `flexible`, a line with the wrong number of fields would be dropped below instead of being reported.
-    let reader = csv::ReaderBuilder::new()
-        .delimiter(delimiter)
-        .has_headers(false)
-        .flexible(true)
-        .trim(csv::Trim::All)
-        .from_reader(text.as_bytes());
-    let mut records = reader.into_records().filter_map(Result::ok).filter(has_content);
-    let header = records.next().ok_or("it is empty")?;
-    let positions =
-        COLUMNS.map(|names| header.iter().position(|name| names.iter().any(|known| name.eq_ignore_ascii_case(known))));
-    if let Some(missing) = positions[..2].iter().position(Option::is_none) {
-        let all = COLUMNS.map(|names| names[0]).join(", ");
-        return Err(format!(
-            "line {}: no column is called {}. The first line of a CSV trace names its columns: {all}",
-            line_number(text, &header),
-            COLUMNS[missing][0]
-        ));
-    }
-    Ok(records.map(move |record| {
-        let job = if record.len() == header.len() {
-            let cells = positions.map(|position| position.and_then(|index| record.get(index)).unwrap_or_default());
-            csv_job(cells).map(Some)
-        } else {
-            Err(format!("it has {} fields, and the first line has {}", record.len(), header.len()))
-        };
-        ParsedLine { number: line_number(text, &record), job }
-    }))
-}
-
-/// Returns true if a record is neither blank nor a comment.
-fn has_content(record: &csv::StringRecord) -> bool {
-    record.iter().any(|cell| !cell.is_empty()) && !record[0].starts_with('#')
-}
-
-/// Returns the number of the line of `text` on which a record begins.
-fn line_number(text: &str, record: &csv::StringRecord) -> u64 {
-    let Some(position) = record.position() else { return 0 };
-    // The reader's position is before the empty lines that it has skipped.
-    let skipped = text.bytes().skip(position.byte() as usize).take_while(|byte| *byte == b'\n').count();
-    position.line() + skipped as u64
-}
-
-/// Parses the cells of one job, in the order of [`COLUMNS`]. The cell of a missing column is empty.
-fn csv_job([submit, runs, user, lab, gpus, cpus, mem, limit, interactive]: [&str; 9]) -> Result<CampusJob, String> {
-    let gpus = parse_count("gpus", gpus, 0)?;
-    let cpus = parse_count("cpus", cpus, gpus)?.max(1);
-    let memory = if mem.is_empty() {
-        0
-    } else {
-        memory::parse_mib(mem).map_err(|_| cell_error("memory", mem, "a size such as 16G"))?
-    };
-    let is_unlimited = limit.is_empty() || limit.eq_ignore_ascii_case("unlimited");
-    let limit = if is_unlimited { None } else { Some(parse_duration("limit", limit)?) };
-    let submitted = parse_submit_time(submit)
-        .ok_or_else(|| cell_error("submit", submit, "seconds, or a moment such as 2026-01-31T09:00:00"))?;
-    Ok(CampusJob {
-        submitted,
-        user: user.to_owned(),
-        lab: lab.to_owned(),
-        cpus,
-        gpus,
-        memory: MemoryMib(memory / u64::from(cpus)),
-        runs: parse_duration("runtime", runs)?,
-        limit_s: limit.map(|ms| ms.div_ceil(1000)).filter(|seconds| *seconds > 0),
-        save_takes: None,
-        patience: match interactive.to_lowercase().as_str() {
-            "1" | "yes" | "true" => Some(0),
-            "" | "0" | "no" | "false" => None,
-            _ => return Err(cell_error("interactive", interactive, "yes or no")),
-        },
-    })
-}
-
-fn cell_error(column: &str, cell: &str, expected: &str) -> String {
-    format!("{column} is {cell:?}: write {expected}")
-}
-
-fn parse_count(column: &str, cell: &str, default: u32) -> Result<u32, String> {
-    if cell.is_empty() {
-        return Ok(default);
-    }
-    cell.parse().map_err(|_| cell_error(column, cell, "a whole number"))
-}
-
-/// Parses a number of seconds, a span such as `90m`, or a time such as `1:30:00`.
-fn parse_duration(column: &str, cell: &str) -> Result<Ms, String> {
-    let seconds = match cell.parse::<f64>() {
-        Ok(seconds) => Some(seconds),
-        Err(_) => time::span(cell).or_else(|| parse_clock_time(cell)).map(|seconds| seconds as f64),
-    };
-    seconds.and_then(seconds_to_ms).ok_or_else(|| cell_error(column, cell, "seconds, or a time such as 1:30:00 or 90m"))
-}
-
-/// Parses a number of seconds, or a date with an optional time in UTC.
-fn parse_submit_time(cell: &str) -> Option<Ms> {
-    if let Some(ms) = cell.parse().ok().and_then(seconds_to_ms) {
-        return Some(ms);
-    }
-    // Without a date, the moment would be relative to the present.
-    if !cell.contains('-') {
-        return None;
-    }
-    let seconds = moment::parse_past(cell.trim_end_matches('Z'), 0, &TimeZone::UTC).ok()?;
-    seconds_to_ms(seconds as f64)
-}
-
-/// Parses `[DAYS-][HOURS:]MINUTES:SECONDS` into seconds.
-///
-/// Slurm's parser for time limits would round up to whole minutes, so it gets only the forms without seconds.
-fn parse_clock_time(cell: &str) -> Option<u64> {
-    let (days, rest) = cell.split_once('-').unwrap_or(("0", cell));
-    let colons_with_seconds = if cell.contains('-') { 2 } else { 1 };
-    if rest.matches(':').count() < colons_with_seconds {
-        return time::Limit::parse(cell).ok()?.seconds();
-    }
-    let seconds = rest.split(':').try_fold(0_u64, |sum, part| sum.checked_mul(60)?.checked_add(part.parse().ok()?))?;
-    days.parse::<u64>().ok()?.checked_mul(86_400)?.checked_add(seconds)
 }
 
 /// Collects a trace from the jobs of a cluster's history that ran and have ended.

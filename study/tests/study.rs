@@ -8,7 +8,8 @@ use gpun_study::{
     arms::{ARMS, ArmResult},
     campus::{CampusDescription, EXAMPLE},
     figures::Moves,
-    json, svg, text, trace,
+    json, svg, text,
+    trace::{self, ReadOptions, Trace},
 };
 
 const HOUR_MS: u64 = 3_600_000;
@@ -30,6 +31,156 @@ fn a_trace_is_read_as_people_save_it() {
         let work = trace::read(&text, true).unwrap_or_else(|why| panic!("{text}: {why}"));
         let read: Vec<_> = work.iter().map(|work| (work.submitted, work.runs, work.gpus)).collect();
         assert_eq!(read, [(0, 90_000, 2), (60_000, HOUR_MS, 1)], "{text}");
+    }
+}
+
+fn read_table(text: &str, columns: &str) -> Result<Trace, String> {
+    let columns: Vec<String> = columns.split_whitespace().map(str::to_owned).collect();
+    Trace::read(text, ReadOptions { swf_gpus: false, columns: &columns })
+}
+
+#[test]
+fn real_tables_are_read_and_their_columns_named() {
+    // The headers are those of sacct and of the public traces. Each table has a job of 90 s with two GPUs, and a minute
+    // later one of an hour with one GPU. A row gives the first job's lab, CPUs, MiB per CPU and limit, and the notes.
+    let rows: [(&str, &str, (&str, u32, u64, Option<u64>), &[&str]); 9] = [
+        (
+            "JobID|User|Account|Submit|Elapsed|AllocCPUS|ReqMem|AllocTRES\n\
+             7|ann|optics|2026-01-05T10:00:00|00:01:30|8|12G|billing=8,cpu=8,gres/gpu:a100=2,gres/gpu=2,mem=12G,node=1\n\
+             7.batch||optics|2026-01-05T10:00:02|00:01:30|8||cpu=8,gres/gpu=2,mem=12G,node=1\n\
+             7.0||optics|2026-01-05T10:00:03|00:01:20|8||cpu=8,gres/gpu=2,mem=12G,node=1\n\
+             8_1|bo|maps|2026-01-05T10:01:00|01:00:00|1|1.50G|cpu=1,gres/gpu:t4=1,gres/gpumem=9G,mem=1.50G,node=1\n\
+             8_1.extern||maps|2026-01-05T10:01:00|01:00:00|1||cpu=1,node=1\n\
+             8_[2-9]|bo|maps|2026-01-05T10:01:00|00:00:00|0|1.50G|\n",
+            "",
+            ("optics", 8, 1536, None),
+            &[
+                "columns used: submit=Submit runtime=Elapsed user=User lab=Account gpus=AllocTRES cpus=AllocCPUS \
+                 memory=AllocTRES jobid=JobID",
+                "steps skipped: 3, the first in line 3",
+                "jobs without a run time skipped: 1, the first in line 7",
+            ],
+        ),
+        (
+            "JobIDRaw|Submit|Start|End|TimelimitRaw|ReqTRES|ReqMem|NNodes|SubmitLine|\n\
+             1|2026-01-05T10:00:00|2026-01-05T11:00:00|2026-01-05T11:01:30|5|cpu=4,gres/gpu=2|2Gn|2|\"open quote|\n\
+             2|2026-01-05T10:00:10|2026-01-05T11:00:00|2026-01-05T11:01:30|5|cpu=4|2Gn|2|sbatch -C a|b|\n\
+             3|2026-01-05T10:00:20|None|2026-01-05T10:00:30|5|cpu=4|0?|1-2|sbatch|\n\
+             4|2026-01-05T10:00:30|2026-01-05T11:00:00|Unknown|5|cpu=4|2Gn|1|sbatch|\n\
+             5|2026-01-05T10:01:00|2026-01-05T12:00:00|2026-01-05T13:00:00|Partition_Limit|gres/gpu=1|500Mc|1|srun|\n",
+            "",
+            ("", 4, 1024, Some(300)),
+            &[
+                "columns used: submit=Submit start=Start end=End gpus=ReqTRES cpus=ReqTRES memory=ReqMem nodes=NNodes \
+                 limit=TimelimitRaw jobid=JobIDRaw",
+                "jobs without a run time skipped: 2, the first in line 4",
+                "lines with a `|` or a line break in a value skipped: 1, the first in line 3",
+            ],
+        ),
+        // Helios.
+        (
+            "job_id,user,vc,gpu_num,cpu_num,node_num,state,submit_time,start_time,end_time,duration,queue\n\
+             1,uA,vcA,2,6,1,FAILED,2020-05-01 08:00:00,2020-05-01 08:00:05,2020-05-01 08:01:35,90,5\n\
+             2,uB,vcB,1,1,1,COMPLETED,2020-05-01 08:01:00,2020-05-01 08:01:00,2020-05-01 09:01:00,3600,0\n",
+            "",
+            ("vcA", 6, 0, None),
+            &["columns used: submit=submit_time runtime=duration user=user lab=vc gpus=gpu_num cpus=cpu_num"],
+        ),
+        // Acme.
+        (
+            "job_id,user,node_num,gpu_num,cpu_num,type,state,submit_time,start_time,end_time,duration,queue,gpu_time\n\
+             1,u1,1,2.0,32.0,Other,FAILED,2023-04-02 08:00:00+08:00,,,90,1.0,180.0\n\
+             2,u2,1,1.0,16.0,Other,FAILED,2023-04-02 00:01:00+00:00,,,3600,1.0,3600.0\n",
+            "",
+            ("", 32, 0, None),
+            &["columns used: submit=submit_time runtime=duration user=user gpus=gpu_num cpus=cpu_num"],
+        ),
+        // Tiresias, whose format the tables made from Philly have too.
+        (
+            "job_id,num_gpu,submit_time,iterations,model_name,duration,interval\n0,2,5,9,a,90,60\n1,1,65,9,b,3600,1\n",
+            "",
+            ("", 2, 0, None),
+            &["columns used: submit=submit_time runtime=duration gpus=num_gpu"],
+        ),
+        // Alibaba 2023.
+        (
+            "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,scheduled_time\n\
+             a,3200,8192,2,1000,T4|P100,LS,Failed,100,200,110\n\
+             b,1000,1024,1,1000,,LS,Pending,120,130,\n\
+             c,1000,1024,1,250,,BE,Running,160,3760,160\n",
+            "",
+            ("", 4, 2048, None),
+            &[
+                "columns used: submit=creation_time start=scheduled_time end=deletion_time gpus=num_gpu cpus=cpu_milli \
+                 memory=memory_mib",
+                "jobs without a run time skipped: 1, the first in line 3",
+            ],
+        ),
+        (
+            "start,end,gpus,timelimit\n2026-01-05 10:00:00.25,2026-01-05 10:01:30.25,2,Partition_Limit\n\
+             2026-01-05T10:01:00Z,2026-01-05T11:01:00Z,1,UNLIMITED\n",
+            "",
+            ("", 2, 0, None),
+            &["columns used: submit=start start=start end=end gpus=gpus limit=timelimit"],
+        ),
+        (
+            "came,left,duration,cards,gpu,group\n0,90,1,2,a100,x\n60,3660,1,1,t4,y\n",
+            "submit=came END=Left gpus=cards lab=",
+            ("", 2, 0, None),
+            &["columns used: submit=came start=came end=left gpus=cards"],
+        ),
+        (
+            "Submit|ElapsedRaw|AllocTRES\n0|90|gres/gpu:a=1,gres/gpu:b=1\n60|3600|gres/gpu=1\n",
+            "",
+            ("", 2, 0, None),
+            &[
+                "columns used: submit=Submit runtime=ElapsedRaw gpus=AllocTRES cpus=AllocTRES memory=AllocTRES",
+                "warning: without the column JobID, steps count as jobs; `sacct -X` leaves them out",
+            ],
+        ),
+    ];
+    for (text, columns, first_job, notes) in rows {
+        let trace = read_table(text, columns).unwrap_or_else(|why| panic!("{text}: {why}"));
+        let read: Vec<_> = trace.jobs.iter().map(|job| (job.submitted, job.runs, job.gpus)).collect();
+        assert_eq!(read, [(0, 90_000, 2), (60_000, HOUR_MS, 1)], "{text}");
+        let first = &trace.jobs[0];
+        assert_eq!((first.lab.as_str(), first.cpus, first.memory.0, first.limit_s), first_job, "{text}");
+        assert_eq!(trace.notes(), notes, "{text}");
+    }
+}
+
+#[test]
+fn a_missing_or_misnamed_column_is_reported() {
+    let table = "submit,runtime,cards\n0,60,1\n";
+    assert!(read_table(table, "").unwrap().notes()[1].starts_with("warning: no column has the GPUs"));
+    let rows = [
+        (table, "gpus=card", "the table's columns are submit, runtime, cards"),
+        (table, "gpu=cards", "ROLE is one of submit, runtime,"),
+        (table, "cards", "write ROLE=NAME"),
+        (table, "submit=", "no column is called submit or start"),
+        ("; SWF\n", "gpus=cards", "leave --column out"),
+    ];
+    for (text, columns, expected) in rows {
+        let why = read_table(text, columns).unwrap_err();
+        assert!(why.contains(expected), "{columns}: {why}");
+    }
+}
+
+#[test]
+fn a_misspelt_lab_gets_a_warning() {
+    let lab = "[[lab]]\nname = \"vision\"\n";
+    let rows: [(&str, &str, &[&str]); 4] = [
+        (lab, "lab = \"Vision\"", &[]),
+        (lab, "", &[]),
+        (lab, "lab = \"visoin\"", &["belongs to visoin, but no [[lab]]", "in the arm alone: vision"]),
+        ("", "lab = \"visoin\"", &["visoin has machines but no jobs", "in the arm alone: vision"]),
+    ];
+    for (labs, owner, expected) in rows {
+        let description = CampusDescription::parse(&format!("{labs}[[machine]]\nname = \"a\"\n{owner}")).unwrap();
+        let jobs = trace::read("submit,runtime,lab\n0,60,vision\n", false).unwrap();
+        let warnings = description.lab_warnings(&description.campus(Some(jobs)).unwrap());
+        assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+        assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:?}");
     }
 }
 
@@ -72,6 +223,7 @@ fn the_example_is_what_it_says_and_follows_from_its_seed() {
     let description = CampusDescription::parse(EXAMPLE).unwrap();
     let campus = description.campus(None).unwrap();
     assert_eq!(campus, description.campus(None).unwrap());
+    assert_eq!(description.lab_warnings(&campus), Vec::<String>::new());
 
     let gpus: u64 = campus.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
     assert_eq!((campus.machines.len(), gpus), (12, 23));

@@ -11,13 +11,14 @@ use gpun_compat::text::saved;
 use gpun_study::{
     arms::{ARMS, ArmResult},
     campus::{CampusDescription, EXAMPLE},
-    json, svg, text, trace,
+    json, svg, text,
+    trace::{self, ReadOptions, Trace},
 };
 
 use crate::{
     catalog::examples,
     history::{Period, write_picture},
-    out::Out,
+    out::{Out, complain},
 };
 
 /// The largest file that is read, in MiB.
@@ -30,19 +31,23 @@ const MS_PER_DAY: f64 = 86_400_000.0;
 /// The controller's and the nodes' own code runs on virtual time, in three arms. `alone`: each lab on its own machines.
 /// `requeue`: all share, and a job that has to leave starts again. `gpunion`: all share, and jobs are saved.
 ///
-/// A trace is in the Standard Workload Format (SWF) or CSV, and has at most 1,000,000 jobs. The first line of a CSV
-/// trace names its columns: submit and runtime, and any of user, lab, gpus, cpus, memory, limit and interactive. Times
-/// are seconds, or written as sacct writes them. Numbered groups are distributed over the labs. Without a trace, a load
-/// is generated for each lab of the campus.
+/// A trace is the output of `sacct -P`, a CSV file, or in the Standard Workload Format (SWF), and has at most 1,000,000
+/// jobs. The first line of a table names its columns: submit or start, runtime or end, and any of user, lab, gpus,
+/// cpus, memory, nodes, limit, interactive and jobid. The names of sacct and of the public traces Helios, Acme,
+/// Tiresias and Alibaba 2023 are known too. Times are seconds, dates, or written as sacct writes them. Steps and jobs
+/// without a run time are skipped. Standard error says which columns were used and what was skipped.
+///
+/// Numbered groups are distributed over the labs. Without a trace, a load is generated for each lab of the campus.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun sim --svg month.svg", "a month of the example: twelve machines in five labs"),
     ("gpun sim --example > campus.toml", "a description that you can edit"),
     ("gpun sim --campus campus.toml jobs.csv", "your jobs on your machines"),
+    ("gpun sim --column gpus=cards --column lab=team jobs.csv", "a table with other names"),
     ("gpun sim --history", "this cluster's last 30 days on its own machines"),
 ]))]
 pub struct Options {
-    /// The jobs, as SWF or CSV; - for standard input
+    /// The jobs, from sacct -P or as CSV or SWF; - for standard input
     trace: Option<PathBuf>,
     /// The machines and labs [default: the example; with --history, this cluster]
     #[arg(long, value_name = "FILE")]
@@ -56,6 +61,9 @@ pub struct Options {
     /// Count the processors of an SWF trace as GPUs
     #[arg(long, requires = "trace")]
     swf_gpus: bool,
+    /// Read a role, such as gpus, from the table's column NAME, or from none if NAME is empty; may be repeated
+    #[arg(long, value_name = "ROLE=NAME", requires = "trace")]
+    column: Vec<String>,
     /// Run only this arm: alone, requeue or gpunion
     #[arg(long)]
     arm: Option<String>,
@@ -94,7 +102,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let mut jobs = None;
     if let Some(path) = &args.trace {
-        jobs = Some(parse_file(path, |text| trace::read(text, args.swf_gpus))?);
+        let options = ReadOptions { swf_gpus: args.swf_gpus, columns: &args.column };
+        let trace = parse_file(path, |text| Trace::read(text, options))?;
+        print_notes(&trace.notes());
+        jobs = Some(trace.jobs);
     }
     if args.history {
         let mut period = Period::new(args.start.as_deref(), None)?;
@@ -117,6 +128,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     apply_overrides(args, &mut description)?;
     let campus = description.campus(jobs).map_err(anyhow::Error::msg)?;
+    print_notes(&description.lab_warnings(&campus));
 
     let mut runs = Vec::new();
     for (name, arm) in arms {
@@ -130,6 +142,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let title = format!("Simulation: {} jobs on {} machines, {days:.1} days", campus.work.len(), campus.machines.len());
     print_results(args, &title, &runs, out)?;
     Ok(0)
+}
+
+/// Prints to standard error, because standard output may be JSON or a picture.
+fn print_notes(notes: &[String]) {
+    for note in notes {
+        complain(&format!("gpun sim: {note}"));
+    }
 }
 
 /// Applies `--days` and `--seed` to the description of the campus.

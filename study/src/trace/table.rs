@@ -1,0 +1,155 @@
+//! Reads a table of jobs whose first line names its columns: CSV, or the output of `sacct -P`.
+
+use gpun_core::MemoryMib;
+use gpun_sim::{campus::CampusJob, message::Ms};
+
+use super::{
+    ParsedRow, SkipReason, Trace, cells,
+    columns::{Columns, Role},
+};
+
+const MOMENT_ADVICE: &str = "seconds, or a moment such as 2026-01-31T09:00:00";
+const DURATION_ADVICE: &str = "seconds, or a time such as 1:30:00 or 90m";
+
+/// Reads a table. `first_line` decides the delimiter, and `choices` are those of [`Columns::find`].
+pub(super) fn read(text: &str, first_line: &str, choices: &[String]) -> Result<Trace, String> {
+    let delimiter =
+        [b',', b';', b'\t', b'|'].into_iter().find(|byte| first_line.as_bytes().contains(byte)).unwrap_or(b',');
+    // `sacct` quotes nothing, so a `|` or a line break in a job's name or command line breaks that job's row.
+    let is_sacct = delimiter == b'|' && !first_line.contains('"');
+    // Without `flexible`, a line with the wrong number of fields would be dropped below instead of being reported.
+    let reader = csv::ReaderBuilder::new()
+        .delimiter(delimiter)
+        .quoting(!is_sacct)
+        .has_headers(false)
+        .flexible(true)
+        .trim(csv::Trim::All)
+        .from_reader(text.as_bytes());
+    let mut records = reader.into_records().filter_map(Result::ok).filter(has_content);
+    let header = records.next().ok_or("it is empty")?;
+    let header_line = line_number(text, &header);
+    let columns = Columns::find(header, choices).map_err(|why| format!("line {header_line}: {why}"))?;
+
+    let mut trace = Trace { column_notes: column_notes(&columns, is_sacct), ..Trace::default() };
+    for record in records {
+        let row = if record.len() == columns.count() {
+            Row { columns: &columns, record: &record }.parse()
+        } else if is_sacct {
+            Ok(ParsedRow::Skipped(SkipReason::BrokenRow))
+        } else {
+            Err(format!("it has {} fields, and the first line has {}", record.len(), columns.count()))
+        };
+        trace.add(line_number(text, &record), row)?;
+    }
+    Ok(trace)
+}
+
+fn column_notes(columns: &Columns, is_sacct: bool) -> Vec<String> {
+    let mut notes = vec![format!("columns used: {}", columns.describe())];
+    if !columns.has(Role::Gpus) {
+        let advice = "name it with --column gpus=NAME, or add AllocTRES to sacct's format";
+        notes.push(format!("warning: no column has the GPUs, so no job uses one; {advice}"));
+    }
+    if is_sacct && !columns.has(Role::Id) {
+        notes.push("warning: without the column JobID, steps count as jobs; `sacct -X` leaves them out".to_owned());
+    }
+    notes
+}
+
+/// Returns true if a record is neither blank nor a comment.
+fn has_content(record: &csv::StringRecord) -> bool {
+    record.iter().any(|cell| !cell.is_empty()) && !record[0].starts_with('#')
+}
+
+/// Returns the number of the line of `text` on which a record begins.
+fn line_number(text: &str, record: &csv::StringRecord) -> u64 {
+    let Some(position) = record.position() else { return 0 };
+    // The reader's position is before the empty lines that it has skipped.
+    let skipped = text.bytes().skip(position.byte() as usize).take_while(|byte| *byte == b'\n').count();
+    position.line() + skipped as u64
+}
+
+struct Row<'a> {
+    columns: &'a Columns,
+    record: &'a csv::StringRecord,
+}
+
+impl Row<'_> {
+    fn parse(&self) -> Result<ParsedRow, String> {
+        if cells::is_step(self.cell(Role::Id)) {
+            return Ok(ParsedRow::Skipped(SkipReason::Step));
+        }
+        let runs = self.run_time()?;
+        if runs == 0 {
+            return Ok(ParsedRow::Skipped(SkipReason::NoRunTime));
+        }
+        let submitted = self.value(Role::Submit, MOMENT_ADVICE, cells::moment)?;
+        let gpus = self.value(Role::Gpus, "a whole number", cells::gpus)?.unwrap_or(0);
+        let cpus = self.cpus()?.unwrap_or(gpus).max(1);
+        let is_interactive = self.value(Role::Interactive, "yes or no", cells::yes_or_no)?.unwrap_or(false);
+        Ok(ParsedRow::Job(CampusJob {
+            submitted: submitted.ok_or_else(|| self.error(Role::Submit, MOMENT_ADVICE))?,
+            user: self.cell(Role::User).to_owned(),
+            lab: self.cell(Role::Lab).to_owned(),
+            cpus,
+            gpus,
+            memory: MemoryMib(self.memory_mib(cpus)? / u64::from(cpus)),
+            runs,
+            limit_s: self.limit_s()?,
+            save_takes: None,
+            patience: is_interactive.then_some(0),
+        }))
+    }
+
+    /// Returns how long the job ran, or 0 if the row does not say.
+    fn run_time(&self) -> Result<Ms, String> {
+        if self.columns.has(Role::Runtime) {
+            return Ok(self.value(Role::Runtime, DURATION_ADVICE, cells::duration)?.unwrap_or(0));
+        }
+        let Some(start) = self.value(Role::Start, MOMENT_ADVICE, cells::moment)? else { return Ok(0) };
+        let Some(end) = self.value(Role::End, MOMENT_ADVICE, cells::moment)? else { return Ok(0) };
+        Ok(end.saturating_sub(start))
+    }
+
+    /// Returns the job's CPUs. A part of one, which Kubernetes can give, counts as a whole one.
+    fn cpus(&self) -> Result<Option<u32>, String> {
+        let per_cpu = if self.columns.is_called(Role::Cpus, "cpu_milli") { 1000.0 } else { 1.0 };
+        let number = self.value(Role::Cpus, "a number", cells::number)?;
+        Ok(number.map(|number| (number / per_cpu).ceil() as u32))
+    }
+
+    fn memory_mib(&self, cpus: u32) -> Result<u64, String> {
+        let nodes = self.value(Role::Nodes, "a whole number", cells::count).ok().flatten().unwrap_or(1);
+        let mib = self.value(Role::Memory, "a size such as 16G", |cell| cells::memory_mib(cell, cpus, nodes))?;
+        Ok(mib.unwrap_or(0))
+    }
+
+    fn limit_s(&self) -> Result<Option<u64>, String> {
+        let Some(ms) = self.value(Role::Limit, DURATION_ADVICE, cells::duration)? else { return Ok(None) };
+        let unit_s = if self.columns.is_called(Role::Limit, "timelimitraw") { 60 } else { 1 };
+        Ok((ms > 0).then_some(ms.div_ceil(1000) * unit_s))
+    }
+
+    /// Returns the cell of a role. Of a list of resources, the CPUs and the memory get only their own entry.
+    fn cell(&self, role: Role) -> &str {
+        let cell = self.columns.cell(self.record, role);
+        match role {
+            Role::Cpus if cells::is_tres_list(cell) => cells::tres_value(cell, "cpu").unwrap_or_default(),
+            Role::Memory if cells::is_tres_list(cell) => cells::tres_value(cell, "mem").unwrap_or_default(),
+            _ => cell,
+        }
+    }
+
+    /// Parses the cell of a role. Returns `None` if it has no value, and an error with `advice` if it is invalid.
+    fn value<T>(&self, role: Role, advice: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>, String> {
+        let cell = self.cell(role);
+        if !cells::has_value(cell) {
+            return Ok(None);
+        }
+        parse(cell).map(Some).ok_or_else(|| self.error(role, advice))
+    }
+
+    fn error(&self, role: Role, advice: &str) -> String {
+        format!("{} is {:?}: write {advice}", role.name(), self.cell(role))
+    }
+}
