@@ -12,6 +12,8 @@ use crate::{catalog::examples, machine::links::install, out::Out};
 ///
 /// A link named gpun is among them. If other users cannot reach this program, it is copied to DIR first. A file in DIR
 /// that is not a link to gpun is left alone and reported.
+///
+/// On a machine that also has Slurm's package, links in /usr/local/bin switch its users to gpunion's commands.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun install-links /usr/local/bin", "put the commands on every user's PATH"),

@@ -40,12 +40,15 @@ pub(crate) fn write_programs(dir: &Path, host: &str, catalog: &Catalog) -> anyho
 }
 
 /// Writes a minimal `slurm.conf` for programs that look for Slurm's configuration. `SLURM_CONF` names it in jobs.
+///
+/// Slurm has no such `AuthType`, so its own commands fail with this file. Otherwise a job that calls them on a machine
+/// with both systems would act on the Slurm job that has its number.
 fn write_slurm_conf(dir: &Path, host: &str) -> anyhow::Result<()> {
     let path = dir.join("slurm.conf");
     let name = nodefile::cluster_name(dir).unwrap_or_else(|| "gpunion".to_owned());
     let text = format!(
         "# Written by `gpun up` for programs that look for this file. gpunion reads {} instead.\n\
-         ClusterName={name}\nSlurmctldHost={host}\n",
+         ClusterName={name}\nSlurmctldHost={host}\nAuthType=auth/gpunion\n",
         cluster::CONFIG_FILE
     );
     write_whole(&path, &text).with_context(|| format!("cannot write {}", path.display()))

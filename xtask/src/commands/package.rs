@@ -2,6 +2,8 @@
 //! with the same files for systems without dpkg.
 
 mod portability;
+#[cfg(test)]
+mod tests;
 mod toolchain;
 
 use std::fs;
@@ -26,11 +28,19 @@ pub struct Options {
 /// The folder in the package that holds all programs side by side.
 const PROGRAM_DIR: &str = "usr/lib/gpunion";
 
+/// The folder in the package for the files with Slurm's names, laid out like `/usr`. `packaging/slurm-names` links them
+/// into `/usr` unless Slurm is installed.
+const SLURM_NAMES_DIR: &str = "usr/lib/gpunion/slurm";
+
+const COMPLETIONS_DIR: &str = "share/bash-completion/completions";
+
 /// The files that are copied unchanged: the path in the clone, the path in the package, and the mode.
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
+    ("packaging/slurm-names", "usr/lib/gpunion/slurm-names", 0o755),
+    ("packaging/triggers", "DEBIAN/triggers", 0o644),
     ("packaging/postinst", "DEBIAN/postinst", 0o755),
     ("packaging/preinst", "DEBIAN/preinst", 0o755),
     ("packaging/prerm", "DEBIAN/prerm", 0o755),
@@ -66,11 +76,8 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     } else {
         install_native_programs(context, profile, &root)?
     };
-    for (from, to, mode) in FILES {
-        install_file(&context.root.join(from), &root.join(to), *mode)?;
-    }
-    let commands = install_manual_pages(context, &root)?;
-    install_commands(&root.join(PROGRAM_DIR).join("gpun"), &root, &commands)?;
+    let completion = context::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
+    install_other_files(&context.root, &root, &completion)?;
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
@@ -125,19 +132,44 @@ fn write_tarball(context: &Context, root: &Path, name: &str, tarball: &Path) -> 
     context::run(tar.arg("--directory").arg(context.root.join("packaging")).arg("install"))
 }
 
-/// Links each command to `gpun` in `usr/bin`, and adds its bash completion, which the built `gpun` prints.
-fn install_commands(gpun: &Path, root: &Path, commands: &[String]) -> Result<()> {
-    let completions = root.join("usr/share/bash-completion/completions");
-    fs::create_dir_all(&completions)?;
-    fs::write(completions.join("gpun"), context::read(Command::new(gpun).args(["completion", "bash"]))?)?;
+/// Puts everything but the programs and the control file into the package. `completion` is gpun's script for bash.
+fn install_other_files(clone: &Path, root: &Path, completion: &str) -> Result<()> {
+    for (from, to, mode) in FILES {
+        install_file(&clone.join(from), &root.join(to), *mode)?;
+    }
+    let slurm_names = install_manual_pages(clone, root)?;
+    link_commands(root, &slurm_names)?;
+    install_completions(root, &slurm_names, completion)
+}
+
+fn link_commands(root: &Path, slurm_names: &[String]) -> Result<()> {
     fs::create_dir_all(root.join("usr/bin"))?;
-    for command in commands {
-        symlink("../lib/gpunion/gpun", root.join("usr/bin").join(command))?;
-        if command != "gpun" {
-            symlink("gpun", completions.join(command))?;
-        }
+    symlink("../lib/gpunion/gpun", root.join("usr/bin/gpun"))?;
+    let bin = root.join(SLURM_NAMES_DIR).join("bin");
+    fs::create_dir_all(&bin)?;
+    for name in slurm_names {
+        symlink("../../gpun", bin.join(name))?;
     }
     Ok(())
+}
+
+/// Writes each command's part of the completion script into its own file. With the whole script, completing `gpun`
+/// would replace the completions of Slurm's own commands in that shell.
+fn install_completions(root: &Path, slurm_names: &[String], script: &str) -> Result<()> {
+    write_completion(&root.join("usr"), "gpun", script)?;
+    for name in slurm_names {
+        write_completion(&root.join(SLURM_NAMES_DIR), name, script)?;
+    }
+    Ok(())
+}
+
+fn write_completion(prefix: &Path, command: &str, script: &str) -> Result<()> {
+    // A command's part is one function and the `if` that registers it.
+    let start = script.find(&format!("_{command}() {{\n")).with_context(|| format!("{command} has no completion"))?;
+    let (part, _) = script[start..].split_once("\nfi").with_context(|| format!("{command}'s completion has no end"))?;
+    let folder = prefix.join(COMPLETIONS_DIR);
+    fs::create_dir_all(&folder)?;
+    Ok(fs::write(folder.join(command), format!("{part}\nfi\n"))?)
 }
 
 /// Copies a file and sets its mode. Missing folders are created.
@@ -148,26 +180,27 @@ fn install_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
     Ok(())
 }
 
-/// Copies the manual pages into the package. Returns the sorted names of the commands that have a page, which are
+/// Copies the manual pages into the package. Returns the sorted names of Slurm's commands that have a page, which are
 /// exactly the implemented ones.
-fn install_manual_pages(context: &Context, root: &Path) -> Result<Vec<String>> {
-    let mut commands = Vec::new();
+fn install_manual_pages(clone: &Path, root: &Path) -> Result<Vec<String>> {
+    let mut slurm_names = Vec::new();
     for section in ["man1", "man5", "man8"] {
-        let Ok(pages) = fs::read_dir(context.root.join("man").join(section)) else { continue };
+        let Ok(pages) = fs::read_dir(clone.join("man").join(section)) else { continue };
         for page in pages {
             let page = page?;
             let name = page.file_name().to_string_lossy().into_owned();
-            install_file(&page.path(), &root.join("usr/share/man").join(section).join(&name), 0o644)?;
-            // Pages such as gpun-up describe subcommands, which need no link.
+            let mut prefix = "usr";
             if let Some(command) = name.strip_suffix(".1")
-                && !command.starts_with("gpun-")
+                && !command.starts_with("gpun")
             {
-                commands.push(command.to_owned());
+                slurm_names.push(command.to_owned());
+                prefix = SLURM_NAMES_DIR;
             }
+            install_file(&page.path(), &root.join(prefix).join("share/man").join(section).join(&name), 0o644)?;
         }
     }
-    commands.sort();
-    Ok(commands)
+    slurm_names.sort();
+    Ok(slurm_names)
 }
 
 /// Writes `DEBIAN/control` from its template, and returns the package's file name.

@@ -77,7 +77,8 @@ fn wait_until_counting_on(n1: &Machine, machine: &Machine) -> Result<()> {
 fn check_tarball(n2: &Machine, packages: &Packages) -> Result<()> {
     n2.run("gpun leave; dpkg --purge gpunion > /dev/null; rm /var/tmp/gpunion.deb")?;
     n2.put(&packages.tarball, "/var/tmp/gpunion.tar")?;
-    n2.run("cd /var/tmp; tar -xf gpunion.tar; cd gpunion-*/; ./install; ./install; gpun doctor; ./install --remove")?;
+    n2.run("cd /var/tmp; tar -xf gpunion.tar; cd gpunion-*/; ./install; ./install; gpun doctor")?;
+    n2.run("sbatch --version | grep gpunion; cd /var/tmp/gpunion-*/; ./install --remove")?;
     n2.run("test ! -e /usr/lib/gpunion; test ! -L /usr/bin/sbatch")?;
     Ok(())
 }
