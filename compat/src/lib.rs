@@ -7,7 +7,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`submit`], [`step`] | `sbatch` and `salloc`; `srun`, `sattach` and `sbcast` |
-//! | [`squeue`], [`sinfo`], [`sacct`], [`sstat`], [`sdiag`] | commands that show jobs, nodes and statistics |
+//! | [`squeue`], [`sinfo`], [`sacct`], [`seff`], [`sstat`], [`sdiag`] | commands that show jobs, nodes and statistics |
 //! | [`scancel`], [`scontrol`], [`sacctmgr`] | commands that change jobs, nodes and accounts |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`rest`] | requests and answers of `slurmrestd` |
@@ -45,6 +45,7 @@ pub mod sacctmgr;
 pub mod scancel;
 pub mod scontrol;
 pub mod sdiag;
+pub mod seff;
 pub mod sinfo;
 pub mod slurmconf;
 pub mod sprio;

@@ -1,4 +1,4 @@
-//! Tests the output of `sacct`. The expected texts are those that Slurm 24.11 printed for similar jobs.
+//! Tests the output of `sacct` and `seff`. The texts of `sacct` are those that Slurm 24.11 printed for similar jobs.
 
 use gpun_compat::{
     format::{
@@ -10,13 +10,15 @@ use gpun_compat::{
         options::{self, List},
         report::{Listing, list},
     },
+    seff,
+    text::jobid,
 };
 use gpun_core::{
     JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
     history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason, Usage},
     run::Run,
-    spec::{GresRequest, JobSpec},
+    spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
 use crate::common::{format_context_at, job_view, option_context, words};
@@ -342,5 +344,52 @@ fn a_batch_step_that_never_ran_is_not_completed() {
         job.run.as_mut().unwrap().launched = launched;
         let lines = sacct("-n -P -o JobID,State", &[record]).unwrap();
         assert!(lines.ends_with(&format!("13.batch|{expected}\n")), "{state:?} {launched:?}: {lines}");
+    }
+}
+
+fn seff_report(id: &str, records: &[AttemptRecord]) -> Option<String> {
+    let shown = FormatContext { cluster: "campus", ..format_context_at(NOW_S) };
+    seff::report(&jobid::parse_one(id).unwrap(), records, &shown)
+}
+
+#[test]
+fn seff_compares_what_a_job_used_with_what_it_had() {
+    let mut record = job_with_step();
+    let job = record.view.job.make_mut();
+    job.ended = Some(at(101));
+    job.spec.make_mut().memory = MemoryRequest::PerCpu(MemoryMib(200));
+    record.steps[0].usage = Usage { max_rss_kib: 50 << 10, user_ms: 140_000, system_ms: 9_900, gpu: None };
+    let expected = "Job ID: 70658\nCluster: campus\nUser/Group: alice/alice\nState: COMPLETED (exit code 0)\nNodes: 1\n\
+        Cores per node: 2\nCPU Utilized: 00:02:30\nCPU Efficiency: 75.00% of 00:03:20 core-walltime\n\
+        Job Wall-clock time: 00:01:40\nMemory Utilized: 100.00 MB (estimated maximum)\n\
+        Memory Efficiency: 25.00% of 400.00 MB (200.00 MB/core)\n";
+    assert_eq!(seff_report("70658", &[record]).unwrap(), expected);
+}
+
+#[test]
+fn seff_finds_one_job_and_says_when_its_figures_are_incomplete() {
+    let mut task = ended_job(8, JobState::Failed, exit_code(3));
+    task.view.job.make_mut().array = Some(ArrayRole::Task { array: JobId(7), task: 1 });
+    let waiting = job_record(7, |job, _| job.array = Some(ArrayRole::Waiting { tasks: (2..=4).collect() }));
+    let mut moved = ended_job(9, JobState::Cancelled, exit_signal(15));
+    moved.view.job.make_mut().run.as_mut().unwrap().resumed_s = Some(3600);
+    let mut running = running_job();
+    running.view.job.make_mut().spec.make_mut().memory = MemoryRequest::PerNode(MemoryMib(200));
+    let records = [task, waiting, moved, running, job_with_step()];
+    let rows: [(&str, &[&str]); 7] = [
+        ("7_1", &["Job ID: 8\nArray Job ID: 7_1\n", "State: FAILED (exit code 3)\nCores: 1\n"]),
+        ("8", &["Array Job ID: 7_1\n"]),
+        ("7_3", &["Array Job ID: 7_3\n", "State: PENDING\nCores: 1\nEfficiency not available for jobs in the PENDING"]),
+        ("7", &["Array Job ID: 7_[2-4]\n"]),
+        ("9", &["State: CANCELLED (exit code 0)\n", "The 01:00:00 before it are not counted.\n"]),
+        ("70657", &["State: RUNNING\nNodes: 2\nCores per node: 1\n", "(200.00 MB/node)\nWARNING: Efficiency"]),
+        ("70658", &["Memory Utilized: 8.00 MB\n"]),
+    ];
+    for (id, parts) in rows {
+        let report = seff_report(id, &records).unwrap();
+        assert!(parts.iter().all(|part| report.contains(part)), "{id}: {report}");
+    }
+    for unknown in ["7_5", "6"] {
+        assert_eq!(seff_report(unknown, &records), None);
     }
 }

@@ -208,6 +208,13 @@ fn steps_end_in_slurms_states() {
     let kib: u64 = max_rss.trim_end().strip_suffix('K').unwrap().parse().unwrap();
     let unconverted = run_line(&cluster, &format!("sacct -nP -j {job}.2 -o MaxRSS --noconvert")).out;
     assert_eq!(unconverted, format!("{}\n", kib * 1024));
+
+    // seff finds the same records.
+    let report = run_line(&cluster, &format!("seff {job}")).out;
+    assert!(report.starts_with(&format!("Job ID: {job}\n")) && report.contains("Memory Efficiency: "), "{report}");
+    assert!(!report.contains("Memory Utilized: 0.00 MB"), "{report}");
+    assert!(run_line(&cluster, &format!("seff {late}")).out.contains("State: PENDING\n"));
+    assert_eq!(cluster.run(ALICE, "seff", &["999999"]).err, "Job not found.\n");
 }
 
 /// Returns the id in the form `ARRAY_TASK` of the array task that has this job id.

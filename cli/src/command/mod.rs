@@ -33,6 +33,7 @@ pub mod sbcast;
 pub mod scancel;
 pub mod scontrol;
 pub mod sdiag;
+mod seff;
 mod session;
 mod sim;
 pub mod sinfo;
@@ -67,7 +68,7 @@ use crate::{
 pub use crate::former::command::*;
 
 /// Slurm's commands. Each name may be a link to this program.
-const SLURM: [SlurmCommand; 16] = [
+const SLURM: [SlurmCommand; 17] = [
     SlurmCommand { name: "sbatch", flags: || compat::submit::sbatch::COMMAND.flags(), run: sbatch::run },
     SlurmCommand { name: "squeue", flags: || compat::squeue::options::COMMAND.flags(), run: squeue::run },
     SlurmCommand { name: "sinfo", flags: || compat::sinfo::options::COMMAND.flags(), run: sinfo::run },
@@ -84,6 +85,7 @@ const SLURM: [SlurmCommand; 16] = [
     SlurmCommand { name: "sstat", flags: || compat::sstat::options::COMMAND.flags(), run: sstat::run },
     SlurmCommand { name: "sdiag", flags: || compat::sdiag::options::COMMAND.flags(), run: sdiag::run },
     SlurmCommand { name: "sreport", flags: || compat::sreport::options::COMMAND.flags(), run: sreport::run },
+    SlurmCommand { name: "seff", flags: || compat::seff::COMMAND.flags(), run: seff::run },
 ];
 
 /// The names of Slurm's commands.

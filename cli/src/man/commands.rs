@@ -308,6 +308,22 @@ pub const COMMANDS: &[CommandProse] = &[
         see_also: &["sinfo(1)", "squeue(1)", "gpunion.toml(5)"],
     },
     CommandProse {
+        name: "seff",
+        about: "show how much of its CPUs and memory a job has used",
+        synopsis: &["seff JOB"],
+        description: "Compares the CPU time and the memory that a job has used with what it was given, so that the \
+            next one can ask for the right amounts. JOB is a number, or a task of an array such as `17_3`.\n\n\
+            The memory is the peak of the largest process. For a step with several tasks it is multiplied by their \
+            number, and called an estimated maximum. A script that runs several processes at once needs more than is \
+            shown. The figures are complete only when the job has ended, and are those of its last attempt: for a job \
+            that continued from a checkpoint, a last line says how long it had run before.",
+        variables: &[GPUN_DIR],
+        files: &[SOCKET],
+        status: &[("0", "done"), ("1", "there is no such job, or the controller did not answer")],
+        examples: &[("seff 17", "what job 17 has used")],
+        see_also: &["sacct(1)", "sstat(1)"],
+    },
+    CommandProse {
         name: "sprio",
         about: "show the factors of the priorities of waiting jobs",
         synopsis: &["sprio [OPTIONS]"],
@@ -451,6 +467,8 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
     ("SLURM_SUBMIT_DIR", "the folder from which the job was submitted"),
     ("SLURM_SUBMIT_HOST", "the machine from which the job was submitted"),
     ("SLURM_TASKS_PER_NODE", "tasks on each node, such as `2(x3),1`"),
+    ("SLURM_TMPDIR", "the job's folder on the node's local disk, if `scratch` in gpund.toml(5) is set; it moves with \
+        the job, and is removed at its end"),
     ("SLURM_TRES_BIND", "`--tres-bind` or `--gpu-bind`, if given"),
     ("TMPDIR", "the submitter's value, or /tmp if there is none; the folder is created if it is missing. `HOME`, \
         `USER` and `LOGNAME` are the submitter's too"),

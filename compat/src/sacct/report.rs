@@ -341,7 +341,7 @@ fn with_steps(job: SacctLine<'_>) -> Vec<SacctLine<'_>> {
 
 /// Returns whether a selector of `--jobs` names this job, whatever step it names. `waiting_task` picks one of the
 /// tasks that share the record of a waiting array.
-fn selects_job(selector: &Selector, job: &Job, waiting_task: Option<u32>) -> bool {
+pub(crate) fn selects_job(selector: &Selector, job: &Job, waiting_task: Option<u32>) -> bool {
     let task = waiting_task.or(job.array_task());
     let ids = [Some(job.id), job.array_id(), job.het.map(|het| het.leader)];
     ids.contains(&Some(JobId(selector.job)))

@@ -149,6 +149,9 @@ fn run_command(options: &mut Options, words: &[String], out: &mut Out) -> u8 {
         ("wait_job", _) => fail(&message::too_many("wait_job")),
         ("errnumstr", [number]) => print_error_text(number, out),
         ("completing", []) => show::completing(out),
+        ("listpids", _) => fail(
+            "scontrol: error: `scontrol listpids` is not supported yet; `sstat -a -i -j JOB` lists a job's processes",
+        ),
         (other, words) if let Some(text) = admin::answer(other, words, is_root()) => fail(&text),
         (other, _) => fail(&format!("scontrol: error: `scontrol {other}` is not supported yet")),
     }

@@ -1,0 +1,166 @@
+//! `seff`: its command line, and its report of how much of its CPUs and memory a job has used.
+//!
+//! The lines are those that sites' manuals show. The figures are those of `sacct`, for the job's last attempt.
+
+use gpun_core::{
+    JobId,
+    history::AttemptRecord,
+    job::{ArrayRole, JobState},
+};
+
+use crate::{
+    format::{FormatContext, job::JobRow},
+    names::job_state,
+    option::{
+        Command, Context, OptionError, Row, Show, Source,
+        rows::{common, define_row},
+    },
+    sacct::report::{LinePart, SacctLine, selects_job},
+    text::{jobid::Selector, time},
+};
+
+/// The parsed command line of `seff`.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// A text such as the help, to print instead of the report.
+    pub show: Option<Show>,
+    pub operands: Vec<String>,
+}
+
+define_row!(Options, &[]);
+
+/// How `seff` reads its command line.
+pub const COMMAND: Command<Options> =
+    Command { program: "seff", rows: ROWS, bad_option_status: 1, options_first: false };
+
+static ROWS: &[Row<Options>] = &[common!(help, Some('h'), show), common!(usage, None, show), common!(version, show)];
+
+/// Parses the command line.
+pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionError> {
+    let parsed = COMMAND.split(args)?;
+    let mut options = Options::default();
+    COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
+    options.operands = parsed.operands;
+    Ok(options)
+}
+
+/// Returns the report on the job that `selector` names, or `None` if it is not among `records`.
+pub fn report(selector: &Selector, records: &[AttemptRecord], shown: &FormatContext<'_>) -> Option<String> {
+    let job = find_job(selector, records)?;
+    let mut lines = describe(&job, shown);
+    let state = job.record.view.job.state;
+    if state == JobState::Pending {
+        lines.push("Efficiency not available for jobs in the PENDING state.".to_owned());
+    } else {
+        lines.extend(cpu_lines(&job, shown));
+        lines.extend(memory_lines(&job, shown));
+        lines.extend(warnings(&job));
+    }
+    Some(lines.join("\n") + "\n")
+}
+
+/// Finds one job. The id of an array selects all its tasks, of which the one with that id of its own is meant.
+fn find_job<'a>(selector: &Selector, records: &'a [AttemptRecord]) -> Option<SacctLine<'a>> {
+    let wanted_task = selector.tasks.as_ref().and_then(|tasks| tasks.iter().next());
+    let mut found = None;
+    for record in records {
+        let job = &record.view.job;
+        let task = match &job.array {
+            Some(ArrayRole::Waiting { tasks }) => wanted_task.filter(|task| tasks.contains(*task)),
+            _ => None,
+        };
+        if selects_job(selector, job, task) && (found.is_none() || job.id == JobId(selector.job)) {
+            let row = JobRow { view: &record.view, task };
+            let part = LinePart::Job;
+            found = Some(SacctLine { record, row, asked: row, part, unit: None, cut: None, expand_patterns: false });
+        }
+    }
+    found
+}
+
+fn describe(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Vec<String> {
+    let job = &line.record.view.job;
+    let mut lines = vec![format!("Job ID: {}", job.id)];
+    if job.array.is_some() {
+        lines.push(format!("Array Job ID: {}", line.id(shown)));
+    }
+    lines.push(format!("Cluster: {}", shown.cluster));
+    lines.push(format!("User/Group: {}/{}", job.owner.user, job.owner.group));
+    let state = job_state::base(job.state).long;
+    if job.state.is_final() {
+        lines.push(format!("State: {state} (exit code {})", line.exit().code));
+    } else {
+        lines.push(format!("State: {state}"));
+    }
+    let cpus = line.row.cpu_count();
+    if cpus == 1 {
+        lines.push("Cores: 1".to_owned());
+    } else {
+        let nodes = u64::from(line.row.node_count().max(1));
+        lines.push(format!("Nodes: {nodes}"));
+        lines.push(format!("Cores per node: {}", cpus / nodes));
+    }
+    lines
+}
+
+fn cpu_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 3] {
+    let usage = job.usage();
+    let used_s = usage.user_ms.saturating_add(usage.system_ms).saturating_add(500) / 1000;
+    let elapsed_s = job.elapsed_s(shown);
+    let allocated_s = elapsed_s.saturating_mul(job.cpus());
+    [
+        format!("CPU Utilized: {}", time::long(used_s)),
+        format!("CPU Efficiency: {} of {} core-walltime", percent(used_s, allocated_s), time::long(allocated_s)),
+        format!("Job Wall-clock time: {}", time::long(elapsed_s)),
+    ]
+}
+
+fn memory_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 2] {
+    // Only a step's largest task is measured, so all its tasks are taken to be that large.
+    let mut used_kib = job.usage().max_rss_kib;
+    let mut remark = "";
+    for step in &job.record.steps {
+        let step_kib = step.usage.max_rss_kib.saturating_mul(step.tasks.into());
+        if step_kib > used_kib {
+            used_kib = step_kib;
+            remark = " (estimated maximum)";
+        }
+    }
+    let allocated_kib = job.row.tres(shown).memory_mib.saturating_mul(1024);
+    let share = match job.row.min_memory(shown) {
+        ("CPU", _) => format!("{}/core", size(allocated_kib / job.row.cpu_count().max(1))),
+        _ => format!("{}/node", size(allocated_kib / u64::from(job.row.node_count().max(1)))),
+    };
+    [
+        format!("Memory Utilized: {}{remark}", size(used_kib)),
+        format!("Memory Efficiency: {} of {} ({share})", percent(used_kib, allocated_kib), size(allocated_kib)),
+    ]
+}
+
+fn warnings(line: &SacctLine<'_>) -> Vec<String> {
+    let job = &line.record.view.job;
+    let mut warnings = Vec::new();
+    if !job.state.is_final() {
+        let state = job_state::base(job.state).long;
+        warnings.push(format!("WARNING: Efficiency statistics may be misleading for {state} jobs."));
+    }
+    if let Some(earlier_s) = job.run.as_ref().and_then(|run| run.resumed_s) {
+        let earlier = time::long(earlier_s);
+        warnings
+            .push(format!("WARNING: The job continued from a checkpoint. The {earlier} before it are not counted."));
+    }
+    warnings
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    let percent = if whole == 0 { 0.0 } else { 100.0 * part as f64 / whole as f64 };
+    format!("{percent:.2}%")
+}
+
+/// Formats a size with the largest unit that it reaches. The units are powers of 1024.
+fn size(kib: u64) -> String {
+    let Some(bits) = kib.checked_ilog2() else { return "0.00 MB".to_owned() };
+    let power = (bits / 10).min(3);
+    let unit = ["KB", "MB", "GB", "TB"][power as usize];
+    format!("{:.2} {unit}", kib as f64 / 1024_u64.pow(power) as f64)
+}
