@@ -71,11 +71,10 @@ fn settings_of_the_cluster_are_carried_or_their_difference_is_named() {
         ("RequeueExit=99 RequeueExitHold=1-9,18", "requeue_exit = \"99\"\nrequeue_exit_hold = \"1-9,18\"\n", &[]),
         ("RequeueExit=256", "[cluster]\n#", &["slurm.conf:1: RequeueExit=256: it has to be exit codes"]),
         ("JobRequeue=0 JobFileAppend=1", "requeue = false\nappend_output = true\n", &[]),
-        (
-            "AccountingStorageEnforce=safe",
-            "enforce = [\"associations\", \"limits\"]",
-            &["slurm.conf:1: AccountingStorageEnforce=safe: limits on"],
-        ),
+        ("AccountingStorageEnforce=safe", "\"limits\", \"safe\"]\n\n[priority]\nbilling = \"cpu=1\"\n", &[]),
+        ("PriorityWeightTRES=CPU=-5,Mem=.03", "weight_tres = \"CPU=-5,Mem=.03\"\n", &[]),
+        ("PriorityFlags=MAX_TRES", "[priority]\nflags = ", &[]),
+        ("PriorityUsageResetPeriod=NONE", "\"\n\n[[partition]]", &[]),
         ("AccountingStorageEnforce=QOS,2", "enforce = [\"associations\", \"limits\", \"qos\"]", &[]),
         ("AccountingStorageEnforce=none", "enforce = []", &[]),
         (

@@ -85,6 +85,7 @@ impl Command {
             Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
                 change.max_cpus_per_node.is_some()
             }
+            Self::Act { act: Act::Account(changes), .. } => changes.iter().any(Change::resets_usage),
             _ => false,
         };
         if needs_sites { Err(Refusal::Upgrading) } else { Ok(()) }
@@ -237,6 +238,8 @@ fn uses_site_settings(settings: &Settings) -> bool {
         || settings.job_submit.is_some()
         || !settings.cpu_unit.is_thread()
         || !settings.switches.is_empty()
+        || settings.enforce.safe
+        || settings.priority.as_ref().is_some_and(|weights| weights.has_site_fields())
 }
 
 /// Returns whether a partition uses a field that came with [`version::SHARES`].

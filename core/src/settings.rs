@@ -175,10 +175,10 @@ pub enum PartitionCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum StayDown {
-    /// Those that an operator has set down.
+    /// A node stays down if an operator has set it down.
     #[n(0)]
     Marked,
-    /// Also those that were given up for their silence.
+    /// A node that was given up for its silence stays down too.
     #[n(1)]
     All,
 }
@@ -247,6 +247,9 @@ pub struct Enforce {
     /// Whether a job's quality of service must be one that its association has.
     #[cbor(n(2), default)]
     pub qos: bool,
+    /// Whether a job starts only if its budgets last until its time limit. It is then never stopped for them.
+    #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
+    pub safe: bool,
 }
 
 impl Enforce {

@@ -109,7 +109,8 @@ pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 /// Adds what a Slurm site brings along. The settings can hide data, refuse jobs beyond their partitions' limits, keep
 /// nodes down, and name defaults for steps, a filter for submissions and switches. Nodes describe their cores and
 /// sockets. Jobs may get whole ones, and an exact step gets CPUs that share cores. A partition may limit its CPUs on a
-/// node.
+/// node. Budgets count what runs use, hold jobs back and stop them, and usage can be reset. Limits count what a
+/// placement allocates, with billing weights, and a running job cannot shrink below a minimum.
 pub const SITES: u16 = 26;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -401,7 +401,7 @@ fn entries() -> Vec<Entry> {
     };
     let licensed = Settings {
         licenses: vec![License { name: "matlab".into(), total: 4 }],
-        enforce: Enforce { associations: true, limits: true, qos: true },
+        enforce: Enforce { associations: true, limits: true, qos: true, safe: false },
         ..settings.clone()
     };
     let keep = Settings {

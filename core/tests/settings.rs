@@ -201,24 +201,26 @@ fn an_explanation_names_no_private_job() {
     assert_eq!(named, [(Vec::new(), 0), (vec![other], 2), (vec![other], 2), (vec![other], 2)]);
 }
 
+/// Returns for each user the accounts, the users of the associations, and the number of users that are left.
+fn names_in_book(private: PrivateData) -> [String; 4] {
+    let world = world_with_private(&[private]);
+    for_each_user(&world, |viewer, _| {
+        let mut view = world.state.book().view("c");
+        viewer.redact_book(&mut view);
+        let accounts: Vec<&str> = view.accounts.iter().map(|account| account.name.as_str()).collect();
+        let users: Vec<&str> = view.associations.iter().filter_map(|row| row.user.as_deref()).collect();
+        format!("{}; {}; {}", accounts.join(" "), users.join(" "), view.users.len())
+    })
+}
+
 #[test]
 fn private_accounts_and_users_leave_the_book() {
-    let names = |kind| {
-        let world = world_with_private(&[kind]);
-        for_each_user(&world, |viewer, _| {
-            let mut view = world.state.book().view("c");
-            viewer.redact_book(&mut view);
-            let accounts: Vec<&str> = view.accounts.iter().map(|account| account.name.as_str()).collect();
-            let users: Vec<&str> = view.associations.iter().filter_map(|row| row.user.as_deref()).collect();
-            format!("{}; {}; {}", accounts.join(" "), users.join(" "), view.users.len())
-        })
-    };
     let all = "chem lab root; root u1001 u1002 u1003; 4";
     let chem = "chem root; root u1002 u1003; 4";
-    assert_eq!(names(PrivateData::Jobs), [all; 4]);
-    assert_eq!(names(PrivateData::Accounts), ["lab root; root u1001; 4", chem, chem, all]);
+    assert_eq!(names_in_book(PrivateData::Jobs), [all; 4]);
+    assert_eq!(names_in_book(PrivateData::Accounts), ["lab root; root u1001; 4", chem, chem, all]);
     assert_eq!(
-        names(PrivateData::Users),
+        names_in_book(PrivateData::Users),
         ["chem lab root; u1001; 1", "chem lab root; u1002; 1", "chem lab root; u1002 u1003; 4", all]
     );
 }

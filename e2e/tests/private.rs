@@ -83,8 +83,8 @@ fn a_user_sees_nothing_of_another_users_jobs() {
         assert_eq!(shows, [true, false], "{path}");
     }
 
-    let page = |path: &str| request(&format!("GET http://127.0.0.1:{metrics}/{path}"), &[], None).text;
-    let all = page("metrics");
+    let all = request(&format!("GET http://127.0.0.1:{metrics}/metrics"), &[], None).text;
     assert!(all.contains("slurm_jobs_running 1") && !all.contains("slurm_partition"), "{all}");
-    assert_eq!(page("metrics/jobs-users-accts"), "");
+    let by_user = request(&format!("GET http://127.0.0.1:{metrics}/metrics/jobs-users-accts"), &[], None);
+    assert!(by_user.status == 200 && !by_user.text.contains(bob), "{by_user:?}");
 }

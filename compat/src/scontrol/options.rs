@@ -133,6 +133,7 @@ pub const KEYWORDS: &[Abbreviable] = &[
 pub const ENTITIES: &[Abbreviable] = &[
     ("aliases", 2),
     ("assoc_mgr", 2),
+    ("cache", 3),
     ("bbstat", 2),
     ("burstbuffer", 2),
     ("config", 1),

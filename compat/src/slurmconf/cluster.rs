@@ -32,7 +32,7 @@ pub(super) fn table(key: &str) -> &'static str {
         "program" | "domain" => "mail",
         "exclusive" | "max_mem_per_node" => "partition",
         "by" | "mode" | "exempt_time" => "preempt",
-        "favor_small" | "half_life" | "max_age" | "billing" => "priority",
+        "favor_small" | "half_life" | "max_age" | "billing" | "flags" | "usage_reset" => "priority",
         _ if key.starts_with("weight_") => "priority",
         _ => "cluster",
     }
@@ -169,18 +169,21 @@ fn drop_inactive(settings: &mut SettingsByKey<'_>, notes: &mut Vec<ImportNote>) 
     });
 }
 
-/// If the site sets any priority weight, writes Slurm's defaults for the other weights and for billing, so that
-/// gpunion's defaults do not change the order of its queue.
+/// If the site sets any priority weight, writes Slurm's defaults for the other weights, so that gpunion's defaults do
+/// not change the order of its queue. Slurm's default for billing is written then too, and where limits count it.
 fn add_default_weights(keys: &mut Vec<(&'static str, Value)>) {
-    if !keys.iter().any(|(key, _)| key.starts_with("weight_")) {
-        return;
-    }
+    let has_weights = keys.iter().any(|(key, _)| key.starts_with("weight_"));
     for weight in WEIGHTS {
-        if keys.iter().all(|(key, _)| *key != weight) {
+        if has_weights && keys.iter().all(|(key, _)| *key != weight) {
             keys.push((weight, Value::Count(0)));
         }
     }
-    keys.push(("billing", Value::Text("cpu=1".to_owned())));
+    let has_limits = keys.iter().any(|(key, value)| {
+        *key == "enforce" && matches!(value, Value::List(rules) if rules.iter().any(|rule| rule == "limits"))
+    });
+    if has_weights || has_limits {
+        keys.push(("billing", Value::Text("cpu=1".to_owned())));
+    }
 }
 
 /// Returns whether a setting makes Slurm accept tokens. Only then do portals rely on the rights of `SlurmUser`.
@@ -221,9 +224,11 @@ fn convert_value(
         "weight_lent" if setting.says(&["priority/multifactor"]) => None,
         "weight_lent" => return Err("it has to be priority/multifactor or priority/basic".to_owned()),
         "weight_tres" => {
-            weights::parse(setting.value).map_err(|error| error.to_string())?;
+            weights::parse_exact(setting.value).map_err(|error| error.to_string())?;
             unchanged
         }
+        "flags" => weights::import_flags(setting.value, differences)?.map(Value::Text),
+        "usage_reset" => weights::import_reset_period(setting.value, differences)?.map(Value::Text),
         "exempt_time" if setting.says(&["-1"]) => None,
         "half_life" | "max_age" | "exempt_time" => {
             Limit::parse(setting.value).ok().and_then(Limit::seconds).ok_or("it has to be a time, such as 7-0")?;
@@ -358,7 +363,6 @@ fn counts_memory(setting: &Setting<'_>, differences: &mut Vec<&str>) -> bool {
 
 /// Converts `AccountingStorageEnforce`, and adds the words that its words imply.
 fn convert_enforce(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Result<Value, String> {
-    const SAFE: &str = "limits on minutes used (GrpTRESMins) are not enforced";
     const WCKEYS: &str = "a job needs no workload key";
     let mut enforced = Vec::new();
     for word in setting.list() {
@@ -367,9 +371,9 @@ fn convert_enforce(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Result
             "associations" | "1" => (&["associations"], &[]),
             "limits" | "2" => (&["associations", "limits"], &[]),
             "qos" => (&["associations", "qos"], &[]),
-            "safe" => (&["associations", "limits"], &[SAFE]),
+            "safe" => (&["associations", "limits", "safe"], &[]),
             "wckeys" => (&["associations"], &[WCKEYS]),
-            "all" => (&["associations", "limits", "qos"], &[SAFE, WCKEYS]),
+            "all" => (&["associations", "limits", "qos", "safe"], &[WCKEYS]),
             "nojobs" | "nosteps" => (&[], &["all jobs and steps are recorded"]),
             _ => return Err(format!("`{word}` is not one of associations, limits, qos, safe, wckeys, all, none")),
         };

@@ -24,8 +24,8 @@ const FILES_MAX: usize = 1024;
 
 /// Keys of gres.conf that have no equivalent, each with what gpunion does instead.
 const NOT_CARRIED: &[(&str, &str)] = &[
-    ("Cores", "devices are not tied to cores"),
-    ("CPUs", "devices are not tied to cores"),
+    ("Cores", "devices are not tied to these cores; a job gets CPUs near its GPUs, as the machine reports them"),
+    ("CPUs", "devices are not tied to these cores; a job gets CPUs near its GPUs, as the machine reports them"),
     ("Flags", "there are no flags; a job gets the variables of its GPUs' maker"),
     ("Links", "the node asks the driver which GPUs are linked"),
     ("MultipleFiles", "a resource has one device file; the node finds MIG instances by itself"),

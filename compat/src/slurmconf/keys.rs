@@ -31,7 +31,7 @@ pub(super) const PER_CPU_LIMIT: &str =
 /// The target of `TopologyPlugin`: the `[[switch]]` tables, which are made from topology.conf.
 pub(super) const SWITCHES: &str = "switch";
 const NO_HEALTH_CHECK: &str = "it is not run; let cron run it, and drain the node with scontrol";
-const MORE_CONTROLLERS: &str = "`gpun controller add` adds controllers, on the same machine";
+const MORE_CONTROLLERS: &str = "`gpun controller add` adds controllers; `gpun invite` admits a machine for one";
 const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
 const MESSAGES: &str = "messages need no such tuning";
@@ -91,7 +91,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("DefMemPerGPU", Key("def_mem_per_gpu")),
     ("DefMemPerNode", Key("def_mem_per_node")),
     ("DependencyParameters", NotCarried("--kill-on-invalid-dep says it for one job")),
-    ("DisableRootJobs", NotCarried("root may submit")),
+    ("DisableRootJobs", NotCarried("set disable_root_jobs in each partition")),
     ("EioTimeout", NotNeeded(MESSAGES)),
     ("EnforcePartLimits", Key("enforce_partition_limits")),
     ("Epilog", NotCarried("set epilog in each node's gpund.toml, where it takes one program")),
@@ -143,7 +143,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("MailDomain", Key("domain")),
     ("MailProg", Key("program")),
     ("MaxArraySize", Key("max_array_size")),
-    ("MaxBatchRequeue", NotNeeded("a job is given up after three launches that fail by a fault of its nodes")),
+    ("MaxBatchRequeue", NotNeeded("a job is held after three runs that are lost by a fault of its nodes")),
     ("MaxDBDMsgs", NotNeeded(OWN_ACCOUNTING)),
     ("MaxJobCount", Key("max_job_count")),
     ("MaxJobId", NotNeeded("numbers go up to 67,043,328")),
@@ -164,7 +164,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("NodeFeaturesPlugins", NotCarried("features are fixed")),
     ("OverTimeLimit", NotCarried("a job is ended at its time limit")),
     ("PluginDir", NotNeeded("there are no plugins")),
-    ("PlugStackConfig", NotCarried("SPANK plugins are not run")),
+    ("PlugStackConfig", NotCarried("SPANK plugins are not run; the options of Pyxis are built in")),
     ("PreemptExemptTime", Key("exempt_time")),
     ("PreemptMode", Key("mode")),
     ("PreemptParameters", NotCarried("jobs that lose no work give way first, then the youngest")),
@@ -174,13 +174,13 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("PriorityCalcPeriod", NotNeeded("priorities are computed for every plan")),
     ("PriorityDecayHalfLife", Key("half_life")),
     ("PriorityFavorSmall", Key("favor_small")),
-    ("PriorityFlags", NotCarried("shares are always ranked by the fair tree, and every factor is normalised")),
+    ("PriorityFlags", Key("flags")),
     ("PriorityMaxAge", Key("max_age")),
     ("PriorityParameters", NotCarried(NO_SITE_FACTOR)),
     ("PrioritySiteFactorParameters", NotCarried(NO_SITE_FACTOR)),
     ("PrioritySiteFactorPlugin", NotCarried(NO_SITE_FACTOR)),
     ("PriorityType", Key("weight_lent")),
-    ("PriorityUsageResetPeriod", NotCarried("usage only decays: set half_life in [priority]")),
+    ("PriorityUsageResetPeriod", Key("usage_reset")),
     ("PriorityWeightAge", Key("weight_age")),
     ("PriorityWeightAssoc", Key("weight_association")),
     ("PriorityWeightFairshare", Key("weight_fairshare")),
@@ -198,7 +198,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("PropagatePrioProcess", NotCarried("scheduling priority is not passed on")),
     ("PropagateResourceLimits", NotNeeded("soft limits of the submission are passed on")),
     ("PropagateResourceLimitsExcept", NotCarried("all soft limits are passed on; --propagate says otherwise")),
-    ("RebootProgram", NotCarried(NO_POWER_SAVING)),
+    ("RebootProgram", NotCarried("there is no `scontrol reboot`: drain the node, and reboot it yourself")),
     ("ReconfigFlags", NotNeeded("a restart reads the file again")),
     ("RequeueExit", Key("requeue_exit")),
     ("RequeueExitHold", Key("requeue_exit_hold")),
@@ -295,7 +295,6 @@ const USUAL: &[(&str, &[&str])] = &[
     ("MaxMemPerCPU", &["0", "UNLIMITED"]),
     ("OverSubscribe", &["NO"]),
     ("OverTimeLimit", &["0", "NONE"]),
-    ("PriorityUsageResetPeriod", &["NONE"]),
     ("SchedulerType", &["sched/backfill"]),
     ("Shared", &["NO"]),
     ("State", &["UNKNOWN", "IDLE"]),

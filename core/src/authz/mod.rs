@@ -131,6 +131,7 @@ pub fn decide_accounting(state: &State, book: &Book, who: &Identity, change: &Ch
 fn user_may_change(book: &Book, uid: u32, change: &Change) -> bool {
     match change {
         Change::Found | Change::AddQos { .. } | Change::ChangeQos { .. } | Change::RemoveQos { .. } => false,
+        Change::ResetAssociationUsage { .. } | Change::ResetQosUsage { .. } => false,
         Change::AddAccount { parent, .. } => parent.as_ref().is_some_and(|parent| book.coordinates(uid, parent)),
         Change::AddUser { .. } => book.user_of(uid).is_some_and(|user| !user.coordinates.is_empty()),
         Change::AddAssociation { place }

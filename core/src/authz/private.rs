@@ -7,7 +7,7 @@
 use super::{Caller, is_operator};
 use crate::{
     JobId, Shared, State,
-    accounting::{AdminLevel, Association, ROOT, User, book::BookView},
+    accounting::{AdminLevel, Association, ROOT, UsageGroup, User, book::BookView},
     job::Job,
     reservation::Reservation,
     settings::PrivateData,
@@ -79,7 +79,7 @@ impl<'a> Viewer<'a> {
     }
 
     /// Returns whether the viewer may see what a user has used in an account. `None` means the account as a whole.
-    pub fn sees_usage(&self, account: &str, user: Option<&str>) -> bool {
+    fn sees_usage(&self, account: &str, user: Option<&str>) -> bool {
         if !self.is_barred_from(PrivateData::Usage) {
             return self.sees_association(account, user);
         }
@@ -128,6 +128,7 @@ impl<'a> Viewer<'a> {
         view.associations.retain(|row| self.sees_association(&row.account, row.user.as_deref()));
         let book = self.state.book();
         view.active.retain(|(id, _)| book.association(*id).is_some_and(|row| self.sees_jobs_of(row)));
+        view.usage.retain(|report| self.sees_usage_of(&report.group));
         if !self.is_barred_from(PrivateData::Users) && !self.is_barred_from(PrivateData::Accounts) {
             return;
         }
@@ -153,6 +154,21 @@ impl<'a> Viewer<'a> {
             shown.default_wckey = None;
         }
         shown
+    }
+
+    fn sees_usage_of(&self, group: &UsageGroup) -> bool {
+        match group {
+            UsageGroup::Association(id) => {
+                let association = self.state.book().association(*id);
+                association.is_some_and(|row| self.sees_usage(&row.account, row.user.as_deref()))
+            }
+            UsageGroup::QosAccount(_, account) => self.sees_usage(account, None),
+            UsageGroup::QosUser(_, uid) => {
+                let is_public = !self.is_barred_from(PrivateData::Usage) && !self.is_barred_from(PrivateData::Users);
+                is_public || self.trusted_uid() == Some(*uid)
+            }
+            UsageGroup::Qos(_) => !self.is_barred_from(PrivateData::Usage),
+        }
     }
 
     fn sees_job_with_id(&self, id: JobId) -> bool {

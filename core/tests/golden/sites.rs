@@ -2,11 +2,13 @@
 
 use gpun_core::{
     Command,
+    accounting::{Change, Tres, change::AssociationKey},
     command::{Act, PartitionChange},
     cpus::{CpuLayout, CpuPlace, CpuUnit},
     node::Inventory,
     partition::Partition,
-    settings::{PartitionCheck, PrivateData, Settings, StayDown, StepDefaults},
+    priority::{PriorityFlag, ResetPeriod, Weights},
+    settings::{Enforce, PartitionCheck, PrivateData, Settings, StayDown, StepDefaults},
     spec::JobSpec,
     topology::Switch,
 };
@@ -15,6 +17,14 @@ use crate::build::{cpus, tasks};
 
 pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let switch = Switch { name: "s0".into(), nodes: vec!["n1".into()], switches: Vec::new(), link_speed: Some(100) };
+    let weights = Weights {
+        exact_tres: vec![(Tres::Memory, -30_000)],
+        flags: vec![PriorityFlag::MaxTres],
+        usage_reset: Some(ResetPeriod::Monthly),
+        ..Weights::default()
+    };
+    let root = AssociationKey { account: "root".into(), user: None, partition: None };
+    let resets = vec![Change::ResetAssociationUsage { place: root }, Change::ResetQosUsage { name: "normal".into() }];
     let settings = Settings {
         private_data: PrivateData::ALL.into(),
         enforce_partition_limits: Some(PartitionCheck::All),
@@ -23,6 +33,8 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
         job_submit: Some("job_submit.lua".into()),
         cpu_unit: CpuUnit::Core,
         switches: vec![switch],
+        enforce: Enforce { safe: true, ..Enforce::default() },
+        priority: Some(Box::new(weights)),
         ..Settings::default()
     };
     let partition = Partition { is_default: false, max_cpus_per_node: Some(2), ..Partition::all_nodes("site") };
@@ -35,6 +47,7 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
         Command::Configure { settings: Box::new(settings), partitions: vec![partition] },
         act(Act::UpdatePartition { name: "site".into(), change }),
         Command::RegisterNode { name: "n9".into(), inventory: Box::new(inventory) },
+        act(Act::Account(resets)),
         submit(242, filtered),
     ]
 }

@@ -224,6 +224,7 @@ enum EnforcedRule {
     Associations,
     Limits,
     Qos,
+    Safe,
 }
 
 impl AccountingTable {
@@ -236,10 +237,11 @@ impl AccountingTable {
     }
 
     pub fn enforce(&self) -> Enforce {
-        let limits = self.enforce.contains(&EnforcedRule::Limits);
+        let safe = self.enforce.contains(&EnforcedRule::Safe);
+        let limits = self.enforce.contains(&EnforcedRule::Limits) || safe;
         let qos = self.enforce.contains(&EnforcedRule::Qos);
         // Limits and qualities of service belong to an association, so a job without one would escape them.
         let associations = self.enforce.contains(&EnforcedRule::Associations) || limits || qos;
-        Enforce { associations, limits, qos }
+        Enforce { associations, limits, qos, safe }
     }
 }

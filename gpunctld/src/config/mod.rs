@@ -285,10 +285,12 @@ mod tests {
             ("", (false, false, false)),
             ("\"associations\"", (true, false, false)),
             ("\"limits\"", (true, true, false)),
+            ("\"safe\"", (true, true, false)),
             ("\"associations\", \"limits\", \"qos\"", (true, true, true)),
         ] {
             let enforce = Config::parse(&format!("[accounting]\nenforce = [{list}]\n")).unwrap().settings.enforce;
             assert_eq!((enforce.associations, enforce.limits, enforce.qos), want, "{list}");
+            assert_eq!(enforce.safe, list.contains("safe"), "{list}");
         }
     }
 

@@ -77,6 +77,7 @@ pub fn conf(view: &ClusterView, shown: &FormatContext<'_>) -> Map<String, Value>
         (settings.enforce.associations, "associations"),
         (settings.enforce.limits, "limits"),
         (settings.enforce.qos, "qos"),
+        (settings.enforce.safe, "safe"),
     ];
     let more = json!({
         "AccountingStorageEnforce": names_of_set_flags(enforced),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gpun_compat::sshare::budget;
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, Shared, State, TimeMs,
     accounting::book::BookView,
@@ -12,12 +13,17 @@ use gpun_core::{
     partition::Partition,
     reservation::{Reservation, ReservationFlag},
     settings::License,
-    view::{ClusterView, HistoryView, JobView, LicenseView, NodeView, PartitionView, ReservationView, WhyView, shown},
+    view::{
+        Cause, ClusterView, HistoryView, JobView, LicenseView, NodeView, PartitionView, ReservationView, WhyView, shown,
+    },
 };
 use gpun_sched::Plan;
 
 use super::{causes, hints};
-use crate::leader::volatile::{ControllerInfo, VolatileState};
+use crate::{
+    leader::volatile::{ControllerInfo, VolatileState},
+    log::propose::clock_now,
+};
 
 /// Returns a job's view. A waiting job gets its priority, reason and expected start from the plan.
 pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
@@ -197,7 +203,11 @@ pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
 fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
-    let causes = causes::explain(state, job, why.as_ref());
+    let mut causes = causes::explain(state, job, why.as_ref());
+    if let Reason::Policy(policy) = view.reason {
+        let standings = state.budget_standings(job, policy, clock_now());
+        causes.extend(standings.iter().map(|standing| Cause::Limit { what: budget::explain(standing) }));
+    }
     let first = why.iter().flat_map(|why| &why.ahead_first).filter_map(|id| state.job(*id));
     let script_node = match &job.run {
         Some(run) if job.holds_resources() => run.script_node().and_then(|id| state.node(id)),
@@ -230,6 +240,7 @@ pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
         caller,
         gres,
         active: active.collect(),
+        usage: state.usage_reports(clock_now()),
         ..book.view(&state.settings().cluster_name)
     };
     Viewer::new(state, &Caller::User(who.clone())).redact_book(&mut view);

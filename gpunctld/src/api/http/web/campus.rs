@@ -63,7 +63,7 @@ pub async fn me(request: LoggedIn) -> JsonResult {
 
 pub async fn campus(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseDashboard)?;
-    // Where nodes are private, the page still shows the queue.
+    // The page still shows the queue if nodes are private.
     let nodes = match browser.service.nodes(&browser.caller, &[]).await {
         Err(Error::Denied(_)) => Vec::new(),
         nodes => nodes?,
