@@ -4,6 +4,7 @@
 //! Further sentences follow on indented lines. Names and texts that users chose pass through [`printable`].
 
 pub mod array;
+pub mod containers;
 pub mod figures;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,10 @@ use crate::{State, gpu::SHARD, job::Job, layout::GPU, node::Inventory, spec::Job
 /// The reason, worded for its user, why a job that is root in its image is not saved.
 pub const WHY_REMAPPED_ROOT: &str = "it runs with --container-remap-root, which rules out checkpoints";
 
+/// The reason, worded for its user, why a job that has started a container by itself is not saved.
+pub const WHY_OWN_NAMESPACES: &str =
+    "one of its processes has namespaces of its own, as under Apptainer; submit it with --container-image instead";
+
 /// The reason why a job cannot be saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]

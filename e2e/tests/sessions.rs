@@ -228,10 +228,7 @@ fn two_sessions_with_one_home_keep_their_editors_apart() {
             job,
             "test ! -e pid && echo $SLURM_JOB_ID | tee pid ../.cursor-server/pid > extensions/$SLURM_JOB_ID; touch /tmp/watched; tail -f pid /tmp/watched &> log & echo $$",
         );
-        assert!(
-            shell_pid.trim().parse::<u32>().unwrap() > 2000,
-            "pids must continue from a random number: {shell_pid}"
-        );
+        assert!(shell_pid.trim().parse::<u32>().unwrap() > 2000, "each job must have pids of its own: {shell_pid}");
     }
 
     // Both sessions keep their files through a move, and the file in the real home is untouched.

@@ -14,6 +14,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::step::own_container;
 use crate::step::record::StepFiles;
 use crate::sys::cgroup::{BESIDE, Cgroups};
+use crate::sys::process::differs_in_namespace;
 
 /// The most processes of one cgroup that are measured.
 const PROCESSES_MAX: usize = 4096;
@@ -89,6 +90,11 @@ pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus
         }
     }
     steps.sort_by_key(|usage| usage.step);
+    if let Ok(Some(running)) = dir.read_running() {
+        for step in &mut steps {
+            step.has_own_namespaces = step.pids.iter().any(|pid| differs_in_namespace(*pid as i32, running.init_pid));
+        }
+    }
     steps
 }
 
@@ -200,7 +206,8 @@ fn sum_by_task(step: Option<u32>, tasks: &[(u32, i32)], processes: &[ProcessUsag
     for sum in &mut sums {
         sum.peak_bytes = sum.peak_bytes.max(sum.resident_bytes);
     }
-    StepUse { step, tasks: sums, pids: processes.iter().map(|process| process.pid.unsigned_abs()).collect() }
+    let pids = processes.iter().map(|process| process.pid.unsigned_abs()).collect();
+    StepUse { step, tasks: sums, pids, ..StepUse::default() }
 }
 
 /// Returns the index in `tasks` of the process itself or of its nearest ancestor.

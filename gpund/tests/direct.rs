@@ -7,6 +7,7 @@ use gpun_node::shimlink::Target;
 use gpund::launch::spec::{CpuLimit, LaunchSpec, Limits};
 use gpund::sys::Linux;
 use gpund::sys::cgroup::Cgroups;
+use gpund::sys::device::Device;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::Pid;
@@ -24,12 +25,14 @@ cat /proc/1/limits /proc/1/oom_score_adj /proc/self/uid_map /proc/self/gid_map /
 cut -d' ' -f4- /proc/self/mountinfo | sed -E '1s/ master:[0-9]+//; s/master:[0-9]+/slave/; s/ - / /; s/,(nr_)?inodes?[=0-9]*//' | sort
 stat -c '%N %A %u:%g %t:%T' /dev/* | grep -v /dev/core
 ls /proc/$$/fd
-for file in /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx character block; do
+for file in /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx /dev/fuse character block; do
     (: < $file) 2>&1 && echo $file opens
 done
 for number in 175 176 246 248 249 250 304 313 320 321 323 425; do
     perl -e 'syscall($ARGV[0] + 0, 0, 0, 0, 0, 0); print "$ARGV[0] $!\n"' $number
 done
+[ $$ -gt 2000 ] && echo its pids begin late
+unshare --map-root-user --pid --fork --mount-proc echo it mounts a new /proc 2>&1
 echo seen; exec sleep 1000
 "#;
 
@@ -105,6 +108,7 @@ fn assert_same_confinement(limits: &Limits) {
     for uid in [UID, 0] {
         let mut spec = LaunchSpec { limits: limits.clone(), direct_start: true, ..node.spec() };
         spec.identity.uid = uid;
+        spec.limits.shared_devices = vec![Device { path: "/dev/fuse".into(), is_block: false, major: 10, minor: 229 }];
         // The script tries to open these devices, which are not among those that a job may use.
         let devices = [("character", SFlag::S_IFCHR, makedev(1, 11)), ("block", SFlag::S_IFBLK, makedev(1, 3))];
         for (name, kind, number) in devices {
@@ -121,15 +125,19 @@ fn assert_same_confinement(limits: &Limits) {
             difference(&by_runtime, &direct)
         );
 
-        // Equal observations would prove nothing if neither job were confined. System call 250 is `keyctl`.
+        // Equal observations would prove nothing if neither job were confined. System call 250 is `keyctl`, 321 `bpf`.
         for expected in [
             "/dev/ptmx opens",
             "character: Operation not permitted",
             "block: Operation not permitted",
-            "250 Operation not",
+            "250 Function not implemented",
+            "321 Operation not",
+            "/dev/fuse opens",
+            "its pids begin late",
         ] {
             assert!(direct.iter().any(|line| line.contains(expected)), "{expected:?} is missing: {direct:#?}");
         }
+        assert_eq!(direct.iter().any(|line| line == "it mounts a new /proc"), uid != 0, "{direct:#?}");
     }
 }
 

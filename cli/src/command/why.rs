@@ -3,13 +3,17 @@
 //! The causes come from the scheduler that made the decision. This module fetches them together with the figures that
 //! they refer to, and [`gpun_compat::why`] turns them into sentences.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail};
 use clap::Args;
 use gpun_compat::{
     text::jobid,
-    why::{self, array, figures, sentence},
+    why::{
+        self, array,
+        containers::{self, ContainerSign},
+        figures, sentence,
+    },
 };
 use gpun_depot::{client::Depot, error::DepotError};
 use gpun_proto::{
@@ -17,7 +21,7 @@ use gpun_proto::{
         JobId,
         accounting::book::Book,
         command::JobRef,
-        job::Job,
+        job::{Job, JobState},
         moves::Course,
         view::{Cause, WhyView},
     },
@@ -68,14 +72,19 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     array::sort(&mut answers);
     add_node_sizes(&mut client, &mut answers);
     add_limit_values(&mut client, &mut answers);
+    let warnings = fetch_container_warnings(&mut client, &reference, &answers);
     if args.json {
-        let jobs: Vec<Value> = answers.iter().map(answer_json).collect();
+        let jobs: Vec<Value> = answers.iter().map(|answer| answer_json(answer, &warnings)).collect();
         out.line(&json!({ "jobs": jobs }).to_string());
         return Ok(0);
     }
     let zone = crate::zone::local();
     let statuses = fetch_depot_statuses(&answers);
-    out.text(&array::summary(&answers, &zone, |job: &Job| depot_lines(job, &statuses)));
+    out.text(&array::summary(&answers, &zone, |job: &Job| {
+        let mut lines = depot_lines(job, &statuses);
+        lines.extend(warnings.get(&job.id).cloned());
+        lines
+    }));
     Ok(0)
 }
 
@@ -130,6 +139,43 @@ fn add_limit_values(client: &mut BlockingClient, answers: &mut [WhyView]) {
     }
 }
 
+/// Returns a warning for each job that runs a container of its own, or whose script will. The controller shows scripts
+/// and processes only to a job's user and to operators, so others get none.
+fn fetch_container_warnings(
+    client: &mut BlockingClient,
+    reference: &JobRef,
+    answers: &[WhyView],
+) -> BTreeMap<JobId, String> {
+    let mut jobs: Vec<&Job> = answers.iter().map(|answer| &*answer.job.job).collect();
+    jobs.retain(|job| containers::may_be_saved(job));
+    let mut warnings = BTreeMap::new();
+    let Some(first) = jobs.first() else { return warnings };
+    // The tasks of an array share one script.
+    let request = pb::ShowScriptRequest { job_id: first.id.0, ..pb::ShowScriptRequest::default() };
+    let in_script = client.show_script(&request).ok().and_then(|reply| containers::find_in_script(&reply.script));
+    let is_any_running = jobs.iter().any(|job| job.state == JobState::Running);
+    let running = if is_any_running { fetch_jobs_with_containers(client, reference) } else { BTreeSet::new() };
+    for job in jobs {
+        let sign = if running.contains(&job.id) { Some(ContainerSign::Running) } else { in_script };
+        if let Some(sign) = sign {
+            warnings.insert(job.id, containers::warning(job, sign));
+        }
+    }
+    warnings
+}
+
+/// Asks the nodes which of the referenced jobs run a container of their own at this moment.
+fn fetch_jobs_with_containers(client: &mut BlockingClient, reference: &JobRef) -> BTreeSet<JobId> {
+    let reply = client.measure_jobs(&pb::MeasureJobsRequest { job: encode(reference) }).unwrap_or_default();
+    let mut ids = BTreeSet::new();
+    for job in &reply.jobs {
+        if job.nodes.iter().flat_map(|node| &node.steps).any(|step| step.has_own_namespaces) {
+            ids.insert(JobId(job.job_id));
+        }
+    }
+    ids
+}
+
 /// Returns the lines about a job's files from `statuses`, and the progress of an image that the job waits for.
 fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, Vec<String>>) -> Vec<String> {
     let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
@@ -158,7 +204,7 @@ fn fetch_depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
     statuses
 }
 
-fn answer_json(answer: &WhyView) -> Value {
+fn answer_json(answer: &WhyView, container_warnings: &BTreeMap<JobId, String>) -> Value {
     let job = &answer.job.job;
     let mut ahead_first = Vec::new();
     for (id, user, priority) in &answer.ahead_first {
@@ -181,6 +227,7 @@ fn answer_json(answer: &WhyView) -> Value {
         "start_estimate_ms": answer.job.start_estimate.map(|at| at.0),
         "planned_nodes": answer.job.planned_nodes,
         "nodes": answer.job.nodes,
+        "container_warning": container_warnings.get(&job.id),
         "last_move": last_move_json(job),
         "text": why::sentences(answer, &TimeZone::UTC),
     })

@@ -125,6 +125,10 @@ pub fn lacks_limit(answer: &WhyView) -> bool {
 /// Adds the value of the limit that holds the job back, and who sets it. `partitions` are the job's.
 pub fn add_limit(answer: &mut WhyView, book: &Book, partitions: &[&Partition]) {
     let Reason::Policy(policy) = answer.job.reason else { return };
+    // The controller has added the figures of a budget, which depend on its usage.
+    if policy.rule.is_budget() {
+        return;
+    }
     let Some(charge) = answer.job.job.charge else { return };
     let own_qos = charge.qos.and_then(|id| book.qos(id));
     let partition_qos = partitions.iter().filter_map(|partition| book.qos_named(partition.qos.as_ref()?));

@@ -7,7 +7,7 @@ use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use gpun_init::Task;
+use gpun_init::{RUN_DIR, Task};
 use libc::STDERR_FILENO;
 
 use crate::raw;
@@ -30,6 +30,8 @@ pub fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
 pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
     const TMPDIR: &[u8] = b"TMPDIR=";
     let mut env = task.env.clone();
+    add_scratch_folder(&mut env);
+    print_warnings(&env);
     if let Some(entry) = env.iter_mut().find(|entry| entry.starts_with(TMPDIR))
         && let Err(problem) = ensure_temporary_folder(&entry[TMPDIR.len()..])
     {
@@ -39,6 +41,24 @@ pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
     }
     env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
     env
+}
+
+/// Sets `SLURM_TMPDIR` if the node has given the job a scratch folder.
+fn add_scratch_folder(env: &mut Vec<Vec<u8>>) {
+    const PREFIX: &[u8] = b"SLURM_TMPDIR=";
+    let Ok(folder) = std::fs::read(format!("{RUN_DIR}/tmpdir")) else { return };
+    env.retain(|entry| !entry.starts_with(PREFIX));
+    env.push([PREFIX, folder.as_slice()].concat());
+}
+
+/// Shows the node's warnings to the user of a job without a script, through the node's first task of the first step.
+fn print_warnings(env: &[Vec<u8>]) {
+    if env.iter().any(|entry| entry == b"SLURM_STEP_ID=0")
+        && env.iter().any(|entry| entry == b"SLURM_LOCALID=0")
+        && let Ok(warnings) = std::fs::read(format!("{RUN_DIR}/unseen"))
+    {
+        let _ = raw::write_all(STDERR_FILENO, &warnings);
+    }
 }
 
 fn ensure_temporary_folder(folder: &[u8]) -> Result<(), String> {

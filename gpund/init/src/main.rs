@@ -120,6 +120,7 @@ fn make_parents(path: &[u8]) {
 /// Executes the script in a forked child. Returns only if that fails, with the child's exit code.
 fn exec_script(task: &Task, streams: Streams) -> i32 {
     raw::start_clean_session();
+    raw::allow_debuggers();
     for (from, to) in [(streams.stdin, STDIN_FILENO), (streams.stdout, STDOUT_FILENO), (streams.stderr, STDERR_FILENO)]
     {
         if raw::dup_to(from, to).is_err() {

@@ -157,6 +157,14 @@ pub fn set_dumpable(is_dumpable: bool) {
     unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(is_dumpable), 0, 0, 0) };
 }
 
+/// Lets the other processes of the container trace this one, where Yama would allow that only to its ancestors. The
+/// permission lasts through `exec`, but children do not inherit it. Without Yama the call fails, and is not needed.
+pub fn allow_debuggers() {
+    const PROCESS_1: libc::c_ulong = 1;
+    // SAFETY: all arguments are integers.
+    unsafe { libc::prctl(libc::PR_SET_PTRACER, PROCESS_1, 0, 0, 0) };
+}
+
 /// Sets the file mode creation mask.
 pub fn umask(mask: u32) {
     // SAFETY: umask takes an integer and cannot fail.

@@ -112,6 +112,7 @@ fn send_report(status_socket: &CStr, report: &str) {
 /// Executes a task in a forked child. Returns only if that fails, with the child's exit code.
 fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
     raw::start_clean_session();
+    raw::allow_debuggers();
     raw::umask(task.umask);
     let attached = if task.terminal.is_empty() { attach_pipes(task) } else { attach_terminal(&task.terminal) };
     if let Err(error) = attached {

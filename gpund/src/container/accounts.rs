@@ -20,6 +20,9 @@ use crate::sys::{FileKind, Sys};
 const PASSWD: &str = "/etc/passwd";
 const GROUP: &str = "/etc/group";
 
+/// The files that grant users further ids for their containers.
+const SUBORDINATE_IDS: [&str; 2] = ["/etc/subuid", "/etc/subgid"];
+
 /// Checks that the job's uid belongs to nobody else on this machine, whose rights the job would otherwise get. Fails
 /// too if the directory cannot answer. May block while it waits for a directory server.
 pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
@@ -44,7 +47,22 @@ pub fn for_host(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Vec<Bi
     let gids = user.groups.iter().copied().chain([user.gid]).collect();
     let passwd = extend_host_file(sys, dir, spec, PASSWD, [user.uid].into(), |_| host_passwd_line(sys, user))?;
     let group = extend_host_file(sys, dir, spec, GROUP, gids, |gid| host_group_line(sys, user, gid))?;
-    Ok(passwd.into_iter().chain(group).collect())
+    let mut binds: Vec<Bind> = passwd.into_iter().chain(group).collect();
+    // Only set-user-ID programs can map such ids, and they have no effect in a job. Podman and Apptainer fail if the
+    // user has a range, and work with the user's own id if not.
+    for file in SUBORDINATE_IDS {
+        if sys.read(Path::new(file)).is_ok_and(|text| has_range_for(&text, user)) {
+            binds.push(bind_extended_copy(sys, dir, file, Vec::new(), &[])?);
+        }
+    }
+    Ok(binds)
+}
+
+/// Returns true if one of [`SUBORDINATE_IDS`] has a line for the user, by name or by number.
+fn has_range_for(text: &[u8], user: &Identity) -> bool {
+    let uid = user.uid.to_string();
+    let text = String::from_utf8_lossy(text);
+    text.lines().filter_map(|line| line.split_once(':')).any(|(owner, _)| owner == user.user_name || owner == uid)
 }
 
 /// Copies the host's `file` with a line for each of `ids` that it lacks. Returns `None` if no copy is needed.
@@ -225,6 +243,21 @@ mod tests {
             spec.identity.uid = uid;
             spec.identity.user_name = name.to_owned();
             assert_eq!(check(&spec).err().map(|error| error.kind), right, "{uid} {name}");
+        }
+    }
+
+    #[test]
+    fn subordinate_ids_are_hidden_from_a_user_who_has_some() {
+        for (ranges, is_hidden) in
+            [("bob:1:9\nalice:100000:65536", true), ("7001:100000:65536\n", true), ("alice2:7001:9\n", false)]
+        {
+            let sys = RecordingSys::with(&[("/etc/subuid", ranges)]);
+            let binds = for_host(&sys, &JobDir::new("/job"), &spec()).unwrap();
+            assert_eq!(binds.len(), usize::from(is_hidden), "{ranges}");
+            for bind in binds {
+                assert_eq!(bind.target, Path::new("/etc/subuid"));
+                assert!(sys.read(&bind.source).unwrap().is_empty());
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Generates the OCI bundle's `config.json`. There is no I/O: the same input results in the same bytes.
+//! Generates the OCI bundle's `config.json`. [`config`] does no I/O: the same input results in the same bytes.
 //!
 //! The file is kept small, because the runtime parses it twice and each mount costs about 0.1 ms. The job's arguments,
 //! environment and streams reach `gpun-init` through the task file instead.
@@ -8,7 +8,10 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::hostroot::Bind;
+use super::pids;
 use crate::launch::spec::{LaunchSpec, Limits};
+use crate::sys::Sys;
+use crate::sys::cgroup::Cgroups;
 use crate::sys::device::Device;
 use crate::sys::slot::Extent;
 
@@ -30,6 +33,9 @@ pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
     "ghost-limit 1024G\nlink-remap\n",
 );
 
+/// The folders at which a container may see the machine's cgroups: the first with v2, and both with v1.
+pub(crate) const CGROUP_FOLDERS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/devices"];
+
 /// The inputs of the configuration besides the launch itself.
 #[derive(Debug)]
 pub struct BundleParts<'a> {
@@ -45,8 +51,8 @@ pub struct BundleParts<'a> {
     pub devices: &'a [Device],
     /// Whether the host can limit memory and swap together.
     pub limit_swap: bool,
-    /// Whether the host has cgroup v2. Only then does the container see `/sys/fs/cgroup`, because v1 would cost a mount
-    /// for each controller.
+    /// Whether the host has cgroup v2. Only then does the container see all of `/sys/fs/cgroup`, because v1 would cost
+    /// a mount for each controller.
     pub cgroup_v2: bool,
     /// The container's out-of-memory score. With `None` it inherits the daemon's.
     pub oom_score_adj: Option<i32>,
@@ -64,7 +70,8 @@ pub fn config(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<u8>, Not
         "process": process(spec, parts),
         "root": {"path": to_utf8(parts.rootfs)?, "readonly": parts.read_only},
         "hostname": spec.node_name,
-        "mounts": mounts(parts)?,
+        "mounts": mounts(spec, parts)?,
+        "hooks": pids::hooks(spec),
         "annotations": {"org.criu.config": to_utf8(&parts.folder.join(CRIU_OPTIONS))?},
         "linux": {
             "cgroupsPath": spec.cgroup(),
@@ -78,12 +85,37 @@ pub fn config(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<u8>, Not
     });
     if spec.identity.uid != 0 {
         // Only the machine's root could read or write the other paths anyway.
-        config["linux"]["maskedPaths"] = json!(["/proc/keys", "/proc/timer_list"]);
+        config["linux"]["maskedPaths"] = json!(masked_for_user(spec));
         config["linux"]["readonlyPaths"] = json!([]);
         add_user_namespace(&mut config, spec);
     }
     config["linux"]["seccomp"] = seccomp(spec);
     Ok(config.to_string().into_bytes())
+}
+
+/// Returns true if the job is made so that Apptainer, Podman and their like work in it. Root's job is not: it has no
+/// user namespace, so parts of its `/proc` have to stay covered.
+fn may_start_containers(spec: &LaunchSpec) -> bool {
+    spec.sealed.is_none() && spec.identity.uid != 0
+}
+
+/// Returns the files that are hidden from a job that is not root's. The kernel mounts no further `/proc` in a container
+/// that has any.
+///
+/// A restore hides nothing, but the checkpoint of an earlier version brings these covers along. They must be named for
+/// the job to be saved again.
+fn masked_for_user(spec: &LaunchSpec) -> &'static [&'static str] {
+    if may_start_containers(spec) && spec.resume.is_none() { &[] } else { &["/proc/keys", "/proc/timer_list"] }
+}
+
+/// Returns the read-only binds without which Podman starts no container on a machine with cgroup v1. crun checks the
+/// type of the first folder, and runc looks for the second.
+pub(super) fn cgroup_v1_binds(sys: &dyn Sys, spec: &LaunchSpec, cgroups: &Cgroups) -> Vec<Bind> {
+    let folders = CGROUP_FOLDERS.map(Path::new);
+    if cgroups.is_v2() || !may_start_containers(spec) || folders.iter().any(|folder| sys.kind(folder).is_err()) {
+        return Vec::new();
+    }
+    folders.map(|folder| Bind::plain(folder, folder, true)).into()
 }
 
 fn process(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Value {
@@ -131,7 +163,12 @@ fn id_mappings(map: &[Extent]) -> Value {
     map.iter().map(|(inside, outside, size)| json!({"containerID": inside, "hostID": outside, "size": size})).collect()
 }
 
-fn mounts(parts: &BundleParts<'_>) -> Result<Vec<Value>, NotUtf8> {
+fn mounts(spec: &LaunchSpec, parts: &BundleParts<'_>) -> Result<Vec<Value>, NotUtf8> {
+    let shm_options: &[&str] = if spec.sealed.is_some() {
+        &["nosuid", "noexec", "nodev", "mode=1777"]
+    } else {
+        &["nosuid", "nodev", "mode=1777"]
+    };
     let mut mounts = vec![
         json!({"destination": "/proc", "type": "proc", "source": "proc", "options": ["nosuid", "noexec", "nodev"]}),
         json!({"destination": "/dev", "type": "tmpfs", "source": "tmpfs",
@@ -139,8 +176,7 @@ fn mounts(parts: &BundleParts<'_>) -> Result<Vec<Value>, NotUtf8> {
         json!({"destination": "/dev/pts", "type": "devpts", "source": "devpts",
                "options": ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"]}),
         // `/dev/shm` has no size limit of its own, because the job's memory limit counts it.
-        json!({"destination": "/dev/shm", "type": "tmpfs", "source": "shm",
-               "options": ["nosuid", "noexec", "nodev", "mode=1777"]}),
+        json!({"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": shm_options}),
     ];
     // `/sys` is not listed above, because it is the first bind.
     for bind in parts.binds {
@@ -238,8 +274,8 @@ const ROOT_CAPABILITIES: [&str; 9] = [
     "CAP_SETUID",
 ];
 
-/// Returns a filter that denies, with `EPERM`, calls that no capability guards fully and no batch job needs. Namespaces
-/// do not separate keyrings, and the other calls are favourite ways to attack a kernel.
+/// Returns a filter that denies calls that no capability guards fully and no batch job needs. Namespaces do not
+/// separate keyrings, and the other calls are favourite ways to attack a kernel.
 fn seccomp(spec: &LaunchSpec) -> Value {
     // A call of an architecture that is not listed kills the process.
     let architectures: &[&str] = match std::env::consts::ARCH {
@@ -247,22 +283,35 @@ fn seccomp(spec: &LaunchSpec) -> Value {
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
         _ => &[],
     };
-    let mut filter = json!({
-        "defaultAction": "SCMP_ACT_ALLOW",
-        "architectures": architectures,
-        "syscalls": [{
-            "names": ["add_key", "keyctl", "request_key", "bpf", "userfaultfd", "kexec_load", "kexec_file_load",
-                      "init_module", "finit_module", "delete_module", "open_by_handle_at"],
-            "action": "SCMP_ACT_ERRNO",
-        }],
-    });
+    let mut forbidden = vec![
+        "bpf",
+        "userfaultfd",
+        "kexec_load",
+        "kexec_file_load",
+        "init_module",
+        "finit_module",
+        "delete_module",
+        "open_by_handle_at",
+    ];
+    let mut absent = Vec::new();
+    let keyring_calls = ["add_key", "keyctl", "request_key"];
+    if spec.sealed.is_some() {
+        forbidden.extend(keyring_calls);
+    } else {
+        // A container runtime in the job does without a keyring only if the kernel seems to have none.
+        absent.extend(keyring_calls);
+    }
     // CRIU cannot save an io_uring. A job that may be saved is told that the kernel has none, so its libraries do
     // without.
     let is_never_saved = spec.moves.by_itself || spec.moves.nodes > 1;
-    if !is_never_saved && let Some(calls) = filter["syscalls"].as_array_mut() {
-        calls.push(json!({"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
+    if !is_never_saved {
+        absent.push("io_uring_setup");
     }
-    filter
+    let mut calls = vec![json!({"names": forbidden, "action": "SCMP_ACT_ERRNO"})];
+    if !absent.is_empty() {
+        calls.push(json!({"names": absent, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
+    }
+    json!({"defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures, "syscalls": calls})
 }
 
 fn to_utf8(path: &Path) -> Result<&str, NotUtf8> {
@@ -273,7 +322,16 @@ fn to_utf8(path: &Path) -> Result<&str, NotUtf8> {
 pub(crate) mod tests {
     use super::*;
     use crate::container::tests::spec;
-    use crate::launch::spec::CpuLimit;
+    use crate::launch::spec::{CpuLimit, Sealed};
+    use crate::sys::record::RecordingSys;
+    use crate::sys::slot::Slot;
+
+    /// Returns the launch of a sealed job.
+    pub fn sealed_spec() -> LaunchSpec {
+        let slot = Slot { first: 1 << 30, uid: 7001, gid: 7001 };
+        let sealed = Sealed { slot, stage: "/stage".into(), gpun: "/gpun".into(), offers: Vec::new() };
+        LaunchSpec { sealed: Some(sealed), ..spec() }
+    }
 
     pub fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
         let rootfs = Path::new("/share/roots/x");
@@ -318,6 +376,32 @@ pub(crate) mod tests {
             assert_eq!(kinds, [&["pid", "mount", "ipc", "uts"], user].concat());
             assert_eq!(config["process"]["rlimits"][0]["hard"], limits, "the kernel counts them before it forks");
             assert_eq!(config["linux"]["readonlyPaths"].as_array().unwrap().is_empty(), uid != 0);
+        }
+    }
+
+    #[test]
+    fn a_users_plain_job_may_start_containers_and_a_sealed_one_keeps_every_restriction() {
+        let sys = RecordingSys::with(&[("/sys/fs/cgroup/devices/tasks", "")]);
+        let v1 = Cgroups::parse("30 25 0:26 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n");
+        let v2 = Cgroups::parse(crate::container::tests::MOUNTS);
+        let restored = LaunchSpec { resume: Some(String::new()), ..spec() };
+        let mut of_root = spec();
+        of_root.identity.uid = 0;
+        // The launch → the number of masked paths and of binds for cgroup v1, and whether keyrings are forbidden and
+        // `/dev/shm` runs no programs.
+        let rows =
+            [(spec(), 0, 2, false), (restored, 2, 2, false), (of_root, 6, 0, false), (sealed_spec(), 2, 0, true)];
+        for (spec, masked, cgroup_binds, is_strict) in rows {
+            let config = made(&spec, &[], true, false);
+            assert_eq!(config["linux"]["maskedPaths"].as_array().unwrap().len(), masked);
+            let binds = cgroup_v1_binds(&sys, &spec, &v1);
+            assert_eq!(binds.iter().filter(|bind| bind.read_only).count(), cgroup_binds);
+            assert!(cgroup_v1_binds(&sys, &spec, &v2).is_empty());
+            let calls = &config["linux"]["seccomp"]["syscalls"];
+            let keyring_rule = &calls[if is_strict { 0 } else { 1 }];
+            assert!(keyring_rule["names"].as_array().unwrap().contains(&json!("keyctl")), "{calls}");
+            assert_eq!(keyring_rule["errnoRet"].is_null(), is_strict);
+            assert_eq!(config["mounts"][3]["options"].as_array().unwrap().contains(&json!("noexec")), is_strict);
         }
     }
 

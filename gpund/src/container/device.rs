@@ -1,19 +1,98 @@
 //! Looks up the major and minor numbers of a job's device files, by which the container is allowed to open them.
 //!
-//! Only the node decides which devices there are, never a controller.
+//! Only the node decides which devices there are, never a controller. A job has those of its generic resources. A plain
+//! job also has the *shared* ones, such as `/dev/fuse`, as far as its user may open them on the machine.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
 
 use crate::launch::error::PrepareError;
 use crate::launch::gpus::{GpuKind, GpuUnit};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
-use crate::sys::device::Device;
+use crate::sys::device::{Device, LINKS, USUAL};
+use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
 
 /// The devices that CUDA opens besides the GPUs. None of them grants access to a GPU by itself.
 const NVIDIA_CONTROL: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
+
+/// The shared devices of every machine: for FUSE, for the network of a rootless container, and for RDMA.
+const ALWAYS_SHARED: [&str; 3] = ["/dev/fuse", "/dev/net/tun", "/dev/infiniband"];
+
+// The bits of one class of users in a file's mode.
+const READ_AND_WRITE: u32 = 0o6;
+const SEARCH: u32 = 0o1;
+
+/// Returns true if `gpund.toml` may name this path in `devices`.
+pub(crate) fn may_be_shared(path: &Path) -> bool {
+    name_in_dev(path).is_some() && !path.components().any(|part| part == Component::ParentDir)
+}
+
+/// Returns the entry of `/dev` that is or contains `path`.
+fn name_in_dev(path: &Path) -> Option<&str> {
+    path.strip_prefix("/dev").ok()?.iter().next()?.to_str()
+}
+
+/// Returns the files and folders of all shared devices, given the `further` ones of `gpund.toml`.
+pub(crate) fn shared_paths(further: &[PathBuf]) -> Vec<PathBuf> {
+    let mut provided = vec!["pts", "shm"];
+    provided.extend(USUAL.map(|(name, _, _)| name));
+    provided.extend(LINKS.map(|(name, _)| name));
+    let mut paths = ALWAYS_SHARED.map(PathBuf::from).to_vec();
+    for path in further {
+        if may_be_shared(path) && name_in_dev(path).is_some_and(|name| !provided.contains(&name)) {
+            paths.push(path.clone());
+        }
+    }
+    paths
+}
+
+/// Returns the devices at `paths`, or directly in those folders, that `user` may read and write. The devices of the
+/// `reserved` files are left out, under whatever name.
+pub(crate) fn shared_with(user: &Identity, paths: &[PathBuf], reserved: &[&Path]) -> Vec<Device> {
+    let reserved: Vec<Device> = reserved.iter().filter_map(|file| Device::find(file).ok()).collect();
+    let mut files = BTreeSet::new();
+    for path in paths {
+        match fs::read_dir(path) {
+            Ok(entries) => files.extend(entries.flatten().map(|entry| entry.path())),
+            Err(_) => files.extend([path.clone()]),
+        }
+    }
+    let mut devices = Vec::new();
+    for file in files {
+        if let Ok(device) = Device::find(&file)
+            && !reserved.iter().any(|other| other.has_same_numbers(&device))
+            && may_open(user, &file)
+        {
+            devices.push(device);
+        }
+    }
+    devices
+}
+
+/// Judges by modes alone, because opening a device may have effects.
+fn may_open(user: &Identity, file: &Path) -> bool {
+    grants(user, file, READ_AND_WRITE) && file.ancestors().skip(1).all(|folder| grants(user, folder, SEARCH))
+}
+
+fn grants(user: &Identity, path: &Path, wanted: u32) -> bool {
+    let Ok(metadata) = fs::metadata(path) else { return false };
+    permission_bits(user, metadata.mode(), (metadata.uid(), metadata.gid())) & wanted == wanted
+}
+
+/// Returns the three bits of a file's mode that apply to `user`.
+fn permission_bits(user: &Identity, mode: u32, (uid, gid): (u32, u32)) -> u32 {
+    if user.uid == uid {
+        (mode >> 6) & 0o7
+    } else if user.gid == gid || user.groups.contains(&gid) {
+        (mode >> 3) & 0o7
+    } else {
+        mode & 0o7
+    }
+}
 
 /// Looks up these device files. If one is an NVIDIA GPU, adds the control devices that exist. A missing file is the
 /// node's fault, so the job can run elsewhere.
@@ -35,8 +114,8 @@ pub fn of_job(sys: &dyn Sys, files: &[PathBuf]) -> Result<Vec<Device>, PrepareEr
     Ok(devices)
 }
 
-/// Returns each device of a launch once: those of its discovered GPUs, and those that it names only by path. `env` is
-/// the job's environment, merged with its image's.
+/// Returns each device of a launch once: those of its discovered GPUs, those that it names only by path, and the shared
+/// ones. `env` is the job's environment, merged with its image's.
 pub(crate) fn of_launch(sys: &dyn Sys, spec: &LaunchSpec, env: &[RawText]) -> Result<Vec<Device>, PrepareError> {
     let mut devices = Vec::new();
     for unit in spec.gpus.iter().flat_map(|gpus| &gpus.found.units) {
@@ -56,6 +135,9 @@ pub(crate) fn of_launch(sys: &dyn Sys, spec: &LaunchSpec, env: &[RawText]) -> Re
     let mut only_named = spec.limits.devices.clone();
     only_named.retain(|path| devices.iter().all(|device| device.path != *path));
     devices.extend(of_job(sys, &only_named)?);
+    if spec.sealed.is_none() {
+        devices.extend_from_slice(&spec.limits.shared_devices);
+    }
     // Several GPUs list the same control devices.
     let mut seen = BTreeSet::new();
     devices.retain(|device| seen.insert(device.path.clone()));
@@ -180,6 +262,54 @@ mod tests {
                 given.push(format!("{} {major}:{minor}", path.display()));
             }
             assert_eq!(given, expected, "{sort:?} {job} {capabilities}");
+        }
+    }
+
+    #[test]
+    fn a_shared_device_is_only_for_those_who_may_open_it_on_the_machine() {
+        let user = crate::container::tests::spec().identity;
+        // The mode, the owner and the group → the bits of user 7001, who is also in group 7100.
+        for (mode, owners, expected) in [
+            (0o666, (0, 0), 0o6),
+            (0o660, (0, 0), 0),
+            (0o660, (0, 7100), 0o6),
+            (0o646, (0, 7001), 0o4),
+            (0o600, (7001, 0), 0o6),
+        ] {
+            assert_eq!(permission_bits(&user, mode, owners), expected, "{mode:o} {owners:?}");
+        }
+    }
+
+    #[test]
+    fn a_folder_shares_its_devices_except_those_of_generic_resources() {
+        use std::os::unix::fs::{PermissionsExt, symlink};
+        let user = crate::container::tests::spec().identity;
+        let folder = tempfile::tempdir_in("/tmp").unwrap();
+        symlink("/dev/zero", folder.path().join("uverbs0")).unwrap();
+        symlink("/dev/full", folder.path().join("uverbs1")).unwrap();
+        fs::write(folder.path().join("text"), "").unwrap();
+        let paths = [folder.path().to_owned(), "/dev/none".into()];
+        for (mode, expected) in [(0o755, vec![5]), (0o700, Vec::new())] {
+            fs::set_permissions(folder.path(), fs::Permissions::from_mode(mode)).unwrap();
+            let devices = shared_with(&user, &paths, &[Path::new("/dev/full")]);
+            assert_eq!(devices.iter().map(|device| device.minor).collect::<Vec<_>>(), expected, "{mode:o}");
+        }
+    }
+
+    #[test]
+    fn further_devices_are_below_dev_and_not_the_containers_own() {
+        let named = ["/dev/kvm", "/dev/dri/", "/dev", "dev/x", "/etc/x", "/dev/../etc", "/dev/null", "/dev/shm/x"];
+        let paths = shared_paths(&named.map(PathBuf::from));
+        assert_eq!(paths[ALWAYS_SHARED.len()..], ["/dev/kvm", "/dev/dri"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_sealed_job_has_no_shared_device() {
+        let fuse = Device { path: "/dev/fuse".into(), is_block: false, major: 10, minor: 229 };
+        let sealed = crate::container::bundle::tests::sealed_spec();
+        for (mut spec, count) in [(crate::container::tests::spec(), 1), (sealed, 0)] {
+            spec.limits.shared_devices = vec![fuse.clone()];
+            assert_eq!(of_launch(&RecordingSys::default(), &spec, &[]).unwrap().len(), count);
         }
     }
 

@@ -4,13 +4,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use gpun_init::Order;
 use gpun_node::phase::Running;
 use gpun_proto::pb::StepBind;
-use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, setns};
+use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 
 use super::away::SavedStep;
@@ -25,10 +24,6 @@ use crate::sys::{Linux, ProcessHandle, Sys, probe};
 
 /// How long processes may resist SIGKILL.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
-
-/// The range from which a job's next pid is drawn. It ends well below 32768, which any node allows that the job may
-/// move to.
-const SCATTERED_PIDS: std::ops::Range<u16> = 2000..26_000;
 
 /// A handle to process 1 of a container. Its pid may be reused once it has exited, so whatever is read from `/proc` by
 /// that pid counts only if the process is alive afterwards.
@@ -64,23 +59,6 @@ impl ContainerInit {
         }
     }
 
-    /// Makes the container's pids continue from a random number. An editor that has noted its server's pid in the home
-    /// folder then finds no such process in another job. A failure is only logged.
-    pub(super) fn scatter_pids(&self) {
-        if let Err(error) = self.try_scatter_pids() {
-            eprintln!("gpund-shim step: cannot randomise the job's pids: {error}");
-        }
-    }
-
-    fn try_scatter_pids(&self) -> io::Result<()> {
-        let namespace = File::open(format!("/proc/{}/ns/pid", self.pid))?;
-        self.check_alive()?;
-        let last_pid = rand::random_range(SCATTERED_PIDS);
-        // `setns` affects all later children of the calling thread, so it gets a thread of its own.
-        let thread = std::thread::spawn(move || set_last_pid(namespace, last_pid));
-        thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
-    }
-
     /// Opens the container's root folder.
     pub(super) fn open_root(&self) -> io::Result<File> {
         let root = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{}/root", self.pid))?;
@@ -106,14 +84,6 @@ impl ContainerInit {
         }
         children
     }
-}
-
-/// Sets the last pid of a pid namespace. The setting applies to its writer's namespace, so a child in there writes it.
-fn set_last_pid(namespace: File, last_pid: u16) -> io::Result<()> {
-    setns(namespace, CloneFlags::CLONE_NEWPID)?;
-    let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", &format!("echo {last_pid} > /proc/sys/kernel/ns_last_pid")]).env_clear().stdin(Stdio::null());
-    if shell.status()?.success() { Ok(()) } else { Err(io::Error::other("cannot write ns_last_pid")) }
 }
 
 /// Returns the last number in the line of a process's `status` that begins with `name`.

@@ -43,7 +43,7 @@ pub(super) fn start_server(
     init: &ContainerInit,
     folder: &mut PipeFolder,
 ) -> io::Result<()> {
-    install(dir, spec, init)?;
+    install(dir, spec)?;
     let key = format!("{}={}", door::KEY, to_hex(&launch.ssh_key)).into_bytes();
     let env = launch.environment.iter().cloned().chain([key]).collect();
     let server = Task {
@@ -65,16 +65,12 @@ pub(super) fn start_server(
 }
 
 /// Puts the server's program and folder into the job. Existing ones may have come with a checkpoint, and are kept.
-fn install(dir: &JobDir, spec: &LaunchSpec, init: &ContainerInit) -> io::Result<()> {
+fn install(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     // Two connections may arrive at once, each in a process of its own.
     let install_lock = File::open(dir.path())?;
     install_lock.lock()?;
     let program = dir.run().join(door::PROGRAM);
     let folder = dir.run().join(door::FOLDER);
-    // The marker is in the attempt's folder, because a restore makes the pids begin at 1 again.
-    if File::create_new(dir.path().join("scattered")).is_ok() {
-        init.scatter_pids();
-    }
     if fs::symlink_metadata(&folder).is_ok() {
         return Ok(());
     }

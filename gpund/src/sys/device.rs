@@ -34,6 +34,11 @@ impl Device {
         USUAL.map(|(name, major, minor)| Self { path: Path::new("/dev").join(name), is_block: false, major, minor })
     }
 
+    /// Returns true if both files lead to the same device.
+    pub(crate) fn has_same_numbers(&self, other: &Self) -> bool {
+        self.is_block == other.is_block && self.major == other.major && self.minor == other.minor
+    }
+
     /// Reads the numbers of a device file. A link is followed. Fails if the file is not a device.
     pub fn find(path: &Path) -> io::Result<Self> {
         let meta = fs::metadata(path)?;

@@ -1,10 +1,15 @@
-//! Finds a process again by its pid and start time, and tells whether a process is in `vfork`.
+//! Finds a process again by its pid and start time, and tells whether a process is in `vfork` or has left its
+//! container's namespaces.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 
 use gpun_node::phase::Running;
 
 use super::ProcessHandle;
+
+/// CRIU cannot save a process that differs from its container in one of these namespaces.
+const NAMESPACES: [&str; 6] = ["user", "mnt", "net", "pid", "ipc", "uts"];
 
 /// Returns a field of `/proc/PID/stat` by its number in proc(5), which must be at least 3. The count starts behind
 /// field 2, a name in parentheses that may contain anything.
@@ -25,6 +30,18 @@ pub(crate) fn is_in_vfork(pid: i32) -> bool {
     let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
     let parent = stat_field(&String::from_utf8_lossy(&stat), 4);
     parent.is_some_and(|parent| super::raw::share_memory(pid, parent))
+}
+
+/// Returns true if a process has left a namespace of the container whose process 1 is `init_pid`.
+pub(crate) fn differs_in_namespace(pid: i32, init_pid: i32) -> bool {
+    NAMESPACES.iter().any(|kind| match (namespace_id(pid, kind), namespace_id(init_pid, kind)) {
+        (Some(id), Some(init_id)) => id != init_id,
+        _ => false,
+    })
+}
+
+fn namespace_id(pid: i32, kind: &str) -> Option<u64> {
+    Some(std::fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino())
 }
 
 /// Opens a container's process 1. Fails if it has ended, even if another process has its pid by now.

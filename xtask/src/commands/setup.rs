@@ -17,6 +17,8 @@ pub struct Options {}
 enum Presence {
     /// This program is on the PATH or in `/usr/sbin`. It need not come from the package.
     Program(&'static str),
+    /// This file exists.
+    File(&'static str),
     /// Both libclang and its headers are found.
     Libclang,
     /// The system's Python can create virtual environments.
@@ -73,6 +75,19 @@ const TEST_PACKAGES: &[Package] = &[
         presence: Presence::Program("busybox"),
         purpose: "the tests make a container image of it",
     },
+    Package { name: "bubblewrap", presence: Presence::Program("bwrap"), purpose: "the tests run it in a job" },
+    Package {
+        name: "fuse-overlayfs",
+        presence: Presence::Program("fuse-overlayfs"),
+        purpose: "the tests mount with FUSE in a job",
+    },
+    Package { name: "strace", presence: Presence::Program("strace"), purpose: "the tests trace a job with it" },
+    Package {
+        name: "lmod",
+        presence: Presence::File("/usr/share/lmod/lmod/libexec/lmod"),
+        purpose: "the tests load modules with it",
+    },
+    Package { name: "screen", presence: Presence::Program("screen"), purpose: "the tests run it in a job" },
     Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose: "the tests run its mpirun" },
     Package { name: "mpich", presence: Presence::Program("mpirun.mpich"), purpose: "the tests run its mpirun" },
     Package {
@@ -128,6 +143,11 @@ pub fn install_real_programs() -> Result<()> {
         Package { name: "r-base-core", presence: Presence::Program("Rscript"), purpose },
         Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose },
     ])
+}
+
+/// Installs Podman for `cargo xtask survive`.
+pub fn install_podman() -> Result<()> {
+    install_missing(&[Package { name: "podman", presence: Presence::Program("podman"), purpose: "it runs in a job" }])
 }
 
 fn install_missing(packages: &[Package]) -> Result<()> {
@@ -193,6 +213,7 @@ impl Presence {
     fn is_installed(&self) -> bool {
         match self {
             Self::Program(name) => on_path(name) || Path::new("/usr/sbin").join(name).is_file(),
+            Self::File(path) => Path::new(path).is_file(),
             Self::PythonVenv => {
                 let mut python = Command::new("/usr/bin/python3");
                 python.args(["-c", "import ensurepip, venv"]).stdin(Stdio::null()).stderr(Stdio::null());

@@ -6,6 +6,7 @@
 
 mod bench;
 mod chain;
+mod containers;
 mod gpu_cluster;
 
 use std::fs::{self, File};
@@ -43,9 +44,8 @@ const USER: u32 = 65534;
 /// The number of steps that a program must have printed before its node is drained.
 const STEPS_BEFORE_DRAIN: usize = 5;
 
-/// Each program's description, and the shell line that its user types. Every program writes to the file `out`.
-///
-/// The last one is the only one that runs on several nodes, and the only one that may start again after the drain.
+/// Each program's description, and the shell line that its user types. Every program writes to the file `out`. These
+/// programs must continue after the drain.
 const PROGRAMS: [(&str, &str); 19] = [
     ("PyTorch, DataLoader with 2 workers, batches of 19 MB", "batch python $REAL loader"),
     ("Lightning under `srun`, TensorBoard logs", "batch srun python $REAL lightning"),
@@ -73,6 +73,11 @@ const PROGRAMS: [(&str, &str); 19] = [
         "cp $REAL own.py; OPTIONS=\"--container-image=$IMAGE --container-mounts=$PWD:/work\" \
          batch /usr/bin/python3 /work/own.py plain",
     ),
+    (
+        "Python in a SIF file, with `--container-image`",
+        "cp $REAL own.py; OPTIONS=\"--container-image=$SIF --container-mounts=$PWD:/work\" \
+         batch /usr/bin/python3 /work/own.py plain",
+    ),
     ("`srun python …` from a login shell", "srun --mem=1G python $REAL plain > out"),
     (
         "`srun --pty bash`",
@@ -80,11 +85,34 @@ const PROGRAMS: [(&str, &str); 19] = [
          | script -qefc 'srun --mem=1G --pty bash --norc' /dev/null > out",
     ),
     ("`salloc`, then `srun`", "salloc --mem=1G srun python $REAL plain > out"),
+];
+
+/// The programs that cannot be saved, and so may start again after the drain.
+const UNSAVABLE_PROGRAMS: [(&str, &str); 4] = [
+    (
+        "Apptainer with a SIF file",
+        "cp $REAL own.py; PATH=$CONDA_BIN:$PATH batch apptainer -s exec --no-home $SIF /usr/bin/python3 own.py plain",
+    ),
+    (
+        "Apptainer with `--containall --fakeroot`",
+        "cp $REAL own.py; PATH=$CONDA_BIN:$PATH batch apptainer -s exec --containall --fakeroot \
+         --ignore-fakeroot-command --bind $PWD:/work $SIF /usr/bin/python3 /work/own.py plain",
+    ),
+    (
+        "rootless Podman",
+        "cp $REAL own.py; batch podman --root /tmp/store --runroot /tmp/run --storage-driver vfs run --rm \
+         --network=host --volume $PWD:/work docker-archive:$IMAGE /usr/bin/python3 /work/own.py plain",
+    ),
     (
         "`torchrun` on two nodes",
         "OPTIONS=-N2 batch srun -u torchrun --nnodes 2 --rdzv-backend c10d --rdzv-endpoint localhost:29400 $REAL distributed",
     ),
 ];
+
+/// Returns whether a program's shell line starts a container by itself.
+fn starts_container(line: &str) -> bool {
+    line.contains("apptainer") || line.contains("podman")
+}
 
 /// Defines the shell function `batch`, which submits its arguments as a job and waits for the job's end.
 const BATCH_FUNCTION: &str = "batch() { sbatch --quiet --wait --mem=6G $OPTIONS -o out --wrap \"$*\"; }";
@@ -111,17 +139,20 @@ config=$(sha256sum config | cut -c-64).json; mv config "$config"
 echo '[{"Config":"'"$config"'","RepoTags":["python:3"],"Layers":["layer.tar"]}]' > manifest.json
 tar -cf "$1" manifest.json "$config" layer.tar"#;
 
-/// The test cluster, with the folders of the Python packages and of the runs.
+/// The test cluster, with the folders of the Python packages, of Apptainer and of the runs.
 struct TestSite {
     cluster: Cluster,
     packages: PathBuf,
+    apptainer: PathBuf,
     work: PathBuf,
 }
 
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
     let filter = options.filter.as_str();
-    let has_programs = PROGRAMS.iter().any(|(what, _)| what.contains(filter));
+    let selected: Vec<_> =
+        PROGRAMS.iter().chain(&UNSAVABLE_PROGRAMS).filter(|(what, _)| what.contains(filter)).collect();
+    let has_programs = !selected.is_empty();
     // The default filter is empty, and so selects all three.
     let has_bench = "bench".contains(filter);
     let has_chain = chain::DESCRIPTION.contains(filter);
@@ -131,14 +162,18 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let dir = std::path::absolute(&options.dir)?;
     let programs = context.root.join("e2e/programs");
     let cluster = Cluster::build(context, &options.profile, &dir.join("cluster"))?;
-    let site = TestSite { cluster, packages: dir.join("packages"), work: dir.join("work") };
+    let site =
+        TestSite { cluster, packages: dir.join("packages"), apptainer: dir.join("apptainer"), work: dir.join("work") };
     site.install_packages(&programs)?;
 
     let mut result = Ok(());
     if has_programs || has_bench {
         setup::install_real_programs()?;
         site.prepare(&programs)?;
-        site.cluster.up(&["--cpus", "8", "--mem", "16000"])?;
+        if selected.iter().any(|(_, line)| starts_container(line) || line.contains("$SIF")) {
+            containers::prepare(&site.apptainer, &site.work.join("python.tar"))?;
+        }
+        containers::start_cluster(&site.cluster, &["--cpus", "8", "--mem", "16000"])?;
         if has_programs {
             result = site.run_programs(filter);
         }
@@ -175,7 +210,8 @@ impl TestSite {
             let _ = fs::remove_dir_all(folder);
             fs::create_dir_all(folder)?;
         }
-        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {:?}\n", [&self.packages, &self.work]))?;
+        let writable = [&self.packages, &self.apptainer, &self.work];
+        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {writable:?}\n"))?;
         fs::copy(programs.join("real.py"), self.work.join("real.py"))?;
         make_python_image(&self.work.join("python.tar"), None)
     }
@@ -198,6 +234,7 @@ impl TestSite {
         ]);
         shell.env("GPUN_DIR", &self.cluster.dir).env("HOME", &folder).env("OMP_NUM_THREADS", "1");
         shell.env("REAL", self.work.join("real.py")).env("IMAGE", self.work.join("python.tar"));
+        shell.env("SIF", self.work.join("python.sif")).env("CONDA_BIN", self.apptainer.join("bin"));
         Ok(ProgramRun { shell: shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?, folder })
     }
 
@@ -216,13 +253,21 @@ impl TestSite {
         Ok(DrainReport { printed, free_s })
     }
 
+    /// Checks that `gpun why` warns of the container that the only job runs.
+    fn check_container_warning(&self) -> Result<()> {
+        let job = context::read(&mut self.cluster.command(&["squeue", "--noheader", "--states=R", "--format=%i"])?)?;
+        let said = self.cluster.run_gpun(&["why", job.trim()])?;
+        ensure!(said.contains("It runs a container of its own"), "gpun why does not warn of the container: {said}");
+        Ok(())
+    }
+
     /// Tests the programs whose description contains `filter`, prints a table, and fails unless all survived.
     fn run_programs(&self, filter: &str) -> Result<()> {
         println!(
             "\n| program | through a drain | final result | free after | owner is told the truth |\n| --- | --- | --- | --- | --- |"
         );
         let mut lost = Vec::new();
-        for (number, (description, line)) in PROGRAMS.iter().enumerate() {
+        for (number, (description, line)) in PROGRAMS.iter().chain(&UNSAVABLE_PROGRAMS).enumerate() {
             if !description.contains(filter) {
                 continue;
             }
@@ -232,6 +277,9 @@ impl TestSite {
 
             let mut run = self.start(&format!("{number}-drained"), line)?;
             run.wait_for_steps()?;
+            if starts_container(line) {
+                self.check_container_warning()?;
+            }
             let DrainReport { printed, free_s } = self.drain()?;
             let actual = run.finish()?;
             let outcome = if actual.is_none() {
@@ -249,7 +297,7 @@ impl TestSite {
             let truth = if is_reported { "yes" } else { "no" };
             println!("| {description} | {} | {result} | {free_s:.1} s | {truth} |", outcome.label());
 
-            let may_start_again = number == PROGRAMS.len() - 1;
+            let may_start_again = number >= PROGRAMS.len();
             let has_survived = is_same && is_reported && (outcome == DrainOutcome::Continues || may_start_again);
             if !has_survived {
                 lost.push(format!("{number}-drained: {printed}"));

@@ -193,10 +193,11 @@ fn as_alice(line: &str) -> String {
 /// Checks that a job on `n2` has its user's groups, name server, limits and automounts, and can start steps.
 fn check_job_environment(n1: &Machine, n2: &Machine) -> Result<()> {
     let script = "id; grep ^nameserver /etc/resolv.conf; ulimit -Hl; cat /data/public/data; \
-                  srun -Q --container-image=/opt/sh.tar sh -c \"echo in an image\"; srun -Q --mem=50 echo a later step";
+                  srun -Q --container-image=/opt/sh.tar sh -c \"echo in an image\"; srun -Q --mem=50 echo a later step; \
+                  unshare -rmpf --mount-proc sh -c \": < /dev/fuse && echo in namespaces of its own\"";
     let printed = n1.run(&as_alice(&format!("sbatch --quiet --wait -w n2 -o out --wrap '{script}'; cat out")))?;
     let expected = "uid=7001(alice) gid=7001(alice) groups=7001(alice),7100(lab)\nnameserver 127.0.0.53\nunlimited\nautomounted\n\
-                 in an image\na later step\n";
+                 in an image\na later step\nin namespaces of its own\n";
     ensure!(printed.ends_with(expected), "the job should have printed:\n{expected}");
     // The automounter would unmount it after five minutes. Until then no job on n2 can be saved (docs/operators.md).
     n2.run("umount /data/public")?;

@@ -8,7 +8,10 @@ use std::path::PathBuf;
 
 use nix::sched::CloneFlags;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{Error as _, IgnoredAny};
+use serde_json::Value;
+
+use crate::container::pids;
 
 /// Declares structures that refuse unknown fields.
 macro_rules! strict {
@@ -28,6 +31,9 @@ strict! {
         pub root: Root,
         pub hostname: String,
         pub mounts: Vec<Mount>,
+        /// The only hook sets the counter of pids to this value.
+        #[serde(rename = "hooks", deserialize_with = "read_hooks")]
+        pub last_pid: u64,
         pub linux: Linux,
     }
 
@@ -113,9 +119,9 @@ strict! {
     }
 
     pub struct Resources {
-        /// The only rule refuses all devices except those that every container has.
-        #[serde(rename = "devices")]
-        _devices: [NoDevice; 1],
+        /// The devices that may be opened besides those that every container has.
+        #[serde(deserialize_with = "read_device_rules")]
+        pub devices: Vec<AllowedDevice>,
         pub memory: Option<Memory>,
         pub cpu: Option<Cpu>,
         pub pids: Option<Pids>,
@@ -137,6 +143,28 @@ strict! {
 
     enum Access {
         Rwm,
+    }
+
+    pub struct AllowedDevice {
+        #[serde(rename = "allow", deserialize_with = "require_true")]
+        _allow: (),
+        #[serde(rename = "type")]
+        pub kind: DeviceKind,
+        pub major: u32,
+        pub minor: u32,
+        #[serde(rename = "access")]
+        _access: ReadAndWrite,
+    }
+
+    pub enum DeviceKind {
+        #[serde(rename = "b")]
+        Block,
+        #[serde(rename = "c")]
+        Character,
+    }
+
+    enum ReadAndWrite {
+        Rw,
     }
 
     pub struct Memory {
@@ -183,7 +211,23 @@ strict! {
 }
 
 fn require_false<'de, D: serde::Deserializer<'de>>(from: D) -> Result<(), D::Error> {
-    if bool::deserialize(from)? { Err(serde::de::Error::custom("a rule allows devices")) } else { Ok(()) }
+    if bool::deserialize(from)? { Err(D::Error::custom("the first rule allows devices")) } else { Ok(()) }
+}
+
+fn require_true<'de, D: serde::Deserializer<'de>>(from: D) -> Result<(), D::Error> {
+    if bool::deserialize(from)? { Ok(()) } else { Err(D::Error::custom("a later rule refuses devices")) }
+}
+
+/// Reads a rule that refuses all devices, followed by rules that each allow one.
+fn read_device_rules<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<AllowedDevice>, D::Error> {
+    let rules = Vec::<Value>::deserialize(from)?;
+    let Some((first, others)) = rules.split_first() else { return Err(D::Error::custom("no rule refuses devices")) };
+    NoDevice::deserialize(first).map_err(D::Error::custom)?;
+    others.iter().map(|rule| AllowedDevice::deserialize(rule).map_err(D::Error::custom)).collect()
+}
+
+fn read_hooks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    pids::read_start_hooks(&Value::deserialize(from)?).ok_or_else(|| D::Error::custom("a hook is not known"))
 }
 
 /// The capabilities that a container may keep. The values are the kernel's numbers.

@@ -3,7 +3,7 @@
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
 
-use super::config::Seccomp;
+use super::config::{AllowedDevice, DeviceKind, Seccomp};
 use crate::sys::device::USUAL;
 
 /// The calling conventions of x86-64 machines.
@@ -102,15 +102,21 @@ fn usual_devices() -> impl Iterator<Item = (u32, Option<u32>)> {
 }
 
 /// Returns the lines for `devices.allow` of cgroup v1. Any device file may be created, because CRIU needs that, but
-/// only the usual ones may be opened.
-pub fn device_rules() -> Vec<String> {
+/// only the usual and the `allowed` ones may be opened.
+pub fn device_rules(allowed: &[AllowedDevice]) -> Vec<String> {
     // runc allows 10:200 (`/dev/net/tun`) in a step's own container, and fails unless the parent group allows it too.
-    // No container has a file for it.
+    // A container has a file for it only if it is among the allowed ones.
     let mut rules = ["c *:* m", "b *:* m", "c 10:200 rwm"].map(str::to_owned).to_vec();
     for (major, minor) in usual_devices() {
         rules.push(match minor {
             Some(minor) => format!("c {major}:{minor} rwm"),
             None => format!("c {major}:* rwm"),
+        });
+    }
+    for AllowedDevice { kind, major, minor, .. } in allowed {
+        rules.push(match kind {
+            DeviceKind::Block => format!("b {major}:{minor} rw"),
+            DeviceKind::Character => format!("c {major}:{minor} rw"),
         });
     }
     rules
@@ -141,8 +147,9 @@ mod register {
 type EbpfInstruction = [u8; 8];
 
 /// Returns the eBPF program for cgroup v2. It has the rules of [`device_rules`], except the one for 10:200.
-pub fn device_program() -> Vec<EbpfInstruction> {
+pub fn device_program(allowed: &[AllowedDevice]) -> Vec<EbpfInstruction> {
     const ACCESS_MKNOD: u32 = 1;
+    const KIND_BLOCK: u32 = 1;
     const KIND_CHARACTER: u32 = 2;
     // The first field of the context has the device's kind in its low half, and the access in its high half.
     let mut program = vec![
@@ -159,6 +166,14 @@ pub fn device_program() -> Vec<EbpfInstruction> {
         if let Some(minor) = minor {
             conditions.push((register::MINOR, minor));
         }
+        allow_if_equal(&mut program, &conditions);
+    }
+    for device in allowed {
+        let kind = match device.kind {
+            DeviceKind::Block => KIND_BLOCK,
+            DeviceKind::Character => KIND_CHARACTER,
+        };
+        let conditions = [(register::KIND, kind), (register::MAJOR, device.major), (register::MINOR, device.minor)];
         allow_if_equal(&mut program, &conditions);
     }
     program.extend(exit_with(0));
@@ -214,14 +229,18 @@ mod tests {
             let all = (0..1024).map(|number| (number, verdict(&program, architecture, number | bit)));
             all.filter(|(_, verdict)| *verdict != libc::SECCOMP_RET_ALLOW).collect::<Vec<_>>()
         };
-        let with = |numbers: &[u32]| {
-            let error =
-                |number| libc::SECCOMP_RET_ERRNO | if number == 425 { libc::ENOSYS } else { libc::EPERM } as u32;
-            numbers.iter().map(|number| (*number, error(*number))).collect::<Vec<_>>()
+        let with = |forbidden: &[u32], absent: &[u32]| {
+            let mut verdicts = Vec::new();
+            for (numbers, errno) in [(forbidden, libc::EPERM), (absent, libc::ENOSYS)] {
+                verdicts.extend(numbers.iter().map(|number| (*number, libc::SECCOMP_RET_ERRNO | errno as u32)));
+            }
+            verdicts.sort_unstable();
+            verdicts
         };
-        assert_eq!(refused(AUDIT_X86_64, 0), with(&[175, 176, 246, 248, 249, 250, 304, 313, 320, 321, 323, 425]));
-        assert_eq!(refused(AUDIT_X86_64, X32), with(&[175, 176, 248, 249, 250, 304, 313, 320, 321, 323, 425, 528]));
-        assert_eq!(refused(AUDIT_I386, 0), with(&[128, 129, 283, 286, 287, 288, 342, 350, 357, 374, 425]));
+        let absent = [248, 249, 250, 425];
+        assert_eq!(refused(AUDIT_X86_64, 0), with(&[175, 176, 246, 304, 313, 320, 321, 323], &absent));
+        assert_eq!(refused(AUDIT_X86_64, X32), with(&[175, 176, 304, 313, 320, 321, 323, 528], &absent));
+        assert_eq!(refused(AUDIT_I386, 0), with(&[128, 129, 283, 342, 350, 357, 374], &[286, 287, 288, 425]));
         assert_eq!(verdict(&program, 0xc000_00b7, 0), libc::SECCOMP_RET_KILL_THREAD);
     }
 

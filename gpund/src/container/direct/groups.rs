@@ -54,7 +54,7 @@ fn settings(resources: &Resources, version: CgroupVersion) -> Vec<CgroupSetting>
     }
     if version == CgroupVersion::V1 {
         settings.push(CgroupSetting::new("devices.deny", "a"));
-        for rule in filters::device_rules() {
+        for rule in filters::device_rules(&resources.devices) {
             settings.push(CgroupSetting::new("devices.allow", rule));
         }
     }
@@ -118,7 +118,8 @@ pub fn create(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resourc
             for controller in ["cpu", "cpuset", "memory", "pids"] {
                 enable(sys, &folder, controller);
             }
-            confine::limit_devices(&folder, &filters::device_program()).map_err(with_path(&folder))?;
+            let program = filters::device_program(&resources.devices);
+            confine::limit_devices(&folder, &program).map_err(with_path(&folder))?;
         } else if cgroups.folder("cpuset", group).as_ref() == Some(&folder) {
             inherit(sys, &folder, "cpuset.cpus")?;
             inherit(sys, &folder, "cpuset.mems")?;

@@ -22,14 +22,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::{self, Gid, Pid};
 
+use super::pids;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, confine};
 use config::{Capability, Config, Extent, Process, Rlimit};
 
-/// Returns whether the supervisor tries a direct start for this launch. Images, devices, restores and containers
-/// within a job are left to the runtime.
+/// Returns whether the supervisor tries a direct start for this launch. Images, the devices of generic resources,
+/// restores and steps' own containers are left to the runtime.
 pub fn suits(spec: &LaunchSpec) -> bool {
     let is_plain = matches!(spec.root, Root::Host { .. }) && spec.sealed.is_none() && spec.part.is_none();
     let has_devices = spec.gpus.is_some() || !spec.limits.devices.is_empty();
@@ -137,6 +138,8 @@ fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixS
     unistd::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     unistd::dup2_stdout(io::stderr())?;
     confine::leave_parent()?;
+    // This takes the place of the configuration's hook, which ignores a failure too.
+    let _ = write_text(Path::new(pids::COUNTER_FILE), &config.last_pid.to_string());
     root::enter(config)?;
     unistd::sethostname(&config.hostname)?;
 
@@ -191,9 +194,16 @@ mod tests {
 
     #[test]
     fn a_configuration_that_asks_for_more_is_left_to_the_runtime() {
-        let rows: [(&str, &str, Value); 9] = [
+        let rows: [(&str, &str, Value); 12] = [
             ("/linux/resources", "unified", json!({"io.weight": "1"})),
             ("", "hooks", json!({})),
+            ("/hooks", "poststop", json!([])),
+            ("/linux/resources", "devices", json!([])),
+            (
+                "/linux/resources",
+                "devices",
+                json!([{"allow": false, "access": "rwm"}, {"allow": true, "access": "rw"}]),
+            ),
             ("/process", "apparmorProfile", json!("x")),
             ("/process/capabilities", "ambient", json!(["CAP_KILL"])),
             ("/linux/namespaces/0", "path", json!("/proc/1/ns/pid")),

@@ -1,0 +1,133 @@
+//! Makes the pids of a container begin far from those of the jobs that run with it.
+//!
+//! Every container has a pid namespace, in which the script would get pid 2. Scripts name their files after `$$`, so
+//! the tasks of an array would overwrite each other's. The first pid therefore follows from the job's id, its node, its
+//! attempt and the container's name. No state is needed, and neighbouring jobs are apart on different nodes too.
+//!
+//! Process 1 has no capability to set the kernel's counter, so a hook of the runtime does. A failure of the hook is
+//! ignored, because a job must also run on a kernel without `ns_last_pid`.
+
+use serde_json::{Value, json};
+
+use crate::launch::spec::LaunchSpec;
+
+/// The counter of the writer's pid namespace.
+pub(super) const COUNTER_FILE: &str = "/proc/sys/kernel/ns_last_pid";
+
+const LOWEST: u64 = 2000;
+
+/// The number of different beginnings. They end well below 32768, the usual lowest `pid_max`, because a job's pids must
+/// exist on every node that it moves to.
+const BEGINNINGS: u64 = 17_711;
+
+/// This and [`BEGINNINGS`] are consecutive Fibonacci numbers, which spreads any run of job ids most evenly.
+const JOB_STRIDE: u64 = 10_946;
+
+// These are the fractions of √2, √3 and √7 of the range, which spread well and are unrelated to each other.
+const NODE_STRIDE: u64 = 7336;
+const ATTEMPT_STRIDE: u64 = 12_965;
+const PART_STRIDE: u64 = 11_437;
+
+/// Returns the pid after which the container's next process is numbered.
+///
+/// CRIU does not restore the counter. A restored job gets a new beginning, so that it does not repeat its earlier pids.
+fn last_pid(spec: &LaunchSpec) -> u64 {
+    let node = spec.hosts.iter().position(|(name, _)| *name == spec.node_name).unwrap_or(0);
+    let mut part = 0;
+    for byte in spec.part.iter().flat_map(|name| name.bytes()) {
+        part = (part * 31 + u64::from(byte)) % BEGINNINGS;
+    }
+    let offset = u64::from(spec.job_id) * JOB_STRIDE
+        + node as u64 * NODE_STRIDE
+        + u64::from(spec.attempt) * ATTEMPT_STRIDE
+        + part * PART_STRIDE;
+    LOWEST + offset % BEGINNINGS
+}
+
+/// Returns the `hooks` of the container's configuration.
+pub(super) fn hooks(spec: &LaunchSpec) -> Value {
+    let last_pid = last_pid(spec);
+    if spec.resume.is_some() { restore_hooks(last_pid) } else { start_hooks(last_pid) }
+}
+
+/// This kind of hook runs in the container's namespaces, while the root folder is still the machine's.
+fn start_hooks(last_pid: u64) -> Value {
+    json!({"createContainer": [shell_hook(&format!("echo $0 > {COUNTER_FILE}; true"), last_pid)]})
+}
+
+/// A restore runs only this kind of hook before the job's processes. It runs outside the container, and finds the pid
+/// of process 1 in the JSON on its standard input.
+fn restore_hooks(last_pid: u64) -> Value {
+    const FIND_INIT: &str = r#"read -r state; pid=${state#*'"pid":'}; pid=${pid%%[!0-9]*}"#;
+    let script = format!(r#"{FIND_INIT}; nsenter --pid="/proc/$pid/ns/pid" sh -c "echo $0 > {COUNTER_FILE}"; true"#);
+    json!({"createRuntime": [shell_hook(&script, last_pid)]})
+}
+
+/// Returns a hook that runs `script` with `last_pid` as `$0`.
+fn shell_hook(script: &str, last_pid: u64) -> Value {
+    json!({"path": "/bin/sh", "args": ["sh", "-c", script, last_pid.to_string()], "env": ["PATH=/usr/bin:/bin"]})
+}
+
+/// Returns the value that the hooks of a new container write to [`COUNTER_FILE`], or `None` if they do anything else.
+pub(super) fn read_start_hooks(hooks: &Value) -> Option<u64> {
+    let last_pid = hooks.pointer("/createContainer/0/args/3")?.as_str()?.parse().ok()?;
+    (*hooks == start_hooks(last_pid)).then_some(last_pid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container::tests::spec;
+
+    fn job(number: u32) -> LaunchSpec {
+        LaunchSpec { job_id: number, ..spec() }
+    }
+
+    fn job_with_highest_id(number: u32) -> LaunchSpec {
+        job(u32::MAX - number)
+    }
+
+    fn node(number: u32) -> LaunchSpec {
+        let hosts = (0..100).map(|host| (format!("n{host}"), [10, 0, 0, host].into())).collect();
+        LaunchSpec { node_name: format!("n{number}"), hosts, ..spec() }
+    }
+
+    fn attempt(number: u32) -> LaunchSpec {
+        LaunchSpec { attempt: number, ..spec() }
+    }
+
+    fn step_container(number: u32) -> LaunchSpec {
+        LaunchSpec { part: Some(format!("step_{number}")), ..spec() }
+    }
+
+    #[test]
+    fn containers_that_run_together_begin_far_apart_and_below_any_pid_max() {
+        // The launch for each number, how many there are → the least distance between two beginnings.
+        let rows: [(fn(u32) -> LaunchSpec, u32, u64); 7] = [
+            (job, 4, 2500),
+            (job, 100, 80),
+            (job, 1000, 8),
+            (job_with_highest_id, 100, 80),
+            (node, 100, 80),
+            (attempt, 100, 80),
+            (step_container, 10, 1000),
+        ];
+        for (row, (launch, count, distance)) in rows.into_iter().enumerate() {
+            let mut pids: Vec<u64> = (0..count).map(|number| last_pid(&launch(number))).collect();
+            pids.sort_unstable();
+            assert!(pids.windows(2).all(|pair| pair[1] - pair[0] >= distance), "row {row}: {pids:?}");
+            assert!(pids.iter().all(|pid| (2000..20_000).contains(pid)), "row {row}: {pids:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_hooks_of_a_start_are_read_back() {
+        assert_eq!(read_start_hooks(&hooks(&spec())), Some(last_pid(&spec())));
+        let restored = LaunchSpec { resume: Some(String::new()), ..spec() };
+        let mut other_script = hooks(&spec());
+        other_script["createContainer"][0]["args"][2] = "true".into();
+        for other in [hooks(&restored), other_script, json!({})] {
+            assert_eq!(read_start_hooks(&other), None, "{other}");
+        }
+    }
+}
