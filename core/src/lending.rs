@@ -5,7 +5,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{IndexSet, MemoryMib, State, TimeMs, job::Job, node::Inventory, version};
+use crate::{IndexSet, MemoryMib, State, TimeMs, cpus::CpuShape, job::Job, node::Inventory, version};
 
 #[doc(hidden)]
 pub use crate::former::lending::*;
@@ -179,12 +179,19 @@ impl LendingPolicy {
         if let Some(cpus) = self.cpus
             && (1..machine.cpus).contains(&cpus)
         {
-            // The lent CPUs are described as one socket, with whole cores if their number allows that.
-            let threads = if cpus.is_multiple_of(machine.threads_per_core) { machine.threads_per_core } else { 1 };
             offered.cpus = cpus;
-            offered.sockets = 1;
-            offered.cores_per_socket = cpus / threads;
-            offered.threads_per_core = threads;
+            offered.cpu_layout = machine.cpu_layout.as_ref().map(|layout| Box::new(layout.below(cpus)));
+            let shape = match &offered.cpu_layout {
+                Some(layout) => layout.shape(),
+                // CPUs that are not real are described as one socket, with whole cores if their number allows that.
+                None if cpus.is_multiple_of(machine.threads_per_core) => {
+                    CpuShape { sockets: 1, cores: cpus / machine.threads_per_core, threads: machine.threads_per_core }
+                }
+                None => CpuShape { sockets: 1, cores: cpus, threads: 1 },
+            };
+            offered.sockets = shape.sockets;
+            offered.cores_per_socket = shape.cores;
+            offered.threads_per_core = shape.threads;
         }
         for (feature, _) in &self.opening.offers {
             if !machine.features.contains(feature) {

@@ -2,6 +2,7 @@
 //! rule.
 
 use crate::{
+    cpus::CpuUnit,
     cuda::CudaVersion,
     gpu::{GpuNeed, SHARD},
     job::Job,
@@ -75,6 +76,8 @@ pub struct NodeRequirements<'a> {
     /// Whether the tasks share CPUs.
     pub overcommit: bool,
     pub layout: Layout,
+    /// The site's setting, which only [`crate::State::needs_to_start`] fills in.
+    pub cpu_unit: CpuUnit,
     pub features: &'a [String],
     /// The node must have all features of one of these sets. Empty means no such requirement.
     pub feature_sets: &'a [Vec<String>],
@@ -144,6 +147,7 @@ impl<'a> NodeRequirements<'a> {
             mincpus: spec.mincpus.unwrap_or(0),
             overcommit: spec.overcommit,
             layout: spec.layout,
+            cpu_unit: CpuUnit::Thread,
             features: &spec.features,
             feature_sets: &spec.feature_sets,
             processor: &[],
@@ -179,10 +183,16 @@ impl<'a> NodeRequirements<'a> {
     }
 
     /// Returns the number of CPUs that the job takes on a node where it has `tasks` tasks and `gpus` GPUs.
+    ///
+    /// If the node's cores or sockets differ in size, whole ones may have up to [`Inventory::cpu_surplus_max`] more.
     pub fn cpus_on(&self, node: &Inventory, tasks: u32, gpus: u32) -> u32 {
         let for_tasks = if self.overcommit { 1 } else { tasks.max(1).saturating_mul(self.cpus_per_task) };
         let for_gpus = self.cpus_per_gpu.saturating_mul(gpus);
-        for_tasks.max(for_gpus).saturating_mul(self.layout.cpus_for_one(node)).max(self.mincpus)
+        let cpus = for_tasks.max(for_gpus).saturating_mul(self.layout.cpus_for_one(node)).max(self.mincpus);
+        if self.cpu_unit.is_thread() {
+            return cpus;
+        }
+        cpus.checked_next_multiple_of(node.cpu_grain(self.cpu_unit)).unwrap_or(u32::MAX)
     }
 }
 

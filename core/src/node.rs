@@ -8,6 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeMs,
     checkpoint::EvictionNotice,
+    cpus::CpuLayout,
     gpu::{Gpu, SHARD},
     index_set::Range,
     job::NodeAlloc,
@@ -80,7 +81,7 @@ pub struct Inventory {
     pub boot_time: TimeMs,
     #[cbor(n(16), default)]
     pub daemon_start: TimeMs,
-    /// Whether the sizes were configured instead of detected. CPU numbers are then not those of the machine.
+    /// Whether the sizes were configured instead of detected. Without a `cpu_layout`, the CPUs are then not real ones.
     #[cbor(n(17), default)]
     pub stated: bool,
     /// Set while the owner has taken back the machine or some of its GPUs.
@@ -113,6 +114,9 @@ pub struct Inventory {
     /// Whether the node carries out [`crate::desired::Desired::fetches`].
     #[cbor(n(27), default, skip_if = "is_false")]
     pub fetches_ahead: bool,
+    /// `None` if the CPUs are not real ones, and on nodes of an earlier version.
+    #[n(28)]
+    pub cpu_layout: Option<Box<CpuLayout>>,
 }
 
 /// Returns the prefix of a node's messages to its users.
@@ -256,6 +260,7 @@ impl Node {
     /// An operator's override of the weight or the features remains until the daemon reports a new value, which is
     /// neither its own earlier value nor the operator's.
     pub fn register(&mut self, mut inventory: Inventory) {
+        inventory.cpu_layout.take_if(|layout| !layout.describes(inventory.cpus));
         if let Some(stated) = &mut self.stated {
             // The operator's value comes back when the leader revives a silent node by registering its stored
             // inventory.

@@ -16,15 +16,16 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::config::MachineConfig;
-use crate::container::embed;
+use crate::container::{device, embed};
 use crate::gpu::NodeGpus;
 use crate::launch::folder::STREAMS;
+use crate::launch::node_folders::NodeFolders;
 use crate::launch::spec::{
     CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, LaunchSpec, Limits, Mount, MoveFacts, OpenMode, Rlimit,
     Root, Sealed, Stdio, VaultLocation,
 };
 use crate::sys::identity::Identity;
-use crate::sys::probe;
+use crate::sys::probe::{self, cpu_list};
 use crate::sys::slot::Slot;
 use crate::sys::text::{RawText, to_hex};
 
@@ -45,6 +46,9 @@ pub struct NodeSettings {
     pub init: PathBuf,
     /// Host folders that a job without an image can write.
     pub writable: Vec<PathBuf>,
+    pub folders: NodeFolders,
+    /// The device files, and folders of them, that plain jobs share. See [`device::shared_with`].
+    pub devices: Vec<PathBuf>,
     /// The limit of processes and threads for one job, however many CPUs it has.
     pub pids_max: u32,
     /// The kernel's limit of processes and threads for the whole machine.
@@ -56,8 +60,10 @@ pub struct NodeSettings {
     pub hooks: Hooks,
     /// CRIU and the vault, which checkpoints need.
     pub means: CheckpointTools,
-    /// The number of CPUs was configured instead of found, so jobs are not bound to CPUs and have no quota.
+    /// The CPUs are only stated and not real ones, so jobs are not bound to CPUs and have no quota.
     pub cpus_stated: bool,
+    /// See [`gpun_core::cpus::CpuLayout::renumbered`].
+    pub cpu_numbers: Vec<(u32, u32)>,
     /// The node's generic resources, as they were registered. Jobs get no device files except those listed here.
     pub gres: Vec<GresInventory>,
     /// The GPUs in `gres` that the driver reported.
@@ -130,13 +136,16 @@ impl NodeSettings {
             runc: machine.runtime()?,
             direct_start: machine.direct_start.unwrap_or(false),
             writable: machine.shared_folders(),
+            folders: machine.folders(cluster_dir),
+            devices: device::shared_paths(&machine.devices),
             pids_max: machine.pids_max,
             machine_pids: probe::machine_pids(),
             cpus: inventory.cpus,
             image_percent: machine.image_percent,
             hooks: Hooks { prolog: machine.prolog.clone(), epilog: machine.epilog.clone() },
             means: CheckpointTools { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
-            cpus_stated: inventory.stated,
+            cpus_stated: inventory.stated && inventory.cpu_layout.is_none(),
+            cpu_numbers: inventory.cpu_layout.as_ref().map(|layout| layout.renumbered.clone()).unwrap_or_default(),
             gres: inventory.gres.clone(),
             gpus: Arc::default(),
             apart: machine.apart,
@@ -148,6 +157,14 @@ impl NodeSettings {
     /// See [`cgroup_parent`].
     pub fn cgroup_parent(&self) -> String {
         cgroup_parent(&self.cluster_dir, &self.node_name)
+    }
+
+    /// Returns how many CPUs the helpers of jobs may use under the owner's `cap`. `None` means all of the machine's.
+    pub(crate) fn helper_cpus(&self, cap: Option<u32>) -> Option<u32> {
+        if self.cpus_stated || self.cpus as usize >= probe::usable_cpus() {
+            return cap;
+        }
+        Some(cap.map_or(self.cpus, |cap| cap.min(self.cpus)))
     }
 
     /// Returns the folder in which the runtime keeps the state of its containers.
@@ -163,13 +180,20 @@ impl NodeSettings {
     /// Checks a launch and returns what the supervisor must start. For a sealed job it also reserves user ids.
     pub fn spec(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
         if !launch.sealed {
-            return if self.apart { Err(BadLaunch::Apart) } else { self.plain(launch) };
+            return if self.apart { Err(BadLaunch::Apart) } else { Ok(self.with_shared_devices(self.plain(launch)?)) };
         }
         let spec = self.without_host_paths(self.plain(launch)?)?;
         let job_dir = self.node_dir.join(format!("jobs/{}", Key::new(spec.job_id, spec.attempt)));
         let slot = Slot::take(&job_dir, spec.identity.uid, spec.identity.gid)
             .map_err(|error| BadLaunch::NoSlot(error.to_string()))?;
         Ok(self.in_slot(spec, slot))
+    }
+
+    /// Adds the devices that need no request. Those of generic resources are only for the jobs that ask for them.
+    fn with_shared_devices(&self, mut spec: LaunchSpec) -> LaunchSpec {
+        let reserved: Vec<&Path> = self.gres.iter().flat_map(|gres| &gres.files).map(Path::new).collect();
+        spec.limits.shared_devices = device::shared_with(&spec.identity, &self.devices, &reserved);
+        spec
     }
 
     /// Removes every path of this machine from a sealed job's launch, whatever the controller has sent. Output goes to
@@ -198,7 +222,7 @@ impl NodeSettings {
             pace: self.means.vault.pace.clone(),
             ..VaultLocation::default()
         };
-        Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), ..spec })
+        Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), folders: NodeFolders::default(), ..spec })
     }
 
     /// Assigns the user ids of `slot` to a sealed job. The node uses them for everything that it does as the job's
@@ -248,6 +272,7 @@ impl NodeSettings {
             rlimits: launch.rlimits.iter().filter_map(|limit| Rlimit::new(limit.resource, limit.soft)).collect(),
             limits: self.limits(&launch.limits.clone().unwrap_or_default())?,
             root: self.root(launch.image.as_ref())?,
+            folders: self.folders.clone(),
             mounts: launch.mounts.iter().map(|mount| self.mount(mount)).collect::<Result<_, _>>()?,
             cgroup_parent: self.cgroup_parent(),
             runc: self.runc.clone(),
@@ -283,8 +308,13 @@ impl NodeSettings {
     }
 
     fn limits(&self, limits: &pb::Limits) -> Result<Limits, BadLaunch> {
-        let is_bound = !limits.cpu_list.is_empty() && !self.cpus_stated;
-        let list = is_bound.then(|| limits.cpu_list.clone());
+        let mut list = None;
+        let mut cpu_numbers = Vec::new();
+        if !limits.cpu_list.is_empty() && !self.cpus_stated {
+            let cpus = cpu_list::parse(&limits.cpu_list).ok_or(BadLaunch::Missing("valid list of CPUs"))?;
+            cpu_numbers = self.cpu_numbers.iter().copied().filter(|(cpu, _)| cpus.contains(*cpu)).collect();
+            list = Some(cpu_list::for_kernel(&cpus, &cpu_numbers));
+        }
         let mut devices = Vec::new();
         for share in &limits.gres {
             for position in &share.positions {
@@ -293,9 +323,11 @@ impl NodeSettings {
         }
         Ok(Limits {
             cpu: (limits.cpus > 0).then_some(CpuLimit { count: limits.cpus, quota: !self.cpus_stated, list }),
+            cpu_numbers,
             memory_mib: (limits.memory_mib > 0).then_some(limits.memory_mib),
             pids_max: Some(self.pids_of_job(limits.cpus)),
             devices,
+            shared_devices: Vec::new(),
             tmp_mib: limits.tmp_mib,
             image_cache: self.image_cache,
             disk_max: None,
@@ -420,6 +452,9 @@ mod tests {
             hooks: Hooks::default(),
             means: CheckpointTools::default(),
             cpus_stated,
+            cpu_numbers: Vec::new(),
+            devices: Vec::new(),
+            folders: NodeFolders::default(),
             gres: ["gpu:a:2:/dev/a0,/dev/a1", "net:100", "gpu:none:1", "gpu:b:1:/dev/b0"]
                 .map(|text| crate::sys::probe::gres(text).unwrap())
                 .to_vec(),
@@ -457,6 +492,16 @@ mod tests {
         assert_eq!(spec.root, Root::Host { writable: vec!["/".into()] });
         let stated = site(true).spec(&launch()).unwrap();
         assert_eq!(stated.limits.cpu, Some(CpuLimit { count: 2, quota: false, list: None }));
+    }
+
+    #[test]
+    fn a_job_is_bound_by_the_kernels_numbers() {
+        let site = NodeSettings { cpu_numbers: vec![(1, 32), (3, 33)], ..site(false) };
+        let limits = |list: &str| site.limits(&pb::Limits { cpus: 2, cpu_list: list.into(), ..pb::Limits::default() });
+        let bound = limits("0-1").unwrap();
+        assert_eq!(bound.cpu_numbers, [(1, 32)]);
+        assert_eq!(bound.cpu.unwrap().list.as_deref(), Some("0,32"));
+        assert!(limits("0-x").is_err());
     }
 
     #[test]

@@ -59,13 +59,17 @@ impl<'a> Planner<'a> {
         let snapshot = self.snapshot();
         for component in &components {
             // Limits are checked between the starts, so that the earlier components count against them.
-            if let Some(policy) = self.state.policy_of(component.job, Some(&self.tally)) {
+            if let Some(policy) = self.state.policy_at(component.job, Some(&self.tally), self.now) {
                 self.restore(snapshot);
                 self.set_common_reason(&components, Reason::Policy(policy));
                 return PassStep::Job;
             }
             if !self.licenses_free_for(component.job) || !self.try_start(component.job, None, &component.parts) {
                 self.restore(snapshot);
+                if let Some(policy) = self.take_exceeded_limit(component.job) {
+                    self.set_common_reason(&components, Reason::Policy(policy));
+                    return PassStep::Job;
+                }
                 return self.leave_components_waiting(&components, component);
             }
         }

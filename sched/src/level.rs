@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::partition_cpus::PartitionCpus;
+
 /// The free CPUs and memory of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct FreeLevel {
@@ -21,6 +23,8 @@ pub(crate) struct NodeShare {
     pub memory: u64,
     /// A count for each of the node's lots. Missing counts at the end mean zero.
     pub gres: Vec<u32>,
+    /// The limit of the job's partition, towards which `cpus` count.
+    pub counts_for: Option<PartitionCpus>,
 }
 
 /// All free resources of a node.

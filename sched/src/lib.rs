@@ -26,16 +26,21 @@
 //! | `fair`, `priority`, `queue` | the users' ranks, the jobs' priorities, and the resulting order |
 //! | `planner`, `het` | the pass over the queue, and heterogeneous jobs in it |
 //! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
+//! | `accounting` | the limits that depend on what a job would be allocated |
 //! | `prefetch` | the images that nodes fetch before a job starts |
 //! | `request`, `shape`, `cache` | a job's needs, shared between jobs that need the same |
 //! | `reserved` | the nodes that reservations and owners' terms close to a job |
 //! | `table`, `level`, `view`, `timeline` | free resources now and in the future |
-//! | `pick`, `lots` | the choice of nodes, and of generic resources on a node |
+//! | `partition_cpus` | a partition's limit on the CPUs of one node |
+//! | `pick`, `switches` | the choice of nodes, and of those that are close in the network |
+//! | `lots`, `cpus` | the choice of generic resources and of CPUs on a node |
 //! | `extend` | [`extension`]: how much more time a running job can get |
 //! | `why` | [`why()`]: everything that a job waits for |
 
+mod accounting;
 mod backfill;
 mod cache;
+mod cpus;
 mod extend;
 mod fair;
 mod het;
@@ -43,6 +48,7 @@ mod level;
 mod limits;
 mod lots;
 mod natural;
+mod partition_cpus;
 mod pick;
 mod plan;
 mod planner;
@@ -55,6 +61,7 @@ mod reserved;
 mod shape;
 mod standing;
 mod start;
+mod switches;
 mod table;
 mod timeline;
 mod view;

@@ -4,6 +4,8 @@
 //! which it fits, unless that is a heavier node and several lighter ones could do. Otherwise the required nodes are
 //! taken, and candidates are collected until some of them suffice. Heavier nodes are added only if all lighter ones
 //! together are not enough. Every test of a node is charged to the job's budget, and fails once that is exhausted.
+//!
+//! If the cluster describes its switches, `switches.rs` then looks for nodes that are closer to each other.
 
 use std::cmp::Reverse;
 
@@ -13,6 +15,7 @@ use crate::{
     limits::WorkBudget,
     request::{MinFree, NodeRole},
     shape::JobShape,
+    switches::{RoomNeeded, SwitchTrees},
     table::NodeTable,
     timeline::TimeWindow,
     view::PartitionView,
@@ -179,12 +182,12 @@ impl NodePicker<'_, '_> {
 
     /// A job on several nodes cannot be saved, so it is picked again without the nodes whose hours end before it does.
     fn pick_within_hours(mut self) -> Option<Vec<NodeTasks>> {
-        let picked = self.pick_many()?;
+        let picked = self.pick_in_network()?;
         if picked.len() == 1 || !picked.iter().any(|node| self.shape.needs_to_be_alone_on(node.slot)) {
             return Some(picked);
         }
         self.has_several_nodes = true;
-        self.pick_many().or_else(|| self.pick_one_of(&picked))
+        self.pick_in_network().or_else(|| self.pick_one_of(&picked))
     }
 
     /// Returns one of the nodes for a job that would rather have several, such as `--nodes=1-4`.
@@ -198,6 +201,60 @@ impl NodePicker<'_, '_> {
             }
         }
         None
+    }
+
+    /// Picks nodes that have a common switch. For a start now, they are at as few switches as possible.
+    fn pick_in_network(&mut self) -> Option<Vec<NodeTasks>> {
+        let first = self.pick_many()?;
+        let table = self.table;
+        if first.len() == 1 {
+            return Some(first);
+        }
+        let Some(switches) = table.switches() else { return Some(first) };
+        let level = switches.common_level(&first);
+        // A later start is planned again when it comes, so any nodes that can reach each other will do.
+        let starts_now = matches!(self.scan, Scan::Tree);
+        if level == Some(0) || (level.is_some() && !starts_now) {
+            return Some(first);
+        }
+
+        let mut candidates = Vec::new();
+        let mut from = 0;
+        while let Some((place, node)) = self.next_candidate(from) {
+            candidates.push((place, node));
+            from = place + 1;
+        }
+        let request = &self.shape.request;
+        let takes_all_it_can = request.spread || (request.tasks.is_none() && request.gres_total.is_empty());
+        let nodes_min = request.nodes_min as usize;
+        let weight_max = first.iter().map(|node| self.weight(node.slot)).max()?;
+        let light = candidates.partition_point(|(_, node)| self.weight(node.slot) <= weight_max);
+        let node_count = if takes_all_it_can { first.len() } else { nodes_min };
+        let closest = self.pick_closest(switches, &candidates[..light], node_count);
+        if level.is_some() {
+            return closest.or(Some(first));
+        }
+        // The first pick spans separate networks, so heavier or fewer nodes may be all that one of them has.
+        closest
+            .or_else(|| self.pick_closest(switches, &candidates, node_count))
+            .or_else(|| self.pick_closest(switches, &candidates, nodes_min))
+    }
+
+    /// Picks at least `node_count` of the candidates at the fewest switches.
+    fn pick_closest(
+        &mut self,
+        switches: &SwitchTrees,
+        candidates: &[(usize, NodeTasks)],
+        node_count: usize,
+    ) -> Option<Vec<NodeTasks>> {
+        let Self { table, view, shape, window, has_several_nodes, .. } = *self;
+        let needed = RoomNeeded { nodes: node_count, tasks: u64::from(shape.request.tasks.unwrap_or(0)) };
+        switches.pick_closest(candidates, &shape.required, needed, |places| {
+            let work = &mut *self.work;
+            let scan = Scan::Only(places);
+            let picked = NodePicker { table, view, shape, window, work, scan, has_several_nodes }.pick_many()?;
+            if picked.len() >= node_count { Some(picked) } else { None }
+        })
     }
 
     /// Picks the required nodes and as few others as suffice, lighter and earlier ones first.

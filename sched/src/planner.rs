@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     JobId, State, TimeMs,
-    accounting::policy::PlannedUsage,
+    accounting::{ExceededLimit, policy::PlannedUsage},
     job::{ArrayRole, Job, JobState, Reason},
     partition::Partition,
 };
@@ -161,6 +161,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) licenses_started: BTreeMap<&'a str, u64>,
     /// The jobs that this plan starts, as accounting limits count them.
     pub(crate) tally: PlannedUsage,
+    /// The limit that the nodes which were last picked for this job would have exceeded.
+    pub(crate) exceeded_limit: Option<(JobId, ExceededLimit)>,
 
     pub(crate) work: WorkBudget,
     user_work: UserWork,
@@ -210,6 +212,7 @@ impl<'a> Planner<'a> {
             array_started: BTreeMap::new(),
             licenses_started: BTreeMap::new(),
             tally: PlannedUsage::default(),
+            exceeded_limit: None,
             work: WorkBudget::default(),
             user_work: UserWork::default(),
             parts_buffer: Vec::new(),
@@ -464,7 +467,7 @@ impl<'a> Planner<'a> {
             self.set_verdict(job, Verdict::of(Reason::ArrayTaskLimit));
             return false;
         }
-        if let Some(policy) = self.state.policy_of(job, Some(&self.tally)) {
+        if let Some(policy) = self.state.policy_at(job, Some(&self.tally), self.now) {
             self.set_verdict(job, Verdict::of(Reason::Policy(policy)));
             return false;
         }
@@ -479,6 +482,7 @@ impl<'a> Planner<'a> {
     }
 
     fn start_preempt_or_wait(&mut self, job: &'a Job, task: Option<u32>, parts: &[usize]) -> PassStep {
+        self.exceeded_limit = None;
         let placed_before = self.plan.placements.len();
         if self.try_start(job, task, parts) {
             let is_placed = self.plan.placements.len() > placed_before;
@@ -492,6 +496,9 @@ impl<'a> Planner<'a> {
             return PassStep::Job;
         } else if self.try_preempt(job, parts) {
             self.count_against_limits(job);
+        } else if let Some(policy) = self.take_exceeded_limit(job) {
+            self.set_verdict(job, Verdict::of(Reason::Policy(policy)));
+            return PassStep::Job;
         } else {
             return self.leave_waiting(job, parts);
         }
@@ -516,9 +523,13 @@ impl<'a> Planner<'a> {
         if was_at_limit { PassStep::SkipSimilar } else { PassStep::Job }
     }
 
-    /// Counts a job that starts, or will once its victims have left, against accounting limits and licences.
+    /// Counts a job that will start once its victims have left or its image is there, against limits and licences.
     pub(crate) fn count_against_limits(&mut self, job: &'a Job) {
         self.tally.start(self.state, job);
+        self.count_licenses(job);
+    }
+
+    pub(crate) fn count_licenses(&mut self, job: &'a Job) {
         for (name, count) in job.spec.licenses_needed() {
             *self.licenses_started.entry(name).or_insert(0) += count;
         }

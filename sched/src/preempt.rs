@@ -65,7 +65,8 @@ impl Victim<'_> {
         let alloc = self.job.run.as_ref()?.held().find(|alloc| alloc.node == node)?;
         let mut release = table.release(self.job, slot, alloc);
         if self.how.mode == PreemptMode::Suspend {
-            release.share = NodeShare { cpus: release.share.cpus, ..NodeShare::default() };
+            let NodeShare { cpus, counts_for, .. } = release.share;
+            release.share = NodeShare { cpus, counts_for, ..NodeShare::default() };
         }
         Some(release)
     }
@@ -196,6 +197,9 @@ impl<'a> Planner<'a> {
             }
             return false;
         };
+        if self.exceeds_limit_on(job, part, demand.shape, &selection.nodes, None) {
+            return false;
+        }
         self.order_preemption(job, part, &selection.victims);
 
         // `hold` borrows the whole planner, so the releases are moved out for the call.

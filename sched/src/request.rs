@@ -10,7 +10,7 @@ use gpun_core::{
     spec::GresRequest,
 };
 
-use crate::{level::FreeResources, lots::GresChoice, reserved::ReservationAccess};
+use crate::{level::FreeResources, lots::GresChoice, partition_cpus::PartitionCpus, reserved::ReservationAccess};
 
 /// Whether a node would run a whole job, and so must supply all generic resources that the job asks for in total.
 #[derive(Clone, Copy, PartialEq)]
@@ -36,6 +36,7 @@ pub(crate) struct ResourceRequest<'a> {
     pub tmp_disk: MemoryMib,
     pub exclusive: bool,
     pub contiguous: bool,
+    pub partition_cpus: Option<PartitionCpus>,
     /// Generic resources on each node.
     pub gres: &'a [GresRequest],
     /// Generic resources over all nodes together, as with `--gpus`.
@@ -91,6 +92,7 @@ impl<'a> ResourceRequest<'a> {
             tmp_disk: spec.tmp_disk.unwrap_or_default(),
             exclusive: spec.exclusive || partition.exclusive,
             contiguous: spec.contiguous,
+            partition_cpus: PartitionCpus::of(state, partition),
             gres: &spec.gres,
             gres_total: &spec.gres_total,
             gres_per_task: &spec.gres_per_task,
@@ -252,11 +254,12 @@ impl<'a> ResourceRequest<'a> {
     fn tasks_by_cpus_and_memory(&self, node: &Node, free: &FreeResources<'_>) -> u32 {
         let level = free.level;
         let cpus_per_task = self.need.cpus_per_task.saturating_mul(self.need.layout.cpus_for_one(&node.inventory));
-        let by_cpus = if self.need.overcommit { u32::MAX } else { level.cpus / cpus_per_task };
+        let cpus = self.in_whole_units(node, level.cpus);
+        let by_cpus = if self.need.overcommit && cpus > 0 { u32::MAX } else { cpus / cpus_per_task };
         let by_memory = match self.memory {
             MemoryNeed::PerCpu(mib) if !self.exclusive && !self.need.overcommit => {
-                let mib_per_task = mib.saturating_mul(u64::from(cpus_per_task)).max(1);
-                u32::try_from(level.memory / mib_per_task).unwrap_or(u32::MAX)
+                let cpus_with_memory = u32::try_from(level.memory / mib.max(1)).unwrap_or(u32::MAX);
+                self.in_whole_units(node, cpus_with_memory) / cpus_per_task
             }
             MemoryNeed::PerGpu(_) => u32::MAX,
             _ if self.memory_for(node, self.cpus_for(node, 1, 0), 0) <= level.memory => u32::MAX,
@@ -264,6 +267,11 @@ impl<'a> ResourceRequest<'a> {
         };
         let by_layout = self.need.layout.tasks_max(&node.inventory).min(self.tasks_per_node.unwrap_or(u32::MAX));
         by_cpus.min(by_memory).min(by_layout)
+    }
+
+    /// Rounds a number of CPUs down to whole cores or sockets, if jobs get those.
+    fn in_whole_units(&self, node: &Node, cpus: u32) -> u32 {
+        if self.need.cpu_unit.is_thread() { cpus } else { cpus - cpus % node.inventory.cpu_grain(self.need.cpu_unit) }
     }
 
     /// Returns how many to take from each of the node's lots, or `None` if too few are free.

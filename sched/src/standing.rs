@@ -39,7 +39,7 @@ pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Ver
     {
         return Some(Verdict::of(Reason::DeadLine));
     }
-    if let Some(policy) = state.policy_of(job, None) {
+    if let Some(policy) = state.policy_at(job, None, now) {
         return Some(Verdict::of(Reason::Policy(policy)));
     }
     if !state.array_may_start(job) {
@@ -65,16 +65,5 @@ pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
     if !partition.takes_qos(job.spec.qos.as_deref()) {
         return Some(Reason::QosNotAllowed);
     }
-    if !partition.takes_memory(job.spec.memory, job.spec.cpus_on_one_node_min()) {
-        return Some(Reason::MaxMemPerLimit);
-    }
-    if job.time_limit > partition.max_time {
-        return Some(Reason::PartitionTimeLimit);
-    }
-    let too_many = partition.max_nodes.is_some_and(|most| job.spec.nodes_min() > most);
-    let too_few = partition.min_nodes.zip(job.spec.nodes_max).is_some_and(|(fewest, most)| most < fewest);
-    if too_many || too_few {
-        return Some(Reason::PartitionNodeLimit);
-    }
-    None
+    partition.exceeded_limit(&job.spec, job.time_limit)
 }

@@ -58,6 +58,9 @@ impl<'a> Planner<'a> {
                 .or_else(|| self.pick_where_fetched(job, part, until))
                 .or_else(|| self.pick_preferred(job, part, until));
             let Some(fit) = fit else { continue };
+            if self.exceeds_limit_on(job, part, fit.shape, &fit.nodes, limit) {
+                continue;
+            }
             if !self.wait_for_image(job, part, &fit, limit.unwrap_or(job.time_limit)) {
                 self.place(job, task, part, &fit, limit);
             }
@@ -138,17 +141,17 @@ impl<'a> Planner<'a> {
         let end = end_with(job, limit.unwrap_or(job.time_limit), self.now);
         let shares = self.table.shares(&self.shapes[fit.shape].request, &fit.nodes, TimeWindow::new(self.now, end));
         let mut allocs = Vec::with_capacity(fit.nodes.len());
-        for (&NodeTasks { slot, tasks }, share) in fit.nodes.iter().zip(shares) {
-            allocs.push(self.table.allocate(slot, tasks, &share));
+        for (&NodeTasks { slot, tasks }, mut share) in fit.nodes.iter().zip(shares) {
+            allocs.push(self.table.allocate(slot, tasks, &mut share));
             self.table.start(slot, share, end);
             // Partitions and labs can share nodes, so any view may contain this one.
             for view in &mut self.views {
                 view.update(&self.table, slot);
             }
         }
-        self.count_against_limits(job);
+        self.count_licenses(job);
         let partition = self.parts[part].partition;
-        self.plan.placements.push(Placement {
+        let placement = Placement {
             job: job.id,
             task,
             seen_attempt: job.attempt,
@@ -156,6 +159,8 @@ impl<'a> Planner<'a> {
             allocs,
             time_limit: limit,
             priority: Some(self.plan.ranking.priority_in(self.state, job, partition)),
-        });
+        };
+        self.tally.place(self.state, job, &placement);
+        self.plan.placements.push(placement);
     }
 }

@@ -15,11 +15,13 @@ use gpun_core::{
 };
 
 use crate::{
+    cpus,
     level::{FreeLevel, FreeResources, FreeTable, NodeShare},
     natural,
     pick::NodeTasks,
     request::{NodeRole, ResourceRequest, greatest_where},
     shape::JobShape,
+    switches::SwitchTrees,
     timeline::{BackfillHold, ExpectedRelease, NEVER, TimeWindow, Timeline, all_resources},
     view::MaxFree,
 };
@@ -36,6 +38,8 @@ pub(crate) struct NodeSlot<'a> {
     pub opens: Option<TimeMs>,
     /// The start of the node's earliest hold.
     pub first_hold: TimeMs,
+    /// See [`cpus::stranded`].
+    pub stranded_cpus: u32,
 }
 
 /// The CPUs and devices of a node that are taken, including those that this plan has allocated.
@@ -63,6 +67,10 @@ pub(crate) struct NodeTable<'a> {
     pub hold_starts: BTreeSet<TimeMs>,
     /// The slots that their owners will lend again, and when.
     pub openings: Vec<(TimeMs, u32)>,
+    /// Some partition limits the CPUs that its jobs hold on a node.
+    pub has_partition_cpus: bool,
+    /// Built when the first job gets several nodes.
+    switches: OnceCell<Rc<SwitchTrees>>,
     /// Built at first use, which is usually when the first job does not fit.
     timeline: OnceCell<Rc<Timeline>>,
     /// The slot of each node id, or [`NO_SLOT`].
@@ -90,6 +98,7 @@ impl<'a> NodeTable<'a> {
     ) -> Self {
         let mut nodes: Vec<&Node> = state.nodes().map(|node| &**node).collect();
         nodes.sort_by(|a, b| natural::compare(&a.name, &b.name));
+        let cpu_unit = state.settings().cpu_unit;
         let mut slots: Vec<NodeSlot<'_>> = nodes
             .into_iter()
             .enumerate()
@@ -99,6 +108,7 @@ impl<'a> NodeTable<'a> {
                 rank: rank as u32,
                 opens: reopening_time(node, now),
                 first_hold: NEVER,
+                stranded_cpus: cpus::stranded(&node.inventory, cpu_unit, &node.taken.cpus),
             })
             .collect();
         // The sort is stable, so nodes of equal weight stay in the order of their names.
@@ -124,6 +134,8 @@ impl<'a> NodeTable<'a> {
             started: BTreeMap::new(),
             holds: BTreeMap::new(),
             hold_starts: BTreeSet::new(),
+            has_partition_cpus: state.partitions().any(|partition| partition.max_cpus_per_node.is_some()),
+            switches: OnceCell::new(),
             timeline: OnceCell::new(),
             by_id,
             taken: BTreeMap::new(),
@@ -144,6 +156,14 @@ impl<'a> NodeTable<'a> {
 
     pub fn timeline(&self) -> &Rc<Timeline> {
         self.timeline.get_or_init(|| Rc::new(Timeline::new(self)))
+    }
+
+    /// Returns `None` if the cluster describes no switches.
+    pub fn switches(&self) -> Option<&SwitchTrees> {
+        if self.state.settings().switches.is_empty() {
+            return None;
+        }
+        Some(self.switches.get_or_init(|| Rc::new(SwitchTrees::new(self))).as_ref())
     }
 
     /// Returns the slots of a partition's nodes, ascending. `None` means all nodes.
@@ -169,9 +189,24 @@ impl<'a> NodeTable<'a> {
         if !self.takes_jobs(slot, window.from) || !shape.admits(slot, node) {
             return 0;
         }
-        match self.free_while(slot, window, |free| MaxFree::of(node, free).may_hold(&shape.least)) {
-            Some(free) => shape.request.tasks_on(node, &free, role),
-            None => 0,
+        let Some(mut free) = self.free_while(slot, window, |free| MaxFree::of(node, free).may_hold(&shape.least))
+        else {
+            return 0;
+        };
+        self.keep_within_partition(&shape.request, slot, window, &mut free);
+        shape.request.tasks_on(node, &free, role)
+    }
+
+    /// Lowers the free CPUs to those that the request's partition may still hold on a node.
+    pub fn keep_within_partition(
+        &self,
+        request: &ResourceRequest<'_>,
+        slot: u32,
+        window: TimeWindow<'_>,
+        free: &mut FreeResources<'_>,
+    ) {
+        if let Some(limit) = request.partition_cpus {
+            free.level.cpus = free.level.cpus.min(self.cpus_within(limit, slot, window));
         }
     }
 
@@ -190,13 +225,34 @@ impl<'a> NodeTable<'a> {
             let gpus = request.gpus_of(tasks, &of_total);
             let cpus = request.cpus_for(node, tasks, gpus);
             let gres = if request.has_gres() {
-                request.gres_split(node, &self.free_in(slot, window).gres, tasks, &of_total).unwrap_or_default()
+                self.choose_gres(slot, cpus, window, |free| request.gres_split(node, free, tasks, &of_total))
             } else {
                 Vec::new()
             };
-            shares.push(NodeShare { cpus, jobs: 1, memory: request.memory_for(node, cpus, gpus), gres });
+            let memory = request.memory_for(node, cpus, gpus);
+            shares.push(NodeShare { cpus, jobs: 1, memory, gres, counts_for: request.partition_cpus });
         }
         shares
+    }
+
+    /// Returns a count for each of the node's lots. `split_of` chooses among the resources that it is given. A job that
+    /// starts now prefers GPUs on a socket that has its `cpu_count` CPUs free.
+    fn choose_gres(
+        &self,
+        slot: u32,
+        cpu_count: u32,
+        window: TimeWindow<'_>,
+        split_of: impl Fn(&[u32]) -> Option<Vec<u32>>,
+    ) -> Vec<u32> {
+        let node = self.node(slot);
+        let free = self.free_in(slot, window).gres;
+        let split = split_of(&free).unwrap_or_default();
+        if window.from > self.now || window.gone.is_some() {
+            return split;
+        }
+        let taken = self.taken_cpus(slot);
+        let unit = self.state.settings().cpu_unit;
+        cpus::gpus_beside_free_cpus(&node.inventory, unit, taken, cpu_count, &split, &free, split_of).unwrap_or(split)
     }
 
     /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. Every
@@ -218,7 +274,8 @@ impl<'a> NodeTable<'a> {
             let mut missing = wanted.count.saturating_sub(assigned);
             for &index in &lightest_first {
                 let NodeTasks { slot, tasks } = picked[index];
-                let free = self.free_in(slot, window);
+                let mut free = self.free_in(slot, window);
+                self.keep_within_partition(request, slot, window, &mut free);
                 let current = counts[index][kind];
                 let mut trial = counts[index].clone();
                 // Bisection works because more devices never need fewer CPUs or less memory.
@@ -242,11 +299,36 @@ impl<'a> NodeTable<'a> {
         })
     }
 
-    /// Chooses the CPUs and devices for a share, lowest indices first, and marks them as taken.
-    pub fn allocate(&mut self, slot: u32, tasks: u32, share: &NodeShare) -> NodeAlloc {
+    fn taken_cpus(&self, slot: u32) -> &IndexSet {
+        self.taken.get(&slot).map_or(&self.node(slot).taken.cpus, |taken| &taken.cpus)
+    }
+
+    fn choose_cpus(&self, slot: u32, share: &NodeShare) -> IndexSet {
+        let inventory = &self.node(slot).inventory;
+        let unit = self.state.settings().cpu_unit;
+        if !cpus::has_structure(inventory, unit) {
+            return lowest_free(0, inventory.cpus, self.taken_cpus(slot), share.cpus);
+        }
+        let lots = if share.gres.is_empty() { Vec::new() } else { inventory.lots() };
+        let gpus = lots.iter().zip(&share.gres).filter(|(_, count)| **count > 0).filter_map(|(lot, _)| lot.gpu);
+        cpus::choose(inventory, unit, self.taken_cpus(slot), share.cpus, &gpus.collect())
+    }
+
+    /// Returns the number of CPUs that [`Self::allocate`] would give a share now, or the share's own if that is more.
+    pub fn cpus_with_surplus(&self, slot: u32, share: &NodeShare) -> u32 {
+        if self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit) == 0 {
+            return share.cpus;
+        }
+        share.cpus.max(self.choose_cpus(slot, share).len() as u32)
+    }
+
+    /// Chooses the devices for a share, lowest indices first, and the CPUs that are closest to them. Marks both as
+    /// taken. The share grows if whole cores or sockets have more CPUs than it.
+    pub fn allocate(&mut self, slot: u32, tasks: u32, share: &mut NodeShare) -> NodeAlloc {
         let node = self.node(slot);
+        let cpus = self.choose_cpus(slot, share);
+        share.cpus = cpus.len() as u32;
         let taken = self.taken_on(slot);
-        let cpus = lowest_free(0, node.inventory.cpus, &taken.cpus, share.cpus);
         taken.cpus.insert_all(&cpus);
         let mut gres: Vec<GresAlloc> = Vec::new();
         for (lot, &count) in node.inventory.lots().into_iter().zip(&share.gres) {
@@ -293,7 +375,8 @@ impl<'a> NodeTable<'a> {
             *count = if lot.of.name == GPU { missing_gpus.min(*count) } else { 0 };
             missing_gpus -= *count;
         }
-        self.free.take(slot, &NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres });
+        let cpus = alloc.cpus.len() as u32;
+        self.free.take(slot, &NodeShare { cpus, jobs: 1, memory: alloc.memory.0, gres, counts_for: None });
     }
 }
 
@@ -308,7 +391,8 @@ fn reopening_time(node: &Node, now: TimeMs) -> Option<TimeMs> {
 
 fn free_on(slot: &NodeSlot<'_>) -> FreeResources<'static> {
     let node = slot.node;
-    let level = FreeLevel { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 };
+    let cpus = node.cpus_free().saturating_sub(slot.stranded_cpus);
+    let level = FreeLevel { cpus, memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 };
     // A node that accepts no jobs has nothing free, so that the trees of the views skip it.
     FreeResources { level: if slot.usable { level } else { FreeLevel::default() }, gres: gres_free(node).into() }
 }
@@ -338,7 +422,7 @@ pub(crate) fn share_of(node: &Node, alloc: &NodeAlloc) -> NodeShare {
         }
         gres.push(count as u32);
     }
-    NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres }
+    NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres, counts_for: None }
 }
 
 /// Returns the `count` lowest numbers in `from..end` that are not taken, or as many as there are.

@@ -10,6 +10,7 @@ use gpun_core::{
 
 use crate::{
     level::{FreeLevel, FreeResources, NodeShare},
+    partition_cpus::PartitionCpus,
     table::{NodeTable, share_of},
     view::MaxFree,
 };
@@ -29,12 +30,25 @@ pub(crate) struct ExpectedRelease {
     pub is_leaving: bool,
 }
 
+impl ExpectedRelease {
+    /// Returns true if the resources count as free at that time. See [`TimeWindow::gone`].
+    pub fn has_happened(&self, at: TimeMs, gone: Option<&PreemptedReleases>) -> bool {
+        self.end <= at || (self.is_leaving && gone.is_some())
+    }
+}
+
 /// The resources that are kept on one node for a reserved start.
 #[derive(Debug, Clone)]
 pub(crate) struct BackfillHold {
     pub start: TimeMs,
     pub end: TimeMs,
     pub share: NodeShare,
+}
+
+impl BackfillHold {
+    pub fn covers(&self, at: TimeMs) -> bool {
+        self.start <= at && at < self.end
+    }
 }
 
 /// A time at which a running job frees resources on a node.
@@ -94,6 +108,14 @@ impl Timeline {
                 }
             }
             timeline.releases[first..].sort_unstable_by_key(|release| release.end);
+            // Stranded CPUs are certain to be free only when all jobs have ended.
+            if here.stranded_cpus > 0
+                && let Some(last) = timeline.releases[first..].last()
+            {
+                let share = NodeShare { cpus: here.stranded_cpus, ..NodeShare::default() };
+                let release = ExpectedRelease { end: last.end, share, is_leaving: false };
+                timeline.releases.push(release);
+            }
             let mut free = table.free.of(slot);
             for release in &timeline.releases[first..] {
                 free.give_back(&release.share);
@@ -134,6 +156,11 @@ impl NodeTable<'_> {
         if job.lends_cpus() {
             share.cpus = 0;
         }
+        if self.has_partition_cpus
+            && let Some(partition) = job.run.as_ref().and_then(|run| self.state.partition(&run.partition))
+        {
+            share.counts_for = PartitionCpus::of(self.state, partition);
+        }
         let is_leaving = job.end_order.is_some() || job.ended_by_preemption().is_some();
         ExpectedRelease { end: release_time(self.state, job, self.now), share, is_leaving }
     }
@@ -173,16 +200,20 @@ impl NodeTable<'_> {
         Some(free)
     }
 
-    fn holds_on(&self, slot: u32) -> &[BackfillHold] {
+    pub fn holds_on(&self, slot: u32) -> &[BackfillHold] {
         self.holds.get(&slot).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns what the running jobs and those that this plan starts will free on a node.
+    pub fn releases_on(&self, slot: u32) -> impl Iterator<Item = &ExpectedRelease> {
+        self.timeline().of(slot).iter().chain(self.started.get(&slot).into_iter().flatten())
     }
 
     fn free_at(&self, slot: u32, at: TimeMs, gone: Option<&PreemptedReleases>) -> FreeResources<'_> {
         // An unusable node matters only once its owner lends it again, and is assumed to be empty by then.
         let mut free = if self.is_usable(slot) { self.free.of(slot) } else { all_resources(self.node(slot)) };
-        let started_now = self.started.get(&slot).into_iter().flatten();
-        for release in self.timeline().of(slot).iter().chain(started_now) {
-            if release.end <= at || (release.is_leaving && gone.is_some()) {
+        for release in self.releases_on(slot) {
+            if release.has_happened(at, gone) {
                 free.give_back(&release.share);
             }
         }
@@ -195,14 +226,17 @@ impl NodeTable<'_> {
             }
         }
         for hold in self.holds_on(slot) {
-            if hold.start <= at && at < hold.end {
+            if hold.covers(at) {
                 free.take(&hold.share);
             }
         }
         free
     }
 
-    pub fn hold(&mut self, slot: u32, hold: BackfillHold) {
+    pub fn hold(&mut self, slot: u32, mut hold: BackfillHold) {
+        // A job that is backfilled may get more CPUs than were counted for it.
+        let surplus = self.node(slot).inventory.cpu_surplus_max(self.state.settings().cpu_unit);
+        hold.share.cpus = hold.share.cpus.saturating_add(surplus);
         let here = &mut self.slots[slot as usize];
         here.first_hold = here.first_hold.min(hold.start);
         self.hold_starts.insert(hold.start);

@@ -20,7 +20,7 @@ use crate::{
     shape::JobShape,
     standing,
     table::NodeTable,
-    timeline::{all_resources, end_with},
+    timeline::{TimeWindow, all_resources, end_with},
     view::PartitionView,
 };
 
@@ -58,6 +58,8 @@ pub enum Shortage {
     Shared,
     /// Too few CPUs are free.
     Cpus,
+    /// The job's partition may not hold enough further CPUs on the node.
+    PartitionCpus,
     /// Too little memory is free.
     Memory,
     /// Too little of this generic resource is free.
@@ -236,7 +238,13 @@ fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Opt
     if !table.is_usable(slot) {
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
     }
-    resource_shortage(node, &shape.request, &table.free.of(slot))
+    let mut free = table.free.of(slot);
+    if let Some(shortage) = resource_shortage(node, &shape.request, &free) {
+        return Some(shortage);
+    }
+    table.keep_within_partition(&shape.request, slot, TimeWindow::new(table.now, table.now), &mut free);
+    let fits = shape.request.tasks_on(node, &free, NodeRole::OneOfSeveral) > 0;
+    if fits { None } else { Some(Shortage::PartitionCpus) }
 }
 
 /// Returns the first shortage that would remain if the node were in service and idle.

@@ -3,7 +3,9 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
 
 mod backfill;
+mod budget;
 mod build;
+mod cpus;
 mod extend;
 mod fit;
 mod het;
@@ -14,3 +16,4 @@ mod preempt;
 mod priority;
 mod property;
 mod shortage;
+mod switches;

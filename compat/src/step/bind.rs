@@ -1,5 +1,7 @@
 //! Binds the tasks of a step to CPUs (`--cpu-bind`) and GPUs (`--gpu-bind`).
 
+use gpun_core::step::CpuBinding;
+
 use crate::option::ValueError;
 
 /// The parsed value of `--cpu-bind`.
@@ -56,6 +58,11 @@ impl CpuBind {
             _ => return None,
         };
         Some(Self { kind: kind.to_owned(), cpus: parse_list(list, format)?, list: list.to_owned(), ..self })
+    }
+
+    /// Returns the binding that the nodes apply if each task asks for `each` CPUs, or for no number if that is 0.
+    pub fn binding(&self, each: u32) -> CpuBinding<'_> {
+        CpuBinding { kind: &self.kind, each, listed: self.cpus.iter().map(Vec::as_slice).collect() }
     }
 
     /// Returns the `SLURM_CPU_BIND*` variables for the tasks, or nothing if no binding was requested.
@@ -142,6 +149,11 @@ pub fn gpus_of_task(visible: &[u32], bind: Option<&str>, each: u32, local: usize
     bound.unwrap_or_else(|| visible.to_vec())
 }
 
+/// Returns true if the value of `--gpu-bind` or `--tres-bind` asks for the GPUs that are closest to each task.
+pub fn is_closest(bind: Option<&str>) -> bool {
+    bind.is_some_and(|bind| split_gpu_bind(bind).0 == "closest")
+}
+
 /// Splits `[gres/gpu:][verbose,]TYPE[:ARGUMENT]` into its type and its argument.
 fn split_gpu_bind(bind: &str) -> (&str, &str) {
     let bind = bind.strip_prefix("gres/gpu:").unwrap_or(bind);
@@ -211,5 +223,7 @@ mod tests {
             assert_eq!(seen, right, "{bind:?} {each}");
         }
         assert!(gpus_of_task(&[], Some("single:1"), 1, 0).is_empty());
+        let binds = [Some("closest"), Some("gres/gpu:verbose,closest"), Some("single:1"), None];
+        assert_eq!(binds.map(is_closest), [true, true, false, false]);
     }
 }

@@ -115,6 +115,15 @@ impl Applier<'_> {
     }
 }
 
+impl State {
+    /// Returns the number of CPUs that the jobs of a partition hold on a node.
+    fn cpus_of_partition(&self, partition: &Partition, node: &Node) -> u64 {
+        let jobs = node.taken.jobs.iter().filter_map(|id| self.job(*id)).filter(|job| !job.lends_cpus());
+        let runs = jobs.filter_map(|job| job.run.as_ref()).filter(|run| run.partition == partition.name);
+        runs.flat_map(Run::held).filter(|alloc| alloc.node == node.id).map(|alloc| alloc.cpus.len()).sum()
+    }
+}
+
 impl Job {
     /// Begins a new attempt, and clears what the previous one has left.
     fn begin_run(&mut self, placement: Placement, bill: Option<Bill>, now: TimeMs, version: u16) {
@@ -177,6 +186,9 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
         if is_repeated || !partition.has_node(&node.name) || is_closed || !is_free_on(job, node, alloc) {
             return stale("a node changed");
         }
+    }
+    if state.policy_of_placement(job, placement, None, state.now()).is_some() {
+        return stale("a limit is reached");
     }
     Ok(())
 }
@@ -272,14 +284,21 @@ fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, allo
     let need = state.needs_to_start(job);
     let used_gpus = node.inventory.gpus_used(&alloc.gres);
     let shares_cpus = spec.overcommit && cpus == 0;
-    (shares_cpus || cpus >= u64::from(need.cpus_on(&node.inventory, alloc.tasks, gpus)))
+    let cpus_needed = need.cpus_on(&node.inventory, alloc.tasks, gpus);
+    // The surplus of cores or sockets that differ in size brings no memory with it.
+    let has_surplus = node.inventory.cpu_surplus_max(need.cpu_unit) > 0 && !(spec.exclusive || partition.exclusive);
+    let cpus_counted = if has_surplus { cpus_needed } else { cpus as u32 };
+    (shares_cpus || cpus >= u64::from(cpus_needed))
+        && partition
+            .max_cpus_per_node
+            .is_none_or(|max| state.cpus_of_partition(partition, node) + u64::from(cpus_counted) <= u64::from(max))
         && need.admits(&node.inventory)
         && (0..)
             .zip(&node.inventory.gpus)
             .all(|(index, gpu)| !used_gpus.contains(index) || need.gpus.fits_now(Some(gpu)))
         && alloc.tasks <= spec.layout.tasks_max(&node.inventory)
         && (!(spec.exclusive || partition.exclusive) || cpus == u64::from(node.inventory.cpus))
-        && alloc.memory == state.memory_on(job, partition, node, cpus as u32, gpus)
+        && alloc.memory == state.memory_on(job, partition, node, cpus_counted, gpus)
         && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
         && spec.gres_of_node(alloc.tasks).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))

@@ -77,10 +77,9 @@ impl State {
 
     /// Returns what a job needs of the nodes on which it starts next.
     pub fn needs_to_start<'a>(&self, job: &'a Job) -> NodeRequirements<'a> {
-        if self.may_start_over(job) {
-            return NodeRequirements::new(&job.spec);
-        }
-        self.needs_to_continue(job)
+        let need =
+            if self.may_start_over(job) { NodeRequirements::new(&job.spec) } else { self.needs_to_continue(job) };
+        NodeRequirements { cpu_unit: self.settings().cpu_unit, ..need }
     }
 
     fn needs_to_continue<'a>(&self, job: &'a Job) -> NodeRequirements<'a> {

@@ -4,6 +4,7 @@
 //! steps one after another. A step's resources are divided out of the job's own, and never change what a node counts as
 //! taken.
 
+mod bind;
 mod share;
 
 use minicbor::{Decode, Encode};
@@ -15,6 +16,7 @@ use crate::{
     spec::{GresRequest, MemoryRequest},
 };
 
+pub use bind::{CpuBinding, StepLocality};
 pub(crate) use share::take_like;
 pub use share::{Distribution, StepError, ranks};
 

@@ -14,6 +14,7 @@ use minicbor::{Decode, Encode};
 use super::{StepAlloc, StepSpec};
 use crate::{
     IndexSet, MemoryMib, State,
+    cpus::CpuLayout,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
     spec::{GresRequest, MemoryRequest},
@@ -187,6 +188,7 @@ fn gpu_count(gres: &[GresAlloc]) -> u64 {
 struct CandidateNode<'a> {
     /// Everything that the job has on the node.
     alloc: &'a NodeAlloc,
+    cpu_layout: Option<&'a CpuLayout>,
     free_cpus: IndexSet,
     free_gres: Vec<GresAlloc>,
     /// This is `None` where memory is not counted.
@@ -342,7 +344,12 @@ impl<'a> StepLayout<'a> {
             }
             let cpus = if self.spec.exact {
                 let count = (u64::from(tasks) * self.cpus_per_task).clamp(1, node.alloc.cpus.len().max(1));
-                node.free_cpus.take_first(count)
+                match node.cpu_layout {
+                    Some(layout) if self.version >= version::SITES => {
+                        layout.take_by_cores(&mut node.free_cpus, count, self.job.spec.layout.threads_per_core)
+                    }
+                    _ => node.free_cpus.take_first(count),
+                }
             } else {
                 std::mem::take(&mut node.free_cpus)
             };
@@ -410,7 +417,7 @@ impl State {
     }
 
     /// Returns the nodes that a step may use, in the job's order.
-    fn candidate_nodes<'a>(&self, job: &'a Job, spec: &StepSpec) -> Result<Vec<CandidateNode<'a>>, StepError> {
+    fn candidate_nodes<'a>(&'a self, job: &'a Job, spec: &StepSpec) -> Result<Vec<CandidateNode<'a>>, StepError> {
         let allocs = job.run.iter().flat_map(|run| &run.allocs);
         let job_nodes: Vec<(&NodeAlloc, &String)> =
             allocs.filter_map(|alloc| Some((alloc, &self.node(alloc.node)?.name))).collect();
@@ -427,6 +434,7 @@ impl State {
             }
             let mut candidate = CandidateNode {
                 alloc,
+                cpu_layout: self.node(alloc.node).and_then(|node| node.inventory.cpu_layout.as_deref()),
                 free_cpus: alloc.cpus.clone(),
                 free_gres: alloc.gres.clone(),
                 free_mib: (alloc.memory.0 > 0 || !self.settings().memory_uncounted).then_some(alloc.memory.0),

@@ -14,13 +14,14 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use gpun_core::MemoryMib;
+use gpun_core::{IndexSet, MemoryMib};
 use tokio::sync::watch;
 
 use super::direct::groups::{enable, inherit};
 use crate::launch::folder::JobDir;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Linux, Sys, ensure_dirs, probe, raw};
+use crate::sys::probe::{self, cpu_list};
+use crate::sys::{Linux, Sys, ensure_dirs, raw};
 
 /// The memory that helpers get even if the jobs have all of the cap, so that networks and results do not stop.
 const MEMORY_MIN_MIB: u64 = 128;
@@ -110,6 +111,13 @@ pub(crate) struct HelperLimits {
     memory: Option<MemoryMib>,
 }
 
+/// The CPUs that the daemon may use.
+struct MachineCpus {
+    count: usize,
+    /// See [`gpun_core::cpus::CpuLayout::renumbered`].
+    numbers: Vec<(u32, u32)>,
+}
+
 impl HelperLimits {
     /// Returns the limits under the owner's caps, on a node whose jobs have these amounts of memory.
     pub(crate) fn new(cpu_cap: Option<u32>, memory_cap: Option<MemoryMib>, jobs: &[MemoryMib]) -> Self {
@@ -118,19 +126,27 @@ impl HelperLimits {
         Self { cpus: cpu_cap, memory: memory_cap.map(|cap| MemoryMib(cap.0.saturating_sub(used_by_jobs).max(minimum))) }
     }
 
-    fn apply(self, sys: &dyn Sys, cgroups: &Cgroups, cgroup_parent: &str, machine_cpus: usize) -> io::Result<()> {
+    fn apply(self, sys: &dyn Sys, cgroups: &Cgroups, cgroup_parent: &str, machine: &MachineCpus) -> io::Result<()> {
         HelperGroup::Large.make(sys, cgroups, cgroup_parent)?;
         HelperGroup::Small.make(sys, cgroups, cgroup_parent)?;
         // A kernel that refuses one limit must still get the other.
-        let cpus = self.limit_cpus(sys, cgroups, cgroup_parent, machine_cpus);
+        let cpus = self.limit_cpus(sys, cgroups, cgroup_parent, machine);
         self.limit_memory(sys, cgroups, cgroup_parent).and(cpus)
     }
 
-    fn limit_cpus(self, sys: &dyn Sys, cgroups: &Cgroups, cgroup_parent: &str, machine_cpus: usize) -> io::Result<()> {
+    fn limit_cpus(
+        self,
+        sys: &dyn Sys,
+        cgroups: &Cgroups,
+        cgroup_parent: &str,
+        machine: &MachineCpus,
+    ) -> io::Result<()> {
         for group in [HelperGroup::Large, HelperGroup::Small] {
             let Some(folder) = cgroups.folder("cpuset", &group.path(cgroup_parent)) else { continue };
             let list = match self.cpus {
-                Some(count) if (count as usize) < machine_cpus => format!("0-{}", count.saturating_sub(1)).into_bytes(),
+                Some(count) if (count as usize) < machine.count => {
+                    cpu_list::for_kernel(&IndexSet::first_n(count.max(1)), &machine.numbers).into_bytes()
+                }
                 // Copying the parent's list lifts an earlier cap. An empty list would do that only in cgroup v2.
                 _ => sys.read(&folder.with_file_name("cpuset.cpus"))?,
             };
@@ -150,7 +166,12 @@ impl HelperLimits {
 
 /// Applies the limits whenever they change. The kernel may take long to free memory, so the daemon's own thread does
 /// not write them.
-pub(crate) async fn keep_limited(cgroups: Cgroups, cgroup_parent: String, mut wanted: watch::Receiver<HelperLimits>) {
+pub(crate) async fn keep_limited(
+    cgroups: Cgroups,
+    cgroup_parent: String,
+    cpu_numbers: Vec<(u32, u32)>,
+    mut wanted: watch::Receiver<HelperLimits>,
+) {
     // Groups that an earlier daemon has left may have any limits.
     let has_groups = cgroups.folders(&HelperGroup::Small.path(&cgroup_parent)).iter().any(|folder| folder.exists());
     let mut applied = if has_groups { None } else { Some(HelperLimits::default()) };
@@ -165,7 +186,8 @@ pub(crate) async fn keep_limited(cgroups: Cgroups, cgroup_parent: String, mut wa
         }
         let cgroups = cgroups.clone();
         let parent = cgroup_parent.clone();
-        let work = tokio::task::spawn_blocking(move || limits.apply(&Linux, &cgroups, &parent, probe::usable_cpus()));
+        let machine = MachineCpus { count: probe::usable_cpus(), numbers: cpu_numbers.clone() };
+        let work = tokio::task::spawn_blocking(move || limits.apply(&Linux, &cgroups, &parent, &machine));
         match work.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => {
                 applied = Some(limits);
@@ -206,6 +228,8 @@ mod tests {
         }
     }
 
+    static FOUR_CPUS: MachineCpus = MachineCpus { count: 4, numbers: Vec::new() };
+
     /// Returns the files that are written, with their values, on a machine of four CPUs.
     fn written(mounts: &str, limits: HelperLimits) -> String {
         let mut files = vec![("/all/n1/cpuset.cpus".to_owned(), "\n")];
@@ -217,7 +241,7 @@ mod tests {
         files.push(("/all/n1/helpers/cgroup.controllers".to_owned(), "cpuset\n"));
         let files: Vec<(&str, &str)> = files.iter().map(|(path, text)| (path.as_str(), *text)).collect();
         let sys = RecordingSys::with(&files);
-        limits.apply(&sys, &Cgroups::parse(mounts), "/n1", 4).unwrap();
+        limits.apply(&sys, &Cgroups::parse(mounts), "/n1", &FOUR_CPUS).unwrap();
         let acts = sys.acts.borrow();
         let writes: Vec<&str> = acts.iter().filter_map(|act| Some(act.strip_prefix("write ")?.trim_end())).collect();
         writes.join("\n")
@@ -262,7 +286,7 @@ mod tests {
     fn memory_is_limited_on_a_kernel_without_cpusets() {
         let sys = RecordingSys::with(&[]);
         let limits = HelperLimits { cpus: None, memory: Some(MemoryMib(1)) };
-        assert!(limits.apply(&sys, &Cgroups::parse(V2), "/n1", 4).is_err());
+        assert!(limits.apply(&sys, &Cgroups::parse(V2), "/n1", &FOUR_CPUS).is_err());
         assert!(sys.acts.borrow().iter().any(|act| act == "write /all/n1/helpers/memory.max 1048576"));
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::checkpoint::EvictionNotice;
+use gpun_core::cpus::from_kernel;
 use gpun_core::lending::{ActivePolicy, LendingPolicy, WEEK};
 use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::agent::Key;
@@ -23,7 +24,7 @@ use jiff::tz::TimeZone;
 
 use crate::eviction::EvictionOrder;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::probe;
+use crate::sys::probe::{self, cpu_list};
 
 /// How often the clock, the GPUs, the memory and the logins are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -147,7 +148,7 @@ impl Lender {
             came,
             user: spec.identity.user_name.clone(),
             cpus: cpu.map_or(0, |cpu| cpu.count),
-            last_cpu: cpu.and_then(|cpu| last_cpu(cpu.list.as_ref()?)),
+            last_cpu: cpu.and_then(|cpu| last_cpu(cpu.list.as_ref()?, &spec.limits.cpu_numbers)),
             memory: spec.limits.memory_mib.unwrap_or(0),
             gpus: gpus.clone(),
             offers: spec.sealed.as_ref().map(|sealed| sealed.offers.clone()).unwrap_or_default(),
@@ -327,9 +328,9 @@ impl Lender {
     }
 }
 
-/// Returns the last number of a CPU list like `0-3,8`.
-fn last_cpu(list: &str) -> Option<u32> {
-    list.rsplit([',', '-']).next()?.parse().ok()
+/// Returns the controller's highest number among the CPUs in a cpuset's list.
+fn last_cpu(list: &str, cpu_numbers: &[(u32, u32)]) -> Option<u32> {
+    cpu_list::parse(list)?.iter().map(|number| from_kernel(cpu_numbers, number)).max()
 }
 
 /// Returns whether an owner's order makes this job leave. An order without GPUs is about the whole machine.

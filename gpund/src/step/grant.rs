@@ -1,6 +1,8 @@
 //! The share of its job's CPUs and memory that a step may use, and the binding of its tasks to those CPUs.
 
+use gpun_core::cpus::{CpuPlace, to_kernel};
 use gpun_core::desired::DesiredStep;
+use gpun_core::step::CpuBinding;
 use gpun_proto::pb::StepBind;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +17,7 @@ pub const SESSION_KEY_VARIABLE: &str = "GPUN_STEP_KEY";
 /// The resources of a step on this node, which gpund passes to the step's process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepGrant {
-    /// The step's CPUs, by their numbers on this machine.
+    /// The step's CPUs, by the controller's numbers until [`Self::on_machine`] has replaced them.
     pub cpus: Vec<u32>,
     /// The memory limit for all tasks together. `None` means that only the job's limit applies.
     pub memory_mib: Option<u64>,
@@ -28,10 +30,13 @@ impl From<&DesiredStep> for StepGrant {
 }
 
 impl StepGrant {
-    /// Returns the CPUs for the `local`th of `tasks` tasks, or `None` if it is not bound. `place` returns the socket
-    /// and core of a CPU.
-    ///
-    /// By default, tasks get CPUs of their own if each can have as many as it asked for.
+    /// Returns the grant with the kernel's numbers. `cpu_numbers` are those of the job's launch.
+    pub(crate) fn on_machine(self, cpu_numbers: &[(u32, u32)]) -> Self {
+        Self { cpus: self.cpus.iter().map(|cpu| to_kernel(cpu_numbers, *cpu)).collect(), ..self }
+    }
+
+    /// Returns the CPUs for the `local`th of `tasks` tasks, or `None` if it is not bound. `place` returns the location
+    /// of a CPU.
     pub fn cpus_of(
         &self,
         bind: &StepBind,
@@ -39,37 +44,15 @@ impl StepGrant {
         local: usize,
         place: &dyn Fn(u32) -> CpuLocation,
     ) -> Option<Vec<u32>> {
-        let cpus = match bind.kind.as_str() {
-            "none" => return None,
-            "map_cpu" | "mask_cpu" => round_robin(&bind.cpus, local)?.numbers.clone(),
-            "rank" => vec![*round_robin(&self.cpus, local)?],
-            "cores" => self.widen(self.own_share(bind, tasks, local)?, place),
-            "sockets" | "ldoms" => self.widen(self.own_share(bind, tasks, local)?, |cpu| place(cpu).socket),
-            _ => self.own_share(bind, tasks, local)?.to_vec(),
-        };
-        if cpus.is_empty() { None } else { Some(cpus) }
-    }
-
-    /// Divides the step's CPUs among its tasks, and returns one task's part. Returns `None` if there are too few.
-    fn own_share(&self, bind: &StepBind, tasks: usize, local: usize) -> Option<&[u32]> {
-        let needed = (bind.each as usize).max(1);
-        if self.cpus.len() < tasks.checked_mul(needed)? {
-            return None;
+        let mut cpus = Vec::with_capacity(self.cpus.len());
+        for &number in &self.cpus {
+            let CpuLocation { socket, core, numa } = place(number);
+            cpus.push(CpuPlace { socket: socket as u32, numa, core: core as u32, number });
         }
-        // Spare CPUs are shared out too, unless the user gave a number for each task.
-        let each = if bind.each == 0 { self.cpus.len() / tasks.max(1) } else { needed };
-        self.cpus.get(local * each..(local + 1) * each)
+        cpus.sort_unstable();
+        let listed = bind.cpus.iter().map(|cpus| cpus.numbers.as_slice()).collect();
+        CpuBinding { kind: &bind.kind, each: bind.each, listed }.cpus_of_task(&cpus, tasks, local)
     }
-
-    /// Returns all of the step's CPUs that are in the same unit, such as a core or a socket, as one of `share`.
-    fn widen<Unit: PartialEq>(&self, share: &[u32], unit_of: impl Fn(u32) -> Unit) -> Vec<u32> {
-        let units: Vec<Unit> = share.iter().map(|cpu| unit_of(*cpu)).collect();
-        self.cpus.iter().copied().filter(|cpu| units.contains(&unit_of(*cpu))).collect()
-    }
-}
-
-fn round_robin<T>(items: &[T], index: usize) -> Option<&T> {
-    items.get(index.checked_rem(items.len())?)
 }
 
 /// Formats CPUs as a hexadecimal mask, without a prefix.
@@ -100,12 +83,12 @@ mod tests {
     fn tasks_get_the_cpus_that_they_are_bound_to() {
         let list = |cpus: &[&[u32]]| cpus.iter().map(|cpus| StepCpus { numbers: cpus.to_vec() }).collect::<Vec<_>>();
         // Two threads to a core, four cores to a socket.
-        let place = |cpu: u32| CpuLocation { socket: cpu as i32 % 8 / 4, core: cpu as i32 % 8 };
+        let place = |cpu: u32| CpuLocation { socket: cpu as i32 % 8 / 4, core: cpu as i32 % 8, numa: None };
         type Row<'a> = (&'a str, u32, &'a [&'a [u32]], usize, &'a [Option<&'a [u32]>]);
         let rows: [Row<'_>; 12] = [
-            ("", 0, &[], 2, &[Some(&[0, 1]), Some(&[2, 8])]),
-            ("", 2, &[], 2, &[Some(&[0, 1]), Some(&[2, 8])]),
-            ("", 1, &[], 2, &[Some(&[0]), Some(&[1])]),
+            ("", 0, &[], 2, &[Some(&[0, 8]), Some(&[1, 2])]),
+            ("", 2, &[], 2, &[Some(&[0, 8]), Some(&[1, 2])]),
+            ("", 1, &[], 2, &[Some(&[0]), Some(&[8])]),
             ("", 4, &[], 2, &[None, None]),
             ("", 0, &[], 5, &[None, None, None]),
             ("none", 1, &[], 2, &[None, None]),
@@ -116,7 +99,7 @@ mod tests {
             ("mask_cpu", 1, &[&[0, 1]], 2, &[Some(&[0, 1]), Some(&[0, 1])]),
             ("mask_cpu", 1, &[], 1, &[None]),
         ];
-        let grant = StepGrant { cpus: vec![0, 1, 2, 8], memory_mib: None };
+        let grant = StepGrant { cpus: vec![0, 1, 2, 3], memory_mib: None }.on_machine(&[(3, 8)]);
         for (kind, each, cpus, tasks, right) in rows {
             let bind = StepBind { kind: kind.to_owned(), each, cpus: list(cpus), verbose: false };
             for (local, right) in right.iter().enumerate() {

@@ -530,6 +530,9 @@ impl Cluster {
             hooks: Default::default(),
             means: Default::default(),
             cpus_stated: true,
+            cpu_numbers: Vec::new(),
+            devices: Vec::new(),
+            folders: Default::default(),
             gres: Vec::new(),
             gpus: Default::default(),
         }

@@ -1,11 +1,16 @@
 //! Finds the machine's CPUs, memory and temporary disk, unless the configuration states them, and measures its load.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod cpu_list;
+mod cpus;
+
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use gpun_core::cpus::{CpuLayout, CpuPlace, CpuShape};
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::memory::MachineMemory;
@@ -22,6 +27,8 @@ use super::processor;
 #[doc(hidden)]
 pub use crate::former::sys::probe::*;
 
+const SYSFS: &str = "/sys";
+
 /// The resources that a node's configuration states. They replace those that would be found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatedResources {
@@ -37,14 +44,33 @@ pub struct StatedResources {
     pub features: Vec<String>,
     /// The scheduling weight. Nodes with a lower one are used first.
     pub weight: Option<u32>,
+    /// Other nodes run on this machine, so stated CPUs are not real ones.
+    pub shares_machine: bool,
 }
 
-/// The number of sockets, of cores per socket and of threads per core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Topology {
-    sockets: u32,
-    cores: u32,
-    threads: u32,
+/// The CPUs of a node.
+#[derive(Debug, PartialEq, Eq)]
+struct NodeCpus {
+    count: u32,
+    shape: CpuShape,
+    /// `None` if the CPUs are not real ones.
+    layout: Option<CpuLayout>,
+}
+
+impl StatedResources {
+    fn has_shape(&self) -> bool {
+        self.sockets.is_some() || self.cores.is_some() || self.threads.is_some()
+    }
+
+    /// Returns the threads of each core that count as CPUs. As in Slurm, a node may state as many CPUs as it has cores.
+    fn threads_in_use(&self) -> Option<u32> {
+        let all_cores = self.sockets.zip(self.cores).map(|(sockets, cores)| sockets.saturating_mul(cores));
+        if all_cores.is_some() && all_cores == self.cpus { Some(1) } else { self.threads }
+    }
+
+    fn has_cpus(&self) -> bool {
+        self.cpus.is_some() || self.has_shape()
+    }
 }
 
 /// The machine's current load.
@@ -82,12 +108,11 @@ pub enum StatedError {
     Device { name: String, path: String, reason: String },
 }
 
-/// Returns the node's inventory: the stated resources, and the machine's own for all that are not stated. CPU numbers
-/// refer to real CPUs only if neither the CPUs nor their topology is stated.
+/// Returns the node's inventory: the stated resources, and the machine's own for all that are not stated.
 pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
-    let has_stated_cpus =
-        stated.cpus.is_some() || stated.sockets.is_some() || stated.cores.is_some() || stated.threads.is_some();
-    let (cpus, topology) = if has_stated_cpus { stated_topology(stated)? } else { found_topology(Path::new("/sys")) };
+    let machine: Vec<CpuPlace> =
+        affinity().into_iter().map(|cpu| cpus::place_in(Path::new(SYSFS), cpu as u32)).collect();
+    let NodeCpus { count: cpus, shape, layout } = node_cpus(stated, &machine)?;
     let memory = stated.memory_mib.unwrap_or_else(|| meminfo(&read("/proc/meminfo"), "MemTotal"));
     if cpus == 0 || memory == 0 {
         return Err(StatedError::Nothing);
@@ -102,9 +127,9 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         seals: false,
         apart: false,
         terms: None,
-        sockets: topology.sockets,
-        cores_per_socket: topology.cores,
-        threads_per_core: topology.threads,
+        sockets: shape.sockets,
+        cores_per_socket: shape.cores,
+        threads_per_core: shape.threads,
         memory: MemoryMib(memory),
         tmp_disk: MemoryMib(stated.tmp_disk_mib.unwrap_or_else(|| disk_mib(Path::new("/tmp")))),
         gres: stated.gres.clone(),
@@ -117,13 +142,14 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         boot_time: TimeMs(boot_time_s(&read("/proc/stat")).saturating_mul(1000)),
         daemon_start: now(),
-        stated: has_stated_cpus,
+        stated: stated.has_cpus(),
         taken_back: None,
         processor: processor::features(),
         gpu_problem: None,
         gpus: Vec::new(),
         lab: None,
         fetches_ahead: true,
+        cpu_layout: layout.map(Box::new),
     })
 }
 
@@ -185,10 +211,28 @@ fn affinity() -> Vec<usize> {
     (0..CpuSet::count()).filter(|cpu| set.is_set(*cpu).unwrap_or(false)).collect()
 }
 
+/// Decides which CPUs a node has on a machine where its daemon may use those in `machine`.
+fn node_cpus(stated: &StatedResources, machine: &[CpuPlace]) -> Result<NodeCpus, StatedError> {
+    if !stated.has_cpus() {
+        // The affinity cannot be read on a machine with more CPUs than a `CpuSet` holds.
+        let only_first = [CpuPlace { socket: 0, numa: None, core: 0, number: 0 }];
+        let machine = if machine.is_empty() { &only_first[..] } else { machine };
+        let layout = CpuLayout::of_machine(machine);
+        return Ok(NodeCpus { count: machine.len() as u32, shape: layout.shape(), layout: Some(layout) });
+    }
+    let (count, stated_shape) = stated_topology(stated)?;
+    let layout = cpus::stated_layout(machine, stated, count);
+    let shape = match &layout {
+        Some(layout) if !stated.has_shape() => layout.shape(),
+        _ => stated_shape,
+    };
+    Ok(NodeCpus { count, shape, layout })
+}
+
 /// Completes the stated numbers, and returns the number of CPUs and their topology.
-fn stated_topology(stated: &StatedResources) -> Result<(u32, Topology), StatedError> {
+fn stated_topology(stated: &StatedResources) -> Result<(u32, CpuShape), StatedError> {
     let cores = stated.cores.unwrap_or(1);
-    let threads = stated.threads.unwrap_or(1);
+    let threads = stated.threads_in_use().unwrap_or(1);
     let per_socket = cores.saturating_mul(threads);
     let sockets = match (stated.sockets, stated.cpus) {
         (Some(sockets), _) => sockets,
@@ -200,53 +244,26 @@ fn stated_topology(stated: &StatedResources) -> Result<(u32, Topology), StatedEr
     if cpus != product {
         return Err(StatedError::Shape { cpus, sockets, cores, threads });
     }
-    Ok((cpus, Topology { sockets, cores, threads }))
+    Ok((cpus, CpuShape { sockets, cores, threads }))
 }
 
 /// The socket and the core to which a CPU belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuLocation {
     pub socket: i32,
-    /// The core's id within the socket.
+    /// A number that is equal for the threads of one core.
     pub core: i32,
+    pub numa: Option<u32>,
 }
 
 /// Returns a CPU's location. A CPU that the kernel says nothing about counts as a core of its own in socket 0.
 pub fn place(cpu: u32) -> CpuLocation {
-    let sysfs = Path::new("/sys");
-    CpuLocation {
-        socket: topology_number(sysfs, cpu as usize, "physical_package_id").unwrap_or(0),
-        core: topology_number(sysfs, cpu as usize, "core_id").unwrap_or(cpu as i32),
-    }
-}
-
-fn topology_number(sysfs: &Path, cpu: usize, name: &str) -> Option<i32> {
-    read_number(&sysfs.join(format!("devices/system/cpu/cpu{cpu}/topology/{name}")))
-}
-
-/// Returns the number of CPUs that this process may use, and their topology. If sockets or cores differ in size, each
-/// CPU counts as a socket with one core.
-fn found_topology(sysfs: &Path) -> (u32, Topology) {
-    let cpus = affinity();
-    let count = cpus.len().max(1) as u32;
-    match topology(&cpus, |cpu, name| topology_number(sysfs, cpu, name)) {
-        Some(found) if found.sockets * found.cores * found.threads == count => (count, found),
-        _ => (count, Topology { sockets: count, cores: 1, threads: 1 }),
-    }
-}
-
-/// Counts the sockets, cores and threads of `cpus`. `number` reads one of a CPU's topology files.
-fn topology(cpus: &[usize], number: impl Fn(usize, &str) -> Option<i32>) -> Option<Topology> {
-    let mut sockets: BTreeSet<i32> = BTreeSet::new();
-    let mut threads_by_core: BTreeMap<(i32, i32), u32> = BTreeMap::new();
-    for cpu in cpus {
-        let socket = number(*cpu, "physical_package_id")?;
-        sockets.insert(socket);
-        *threads_by_core.entry((socket, number(*cpu, "core_id")?)).or_default() += 1;
-    }
-    let threads = threads_by_core.values().max().copied()?;
-    let per_socket = threads_by_core.len() / sockets.len().max(1);
-    Some(Topology { sockets: sockets.len() as u32, cores: per_socket as u32, threads })
+    // A step asks for all its CPUs once for each of its tasks.
+    static KNOWN: Mutex<BTreeMap<u32, CpuPlace>> = Mutex::new(BTreeMap::new());
+    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let CpuPlace { socket, numa, core, .. } =
+        *known.entry(cpu).or_insert_with(|| cpus::place_in(Path::new(SYSFS), cpu));
+    CpuLocation { socket: socket as i32, core: core as i32, numa }
 }
 
 /// Reads one of the kernel's files. Logs a failure, and returns `""` then.

@@ -1,3 +1,5 @@
+use gpun_core::cpus::to_kernel;
+
 use super::*;
 
 #[test]
@@ -50,6 +52,7 @@ fn stated_cpus_have_a_shape() {
         (stated(Some(8), None, Some(2), Some(2)), Some((8, 2, 2, 2))),
         (stated(None, Some(2), Some(4), Some(2)), Some((16, 2, 4, 2))),
         (stated(None, None, Some(4), None), Some((4, 1, 4, 1))),
+        (stated(Some(8), Some(2), Some(4), Some(2)), Some((8, 2, 4, 1))),
         (stated(Some(8), Some(3), None, None), None),
         (stated(Some(8), None, Some(3), None), None),
         (stated(Some(8), None, Some(0), None), None),
@@ -80,27 +83,59 @@ fn a_missing_device_is_found_at_the_start() {
     }
 }
 
+/// Returns the CPUs of a machine with two sockets of two cores each. The threads of core N are N and N + 4.
+fn eight_threads() -> Vec<CpuPlace> {
+    (0..8).map(|number| CpuPlace { socket: number % 4 / 2, numa: None, core: number % 4, number }).collect()
+}
+
 #[test]
-fn the_shape_of_a_machine_is_counted() {
-    // (socket, core) by CPU.
-    type Row<'a> = (&'a [(i32, i32)], Option<(u32, u32, u32)>);
-    let rows: &[Row<'_>] = &[
-        (&[(0, 0), (0, 1)], Some((1, 2, 1))),
-        (&[(0, 0), (0, 0), (1, 0), (1, 0)], Some((2, 1, 2))),
-        (&[(0, 0), (0, 1), (0, 0), (0, 1)], Some((1, 2, 2))),
-        (&[], None),
+fn a_node_is_confined_to_real_cpus_if_the_machine_has_them_for_it() {
+    let stated =
+        |cpus, sockets, cores, threads| StatedResources { cpus, sockets, cores, threads, ..StatedResources::default() };
+    let shared = StatedResources { shares_machine: true, ..stated(Some(2), None, None, None) };
+    // Columns: what is stated, the reported shape, and the kernel's numbers of the node's CPUs.
+    let rows: [(StatedResources, (u32, u32, u32), Option<&[u32]>); 10] = [
+        (stated(None, None, None, None), (2, 2, 2), Some(&[0, 1, 2, 3, 4, 5, 6, 7])),
+        (stated(Some(8), None, None, None), (2, 2, 2), Some(&[0, 1, 2, 3, 4, 5, 6, 7])),
+        (stated(Some(2), None, None, None), (1, 1, 2), Some(&[0, 4])),
+        (stated(Some(3), None, None, None), (3, 1, 1), Some(&[0, 1, 4])),
+        (stated(None, Some(2), Some(1), Some(2)), (2, 1, 2), Some(&[0, 2, 4, 6])),
+        (stated(None, Some(2), Some(2), Some(1)), (2, 2, 1), Some(&[0, 1, 2, 3])),
+        (stated(Some(4), Some(2), Some(2), Some(2)), (2, 2, 1), Some(&[0, 1, 2, 3])),
+        (stated(None, Some(1), Some(6), Some(1)), (1, 6, 1), Some(&[0, 1, 2, 4, 5, 6])),
+        (stated(Some(9), None, None, None), (9, 1, 1), None),
+        (shared, (2, 1, 1), None),
     ];
-    for (cpus, right) in rows {
-        let numbers: Vec<usize> = (0..cpus.len()).collect();
-        let shape = topology(&numbers, |cpu, name| {
-            let (socket, core) = cpus[cpu];
-            Some(if name == "core_id" { core } else { socket })
+    for (stated, shape, numbers) in rows {
+        let found = node_cpus(&stated, &eight_threads()).unwrap();
+        assert_eq!((found.shape.sockets, found.shape.cores, found.shape.threads), shape, "{stated:?}");
+        let used = found.layout.map(|layout| {
+            let mut used: Vec<u32> = (0..found.count).map(|cpu| to_kernel(&layout.renumbered, cpu)).collect();
+            used.sort_unstable();
+            used
         });
-        assert_eq!(shape.map(|s| (s.sockets, s.cores, s.threads)), *right, "{cpus:?}");
+        assert_eq!(used.as_deref(), numbers, "{stated:?}");
     }
-    assert_eq!(topology(&[0], |_, _| None), None);
-    let nowhere = found_topology(Path::new("/nowhere"));
-    assert_eq!(nowhere.1, Topology { sockets: nowhere.0, cores: 1, threads: 1 });
+}
+
+#[test]
+fn the_place_of_a_cpu_is_read_from_sysfs() {
+    let sysfs = tempfile::tempdir().unwrap();
+    // Columns: the CPU, its package, its siblings, its NUMA node's entry, and the expected socket, NUMA node and core.
+    let rows = [
+        (68, "1\n", "4,68\n", "node3", (1, Some(3), 4)),
+        (3, "0\n", "2-3\n", "node0", (0, Some(0), 2)),
+        (5, "-1\n", "", "cache", (0, None, 5)),
+    ];
+    for (number, package, siblings, entry, (socket, numa, core)) in rows {
+        let folder = sysfs.path().join(format!("devices/system/cpu/cpu{number}"));
+        fs::create_dir_all(folder.join("topology")).unwrap();
+        fs::create_dir(folder.join(entry)).unwrap();
+        fs::write(folder.join("topology/physical_package_id"), package).unwrap();
+        fs::write(folder.join("topology/thread_siblings_list"), siblings).unwrap();
+        assert_eq!(cpus::place_in(sysfs.path(), number), CpuPlace { socket, numa, core, number });
+    }
+    assert_eq!(cpus::place_in(sysfs.path(), 9), CpuPlace { socket: 0, numa: None, core: 9, number: 9 });
 }
 
 #[test]
