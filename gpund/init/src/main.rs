@@ -8,6 +8,7 @@
 //! The process has only one thread, so a forked child may allocate. Messages in Slurm's wording must stay as they are.
 
 mod child;
+mod hooks;
 mod raw;
 mod step;
 mod supervisor;
@@ -65,6 +66,11 @@ fn run() -> Result<ScriptExit, String> {
     };
     let mut supervisor = Supervisor::new(script, streams.stderr);
     let (code, signal) = raw::split_status(supervisor.wait_for_script());
+    if let Some(script) = script
+        && let Some(epilog) = hooks::start_epilog(&task, script, streams.stderr)
+    {
+        hooks::report_epilog(&task, supervisor.wait_for_epilog(epilog), streams.stderr);
+    }
     supervisor.wait_for_steps(Duration::from_secs(task.kill_wait_s.into()));
     supervisor::kill_remaining_processes();
     Ok(ScriptExit { code, signal, max_rss_kib: raw::max_rss_kib(), reason: String::new() })
@@ -127,7 +133,10 @@ fn exec_script(task: &Task, streams: Streams) -> i32 {
             return libc::EBADF;
         }
     }
-    let env = child::prepare_environment(task);
+    let env = match hooks::run_prolog(task, child::prepare_environment(task)) {
+        Ok(env) => env,
+        Err(code) => return code,
+    };
     let Some(arguments) = child::exec_arguments(task, &env) else { return libc::EINVAL };
     child::apply_limits(task);
     if let Err(error) = child::apply_remapped_root(task) {

@@ -17,6 +17,7 @@ use gpun_init::{Order, RUN_DIR, STEP_TASKS, Task};
 use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
 
 use crate::child::{self, ExecArguments, c_string, exit_code, report_error};
+use crate::hooks::{self, StepEpilog};
 use crate::raw::{self, ResourceUsage};
 
 /// The running tasks of all steps.
@@ -35,6 +36,7 @@ struct RunningTask {
     /// The master side of the task's terminal. It is held because CRIU saves a terminal only if both sides are in the
     /// job.
     _terminal: Option<OwnedFd>,
+    epilog: Option<StepEpilog>,
 }
 
 impl StepTasks {
@@ -58,6 +60,7 @@ impl StepTasks {
                     status_socket,
                     is_terminated: false,
                     _terminal: terminal,
+                    epilog: StepEpilog::prepare(task),
                 });
             }
             Err(error) => send_report(&status_socket, &format!("exit {number} {} 0 0 0 0", exit_code(&error))),
@@ -96,6 +99,12 @@ impl StepTasks {
     /// Reports the exit of a reaped child, if it was a task.
     pub fn report_exit(&mut self, pid: i32, status: i32, usage: ResourceUsage) {
         let Some(index) = self.running.iter().position(|task| task.pid == pid) else { return };
+        let task = &mut self.running[index];
+        let end = match &mut task.epilog {
+            Some(epilog) => epilog.on_exit(&mut task.pid, status, usage),
+            None => Some((status, usage)),
+        };
+        let Some((status, usage)) = end else { return };
         let task = self.running.swap_remove(index);
         let (code, signal) = raw::split_status(status);
         let ResourceUsage { max_rss_kib, user_us, system_us } = usage;
@@ -128,7 +137,6 @@ fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
             Err(error) => report_error(STDERR_FILENO, task, &format!("cannot reach the node's MPI server: {error}")),
         }
     }
-    let Some(arguments) = child::exec_arguments(task, &env) else { return libc::EINVAL };
 
     // The task waits here until the node has moved it into the step's control group, so that its program starts there.
     send_report(status_socket, &format!("open {number}"));
@@ -136,6 +144,11 @@ fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
         raw::read_byte(start_pipe);
     }
 
+    let env = match hooks::run_prolog(task, env) {
+        Ok(env) => env,
+        Err(code) => return code,
+    };
+    let Some(arguments) = child::exec_arguments(task, &env) else { return libc::EINVAL };
     child::apply_limits(task);
     if let Err(error) = child::apply_remapped_root(task) {
         return exit_code(&error);

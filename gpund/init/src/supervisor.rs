@@ -72,6 +72,12 @@ impl Supervisor {
         }
     }
 
+    /// Handles signals until the script's epilog ends, and returns its wait status.
+    pub fn wait_for_epilog(&mut self, pid: i32) -> i32 {
+        self.script = Some(pid);
+        self.wait_for_script()
+    }
+
     fn is_ending_without_script(&self) -> bool {
         self.script.is_none() && self.has_terminated_all
     }

@@ -33,6 +33,10 @@ pub struct Task {
     pub pmi: Vec<u8>,
     /// The program runs as root of a user namespace of its own.
     pub is_root: bool,
+    /// The site's program that runs before this one, and can change its environment. Empty if there is none.
+    pub prolog: Vec<u8>,
+    /// The site's program that runs after this one. Empty if there is none.
+    pub epilog: Vec<u8>,
 }
 
 /// The task file is damaged at this offset.
@@ -66,7 +70,8 @@ impl Task {
         put_field(&mut out, b'+', &[u8::from(self.append)]);
         put_field(&mut out, b'u', &self.umask.to_le_bytes());
         put_field(&mut out, b'k', &self.kill_wait_s.to_le_bytes());
-        for (tag, value) in [(b's', &self.status), (b'g', &self.go), (b't', &self.terminal), (b'p', &self.pmi)] {
+        let of_steps = [(b's', &self.status), (b'g', &self.go), (b't', &self.terminal), (b'p', &self.pmi)];
+        for (tag, value) in of_steps.into_iter().chain([(b'<', &self.prolog), (b'>', &self.epilog)]) {
             if !value.is_empty() {
                 put_field(&mut out, tag, value);
             }
@@ -116,6 +121,8 @@ impl Task {
             b'g' => self.go = value.to_vec(),
             b't' => self.terminal = value.to_vec(),
             b'p' => self.pmi = value.to_vec(),
+            b'<' => self.prolog = value.to_vec(),
+            b'>' => self.epilog = value.to_vec(),
             b'h' => self.hold = value == [1],
             b'r' => self.is_root = value == [1],
             b'u' => self.umask = u32::from_le_bytes(value.try_into().ok()?),
@@ -153,6 +160,8 @@ mod tests {
             terminal: b"/dev/pts/0".to_vec(),
             pmi: b"/.gpun/steps/0.pmi".to_vec(),
             is_root: true,
+            prolog: b"/etc/before".to_vec(),
+            epilog: b"/etc/after".to_vec(),
         }
     }
 
