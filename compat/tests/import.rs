@@ -105,7 +105,8 @@ fn settings_of_the_cluster_are_carried_or_their_difference_is_named() {
             "job_submit = ",
             &["slurm.conf:1: JobSubmitPlugins=require_timelimit,lua: only the plugin lua"],
         ),
-        ("Prolog=/x", "[cluster]", &["slurm.conf:1: Prolog=/x: set prolog in each node's gpund.toml"]),
+        ("Prolog=/x", "[cluster]", &[]),
+        ("PrologSlurmctld=/x", "[cluster]", &["slurm.conf:1: PrologSlurmctld=/x: it is not run"]),
         (
             "MailProg=/bin/mail MailDomain=uni.example",
             "[mail]\nprogram = \"/bin/mail\"\ndomain = \"uni.example\"\n",
@@ -370,7 +371,7 @@ fn check_no_setting_vanishes(
             let location = format!("{file}:{}: {key}", line_index + 1);
             let is_named = report.contains(&format!("{location}={value}\n"));
             let changed = import_changed(&render(lines, Some(SettingPosition { line: line_index, setting })));
-            let has_effect = changed.to_toml("f") != toml;
+            let has_effect = changed.to_toml("f") != toml || changed.machine != original.machine;
             prop_assert!(is_named || has_effect, "{} has vanished from\n{}\n{}", location, render(lines, None), report);
         }
     }

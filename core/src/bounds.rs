@@ -140,6 +140,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         needs_home: _,
         container_remap_root: _,
         immediate: _,
+        propagate: _,
         is_filtered: _,
         mail,
         session,

@@ -162,6 +162,12 @@ pub enum NodeChange {
     /// Does the same as `Resume`, but is never refused.
     #[n(94)]
     Idle,
+    /// Has the node reboot once it has no job. See [`crate::reboot`].
+    #[n(95)]
+    Reboot(#[n(0)] Box<crate::reboot::RebootRequest>),
+    /// Withdraws a reboot that has not been issued.
+    #[n(96)]
+    CancelReboot,
 }
 
 /// An operator's settings for a node. `None` changes nothing.

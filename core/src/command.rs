@@ -183,6 +183,7 @@ impl JobReport {
                 }
             }
             JobEvent::StepEnded(ended) => shift(&mut ended.at, ms),
+            JobEvent::InEpilog(end) => shift(&mut end.at, ms),
             JobEvent::Saved(checkpoint) => shift(&mut checkpoint.at, ms),
             JobEvent::NotSaved { .. } | JobEvent::Idle | JobEvent::Leaving { .. } | JobEvent::ImageFetched => {}
         }
@@ -237,6 +238,9 @@ pub enum JobEvent {
     /// The node has finished or given up fetching the job's image ahead. The report's attempt has no meaning.
     #[n(8)]
     ImageFetched,
+    /// The script has ended in this way, and the node runs its epilog. [`JobEvent::Ended`] follows.
+    #[n(20)]
+    InEpilog(#[n(0)] crate::run::PartEnd),
 }
 
 /// A node's report of the end of a step.

@@ -27,6 +27,7 @@
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
+//! | [`reboot`] | reboots of nodes at an operator's request |
 //! | [`moves`], [`shortage`] | why a job left its node or could not start there, and how much work it lost |
 //! | [`accounting`] | accounts, users, associations and qualities of service |
 //! | [`priority`], [`share`], [`preempt`] | priority weights, past usage and the rules of preemption |
@@ -84,6 +85,7 @@ pub mod prefetch;
 pub mod priority;
 pub mod queue;
 pub mod quota;
+pub mod reboot;
 pub mod reservation;
 pub mod run;
 pub mod savable;

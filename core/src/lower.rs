@@ -8,7 +8,7 @@ use crate::{
     Command, Refusal,
     accounting::{Change, PreemptMode},
     checkpoint::CheckpointOptions,
-    command::{Act, EndKind, JobEvent, JobReport, PartEndReport, PartitionChange, Submit},
+    command::{Act, EndKind, JobEvent, JobReport, NodeChange, PartEndReport, PartitionChange, Submit},
     depot::DepotEvent,
     machine::Role,
     partition::Partition,
@@ -74,6 +74,7 @@ impl Command {
     }
 
     fn lower_below_sites(&mut self) -> Result<(), Refusal> {
+        self.lower_hooks()?;
         if let Self::RegisterNode { inventory, .. } = self {
             inventory.cpu_layout = None;
         }
@@ -89,6 +90,26 @@ impl Command {
             _ => false,
         };
         if needs_sites { Err(Refusal::Upgrading) } else { Ok(()) }
+    }
+
+    fn lower_hooks(&mut self) -> Result<(), Refusal> {
+        match self {
+            Self::Act {
+                act: Act::UpdateNode { change: NodeChange::Reboot(_) | NodeChange::CancelReboot, .. }, ..
+            } => return Err(Refusal::Upgrading),
+            Self::RegisterNode { inventory, .. } => inventory.boot = None,
+            Self::Report { reports, .. } => reports.retain(|report| !matches!(report.event, JobEvent::InEpilog(_))),
+            Self::Submit(submit) => {
+                let Submit { spec, components, .. } = &mut **submit;
+                for spec in components.iter_mut().chain([spec]) {
+                    spec.rlimits =
+                        spec.rlimits.iter().copied().filter(|(number, _)| spec.propagates(*number)).collect();
+                    spec.propagate = None;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn lower_below_shortages(&mut self) -> Result<(), Refusal> {
@@ -338,6 +359,7 @@ impl JobReport {
             | JobEvent::NotSaved { .. }
             | JobEvent::Idle
             | JobEvent::ImageFetched
+            | JobEvent::InEpilog(_)
             | JobEvent::Leaving { .. } => {}
         }
     }

@@ -329,6 +329,10 @@ pub struct JobSpec {
     /// Whether the job's client gives up unless it gets nodes soon, as with `--immediate`.
     #[cbor(n(105), default, skip_if = "is_false")]
     pub immediate: bool,
+    /// The limits that `--propagate` names, with one bit for each resource's number. `None` leaves the choice to the
+    /// job's nodes.
+    #[n(120)]
+    pub propagate: Option<u16>,
     /// Whether the site's filter has written this request, which may then hold what only operators can ask for. Only
     /// the controller sets it, after it has checked the user's own request. It is cleared when the job is accepted.
     #[cbor(n(110), default, skip_if = "is_false")]
@@ -340,6 +344,11 @@ fn is_false(value: &bool) -> bool {
 }
 
 impl JobSpec {
+    /// Returns false if `--propagate` leaves out the resource limit with this number.
+    pub fn propagates(&self, resource: u32) -> bool {
+        self.propagate.is_none_or(|set| resource < u16::BITS && set & (1 << resource) != 0)
+    }
+
     /// Returns the fewest nodes that the job accepts, which is at least 1.
     pub fn nodes_min(&self) -> u32 {
         self.nodes_min.unwrap_or(1).max(1)

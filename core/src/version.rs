@@ -110,7 +110,8 @@ pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 /// nodes down, and name defaults for steps, a filter for submissions and switches. Nodes describe their cores and
 /// sockets. Jobs may get whole ones, and an exact step gets CPUs that share cores. A partition may limit its CPUs on a
 /// node. Budgets count what runs use, hold jobs back and stop them, and usage can be reset. Limits count what a
-/// placement allocates, with billing weights, and a running job cannot shrink below a minimum.
+/// placement allocates, with billing weights, and a running job cannot shrink below a minimum. Nodes report a
+/// script's end before its epilog, and can be rebooted. A job names the resource limits that it inherits.
 pub const SITES: u16 = 26;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

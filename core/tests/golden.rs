@@ -6,6 +6,7 @@
 
 mod changes;
 mod departures;
+mod hooks;
 mod shares;
 mod shortages;
 mod sites;
@@ -134,6 +135,7 @@ fn entries() -> Vec<Entry> {
         gpus: vec![found.clone(), Gpu { fault: text("XID 79"), unsaved: None, vendor: Vendor::Nvidia, ..found }],
         lab: None,
         fetches_ahead: false,
+        boot: None,
         cpu_layout: None,
     };
     let full = JobSpec {
@@ -607,6 +609,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, [1, 1, 2].map(configure_revision).into()),
         entry(5002, shortages::commands(&submit)),
         entry(5002, sites::commands(&act, &submit)),
+        entry(5002, hooks::commands(&submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -605,16 +605,74 @@ const MACHINE: &[Key] = &[
     ),
     (
         "prolog",
-        "path",
+        "path, or list of paths",
         "none",
-        "A program that runs as root before each job on this machine, outside of its container, with `SLURM_JOB_ID`, `SLURM_JOB_USER`, \
-         `SLURM_JOB_GPUS` and others. If it fails, the node drains with the reason \"Prolog error\", and the job goes elsewhere.",
+        "Programs that run as root before each job on this machine, outside of its container, with `SLURM_JOB_ID`, \
+         `SLURM_JOB_USER`, `SLURM_JOB_GPUS` and others. A pattern such as `/etc/slurm/prolog.d/*` runs its files \
+         in reverse alphabetical order, as in Slurm. If one fails, the rest is skipped, the node drains with the \
+         reason \"Prolog error\", and the job goes elsewhere.",
     ),
     (
         "epilog",
+        "path, or list of paths",
+        "none",
+        "The same after each job, also with `SLURM_JOB_EXIT_CODE2` and `SLURM_JOB_DERIVED_EC`. The job's CPUs are \
+         free when they have ended; if one fails, the node drains with \"Epilog error\".",
+    ),
+    (
+        "prolog_timeout_s",
+        "seconds",
+        "300",
+        "How long each program of `prolog` may run before it fails. 0 means without a limit.",
+    ),
+    (
+        "epilog_timeout_s",
+        "seconds",
+        "300",
+        "How long each program of `epilog` may run before it fails. 0 means without a limit.",
+    ),
+    (
+        "task_prolog",
         "path",
         "none",
-        "The same after each job. The job's CPUs are free when it has ended; if it fails, the node drains with \"Epilog error\".",
+        "A program that runs as the user before each batch script and each task of srun, except in an image. Of \
+         what it prints, `export NAME=value` sets a variable, `unset NAME` removes one, and `print TEXT` adds a \
+         line to the output. If it fails, the task fails.",
+    ),
+    (
+        "task_epilog",
+        "path",
+        "none",
+        "A program that runs as the user after each batch script and each task of srun, except in an image.",
+    ),
+    (
+        "health_check",
+        "path",
+        "none",
+        "A program that runs as root when the daemon has started and reached a controller, and then regularly, for \
+         at most 60 seconds. It drains the node itself, with scontrol.",
+    ),
+    ("health_check_interval_s", "seconds", "300", "The time between two health checks. 0 means only at the start."),
+    (
+        "health_check_states",
+        "list",
+        "[\"any\"]",
+        "The states in which the regular health check runs: `any`, `idle`, `nondrained_idle`, `mixed` or `alloc`.",
+    ),
+    (
+        "propagate_limits",
+        "list",
+        "all",
+        "The resource limits that jobs and tasks inherit from their submitter unless `--propagate` says otherwise, \
+         of `AS`, `CORE`, `CPU`, `DATA`, `FSIZE`, `MEMLOCK`, `NOFILE`, `NPROC`, `RSS` and `STACK`. The others are \
+         those of the node's daemon.",
+    ),
+    (
+        "reboot_program",
+        "command line",
+        "none",
+        "The program with which `scontrol reboot` reboots this machine, with its arguments separated by spaces. \
+         Without it, no operator can reboot the machine.",
     ),
     ("image_keep_days", "days", "30", "How long the layers of an image are kept after the last job that used them."),
     (

@@ -87,6 +87,7 @@ fn state_lines(view: &NodeView, planned: &BTreeSet<String>, shown: &FormatContex
     ));
     let last_busy = node.last_busy.or(Some(inventory.daemon_start));
     lines.push(format!("LastBusyTime={} ResumeAfterTime=None", shown.time_or(last_busy, "Unknown")));
+    lines.extend(node_state::after_reboot(view).map(|state| format!("NextState={state}")));
     lines.push(format!("CfgTRES={}", configured_tres(view).show()));
     lines.push(format!("AllocTRES={}", allocated_tres(view).show()));
     lines.push("CurrentWatts=0 AveWatts=0".to_owned());

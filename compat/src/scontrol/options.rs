@@ -133,9 +133,9 @@ pub const KEYWORDS: &[Abbreviable] = &[
 pub const ENTITIES: &[Abbreviable] = &[
     ("aliases", 2),
     ("assoc_mgr", 2),
-    ("cache", 3),
     ("bbstat", 2),
     ("burstbuffer", 2),
+    ("cache", 3),
     ("config", 1),
     ("daemons", 1),
     ("dwstat", 2),

@@ -142,6 +142,8 @@ fn last_settings<'a>(conf: &'a [Line], notes: &mut Vec<ImportNote>) -> SettingsB
                     notes.push(replaced.note(ImportOutcome::NotNeeded, REPLACED));
                 }
             }
+            // `machine::convert` writes the note for these.
+            Some(Conversion::MachineKey(_)) => {}
             Some(Conversion::NotNeeded(reason)) => notes.push(setting.note(ImportOutcome::NotNeeded, reason)),
             Some(Conversion::NotCarried(advice)) => notes.push(setting.left_out(advice)),
             None => notes.push(setting.note(ImportOutcome::Wrong, "there is no such parameter")),

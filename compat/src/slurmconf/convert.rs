@@ -32,6 +32,8 @@ pub struct Imported {
     /// A suggestion for `def_mem_per_cpu`, in MiB. It is set if a job that asks for no memory would otherwise take all
     /// the memory of its node.
     pub memory_each: Option<u64>,
+    /// The keys of each machine's `gpund.toml`.
+    pub machine: Vec<(&'static str, Value)>,
     /// The outcome for each setting, sorted by file and line.
     pub notes: Vec<ImportNote>,
 }
@@ -70,6 +72,7 @@ pub fn import_files(files: SlurmFiles<'_>) -> Imported {
     let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
     let site = SiteFacts { folder, has_threads, has_switches: !switches.is_empty() };
     let keys = cluster::convert(conf, &site, &mut notes);
+    let machine = super::machine::convert(conf, folder, &mut notes);
     cgroup::note_all(files.cgroup, &mut notes);
     if partitions.is_empty() {
         notes.push(no_partition_note(conf));
@@ -90,7 +93,7 @@ pub fn import_files(files: SlurmFiles<'_>) -> Imported {
     });
     let memory_each = suggest_memory_per_cpu(&keys, &partitions, &nodes);
     let cluster = keys.iter().map(|(key, value)| (*key, toml_value(value))).collect();
-    Imported { cluster, partitions, nodes, switches, memory_each, notes }
+    Imported { cluster, partitions, nodes, switches, memory_each, machine, notes }
 }
 
 fn no_partition_note(conf: &[Line]) -> ImportNote {
@@ -205,6 +208,14 @@ impl Imported {
                 }
             }
         }
+        if !self.machine.is_empty() {
+            let keys: Vec<&str> = self.machine.iter().map(|(key, _)| *key).collect();
+            let _ = writeln!(
+                out,
+                "`gpun join --import` and `gpun up --import` write these into each machine's gpund.toml: {}",
+                keys.join(", ")
+            );
+        }
         if let Some((_, path)) = self.cluster.iter().find(|(key, _)| *key == "job_submit") {
             let _ = writeln!(out, "every controller's machine needs the file {path}");
         }
@@ -301,7 +312,7 @@ fn toml_value(value: &Value) -> String {
 }
 
 /// Quotes `value` as a basic string of TOML.
-fn toml_string(value: &str) -> String {
+pub(super) fn toml_string(value: &str) -> String {
     let mut out = String::from('"');
     for c in value.chars() {
         match c {

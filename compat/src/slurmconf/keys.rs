@@ -8,13 +8,15 @@ pub use crate::former::slurmconf::keys::*;
 pub enum Conversion {
     /// The parameter becomes this key of `gpunion.toml`.
     Key(&'static str),
+    /// The parameter becomes this key of each machine's `gpund.toml`.
+    MachineKey(&'static str),
     /// The parameter needs no equivalent, for this reason.
     NotNeeded(&'static str),
     /// The parameter affects users and has no equivalent. The text is the advice for the report.
     NotCarried(&'static str),
 }
 
-use Conversion::{Key, NotCarried, NotNeeded};
+use Conversion::{Key, MachineKey, NotCarried, NotNeeded};
 
 const OWN_DAEMONS: &str = "gpunctld and gpund have their own places for files, logs and ports";
 const CONTAINERS: &str = "every job runs in a container of its own, which tracks and limits its processes";
@@ -23,14 +25,12 @@ const AUTHENTICATION: &str = "the kernel says who calls";
 const PLANNER: &str = "the planner has no such knobs: it plans at every change, with backfill";
 const NO_SITE_FACTOR: &str = "there is no site factor; operators may change a job's nice value";
 const NO_HOOK: &str = "it is not run; each node has a prolog and an epilog in its gpund.toml";
-const HOOK_TIME: &str = "a node's prolog and epilog run with every job, and may take five minutes";
 pub(super) const NO_POWER_SAVING: &str = "nodes are not switched on and off";
 pub(super) const NO_TOPOLOGY: &str = "only the tree of switches in topology.conf is used";
 pub(super) const PER_CPU_LIMIT: &str =
     "a job may ask for any memory per CPU; max_mem_per_node of a partition limits it per node";
 /// The target of `TopologyPlugin`: the `[[switch]]` tables, which are made from topology.conf.
 pub(super) const SWITCHES: &str = "switch";
-const NO_HEALTH_CHECK: &str = "it is not run; let cron run it, and drain the node with scontrol";
 const MORE_CONTROLLERS: &str = "`gpun controller add` adds controllers; `gpun invite` admits a machine for one";
 const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
@@ -94,10 +94,10 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("DisableRootJobs", NotCarried("set disable_root_jobs in each partition")),
     ("EioTimeout", NotNeeded(MESSAGES)),
     ("EnforcePartLimits", Key("enforce_partition_limits")),
-    ("Epilog", NotCarried("set epilog in each node's gpund.toml, where it takes one program")),
+    ("Epilog", MachineKey("epilog")),
     ("EpilogMsgTime", NotNeeded(MESSAGES)),
     ("EpilogSlurmctld", NotCarried(NO_HOOK)),
-    ("EpilogTimeout", NotCarried(HOOK_TIME)),
+    ("EpilogTimeout", MachineKey("epilog_timeout_s")),
     ("FairShareDampeningFactor", NotNeeded("it has no effect on the fair tree")),
     ("FastSchedule", NotNeeded(REMOVED)),
     ("FederationParameters", NotCarried(FEDERATION)),
@@ -108,9 +108,9 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("GroupUpdateForce", NotNeeded("groups are those of the submission")),
     ("GroupUpdateTime", NotNeeded("groups are those of the submission")),
     ("HashPlugin", NotNeeded(AUTHENTICATION)),
-    ("HealthCheckInterval", NotCarried(NO_HEALTH_CHECK)),
-    ("HealthCheckNodeState", NotCarried(NO_HEALTH_CHECK)),
-    ("HealthCheckProgram", NotCarried(NO_HEALTH_CHECK)),
+    ("HealthCheckInterval", MachineKey("health_check_interval_s")),
+    ("HealthCheckNodeState", MachineKey("health_check_states")),
+    ("HealthCheckProgram", MachineKey("health_check")),
     ("HttpParserType", NotNeeded(MESSAGES)),
     ("InactiveLimit", NotNeeded("an allocation ends soon after its srun or salloc is gone")),
     (
@@ -190,15 +190,15 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("PriorityWeightTRES", Key("weight_tres")),
     ("PrivateData", Key("private_data")),
     ("ProctrackType", NotNeeded(CONTAINERS)),
-    ("Prolog", NotCarried("set prolog in each node's gpund.toml, where it takes one program")),
-    ("PrologEpilogTimeout", NotCarried(HOOK_TIME)),
-    ("PrologFlags", NotCarried(HOOK_TIME)),
+    ("Prolog", MachineKey("prolog")),
+    ("PrologEpilogTimeout", MachineKey("prolog_timeout_s and epilog_timeout_s")),
+    ("PrologFlags", NotCarried("a prolog runs on every node of a job before its container, as with Alloc and Contain")),
     ("PrologSlurmctld", NotCarried(NO_HOOK)),
-    ("PrologTimeout", NotCarried(HOOK_TIME)),
+    ("PrologTimeout", MachineKey("prolog_timeout_s")),
     ("PropagatePrioProcess", NotCarried("scheduling priority is not passed on")),
-    ("PropagateResourceLimits", NotNeeded("soft limits of the submission are passed on")),
-    ("PropagateResourceLimitsExcept", NotCarried("all soft limits are passed on; --propagate says otherwise")),
-    ("RebootProgram", NotCarried("there is no `scontrol reboot`: drain the node, and reboot it yourself")),
+    ("PropagateResourceLimits", MachineKey("propagate_limits")),
+    ("PropagateResourceLimitsExcept", MachineKey("propagate_limits")),
+    ("RebootProgram", MachineKey("reboot_program")),
     ("ReconfigFlags", NotNeeded("a restart reads the file again")),
     ("RequeueExit", Key("requeue_exit")),
     ("RequeueExitHold", Key("requeue_exit_hold")),
@@ -254,14 +254,14 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("SuspendTimeout", NotCarried(NO_POWER_SAVING)),
     ("SwitchParameters", NotCarried("there are no plugins for interconnects")),
     ("SwitchType", NotCarried("there are no plugins for interconnects")),
-    ("TaskEpilog", NotCarried("users pass --task-epilog to srun, or set SLURM_TASK_EPILOG; batch scripts have none")),
+    ("TaskEpilog", MachineKey("task_epilog")),
     ("TaskPlugin", NotCarried("every job is held to the CPUs, memory and devices that it was given")),
     ("TaskPluginParam", NotNeeded(CONTAINERS)),
-    ("TaskProlog", NotCarried("users pass --task-prolog to srun, or set SLURM_TASK_PROLOG; batch scripts have none")),
+    ("TaskProlog", MachineKey("task_prolog")),
     ("TCPTimeout", NotNeeded(MESSAGES)),
     ("TLSParameters", NotNeeded(AUTHENTICATION)),
     ("TLSType", NotNeeded(AUTHENTICATION)),
-    ("TmpFS", NotNeeded("every job has a /tmp of its own")),
+    ("TmpFS", MachineKey("scratch")),
     ("TopologyParam", NotCarried(NO_TOPOLOGY)),
     ("TopologyPlugin", Key(SWITCHES)),
     ("TrackWCKey", NotCarried("keys of workload are noted, not accounted")),
@@ -289,12 +289,12 @@ const USUAL: &[(&str, &[&str])] = &[
     ("DisableRootJobs", &["NO"]),
     ("ExclusiveTopo", &["NO"]),
     ("ExclusiveUser", &["NO"]),
-    ("HealthCheckInterval", &["0"]),
     ("LLN", &["NO"]),
     ("MaxCPUsPerSocket", &["UNLIMITED"]),
     ("MaxMemPerCPU", &["0", "UNLIMITED"]),
     ("OverSubscribe", &["NO"]),
     ("OverTimeLimit", &["0", "NONE"]),
+    ("PrologFlags", &["Alloc", "Contain", "Alloc,Contain", "Contain,Alloc"]),
     ("SchedulerType", &["sched/backfill"]),
     ("Shared", &["NO"]),
     ("State", &["UNKNOWN", "IDLE"]),
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(names.len(), KEYS.len());
         assert_eq!(becomes("CLUSTERNAME"), Some(Key("name")));
         assert_eq!(becomes("killwait"), Some(Key("kill_wait_s")));
-        assert!(matches!(becomes("Prolog"), Some(NotCarried(_))));
+        assert!(matches!(becomes("PrologSlurmctld"), Some(NotCarried(_))));
         assert_eq!(becomes("Frobnicate"), None);
     }
 }

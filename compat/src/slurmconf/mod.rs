@@ -6,6 +6,7 @@
 //! | [`keys`] | lists the cluster-wide parameters of slurm.conf(5), and how each is converted |
 //! | `setting` | parses the value of one `Key=Value`, and applies `DEFAULT` lines |
 //! | `cluster` | converts the cluster-wide parameters |
+//! | `machine` | converts the parameters that become keys of `gpund.toml` |
 //! | [`nodes`] | converts `NodeName` lines |
 //! | `gres` | combines the `Gres` of those lines with `gres.conf` |
 //! | [`partitions`] | converts `PartitionName` and `NodeSet` lines |
@@ -24,6 +25,7 @@ pub mod convert;
 mod gres;
 pub mod keys;
 pub mod lines;
+mod machine;
 pub mod nodes;
 pub mod partitions;
 mod setting;

@@ -274,14 +274,8 @@ fn bcast(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
 }
 
 fn propagate(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
-    options.own_limits = match given.value.to_ascii_uppercase().as_str() {
-        "" | "ALL" => false,
-        "NONE" => true,
-        _ => {
-            let text = format!("--propagate={}: all limits are carried over, or none: say ALL or NONE", given.value);
-            return Err(ValueError::Plain(text));
-        }
-    };
+    set::propagate(&mut options.job, given)?;
+    options.own_limits = options.job.spec.propagate == Some(0);
     Ok(())
 }
 
@@ -520,7 +514,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("priority", None, Value("value"), &[], Done, of_job!(set::priority), "a fixed priority, for operators; or TOP"),
     row("profile", None, Value("type"), &["SLURM_PROFILE"], Harmless("no profile is recorded"), ignore, "record a profile"),
     row("prolog", None, Value("program"), &["SLURM_PROLOG"], Done, prolog, "program to run here before the step"),
-    row("propagate", None, Optional("limits"), &["SLURM_PROPAGATE"], Done, propagate, "resource limits that are carried over: ALL or NONE"),
+    row("propagate", None, Optional("limits"), &["SLURM_PROPAGATE"], Done, propagate, "resource limits that are carried over: ALL, NONE, or names such as STACK,NOFILE"),
     row("pty", None, Optional("fd"), &[], Done, pty, "run the first task in a terminal"),
     row("qos", Some('q'), Value("name"), &["SLURM_QOS"], Done, of_job!(set::qos), "quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, of_job!(set::quiet), "print nothing but errors"),

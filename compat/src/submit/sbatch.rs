@@ -121,7 +121,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("prefer-home", None, Nothing, &[], Done, set::prefer_home, "after an eviction, return when the machine is lent again"),
     row("priority", None, Value("value"), &[], Done, set::priority, "a fixed priority, for operators; or TOP"),
     row("profile", None, Value("type"), &["SBATCH_PROFILE"], Harmless("no profile is recorded"), ignore, "record a profile"),
-    row("propagate", None, Optional("limits"), &[], Harmless("the submitter's resource limits are always carried over"), ignore, "carry the resource limits over"),
+    row("propagate", None, Optional("limits"), &[], Done, set::propagate, "resource limits that are carried over: ALL, NONE, or names such as STACK,NOFILE"),
     row("qos", Some('q'), Value("name"), &["SBATCH_QOS"], Done, set::qos, "quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, set::quiet, "print nothing but errors"),
     refused("reboot", None, Nothing, &[], "reboot the nodes first", NO_EQUIVALENT),

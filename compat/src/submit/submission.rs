@@ -388,6 +388,14 @@ pub(crate) mod set {
         Ok(())
     }
 
+    pub fn propagate(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let set = crate::text::rlimits::parse(given.value).map_err(|word| {
+            ValueError::Plain(format!("Bad rlimit name: {word}\n--propagate={} is not valid.", given.value))
+        })?;
+        submission.spec.propagate = Some(set);
+        Ok(())
+    }
+
     pub fn get_user_env(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         // Slurm allows a mode letter after the timeout: `20S` and `20L` both mean 20 seconds.
         let digits = given.value.trim_end_matches(['s', 'S', 'l', 'L']);

@@ -333,9 +333,11 @@ impl PartitionFit<'_> {
     fn is_usable(&self, node: &Node) -> bool {
         let spec = self.spec;
         let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
+        let takes_whole_node = spec.exclusive || self.partition.exclusive;
         memory_fits(spec, node, cpus)
+            && (!takes_whole_node || self.cpus_of(node) == node.inventory.cpus)
             && NodeRequirements::new(spec).at_version(self.state.entry_version()).admits(&node.inventory)
-            && self.cpus_of(node) >= cpus.max(spec.cpus_on_one_node_min())
+            && self.cpus_of(node) >= spec.cpus_on_one_node_min()
             && !self.excluded.contains(node.name.as_str())
             && spec.gres_of_node(1).all(|(name, kind, count)| node.gres_count(name, kind) >= count)
     }

@@ -48,6 +48,7 @@ impl Applier<'_> {
         if let Some(node) = self.state.nodes.get_mut(&id) {
             let node = node.make_mut();
             is_lent_again = node.inventory.taken_back.is_some() && inventory.taken_back.is_none();
+            node.complete_reboot(&inventory, NOT_RESPONDING);
             let returns = !stays_down(node, stay_down);
             node.register(inventory);
             node.dismissed = false;
@@ -96,6 +97,7 @@ impl Applier<'_> {
             departures: Vec::new(),
             watched_since: None,
             fetches: Vec::new(),
+            reboot: None,
         };
         self.state.nodes.insert(id, Shared::new(node));
         id

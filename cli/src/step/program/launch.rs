@@ -133,7 +133,8 @@ impl ProgramPart {
         let rlimits = if options.own_limits {
             Vec::new()
         } else {
-            request::own_limits().map(|(resource, soft)| StepLimit { resource, soft }).collect()
+            let chosen = request::own_limits().filter(|(resource, _)| options.job.spec.propagates(*resource));
+            chosen.map(|(resource, soft)| StepLimit { resource, soft }).collect()
         };
         StepLaunch {
             argv: around::task_argv(options, command),
@@ -143,6 +144,7 @@ impl ProgramPart {
             tasks: Vec::new(),
             terminal: options.pty.then(|| terminal::window_size().unwrap_or(DEFAULT_WINDOW_SIZE)),
             rlimits,
+            has_chosen_rlimits: options.job.spec.propagate.is_some(),
             bind: Some(StepBind {
                 kind: options.cpu_bind.kind.clone(),
                 cpus: options.cpu_bind.cpus.iter().map(|cpus| StepCpus { numbers: cpus.clone() }).collect(),

@@ -86,8 +86,9 @@ fn state_change(state: &str, reason: Option<String>) -> Result<NodeChange, Updat
         "RESUME" => NodeChange::Resume,
         "UNDRAIN" => NodeChange::Undrain,
         "IDLE" => NodeChange::Idle,
+        "CANCEL_REBOOT" => NodeChange::CancelReboot,
         // There is no power management and there are no future nodes. Only the controller marks a node as silent.
-        "ALLOC" | "ALLOCATED" | "CANCEL_REBOOT" | "FUTURE" | "MIXED" | "NORESP" | "POWER_DOWN" | "POWER_DOWN_ASAP"
+        "ALLOC" | "ALLOCATED" | "FUTURE" | "MIXED" | "NORESP" | "POWER_DOWN" | "POWER_DOWN_ASAP"
         | "POWER_DOWN_FORCE" | "POWER_UP" | "UNKNOWN" => {
             return refuse("slurm_update error: Invalid node state specified");
         }
