@@ -174,6 +174,7 @@ fn outcome(job: &Job) -> String {
     match job.state {
         JobState::Completed => "completed".to_owned(),
         JobState::Cancelled => "was cancelled".to_owned(),
+        JobState::Timeout if job.is_stopped_for_budget() => "was ended before its time limit".to_owned(),
         JobState::Timeout => "reached its time limit and was ended".to_owned(),
         JobState::NodeFail => "lost its node".to_owned(),
         JobState::Preempted => "had to leave its node, and was not requeued".to_owned(),

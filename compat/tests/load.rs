@@ -36,7 +36,7 @@ const DUMP: &[u8] = b"\
 Cluster - 'ref':Fairshare=1:QOS='normal'\r
 Parent - 'root'\r
 User - 'bob':DefaultAccount='lab':Coordinator='lab,gone':Fairshare=1:QOS='low,normal'\r
-Account - 'lab':Description='Ren\xe9's lab: optics':Fairshare=2147483647:GrpTRES=cpu=8,gres/gpu:a100=2:GrpWall=90:MaxTRESRunMins=cpu=5\r
+Account - 'lab':Description='Ren\xe9's lab: optics':Fairshare=2147483647:GrpTRES=cpu=8,gres/gpu:a100=2:GrpJobsAccrue=9:GrpWall=90:MaxTRESRunMins=cpu=5\r
 Parent - 'lab'\r
 user - 'bob':WCKeys='k,l':Comment='hi':MaxWallDurationPerJob=1:00:00:QOS='+high'\r
 ";
@@ -142,7 +142,7 @@ fn a_dump_is_loaded_and_what_differs_is_named_with_its_line() {
     assert_eq!(context.book.qos_named("low").unwrap().limits.plain(Rule::MaxWallMin), Some(5));
 
     let output = load_and_apply(&mut context, &decode(DUMP));
-    let notes = " Kept, but without effect on jobs\n  line 5: GrpWall=90\n \
+    let notes = " Kept, but without effect on jobs\n  line 5: GrpJobsAccrue=9\n \
         Not kept\n  line 5: MaxTRESRunMins=cpu=5\n  line 7: WCKeys=k,l\n  line 7: Comment=hi\n  line 4: Coordinator=lab,gone\n";
     assert!(output.ends_with(notes), "{output}");
 
@@ -150,7 +150,7 @@ fn a_dump_is_loaded_and_what_differs_is_named_with_its_line() {
     for line in [
         "User - 'bob':DefaultAccount='lab':Coordinator='lab':Fairshare=1:QOS='low,normal'",
         "Account - 'lab':Description='Ren\u{e9}'s lab: optics':Organization='root':Fairshare=parent:\
-         GrpTRES='cpu=8,gres/gpu:a100=2':GrpWall='01:30:00'",
+         GrpTRES='cpu=8,gres/gpu:a100=2':GrpJobsAccrue=9:GrpWall='01:30:00'",
         "User - 'bob':DefaultAccount='lab':Coordinator='lab':Fairshare=1:MaxWallDurationPerJob='01:00:00':QOS='+high'",
     ] {
         assert!(lines.iter().any(|dumped| dumped == line), "{line}\n{lines:#?}");

@@ -60,11 +60,13 @@ pub enum Table {
     Machines = 29,
     /// The usage of ended runs, by the encoded [`crate::share::Payer`].
     Spent = 30,
+    /// The usage of budgets, by the encoded [`crate::accounting::UsageGroup`].
+    Ledger = 31,
 }
 
 impl Table {
     /// The tables from which a [`crate::State`] is loaded. Blobs and the history stay on disk.
-    pub const LOADED: [Self; 17] = [
+    pub const LOADED: [Self; 18] = [
         Self::Meta,
         Self::Settings,
         Self::Job,
@@ -82,6 +84,7 @@ impl Table {
         Self::ArrayTally,
         Self::Machines,
         Self::Spent,
+        Self::Ledger,
     ];
 }
 
@@ -126,6 +129,9 @@ pub struct Meta {
     /// The highest number that a controller is known to have had.
     #[n(7)]
     pub last_controller: Option<u64>,
+    /// When usage was last set to zero for a new period, or when the site set a period. `None` if it has none.
+    #[n(8)]
+    pub usage_period_start: Option<TimeMs>,
 }
 
 /// The job that a request id created, so that a repeated submission returns the same one.

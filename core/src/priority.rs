@@ -2,12 +2,12 @@
 //!
 //! `gpun-sched` computes priorities from them. The state holds only these settings and the priorities that were set.
 
-use std::sync::LazyLock;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use minicbor::{Decode, Encode};
 
 use crate::{
-    State,
+    State, TimeMs,
     accounting::Tres,
     job::{Hold, Job},
     layout::GPU,
@@ -56,6 +56,139 @@ pub struct Weights {
     /// The billing weights for partitions that have none of their own.
     #[n(11)]
     pub billing: Billing,
+    /// Replaces `tres` if one of its weights is a fraction or negative. The weights are in millionths.
+    #[cbor(n(12), default, skip_if = "Vec::is_empty")]
+    pub exact_tres: Vec<(Tres, i64)>,
+    /// The flags are sorted and unique.
+    #[cbor(n(13), default, skip_if = "Vec::is_empty")]
+    pub flags: Vec<PriorityFlag>,
+    /// How often all usage is set to zero. `None` means never.
+    #[n(14)]
+    pub usage_reset: Option<ResetPeriod>,
+}
+
+impl Weights {
+    pub fn has(&self, flag: PriorityFlag) -> bool {
+        self.flags.contains(&flag)
+    }
+
+    /// Returns whether any resource has a weight in priorities.
+    pub fn has_tres(&self) -> bool {
+        !self.tres.is_empty() || !self.exact_tres.is_empty()
+    }
+
+    /// Returns the weight of each resource in priorities, in millionths.
+    pub fn tres_weights(&self) -> impl Iterator<Item = (&Tres, i64)> {
+        let whole = if self.exact_tres.is_empty() { self.tres.as_slice() } else { &[] };
+        let whole = whole.iter().map(|(tres, weight)| (tres, i64::from(*weight) * ONE as i64));
+        whole.chain(self.exact_tres.iter().map(|(tres, weight)| (tres, *weight)))
+    }
+
+    /// Sets the weights of resources, which are in millionths. Whole numbers are stored as all versions read them.
+    pub fn set_tres_weights(&mut self, weights: Vec<(Tres, i64)>) {
+        let mut whole = Vec::new();
+        for (tres, weight) in &weights {
+            if weight % ONE as i64 == 0
+                && let Ok(weight) = u32::try_from(weight / ONE as i64)
+            {
+                whole.push((tres.clone(), weight));
+            }
+        }
+        if whole.len() == weights.len() {
+            self.tres = whole;
+            self.exact_tres.clear();
+        } else {
+            self.tres.clear();
+            self.exact_tres = weights;
+        }
+    }
+
+    /// Returns whether a field is set that came with [`crate::version::SITES`].
+    pub fn has_site_fields(&self) -> bool {
+        !self.exact_tres.is_empty() || !self.flags.is_empty() || self.usage_reset.is_some()
+    }
+}
+
+/// Changes how a factor of the priority, or the billing, is computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PriorityFlag {
+    /// A job's age counts from its submission, also while it is held or waits for other jobs.
+    #[n(0)]
+    AccrueAlways,
+    /// The size factor is the larger of the job's shares of CPUs and nodes, divided by its time limit in minutes.
+    #[n(1)]
+    SmallRelativeToTime,
+    /// A job is billed for its dearest resource and its licences, and not for the sum of all.
+    #[n(2)]
+    MaxTres,
+    /// The association's priority is its factor, without division by the highest one.
+    #[n(3)]
+    NoNormalAssoc,
+    /// The partition's job factor is not divided by the highest one.
+    #[n(4)]
+    NoNormalPart,
+    /// The priority of the quality of service is not divided by the highest one.
+    #[n(5)]
+    NoNormalQos,
+    /// The amount of a resource is not divided by the partition's total.
+    #[n(6)]
+    NoNormalTres,
+}
+
+/// The periods after which usage is set to zero. They begin at midnight UTC, because the state has no time zone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum ResetPeriod {
+    #[n(0)]
+    Daily,
+    /// A week begins on Sunday.
+    #[n(1)]
+    Weekly,
+    #[n(2)]
+    Monthly,
+    #[n(3)]
+    Quarterly,
+    #[n(4)]
+    Yearly,
+}
+
+impl ResetPeriod {
+    /// Returns the first beginning of a period that is later than `time`.
+    pub fn next_start(self, time: TimeMs) -> TimeMs {
+        const DAY_MS: u64 = 86_400_000;
+        let day = time.0 / DAY_MS;
+        let next_day = match self {
+            Self::Daily => day + 1,
+            // Day 0 was a Thursday, which is four days after a Sunday.
+            Self::Weekly => day + 7 - (day + 4) % 7,
+            Self::Monthly => next_first_of_month(day, 1),
+            Self::Quarterly => next_first_of_month(day, 3),
+            Self::Yearly => next_first_of_month(day, 12),
+        };
+        TimeMs(next_day.saturating_mul(DAY_MS))
+    }
+}
+
+/// Returns the first day after `day` that begins January or a month a multiple of `every` months later. Days count
+/// from the beginning of 1970.
+fn next_first_of_month(day: u64, every: u64) -> u64 {
+    // The calendar repeats after 400 years.
+    const CYCLE_DAYS: u64 = 146_097;
+    let mut first = day - day % CYCLE_DAYS;
+    let mut months: u64 = 0;
+    while first <= day || !months.is_multiple_of(every) {
+        let year = 1970 + months / 12;
+        let is_leap_year = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+        first += match months % 12 + 1 {
+            2 if is_leap_year => 29,
+            2 => 28,
+            4 | 6 | 9 | 11 => 30,
+            _ => 31,
+        };
+        months += 1;
+    }
+    first
 }
 
 const WEEK_S: u64 = 7 * 24 * 3600;
@@ -76,6 +209,9 @@ impl Default for Weights {
             half_life_s: WEEK_S,
             max_age_s: WEEK_S,
             billing: Billing(vec![(Tres::Cpu, ONE), (Tres::Gres { name: GPU.to_owned(), kind: None }, 8 * ONE)]),
+            exact_tres: Vec::new(),
+            flags: Vec::new(),
+            usage_reset: None,
         }
     }
 }
@@ -89,6 +225,21 @@ impl Billing {
     /// Returns the weighted sum of resources in millionths. `count` returns the amount of each resource.
     pub fn of(&self, count: impl Fn(&Tres) -> u64) -> u64 {
         self.0.iter().fold(0, |sum, (tres, weight)| sum.saturating_add(count(tres).saturating_mul(*weight)))
+    }
+
+    /// Returns the cost of the dearest resource of the nodes plus that of all licences, in millionths.
+    pub(crate) fn of_dearest(&self, resources: &BTreeMap<Tres, u64>) -> u64 {
+        let mut dearest = 0;
+        let mut licenses: u64 = 0;
+        for (tres, weight) in &self.0 {
+            let cost = resources.get(tres).copied().unwrap_or(0).saturating_mul(*weight);
+            if matches!(tres, Tres::License(_)) {
+                licenses = licenses.saturating_add(cost);
+            } else {
+                dearest = cost.max(dearest);
+            }
+        }
+        licenses.saturating_add(dearest)
     }
 }
 
@@ -109,5 +260,31 @@ impl Job {
             return Some(0);
         }
         self.spec.priority.filter(|priority| *priority > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periods_begin_by_the_calendar() {
+        const DAY_MS: u64 = 86_400_000;
+        let rows = [
+            (ResetPeriod::Daily, 20_833, 20_834),     // 2027-01-15 and 2027-01-16
+            (ResetPeriod::Weekly, 20_833, 20_835),    // 2027-01-15 and 2027-01-17
+            (ResetPeriod::Weekly, 20_835, 20_842),    // 2027-01-17 and 2027-01-24
+            (ResetPeriod::Monthly, 21_215, 21_244),   // 2028-02-01 and 2028-03-01
+            (ResetPeriod::Monthly, 21_183, 21_184),   // 2027-12-31 and 2028-01-01
+            (ResetPeriod::Monthly, 47_540, 47_541),   // 2100-02-28 and 2100-03-01
+            (ResetPeriod::Quarterly, 20_909, 21_000), // 2027-04-01 and 2027-07-01
+            (ResetPeriod::Yearly, 21_549, 21_550),    // 2028-12-31 and 2029-01-01
+            (ResetPeriod::Yearly, 157_206, 157_420),  // 2400-06-01 and 2401-01-01
+        ];
+        for (period, day, next_day) in rows {
+            for time_ms in [day * DAY_MS, (day + 1) * DAY_MS - 1] {
+                assert_eq!(period.next_start(TimeMs(time_ms)), TimeMs(next_day * DAY_MS), "{period:?} {day}");
+            }
+        }
     }
 }

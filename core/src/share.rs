@@ -15,10 +15,11 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     AssocId, State, TimeMs,
-    accounting::usage::held_tres,
+    accounting::{Tres, meter::Meter, usage::held_tres},
     job::{Job, NodeAlloc},
     layout::GPU,
-    priority::ONE,
+    priority::{Billing, ONE, PriorityFlag},
+    version,
 };
 
 /// The party to which usage is counted.
@@ -63,6 +64,9 @@ pub struct Bill {
     /// The priority with which the job started.
     #[n(4)]
     pub priority: Option<u32>,
+    /// See [`Job::meter`].
+    #[n(5)]
+    pub meter: Option<Meter>,
 }
 
 /// A payer's usage from runs that have ended.
@@ -162,6 +166,15 @@ impl Job {
         }
     }
 
+    /// Moves the start of the billing, so that the run has used nothing at `now`.
+    pub(crate) fn restart_bill(&mut self, now: TimeMs) {
+        let past_suspensions_ms = self.suspension.map_or(0, |suspension| suspension.total_ms);
+        let until = self.suspension.and_then(|suspension| suspension.since).unwrap_or(now);
+        if let Some(bill) = self.run.as_mut().and_then(|run| run.bill.as_mut()) {
+            bill.since = TimeMs(until.0.saturating_sub(past_suspensions_ms));
+        }
+    }
+
     /// Returns the job's contribution to the usage of its payer and of each lab that lends to it. Suspended time is not
     /// billed.
     pub(crate) fn open_usage(&self) -> impl Iterator<Item = (Payer, OpenUsage)> {
@@ -213,13 +226,33 @@ impl State {
         }
     }
 
+    fn billing_in(&self, partition: &str) -> &Billing {
+        let of_partition = self.partition(partition).and_then(|partition| partition.billing.as_ref());
+        of_partition.unwrap_or(&self.weights().billing)
+    }
+
+    /// Returns what resources cost in a partition, in millionths.
+    fn billed(&self, partition: &str, resources: &BTreeMap<Tres, u64>) -> u64 {
+        let billing = self.billing_in(partition);
+        if self.weights().has(PriorityFlag::MaxTres) {
+            return billing.of_dearest(resources);
+        }
+        billing.of(|tres| resources.get(tres).copied().unwrap_or(0))
+    }
+
+    /// Returns the amount of [`Tres::Billing`] that resources make in a partition. As in Slurm, it is rounded down.
+    pub(crate) fn billing_units(&self, partition: &str, resources: &BTreeMap<Tres, u64>) -> u64 {
+        // A weight such as 0.25 for each GiB is stored to within half a millionth for each MiB. Without this allowance
+        // 8 GiB would make 1.999 units, and so 1.
+        let weighs_memory = self.billing_in(partition).of(|tres| u64::from(*tres == Tres::Memory)) > 0;
+        let allowance = if weighs_memory { resources.get(&Tres::Memory).map_or(0, |mib| mib / 2) } else { 0 };
+        self.billed(partition, resources).saturating_add(allowance) / ONE
+    }
+
     /// Returns the [`Bill::rate`] of a job that has `allocs` in `partition`.
     pub fn rate_of(&self, job: &Job, partition: &str, allocs: &[NodeAlloc]) -> u64 {
-        let of_partition = self.partition(partition).and_then(|partition| partition.billing.as_ref());
-        let billing = of_partition.unwrap_or(&self.weights().billing);
-        let resources = held_tres(job, allocs);
-        let billed = billing.of(|tres| resources.get(tres).copied().unwrap_or(0));
-        let factor = self.qos_of(job).map_or(ONE, |qos| qos.usage_factor_millionths);
+        let billed = self.billed(partition, &held_tres(job, allocs));
+        let factor = self.usage_factor(job.charge);
         // `billed` and `factor` are both in millionths, and the rate is in thousandths.
         let rate = u128::from(billed) * u128::from(factor) / u128::from(ONE * ONE / UNIT);
         rate.min(RATE_MAX) as u64
@@ -236,12 +269,20 @@ impl State {
                 *lenders.entry(lab).or_default() += alloc.gpus();
             }
         }
+        let is_metered = job.charge.is_some() && self.entry_version() >= version::SITES;
+        let meter = is_metered.then(|| Meter {
+            since: self.now(),
+            charged_ms: 0,
+            billing: self.billing_units(partition, &held_tres(job, allocs)),
+            factor_millionths: self.usage_factor(job.charge),
+        });
         Bill {
             since: self.now(),
             rate: self.rate_of(job, partition, allocs),
             lab: self.labs_of(job).next().map(str::to_owned),
             lenders: lenders.into_iter().map(|(lab, gpus)| (lab.to_owned(), gpus)).collect(),
             priority,
+            meter,
         }
     }
 

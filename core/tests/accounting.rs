@@ -73,7 +73,7 @@ fn manage(world: &mut World, who: &Identity, changes: Vec<Change>) -> Result<u32
 /// `normal`, and Alice may also use `low` in `lab`.
 fn world_with_accounts() -> World {
     let mut world = World::new();
-    let enforce = Enforce { associations: true, limits: true, qos: true };
+    let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
     world.configure(Settings { enforce, ..settings() }, Vec::new());
     let mut changes = vec![add_account("lab", None), add_account("optics", Some("lab")), add_account("chem", None)];
     changes.extend(add_user("alice", 1001, &["lab", "optics"]));
@@ -129,7 +129,7 @@ fn jobs_are_charged_where_they_say_or_by_default() {
 #[test]
 fn without_accounts_nothing_is_enforced() {
     let mut world = World::new();
-    let enforce = Enforce { associations: true, limits: true, qos: true };
+    let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
     world.configure(Settings { enforce, ..settings() }, Vec::new());
     let job = submit_as(&mut world, &ALICE, "alice", charged_to(Some("any"), Some("thing"))).unwrap();
     assert_eq!(world.job(job).charge, None);

@@ -9,7 +9,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use gpun_core::{
     AssocId, State, TimeMs,
     accounting::{Fairshare, ROOT},
-    priority::ONE,
+    priority::{ONE, PriorityFlag, Weights},
     share::{Payer, UNIT},
     view::ShareView,
 };
@@ -25,6 +25,12 @@ pub(crate) fn fraction(part: u64, whole: u64) -> u64 {
         // After an overflow, `whole` is so large that dividing it first loses almost nothing.
         None => part.min(whole) / (whole / ONE),
     }
+}
+
+/// Returns a factor of the priority in millionths: `value` divided by `most`, or `value` itself if the site has set the
+/// flag `unscaled`.
+pub(crate) fn factor(weights: &Weights, unscaled: PriorityFlag, value: u64, most: u64) -> u64 {
+    if weights.has(unscaled) { value.saturating_mul(ONE) } else { fraction(value, most) }
 }
 
 /// An account or a user.
@@ -81,7 +87,9 @@ impl FairTree {
             };
             let inherited_lent_factor = enclosing.map_or(0, |account| account.lent_factor);
             let priority_factor = match association.priority {
-                Some(priority) => fraction(priority.into(), priority_most.into()),
+                Some(priority) => {
+                    factor(state.weights(), PriorityFlag::NoNormalAssoc, priority.into(), priority_most.into())
+                }
                 None => enclosing.map_or(0, |account| account.priority_factor),
             };
             let at = tree.add(FairBranch {

@@ -9,12 +9,12 @@ use gpun_core::{
     node::Node,
     partition::Partition,
     preempt::PreemptType,
-    priority::{ONE, Weights},
+    priority::{ONE, PriorityFlag, Weights},
     queue::WaitingJob,
     view::{Factors, PriorityView, ShareView},
 };
 
-use crate::fair::{FairBranch, FairTree, fraction};
+use crate::fair::{FairBranch, FairTree, factor, fraction};
 
 /// Everything besides the job itself from which priorities are computed at one time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,23 +53,38 @@ pub(crate) struct PriorityParts {
 /// The terms in which the priorities of jobs of the same kind differ.
 #[derive(Clone, Copy)]
 pub(crate) struct AgeAndNice {
-    weighted_age: i64,
+    /// The points for age and, if they depend on the time limit, for size.
+    points: i64,
     nice: i64,
 }
 
 impl PriorityParts {
     pub fn plus(self, terms: AgeAndNice) -> Self {
-        Self { assigned: self.assigned - terms.nice, own: self.own + terms.weighted_age - terms.nice, ..self }
+        Self { assigned: self.assigned - terms.nice, own: self.own + terms.points - terms.nice, ..self }
     }
 
     pub fn minus(self, terms: AgeAndNice) -> Self {
-        Self { assigned: self.assigned + terms.nice, own: self.own - terms.weighted_age + terms.nice, ..self }
+        Self { assigned: self.assigned + terms.nice, own: self.own - terms.points + terms.nice, ..self }
     }
 }
 
+/// The most points for one resource, so that no sum overflows. It is far above the highest priority.
+const POINTS_MAX: i128 = 1 << 48;
+
 /// Returns the sum of weights times factors, which are in millionths. Each call rounds down once.
 fn weighted<const N: usize>(factors: [(u32, u64); N]) -> i64 {
-    (factors.into_iter().map(|(weight, factor)| u64::from(weight) * factor).sum::<u64>() / ONE) as i64
+    let sum = factors.into_iter().map(|(weight, factor)| u64::from(weight).saturating_mul(factor));
+    (sum.fold(0, u64::saturating_add) / ONE) as i64
+}
+
+/// Returns the points for resources. Both the weights and the factors are in millionths.
+fn weighted_tres(weights: &Weights, factors: &[u64]) -> i64 {
+    let mut points = 0;
+    for ((_, weight), &factor) in weights.tres_weights().zip(factors) {
+        let exact = i128::from(weight) * i128::from(factor);
+        points += (exact / i128::from(ONE * ONE)).clamp(-POINTS_MAX, POINTS_MAX) as i64;
+    }
+    points
 }
 
 /// Returns what fair share and lending add to each of a user's jobs.
@@ -94,22 +109,26 @@ impl Ranking {
                 ranking.nodes += 1;
             }
         }
-        if !weights.tres.is_empty() {
+        if weights.has_tres() {
             for partition in state.partitions() {
-                let totals = weights.tres.iter().map(|(tres, _)| partition_total(state, partition, tres)).collect();
+                let totals = weights.tres_weights().map(|(tres, _)| partition_total(state, partition, tres)).collect();
                 ranking.totals.insert(partition.name.clone(), totals);
             }
         }
         ranking
     }
 
-    fn age(&self, weights: &Weights, eligible: TimeMs) -> u64 {
-        fraction(self.now.since_s(eligible), weights.max_age_s)
+    fn age(&self, weights: &Weights, since: TimeMs) -> u64 {
+        fraction(self.now.since_s(since), weights.max_age_s)
     }
 
-    pub(crate) fn age_and_nice(&self, weights: &Weights, job: &WaitingJob) -> AgeAndNice {
-        let weighted_age = weighted([(weights.age, self.age(weights, job.eligible))]);
-        AgeAndNice { weighted_age, nice: i64::from(job.nice) }
+    pub(crate) fn age_and_nice(&self, weights: &Weights, waiting: &WaitingJob) -> AgeAndNice {
+        let since = if weights.has(PriorityFlag::AccrueAlways) { waiting.job.submitted } else { waiting.eligible };
+        let mut points = weighted([(weights.age, self.age(weights, since))]);
+        if weights.has(PriorityFlag::SmallRelativeToTime) {
+            points += weighted([(weights.job_size, self.size_factor(weights, &waiting.job))]);
+        }
+        AgeAndNice { points, nice: i64::from(waiting.nice) }
     }
 
     fn size_factor(&self, weights: &Weights, job: &Job) -> u64 {
@@ -118,7 +137,11 @@ impl Ranking {
         }
         let cpus = fraction(job.spec.cpus_of_job(), self.cpus);
         let nodes = fraction(job.spec.nodes_min().into(), self.nodes);
-        let size = (cpus + nodes) / 2;
+        let size = if weights.has(PriorityFlag::SmallRelativeToTime) {
+            job.time_limit.seconds().map_or(0, |seconds| cpus.max(nodes) / seconds.div_ceil(60).max(1))
+        } else {
+            (cpus + nodes) / 2
+        };
         if weights.favor_small { ONE - size } else { size }
     }
 
@@ -126,24 +149,28 @@ impl Ranking {
         let Some(totals) = self.totals.get(&partition.name) else { return Vec::new() };
         let requested = requested_tres(state, &job.spec);
         let mut factors = Vec::with_capacity(totals.len());
-        for ((tres, _), &total) in state.weights().tres.iter().zip(totals) {
-            factors.push(fraction(requested.get(tres).copied().unwrap_or(0), total));
+        let weights = state.weights();
+        for ((tres, _), &total) in weights.tres_weights().zip(totals) {
+            factors.push(factor(weights, PriorityFlag::NoNormalTres, requested.get(tres).copied().unwrap_or(0), total));
         }
         factors
     }
 
     fn factors(&self, state: &State, job: &Job, partition: &Partition, branch: Option<&FairBranch>) -> Factors {
         let weights = state.weights();
+        let waits_since = if weights.has(PriorityFlag::AccrueAlways) { Some(job.submitted) } else { job.eligible };
+        let job_factor = partition.priority_job_factor.unwrap_or(1);
+        let qos_priority = state.qos_of(job).map_or(0, |qos| qos.priority);
         // A job that was moved has had its turn, and lost it through no fault of its own.
-        let age = if job.moved.is_some() { ONE } else { job.eligible.map_or(0, |since| self.age(weights, since)) };
+        let age = if job.moved.is_some() { ONE } else { waits_since.map_or(0, |since| self.age(weights, since)) };
         Factors {
             age,
             association: branch.map_or(0, |branch| branch.priority_factor),
             // A user who is not in the tree has used nothing.
             fairshare: branch.map_or(ONE, |branch| branch.fairshare),
             job_size: self.size_factor(weights, job),
-            partition: fraction(partition.priority_job_factor.unwrap_or(1).into(), self.job_factor_most.into()),
-            qos: state.qos_of(job).map_or(0, |qos| fraction(qos.priority.into(), self.qos_most.into())),
+            partition: factor(weights, PriorityFlag::NoNormalPart, job_factor.into(), self.job_factor_most.into()),
+            qos: factor(weights, PriorityFlag::NoNormalQos, qos_priority.into(), self.qos_most.into()),
             lent: branch.map_or(0, |branch| branch.lent_factor),
             tres: self.tres_factors(state, job, partition),
         }
@@ -161,12 +188,11 @@ impl Ranking {
             (weights.qos, factors.qos),
         ]);
         let assigned = by_site - i64::from(job.spec.nice);
-        // Age is rounded by itself, so that `PriorityParts::minus` can remove exactly that amount.
-        let mut own =
-            assigned + weighted([(weights.age, factors.age)]) + weighted([(weights.job_size, factors.job_size)]);
-        for (&(_, weight), &factor) in weights.tres.iter().zip(&factors.tres) {
-            own += weighted([(weight, factor)]);
-        }
+        // Age and size are rounded by themselves, so that `PriorityParts::minus` can remove exactly those amounts.
+        let own = assigned
+            + weighted([(weights.age, factors.age)])
+            + weighted([(weights.job_size, factors.job_size)])
+            + weighted_tres(weights, &factors.tres);
         let whole = own + weighted([(weights.fairshare, factors.fairshare), (weights.lent, factors.lent)]);
 
         // A cap or a fixed value covers the whole priority, so such a job gets no branch for the queue to add.

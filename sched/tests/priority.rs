@@ -7,7 +7,7 @@ use gpun_core::{
     command::{Act, Identity, JobChange},
     node::Inventory,
     partition::Partition,
-    priority::{ONE, Weights},
+    priority::{ONE, PriorityFlag, Weights},
     spec::JobSpec,
     view::ShareView,
 };
@@ -110,7 +110,12 @@ fn each_factor_counts_by_its_weight() {
         (Weights { job_size: 1000, favor_small: true, ..zero.clone() }, 687),
         (Weights { partition: 1000, ..zero.clone() }, 100),
         (Weights { qos: 1000, ..zero.clone() }, 200),
-        (Weights { tres: vec![(Tres::Cpu, 80), (gpu, 800)], ..zero.clone() }, 210),
+        (Weights { tres: vec![(Tres::Cpu, 80), (gpu.clone(), 800)], ..zero.clone() }, 210),
+        (Weights { qos: 1000, exact_tres: vec![(gpu.clone(), -400_000_000)], ..zero.clone() }, 100),
+        (Weights { exact_tres: vec![(gpu, 2_500_000)], flags: vec![PriorityFlag::NoNormalTres], ..zero.clone() }, 5),
+        (Weights { qos: 1000, flags: vec![PriorityFlag::NoNormalQos], ..zero.clone() }, 2000),
+        (Weights { partition: 1000, flags: vec![PriorityFlag::NoNormalPart], ..zero.clone() }, 1000),
+        (Weights { job_size: 1000, flags: vec![PriorityFlag::SmallRelativeToTime], ..zero.clone() }, 500),
     ];
     for (weights, expected) in rows {
         let other = Partition { priority_job_factor: Some(10), ..partition("other", &[]) };
@@ -127,6 +132,26 @@ fn each_factor_counts_by_its_weight() {
         cluster.advance(100);
         assert_eq!(priority(&cluster, job), expected, "{weights:?}");
         assert_eq!(priority(&cluster, nice), expected.saturating_sub(50).max(1), "{weights:?}");
+    }
+}
+
+#[test]
+fn flags_let_the_time_limit_and_the_time_on_hold_decide_among_similar_jobs() {
+    let zero = Weights { age: 0, fairshare: 0, ..Weights::default() };
+    let by_time = Weights { job_size: 1000, flags: vec![PriorityFlag::SmallRelativeToTime], ..zero.clone() };
+    let by_age = Weights { age: 1000, max_age_s: 200, ..zero };
+    let by_submission = Weights { flags: vec![PriorityFlag::AccrueAlways], ..by_age.clone() };
+    // Each row has the weights, and whether the long job that was held goes before the short one.
+    for (weights, is_long_first) in [(by_time, false), (by_age, false), (by_submission, true)] {
+        let mut cluster = Cluster::uniform(1, cpu_node(1));
+        cluster.configure(|settings| settings.priority = Some(Box::new(weights.clone())));
+        let long = cluster.submit(task_job(1, 3600));
+        cluster.act(Act::Hold { jobs: job_ref(long), as_user: false });
+        cluster.advance(50);
+        let short = cluster.submit(task_job(1, 60));
+        cluster.advance(50);
+        cluster.act(Act::Release(job_ref(long)));
+        assert_eq!(placed_jobs(&cluster.plan()), [if is_long_first { long } else { short }], "{weights:?}");
     }
 }
 

@@ -10,7 +10,7 @@ use gpun_core::{
 };
 use gpun_sim::{
     START,
-    campus::{self, Absence, Arm, Campus, CampusJob, CampusOutcome, Machine},
+    campus::{self, Absence, Arm, Budgets, Campus, CampusJob, CampusOutcome, Machine},
     dice::Dice,
     invariant::Violation,
     message::Ms,
@@ -211,5 +211,36 @@ fn what_a_guest_loses_depends_on_the_arm_and_on_the_notice() {
             "{arm:?} {interruption:?}"
         );
         assert!(moved.lost_s <= lost_s, "{arm:?} {interruption:?}: {moved:?}");
+    }
+}
+
+#[test]
+fn a_lab_never_uses_more_than_its_budget() {
+    for seed in 1..=4 {
+        for is_safe in [false, true] {
+            let mut campus = crowded_campus(seed);
+            campus.work.sort_by_key(|job| job.submitted);
+            // The lab's jobs would use several times as much.
+            let budgets = Budgets { gpu_minutes: vec![("lab1".to_owned(), 60 * 60)], is_safe };
+            let mut attempts: Vec<Job> = Vec::new();
+            let outcome = campus::run_within(
+                &campus,
+                &budgets,
+                Arm::Gpunion,
+                &mut |record| attempts.push((*record.view.job).clone()),
+                &mut |_| {},
+            );
+            if let Err(violation) = outcome {
+                panic!("seed {seed}, safe: {is_safe}: {violation}");
+            }
+
+            attempts.retain(|job| job.spec.account.as_deref() == Some("lab1"));
+            let spent = Some("the budget of account lab1 is spent");
+            let is_any_stopped = attempts.iter().any(|job| job.reason_text.as_deref() == spent);
+            assert_eq!(is_any_stopped, !is_safe, "seed {seed}");
+            assert!(attempts.iter().any(|job| job.run.is_some()), "seed {seed}: the budget let no job start");
+            let is_any_waiting = attempts.iter().any(|job| job.state == JobState::Pending);
+            assert!(is_any_waiting, "seed {seed}: the budget held no job back");
+        }
     }
 }

@@ -13,8 +13,7 @@ use gpun_compat::{
         man,
     },
     sacctmgr::{
-        AccountingContext, COMMIT_QUESTION, COMMIT_WAIT_S, DISCARDED, EarlyExit, Proposal, add, delete, dump, load,
-        modify,
+        AccountingContext, COMMIT_WAIT_S, DISCARDED, EarlyExit, Proposal, add, delete, dump, load, modify,
         show::{self, ControllerAddress, TableOptions},
         table::TableStyle,
         words::{Verb, verb},
@@ -22,7 +21,7 @@ use gpun_compat::{
     text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
-    core::{Outcome, Refusal, command::Act, preempt::PREEMPTION_LOOP},
+    core::{Outcome, Refusal, accounting::Change, command::Act, preempt::PREEMPTION_LOOP},
     quick::{BlockingClient, CallError},
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -71,7 +70,7 @@ struct Options {
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let flags: Vec<&Flag> = FLAGS.iter().collect();
-    let parsed = match getopt::parse(&flags, args, true) {
+    let parsed = match getopt::parse(&flags, args, false) {
         Ok(parsed) => parsed,
         Err(error) => {
             complain(&format!("sacctmgr: {error}\nTry \"sacctmgr --help\" for more information"));
@@ -269,7 +268,7 @@ fn commit(client: &mut BlockingClient, world: &AccountingContext, proposal: &Pro
         out.text(&text);
         out.flush();
     }
-    if !options.immediate && !confirm() {
+    if !options.immediate && !confirm(proposal.question()) {
         return print(DISCARDED, 0);
     }
     match controller::act(client, &Act::Account(proposal.changes.clone())) {
@@ -292,16 +291,18 @@ fn report_refusal(world: &AccountingContext, proposal: &Proposal, refusal: &Refu
         other => other.to_string(),
     };
     complain(&format!("{}{reason}", proposal.trouble));
-    if *refusal == Refusal::AccessDenied && world.is_coordinator() && !world.is_operator {
+    if *refusal == Refusal::AccessDenied && proposal.changes.iter().any(Change::resets_usage) {
+        hint("only an operator can reset usage");
+    } else if *refusal == Refusal::AccessDenied && world.is_coordinator() && !world.is_operator {
         hint("a coordinator can only divide the account's own limits among those below it: ask an operator for more");
     }
     1
 }
 
 /// Asks on standard output whether to commit. If no answer comes in time, the answer is no.
-fn confirm() -> bool {
+fn confirm(question: &str) -> bool {
     let mut stdout = io::stdout().lock();
-    if stdout.write_all(COMMIT_QUESTION.as_bytes()).and_then(|()| stdout.flush()).is_err() {
+    if stdout.write_all(question.as_bytes()).and_then(|()| stdout.flush()).is_err() {
         return false;
     }
     let stdin = io::stdin();

@@ -269,6 +269,7 @@ pub const COMMANDS: &[CommandProse] = &[
             ("scontrol show job 17", "all about a job"),
             ("scontrol update jobid=17 timelimit=2:00:00", "change the time limit"),
             ("scontrol update nodename=n[1-4] state=drain reason='new cables'", "no new jobs on four nodes"),
+            ("scontrol show assoc_mgr accounts=physics flags=assoc", "an account's limits, with what is used of them"),
             ("scontrol show hostnames 'n[1-3,7]'", "a host list, one name a line"),
             ("scontrol create reservation starttime=now duration=60 users=alice nodes=n1", "a node for alice"),
         ],
@@ -344,8 +345,8 @@ pub const COMMANDS: &[CommandProse] = &[
         synopsis: &["sshare [OPTIONS]"],
         description: "Shows the fair tree: all accounts, and the caller's associations in them. Users without an association, as on a \
             cluster without accounts, are below `root`. Usage decays with the half-life that gpunion.toml(5) sets.\n\n\
-            Slurm has no field `Lent`; it is shown only if `--format` names it. `GrpTRESRaw` and `TRESRunMins` are not measured, and are \
-            empty.",
+            Slurm has no field `Lent`; it is shown only if `--format` names it. `GrpTRESRaw` is what counts against \
+            the budget `GrpTRESMins`, and `TRESRunMins` is what running jobs may still use.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
         status: REQUEST_STATUSES,
@@ -421,6 +422,8 @@ pub const COMMANDS: &[CommandProse] = &[
                 "sacctmgr -i modify account physics set grptres=gres/gpu=16",
                 "at most 16 GPUs at a time for the whole account",
             ),
+            ("sacctmgr -i modify account physics set grptresmins=gres/gpu=60000", "a budget of 1,000 GPU hours"),
+            ("sacctmgr -i modify account physics set rawusage=0", "set the account's usage to zero"),
             ("sacctmgr dump gpunion file=accounts.cfg", "all records of the cluster `gpunion`, as a file for `load`"),
         ],
         see_also: &["sacct(1)", "scontrol(1)", "gpunion.toml(5)"],
@@ -676,6 +679,12 @@ const SCONTROL: &[(&str, &str, &str)] = &[
     ("holdu", "JOBS", "Holds jobs so that their owner can release them; `uhold` is the same."),
     ("ping", "", "Checks whether the controller answers."),
     ("quit", "", "Leaves interactive mode."),
+    (
+        "reboot",
+        "[ASAP] [nextstate=RESUME|DOWN] [reason=TEXT] NODES|ALL",
+        "Reboots each node as soon as it has no job, with `reboot_program` of its gpund.toml. With `ASAP` it takes no \
+         new jobs meanwhile. `cancel_reboot NODES` withdraws a reboot that has not begun.",
+    ),
     ("release", "JOBS", "Lets held jobs start."),
     ("requeue", "JOBS", "Stops running or ended jobs and puts them back into the queue."),
     ("requeuehold", "JOBS", "Like `requeue`, and then holds the jobs."),

@@ -199,8 +199,8 @@ impl<'a> JobRow<'a> {
             cpus,
             memory_mib: self.total_memory_mib(shown),
             nodes: u64::from(self.node_count()),
-            // Unlike in Slurm, billing weights count for fair share only.
-            billing: Some(cpus),
+            // The weighted sum is known only for runs that are charged to an account.
+            billing: Some(self.job().meter().map_or(cpus, |meter| meter.billing)),
             gres: Vec::new(),
         };
         if let Some(run) = self.started_run() {

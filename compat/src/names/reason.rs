@@ -91,11 +91,11 @@ pub fn limit(policy: ExceededLimit) -> String {
         TresClass::License => "License",
         TresClass::Other => "Unknown",
     };
-    // Slurm writes `Mem` for associations and `Memory` for a QOS, except in the `Grp` limits.
+    // Slurm writes `Mem` for associations and `Memory` for a QOS, except in `GrpTRES`.
     let long_resource = if policy.of_qos && class == TresClass::Memory { "Memory" } else { resource };
     // Only the oldest names, those for CPUs and nodes, end in `Limit`.
     let suffix = if matches!(class, TresClass::Cpu | TresClass::Node) { "Limit" } else { "" };
-    let upper_resource = if class == TresClass::Cpu { "CPU" } else { resource };
+    let upper_resource = if class == TresClass::Cpu { "CPU" } else { long_resource };
     let cpu_suffix = if class == TresClass::Cpu { "Limit" } else { "" };
     match policy.rule {
         GrpJobs | GrpJobsAccrue => format!("{owner}GrpJobsLimit"),
@@ -116,10 +116,12 @@ pub fn limit(policy: ExceededLimit) -> String {
         MinPriority => format!("{owner}MinPrioThreshold"),
         MaxJobsPerUser | MaxJobsAccruePerUser => "QOSMaxJobsPerUserLimit".to_owned(),
         MaxSubmitPerUser => "QOSMaxSubmitJobPerUserLimit".to_owned(),
-        MaxTresPerUser | MaxTresRunMinPerUser => format!("QOSMax{long_resource}PerUser{suffix}"),
+        MaxTresPerUser => format!("QOSMax{long_resource}PerUser{suffix}"),
+        MaxTresRunMinPerUser => format!("Max{long_resource}RunMinsPerUser"),
         MaxJobsPerAccount | MaxJobsAccruePerAccount => "MaxJobsPerAccount".to_owned(),
         MaxSubmitPerAccount => "MaxSubmitJobsPerAccount".to_owned(),
-        MaxTresPerAccount | MaxTresRunMinPerAccount => format!("Max{long_resource}PerAccount"),
+        MaxTresPerAccount => format!("Max{long_resource}PerAccount"),
+        MaxTresRunMinPerAccount => format!("Max{long_resource}RunMinsPerAccount"),
     }
 }
 
@@ -177,6 +179,10 @@ mod tests {
             (false, Rule::GrpTres, Some(TresClass::Memory), "AssocGrpMemLimit"),
             (false, Rule::GrpTres, Some(TresClass::Gres), "AssocGrpGRES"),
             (false, Rule::GrpTresMin, Some(TresClass::Cpu), "AssocGrpCPUMinutesLimit"),
+            (false, Rule::GrpTresMin, Some(TresClass::Gres), "AssocGrpGRESMinutes"),
+            (true, Rule::GrpTresMin, Some(TresClass::Billing), "QOSGrpBillingMinutes"),
+            (true, Rule::GrpWallMin, None, "QOSGrpWallLimit"),
+            (true, Rule::MaxTresRunMinPerUser, Some(TresClass::Cpu), "MaxCpuRunMinsPerUser"),
             (false, Rule::MaxJobs, None, "AssocMaxJobsLimit"),
             (false, Rule::MaxTres, Some(TresClass::Node), "AssocMaxNodePerJobLimit"),
             (false, Rule::MaxTres, Some(TresClass::Memory), "AssocMaxMemPerJob"),

@@ -25,14 +25,9 @@ const DROPPED_KEYS: &[&str] = &["classification", "comment", "flags", "limitfact
 /// Limits that are stored and shown, but not enforced.
 const NOT_ENFORCED: &[Rule] = &[
     Rule::GrpJobsAccrue,
-    Rule::GrpTresMin,
-    Rule::GrpTresRunMin,
-    Rule::GrpWallMin,
     Rule::MaxJobsAccrue,
     Rule::MaxJobsAccruePerAccount,
     Rule::MaxJobsAccruePerUser,
-    Rule::MaxTresRunMinPerAccount,
-    Rule::MaxTresRunMinPerUser,
     Rule::MinPriority,
 ];
 
@@ -55,7 +50,10 @@ struct Loader<'a> {
 /// Returns whether `word` sets a flag or a usage threshold of a quality of service that gpunion only stores.
 fn is_unused_qos_setting(word: &Word) -> bool {
     if word.key.starts_with("flags") {
-        return word.names().iter().any(|flag| !["denyonlimit", "noreserve"].contains(&flag.as_str()));
+        return word
+            .names()
+            .iter()
+            .any(|flag| !["denyonlimit", "noreserve", "nodecay", "usagefactorsafe"].contains(&flag.as_str()));
     }
     word.key.starts_with("usagethres") && word.value.parse() != Ok(0.0)
 }

@@ -79,6 +79,11 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Returns the prompt that asks the user to confirm.
+    pub fn question(&self) -> &'static str {
+        if self.changes.iter().any(Change::resets_usage) { RESET_QUESTION } else { COMMIT_QUESTION }
+    }
+
     /// Returns whether the text is printed even if the change is then refused, as Slurm does for a few commands.
     pub fn is_announced_first(&self) -> bool {
         [" Adding QOS", " Adding Coordinator", " Removing Coordinators"]
@@ -111,6 +116,7 @@ impl EarlyExit {
 
 /// The prompt that asks the user to confirm a proposal.
 pub const COMMIT_QUESTION: &str = "Would you like to commit changes? (You have 30 seconds to decide)\n(N/y): ";
+const RESET_QUESTION: &str = "Would you like to reset usage? (You have 30 seconds to decide)\n(N/y): ";
 /// How long the prompt waits for an answer.
 pub const COMMIT_WAIT_S: u64 = 30;
 /// The message for a proposal that was not confirmed.

@@ -28,12 +28,55 @@ fn nothing_modified() -> EarlyExit {
 /// Returns the changes that `modify` with these words would make.
 pub fn modify(world: &AccountingContext, words: &[String]) -> Result<Proposal, EarlyExit> {
     let Some(entity) = words.first().and_then(|word| entity(word)) else { return Err(no_entity()) };
-    let clauses = clauses(words.get(1..).unwrap_or_default());
+    let mut clauses = clauses(words.get(1..).unwrap_or_default());
+    let has_usage = matches!(entity, Entity::Account | Entity::User | Entity::Qos);
+    let usage_words: Vec<Word> = clauses.set.extract_if(.., |word| has_usage && word.is("rawusage", 7)).collect();
+    if usage_words.is_empty() {
+        return modify_records(world, entity, &clauses);
+    }
+    if usage_words.iter().any(|word| word.value.parse() != Ok(0.0)) {
+        return Err(EarlyExit::err("sacctmgr: error: Raw usage can only be set to 0 (zero)\n"));
+    }
+    let mut proposal = if clauses.set.is_empty() {
+        Proposal { trouble: " Error with request: ", ..Proposal::default() }
+    } else {
+        modify_records(world, entity, &clauses)?
+    };
+    proposal.changes.extend(usage_resets(world, entity, &clauses)?);
+    if !clauses.condition.iter().any(|word| word.is("clusters", 2)) {
+        proposal.text.push_str(&format!("No cluster specified, resetting on local cluster {}\n", world.cluster));
+    }
+    Ok(proposal)
+}
+
+/// Returns the changes that set the usage of the selected accounts, users or qualities of service to zero.
+fn usage_resets(world: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Vec<Change>, EarlyExit> {
+    let book = &world.book;
+    let mut changes = Vec::new();
+    if entity == Entity::Qos {
+        let names = parse_qos_names(&clauses.condition)?;
+        let selected = select_qos(book, &names);
+        changes.extend(selected.iter().map(|name| Change::ResetQosUsage { name: (*name).to_owned() }));
+    } else {
+        let condition = Condition::parse(world, entity, &clauses.condition)?;
+        let places = if condition.other_cluster {
+            Vec::new()
+        } else if entity == Entity::User {
+            condition.select_associations(book, &condition.select_users(book))
+        } else {
+            condition.select_accounts(book).into_iter().map(account_place).collect()
+        };
+        changes.extend(places.into_iter().map(|place| Change::ResetAssociationUsage { place }));
+    }
+    if changes.is_empty() { Err(nothing_affected()) } else { Ok(changes) }
+}
+
+fn modify_records(world: &AccountingContext, entity: Entity, clauses: &Clauses) -> Result<Proposal, EarlyExit> {
     match entity {
-        Entity::Account => modify_accounts(world, &clauses),
-        Entity::User => modify_users(world, &clauses),
-        Entity::Qos => modify_qos(world, &clauses),
-        Entity::Cluster => modify_cluster(world, &clauses),
+        Entity::Account => modify_accounts(world, clauses),
+        Entity::User => modify_users(world, clauses),
+        Entity::Qos => modify_qos(world, clauses),
+        Entity::Cluster => modify_cluster(world, clauses),
         Entity::Job | Entity::Resource | Entity::Federation => Err(EarlyExit::err(
             "sacctmgr: error: gpunion keeps accounts, users, associations and qualities of service only\n",
         )),

@@ -97,14 +97,14 @@ fn default_format(options: &Options, weights: &Weights, has_lent: bool) -> Strin
     let site = if options.normalized { "" } else { " %.10S" };
     let weighted = "abfjpq".chars().filter(|letter| weight(*letter, weights).is_some_and(|weight| weight > 0));
     let factors: String = weighted.map(|letter| factor_column(options, letter, 10)).collect();
-    let tres = if weights.tres.is_empty() { String::new() } else { factor_column(options, 't', 20) };
+    let tres = if weights.has_tres() { factor_column(options, 't', 20) } else { String::new() };
     format!("%.15i %9r{user}{priority}{site}{factors}{tres}{lent}")
 }
 
 /// Formats a factor: weighted and rounded for a capital letter, and as a fraction with `decimals` places otherwise.
-fn factor_text(letter: char, weight: u32, value: u64, decimals: usize) -> String {
+fn factor_text(letter: char, weight: f64, value: u64, decimals: usize) -> String {
     if letter.is_uppercase() {
-        format!("{:.0}", f64::from(weight) * value as f64 / ONE as f64)
+        format!("{:.0}", weight * value as f64 / ONE as f64)
     } else {
         format!("{:.decimals$}", value as f64 / ONE as f64)
     }
@@ -115,8 +115,8 @@ fn weight_text(letter: char, weights: &Weights) -> String {
     match letter {
         'i' => "Weights".to_owned(),
         'S' => "1".to_owned(),
-        't' | 'T' if weights.tres.is_empty() => NULL.to_owned(),
-        't' | 'T' => weights::show(&weights.tres),
+        't' | 'T' if !weights.has_tres() => NULL.to_owned(),
+        't' | 'T' => weights::show_tres(weights),
         _ => weight(letter, weights).map_or_else(String::new, |weight| weight.to_string()),
     }
 }
@@ -144,16 +144,17 @@ impl Line<'_> {
             'Y' => view.priority.to_string(),
             't' | 'T' => {
                 let mut parts = Vec::new();
-                for ((tres, weight), value) in self.weights.tres.iter().zip(&self.factors.tres) {
+                for ((tres, weight), value) in self.weights.tres_weights().zip(&self.factors.tres) {
                     if *value > 0 {
-                        parts.push(format!("{}={}", tres_name(tres), factor_text(letter, *weight, *value, 2)));
+                        let text = factor_text(letter, weight as f64 / ONE as f64, *value, 2);
+                        parts.push(format!("{}={text}", tres_name(tres)));
                     }
                 }
                 parts.join(",")
             }
             _ => {
                 let (weight, value) = factor(letter, self.weights, self.factors).unwrap_or_default();
-                factor_text(letter, weight, value, 7)
+                factor_text(letter, weight.into(), value, 7)
             }
         }
     }
@@ -164,8 +165,9 @@ impl Line<'_> {
             'N' => SortKey::Number(self.view.nice.into()),
             'y' | 'Y' => SortKey::unsigned(self.view.priority.into()),
             't' | 'T' => {
-                let all = self.weights.tres.iter().zip(&self.factors.tres);
-                SortKey::unsigned(all.map(|((_, weight), value)| u64::from(*weight) * value).sum())
+                let all = self.weights.tres_weights().zip(&self.factors.tres);
+                let points: f64 = all.map(|((_, weight), value)| weight as f64 / ONE as f64 * *value as f64).sum();
+                SortKey::Number(points as i64)
             }
             _ => match factor(letter, self.weights, self.factors) {
                 Some((_, value)) => SortKey::unsigned(value),

@@ -63,6 +63,13 @@ impl Book {
             Change::RemoveUser { name } => self.remove_user(name),
             Change::RemoveAccount { name } => self.remove_account(name),
             Change::RemoveQos { name } => self.remove_qos(name),
+            // Usage is not part of the book, so these only need their record to exist.
+            Change::ResetAssociationUsage { place } => {
+                self.at(place).map(|_| ()).ok_or_else(|| unknown("association of account", &place.account))
+            }
+            Change::ResetQosUsage { name } => {
+                self.qos_named(name).map(|_| ()).ok_or_else(|| unknown("quality of service", name))
+            }
         }
     }
 

@@ -5,7 +5,9 @@
 use imbl::{OrdMap, OrdSet};
 use minicbor::{Decode, Encode};
 
-use super::{Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, change::AssociationKey};
+use super::{
+    Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, budget::UsageReport, change::AssociationKey,
+};
 use crate::{
     Shared,
     check::first_broken,
@@ -69,6 +71,9 @@ pub struct BookView {
     /// The number of jobs that have not ended, by association.
     #[cbor(n(9), default)]
     pub active: Vec<(AssocId, u64)>,
+    /// The usage of each group of jobs, in the order of the groups.
+    #[cbor(n(20), default, skip_if = "Vec::is_empty")]
+    pub usage: Vec<UsageReport>,
 }
 
 impl Book {

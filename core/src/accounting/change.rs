@@ -250,4 +250,23 @@ pub enum Change {
         #[n(0)]
         name: String,
     },
+    /// Sets the usage of an association and of all below it to zero, for budgets and for fair share.
+    #[n(15)]
+    ResetAssociationUsage {
+        #[n(0)]
+        place: AssociationKey,
+    },
+    /// Sets the usage of a quality of service to zero.
+    #[n(16)]
+    ResetQosUsage {
+        #[n(0)]
+        name: String,
+    },
+}
+
+impl Change {
+    /// Returns whether the change concerns usage, and leaves the records as they are.
+    pub fn resets_usage(&self) -> bool {
+        matches!(self, Self::ResetAssociationUsage { .. } | Self::ResetQosUsage { .. })
+    }
 }

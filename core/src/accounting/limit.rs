@@ -184,6 +184,12 @@ impl Rule {
         )
     }
 
+    /// Returns whether the rule limits what a group of jobs uses over time. See [`super::budget`].
+    pub fn is_budget(self) -> bool {
+        use Rule::*;
+        matches!(self, GrpWallMin | GrpTresMin | GrpTresRunMin | MaxTresRunMinPerUser | MaxTresRunMinPerAccount)
+    }
+
     /// Returns whether an association inherits this rule from those above it, unless it sets the rule itself.
     pub fn is_inherited(self) -> bool {
         use Rule::*;

@@ -12,15 +12,18 @@
 //! | [`change`], `apply` | the changes of records, and how they are applied |
 //! | `delegation` | how much a coordinator may grant |
 //! | [`usage`] | the counters of what jobs use |
+//! | [`meter`], [`budget`] | what jobs use over time, and the limits on that |
 //! | [`policy`] | the checks of jobs against limits, at submission and at start |
 
 pub mod account;
 mod apply;
 pub mod association;
 pub mod book;
+pub mod budget;
 pub mod change;
 mod delegation;
 pub mod limit;
+pub mod meter;
 pub mod policy;
 pub mod qos;
 pub mod usage;

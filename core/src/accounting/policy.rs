@@ -1,23 +1,30 @@
 //! Checks jobs against the limits of accounting, when they are submitted and when they are about to start.
 //!
-//! Three kinds of limit are checked: on the number of jobs in a group, on the size of a single job, and on the
-//! resources that a group holds. Within each kind, the quality of service is checked before the associations, and a
-//! limit that it sets replaces the association's corresponding limit. The limits of a partition's quality of service
-//! apply as well. The first limit that is exceeded becomes the job's reason, so the order of the checks is visible to
-//! users.
+//! Four kinds of limit are checked: on the number of jobs in a group, on the size of a single job, on what a group uses
+//! over time, and on the resources that a group holds. Within each kind, the quality of service is checked before the
+//! associations, and a limit that it sets replaces the association's corresponding limit. The limits of a partition's
+//! quality of service apply as well. The first limit that is exceeded becomes the job's reason, so the order of the
+//! checks is visible to users.
+//!
+//! A waiting job is checked with the least resources that it could get, and again with those of its placement.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 
 use super::{
     Association, Limits, Qos, QosFlag, Rule, Tres, TresClass,
-    usage::{Charge, GroupUsage, UsageGroup, requested_tres, usage_of_start},
+    budget::{Budget, LASTING_RULES},
+    meter::{Draw, GroupDraw, time_left_ms},
+    usage::{Charge, GroupUsage, UsageGroup, least_tres, placed_tres, tres_of_run},
 };
 use crate::{
-    QosId, Refusal, State, TimeLimit,
+    QosId, Refusal, State, TimeLimit, TimeMs,
+    command::Placement,
     job::{Job, Owner},
+    priority::ONE,
     spec::JobSpec,
+    version,
 };
 
 #[doc(hidden)]
@@ -46,15 +53,71 @@ pub struct ResolvedCharge {
 
 /// The usage of the jobs that a plan has started so far. It counts in addition to the usage in the state.
 #[derive(Debug, Clone, Default)]
-pub struct PlannedUsage(BTreeMap<UsageGroup, GroupUsage>);
+pub struct PlannedUsage {
+    held: BTreeMap<UsageGroup, GroupUsage>,
+    draws: BTreeMap<UsageGroup, GroupDraw>,
+}
 
 impl PlannedUsage {
-    /// Counts a job that the plan starts.
+    /// Counts a job that is going to start, with the least resources that it could get.
     pub fn start(&mut self, state: &State, job: &Job) {
-        let Some(charge) = state.enforced_charge(job) else { return };
-        let usage = usage_of_start(state, job);
-        for holder in state.holders(job, charge) {
-            self.0.entry(holder).or_default().add(&usage);
+        if let Some(charge) = state.enforced_charge(job) {
+            self.add(state, job, &JobStart::at_least(state, job, charge));
+        }
+    }
+
+    /// Counts a job that the plan places.
+    pub fn place(&mut self, state: &State, job: &Job, placement: &Placement) {
+        if let Some(charge) = state.enforced_charge(job) {
+            self.add(state, job, &JobStart::placed(state, job, charge, placement));
+        }
+    }
+
+    fn add(&mut self, state: &State, job: &Job, start: &JobStart) {
+        let holders: BTreeSet<UsageGroup> =
+            start.charges.iter().flat_map(|charge| state.book.holders(*charge, job.owner.uid)).collect();
+        for holder in holders {
+            self.held.entry(holder.clone()).or_default().add(&start.usage);
+            self.draws.entry(holder).or_default().add(&start.draw);
+        }
+    }
+}
+
+/// The usage that a waiting job would add by starting.
+struct JobStart {
+    /// The job's own charge, and one for the quality of service of each of its partitions.
+    charges: Vec<Charge>,
+    usage: GroupUsage,
+    draw: Draw,
+    nodes: u64,
+    time_limit: TimeLimit,
+}
+
+impl JobStart {
+    fn at_least(state: &State, job: &Job, charge: Charge) -> Self {
+        let tres = least_tres(state, &job.spec);
+        Self {
+            charges: state.charges(charge, state.partitions_used_by(job)),
+            draw: state.draw_of_start(job, tres.clone(), job.time_limit),
+            usage: GroupUsage { jobs: 1, submitted: 0, tres },
+            nodes: u64::from(job.spec.nodes_min()),
+            time_limit: job.time_limit,
+        }
+    }
+
+    fn placed(state: &State, job: &Job, charge: Charge, placement: &Placement) -> Self {
+        if state.entry_version() < version::SITES {
+            return Self::at_least(state, job, charge);
+        }
+        let tres = placed_tres(state, job, &placement.partition, &placement.allocs);
+        let time_limit = placement.time_limit.unwrap_or(job.time_limit);
+        let partition = state.partition(&placement.partition).map(|partition| &**partition);
+        Self {
+            charges: state.charges(charge, partition.into_iter()),
+            draw: state.draw_of_start(job, tres.clone(), time_limit),
+            usage: GroupUsage { jobs: 1, submitted: 0, tres },
+            nodes: placement.allocs.len() as u64,
+            time_limit,
         }
     }
 }
@@ -81,6 +144,7 @@ struct QosGroup {
     running_rule: Rule,
     submitted_rule: Rule,
     tres_rule: Rule,
+    run_minutes_rule: Rule,
 }
 
 /// An increase of usage that is tested against limits, together with the usage that exists already.
@@ -95,7 +159,7 @@ impl UsageIncrease<'_> {
     fn exceeds(&self, holder: &UsageGroup, limit: Option<u64>, measure: impl Fn(&GroupUsage) -> u64) -> bool {
         let Some(limit) = limit else { return false };
         let in_state = self.state.used(holder).map_or(0, &measure);
-        let in_plan = self.tally.and_then(|tally| tally.0.get(holder)).map_or(0, &measure);
+        let in_plan = self.tally.and_then(|tally| tally.held.get(holder)).map_or(0, &measure);
         in_state.saturating_add(in_plan).saturating_add(measure(self.added)) > limit
     }
 
@@ -115,9 +179,9 @@ struct JobSize<'a> {
 }
 
 impl<'a> JobSize<'a> {
-    fn new(tres: &'a BTreeMap<Tres, u64>, spec: &JobSpec, time_limit: Option<TimeLimit>) -> Self {
+    fn new(tres: &'a BTreeMap<Tres, u64>, nodes: u64, time_limit: Option<TimeLimit>) -> Self {
         let minutes = time_limit.map(|limit| limit.seconds().map_or(u64::MAX, |seconds| seconds.div_ceil(60)));
-        Self { tres, nodes: u64::from(spec.nodes_min()), minutes }
+        Self { tres, nodes, minutes }
     }
 
     fn violates(&self, rule: Rule, tres: &Tres, limit: u64) -> bool {
@@ -185,18 +249,21 @@ impl<'a> ApplicableLimits<'a> {
                 running_rule: Rule::GrpJobs,
                 submitted_rule: Rule::GrpSubmit,
                 tres_rule: Rule::GrpTres,
+                run_minutes_rule: Rule::GrpTresRunMin,
             },
             QosGroup {
                 holder: UsageGroup::QosAccount(qos.id, account),
                 running_rule: Rule::MaxJobsPerAccount,
                 submitted_rule: Rule::MaxSubmitPerAccount,
                 tres_rule: Rule::MaxTresPerAccount,
+                run_minutes_rule: Rule::MaxTresRunMinPerAccount,
             },
             QosGroup {
                 holder: UsageGroup::QosUser(qos.id, self.uid),
                 running_rule: Rule::MaxJobsPerUser,
                 submitted_rule: Rule::MaxSubmitPerUser,
                 tres_rule: Rule::MaxTresPerUser,
+                run_minutes_rule: Rule::MaxTresRunMinPerUser,
             },
         ]
     }
@@ -253,6 +320,35 @@ impl<'a> ApplicableLimits<'a> {
         let (rule, tres) =
             size.first_violated(&self.association_limits, |rule, tres| !self.qos_overrides(rule, tres))?;
         Some(ExceededLimit { of_qos: false, rule, tres })
+    }
+
+    /// Returns the budgets that apply, in the order in which they are checked.
+    fn budgets(&self, state: &State) -> Vec<Budget> {
+        let mut budgets = Vec::new();
+        if state.entry_version() < version::SITES {
+            return budgets;
+        }
+        if let Some(qos) = self.qos {
+            for rule in LASTING_RULES {
+                budgets.extend(Budget::all_in(&UsageGroup::Qos(qos.id), &qos.limits, rule));
+            }
+            for group in self.qos_groups(qos) {
+                budgets.extend(Budget::all_in(&group.holder, &qos.limits, group.run_minutes_rule));
+            }
+        }
+        let mut of_associations = Vec::new();
+        for association in &self.chain {
+            let group = UsageGroup::Association(association.id);
+            if let Some(limits) = state.lasting_limits(&group) {
+                for rule in LASTING_RULES {
+                    of_associations.extend(Budget::all_in(&group, limits, rule));
+                }
+            }
+            of_associations.extend(Budget::all_in(&group, &association.limits, Rule::GrpTresRunMin));
+        }
+        of_associations.retain(|budget| !self.qos_overrides(budget.rule, budget.measure.as_ref()));
+        budgets.append(&mut of_associations);
+        budgets
     }
 
     /// Returns the first limit on the resources of a group that the increase would exceed.
@@ -342,9 +438,10 @@ impl State {
         if !self.settings.enforce.limits {
             return Ok(());
         }
+        let factor_millionths = self.usage_factor(Some(charge));
         for charge in self.charges(charge, self.requested_partitions(spec).map(|partition| &**partition)) {
             let limits = ApplicableLimits::new(self, charge, owner.uid);
-            if let Some(policy) = self.exceeded_at_submission(&limits, spec, new_jobs) {
+            if let Some(policy) = self.exceeded_at_submission(&limits, spec, new_jobs, factor_millionths) {
                 return Err(Refusal::Policy(policy));
             }
         }
@@ -356,6 +453,7 @@ impl State {
         limits: &ApplicableLimits<'_>,
         spec: &JobSpec,
         new_jobs: u64,
+        factor_millionths: u64,
     ) -> Option<ExceededLimit> {
         if new_jobs > 0 {
             let added = GroupUsage { submitted: new_jobs, ..GroupUsage::default() };
@@ -367,9 +465,21 @@ impl State {
         if !limits.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
             return None;
         }
-        let added = GroupUsage { jobs: 1, submitted: 0, tres: requested_tres(self, spec) };
-        if let Some(policy) = limits.exceeded_job_size(&JobSize::new(&added.tres, spec, spec.time_limit)) {
+        let added = GroupUsage { jobs: 1, submitted: 0, tres: least_tres(self, spec) };
+        let size = JobSize::new(&added.tres, spec.nodes_min().into(), spec.time_limit);
+        if let Some(policy) = limits.exceeded_job_size(&size) {
             return Some(policy);
+        }
+        if let Some(time_limit) = spec.time_limit {
+            let draw = Draw {
+                tres: added.tres.clone(),
+                factor_millionths,
+                left_ms: time_left_ms(time_limit, 0),
+                running_since: None,
+            };
+            if let Some(budget) = limits.budgets(self).iter().find(|budget| !budget.could_ever_allow(&draw)) {
+                return Some(budget.as_exceeded());
+            }
         }
         // The job is tested against an empty state, since other jobs only delay it.
         limits.exceeded_group_tres(&UsageIncrease { state: &Self::default(), tally: None, added: &added })
@@ -380,26 +490,149 @@ impl State {
         if self.settings.enforce.limits { job.charge } else { None }
     }
 
-    /// Returns the first limit for a single job that this job violates.
-    pub(crate) fn exceeded_job_limit(&self, job: &Job) -> Option<ExceededLimit> {
-        let charge = self.enforced_charge(job)?;
-        let tres = requested_tres(self, &job.spec);
-        let size = JobSize::new(&tres, &job.spec, Some(job.time_limit));
-        let mut charges = self.charges(charge, self.partitions_used_by(job)).into_iter();
-        charges.find_map(|charge| ApplicableLimits::new(self, charge, job.owner.uid).exceeded_job_size(&size))
+    /// Returns the factor by which the usage of jobs with this charge is multiplied, in millionths.
+    pub(crate) fn usage_factor(&self, charge: Option<Charge>) -> u64 {
+        let qos = charge.and_then(|charge| self.book.qos(charge.qos?));
+        qos.map_or(ONE, |qos| qos.usage_factor_millionths)
     }
 
-    /// Returns the first limit that keeps a job from starting now. `tally` holds what a plan has started before it.
+    /// Returns the run time that a waiting job continues from, which its time limit includes.
+    pub(super) fn saved_run_s(&self, job: &Job) -> u64 {
+        match &job.checkpoint {
+            Some(checkpoint) if !self.may_start_over(job) => checkpoint.ran_s,
+            _ => 0,
+        }
+    }
+
+    /// Returns what a waiting job would take from budgets with these resources.
+    pub(super) fn draw_of_start(&self, job: &Job, tres: BTreeMap<Tres, u64>, time_limit: TimeLimit) -> Draw {
+        Draw {
+            tres,
+            factor_millionths: self.usage_factor(job.charge),
+            left_ms: time_left_ms(time_limit, self.saved_run_s(job).saturating_mul(1000)),
+            running_since: None,
+        }
+    }
+
+    /// Returns the limits for each of a job's charges, or nothing if limits are not enforced.
+    fn limits_of_job(&self, job: &Job) -> Vec<ApplicableLimits<'_>> {
+        let Some(charge) = self.enforced_charge(job) else { return Vec::new() };
+        let charges = self.charges(charge, self.partitions_used_by(job));
+        charges.into_iter().map(|charge| ApplicableLimits::new(self, charge, job.owner.uid)).collect()
+    }
+
+    /// Returns each budget that applies to a job once.
+    pub(super) fn budgets_of(&self, job: &Job) -> Vec<Budget> {
+        let mut budgets = Vec::new();
+        for budget in self.limits_of_job(job).iter().flat_map(|limits| limits.budgets(self)) {
+            if !budgets.contains(&budget) {
+                budgets.push(budget);
+            }
+        }
+        budgets
+    }
+
+    /// Returns the first of `budgets` that does not allow `draw`.
+    fn exceeded_budget(
+        &self,
+        budgets: &[Budget],
+        draw: &Draw,
+        tally: Option<&PlannedUsage>,
+        now: TimeMs,
+    ) -> Option<ExceededLimit> {
+        for budget in budgets {
+            let mut balance = self.balance(&budget.group, &budget.measure, now);
+            if let Some(planned) = tally.and_then(|tally| tally.draws.get(&budget.group)) {
+                balance.reserved += planned.balance(&budget.measure, now).reserved;
+            }
+            if !budget.allows(draw, balance, self.settings.enforce.safe) {
+                return Some(budget.as_exceeded());
+            }
+        }
+        None
+    }
+
+    /// Returns the first limit that forbids the time limit of `longer`, which is a copy of a job with more time.
+    pub(crate) fn exceeded_job_limit(&self, longer: &Job) -> Option<ExceededLimit> {
+        let tres = if longer.meter().is_some() { tres_of_run(longer) } else { least_tres(self, &longer.spec) };
+        let nodes = tres.get(&Tres::Node).copied().unwrap_or(1);
+        let size = JobSize::new(&tres, nodes, Some(longer.time_limit));
+        if let Some(policy) = self.limits_of_job(longer).iter().find_map(|limits| limits.exceeded_job_size(&size)) {
+            return Some(policy);
+        }
+        // The budgets already hold the time that the job has, so only the addition has to fit.
+        let mut addition = longer.draw()?;
+        let reserved_ms = self.job(longer.id)?.draw().map_or(0, |draw| draw.left_ms);
+        addition.left_ms = addition.left_ms.saturating_sub(reserved_ms);
+        self.exceeded_budget(&self.budgets_of(longer), &addition, None, self.now())
+    }
+
+    /// Returns the minimum of a resource that a running job falls below by releasing nodes. A job that is below it
+    /// already may not release more of that resource.
+    pub(crate) fn minimum_missed_by_shrinking(&self, job: &Job, shrunk: &Job) -> Option<ExceededLimit> {
+        let before = self.tres_at_present_weights(job)?;
+        let after = self.tres_at_present_weights(shrunk)?;
+        for qos in self.limits_of_job(job).iter().filter_map(|limits| limits.qos) {
+            for (tres, minimum) in qos.limits.of(Rule::MinTres) {
+                let Some(tres) = tres else { continue };
+                let had = before.get(tres).copied().unwrap_or(0);
+                if after.get(tres).copied().unwrap_or(0) < had.min(minimum) {
+                    return Some(ExceededLimit { of_qos: true, rule: Rule::MinTres, tres: Some(tres.class()) });
+                }
+            }
+        }
+        None
+    }
+
+    fn tres_at_present_weights(&self, job: &Job) -> Option<BTreeMap<Tres, u64>> {
+        let run = job.run.as_ref()?;
+        Some(placed_tres(self, job, &run.partition, &run.allocs))
+    }
+
+    /// Returns the first limit that keeps a job from starting at the log's time. See [`State::policy_at`].
     pub fn policy_of(&self, job: &Job, tally: Option<&PlannedUsage>) -> Option<ExceededLimit> {
+        self.policy_at(job, tally, self.now())
+    }
+
+    /// Returns the first limit that keeps a job from starting at `now` on any nodes. `tally` holds what a plan has
+    /// started before it.
+    pub fn policy_at(&self, job: &Job, tally: Option<&PlannedUsage>, now: TimeMs) -> Option<ExceededLimit> {
         let charge = self.enforced_charge(job)?;
-        let added = usage_of_start(self, job);
-        let increase = UsageIncrease { state: self, tally, added: &added };
-        let size = JobSize::new(&added.tres, &job.spec, Some(job.time_limit));
-        self.charges(charge, self.partitions_used_by(job)).into_iter().find_map(|charge| {
-            let limits = ApplicableLimits::new(self, charge, job.owner.uid);
+        self.exceeded_by_start(job, &JobStart::at_least(self, job, charge), tally, now)
+    }
+
+    /// Returns whether jobs are checked against limits, so that [`State::policy_of_placement`] may find one.
+    pub fn enforces_limits_on(&self, job: &Job) -> bool {
+        self.enforced_charge(job).is_some()
+    }
+
+    /// Returns the first limit that a job would exceed with the resources of a placement.
+    pub fn policy_of_placement(
+        &self,
+        job: &Job,
+        placement: &Placement,
+        tally: Option<&PlannedUsage>,
+        now: TimeMs,
+    ) -> Option<ExceededLimit> {
+        let charge = self.enforced_charge(job)?;
+        self.exceeded_by_start(job, &JobStart::placed(self, job, charge, placement), tally, now)
+    }
+
+    fn exceeded_by_start(
+        &self,
+        job: &Job,
+        start: &JobStart,
+        tally: Option<&PlannedUsage>,
+        now: TimeMs,
+    ) -> Option<ExceededLimit> {
+        let increase = UsageIncrease { state: self, tally, added: &start.usage };
+        let size = JobSize::new(&start.usage.tres, start.nodes, Some(start.time_limit));
+        start.charges.iter().find_map(|charge| {
+            let limits = ApplicableLimits::new(self, *charge, job.owner.uid);
             limits
                 .exceeded_job_count(&increase, JobCount::Running)
                 .or_else(|| limits.exceeded_job_size(&size))
+                .or_else(|| self.exceeded_budget(&limits.budgets(self), &start.draw, tally, now))
                 .or_else(|| limits.exceeded_group_tres(&increase))
         })
     }

@@ -36,8 +36,8 @@ pub enum PreemptMode {
     Checkpoint,
 }
 
-/// The flags of a quality of service, with their meaning in Slurm. Only `DenyOnLimit` and `NoReserve` have an effect
-/// here. The others are stored and shown.
+/// The flags of a quality of service, with their meaning in Slurm. `DenyOnLimit`, `NoReserve` and `NoDecay` have an
+/// effect here, and `UsageFactorSafe` always holds. The others are stored and shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum QosFlag {
@@ -65,13 +65,13 @@ pub enum QosFlag {
     /// Jobs must name a reservation.
     #[n(7)]
     RequiresReservation,
-    /// The usage of its jobs never decays.
+    /// The usage of its own budgets neither decays nor is reset with a new period.
     #[n(8)]
     NoDecay,
     /// The limits are percentages of the cluster.
     #[n(9)]
     Relative,
-    /// The usage factor counts at submission too.
+    /// The usage factor counts when a job has to fit into its budgets.
     #[n(10)]
     UsageFactorSafe,
 }

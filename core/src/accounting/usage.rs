@@ -5,14 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 
-use super::{Book, Tres};
+use super::{
+    Book, Tres,
+    meter::{Draw, GroupDraw},
+};
 use crate::{
     MemoryMib, Shared, State,
     id::{AssocId, QosId},
     job::{ArrayRole, Job, JobState, NodeAlloc},
     layout::GPU,
+    need::{MemoryNeed, NodeRequirements},
     partition::Partition,
     spec::{JobSpec, MemoryRequest},
+    version,
 };
 
 #[doc(hidden)]
@@ -29,16 +34,20 @@ pub struct Charge {
 }
 
 /// A group of jobs that are counted together against a limit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum UsageGroup {
     /// The jobs of an association and of all below it.
-    Association(AssocId),
+    #[n(0)]
+    Association(#[n(0)] AssocId),
     /// The jobs of a quality of service.
-    Qos(QosId),
+    #[n(1)]
+    Qos(#[n(0)] QosId),
     /// The jobs of one user id in a quality of service.
-    QosUser(QosId, u32),
+    #[n(2)]
+    QosUser(#[n(0)] QosId, #[n(1)] u32),
     /// The jobs of one account in a quality of service.
-    QosAccount(QosId, String),
+    #[n(3)]
+    QosAccount(#[n(0)] QosId, #[n(1)] String),
 }
 
 /// The usage of a group of jobs.
@@ -116,6 +125,11 @@ impl TresSum {
         }
     }
 
+    fn set(&mut self, tres: Tres, count: u64) {
+        self.0.remove(&tres);
+        self.add(tres, count);
+    }
+
     /// Adds a generic resource under its name alone, and also under its type if it has one.
     ///
     /// A limit may name either, as `gpu` or as `gpu:a100`.
@@ -133,7 +147,7 @@ impl TresSum {
     }
 }
 
-/// Returns the resources that a job holds with these allocations.
+/// Returns the resources that a job holds with these allocations, with its CPUs as [`Tres::Billing`].
 pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
     let mut sum = TresSum::default();
     for alloc in allocs {
@@ -150,7 +164,101 @@ pub(crate) fn held_tres(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> 
     sum.0
 }
 
-/// Returns the least resources that a job with this request would hold.
+/// Returns the resources of a job's run, with the billing that its meter has recorded.
+pub(crate) fn tres_of_run(job: &Job) -> BTreeMap<Tres, u64> {
+    let Some(run) = &job.run else { return BTreeMap::new() };
+    let mut sum = TresSum(held_tres(job, &run.allocs));
+    if let Some(meter) = job.meter() {
+        sum.set(Tres::Billing, meter.billing);
+    }
+    sum.0
+}
+
+/// Returns the resources that a job would hold with these allocations in `partition`.
+pub(super) fn placed_tres(state: &State, job: &Job, partition: &str, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
+    with_billing(state, partition, TresSum(held_tres(job, allocs)))
+}
+
+fn with_billing(state: &State, partition: &str, mut sum: TresSum) -> BTreeMap<Tres, u64> {
+    let billing = state.billing_units(partition, &sum.0);
+    sum.set(Tres::Billing, billing);
+    sum.0
+}
+
+/// Returns the least that a job would hold of each resource in any of its partitions. Limits are checked against this
+/// until the job has nodes.
+pub(super) fn least_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
+    let requested = requested_tres(state, spec);
+    if state.entry_version() < version::SITES {
+        return requested;
+    }
+    let in_partitions = state.requested_partitions(spec).map(|partition| least_in(state, spec, partition, &requested));
+    let least = in_partitions.reduce(|mut least, other| {
+        for (tres, count) in &mut least {
+            *count = other.get(tres).copied().unwrap_or(0).min(*count);
+        }
+        least.retain(|_, count| *count > 0);
+        least
+    });
+    least.unwrap_or(requested)
+}
+
+fn least_in(
+    state: &State,
+    spec: &JobSpec,
+    partition: &Partition,
+    requested: &BTreeMap<Tres, u64>,
+) -> BTreeMap<Tres, u64> {
+    let nodes = u64::from(spec.nodes_min());
+    let is_exclusive = spec.exclusive || partition.exclusive;
+    let whole_node = if is_exclusive { least_of_whole_node(state, spec, partition) } else { WholeNode::default() };
+    let cpus_per_node = spec.mincpus.unwrap_or(1).max(whole_node.cpus);
+    let cpus = spec.cpus_of_job().max(u64::from(cpus_per_node) * nodes);
+    let memory = match MemoryNeed::new(spec.memory, partition.default_memory(&state.settings)) {
+        MemoryNeed::PerNode(mib) => mib.saturating_mul(nodes),
+        MemoryNeed::PerCpu(mib) => mib.saturating_mul(cpus),
+        MemoryNeed::PerGpu(mib) => mib.saturating_mul(spec.gpus_of_job()),
+        // Only the placement tells how much that is.
+        MemoryNeed::Whole => 0,
+    };
+    let mut sum = TresSum(requested.clone());
+    sum.set(Tres::Cpu, cpus);
+    sum.set(Tres::Memory, memory);
+    let any_gpu = Tres::Gres { name: GPU.to_owned(), kind: None };
+    let gpus = requested.get(&any_gpu).copied().unwrap_or(0);
+    sum.set(any_gpu, gpus.max(u64::from(whole_node.gpus) * nodes));
+    with_billing(state, &partition.name, sum)
+}
+
+/// The resources that a job gets on a node that it has to itself.
+#[derive(Default)]
+struct WholeNode {
+    cpus: u32,
+    /// 0 if the job asks for no GPU, since it then gets none.
+    gpus: u32,
+}
+
+/// Returns the fewest CPUs and the fewest GPUs among the nodes that could run an exclusive job.
+fn least_of_whole_node(state: &State, spec: &JobSpec, partition: &Partition) -> WholeNode {
+    let need = NodeRequirements::new(spec);
+    let wants_gpus = spec.gpus_of_job() > 0;
+    let mut least: Option<WholeNode> = None;
+    for node in state.nodes_of(partition) {
+        let cpus = node.inventory.cpus;
+        let gpus = if wants_gpus { node.gres_count(GPU, None) } else { 0 };
+        if least.as_ref().is_some_and(|least| least.cpus <= cpus && least.gpus <= gpus) {
+            continue;
+        }
+        if !node.is_gone() && (gpus > 0 || !wants_gpus) && need.admits(&node.inventory) {
+            let least = least.get_or_insert(WholeNode { cpus, gpus });
+            least.cpus = least.cpus.min(cpus);
+            least.gpus = least.gpus.min(gpus);
+        }
+    }
+    least.unwrap_or_default()
+}
+
+/// Returns the resources that a request names, without what its partition or its nodes add.
 pub fn requested_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     let nodes = u64::from(spec.nodes_min());
     let tasks = u64::from(spec.tasks());
@@ -183,11 +291,6 @@ pub fn requested_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     sum.add(Tres::Node, nodes);
     sum.add_licenses(spec);
     sum.0
-}
-
-/// Returns the usage that a waiting job would add by starting.
-pub(super) fn usage_of_start(state: &State, job: &Job) -> GroupUsage {
-    GroupUsage { jobs: 1, submitted: 0, tres: requested_tres(state, &job.spec) }
 }
 
 impl State {
@@ -232,23 +335,28 @@ impl State {
     }
 
     /// Returns all groups in which a job is counted, including those of its partitions' qualities of service.
-    pub(super) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<UsageGroup> {
+    pub(crate) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<UsageGroup> {
         let charges = self.charges(own, self.partitions_used_by(job));
         charges.into_iter().flat_map(|charge| self.book.holders(charge, job.owner.uid)).collect()
     }
 
     /// Adds a job to the counters.
     pub(crate) fn charge(&mut self, job: &Job) {
-        self.update_usage(job, GroupUsage::add);
+        self.update_usage(job, GroupUsage::add, GroupDraw::add);
     }
 
     /// Removes a job from the counters.
     pub(crate) fn discharge(&mut self, job: &Job) {
-        self.update_usage(job, GroupUsage::subtract);
+        self.update_usage(job, GroupUsage::subtract, GroupDraw::subtract);
     }
 
     /// Combines a job's usage with that of each group in which it is counted. A job in a final state counts in none.
-    fn update_usage(&mut self, job: &Job, combine: fn(&mut GroupUsage, &GroupUsage)) {
+    fn update_usage(
+        &mut self,
+        job: &Job,
+        combine: fn(&mut GroupUsage, &GroupUsage),
+        combine_draw: fn(&mut GroupDraw, &Draw),
+    ) {
         let Some(charge) = job.charge else { return };
         if job.state.is_final() {
             return;
@@ -256,11 +364,17 @@ impl State {
         let mut of_job = GroupUsage { submitted: count_of(job), ..GroupUsage::default() };
         if job.state != JobState::Pending {
             of_job.jobs = 1;
-            if let Some(run) = &job.run {
-                of_job.tres = held_tres(job, &run.allocs);
-            }
+            of_job.tres = tres_of_run(job);
         }
+        let draw = job.draw();
         for holder in self.holders(job, charge) {
+            if let Some(draw) = &draw {
+                let of_group = self.derived.draws.entry(holder.clone()).or_default().make_mut();
+                combine_draw(of_group, draw);
+                if of_group.is_empty() {
+                    self.derived.draws.remove(&holder);
+                }
+            }
             let mut used = self.derived.used.get(&holder).cloned().unwrap_or_default();
             combine(used.make_mut(), &of_job);
             if *used == GroupUsage::default() {
@@ -287,6 +401,7 @@ impl State {
                 used.jobs = 0;
                 used.tres.retain(|tres, _| !resources.contains_key(tres));
             }
+            trial.derived.draws.remove(&holder);
         }
         trial
     }
@@ -294,6 +409,7 @@ impl State {
     /// Counts all jobs again. This is needed whenever the groups of existing jobs change, as when an account moves.
     pub(crate) fn recount(&mut self) {
         self.derived.used = Default::default();
+        self.derived.draws = Default::default();
         let jobs: Vec<Shared<Job>> = self.jobs.values().filter(|job| job.charge.is_some()).cloned().collect();
         for job in &jobs {
             self.charge(job);

@@ -3,7 +3,7 @@
 use super::Applier;
 use crate::{
     AssocId, Refusal,
-    accounting::{Book, Change},
+    accounting::{Book, Change, QosFlag, UsageGroup},
     authz,
     command::Identity,
     share::Payer,
@@ -31,12 +31,44 @@ impl Applier<'_> {
         if is_bound && needs_recount {
             self.keep_usage_of_removed(&book)?;
         }
+        self.close_decay_of_changed_qos(&book);
         let before = std::mem::replace(&mut self.state.book, book);
         self.dirty.old_book.get_or_insert(before);
         if needs_recount {
             self.state.recount();
+            self.remove_ledgers(|state, group| !state.keeps_ledger(group));
+        }
+        for change in changes {
+            self.reset_usage(change);
         }
         Ok(changes.len() as u32)
+    }
+
+    /// Applies the old rule of decay until now to each quality of service whose [`QosFlag::NoDecay`] changes.
+    fn close_decay_of_changed_qos(&mut self, after: &Book) {
+        for qos in after.all_qos() {
+            let group = UsageGroup::Qos(qos.id);
+            if self.state.ledgers.contains_key(&group) && self.state.never_decays(&group) != qos.has(QosFlag::NoDecay) {
+                self.change_ledger(group, |_| {});
+            }
+        }
+    }
+
+    /// Carries out a change if it resets usage.
+    fn reset_usage(&mut self, change: &Change) {
+        match change {
+            Change::ResetAssociationUsage { place } => {
+                if let Some(id) = self.state.book.at(place).map(|association| association.id) {
+                    self.reset_association_usage(id);
+                }
+            }
+            Change::ResetQosUsage { name } => {
+                if let Some(id) = self.state.book.qos_named(name).map(|qos| qos.id) {
+                    self.reset_qos_usage(&UsageGroup::Qos(id));
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Adds the usage of removed associations to the nearest account that remains. Otherwise a coordinator could clear

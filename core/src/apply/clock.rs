@@ -82,6 +82,9 @@ impl ClockCorrection {
         self.correct(&mut run.placed);
         if let Some(bill) = &mut run.bill {
             self.correct(&mut bill.since);
+            if let Some(meter) = &mut bill.meter {
+                self.correct(&mut meter.since);
+            }
         }
         self.correct_optional(&mut run.launched);
         for part in &mut run.parts {
@@ -140,6 +143,14 @@ impl Applier<'_> {
             self.state.spent.insert(payer.clone(), spent);
             self.dirty.spent.insert(payer);
         }
+        for (group, mut ledger) in self.state.ledgers.clone() {
+            for spent in ledger.make_mut().0.values_mut() {
+                correction.correct(&mut spent.at);
+            }
+            self.state.ledgers.insert(group.clone(), ledger);
+            self.dirty.ledgers.insert(group);
+        }
+        correction.correct_optional(&mut self.state.meta.usage_period_start);
         self.shift_request_expiry(|forget| correction.correct(forget));
         jobs.len() as u32
     }

@@ -7,7 +7,7 @@ use minicbor::Encode;
 
 use crate::{
     JobId, NodeId, RequestId, State,
-    accounting::Book,
+    accounting::{Book, UsageGroup},
     mirror::{MirrorSink, SINGLE, Table, encode, request_key},
     share::Payer,
     step,
@@ -29,6 +29,7 @@ pub(super) struct DirtyRecords {
     pub(super) step_counts: BTreeSet<JobId>,
     pub(super) array_tallies: BTreeSet<JobId>,
     pub(super) spent: BTreeSet<Payer>,
+    pub(super) ledgers: BTreeSet<UsageGroup>,
 }
 
 impl DirtyRecords {
@@ -55,6 +56,9 @@ impl DirtyRecords {
         }
         for payer in self.spent {
             put_or_delete(mirror, Table::Spent, &encode(&payer), state.spent.get(&payer));
+        }
+        for group in self.ledgers {
+            put_or_delete(mirror, Table::Ledger, &encode(&group), state.ledgers.get(&group));
         }
         for id in self.jobs {
             put_or_delete(mirror, Table::Job, &id.key(), state.jobs.get(&id));

@@ -19,6 +19,7 @@
 mod accounting;
 mod act;
 mod admit;
+mod budget;
 mod clock;
 mod configure;
 mod deadline;
@@ -100,6 +101,7 @@ impl State {
             applier.keep_requests_over_jump(previous_now);
         }
         let outcomes = entry.commands.into_iter().map(|command| applier.apply_command(command)).collect();
+        applier.follow_reset_period();
         // Any command may free the CPUs of a suspended job, so this is not left to a tick.
         applier.advance_preemptions();
         applier.propagate_changes();
@@ -182,6 +184,9 @@ impl Applier<'_> {
 
         let result = edit(job.make_mut());
 
+        if let Some(ran) = &ran {
+            self.read_meter_on_change(ran, job.make_mut());
+        }
         // This comes before `record_history`, which describes the move and removes the step counter.
         self.update_move(id, job.make_mut(), ran.as_deref());
         if let Some(ran) = &ran
@@ -228,7 +233,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Adds the usage of a run that has ended to the records of its payers.
+    /// Adds the usage of a run until now to the records of its payers.
     fn bill_run(&mut self, ran: &Job) {
         for (payer, open) in ran.open_usage() {
             self.add_usage(payer, open.at(self.now));

@@ -62,7 +62,13 @@ impl State {
         if changed.time_limit > job.time_limit {
             return Err(Refusal::AccessDenied);
         }
-        // A job that releases nodes may fall below a minimum. An exception that it already has is kept.
+        if self.entry_version() >= version::SITES {
+            return match self.minimum_missed_by_shrinking(job, changed) {
+                Some(policy) => Err(Refusal::Policy(policy)),
+                None => Ok(()),
+            };
+        }
+        // In earlier entries, a job that exceeds any limit is exempt from all of them.
         match job.charge {
             Some(charge) if self.admit_charge(charge, &job.owner, &job.spec, 0).is_ok() => {
                 self.admit_charge(charge, &job.owner, &changed.spec, 0)

@@ -15,6 +15,10 @@ impl Applier<'_> {
         count += self.review_delayed_dependencies();
         count += self.end_reservations();
         count += self.end_late_jobs();
+        // A new period comes first, so that a budget which it renews stops no job.
+        self.follow_reset_period();
+        count += self.read_due_meters();
+        count += self.stop_jobs_over_budget();
         count += self.end_gpu_waits();
         count += self.write_time_letters();
         count += self.purge_requests();

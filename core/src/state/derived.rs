@@ -1,16 +1,16 @@
 //! The indexes and sums that follow from the records, and the code that keeps them up to date.
 //!
 //! Nothing here is stored. A job is removed from the indexes before it changes and added again afterwards, so the
-//! indexes follow from the records. `used` also depends on the accounts and partitions, and is recounted when they
-//! change. `letters_due` also depends on the entries' version. [`State::index`] rebuilds all of them after loading, and
-//! [`State::check`] compares the result with the indexes that were kept up to date.
+//! indexes follow from the records. `used` and `draws` also depend on the accounts and partitions, and are recounted
+//! when those change. `letters_due` also depends on the entries' version. [`State::index`] rebuilds all of them after
+//! loading, and [`State::check`] compares the result with the indexes that were kept up to date.
 
 use imbl::{OrdMap, OrdSet};
 
 use super::{ArrayCounts, QueueKey, State};
 use crate::{
     Digest, JobId, NodeId, RequestId, Shared, TimeMs,
-    accounting::{GroupUsage, UsageGroup, usage::count_of},
+    accounting::{GroupUsage, UsageGroup, meter::GroupDraw, usage::count_of},
     footprint::BlobUse,
     job::{GresAlloc, Job, JobState, NodeAlloc},
     node::GresTaken,
@@ -88,6 +88,10 @@ pub(crate) struct Derived {
     pub(crate) licenses_taken: OrdMap<String, u64>,
     /// The usage that counts against the limits of accounting.
     pub(crate) used: OrdMap<UsageGroup, Shared<GroupUsage>>,
+    /// The amounts that started jobs take from budgets.
+    pub(crate) draws: OrdMap<UsageGroup, Shared<GroupDraw>>,
+    /// The running jobs that take from budgets, by [`Job::reading_due`].
+    pub(crate) readings: OrdSet<(TimeMs, JobId)>,
     /// Allocations that last only as long as their clients.
     pub(crate) held_by_clients: OrdSet<JobId>,
     /// Waiting jobs by the image that the depot does not have yet.
@@ -298,6 +302,9 @@ impl Derived {
         }
         if let Some(preemption) = job.open_preemption() {
             op.on_key(&mut self.preempted, (preemption.due(), job.id));
+        }
+        if let Some(due) = job.reading_due() {
+            op.on_key(&mut self.readings, (due, job.id));
         }
         if let Some(due) = job.gpu_wait_due() {
             op.on_key(&mut self.gpu_waits, (due, job.id));

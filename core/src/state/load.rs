@@ -63,6 +63,9 @@ impl State {
             Table::Spent => {
                 self.spent.insert(decode(key)?, decode(value)?);
             }
+            Table::Ledger => {
+                self.ledgers.insert(decode(key)?, decode(value)?);
+            }
             Table::Step => {
                 self.steps.insert(step::from_key(key).ok_or_else(wrong_key_length)?, decode(value)?);
             }

@@ -12,7 +12,7 @@ use self::derived::Derived;
 pub use self::load::LoadError;
 use crate::{
     Attempt, JobId, MemoryMib, NodeId, RequestId, Shared, TimeMs,
-    accounting::Book,
+    accounting::{Book, UsageGroup, meter::Ledger},
     job::{ArrayRole, Job, NodeAlloc},
     machine::Machines,
     mail::ArraySummary,
@@ -71,6 +71,8 @@ pub struct State {
     pub(crate) array_tallies: OrdMap<JobId, ArraySummary>,
     /// The usage of runs that have ended.
     pub(crate) spent: OrdMap<Payer, Spent>,
+    /// The usage that counts against the budgets of associations and qualities of service.
+    pub(crate) ledgers: OrdMap<UsageGroup, Shared<Ledger>>,
     pub(crate) derived: Derived,
 }
 
@@ -267,7 +269,9 @@ impl State {
         let gpus = self.derived.gpu_waits.get_min().map(|(due, _)| *due);
         // Preemptions that are already due are left out, because every entry handles them.
         let preempted = self.derived.preempted.range((self.meta.now, JobId(u32::MAX))..).next().map(|(due, _)| *due);
-        [purge, forget, delay, reserved, deadline, letter, gpus, preempted].into_iter().flatten().min()
+        let reading = self.derived.readings.get_min().map(|(due, _)| *due);
+        let budgets = [reading, self.next_budget_end(), self.next_usage_reset()];
+        [purge, forget, delay, reserved, deadline, letter, gpus, preempted].into_iter().chain(budgets).flatten().min()
     }
 
     /// Returns the jobs with letters to send, in the order of their ids.

@@ -31,7 +31,7 @@ pub struct Site {
 impl Site {
     pub fn new(version: u16) -> Self {
         let mut site = Self { world: World::bare(), version };
-        let enforce = Enforce { associations: true, limits: true, qos: true };
+        let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
         let partitions = vec![
             Partition::all_nodes("batch"),
             Partition { qos: Some("single".into()), is_default: false, ..Partition::all_nodes("debug") },

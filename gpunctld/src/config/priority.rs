@@ -27,13 +27,20 @@ pub(super) struct PriorityTable {
     half_life: Option<Spanned<TextOrNumber>>,
     max_age: Option<Spanned<TextOrNumber>>,
     billing: Option<Spanned<String>>,
+    flags: Option<Spanned<String>>,
+    usage_reset: Option<Spanned<String>>,
 }
 
 impl PriorityTable {
     pub fn weights(&self, source: SourceText<'_>) -> anyhow::Result<Weights> {
         let defaults = Weights::default();
-        let tres = source.parse(&self.weight_tres, "priority.weight_tres", |text| Ok(weights::parse(text)?))?;
-        Ok(Weights {
+        let tres = source.parse(&self.weight_tres, "priority.weight_tres", |text| Ok(weights::parse_exact(text)?))?;
+        let flags = source
+            .parse(&self.flags, "priority.flags", |text| weights::parse_flags(text).map_err(anyhow::Error::msg))?;
+        let usage_reset = source.parse(&self.usage_reset, "priority.usage_reset", |text| {
+            weights::parse_reset_period(text).map_err(anyhow::Error::msg)
+        })?;
+        let mut parsed = Weights {
             age: self.weight_age.unwrap_or(defaults.age),
             association: self.weight_association.unwrap_or(defaults.association),
             fairshare: self.weight_fairshare.unwrap_or(defaults.fairshare),
@@ -41,14 +48,19 @@ impl PriorityTable {
             partition: self.weight_partition.unwrap_or(defaults.partition),
             qos: self.weight_qos.unwrap_or(defaults.qos),
             lent: self.weight_lent.unwrap_or(defaults.lent),
-            tres: tres.unwrap_or_default(),
+            tres: Vec::new(),
             favor_small: self.favor_small,
             half_life_s: source
                 .parse(&self.half_life, "priority.half_life", parse_seconds)?
                 .unwrap_or(defaults.half_life_s),
             max_age_s: source.parse(&self.max_age, "priority.max_age", parse_seconds)?.unwrap_or(defaults.max_age_s),
             billing: source.parse(&self.billing, "priority.billing", parse_billing)?.unwrap_or(defaults.billing),
-        })
+            exact_tres: Vec::new(),
+            flags: flags.unwrap_or_default(),
+            usage_reset: usage_reset.flatten(),
+        };
+        parsed.set_tres_weights(tres.unwrap_or_default());
+        Ok(parsed)
     }
 }
 

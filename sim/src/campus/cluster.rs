@@ -13,11 +13,12 @@ use gpun_core::{
     layout::GPU,
     node::{GresInventory, Inventory},
     partition::Partition,
+    priority::Weights,
     settings::{Enforce, Settings},
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
-use super::{Arm, Campus, CampusJob, Machine};
+use super::{Arm, Budgets, Campus, CampusJob, Machine};
 
 /// Builds the commands for a campus in one arm.
 pub(super) struct CommandBuilder<'a> {
@@ -33,7 +34,7 @@ impl<'a> CommandBuilder<'a> {
     }
 
     /// Returns the commands that create the settings, partitions, accounts and users.
-    pub fn set_up(&self) -> Vec<Command> {
+    pub fn set_up(&self, budgets: &Budgets) -> Vec<Command> {
         let Campus { machines, work, max_gpus, .. } = self.campus;
         let mut labs: BTreeSet<&str> = work.iter().map(|work| work.lab.as_str()).collect();
         labs.extend(machines.iter().filter_map(|machine| machine.lab.as_deref()));
@@ -41,12 +42,15 @@ impl<'a> CommandBuilder<'a> {
             Arm::Alone => labs.iter().map(|lab| self.lab_partition(lab)).collect(),
             Arm::Requeue | Arm::Gpunion => vec![Partition::all_nodes("all")],
         };
-        let enforce = Enforce { associations: true, limits: !max_gpus.is_empty(), qos: false };
+        let has_budgets = !budgets.gpu_minutes.is_empty();
+        let limits = has_budgets || !max_gpus.is_empty();
+        let enforce = Enforce { associations: true, limits, qos: false, safe: budgets.is_safe };
+        let priority = has_budgets.then(|| Box::new(Weights { half_life_s: 0, ..Weights::default() }));
         // No job of the load may be refused because the queue is long.
-        let settings = Settings { enforce, max_job_count: u32::MAX, ..Settings::default() };
+        let settings = Settings { enforce, priority, max_job_count: u32::MAX, ..Settings::default() };
         vec![
             Command::Configure { settings: Box::new(settings), partitions },
-            Command::Act { who: Identity::ROOT, act: Act::Account(self.accounting_changes(&labs)) },
+            Command::Act { who: Identity::ROOT, act: Act::Account(self.accounting_changes(&labs, budgets)) },
         ]
     }
 
@@ -62,8 +66,8 @@ impl<'a> CommandBuilder<'a> {
         Partition { is_default: false, no_nodes: nodes.is_empty(), nodes, ..Partition::all_nodes(lab) }
     }
 
-    /// Returns the changes that create an account for each lab, its users and its limit.
-    fn accounting_changes(&self, labs: &BTreeSet<&str>) -> Vec<Change> {
+    /// Returns the changes that create an account for each lab, its users and its limits.
+    fn accounting_changes(&self, labs: &BTreeSet<&str>, budgets: &Budgets) -> Vec<Change> {
         let mut changes = vec![Change::Found];
         for lab in labs.iter().filter(|lab| **lab != gpun_core::accounting::ROOT) {
             changes.push(Change::AddAccount {
@@ -84,8 +88,11 @@ impl<'a> CommandBuilder<'a> {
         }
         for (lab, max_gpus) in &self.campus.max_gpus {
             if labs.contains(lab.as_str()) {
-                changes.push(gpu_limit(lab, *max_gpus));
+                changes.push(gpu_limit(lab, Rule::GrpTres, u64::from(*max_gpus)));
             }
+        }
+        for (lab, minutes) in &budgets.gpu_minutes {
+            changes.push(gpu_limit(lab, Rule::GrpTresMin, *minutes));
         }
         changes
     }
@@ -142,10 +149,10 @@ impl<'a> CommandBuilder<'a> {
     }
 }
 
-/// Returns the change that limits the running jobs of `lab` to `max_gpus` GPUs.
-fn gpu_limit(lab: &str, max_gpus: u32) -> Change {
-    let limit = Limit { rule: Rule::GrpTres, tres: Some(Tres::Gres { name: GPU.to_owned(), kind: None }) };
-    let limits = vec![LimitEdit { limit, value: Some(max_gpus.into()) }];
+/// Returns the change that sets a limit on the GPUs of `lab`.
+fn gpu_limit(lab: &str, rule: Rule, value: u64) -> Change {
+    let limit = Limit { rule, tres: Some(Tres::Gres { name: GPU.to_owned(), kind: None }) };
+    let limits = vec![LimitEdit { limit, value: Some(value) }];
     Change::ChangeAssociation {
         place: AssociationKey { account: lab.to_owned(), user: None, partition: None },
         change: Box::new(AssociationChange { limits, ..AssociationChange::default() }),

@@ -75,6 +75,15 @@ pub struct Campus {
     pub forgets_promises: bool,
 }
 
+/// The GPU time that labs may use in a run. What they have used does not decay.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Budgets {
+    /// The labs that have a budget, each with its `GrpTRESMins` of GPUs.
+    pub gpu_minutes: Vec<(String, u64)>,
+    /// Whether a job starts only if its time limit fits into what is left.
+    pub is_safe: bool,
+}
+
 /// The policy under which a campus runs. A study compares the arms on the same load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arm {
@@ -112,5 +121,16 @@ pub fn run(
     on_record: &mut dyn FnMut(AttemptRecord),
     progress: &mut dyn FnMut(Ms),
 ) -> Result<CampusOutcome, Violation> {
-    run::CampusRun::new(campus, arm, on_record).finish(progress)
+    run_within(campus, &Budgets::default(), arm, on_record, progress)
+}
+
+/// Runs a campus as [`run()`] does, with budgets for its labs.
+pub fn run_within(
+    campus: &Campus,
+    budgets: &Budgets,
+    arm: Arm,
+    on_record: &mut dyn FnMut(AttemptRecord),
+    progress: &mut dyn FnMut(Ms),
+) -> Result<CampusOutcome, Violation> {
+    run::CampusRun::new(campus, budgets, arm, on_record).finish(progress)
 }

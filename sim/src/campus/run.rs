@@ -22,13 +22,13 @@ use gpun_node::{
 use gpun_sched::{Plan, PlanLimits};
 
 use super::{
-    Arm, Campus, CampusJob, CampusOutcome, Machine,
+    Arm, Budgets, Campus, CampusJob, CampusOutcome, Machine,
     cluster::CommandBuilder,
     host::{Host, Launch},
 };
 use crate::{
     START,
-    invariant::{Violation, limits, promises::Promises},
+    invariant::{Violation, budgets::GpuTime, limits, promises::Promises},
     message::Ms,
     node::eviction_notice,
 };
@@ -74,6 +74,8 @@ impl MirrorSink for RecordSink<'_> {
 /// The state of one run of a campus.
 pub(super) struct CampusRun<'a> {
     campus: &'a Campus,
+    budgets: &'a Budgets,
+    gpu_time: GpuTime,
     commands: CommandBuilder<'a>,
     records: RecordSink<'a>,
     now: Ms,
@@ -96,7 +98,12 @@ fn node_of(machine: usize) -> NodeId {
 }
 
 impl<'a> CampusRun<'a> {
-    pub fn new(campus: &'a Campus, arm: Arm, on_record: &'a mut dyn FnMut(AttemptRecord)) -> Self {
+    pub fn new(
+        campus: &'a Campus,
+        budgets: &'a Budgets,
+        arm: Arm,
+        on_record: &'a mut dyn FnMut(AttemptRecord),
+    ) -> Self {
         let mut agenda = BTreeSet::from([(TICK, CampusEvent::Tick)]);
         agenda.extend(campus.work.iter().enumerate().map(|(at, work)| (work.submitted, CampusEvent::Submitted(at))));
         for (machine, Machine { absences, .. }) in campus.machines.iter().enumerate() {
@@ -108,6 +115,8 @@ impl<'a> CampusRun<'a> {
         }
         Self {
             campus,
+            budgets,
+            gpu_time: GpuTime::default(),
             commands: CommandBuilder::new(campus, arm),
             records: RecordSink(on_record),
             now: 0,
@@ -126,12 +135,13 @@ impl<'a> CampusRun<'a> {
 
     /// Runs to the end of the period.
     pub fn finish(mut self, progress: &mut dyn FnMut(Ms)) -> Result<CampusOutcome, Violation> {
-        for outcome in self.apply(self.commands.set_up()) {
+        for outcome in self.apply(self.commands.set_up(self.budgets)) {
             if let CommandOutcome::Refused(why) = outcome {
                 return Err(Violation::new("the campus can be set up", why.to_string()));
             }
         }
         while self.now < self.campus.length {
+            self.count_gpu_time()?;
             while let Some(&(when, event)) = self.agenda.first()
                 && when <= self.now
             {
@@ -142,6 +152,7 @@ impl<'a> CampusRun<'a> {
                 self.notify_leader(control::Event::Wake);
             }
             self.settle()?;
+            self.wake_leader_for_budgets();
             let hosts = self.hosts.values().map(|host| host.wake);
             let next = hosts.chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
             self.now = next.unwrap_or(Ms::MAX).max(self.now + 1);
@@ -156,6 +167,25 @@ impl<'a> CampusRun<'a> {
             });
         }
         Ok(CampusOutcome { promises: self.promises.made, ..self.outcome })
+    }
+
+    /// Counts the GPU time since the last point in time, and checks the budgets.
+    fn count_gpu_time(&mut self) -> Result<(), Violation> {
+        if self.budgets.gpu_minutes.is_empty() {
+            return Ok(());
+        }
+        self.gpu_time.count(&self.state, self.now);
+        let gpus = self.campus.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
+        self.gpu_time.is_within(&self.state, self.budgets, gpus)
+    }
+
+    /// The leader does not check every second, so it needs a check when a budget is spent.
+    fn wake_leader_for_budgets(&mut self) {
+        if !self.budgets.gpu_minutes.is_empty()
+            && let Some(due) = self.state.next_due()
+        {
+            self.agenda.insert((due.0.saturating_sub(START.0), CampusEvent::Due));
+        }
     }
 
     fn wall(&self) -> TimeMs {

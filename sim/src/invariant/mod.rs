@@ -6,6 +6,7 @@
 
 pub mod acknowledged;
 pub mod apart;
+pub(crate) mod budgets;
 pub mod clients;
 mod departures;
 pub mod ends;

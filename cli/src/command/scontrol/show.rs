@@ -7,12 +7,14 @@ use gpun_compat::{
         job::{self, Detail},
         license, node,
         options::{Options, entity as entity_of, message},
-        partition, reservation, step,
+        partition, reservation, step, topology,
     },
     squeue,
+    sshare::assoc_mgr,
     text::{
         hostlist::{self, Form},
         jobid::{self, Selector},
+        printable::printable_lines,
     },
 };
 use gpun_proto::{
@@ -54,9 +56,11 @@ pub fn run(options: &Options, entity: &str, names: &[String], out: &mut Out) -> 
             0
         }
         // gpunion has none of these, and Slurm prints nothing when it has none.
-        ("aliases" | "burstbuffer" | "federation" | "topology", _) => 0,
+        ("aliases" | "burstbuffer" | "federation", _) => 0,
+        ("topology", [] | [_]) => show_topology(first, out),
+        ("assoc_mgr" | "cache", _) => show_limits_and_usage(options, names, out),
         ("licenses", [] | [_]) => show_licenses(options, first, out),
-        ("node" | "partition" | "licenses", _) => fail(&message::too_many("show")),
+        ("node" | "partition" | "licenses" | "topology", _) => fail(&message::too_many("show")),
         (other, _) => fail(&format!("scontrol: error: `scontrol show {other}` is not supported yet")),
     }
 }
@@ -273,6 +277,40 @@ fn show_licenses(options: &Options, name: Option<&str>, out: &mut Out) -> u8 {
             0
         }
         Err(error) => slurm::failed("slurm_load_licenses error: ", &error),
+    }
+}
+
+fn show_topology(name: Option<&str>, out: &mut Out) -> u8 {
+    let cluster = match controller::connect().and_then(|mut client| controller::show_cluster(&mut client)) {
+        Ok(cluster) => cluster,
+        Err(error) => return slurm::failed("slurm_load_topo error: ", &error),
+    };
+    match topology::show(&cluster.settings.switches, name) {
+        Ok(text) => {
+            out.text(&text);
+            0
+        }
+        // As in Slurm, an unknown name is reported without a failure.
+        Err(message) => {
+            fail(&message);
+            0
+        }
+    }
+}
+
+fn show_limits_and_usage(options: &Options, words: &[String], out: &mut Out) -> u8 {
+    let selection = match assoc_mgr::Selection::parse(words) {
+        Ok(selection) => selection,
+        Err(message) => return fail(&message),
+    };
+    let loaded = controller::connect()
+        .and_then(|mut client| Ok((controller::show_accounting(&mut client)?, controller::list_shares(&mut client)?)));
+    match loaded {
+        Ok((accounting, shares)) => {
+            out.text(&printable_lines(&assoc_mgr::text(&selection, &accounting, &shares, options.one_line)));
+            0
+        }
+        Err(error) => slurm::failed("slurm_load_assoc_mgr_info error: ", &error),
     }
 }
 

@@ -26,7 +26,7 @@ pub const SREPORT: Texts = &[
     ("parsable", "Default: columns."),
     ("parsable2", "Default: columns."),
     ("time", "The last three add the percentage in brackets. Slurm has only the letter of this option. Default: Minutes."),
-    ("tres", "Of `cpu`, `mem` (in MiB), `node`, `billing` (the same as `cpu`, as in sacct(1)) and `gres/NAME[:TYPE]`. Users are sorted by \
+    ("tres", "Of `cpu`, `mem` (in MiB), `node`, `billing` (the same as `cpu`, without weights) and `gres/NAME[:TYPE]`. Users are sorted by \
         the first. `SizesByAccount` takes only one. Default: `cpu`."),
 ];
 

@@ -1,0 +1,102 @@
+//! Puts the figures of a budget into words, for `gpun why`.
+
+use gpun_core::accounting::{Rule, budget::BudgetStanding};
+
+use crate::{sacctmgr::limit::tres_name, text::time};
+
+/// Explains how a budget holds a job back.
+pub fn explain(standing: &BudgetStanding) -> String {
+    let BudgetStanding { owner, minutes: size, .. } = standing;
+    let unit = standing.measure.as_ref().map_or_else(|| "run time".to_owned(), tres_name);
+    let reserved = minutes(standing.reserved_s);
+    let mut text = match standing.used_s {
+        Some(used_s) => {
+            let name = if standing.rule == Rule::GrpWallMin { "GrpWall" } else { "GrpTRESMins" };
+            format!("{owner} has used {} of its {size} minutes of {unit} ({name})", minutes(used_s))
+        }
+        None => {
+            let (jobs, name) = match standing.rule {
+                Rule::MaxTresRunMinPerUser => ("each user's running jobs", "MaxTRESRunMinsPerUser"),
+                Rule::MaxTresRunMinPerAccount => ("each account's running jobs", "MaxTRESRunMinsPerAccount"),
+                _ => ("its running jobs", "GrpTRESRunMins"),
+            };
+            format!("{owner} allows {jobs} {size} minutes of {unit} until their time limits ({name})")
+        }
+    };
+    let Some(needed_s) = standing.needed_s else {
+        return text + "; an operator can raise the budget, or reset its usage";
+    };
+    if standing.reserved_s > 0 {
+        text.push_str(&format!("; running jobs may use {reserved} more"));
+    }
+    text.push_str(&format!("; this job needs at least {}", minutes(needed_s)));
+    if let Some(limit_s) = standing.fitting_limit_s.filter(|limit_s| *limit_s >= 60) {
+        text.push_str(&format!("; with --time={} it would fit", time::short(limit_s - limit_s % 60)));
+    }
+    text
+}
+
+/// Formats seconds as minutes, with one decimal place unless they are whole.
+fn minutes(seconds: u64) -> String {
+    match seconds % 60 / 6 {
+        0 => (seconds / 60).to_string(),
+        tenths => format!("{}.{tenths}", seconds / 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::accounting::{Tres, budget::BudgetOwner};
+
+    use super::*;
+
+    #[test]
+    fn a_budget_is_explained_with_its_figures() {
+        let spent = BudgetStanding {
+            owner: BudgetOwner::Association { account: "lab".into(), user: None },
+            rule: Rule::GrpTresMin,
+            measure: Some(Tres::Gres { name: "gpu".into(), kind: None }),
+            minutes: 100,
+            used_s: Some(6000),
+            reserved_s: 0,
+            needed_s: None,
+            fitting_limit_s: None,
+        };
+        let too_long = BudgetStanding {
+            rule: Rule::GrpWallMin,
+            measure: None,
+            used_s: Some(3030),
+            reserved_s: 600,
+            needed_s: Some(3600),
+            fitting_limit_s: Some(2370),
+            ..spent.clone()
+        };
+        let of_user = BudgetStanding {
+            owner: BudgetOwner::Qos("low".into()),
+            rule: Rule::MaxTresRunMinPerUser,
+            used_s: None,
+            needed_s: Some(7200),
+            ..spent.clone()
+        };
+        let rows = [
+            (
+                spent,
+                "account lab has used 100 of its 100 minutes of gres/gpu (GrpTRESMins); an operator can raise the \
+                 budget, or reset its usage",
+            ),
+            (
+                too_long,
+                "account lab has used 50.5 of its 100 minutes of run time (GrpWall); running jobs may use 10 more; \
+                 this job needs at least 60; with --time=39:00 it would fit",
+            ),
+            (
+                of_user,
+                "quality of service low allows each user's running jobs 100 minutes of gres/gpu until their time \
+                 limits (MaxTRESRunMinsPerUser); this job needs at least 120",
+            ),
+        ];
+        for (standing, expected) in rows {
+            assert_eq!(explain(&standing), expected);
+        }
+    }
+}
