@@ -522,6 +522,8 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         gpus: Vec::new(),
         lab: None,
         fetches_ahead: false,
+        cpu_layout: None,
+        boot: None,
     };
     NodeView {
         partitions: strings(&["debug", "long", "held"]),

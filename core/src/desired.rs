@@ -9,7 +9,7 @@ use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     accounting::PreemptMode,
     checkpoint::CheckpointOptions,
-    job::{EndOrder, Job, JobState, Owner, SignalOrder},
+    job::{EndOrder, ExitStatus, Job, JobState, Owner, SignalOrder},
     node::Node,
     prefetch::ImageFetch,
     run::Run,
@@ -125,6 +125,31 @@ pub struct Desired {
     /// The images that the node fetches for jobs that are not placed yet.
     #[cbor(n(5), default, skip_if = "Vec::is_empty")]
     pub fetches: Vec<ImageFetch>,
+    /// Whether the node is drained. This and `is_full` decide whether its health check runs.
+    #[cbor(n(20), default, skip_if = "is_false")]
+    pub is_drained: bool,
+    /// Whether all CPUs of the node are allocated.
+    #[cbor(n(21), default, skip_if = "is_false")]
+    pub is_full: bool,
+    /// The results of those jobs whose script or steps have failed, which the node passes to their epilog.
+    #[cbor(n(22), default, skip_if = "Vec::is_empty")]
+    pub exits: Vec<JobExits>,
+    /// Set if the node must reboot, to the [`crate::node::Inventory::boot`] that is to end.
+    #[n(23)]
+    pub reboot: Option<u64>,
+}
+
+/// The results of a job so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct JobExits {
+    #[n(0)]
+    pub job: JobId,
+    #[n(1)]
+    pub script: ExitStatus,
+    /// The greatest exit status of its steps.
+    #[n(2)]
+    pub steps: ExitStatus,
 }
 
 /// Computes the desired document of `node`, with an entry for each job that holds resources there.
@@ -137,14 +162,26 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         None => Vec::new(),
     };
     let settings = state.settings();
+    let record = state.node(node);
     Desired {
         as_of: state.count_of_time(),
         kill_wait_s: settings.kill_wait_s,
         jobs,
         node_down_s: settings.node_down_s,
         porters: state.porters(node),
+        is_drained: record.is_some_and(|node| node.is_drained()),
+        is_full: record.is_some_and(|node| node.taken.cpus.len() >= u64::from(node.inventory.cpus)),
+        exits: record.into_iter().flat_map(|node| &node.taken.jobs).filter_map(|id| failed_exits(state, *id)).collect(),
+        reboot: record.filter(|node| node.is_rebooting()).and_then(|node| node.inventory.boot),
         fetches: state.node(node).into_iter().flat_map(|node| node.open_fetches()).cloned().collect(),
     }
+}
+
+/// Returns the results of a job, or `None` if neither its script nor a step has failed.
+fn failed_exits(state: &State, id: JobId) -> Option<JobExits> {
+    let job = state.job(id)?;
+    let exits = JobExits { job: id, script: job.exit, steps: job.run.as_ref()?.derived_exit };
+    (exits.script != ExitStatus::default() || exits.steps != ExitStatus::default()).then_some(exits)
 }
 
 /// Returns the instructions for a job on `node`, or `None` if the node has no attempt of it to run.

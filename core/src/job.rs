@@ -26,7 +26,7 @@ use crate::{
     mail::MailOutbox,
     moves::Move,
     preempt::Preemption,
-    run::{PartState, Run},
+    run::{PartEnd, PartState, Run},
     spec::JobSpec,
 };
 
@@ -598,6 +598,14 @@ impl Job {
     /// delivered.
     pub fn is_completing(&self) -> bool {
         self.state.is_final() && !self.is_over()
+    }
+
+    /// Returns how the script has ended, while the job is still running only because its first node runs the epilog.
+    pub fn in_epilog(&self) -> Option<&PartEnd> {
+        if self.state != JobState::Running {
+            return None;
+        }
+        self.run.as_ref()?.before_epilog.as_deref()
     }
 
     /// Returns true while a node is slow to create the job's container. See [`PartState::Launching`].

@@ -114,6 +114,9 @@ pub struct Inventory {
     /// Whether the node carries out [`crate::desired::Desired::fetches`].
     #[cbor(n(27), default, skip_if = "is_false")]
     pub fetches_ahead: bool,
+    /// A number that differs for each boot of the machine. It is set only if the node has a reboot program.
+    #[n(40)]
+    pub boot: Option<u64>,
     /// `None` if the CPUs are not real ones, and on nodes of an earlier version.
     #[n(28)]
     pub cpu_layout: Option<Box<CpuLayout>>,
@@ -232,6 +235,8 @@ pub struct Node {
     /// The images that the node was last ordered to fetch ahead, oldest first.
     #[cbor(n(98), default, skip_if = "Vec::is_empty")]
     pub fetches: Vec<ImageFetch>,
+    #[n(110)]
+    pub reboot: Option<Box<crate::reboot::Reboot>>,
 }
 
 /// The values that a node's daemon reported and an operator has overridden. `None` means that a value is not
@@ -287,9 +292,9 @@ impl Node {
         self.inventory = Shared::new(inventory);
     }
 
-    /// Returns true if the node is up and not drained.
+    /// Returns true if the node is up, not drained and not rebooting.
     pub fn takes_jobs(&self) -> bool {
-        self.liveness == Liveness::Up && !self.is_drained()
+        self.liveness == Liveness::Up && !self.is_drained() && !self.is_rebooting()
     }
 
     /// Returns true if the node was dismissed and its jobs have left. Its record stays, because their records refer to
@@ -301,7 +306,7 @@ impl Node {
     /// Returns true if the node has a drain, or its owner has taken back the whole machine. Ending one does not end the
     /// other.
     pub fn is_drained(&self) -> bool {
-        self.drain.is_some() || self.taken_back_whole().is_some()
+        self.drain.is_some() || self.taken_back_whole().is_some() || self.drains_for_reboot()
     }
 
     /// Returns the node's drain, or else one that describes the owner's taking back of the whole machine.

@@ -57,6 +57,9 @@ pub struct Run {
     /// The time between the job's warning and SIGTERM. It is set once one of several nodes has sent the job away.
     #[n(10)]
     pub departs_after_s: Option<u64>,
+    /// The end of the script, if the first node has reported it before its epilog. See [`crate::job::Job::in_epilog`].
+    #[n(20)]
+    pub before_epilog: Option<Box<PartEnd>>,
 }
 
 /// The state of a run on one of its nodes.
@@ -241,6 +244,13 @@ impl Run {
                 PartState::Assigned | PartState::Launching { .. } | PartState::Lost => {}
             }
         }
+    }
+
+    /// Records how the script has ended, while its node still holds the resources for the epilog.
+    pub(crate) fn begin_epilog(&mut self, end: PartEnd, now: TimeMs) {
+        let Some(&PartState::Running { since }) = self.parts.first() else { return };
+        self.usage = end.usage;
+        self.before_epilog = Some(Box::new(PartEnd { at: end.at.clamp(since, now.max(since)), ..end }));
     }
 
     /// Removes a node from the run, which continues without it.

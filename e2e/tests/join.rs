@@ -349,8 +349,10 @@ fn a_cluster_is_made_of_slurms_three_files() {
         files.path(),
         "slurm.conf",
         "ClusterName=old\nAccountingStorageEnforce=safe\nNodeName=lab CPUs=2 RealMemory=2000 Gres=fpga:1 Feature=ib\n\
-         NodeName=other CPUs=4\nPartitionName=all Nodes=lab,other Default=YES\n",
+         NodeName=other CPUs=4\nPartitionName=all Nodes=lab,other Default=YES\nEpilog=epilog\n",
     );
+    let epilog = write_file(files.path(), "epilog", "#!/bin/sh\nsqueue -h -j $SLURM_JOB_ID -o %T > $0.out\n");
+    fs::set_permissions(&epilog, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     write_file(files.path(), "gres.conf", "Name=fpga File=/dev/zero\n");
     let imported = Command::new(program("gpun")).args(["import", &conf, "--nodes", "none"]).output().unwrap();
     let toml =
@@ -375,10 +377,11 @@ fn a_cluster_is_made_of_slurms_three_files() {
     let ran = lab.join(&token, &format!("--name typo --import {conf}"));
     assert!(!ran.succeeded && ran.output.contains("slurm.conf has no node typo"), "{}", ran.output);
     let ran = lab.join(&token, &format!("--name lab --import {conf}"));
-    assert!(ran.succeeded, "{}", ran.output);
+    assert!(ran.succeeded && ran.output.contains("cannot drain it with scontrol"), "{}", ran.output);
     assert_eq!(cluster.run(ALICE, "sinfo", &["-h", "-o", "%N %c %m %G %f"]).out, "lab 2 2000 fpga:1 ib\n");
 
     let job = cluster.sbatch(User::Root, &["--qos=short", "-t1", "--gres=fpga:1", "-o", "/dev/null", "--wrap", "true"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_eq!(fs::read_to_string(format!("{epilog}.out")).unwrap(), "COMPLETING\n");
     assert_eq!(cluster.run(ALICE, "sbatch", &["--wrap", "true"]).code, 1, "Alice has no association");
 }

@@ -6,11 +6,15 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Parser;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
 use crate::container::image::IMAGE_PERCENT;
-use crate::launch::spec::{VaultLocation, VaultRateLimit};
+use crate::launch::attempts::boot_id;
+use crate::launch::node_folders::{FolderScope, NodeFolders, folder_list, optional_folder};
+use crate::launch::spec::{Hooks, Rlimit, VaultLocation, VaultRateLimit};
+use crate::shim::hooks;
 pub(crate) use crate::sys::find_program;
 use crate::sys::probe::{self, StatedError, StatedResources};
 
@@ -30,7 +34,7 @@ pub struct Args {
     /// A controller, as HOST:PORT; may be repeated
     #[arg(long = "controller", value_name = "HOST:PORT", required = true)]
     pub controllers: Vec<String>,
-    /// Report this many CPUs instead of those detected; jobs are then not bound to CPUs
+    /// Use this many of the machine's CPUs; if it has fewer, jobs are not bound to CPUs
     #[arg(long, value_name = "N")]
     pub cpus: Option<u32>,
     /// Report this many sockets
@@ -60,6 +64,9 @@ pub struct Args {
     /// Do not look for GPUs: another node of this machine has them
     #[arg(long)]
     pub no_gpus: bool,
+    /// Other nodes run on this machine, so stated CPUs are not real ones
+    #[arg(long)]
+    pub shares_machine: bool,
     /// Look for the GPU driver below this folder, for a driver that runs in a container
     #[arg(long, value_name = "DIR")]
     pub driver_root: Option<PathBuf>,
@@ -99,6 +106,7 @@ impl Args {
             gres: self.gres.iter().map(|text| probe::gres(text)).collect::<Result<_, _>>()?,
             features: self.features.iter().filter(|text| !text.is_empty()).cloned().collect(),
             weight: self.weight,
+            shares_machine: self.shares_machine,
         })
     }
 }
@@ -127,9 +135,22 @@ pub struct MachineConfig {
     pub owners: Option<String>,
     /// Host folders that are bound writable into containers without an image, where they exist.
     pub writable: Vec<PathBuf>,
+    /// A job without an image sees the machine's other folders too. `None` means true unless the machine has joined.
+    pub other_folders: Option<bool>,
+    /// Folders that are empty in a job.
+    #[serde(deserialize_with = "folder_list")]
+    pub hidden: Vec<PathBuf>,
+    /// Folders that jobs see and cannot write.
+    #[serde(deserialize_with = "folder_list")]
+    pub read_only: Vec<PathBuf>,
+    /// A folder on a local disk, at which each job has a folder of its own that moves with it.
+    #[serde(deserialize_with = "optional_folder")]
+    pub scratch: Option<PathBuf>,
     /// A job without an image has a `/tmp` and a `/var/tmp` of its own, which are removed when it ends.
     /// Otherwise it uses those of the machine.
     pub private_tmp: bool,
+    /// Further device files, or folders of them, that a plain job gets if its user may read and write them.
+    pub devices: Vec<PathBuf>,
     /// The limit of processes and threads for one job.
     pub pids_max: u32,
     /// How many jobs may be starting at once. `None` means the number of CPUs plus two.
@@ -140,10 +161,30 @@ pub struct MachineConfig {
     pub image_percent: u32,
     /// The share of the disk that all unpacked images may take. Beyond it, the least recently used layers are removed.
     pub image_cache_percent: u32,
-    /// A program that runs as root before each job on this machine.
+    /// See [`Hooks::prolog`]. The file has a path, a pattern, or a list of them.
+    #[serde(deserialize_with = "program_list")]
     pub prolog: Option<PathBuf>,
-    /// A program that runs as root after each job on this machine.
+    /// See [`Hooks::epilog`].
+    #[serde(deserialize_with = "program_list")]
     pub epilog: Option<PathBuf>,
+    /// See [`Hooks::prolog_timeout_s`].
+    pub prolog_timeout_s: Option<u32>,
+    /// See [`Hooks::epilog_timeout_s`].
+    pub epilog_timeout_s: Option<u32>,
+    /// A program that runs as the job's user before its script and before each task.
+    pub task_prolog: Option<PathBuf>,
+    /// A program that runs as the job's user after its script and after each task.
+    pub task_epilog: Option<PathBuf>,
+    /// A program that runs as root to check the machine.
+    pub health_check: Option<PathBuf>,
+    /// 0 means that the check runs only when the daemon starts.
+    pub health_check_interval_s: u32,
+    pub health_check_states: Vec<HealthCheckState>,
+    /// See [`Hooks::propagated_limits`]. The file has their names.
+    #[serde(deserialize_with = "limit_numbers")]
+    pub propagate_limits: Option<Vec<u32>>,
+    /// The command line for `scontrol reboot`, split at spaces. `None` means that no controller can reboot the machine.
+    pub reboot_program: Option<String>,
     /// The share of the disk that a job may fill in its private folders, unless it asked for more.
     pub tmp_percent: u32,
     /// The node looks for GPUs, and offers them unless `gres` names others.
@@ -152,6 +193,51 @@ pub struct MachineConfig {
     pub gpu_idle_s: u64,
     /// A job is ended after `gpu_idle_s`, in addition to the notice.
     pub gpu_idle_ends: bool,
+}
+
+/// A state of the node in which its health check runs, as in Slurm's `HealthCheckNodeState`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthCheckState {
+    Any,
+    /// The node has no job.
+    Idle,
+    /// The node has no job and is not drained.
+    NondrainedIdle,
+    /// Some of its CPUs are allocated.
+    Mixed,
+    /// All of its CPUs are allocated.
+    Alloc,
+}
+
+/// Reads one path or a list of paths, and joins the list as in `PATH`.
+fn program_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a path or a list of paths")]
+    enum OneOrSeveral {
+        One(PathBuf),
+        Several(Vec<PathBuf>),
+    }
+    match OneOrSeveral::deserialize(deserializer)? {
+        OneOrSeveral::One(path) => Ok(Some(path)),
+        OneOrSeveral::Several(paths) if paths.is_empty() => Ok(None),
+        OneOrSeveral::Several(paths) => match std::env::join_paths(paths) {
+            Ok(joined) => Ok(Some(joined.into())),
+            Err(_) => Err(D::Error::custom("a path in a list must not contain a colon")),
+        },
+    }
+}
+
+/// Reads names of resource limits, such as `MEMLOCK`, as their numbers.
+fn limit_numbers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u32>>, D::Error> {
+    let mut numbers = Vec::new();
+    for name in Vec::<String>::deserialize(deserializer)? {
+        let Some(number) = (Rlimit { name: name.to_uppercase(), soft: 0 }).number() else {
+            return Err(D::Error::custom(format!("{name} is not a resource limit, such as STACK or NOFILE")));
+        };
+        numbers.push(number);
+    }
+    Ok(Some(numbers))
 }
 
 impl Default for MachineConfig {
@@ -166,12 +252,26 @@ impl Default for MachineConfig {
             vault_mib_s: 0,
             owners: None,
             writable: ["/home", "/scratch", "/data"].map(PathBuf::from).to_vec(),
+            other_folders: None,
+            hidden: Vec::new(),
+            read_only: Vec::new(),
+            scratch: None,
             private_tmp: true,
+            devices: Vec::new(),
             pids_max: 16_384,
             launches_max: None,
             image_keep_days: 30,
             prolog: None,
             epilog: None,
+            prolog_timeout_s: None,
+            epilog_timeout_s: None,
+            task_prolog: None,
+            task_epilog: None,
+            health_check: None,
+            health_check_interval_s: 300,
+            health_check_states: vec![HealthCheckState::Any],
+            propagate_limits: None,
+            reboot_program: None,
             image_percent: IMAGE_PERCENT,
             image_cache_percent: 25,
             tmp_percent: 25,
@@ -216,6 +316,62 @@ impl MachineConfig {
         folders
     }
 
+    /// Returns the folders that plain jobs get on the machine whose cluster's folder is `cluster_dir`.
+    pub(crate) fn folders(&self, cluster_dir: &Path) -> NodeFolders {
+        NodeFolders {
+            scope: FolderScope::of_machine(self.other_folders, cluster_dir),
+            hidden: self.hidden.clone(),
+            read_only: self.read_only.clone(),
+            scratch: self.scratch.clone(),
+        }
+    }
+
+    /// Returns the programs and rules that are the same for all jobs.
+    pub(crate) fn hooks(&self) -> Hooks {
+        Hooks {
+            prolog: self.prolog.clone(),
+            epilog: self.epilog.clone(),
+            prolog_timeout_s: self.prolog_timeout_s,
+            epilog_timeout_s: self.epilog_timeout_s,
+            task_prolog: self.task_prolog.clone(),
+            task_epilog: self.task_epilog.clone(),
+            propagated_limits: self.propagate_limits.clone(),
+            variables: Vec::new(),
+            announces_epilog: true,
+        }
+    }
+
+    /// Returns the reboot program followed by its arguments, or nothing if the owner has named none.
+    pub(crate) fn reboot_command(&self) -> Vec<String> {
+        self.reboot_program.iter().flat_map(|line| line.split_whitespace()).map(str::to_owned).collect()
+    }
+
+    /// Returns the number by which a controller recognises a reboot, or `None` if the machine cannot be rebooted.
+    pub fn reboot_marker(&self) -> Option<u64> {
+        if self.reboot_command().is_empty() {
+            return None;
+        }
+        let digest = blake3::hash(boot_id().as_bytes());
+        digest.as_bytes().first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    /// Returns each program that the file names, with its key.
+    fn programs(&self) -> Vec<(&'static str, PathBuf)> {
+        let single = [
+            ("runc", self.runc.as_deref().map(locate_program)),
+            ("criu", self.criu.clone()),
+            ("task_prolog", self.task_prolog.clone()),
+            ("task_epilog", self.task_epilog.clone()),
+            ("health_check", self.health_check.as_deref().map(locate_program)),
+            ("reboot_program", self.reboot_command().first().map(|name| locate_program(Path::new(name)))),
+        ];
+        let mut programs: Vec<_> = single.into_iter().filter_map(|(key, path)| Some((key, path?))).collect();
+        for (key, list) in [("prolog", &self.prolog), ("epilog", &self.epilog)] {
+            programs.extend(hooks::programs(list.as_deref()).into_iter().map(|path| (key, path)));
+        }
+        programs
+    }
+
     /// Returns where a node keeps its checkpoints.
     pub fn place(&self, cluster_dir: &Path, node_dir: &Path) -> VaultLocation {
         let pace = VaultRateLimit { mib_s: self.vault_mib_s, file: node_dir.join("vault.pace") };
@@ -256,12 +412,8 @@ impl MachineConfig {
         {
             missing.push(format!("owners: there is no group {name}, so only root can take the machine back"));
         }
-        let runc = self.runc.as_deref().map(locate_program);
-        let programs = [("runc", &runc), ("criu", &self.criu), ("prolog", &self.prolog), ("epilog", &self.epilog)];
-        for (key, program) in programs {
-            if let Some(path) = program
-                && !path.exists()
-            {
+        for (key, path) in self.programs() {
+            if !path.exists() {
                 missing.push(format!("{key}: {} does not exist", path.display()));
             }
         }
@@ -270,6 +422,23 @@ impl MachineConfig {
         for folder in &self.writable {
             if !default_folders.contains(folder) && !folder.exists() {
                 missing.push(format!("writable: {} does not exist", folder.display()));
+            }
+        }
+        let lists = [
+            ("hidden", self.hidden.as_slice()),
+            ("read_only", self.read_only.as_slice()),
+            ("scratch", self.scratch.as_slice()),
+        ];
+        for (key, folders) in lists {
+            for folder in folders.iter().filter(|folder| !folder.exists()) {
+                missing.push(format!("{key}: {} does not exist", folder.display()));
+            }
+        }
+        for device in &self.devices {
+            if !crate::container::device::may_be_shared(device) {
+                missing.push(format!("devices: {} is ignored, because it is not a path below /dev", device.display()));
+            } else if !device.exists() {
+                missing.push(format!("devices: {} does not exist", device.display()));
             }
         }
         missing
@@ -379,11 +548,43 @@ mod tests {
         assert!(args(&["--gres", "gpu"]).unwrap().stated().is_err());
     }
 
+    fn missing(text: &str) -> Vec<String> {
+        MachineConfig::parse(text).unwrap().missing()
+    }
+
     #[test]
     fn a_runc_without_a_folder_is_looked_up() {
-        let missing = |text: &str| MachineConfig::parse(text).unwrap().missing();
         assert_eq!(missing("runc = \"sh\""), Vec::<String>::new());
         assert_eq!(missing("runc = \"no-such-runc\""), ["runc: no-such-runc does not exist"]);
+    }
+
+    #[test]
+    fn hooks_are_a_path_or_a_list_and_limits_are_named() {
+        assert_eq!(missing("prolog = \"/no/p\""), ["prolog: /no/p does not exist"]);
+        assert_eq!(missing("epilog = [\"/bin/sh\", \"/no/*\", \"/no/e\"]"), ["epilog: /no/e does not exist"]);
+
+        let hooks = MachineConfig::parse("prolog = []\npropagate_limits = [\"stack\"]").unwrap().hooks();
+        assert_eq!(hooks.prolog, None);
+        assert!(hooks.propagates(libc::RLIMIT_STACK) && !hooks.propagates(libc::RLIMIT_MEMLOCK));
+        assert!(MachineConfig::default().hooks().propagates(libc::RLIMIT_MEMLOCK));
+
+        let rows = [
+            ("prolog = 3", "a list of paths"),
+            ("prolog = [\"/a:b\"]", "colon"),
+            ("propagate_limits = [\"HEAP\"]", "HEAP is not a resource limit"),
+            ("health_check_states = [\"busy\"]", "nondrained_idle"),
+        ];
+        for (text, words) in rows {
+            let error = MachineConfig::parse(text).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_a_machine_whose_owner_names_a_program_offers_to_reboot() {
+        for (text, offers) in [("", false), ("reboot_program = \" \"", false), ("reboot_program = \"/r now\"", true)] {
+            assert_eq!(MachineConfig::parse(text).unwrap().reboot_marker().is_some(), offers, "{text}");
+        }
     }
 
     #[test]

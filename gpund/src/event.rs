@@ -8,7 +8,7 @@ use std::time::Duration;
 use gpun_core::desired::Desired;
 use gpun_core::{Digest, JobId};
 use gpun_node::agent::Key;
-use gpun_node::phase::{Leaving, Phase};
+use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_proto::admission::ConnectionPermit;
 use gpun_proto::pb::{self, FromNode, FromStep, OwnerAnswer, StepHello, from_step, owner_ask};
 use gpun_proto::seal::Session;
@@ -64,6 +64,8 @@ pub enum ShimEvent {
     Saved(Leaving),
     /// The supervisor has paused the job, at this time of the boot clock.
     Paused(u64),
+    /// The supervisor waits to run the epilog. The record is set if the job's script has ended here.
+    AwaitsEpilog(Option<ExitRecord>),
     /// The supervisor has exited. This is always the last event of an attempt.
     Closed,
 }

@@ -142,7 +142,7 @@ impl NodeSettings {
             machine_pids: probe::machine_pids(),
             cpus: inventory.cpus,
             image_percent: machine.image_percent,
-            hooks: Hooks { prolog: machine.prolog.clone(), epilog: machine.epilog.clone() },
+            hooks: machine.hooks(),
             means: CheckpointTools { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
             cpus_stated: inventory.stated && inventory.cpu_layout.is_none(),
             cpu_numbers: inventory.cpu_layout.as_ref().map(|layout| layout.renumbered.clone()).unwrap_or_default(),

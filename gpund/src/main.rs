@@ -171,6 +171,8 @@ fn lift_hard_limits() {
     for resource in [Resource::RLIMIT_MEMLOCK, Resource::RLIMIT_STACK] {
         let _ = getrlimit(resource).and_then(|(soft, _)| setrlimit(resource, soft, RLIM_INFINITY));
     }
+    // A job that does not inherit its submitter's limit gets this one, and InfiniBand needs all of it.
+    let _ = getrlimit(Resource::RLIMIT_MEMLOCK).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard));
 }
 
 /// Everything that is prepared before the asynchronous runtime starts.
@@ -253,6 +255,7 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     // Nodes of earlier versions leave this unset, and get no jobs whose image is in the depot.
     inventory.has_depot = true;
     inventory.apart = machine.apart;
+    inventory.boot = machine.reboot_marker();
 
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
@@ -388,7 +391,9 @@ async fn serve(setup: NodeSetup, gate: ConnectionLimiter) -> Result<()> {
     let node_dir = site.node_dir.clone();
     let cgroup_parent = site.cgroup_parent();
     let gpus = site.gpus.clone();
-    let (daemon, events) = Daemon::start(site, shim.clone(), setup.launches_max).context("cannot read the ledger")?;
+    let (mut daemon, events) =
+        Daemon::start(site, shim.clone(), setup.launches_max).context("cannot read the ledger")?;
+    daemon.set_upkeep(&machine);
 
     let offer = daemon.offer();
     scratch::start_capped(node_dir.join("jobs"), machine.tmp_percent, move || offer.borrow().0.disk)

@@ -130,6 +130,7 @@ impl SupervisorWatcher {
                 self.report(ShimEvent::NotSaved(why));
             }
             ShimMessage::Paused { since_ms } => self.report(ShimEvent::Paused(since_ms)),
+            ShimMessage::AwaitsEpilog { script_end } => self.report(ShimEvent::AwaitsEpilog(script_end)),
             ShimMessage::Done { seq, error: Some(error), .. } => {
                 tracing::warn!(job = %self.key, seq, error, "the supervisor could not carry out a command");
             }

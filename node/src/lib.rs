@@ -8,6 +8,8 @@
 //! [`reports`] numbers the messages that carry them to the controller.
 
 pub mod agent;
+#[cfg(test)]
+mod epilog_tests;
 mod former;
 pub mod idle;
 pub mod ledger;
@@ -24,14 +26,15 @@ use gpun_core::command::{JobEvent, JobReport};
 use gpun_core::desired::Desired;
 use gpun_core::job::SignalScope;
 use gpun_core::prefetch::ATTEMPT_AHEAD;
+use gpun_core::run::PartEnd;
 use gpun_core::{JobId, TimeMs};
 
-use crate::agent::{AgentAction, Cause, Held, Key, Stage};
+use crate::agent::{AgentAction, Cause, Held, Key, Sent, Stage};
 use crate::idle::{Idleness, Work};
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
-use crate::shimlink::{ShimCommand, Target};
+use crate::shimlink::{KnownExits, ShimCommand, Target};
 
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
@@ -74,6 +77,8 @@ pub enum Event<L> {
         /// The start, by the boot clock.
         since_ms: u64,
     },
+    /// An attempt's supervisor waits for the order to run the epilog. See [`shimlink::Event::AwaitsEpilog`].
+    AwaitsEpilog(Key, Option<ExitRecord>),
     /// An attempt has ended, and only its folder is left.
     Ended(Key, ExitRecord),
     /// Saving an attempt has failed, and it continues to run.
@@ -228,7 +233,7 @@ impl<L> Node<L> {
                 self.synced = false;
             }
             Event::Answered(sent_ms) => self.on_answered(sent_ms, now),
-            Event::Taken(number) => self.on_taken(number),
+            Event::Taken(number) => return self.on_taken(number),
             Event::Sync(desired, launches) => return self.on_document(desired, launches, now),
             Event::Creating(key) => self.ledger.creating(key),
             // A supervisor repeats this event after each checkpoint. Reporting again would repeat the previous checkpoint.
@@ -237,6 +242,8 @@ impl<L> Node<L> {
                 self.ledger.running(key, started, since_ms);
                 self.report_attempt(key);
             }
+            Event::AwaitsEpilog(key, Some(exit)) if self.linked => self.report_script_end(key, &exit, now),
+            Event::AwaitsEpilog(key, _) => return vec![self.epilog_order(key)],
             Event::Ended(key, exit) => self.on_ended(key, exit),
             Event::NotSaved(key) => {
                 self.ledger.not_saved(key);
@@ -280,14 +287,39 @@ impl<L> Node<L> {
         }
     }
 
-    fn on_taken(&mut self, number: u64) {
+    fn on_taken(&mut self, number: u64) -> Vec<Act<L>> {
+        let mut acts = Vec::new();
         for said in self.outbox.taken(number) {
             match said {
                 Said::Started(key) => self.ledger.start_taken(key),
                 Said::Ended(key) => self.ledger.exit_taken(key),
+                Said::InEpilog(key) => acts.push(self.epilog_order(key)),
                 Said::Other(_) => {}
             }
         }
+        acts
+    }
+
+    /// Reports how a script has ended, so that the job's epilog can ask the controller about it. The report is not
+    /// repeated on a new stream, because the epilog starts after a while in any case.
+    fn report_script_end(&mut self, key: Key, exit: &ExitRecord, now: Now) {
+        // A short script can end before its supervisor has announced its start.
+        if !self.runs(key) {
+            self.ledger.running(key, TimeMs(exit.started_ms), now.boot_ms);
+            self.report_attempt(key);
+        }
+        let ended = ledger::ended(exit, &Sent::default(), &[]);
+        let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
+        self.queue_reports(vec![key.report(JobEvent::InEpilog(end))]);
+    }
+
+    fn epilog_order(&self, key: Key) -> Act<L> {
+        let known = self.desired.iter().flat_map(|desired| &desired.exits).find(|exits| exits.job == key.job);
+        let exits = known.map_or_else(KnownExits::default, |known| KnownExits {
+            script: (known.script.code, known.script.signal),
+            steps: (known.steps.code, known.steps.signal),
+        });
+        Act::Order(key, ShimCommand::RunEpilog(exits))
     }
 
     fn on_ended(&mut self, key: Key, exit: ExitRecord) {

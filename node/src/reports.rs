@@ -18,6 +18,8 @@ pub enum Said {
     Ended(Key),
     /// A report whose acknowledgement changes nothing in the ledger, such as the end of a step.
     Other(Key),
+    /// The end of an attempt's script, for which its epilog waits.
+    InEpilog(Key),
 }
 
 /// The reports that wait for the next message, and the messages that are not acknowledged yet.
@@ -78,6 +80,7 @@ fn subject(report: &JobReport) -> Said {
     match report.event {
         JobEvent::Launched { .. } => Said::Started(key),
         JobEvent::Ended(_) => Said::Ended(key),
+        JobEvent::InEpilog(_) => Said::InEpilog(key),
         JobEvent::Saved(_)
         | JobEvent::NotSaved { .. }
         | JobEvent::StepEnded(_)
@@ -102,7 +105,7 @@ mod tests {
     fn keys(said: Vec<Said>) -> Vec<u32> {
         said.into_iter()
             .map(|said| match said {
-                Said::Started(key) | Said::Ended(key) | Said::Other(key) => key.job.0,
+                Said::Started(key) | Said::Ended(key) | Said::Other(key) | Said::InEpilog(key) => key.job.0,
             })
             .collect()
     }

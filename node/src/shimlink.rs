@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::phase::{Leaving, Phase, Usage};
+use crate::phase::{ExitRecord, Leaving, Phase, Usage};
 
 /// A message from gpund to the shim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -60,6 +60,16 @@ pub enum ShimCommand {
     Stay,
     /// Report the resources that the job has used so far.
     Usage,
+    /// The answer to [`Event::AwaitsEpilog`]. It gets no [`Event::Done`].
+    RunEpilog(KnownExits),
+}
+
+/// The results of a job as the controller knows them, each as an exit code and a signal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownExits {
+    pub script: (u8, u8),
+    /// The greatest exit status of the job's steps, on all its nodes.
+    pub steps: (u8, u8),
 }
 
 /// The recipients of a signal.
@@ -94,6 +104,11 @@ pub enum Event {
     Paused {
         /// The start of the pause, by the boot clock.
         since_ms: u64,
+    },
+    /// Nothing of the job runs any more. The supervisor waits a few seconds for [`ShimCommand::RunEpilog`].
+    AwaitsEpilog {
+        /// Set if the job's script has ended here. The controller should know that before the epilog asks it.
+        script_end: Option<ExitRecord>,
     },
     /// The answer to a request.
     Done {

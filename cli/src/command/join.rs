@@ -18,7 +18,10 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_proto::{
     client::own_address,
-    core::{lending::LendingPolicy, machine::is_name},
+    core::{
+        lending::LendingPolicy,
+        machine::{Role, is_name},
+    },
     file,
     folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, JOINED_FILE},
     pb,
@@ -33,6 +36,7 @@ use crate::{
         checks, controllers, daemon,
         eviction::NodeSocket,
         folder::{self, Folder},
+        imported_keys::{self, ImportedKey},
         lab,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, NodeSize, NodeTemplate, split_files},
@@ -75,7 +79,8 @@ pub struct Options {
     lab: Option<String>,
     #[command(flatten)]
     size: NodeSize,
-    /// Take this node's sizes, GPUs, features and weight from a slurm.conf and the gres.conf beside it
+    /// Take this node's sizes, GPUs, features and weight from a slurm.conf and the gres.conf beside it, and its
+    /// programs such as Prolog, which then run as root here
     #[arg(long, value_name = "FILE", conflicts_with_all = ["cpus", "mem", "gres"])]
     import: Option<String>,
     /// The address on which the controller listens (default: this machine's address as the other controllers see it,
@@ -90,8 +95,8 @@ pub struct Options {
 /// Tells the owner of a machine that has joined what the cluster's jobs can reach there.
 const SHARED_MACHINE_NOTE: &str = "
 What this opens to the cluster:
-  As far as their user and group ids allow, guests can read files here, and write in /home, /scratch and /data
-  (`writable` in gpund.toml). A guest whose user id has another name here is refused.
+  As far as their user and group ids allow, guests can read and write files here (`other_folders`, `hidden` and
+  `read_only` in gpund.toml restrict that). A guest whose user id has another name here is refused.
   Guests can reach this machine's network, including its services on 127.0.0.1.
   Jobs that the cluster's root submits run as root here, and can read every file.
 ";
@@ -104,6 +109,10 @@ This machine is apart: it takes only sealed jobs, regardless of the cluster's se
   They share its kernel and its GPU driver with you.
 `gpun policy edit` sets hours, caps and who may run jobs.
 ";
+
+/// Warns that imported programs cannot use all commands that they could under Slurm.
+const LENT_HOOKS_NOTE: &str = "gpun join: this is a lent machine, so its health check, prolog and epilog \
+    cannot drain it with scontrol or read sacct: if they need to, join with `gpun invite --submit` instead";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -124,6 +133,8 @@ struct NewNode<'a> {
     name: &'a str,
     /// The node's `[[node]]` table for `gpunion.toml`.
     table: String,
+    /// The keys for `gpund.toml` from `--import`.
+    imported_keys: Vec<ImportedKey>,
 }
 
 /// Runs the command and returns its exit status.
@@ -152,7 +163,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
     let mut controller_number = None;
     if kind == InvitationKind::Controller {
-        controller_number = Some(join_as_controller(&invitation, args.address, new_node, &dir)?);
+        controller_number = Some(join_as_controller(&invitation, args.address, new_node.as_ref(), &dir)?);
     } else if let Some(node) = &new_node {
         join_as_node(&invitation, kind, node, &dir)?;
     } else {
@@ -214,16 +225,16 @@ fn check_repeated_join(dir: &Path, kind: InvitationKind) -> anyhow::Result<()> {
 
 /// Describes this machine's node, from `--import` or else from the options that state its size.
 fn describe_node<'a>(args: &Options, template: NodeTemplate, name: &'a str) -> anyhow::Result<NewNode<'a>> {
-    let table = match &args.import {
-        Some(conf) => import_node_table(Path::new(conf), name)?,
-        // `nodes: None` means one node that is called `name`, instead of virtual nodes n1, n2 and so on.
-        None => NodeTemplate { nodes: None, ..template }.nodes_toml(name),
-    };
-    Ok(NewNode { name, table })
+    if let Some(conf) = &args.import {
+        return import_node(Path::new(conf), name);
+    }
+    // `nodes: None` means one node that is called `name`, instead of virtual nodes n1, n2 and so on.
+    let table = NodeTemplate { nodes: None, ..template }.nodes_toml(name);
+    Ok(NewNode { name, table, imported_keys: Vec::new() })
 }
 
-/// Returns the table of the node `name` from Slurm's configuration. Fails if this machine lacks its device files.
-fn import_node_table(conf: &Path, name: &str) -> anyhow::Result<String> {
+/// Describes the node `name` from Slurm's configuration. Fails if this machine lacks its device files.
+fn import_node<'a>(conf: &Path, name: &'a str) -> anyhow::Result<NewNode<'a>> {
     let mut imported = slurmconf::import(conf, None)?;
     slurmconf::keep_nodes(&mut imported, name)?;
     for gres in imported.nodes.iter().flat_map(|(_, node)| &node.gres) {
@@ -231,7 +242,7 @@ fn import_node_table(conf: &Path, name: &str) -> anyhow::Result<String> {
             nodefile::devices(files).context("gres.conf does not match this machine")?;
         }
     }
-    Ok(imported.nodes_toml())
+    Ok(NewNode { name, table: imported.nodes_toml(), imported_keys: imported.machine })
 }
 
 /// Returns the policy with which a new node starts: the template, with `lab` filled in.
@@ -278,6 +289,10 @@ fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_
     let node_dir = dir.join("nodes").join(node.name);
     fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
     write_machine_settings(dir, kind).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
+    imported_keys::write("gpun join", dir, &node.imported_keys)?;
+    if joined.role != Role::Submit.name() && imported_keys::has_root_programs(&node.imported_keys) {
+        complain(LENT_HOOKS_NOTE);
+    }
     let badge = key.certified(invitation.cluster, joined.certificate.clone());
     badge.write(&node_dir.join(BADGE_FILE)).context("cannot write the node's certificate")?;
     invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
@@ -300,6 +315,9 @@ fn write_machine_settings(dir: &Path, kind: InvitationKind) -> std::io::Result<(
     if kind == InvitationKind::Apart {
         folder::set_machine_key(dir, "apart", &true.into())?;
     }
+    if kind == InvitationKind::Node && folder::machine_key(dir, "other_folders").is_none() {
+        folder::set_machine_key(dir, "other_folders", &true.into())?;
+    }
     if let Some(group) = new_owners {
         folder::set_machine_key(dir, "owners", &group.into())?;
     }
@@ -321,7 +339,7 @@ fn sudo_users_group() -> Option<String> {
 fn join_as_controller(
     invitation: &Invitation,
     address: Option<SocketAddr>,
-    new_node: Option<NewNode<'_>>,
+    new_node: Option<&NewNode<'_>>,
     dir: &Path,
 ) -> anyhow::Result<u64> {
     let address = match address {
@@ -339,7 +357,7 @@ fn join_as_controller(
     // The lock keeps a `gpun up`, such as the service's, from starting daemons in a half-written folder.
     let _lock = daemon::wait_for_lock(dir)?;
     let (name, node_tables) = match new_node {
-        Some(node) => (node.name, node.table),
+        Some(node) => (node.name, node.table.clone()),
         // A machine that has joined sends no name, because its name is already taken by its own node.
         None => ("", existing_node_tables(invitation, dir)?),
     };
@@ -360,6 +378,14 @@ fn join_as_controller(
     let config_file = dir.join(cluster::CONFIG_FILE);
     file::replace(&config_file, config.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", config_file.display()))?;
+    match new_node {
+        Some(node) => imported_keys::write("gpun join", dir, &node.imported_keys)?,
+        // A controller's machine shows its other folders by default, which this machine's owner has not allowed.
+        None if folder::machine_key(dir, "other_folders").is_none() => {
+            folder::set_machine_key(dir, "other_folders", &false.into())?;
+        }
+        None => {}
+    }
     // The order matters: wherever this is interrupted, the next start must not find a controller that would found a
     // cluster of its own.
     folders::set_peers(dir, &joined.addresses)?;

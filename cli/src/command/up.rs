@@ -16,6 +16,7 @@ use crate::{
         checks, controllers,
         daemon::{self, Daemon},
         folder::{self, Folder, write_programs},
+        imported_keys,
         nodefile::{self, NodeSize, NodeTemplate, split_files},
         service, slurmconf,
         start::{self, start_locked},
@@ -52,7 +53,8 @@ pub struct Options {
     /// Keep running and restart daemons that die; for a service manager
     #[arg(long)]
     stay: bool,
-    /// Take nodes and partitions from a slurm.conf, as `gpun import` does
+    /// Take nodes and partitions from a slurm.conf, as `gpun import` does, and its programs such as Prolog, which
+    /// then run as root here
     #[arg(long, value_name = "FILE")]
     import: Option<String>,
     /// Print JSON; fields are added, never changed
@@ -164,8 +166,11 @@ fn import_config(conf: &Path, dir: &Path) -> anyhow::Result<()> {
     let mut imported = slurmconf::import(conf, None)?;
     drop_missing_devices(&mut imported);
     drop_missing_mail_program(&mut imported);
-    create_folder(dir)
-        .and_then(|()| folder::write_whole(&config_file, &imported.to_toml(&conf.to_string_lossy())))
+    imported_keys::drop_missing_programs(&mut imported.machine);
+    // These keys come first, because an import is not repeated once the cluster's file exists.
+    create_folder(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    imported_keys::write("gpun up", dir, &imported.machine)?;
+    folder::write_whole(&config_file, &imported.to_toml(&conf.to_string_lossy()))
         .with_context(|| format!("cannot write {}", config_file.display()))?;
     for line in imported.report().lines() {
         complain(line);

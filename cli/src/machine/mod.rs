@@ -8,6 +8,7 @@ pub mod eviction;
 pub mod folder;
 pub(crate) mod handover;
 pub(crate) mod hostnames;
+pub(crate) mod imported_keys;
 pub(crate) mod lab;
 pub mod links;
 pub mod membership;

@@ -126,7 +126,11 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
     let mut nodes = parse(&text, host).with_context(|| format!("{} is invalid", path.display()))?;
     // The machine's GPUs belong to the node that has its name, or else to the first node.
     let gpu_owner = nodes.iter().position(|node| node.name == host).unwrap_or(0);
+    let shares_machine = nodes.len() > 1;
     for (index, node) in nodes.iter_mut().enumerate() {
+        if shares_machine {
+            node.args.push("--shares-machine".to_owned());
+        }
         if index != gpu_owner {
             node.args.push("--no-gpus".to_owned());
         }

@@ -75,7 +75,7 @@ pub fn named(name: &Name) -> Option<JobState> {
 /// Returns the name that is shown for a job. It is `COMPLETING` while its nodes clean up, and `CONFIGURING` while they
 /// are slow to start it.
 pub fn of(job: &Job) -> Name {
-    if job.is_completing() || job.is_requeuing() {
+    if job.is_completing() || job.is_requeuing() || job.in_epilog().is_some() {
         COMPLETING
     } else if job.is_configuring() {
         CONFIGURING
@@ -88,7 +88,8 @@ pub fn of(job: &Job) -> Name {
 
 /// Returns true if `state` names the job's base state or one of its flags, such as `COMPLETING`.
 pub fn is(job: &Job, state: Name) -> bool {
-    base(job.state) == state
+    // Epilogs count their user's running jobs, and expect their own not to be among them.
+    (base(job.state) == state && job.in_epilog().is_none())
         || of(job) == state
         || (state == REQUEUE_HOLD && job.state == JobState::Pending && job.reason == Reason::RequeuedHeld)
 }

@@ -1,6 +1,7 @@
 //! The names of node states (`idle`, `mix`, `drng`, `down*`, `IDLE+DRAIN`), and the filter of `sinfo --states`.
 
 use gpun_core::node::{Liveness, NodeMark};
+use gpun_core::reboot::NextState;
 use gpun_core::view::NodeView;
 
 /// A node's state without its flags.
@@ -36,6 +37,10 @@ pub struct State {
     pub reserved: bool,
     /// The node is in an active reservation for maintenance.
     pub maint: bool,
+    /// The node reboots once it has no job.
+    pub reboot_requested: bool,
+    /// The node has been told to reboot, and has not come back.
+    pub reboot_issued: bool,
 }
 
 /// Returns a node's state. `planned` says whether the scheduler is keeping it free for a waiting job.
@@ -43,6 +48,7 @@ pub fn of(view: &NodeView, planned: bool) -> State {
     let node = &view.node;
     let base = match node.liveness {
         Liveness::Unknown => Base::Unknown,
+        Liveness::Up if is_rebooting(view) => Base::Down,
         Liveness::Down => Base::Down,
         Liveness::Up if view.cpus_taken == 0 => Base::Idle,
         Liveness::Up if view.cpus_taken >= node.inventory.cpus => Base::Allocated,
@@ -59,7 +65,23 @@ pub fn of(view: &NodeView, planned: bool) -> State {
         planned: planned && node.liveness == Liveness::Up,
         reserved: view.reservation.is_some(),
         maint: view.reservation.is_some() && view.maint,
+        reboot_requested: node.reboot.is_some() && !is_rebooting(view),
+        reboot_issued: is_rebooting(view),
     }
+}
+
+/// Returns true if the node has been told to reboot. A view that was decoded knows only the number of its jobs.
+fn is_rebooting(view: &NodeView) -> bool {
+    view.node.is_rebooting() && view.jobs == 0
+}
+
+/// Returns the state that a node gets after its reboot, if one was named.
+pub(crate) fn after_reboot(view: &NodeView) -> Option<&'static str> {
+    Some(match view.node.reboot.as_ref()?.next_state? {
+        NextState::Down => "DOWN",
+        NextState::Resume => "RESUME",
+        NextState::Undrain => "UNDRAIN",
+    })
 }
 
 impl State {
@@ -67,6 +89,7 @@ impl State {
     fn words(self) -> (&'static str, &'static str) {
         let busy = matches!(self.base, Base::Allocated | Base::Mixed);
         match self.base {
+            _ if self.reboot_issued => ("reboot", "boot"),
             Base::Down if self.drain => ("drained", "drain"),
             Base::Down => ("down", "down"),
             Base::Unknown if self.drain => ("drained", "drain"),
@@ -87,9 +110,12 @@ impl State {
     }
 
     /// Returns the suffix of the name: `$` for a node in maintenance whose name does not say so, `*` for one that does
-    /// not answer, and `-` for one that is partly in use and planned for a waiting job.
+    /// not answer, and `-` for one that is partly in use and planned for a waiting job. `@` and `^` mark a reboot
+    /// that is requested and one that is issued.
     fn suffix(self) -> &'static str {
         match self {
+            Self { reboot_issued: true, .. } => "^",
+            Self { reboot_requested: true, .. } => "@",
             Self { maint: true, drain: false, completing: false, base: Base::Idle, .. } => "",
             Self { maint: true, .. } => "$",
             Self { not_responding: true, .. } => "*",
@@ -125,6 +151,8 @@ impl State {
             (self.fail, "+FAIL"),
             (self.completing, "+COMPLETING"),
             (self.maint, "+MAINTENANCE"),
+            (self.reboot_requested, "+REBOOT_REQUESTED"),
+            (self.reboot_issued, "+REBOOT_ISSUED"),
             (self.reserved, "+RESERVED"),
             (self.not_responding, "+NOT_RESPONDING"),
             (self.planned, "+PLANNED"),
@@ -169,10 +197,17 @@ impl State {
     }
 }
 
-/// Returns the reason why a node is drained or down. If nobody gave one for a node that is down, it is
+/// Returns the reason why a node is drained, down or to be rebooted. If nobody gave one for a node that is down, it is
 /// `Not responding`.
 pub fn mark(view: &NodeView) -> Option<NodeMark> {
     let node = &view.node;
+    if let Some(reboot) = &node.reboot {
+        let mut mark = reboot.mark.clone();
+        if is_rebooting(view) {
+            mark.reason.push_str(" : reboot issued");
+        }
+        return Some(mark);
+    }
     let given = node.drain_mark().or_else(|| node.down.clone());
     if given.is_none() && node.liveness == Liveness::Down {
         return Some(NodeMark { reason: "Not responding".to_owned(), uid: 0, since: node.since });
@@ -300,6 +335,8 @@ fn matches_name(state: State, name: &str) -> bool {
         "planned" => state.planned,
         "reserved" => state.reserved,
         "maint" => state.maint,
+        "reboot" => state.reboot_requested,
+        "reboot^" => state.reboot_issued,
         "completing" => state.completing,
         _ => false,
     }
@@ -318,6 +355,8 @@ mod tests {
         planned: false,
         reserved: false,
         maint: false,
+        reboot_requested: false,
+        reboot_issued: false,
     };
 
     const RESERVED: State = State { reserved: true, ..IDLE };
@@ -339,6 +378,8 @@ mod tests {
             (State { planned: true, base: Base::Allocated, ..IDLE }, "alloc", "allocated", "ALLOCATED+PLANNED"),
             (State { planned: true, drain: true, ..IDLE }, "drain", "drained", "IDLE+DRAIN+PLANNED"),
             (State { completing: true, ..IDLE }, "comp", "completing", "IDLE+COMPLETING"),
+            (State { base: Base::Mixed, reboot_requested: true, ..IDLE }, "mix@", "mixed@", "MIXED+REBOOT_REQUESTED"),
+            (State { base: Base::Down, reboot_issued: true, ..IDLE }, "boot^", "reboot^", "DOWN+REBOOT_ISSUED"),
             (RESERVED, "resv", "reserved", "IDLE+RESERVED"),
             (State { base: Base::Allocated, ..RESERVED }, "alloc", "allocated", "ALLOCATED+RESERVED"),
             (State { drain: true, ..RESERVED }, "drain", "drained", "IDLE+DRAIN+RESERVED"),

@@ -104,7 +104,8 @@ impl<'a> SacctLine<'a> {
             LinePart::Step(step) => step.ended,
             // The record of an earlier attempt has an end although its job is not over.
             _ if job.state.is_final() || self.record.end != AttemptEnd::WithJob => job.ended,
-            _ => None,
+            LinePart::Batch => job.in_epilog().map(|end| end.at),
+            LinePart::Job => None,
         };
         match self.cut {
             Some(cut) if self.started().is_some() => {
@@ -166,7 +167,7 @@ impl<'a> SacctLine<'a> {
         match self.part {
             LinePart::Job if ended_by_controller => ExitStatus::default(),
             LinePart::Step(step) => step.exit,
-            _ => job.exit,
+            _ => job.in_epilog().map_or(job.exit, |end| end.exit),
         }
     }
 
@@ -191,7 +192,7 @@ impl<'a> SacctLine<'a> {
         let job = &self.record.view.job;
         let ended = (self.ended().is_some() && self.cut.is_none()) || job.state.is_final();
         let was_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
-        let state = match (job.state, job.exit) {
+        let state = match (job.state, self.exit()) {
             (state @ (JobState::Running | JobState::Suspended), _) if !ended => state,
             (state @ (JobState::NodeFail | JobState::OutOfMemory), _) => state,
             _ if self.record.end == AttemptEnd::NodeFail => JobState::NodeFail,

@@ -14,7 +14,7 @@ use gpun_core::{
     spec::{JobSpec, MemoryRequest},
 };
 
-use crate::text::{count::condensed, hostlist::compress, masks};
+use crate::text::{count::condensed, hostlist::compress, license, masks};
 
 #[doc(hidden)]
 pub use crate::former::submit::environment::*;
@@ -100,6 +100,44 @@ pub fn environment(facts: &AllocationFacts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
     entries
 }
 
+/// Returns the variables that describe a job to the prolog and the epilog of one of its nodes, as `NAME=value`. The
+/// node adds the job's id, its user and its results.
+///
+/// Source: slurm.conf(5), "PROLOG AND EPILOG SCRIPTS", and what Slurm 24.11 sets beyond that.
+pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<'_>) -> Vec<String> {
+    let job = facts.job;
+    let spec = &job.spec;
+    let mut variables = basic_variables(facts);
+    variables.extend(optional_variables(facts));
+    variables
+        .retain(|(name, _)| name.starts_with("SLURM_JOB_") || matches!(*name, "SLURM_CLUSTER_NAME" | "SLURM_NODELIST"));
+    variables.extend(array_variables(job));
+
+    let features = spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"));
+    let further = [
+        ("SLURM_JOB_COMMENT", spec.comment.clone().unwrap_or_default()),
+        ("SLURM_JOB_CONSTRAINTS", features),
+        ("SLURM_JOB_EXTRA", spec.extra.clone().unwrap_or_default()),
+        ("SLURM_JOB_GROUP", job.owner.group.clone()),
+        ("SLURM_JOB_LICENSES", license::text(&spec.licenses)),
+        ("SLURM_JOB_OVERSUBSCRIBE", if spec.exclusive { "NO" } else { "OK" }.to_owned()),
+        ("SLURM_JOB_RESTART_COUNT", job.restarts.to_string()),
+        ("SLURM_JOB_WORK_DIR", spec.work_dir.clone()),
+    ];
+    variables.extend(further.into_iter().filter(|(_, value)| !value.is_empty()));
+
+    // A hook runs outside of the job's container, where the GPUs have the node's numbers.
+    let (positions, _) = gpus_of(node, alloc);
+    if !positions.is_empty() {
+        let numbers: Vec<String> = positions.iter().map(u32::to_string).collect();
+        variables.push(("SLURM_JOB_GPUS", numbers.join(",")));
+        let count = positions.iter().max().map_or(0, |last| *last as usize + 1);
+        let of_node: Vec<Option<&Gpu>> = (0..count).map(|position| node.inventory.gpus.get(position)).collect();
+        variables.extend(masks::variables(&masks::of_job(&of_node), &positions));
+    }
+    variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
+}
+
 fn describes_allocation(name: &[u8]) -> bool {
     ALLOCATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
         && !OPTION_VARIABLES.iter().any(|kept| kept.as_bytes() == name)
@@ -115,17 +153,19 @@ fn contains_variable(entries: &[u8], name: &str) -> bool {
     entries.split(|byte| *byte == 0).any(|entry| variable_name(entry) == Some(name.as_bytes()))
 }
 
-/// Appends the folder of the cluster's commands if `entry` is `PATH` and lacks it, so that scripts can call `srun`,
-/// `scontrol` and the others.
-fn add_commands_to_path(mut entry: Vec<u8>, cluster_dir: &str) -> Vec<u8> {
+/// Adds the folder of the cluster's commands if `entry` is `PATH`, so that scripts can call `srun`, `scontrol` and the
+/// others. It goes before the system's folders, in which a machine that also has Slurm keeps Slurm's commands.
+fn add_commands_to_path(entry: Vec<u8>, cluster_dir: &str) -> Vec<u8> {
+    let Some(path) = entry.strip_prefix(b"PATH=") else { return entry };
     let commands = format!("{cluster_dir}/bin");
-    if let Some(folders) = entry.strip_prefix(b"PATH=")
-        && !folders.split(|byte| *byte == b':').any(|folder| folder == commands.as_bytes())
-    {
-        let separator = if folders.is_empty() { "" } else { ":" };
-        entry.extend_from_slice(format!("{separator}{commands}").as_bytes());
+    let mut folders: Vec<&[u8]> = if path.is_empty() { Vec::new() } else { path.split(|byte| *byte == b':').collect() };
+    let first_system = folders.iter().position(|folder| matches!(*folder, b"/usr/bin" | b"/bin"));
+    let place = first_system.unwrap_or(folders.len());
+    if !folders[..place].contains(&commands.as_bytes()) {
+        folders.retain(|folder| *folder != commands.as_bytes());
+        folders.insert(place, commands.as_bytes());
     }
-    entry
+    [b"PATH=".as_slice(), folders.join(&b':').as_slice()].concat()
 }
 
 /// The variables that a heterogeneous job receives for each of its components.
@@ -364,6 +404,7 @@ mod tests {
             taken: Default::default(),
             departures: Vec::new(),
             watched_since: None,
+            reboot: None,
             fetches: Vec::new(),
         }
     }
@@ -512,7 +553,9 @@ mod tests {
     fn the_clusters_commands_are_on_the_path_once() {
         let job = job(JobSpec::default(), vec![alloc(1, 1, 1)]);
         let rows = [
-            ("PATH=/usr/bin:/bin", "PATH=/usr/bin:/bin:/var/lib/gpunion/bin"),
+            ("PATH=/usr/bin:/bin", "PATH=/var/lib/gpunion/bin:/usr/bin:/bin"),
+            ("PATH=/home/a/bin:/bin:/var/lib/gpunion/bin", "PATH=/home/a/bin:/var/lib/gpunion/bin:/bin"),
+            ("PATH=/opt/bin", "PATH=/opt/bin:/var/lib/gpunion/bin"),
             ("PATH=/var/lib/gpunion/bin:/bin", "PATH=/var/lib/gpunion/bin:/bin"),
             ("PATH=", "PATH=/var/lib/gpunion/bin"),
         ];

@@ -16,6 +16,7 @@ pub mod mount;
 pub mod pattern;
 pub mod preempt;
 pub mod printable;
+pub(crate) mod rlimits;
 pub mod saved;
 pub mod signal;
 pub mod time;

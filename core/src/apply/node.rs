@@ -50,6 +50,15 @@ impl Applier<'_> {
                 self.change_node(id, |node| replace_reason(node, mark));
             }
             NodeChange::Set(settings) => self.change_node_settings(id, settings)?,
+            NodeChange::Reboot(request) => {
+                self.state.node(id).ok_or(Refusal::UnknownNode)?.check_reboot()?;
+                let now = self.now;
+                self.change_node(id, |node| node.request_reboot(request, who.uid, now));
+            }
+            NodeChange::CancelReboot => {
+                self.state.node(id).ok_or(Refusal::UnknownNode)?.check_cancel_reboot()?;
+                self.change_node(id, |node| node.reboot = None);
+            }
         }
         Ok(1)
     }
@@ -72,10 +81,14 @@ impl Applier<'_> {
 
 /// Returns whether a node is up and no operator has drained it.
 fn is_in_service(node: &Node) -> bool {
-    node.liveness == Liveness::Up && node.drain.is_none()
+    node.liveness == Liveness::Up && node.drain.is_none() && !node.is_rebooting()
 }
 
 fn resume(node: &mut Node) {
+    // This is the way out of a reboot whose program has failed.
+    if node.is_rebooting() {
+        node.reboot = None;
+    }
     node.drain = None;
     node.failing = false;
     // The node stays down until its next contact, and is then taken back because it has no mark.

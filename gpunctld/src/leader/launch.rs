@@ -3,7 +3,7 @@
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
 use gpun_compat::{
-    submit::environment::{AllocatedNode, AllocationFacts, environment},
+    submit::environment::{AllocatedNode, AllocationFacts, environment, hook_variables},
     text::{array, mount::Mount, pattern},
 };
 use gpun_core::{
@@ -74,6 +74,12 @@ pub fn assemble(
     }
 
     let mut container = container_launch(state, job, node, alloc, mounts);
+    let places = places_of(state, run);
+    container.hook_variables = hook_variables(&facts(state, job, run, &places, &[], cluster_dir), (node, alloc));
+    if job.has_batch_script() {
+        let streams = [("STDIN", &paths.std_in), ("STDOUT", &paths.std_out), ("STDERR", &paths.std_err)];
+        container.hook_variables.extend(streams.map(|(stream, path)| format!("SLURM_JOB_{stream}={path}")));
+    }
     if is_first_node {
         add_checkpoint(&mut container, state, job);
     }
@@ -136,6 +142,7 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
     });
     let warn =
         spec.warn.map(|warn| pb::Warn { signal: warn.signal, before_s: warn.before_s, batch_only: warn.batch_only });
+    let rlimits = spec.rlimits.iter().filter(|(resource, _)| spec.propagates(*resource));
     pb::Launch {
         job_id: job.id.0,
         attempt: job.attempt.0,
@@ -148,7 +155,8 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
         }),
         work_dir: spec.work_dir.clone().into_bytes(),
         umask: spec.umask.unwrap_or(0o022),
-        rlimits: spec.rlimits.iter().map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
+        rlimits: rlimits.map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
+        has_chosen_rlimits: spec.propagate.is_some(),
         limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
         image,
         sealed: spec.is_sealed(),

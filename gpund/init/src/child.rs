@@ -24,14 +24,19 @@ pub fn enter_work_dir(work_dir: &[u8]) -> Option<String> {
 }
 
 /// Returns the task's environment with `SLURM_TASK_PID` added.
-///
-/// Makes the folder that `TMPDIR` names if it is missing, as Slurm does. If that fails, tells the user and sets
-/// `TMPDIR` to `/tmp`.
 pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
-    const TMPDIR: &[u8] = b"TMPDIR=";
     let mut env = task.env.clone();
     add_scratch_folder(&mut env);
     print_warnings(&env);
+    provide_tmpdir(task, &mut env);
+    env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
+    env
+}
+
+/// Makes the folder that `TMPDIR` names if it is missing, as Slurm does. If that fails, tells the user and sets
+/// `TMPDIR` to `/tmp`.
+pub fn provide_tmpdir(task: &Task, env: &mut [Vec<u8>]) {
+    const TMPDIR: &[u8] = b"TMPDIR=";
     if let Some(entry) = env.iter_mut().find(|entry| entry.starts_with(TMPDIR))
         && let Err(problem) = ensure_temporary_folder(&entry[TMPDIR.len()..])
     {
@@ -39,8 +44,6 @@ pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
         report_error(STDERR_FILENO, task, &problem);
         report_error(STDERR_FILENO, task, "Setting TMPDIR to /tmp");
     }
-    env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
-    env
 }
 
 /// Sets `SLURM_TMPDIR` if the node has given the job a scratch folder.

@@ -1,7 +1,7 @@
 //! Runs the site's programs before and after the script and each task: `task_prolog` and `task_epilog` of gpund.toml.
 //!
-//! They run as the job's user, inside the container. No shell stands between process 1 and the task, because it would
-//! take the task's signals, and drop variables such as the functions that bash exports.
+//! They run as the job's user, inside the container. The task is not wrapped in a shell, because that would take the
+//! task's signals, and drop variables such as the functions that bash exports.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -36,8 +36,8 @@ pub fn run_prolog(task: &Task, mut env: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, i3
         return Err(code);
     }
     // The prolog may have named another `TMPDIR`, which has to be made.
-    unset(&mut env, TASK_PID.as_bytes());
-    Ok(child::prepare_environment(&Task { env, ..task.clone() }))
+    child::provide_tmpdir(task, &mut env);
+    Ok(env)
 }
 
 /// Returns the prolog's standard output and its wait status.
@@ -159,7 +159,7 @@ impl StepEpilog {
     }
 
     /// Handles the exit of `pid`, which is first the task and then its epilog. Returns the task's wait status and usage
-    /// when they are to be reported. Otherwise the epilog has started, and `pid` is now its own.
+    /// when they must be reported. Otherwise the epilog has started, and `pid` is now its own.
     pub fn on_exit(&mut self, pid: &mut i32, status: i32, usage: ResourceUsage) -> Option<(i32, ResourceUsage)> {
         let stderr = self.stderr.as_ref().map_or(STDERR_FILENO, AsRawFd::as_raw_fd);
         if self.task_end.is_some() {

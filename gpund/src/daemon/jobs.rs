@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gpun_core::TimeMs;
 use gpun_core::command::JobEvent;
+use gpun_core::{TimeMs, version};
 use gpun_node::Act;
 use gpun_node::agent::Key;
 use gpun_node::ledger::{self, Record};
@@ -91,6 +91,12 @@ impl Daemon {
             self.site.spec(launch).map_err(|error| LaunchFailure { kind: error.kind(), reason: error.to_string() })?;
         spec.kill_wait_s = u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX);
         spec.moves.by_itself = record.wish.by_itself;
+        if spec.hooks.prolog.is_some() || spec.hooks.epilog.is_some() {
+            spec.hooks.variables.clone_from(&launch.hook_variables);
+        }
+        if !launch.has_chosen_rlimits {
+            spec.rlimits.retain(|limit| limit.number().is_some_and(|number| spec.hooks.propagates(number)));
+        }
         self.lender.furnish(&mut spec, &launch.features);
         JobDir::prepare(self.disk.job_dir(key).path(), &spec, &launch.script)
             .map_err(|error| self.folder_failure("created", &error))?;
@@ -196,6 +202,16 @@ impl Daemon {
                 self.tell_node(NodeEvent::NotSaved(key));
             }
             ShimEvent::Paused(since_ms) => self.tell_node(NodeEvent::Paused(key, since_ms)),
+            ShimEvent::AwaitsEpilog(mut script_end) => {
+                // During an upgrade the controller may be older than this node.
+                if self.report_version < version::SITES {
+                    script_end = None;
+                }
+                // The epilog must find the job's steps ended, too.
+                self.steps.attempt_ended(key, &self.disk.job_dir(key));
+                self.check_steps();
+                self.tell_node(NodeEvent::AwaitsEpilog(key, script_end));
+            }
             ShimEvent::Closed => {
                 self.supervisors.remove(&key);
                 self.tell_node(NodeEvent::Closed(key));

@@ -15,6 +15,7 @@
 //! | `owner` | requests of the machine's owner |
 //! | `policy` | the owner's standing policy |
 //! | `sessions` | jobs in which people work |
+//! | `upkeep` | the owner's programs that check and reboot the machine |
 //! | `cleanup` | leftovers of attempts that are over |
 
 mod cleanup;
@@ -25,6 +26,7 @@ mod jobs;
 mod owner;
 mod policy;
 mod sessions;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -114,6 +116,7 @@ pub struct Daemon {
     sleep_lock: SleepLock,
     former_guests: FormerGuests,
     disk_use: DiskUse,
+    upkeep: upkeep::Upkeep,
 }
 
 impl Daemon {
@@ -158,6 +161,7 @@ impl Daemon {
             sleep_lock: SleepLock::default(),
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
+            upkeep: upkeep::Upkeep::default(),
         };
         daemon.node.ledger.processor = processor::features();
         // The lease continues from the stored time, because a restart of the daemon is not an answer from a controller.
@@ -232,7 +236,8 @@ impl Daemon {
             tokio::spawn(porters.keep(self.porters.subscribe()));
         }
         let limits = self.helper_limits.subscribe();
-        tokio::spawn(helpers::keep_limited(self.cgroups.clone(), self.site.cgroup_parent(), limits));
+        let cpu_numbers = self.site.cpu_numbers.clone();
+        tokio::spawn(helpers::keep_limited(self.cgroups.clone(), self.site.cgroup_parent(), cpu_numbers, limits));
     }
 
     /// Does everything that is due, and returns how long the loop may sleep. Later checks use the results of earlier
@@ -246,7 +251,9 @@ impl Daemon {
             self.check_steps(),
             self.send_reports(),
             self.update_sleep_lock(),
+            self.check_health(),
         ];
+        self.reboot_if_ordered();
         waits.into_iter().flatten().fold(SLEEP_MAX, Duration::min)
     }
 

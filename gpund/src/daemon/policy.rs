@@ -22,8 +22,8 @@ impl Daemon {
         publish(&self.taken_back, self.lender.notice(ordered));
         self.end_fetches_if_taken_back();
         self.offer.send_if_modified(|offer| self.lender.update(offer));
-        let limits =
-            HelperLimits::new(self.lender.cpu_cap(), self.lender.memory_cap(), &self.lender.memory_of_each_guest());
+        let cpus = self.site.helper_cpus(self.lender.cpu_cap());
+        let limits = HelperLimits::new(cpus, self.lender.memory_cap(), &self.lender.memory_of_each_guest());
         publish(&self.helper_limits, limits);
 
         if self.lender.has_policy() {

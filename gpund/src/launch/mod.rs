@@ -5,6 +5,7 @@ pub mod attempts;
 pub mod error;
 pub mod folder;
 pub mod gpus;
+pub mod node_folders;
 pub(crate) mod parcel;
 pub mod shim_client;
 pub mod shim_mode;

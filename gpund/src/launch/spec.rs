@@ -8,9 +8,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use gpun_core::node::signature;
+use gpun_init::Task;
 use serde::{Deserialize, Serialize};
 
 use super::gpus::JobGpus;
+use super::node_folders::NodeFolders;
+use crate::sys::device::Device;
 use crate::sys::identity::Identity;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
@@ -49,6 +52,8 @@ pub struct LaunchSpec {
     pub rlimits: Vec<Rlimit>,
     pub limits: Limits,
     pub root: Root,
+    #[serde(default)]
+    pub folders: NodeFolders,
     /// Further bind mounts, applied in this order after the root's own.
     pub mounts: Vec<Mount>,
     /// The parent of the job's cgroup, such as `/gpun_c1_n1`. It is absolute in every hierarchy, and unique to the
@@ -204,6 +209,9 @@ impl Rlimit {
 pub struct Limits {
     /// `None` means no limit and the default weight.
     pub cpu: Option<CpuLimit>,
+    /// The job's CPUs that the kernel numbers otherwise than the controller. See [`gpun_core::cpus::to_kernel`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cpu_numbers: Vec<(u32, u32)>,
     /// The limit on memory and swap together. `None` means unlimited.
     pub memory_mib: Option<u64>,
     /// The limit on the number of processes and threads.
@@ -212,6 +220,9 @@ pub struct Limits {
     /// node's own configuration.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
+    /// The devices that the job has in common with the node's other users, such as `/dev/fuse`. A sealed job has none.
+    #[serde(default)]
+    pub shared_devices: Vec<Device>,
     /// The space that the job asked for with `--tmp`. It may write this much to its private folders in any case.
     #[serde(default)]
     pub tmp_mib: u64,
@@ -232,10 +243,11 @@ pub struct Limits {
 pub struct CpuLimit {
     /// The number of CPUs, which is the job's weight among the node's jobs.
     pub count: u32,
-    /// The job also gets no more than `count` CPUs. This is `false` on a node whose CPUs are only stated, unless it has
-    /// a policy.
+    /// The job also gets no more than `count` CPUs. This is `false` on a node whose CPUs are not real ones, unless it
+    /// has a policy.
     pub quota: bool,
-    /// The CPUs to which the job is bound, such as `0-3,8`. `None` means any. It is set only where the CPUs are real.
+    /// The CPUs to which the job is bound, in the kernel's numbers, such as `0-3,8`. `None` means any. It is set only
+    /// where the CPUs are real.
     pub list: Option<String>,
 }
 
@@ -243,8 +255,8 @@ pub struct CpuLimit {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Root {
-    /// The host's `/usr /bin /sbin /lib* /etc /opt` read-only, a private `/tmp` and `/var/tmp`, the user's home, the
-    /// work directory and the folders of the output files.
+    /// The host's system folders read-only, a private `/tmp` and `/var/tmp`, the job's own folders, and what
+    /// [`LaunchSpec::folders`] adds.
     Host {
         /// Host folders bound writable at their own path when they exist, such as `/home` and `/scratch`.
         writable: Vec<PathBuf>,
@@ -300,6 +312,17 @@ impl LaunchSpec {
     pub fn signature(&self) -> String {
         let host = nix::unistd::gethostname().unwrap_or_default();
         signature(&self.node_name, &host.to_string_lossy())
+    }
+
+    /// Returns a task that has only the site's task prolog and epilog. A job in an image gets neither, because the
+    /// machine's programs do not exist there.
+    pub(crate) fn task_with_hooks(&self) -> Task {
+        if matches!(self.root, Root::Image(_)) {
+            return Task::default();
+        }
+        let [prolog, epilog] = [&self.hooks.task_prolog, &self.hooks.task_epilog]
+            .map(|program| program.clone().unwrap_or_default().into_os_string().into_encoded_bytes());
+        Task { prolog, epilog, ..Task::default() }
     }
 
     /// Returns the job's uid and gid, as the cluster and the job itself see them.
@@ -373,13 +396,35 @@ pub struct CheckpointTools {
     pub vault: VaultLocation,
 }
 
-/// The administrator's programs that run around each job.
+/// The owner's programs and rules around each job. Only `gpund.toml` names programs, never a controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Hooks {
-    /// Runs before the container is created.
+    /// Programs and patterns, joined as in `PATH`, that run before the container is created.
     pub prolog: Option<PathBuf>,
-    /// Runs when nothing of the job is left.
+    /// Programs and patterns, joined as in `PATH`, that run when nothing of the job is left.
     pub epilog: Option<PathBuf>,
+    /// How long each program of `prolog` may run. 0 means unlimited, and `None` the default.
+    pub prolog_timeout_s: Option<u32>,
+    /// How long each program of `epilog` may run. 0 means unlimited, and `None` the default.
+    pub epilog_timeout_s: Option<u32>,
+    /// Runs inside the container before the script and before each task.
+    pub task_prolog: Option<PathBuf>,
+    /// Runs inside the container after the script and after each task.
+    pub task_epilog: Option<PathBuf>,
+    /// The numbers of the resource limits that are inherited without `--propagate`. `None` means all.
+    pub propagated_limits: Option<Vec<u32>>,
+    /// The controller's description of the job for `prolog` and `epilog`, as `NAME=value`. It is not checked yet.
+    pub variables: Vec<String>,
+    /// The supervisor asks gpund before it runs the epilog. An earlier gpund would not understand the question.
+    pub announces_epilog: bool,
+}
+
+impl Hooks {
+    /// Returns true if a job inherits the resource limit with this number unless it has chosen otherwise.
+    pub(crate) fn propagates(&self, resource: u32) -> bool {
+        self.propagated_limits.as_ref().is_none_or(|numbers| numbers.contains(&resource))
+    }
 }
 
 /// The location of the vault and the terms of its use, as `gpund.toml` sets them.

@@ -42,6 +42,7 @@ pub fn spec() -> LaunchSpec {
         kill_wait_s: 0,
         part: None,
         hooks: Default::default(),
+        folders: Default::default(),
         hosts: Vec::new(),
         means: Default::default(),
         resume: None,

@@ -1,47 +1,166 @@
-//! Runs the administrator's programs before and after each job on this machine: `prolog` and `epilog` of gpund.toml.
-//! They run as root, outside the container. If one fails, the node is drained.
+//! Finds the owner's programs that run as root on this machine, and builds their command lines: `prolog`, `epilog`,
+//! `health_check` and `reboot_program` of gpund.toml.
+//!
+//! They run outside the container. A controller only describes the job to them, in variables whose names are checked
+//! here. It can neither name a program, nor set a variable by which a shell, the loader or a command would run one.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use gpun_node::shimlink::KnownExits;
 
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 
-/// How long a prolog or epilog may run.
+/// How long a prolog or epilog may run, unless gpund.toml says otherwise.
 const TIMEOUT_S: u32 = 300;
 
 /// The program through which a hook is started, so that it gets an environment of its own.
 pub const RUNNER: &str = "/usr/bin/env";
 
-/// Returns the arguments of [`RUNNER`] that run `program` with the job's Slurm variables and a time limit.
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The most bytes that a job's variables may take together. With too many the hook could not be started, and a user
+/// could drain the node.
+const VARIABLES_BYTES_MAX: usize = 100_000;
+
+/// The variables that describe a job, besides those that begin with `SLURM_JOB_` or `SLURM_ARRAY_`.
+const OTHER_JOB_VARIABLES: [&str; 6] = [
+    "SLURM_CLUSTER_NAME",
+    "SLURM_NODELIST",
+    "CUDA_VISIBLE_DEVICES",
+    "GPU_DEVICE_ORDINAL",
+    "ROCR_VISIBLE_DEVICES",
+    "ZE_AFFINITY_MASK",
+];
+
+/// The variables that hold paths. Those of a sealed job are not paths of this machine.
+const PATH_VARIABLES: [&str; 4] = ["SLURM_JOB_WORK_DIR", "SLURM_JOB_STDIN", "SLURM_JOB_STDOUT", "SLURM_JOB_STDERR"];
+
+type Variables = BTreeMap<String, String>;
+
+/// Returns the programs of a prolog or an epilog in the order in which they run. `list` is joined as in `PATH`.
+///
+/// As in Slurm, the files that match a pattern run in reverse alphabetical order, and a pattern may match nothing.
+pub(crate) fn programs(list: Option<&Path>) -> Vec<PathBuf> {
+    let Some(list) = list else { return Vec::new() };
+    // The name of a single program may contain any character.
+    if list.exists() {
+        return vec![list.to_owned()];
+    }
+    let mut programs = Vec::new();
+    for entry in std::env::split_paths(list) {
+        match entry.to_str().filter(|text| text.contains(['*', '?', '['])).map(glob::glob) {
+            Some(Ok(matches)) => {
+                let mut files: Vec<PathBuf> = matches.flatten().filter(|path| is_visible_file(path)).collect();
+                files.sort_by(|a, b| b.as_os_str().cmp(a.as_os_str()));
+                programs.extend(files);
+            }
+            // An invalid pattern then fails like a missing program.
+            None | Some(Err(_)) => programs.push(entry),
+        }
+    }
+    programs
+}
+
+fn is_visible_file(path: &Path) -> bool {
+    path.is_file() && path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
+}
+
+/// Returns the arguments of [`RUNNER`] that run `program` with the job's Slurm variables and a prolog's time limit.
 pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String> {
-    let mut arguments = vec![
-        "-i".to_owned(),
-        "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
-        format!("SLURM_SCRIPT_CONTEXT={context}"),
-        format!("SLURM_JOB_ID={}", spec.job_id),
-        format!("SLURM_JOBID={}", spec.job_id),
-        format!("SLURM_JOB_UID={}", spec.user().0),
-        format!("SLURM_JOB_GID={}", spec.user().1),
-        format!("SLURM_JOB_USER={}", spec.identity.user_name),
-        format!("SLURMD_NODENAME={}", spec.node_name),
+    command_line(&job_variables(context, spec), spec.hooks.prolog_timeout_s.unwrap_or(TIMEOUT_S), program)
+}
+
+/// Returns the arguments of [`RUNNER`] that run a program of the epilog, which also learns how the job has ended.
+pub(crate) fn epilog_arguments(program: &Path, spec: &LaunchSpec, exits: KnownExits, ended_ms: u64) -> Vec<String> {
+    let (code, signal) = exits.script;
+    let results = [
+        ("SLURM_JOB_EXIT_CODE", wait_status(exits.script).to_string()),
+        ("SLURM_JOB_EXIT_CODE2", format!("{code}:{signal}")),
+        ("SLURM_JOB_DERIVED_EC", wait_status(exits.steps).to_string()),
+        ("SLURM_JOB_END_TIME", (ended_ms / 1000).to_string()),
     ];
-    let inherited: Vec<String> =
-        spec.env.iter().map(RawText::lossy).filter(|variable| is_inherited(variable, &arguments)).collect();
-    arguments.extend(inherited);
-    arguments.extend(assigned_cuda_devices(spec));
+    let mut variables = job_variables("epilog_slurmd", spec);
+    variables.extend(results.map(|(name, value)| (name.to_owned(), value)));
+    command_line(&variables, spec.hooks.epilog_timeout_s.unwrap_or(TIMEOUT_S), program)
+}
+
+/// Returns the arguments of [`RUNNER`] that run a program which concerns no job. A `timeout_s` of 0 means unlimited.
+pub(crate) fn machine_arguments(program: &Path, cluster_dir: &Path, node_name: &str, timeout_s: u32) -> Vec<String> {
+    command_line(&machine_variables(cluster_dir, node_name), timeout_s, program)
+}
+
+fn wait_status((code, signal): (u8, u8)) -> u16 {
+    u16::from_be_bytes([code, signal])
+}
+
+fn command_line(variables: &Variables, timeout_s: u32, program: &Path) -> Vec<String> {
+    let mut arguments = vec!["-i".to_owned()];
+    arguments.extend(variables.iter().map(|(name, value)| format!("{name}={value}")));
     arguments.extend(["/usr/bin/timeout", "-k", "5"].map(str::to_owned));
-    arguments.extend([TIMEOUT_S.to_string(), program.to_string_lossy().into_owned()]);
+    arguments.extend([timeout_s.to_string(), program.to_string_lossy().into_owned()]);
     arguments
 }
 
-/// Returns true if a hook gets this `NAME=value` from the job's environment. It must not replace one of the `fixed`
-/// variables, and must be one that describes the job. Some values, such as the job's name, come from the user.
-///
-/// The controller removes all variables with these names from the submitter's environment.
-fn is_inherited(variable: &str, fixed: &[String]) -> bool {
-    let name = variable.split('=').next().unwrap_or_default();
-    let is_fixed = fixed.iter().any(|entry| entry.strip_prefix(name).is_some_and(|rest| rest.starts_with('=')));
-    !is_fixed && (name.starts_with("SLURM_JOB_") || name == "SLURM_CLUSTER_NAME")
+/// Returns the variables by which a hook finds this cluster's commands, also on a machine that has Slurm's.
+fn machine_variables(cluster_dir: &Path, node_name: &str) -> Variables {
+    let dir = cluster_dir.display();
+    let variables = [
+        ("PATH", format!("{dir}/bin:{SYSTEM_PATH}")),
+        ("GPUN_DIR", dir.to_string()),
+        ("SLURM_CONF", format!("{dir}/slurm.conf")),
+        ("SLURMD_NODENAME", node_name.to_owned()),
+    ];
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn job_variables(context: &str, spec: &LaunchSpec) -> Variables {
+    let (uid, gid) = spec.user();
+    let fixed = [
+        ("SLURM_SCRIPT_CONTEXT", context.to_owned()),
+        ("SLURM_JOB_ID", spec.job_id.to_string()),
+        ("SLURM_JOBID", spec.job_id.to_string()),
+        ("SLURM_JOB_UID", uid.to_string()),
+        ("SLURM_UID", uid.to_string()),
+        ("SLURM_JOB_GID", gid.to_string()),
+        ("SLURM_JOB_USER", spec.identity.user_name.clone()),
+    ];
+    // A node's folder is `nodes/NAME` in the cluster's.
+    let cluster_dir = spec.node_dir().ancestors().nth(2).unwrap_or(spec.node_dir());
+    let mut variables = described_variables(spec);
+    variables.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
+    variables.extend(machine_variables(cluster_dir, &spec.node_name));
+    variables
+}
+
+/// Returns the controller's variables that a hook may get. Some values, such as the job's name, come from the user.
+fn described_variables(spec: &LaunchSpec) -> Variables {
+    // An earlier controller describes the job only in its script's environment, in which it removes the submitter's
+    // variables with these names.
+    let of_script = spec.env.iter().map(RawText::lossy);
+    let mut entries: Vec<String> =
+        of_script.filter(|entry| entry.starts_with("SLURM_JOB_") || entry.starts_with("SLURM_CLUSTER_NAME=")).collect();
+    entries.extend(assigned_cuda_devices(spec));
+    entries.extend_from_slice(&spec.hooks.variables);
+
+    let mut variables = Variables::new();
+    let mut room = VARIABLES_BYTES_MAX;
+    for entry in entries {
+        let Some((name, value)) = entry.split_once('=') else { continue };
+        let is_foreign_path = spec.sealed.is_some() && PATH_VARIABLES.contains(&name);
+        if describes_job(name) && !is_foreign_path && !value.contains('\0') && entry.len() <= room {
+            room -= entry.len();
+            variables.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    variables
+}
+
+fn describes_job(name: &str) -> bool {
+    let is_identifier = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let has_prefix = name.starts_with("SLURM_JOB_") || name.starts_with("SLURM_ARRAY_");
+    is_identifier && (has_prefix || OTHER_JOB_VARIABLES.contains(&name))
 }
 
 /// Returns the job's `CUDA_VISIBLE_DEVICES=…` if the controller has set it. A job without such GPUs keeps the value
@@ -85,5 +204,68 @@ mod tests {
             let all = arguments(Path::new("/etc/prolog"), "prolog_slurmd", &spec);
             assert_eq!(all.iter().any(|have| have == devices), is_passed_on, "{all:?}");
         }
+    }
+
+    #[test]
+    fn a_controller_can_only_describe_the_job() {
+        let mut spec = crate::container::tests::spec();
+        spec.share = "/c/nodes/n1/share".into();
+        let too_long = format!("SLURM_JOB_EXTRA={}", "x".repeat(VARIABLES_BYTES_MAX));
+        let refused = [
+            "BASH_ENV=/x",
+            "LD_PRELOAD=/x",
+            "PATH=/x",
+            "GPUN_DIR=/x",
+            "SLURM_CONF=/x",
+            "SLURM_PROLOG=/x",
+            "SLURM_JOB_USER=root",
+            "SLURM_JOB_A%%=x",
+            "SLURM_JOB_NAME=a\0b",
+            "/bin/other",
+            too_long.as_str(),
+        ];
+        spec.hooks.variables = refused.map(str::to_owned).into();
+        spec.hooks.variables.push("SLURM_JOB_COMMENT=a=b".to_owned());
+        let all = arguments(Path::new("/etc/prolog"), "prolog_slurmd", &spec);
+        for entry in refused {
+            assert!(!all.iter().any(|have| have == entry), "{entry} in {all:?}");
+        }
+        for start in ["SLURM_JOB_COMMENT=a=b", "PATH=/c/bin:/usr/local/sbin:", "GPUN_DIR=/c"] {
+            assert!(all.iter().any(|have| have.starts_with(start)), "{start} in {all:?}");
+        }
+    }
+
+    #[test]
+    fn an_epilog_learns_the_results_in_slurms_form() {
+        let mut spec = crate::container::tests::spec();
+        spec.hooks.epilog_timeout_s = Some(0);
+        let all = epilog_arguments(Path::new("/e"), &spec, KnownExits { script: (3, 0), steps: (0, 9) }, 5999);
+        let results = ["EXIT_CODE=768", "EXIT_CODE2=3:0", "DERIVED_EC=9", "END_TIME=5"];
+        for entry in results.map(|result| format!("SLURM_JOB_{result}")) {
+            assert!(all.contains(&entry), "{entry} in {all:?}");
+        }
+        assert_eq!(all[all.len() - 2..], ["0", "/e"]);
+    }
+
+    #[test]
+    fn the_files_of_a_pattern_run_in_reverse_order() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        std::fs::create_dir_all(dir.join("d/old")).unwrap();
+        for name in ["d/10-a", "d/20-b", "d/Z", "d/c", "d/.swap", "a:b[1]"] {
+            std::fs::write(dir.join(name), "").unwrap();
+        }
+        let rows: [(&[&str], &[&str]); 3] = [
+            (&["d/*", "last"], &["d/c", "d/Z", "d/20-b", "d/10-a", "last"]),
+            (&["none/*"], &[]),
+            (&["d/[12]0-?"], &["d/20-b", "d/10-a"]),
+        ];
+        for (entries, expected) in rows {
+            let list = std::env::join_paths(entries.iter().map(|entry| dir.join(entry))).unwrap();
+            let expected: Vec<PathBuf> = expected.iter().map(|name| dir.join(name)).collect();
+            assert_eq!(programs(Some(Path::new(&list))), expected, "{entries:?}");
+        }
+        let single = dir.join("a:b[1]");
+        assert_eq!(programs(Some(&single)), std::slice::from_ref(&single));
     }
 }

@@ -3,9 +3,9 @@
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use gpun_node::shimlink::{Event, Request};
+use gpun_node::shimlink::{Event, KnownExits, Request, ShimCommand};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::supervisor::Supervisor;
@@ -14,6 +14,9 @@ use crate::sys::{self, Sys, ignore_not_found};
 
 /// The most bytes of unhandled requests. A client that sends more is disconnected.
 const INPUT_MAX: usize = 64 << 10;
+
+/// How long an epilog waits for the controller to record the script's end.
+const EPILOG_WAIT: Duration = Duration::from_secs(10);
 
 /// A connection from gpund, in non-blocking mode.
 struct Client {
@@ -87,12 +90,44 @@ pub fn run(
         }
         serve(supervisor, &mut clients);
     }
+    let mut exits = KnownExits::default();
+    if let Some(announcement) = supervisor.epilog_announcement() {
+        accept(listener, &mut clients, supervisor);
+        exits = await_epilog_order(&mut clients, &announcement).unwrap_or_default();
+    }
+    supervisor.conclude(exits);
     // A client that connected at the last moment is sent the end as well.
     accept(listener, &mut clients, supervisor);
     broadcast(&mut clients, supervisor);
     drop(clients);
     supervisor.remove_files();
     Ok(())
+}
+
+/// Announces the epilog, and waits for [`ShimCommand::RunEpilog`]. Returns `None` if gpund is down or too slow. Other
+/// requests are dropped, because the job is over.
+fn await_epilog_order(clients: &mut Vec<Client>, announcement: &Event) -> Option<KnownExits> {
+    clients.retain_mut(|client| client.send(announcement).is_ok());
+    let deadline = Instant::now() + EPILOG_WAIT;
+    while !clients.is_empty() {
+        let left = PollTimeout::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
+        let mut fds: Vec<_> =
+            clients.iter().map(|client| PollFd::new(client.stream.as_fd(), PollFlags::POLLIN)).collect();
+        // After an interruption the reads find nothing, and the loop waits again.
+        let _ = poll(&mut fds, left);
+        let mut lines = Vec::new();
+        clients.retain_mut(|client| {
+            let Some(more) = client.read_lines() else { return false };
+            lines.extend(more);
+            true
+        });
+        for line in lines {
+            if let Ok(Request { act: ShimCommand::RunEpilog(exits), .. }) = serde_json::from_slice::<Request>(&line) {
+                return Some(exits);
+            }
+        }
+    }
+    None
 }
 
 /// Sleeps until a descriptor is readable, or `timeout` has passed. Returns true if a signal may have arrived.

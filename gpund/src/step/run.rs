@@ -177,6 +177,9 @@ async fn serve_new(dir: &JobDir, step: u32, grant: StepGrant, files: &StepFiles,
     if let Err(error) = dir.check_takes_steps() {
         return refuse(&mut link, &spec, &error).await;
     }
+    if !launch.has_chosen_rlimits {
+        launch.rlimits.retain(|limit| spec.hooks.propagates(limit.resource));
+    }
     if !launch.ssh_key.is_empty() {
         files.set_connection()?;
         ssh::rewrite_launch(&mut launch);
@@ -245,6 +248,7 @@ async fn run_tasks(
         Ok(prepared) => prepared,
         Err(error) => return refuse(&mut link, spec, &error).await,
     };
+    let grant = grant.on_machine(&spec.limits.cpu_numbers);
     let mut placement = Placement::new(job_dir, cgroups, spec, step, init, grant);
     let has_real_cpus = spec.limits.cpu.as_ref().is_some_and(|cpu| cpu.list.is_some());
     if has_real_cpus {

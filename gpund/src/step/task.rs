@@ -190,6 +190,8 @@ pub fn prepare(
     pmi: Vec<u8>,
 ) -> io::Result<(TaskStreams, Vec<File>)> {
     let TaskContext { spec, launch, .. } = context;
+    // The client of an SSH connection would take what a task prolog prints for a part of the protocol.
+    let hooks = if launch.ssh_key.is_empty() { spec.task_with_hooks() } else { Task::default() };
     let mut task = Task {
         signature: spec.signature().into_bytes(),
         argv: if request.argv.is_empty() { launch.argv.clone() } else { request.argv.clone() },
@@ -201,7 +203,7 @@ pub fn prepare(
         go: context.go.clone(),
         pmi,
         is_root: image::remaps_root(spec),
-        ..Task::default()
+        ..hooks
     };
     let streams = match &launch.terminal {
         Some(size) => create_terminal(folder, context, &mut task, size, sequence)?,

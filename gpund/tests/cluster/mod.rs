@@ -90,7 +90,7 @@ impl ControllerState {
             as_of: TimeMs(self.as_of),
             kill_wait_s: self.kill_wait_s,
             jobs,
-            node_down_s: 0,
+            ..Desired::default()
         };
         let mut launches = Vec::new();
         for wanted in self.jobs.values() {

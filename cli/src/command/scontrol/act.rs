@@ -320,7 +320,10 @@ fn update_nodes(client: &mut BlockingClient, host_list: &str, changes: &[NodeCha
 }
 
 /// Returns the nodes that a host list or `ALL` names, or `None` if the list is invalid or has an unknown node.
-fn resolve_nodes(client: &mut BlockingClient, host_list: &str) -> Result<Option<BTreeSet<String>>, CallError> {
+pub(super) fn resolve_nodes(
+    client: &mut BlockingClient,
+    host_list: &str,
+) -> Result<Option<BTreeSet<String>>, CallError> {
     let requested = if host_list.eq_ignore_ascii_case("ALL") {
         Vec::new()
     } else {

@@ -15,7 +15,6 @@ const fn verb(keyword: &'static str, for_users: &'static str, for_root: &'static
 }
 
 const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
-    verb("cancel_reboot", "slurm_update error: Invalid user id", "slurm_update error: Invalid node state specified"),
     verb(
         "fsdampeningfactor",
         "slurm_set_fs_dampeningfactor error: Permission denied",
@@ -25,11 +24,6 @@ const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
         "power",
         "scontrol_power_nodes error: Invalid user id",
         "scontrol_power_nodes error: gpunion does not power nodes up or down",
-    ),
-    verb(
-        "reboot",
-        "scontrol: error: RebootProgram isn't defined\nscontrol_reboot_nodes error: Unspecified error",
-        "scontrol: error: RebootProgram isn't defined\nscontrol_reboot_nodes error: Unspecified error",
     ),
     verb(
         "reconfigure",

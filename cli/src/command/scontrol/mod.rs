@@ -7,6 +7,7 @@ mod act;
 mod admin;
 mod hosts;
 mod partition;
+mod reboot;
 mod reservation;
 mod resize;
 mod show;
@@ -148,6 +149,8 @@ fn run_command(options: &mut Options, words: &[String], out: &mut Out) -> u8 {
         ("wait_job", [job]) => wait_job(job),
         ("wait_job", _) => fail(&message::too_many("wait_job")),
         ("errnumstr", [number]) => print_error_text(number, out),
+        ("reboot", words) => reboot::request(words),
+        ("cancel_reboot", words) => reboot::cancel(words, out),
         ("completing", []) => show::completing(out),
         ("listpids", _) => fail(
             "scontrol: error: `scontrol listpids` is not supported yet; `sstat -a -i -j JOB` lists a job's processes",

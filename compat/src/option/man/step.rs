@@ -62,8 +62,9 @@ pub const STEP: Texts = &[
     ("overlap", "Neither waits for other steps nor lets them wait."),
     ("preserve-env", "So do `SLURM_NPROCS` and `SLURM_TASKS_PER_NODE`. Default: they describe the step."),
     ("prolog", "A line for the shell. It runs before anything is asked of the controller. `none`: nothing."),
-    ("propagate", "The soft limits of this process hold for the tasks, as far as the node's hard limits allow. `NONE`: the tasks have the node's. \
-        Default: `ALL`."),
+    ("propagate", "The soft limits of this process that are named hold for the tasks, as far as the node's hard limits allow. The others are the \
+        node's. The names are `AS`, `CORE`, `CPU`, `DATA`, `FSIZE`, `MEMLOCK`, `NOFILE`, `NPROC`, `RSS` and `STACK`; without any, all are meant. \
+        Default: `propagate_limits` of the node's gpund.toml, else all."),
     ("pty", "The keys of srun's terminal go to the task, Ctrl-C and Ctrl-Z too, and the size of the window with them. Standard error goes where standard output \
         does. For one task."),
     ("quiet", "Nor a word while a step waits for its CPUs."),

@@ -110,6 +110,9 @@ pub const SUBMISSION: Texts = &[
     ("prefer-home", "It is saved on the machine to which it went, as with `gpun drain --now`, if the one from which it came has room for it. A \
      job that can't be saved stays where it is. Write `#GPUN --prefer-home` in a script that Slurm runs too."),
     ("priority", "A number below 4294967294; it stays as it is. Default: the cluster computes one. From others than operators it has no effect."),
+    ("propagate", "The soft limits of this process that are named hold for the script, as far as the node's hard limits allow. The others are the \
+        node's. The names are `AS`, `CORE`, `CPU`, `DATA`, `FSIZE`, `MEMLOCK`, `NOFILE`, `NPROC`, `RSS` and `STACK`; without any, all are meant. \
+        Default: `propagate_limits` of the node's gpund.toml, else all."),
     ("qos", "`sacctmgr show qos` lists them. Default: that of the user's association, else normal."),
     ("quiet", "Refusals are printed all the same."),
     ("requeue", "It starts again from its script's begin, with `SLURM_RESTART_COUNT` one higher. This is the default."),

@@ -24,6 +24,7 @@ impl Supervisor<'_> {
             ShimCommand::Save => self.start_checkpoint()?,
             ShimCommand::Release { within_s } => self.start_eviction(within_s)?,
             ShimCommand::Stay => self.is_eviction_withdrawn = true,
+            ShimCommand::RunEpilog(_) => return Err("no epilog is waiting".into()),
             ShimCommand::SendAway => {
                 self.mark_sent_away();
                 self.order_init(Order::AwaitAll)?;

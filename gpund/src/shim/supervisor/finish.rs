@@ -1,4 +1,4 @@
-//! Ends an attempt: frees its resources, works out how it ended, and writes its exit record.
+//! Ends an attempt: frees its resources, and works out how it ended.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::{KILL_PATIENCE, Supervisor, log};
 use crate::launch::error::PrepareError;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::shim::{hooks, recover};
+use crate::shim::recover;
 use crate::step::record::StepFiles;
 use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
@@ -35,8 +35,8 @@ pub(super) enum Outcome {
 }
 
 impl Supervisor<'_> {
-    /// Removes the job's processes and cgroups, writes its exit record, and enters [`Phase::Ended`]. The job's files
-    /// are left for [`Supervisor::remove_files`].
+    /// Removes the job's processes and cgroups, and enters [`Phase::Ended`], which must not be reported before
+    /// [`Supervisor::conclude`]. The job's files are left for [`Supervisor::remove_files`].
     pub(super) fn finish(&mut self, outcome: Outcome) {
         let mut record = self.build_record(outcome);
         self.vacate_gpus(&mut record);
@@ -68,12 +68,7 @@ impl Supervisor<'_> {
         if is_unsaved && record.reason.is_none() {
             record.reason = self.unsaved_reason.take();
         }
-        self.run_epilog();
         record.drain = self.drain_reason.take();
-        if let Err(error) = self.dir.write_exit(&record) {
-            // gpund still receives the record. If gpund is down too, the attempt counts as lost.
-            log(&format!("cannot write {}: {error}", self.dir.exit().display()));
-        }
         self.phase = Phase::Ended(record);
     }
 
@@ -156,15 +151,6 @@ impl Supervisor<'_> {
             record.leaving = Some(Leaving::Lost);
         } else if self.is_restore() && record.kind == ExitKind::NodeFailed {
             record.leaving = self.restore_failure.take();
-        }
-    }
-
-    fn run_epilog(&mut self) {
-        let Some(epilog) = &self.spec.hooks.epilog else { return };
-        let arguments = hooks::arguments(epilog, "epilog_slurmd", &self.spec);
-        let has_succeeded = matches!(self.sys.run(Path::new(hooks::RUNNER), &arguments), Ok((true, _)));
-        if !has_succeeded {
-            self.drain_reason.get_or_insert("Epilog error".to_owned());
         }
     }
 

@@ -11,7 +11,7 @@
 //! | --- | --- | --- |
 //! | creating | prolog, unpack the image, fetch checkpoint or files, create or restore, put on GPUs | `start` |
 //! | running | dump, put back on GPUs | `checkpoints`, `gpus` |
-//! | ended | save the dump, send the files, epilog | `finish`, `sealed` |
+//! | ended | save the dump, send the files, epilog | `finish`, `sealed`, `epilog` |
 //!
 //! Each child is skipped if the job does not need it. A failure before the start takes the same way out as a normal
 //! end, through `finish`. To evict a job, the supervisor dumps it, kills it, and only then moves the dump to the vault,
@@ -29,12 +29,13 @@
 //!
 //! # Limits
 //!
-//! `finish` blocks: no command is answered while the dump is saved, the files are sent or the epilog runs. So does
+//! The end blocks: no command is answered while the dump is saved, the files are sent or the epilog runs. So does
 //! taking restored programs off their GPUs before SIGKILL, for up to two seconds. The state is only in memory, so a job
 //! does not survive its supervisor; [`super::recover`] cleans up in that case.
 
 mod checkpoints;
 mod commands;
+mod epilog;
 mod finish;
 mod gpus;
 mod lease;
@@ -43,13 +44,15 @@ mod sealed;
 mod start;
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
 use gpun_node::shimlink::Event;
 
+use crate::checkpoint::local_writes::WriteWatch;
 use crate::container::runtime_error::last_line;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
@@ -120,6 +123,12 @@ pub struct Supervisor<'a> {
     lease: lease::Lease,
     sidecars: sealed::Sidecars,
     parking: Option<gpus::Parking>,
+    /// The programs of the prolog that have not been started yet.
+    prologs: VecDeque<PathBuf>,
+    /// The machine's mount namespace, which this process leaves for the job. It is held only for an epilog.
+    host_mounts: Option<File>,
+    /// Exists from just before the container is created until it runs.
+    write_watch: Option<WriteWatch>,
 
     /// The time at which the runtime was started, in Unix milliseconds.
     runtime_started_ms: u64,
@@ -181,6 +190,9 @@ impl<'a> Supervisor<'a> {
             lease: lease::Lease::default(),
             sidecars: sealed::Sidecars::default(),
             parking: None,
+            prologs: VecDeque::new(),
+            host_mounts: None,
+            write_watch: None,
             runtime_started_ms: 0,
             early_exits: Vec::new(),
             queued_orders: VecDeque::new(),

@@ -1,5 +1,6 @@
 //! Takes an attempt from its launch to a running container. The steps appear here in the order in which they run.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
@@ -8,6 +9,7 @@ use gpun_node::phase::{Leaving, Phase, Running};
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use crate::checkpoint::local_writes::WriteWatch;
 use crate::checkpoint::{self, gpu};
 use crate::container::{self, direct, image, runtime_error};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
@@ -22,9 +24,20 @@ impl Supervisor<'_> {
     /// Begins the launch. If that fails, the attempt is cleaned up and ends. `log_start` is the log's present length.
     pub fn start(&mut self, log_start: u64) {
         self.log_start = log_start;
-        let Some(prolog) = &self.spec.hooks.prolog else { return self.unpack_image() };
-        let arguments = hooks::arguments(prolog, "prolog_slurmd", &self.spec);
-        let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", prolog));
+        if self.spec.hooks.epilog.is_some() {
+            match File::open("/proc/self/ns/mnt") {
+                Ok(namespace) => self.host_mounts = Some(namespace),
+                Err(error) => log(&format!("the epilog will run in the job's mount namespace: {error}")),
+            }
+        }
+        self.prologs = hooks::programs(self.spec.hooks.prolog.as_deref()).into();
+        self.start_next_prolog();
+    }
+
+    fn start_next_prolog(&mut self) {
+        let Some(prolog) = self.prologs.pop_front() else { return self.unpack_image() };
+        let arguments = hooks::arguments(&prolog, "prolog_slurmd", &self.spec);
+        let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", &prolog));
         self.await_child(ChildTask::Prolog, spawned);
     }
 
@@ -37,6 +50,7 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn fail_start(&mut self, error: PrepareError) {
+        self.write_watch = None;
         self.finish(Outcome::NotStarted(error));
     }
 
@@ -45,7 +59,7 @@ impl Supervisor<'_> {
             return self.fail_start(PrepareError::node("killed"));
         }
         let status = match child.code_signal() {
-            (0, 0) => return self.unpack_image(),
+            (0, 0) => return self.start_next_prolog(),
             (code, 0) => format!("exit code {code}"),
             (_, signal) => format!("signal {signal}"),
         };
@@ -116,6 +130,10 @@ impl Supervisor<'_> {
             Ok(arguments) => arguments,
             Err(error) => return self.fail_start(error),
         };
+        self.write_watch = WriteWatch::begin(&self.dir, &self.spec).unwrap_or_else(|error| {
+            log(&format!("cannot watch for writes to local disks: {error}"));
+            None
+        });
         self.runtime_started_ms = self.sys.now_ms();
         if direct::suits(&self.spec) {
             match direct::start(&self.dir, &self.cgroups) {
@@ -223,6 +241,11 @@ impl Supervisor<'_> {
             return;
         }
         self.early_exits.clear();
+        if let Some(watch) = self.write_watch.take()
+            && let Err(error) = watch.follow(init_pid)
+        {
+            log(&format!("cannot watch for writes to local disks: {error}"));
+        }
         if self.is_killed {
             // The kill came while the container was being created, and may have missed its processes.
             let _ = self.kill_container();
