@@ -232,6 +232,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         request_id: random::bytes::<16>().map_err(|error| general_error(&error.to_string()))?.into(),
         script: script.bytes,
         test_only: submission.test_only,
+        quiet: submission.quiet,
         user,
         group,
         ..pb::SubmitRequest::default()

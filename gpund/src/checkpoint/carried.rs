@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::held::{HeldFile, OpenFiles, is_nfs_placeholder};
 use super::images::{FILES_IMAGE, Image, Message, REMAPS_IMAGE, file, plain, remap};
 use super::view::{ContainerView, FileIdentity};
-use crate::container::hostroot::is_system;
+use crate::container::hostroot;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
@@ -64,6 +64,11 @@ impl CopyBudget {
 /// Returns the name of the copy of the file at this index of the notes.
 fn copy_name(index: usize) -> String {
     format!("carried-{index}")
+}
+
+/// Returns true for files of which each machine has its own, such as libraries and the cache of fonts.
+fn is_system(path: &Path) -> bool {
+    hostroot::is_system(path) || path.starts_with("/var/cache")
 }
 
 /// Returns whether this is the program `gpun`. A job's `srun` runs it, and an upgrade replaces it, so it is carried

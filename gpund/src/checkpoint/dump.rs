@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_core::savable::WHY_OWN_NAMESPACES;
 use gpun_init::Order;
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
@@ -17,7 +18,8 @@ use super::gpu::MoveError;
 use super::room::{self, Reservation};
 use super::unsavable::ObstacleRemover;
 use super::vault::Vault;
-use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, gpu, handover, in_depot, notes, swrk, timing};
+use super::view::ContainerView;
+use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, gpu, handover, in_depot, mounts, notes, swrk, timing};
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -49,7 +51,7 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSte
     let reservation = Reservation::open(dir)?;
     let paused_steps =
         dump_into(&reservation, dir, dump_time(within), purpose).inspect_err(|_| discard_failed_dump(dir))?;
-    // The mark matters only if the eviction is withdrawn, and the job then cannot return to its GPUs.
+    // The mark matters only if the eviction is withdrawn while the job is off its GPUs.
     let _ = handover::mark_whole(dir);
     Ok(paused_steps)
 }
@@ -164,8 +166,10 @@ impl Dumper<'_> {
         let mut tries_left = DUMP_TRIES;
         loop {
             tries_left -= 1;
-            let dumped = if self.is_sure_to_waste_a_copy(obstacles)? {
-                Err(io::Error::other("one of its processes has namespaces of its own"))
+            // CRIU would refuse the job, and only after it has been copied off its GPUs and frozen.
+            let has_own_namespaces = !obstacles.processes_in_other_namespaces()?.is_empty();
+            let dumped = if has_own_namespaces {
+                Err(io::Error::other(WHY_OWN_NAMESPACES))
             } else {
                 match gpu::take_off(self.dir, self.spec, self.cgroups, self.purpose, self.deadline) {
                     Ok(()) => {
@@ -196,14 +200,6 @@ impl Dumper<'_> {
                 tries_left = DUMP_TRIES;
             }
         }
-    }
-
-    /// Returns true if the job would be copied off its GPUs only for CRIU to refuse it.
-    fn is_sure_to_waste_a_copy(&self, obstacles: &ObstacleRemover<'_>) -> io::Result<bool> {
-        if gpu::user_pids(self.spec, self.cgroups).is_empty() {
-            return Ok(false);
-        }
-        Ok(!obstacles.processes_in_other_namespaces()?.is_empty())
     }
 
     /// Returns how many more tries are worth copying the job onto its GPUs and off again.
@@ -257,8 +253,9 @@ impl Dumper<'_> {
         }
         paused_steps.write(&folder.join("img"))?;
         criu::install_wrapper(&Linux, self.dir, self.criu, &self.spec.identity)?;
-        // A restore may have changed the options.
-        fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT)
+        let init_pid = self.dir.read_running()?.ok_or_else(|| io::Error::other("it is not running"))?.init_pid;
+        let automounts = mounts::dump_options(self.spec, &ContainerView::read(self.dir, self.spec)?, init_pid)?;
+        fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), format!("{}{automounts}", bundle::CRIU_OPTIONS_TEXT))
     }
 
     /// Runs CRIU on the frozen job: through the OCI runtime if that started the job, otherwise directly.

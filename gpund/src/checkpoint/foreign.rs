@@ -25,7 +25,7 @@ const PID: u64 = 1;
 /// The field of a record of `pstree.img` with the parent's id, which is 0 for the root of the tree.
 const PARENT: u64 = 2;
 /// The field of a record of `mountpoints-N.img` with the mount's path.
-const MOUNT_POINT: u64 = 7;
+pub(super) const MOUNT_POINT: u64 = 7;
 
 /// Checks that the images are those of a sealed job, and maps the job's users and groups to `slot`.
 pub fn check_and_remap(images: &Path, slot: &Slot, view: &ContainerView) -> io::Result<()> {
@@ -121,7 +121,7 @@ fn encode_id_maps(slot: &Slot) -> Message {
     record
 }
 
-fn files_with_prefix(folder: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+pub(super) fn files_with_prefix(folder: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(folder)?.flatten();
     let matching = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
     Ok(matching.map(|entry| entry.path()).collect())

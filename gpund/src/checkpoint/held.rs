@@ -170,7 +170,7 @@ fn socket_inode(target: &Path) -> Option<u64> {
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-fn fdinfo_field<'a>(fdinfo: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn fdinfo_field<'a>(fdinfo: &'a str, name: &str) -> Option<&'a str> {
     fdinfo.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 

@@ -26,6 +26,7 @@
 //!   The job then leaves with that dump (`handover`).
 //! - Processes are ended to make a dump possible only if the job has to leave anyway (`unsavable`).
 //! - Files that the job shares with its machine are opened with the rights of the job's user (`view`).
+//! - A job does not continue without the folders of a local disk in which it has written (`local_writes`).
 //! - A user's file is never replaced by an old copy. At most, what was appended to it is cut off (`written`).
 //!
 //! # Limits
@@ -44,7 +45,10 @@ mod held;
 mod images;
 mod in_depot;
 mod labels;
+pub(crate) mod local_writes;
+mod mounts;
 mod notes;
+mod optional;
 mod ports;
 mod restore;
 pub(crate) mod room;
@@ -68,13 +72,14 @@ pub use save::{
 };
 pub(crate) use unsavable::ended_processes;
 
-use crate::container::editors;
+use crate::container::{editors, scratch_folder};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::*;
 
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
-const PRIVATE_FOLDERS: [&str; 7] = ["tmp", "vartmp", "upper", "workspace", "home", editors::FOLDER, "run"];
+const PRIVATE_FOLDERS: [&str; 8] =
+    ["tmp", "vartmp", scratch_folder::FOLDER, "upper", "workspace", "home", editors::FOLDER, "run"];
 
 /// The path of CRIU's images within a checkpoint, and within a job's folder.
 const IMAGES_FOLDER: &str = "checkpoint/img";

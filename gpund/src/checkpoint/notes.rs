@@ -4,7 +4,7 @@
 //! edit the images so that they fit the new machine.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -17,12 +17,17 @@ use super::carried::{self, CarriedFile};
 use super::connections::{self, SavedSocket};
 use super::held::OpenFiles;
 use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
-use super::view::ContainerView;
+use super::local_writes::LocalWrites;
+use super::view::{ContainerView, is_of_kernel};
 use super::written::{self, WrittenFile};
-use super::{DumpPurpose, foreign, gpu, labels, ports, watches};
+use super::{DumpPurpose, foreign, gpu, labels, mounts, optional, ports, watches};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
+use crate::container::hostroot::is_system;
+use crate::container::search_paths::{SEEN_FILE, SearchPaths};
 use crate::launch::folder::{JobDir, write_json};
-use crate::launch::spec::LaunchSpec;
+use crate::launch::spec::{LaunchSpec, Root};
+use crate::sys::text::RawText;
+use crate::sys::{Linux, Sys, raw};
 
 /// The name of the notes in the folder of images.
 const NOTES_FILE: &str = "gpun.json";
@@ -30,12 +35,18 @@ const NOTES_FILE: &str = "gpun.json";
 /// The lowest descriptor through which CRIU inherits a socket. The runtime uses the first ones for its own files.
 const FIRST_INHERITED_DESCRIPTOR: i32 = 32;
 
+/// At most this much of a process's environment is read.
+const ENVIRONMENT_BYTES_MAX: u64 = 1 << 20;
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct CheckpointNotes {
     written: Vec<WrittenFile>,
     carried: Vec<CarriedFile>,
     connections: Vec<SavedSocket>,
+    local_writes: LocalWrites,
+    /// The devices that the job had without asking, and can continue without.
+    shared_devices: Vec<PathBuf>,
 }
 
 /// Raises the limit on open files as far as possible: a descriptor for each of the job's connections is held at once.
@@ -61,9 +72,40 @@ pub fn record(
         connections: connections::record(&open, &images)?,
         written: record_written_files(&open, &view, purpose, deadline)?,
         carried: carried::record(&open, &view, &images)?,
+        local_writes: LocalWrites::record(dir, &open, &view)?,
+        shared_devices: spec.limits.shared_devices.iter().map(|device| device.path.clone()).collect(),
     };
+    if matches!(spec.root, Root::Host { .. }) {
+        record_search_paths(dir, spec, pids, init_pid, &view)?;
+    }
     watches::use_container_paths(dir, &view)?;
     write_json(&images.join(NOTES_FILE), &notes, false)
+}
+
+/// Lists the folders in the search paths of the job's processes that it sees, so that its next node can compare.
+fn record_search_paths(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    pids: &[i32],
+    init_pid: i32,
+    view: &ContainerView,
+) -> io::Result<()> {
+    let mut paths = SearchPaths::default();
+    paths.add(spec.env.iter().map(RawText::as_bytes));
+    for pid in pids {
+        let mut environment = Vec::new();
+        // A process that has exited has no environment.
+        let _ = File::open(format!("/proc/{pid}/environ"))
+            .and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment));
+        paths.add(environment.split(|byte| *byte == 0));
+    }
+    let root = File::open(format!("/proc/{init_pid}/root"))?;
+    paths.0.retain(|folder, _| {
+        // The system's folders differ between nodes as they do in Slurm, and every node provides the others.
+        let is_provided = is_of_kernel(folder) || folder.starts_with("/run") || folder.starts_with(gpun_init::RUN_DIR);
+        !is_system(folder) && !is_provided && view.as_user(|| raw::open_inside(&root, folder)).is_ok()
+    });
+    Linux.create(&dir.run().join(SEEN_FILE), &paths.encode(), 0o600, None)
 }
 
 fn record_written_files(
@@ -101,11 +143,13 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     labels::remove(&images)?;
     let mut files = Image::read(&images.join(FILES_IMAGE))?;
     let mut remaps = Image::read(&images.join(REMAPS_IMAGE))?;
-    let notes = match fs::read(images.join(NOTES_FILE)) {
+    let notes: CheckpointNotes = match fs::read(images.join(NOTES_FILE)) {
         Ok(bytes) => serde_json::from_slice(&bytes)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => adopt_old_checkpoint(dir, spec, &files, &view)?,
         Err(error) => return Err(error),
     };
+    optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
+    notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;
     if let Some(notice) = written::roll_back(&notes.written, &view, spec)? {
         let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
@@ -113,9 +157,11 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     }
     carried::restore(&notes.carried, &mut files, &mut remaps, dir, &view, spec)?;
     let sockets = connections::restore(&notes.connections, &mut files, &images, &view)?;
+    // This comes last, because the steps above make an automounter mount the folders that they look at.
+    let mount_options = mounts::adapt(&images, &mut files, spec, &view)?;
     files.write(&images.join(FILES_IMAGE))?;
     remaps.write(&images.join(REMAPS_IMAGE))?;
-    write_restore_options(dir, &sockets)
+    write_restore_options(dir, &sockets, &mount_options)
 }
 
 /// Returns the file with CRIU's options for this restore, which name the inherited sockets. They cannot be among the
@@ -124,8 +170,9 @@ pub fn restore_options_file(dir: &JobDir) -> PathBuf {
     dir.checkpoint().join("inherit.conf")
 }
 
-fn write_restore_options(dir: &JobDir, sockets: &[(String, OwnedFd)]) -> io::Result<()> {
+fn write_restore_options(dir: &JobDir, sockets: &[(String, OwnedFd)], mount_options: &str) -> io::Result<()> {
     let mut options = File::create(restore_options_file(dir))?;
+    options.write_all(mount_options.as_bytes())?;
     if gpu::is_off(dir) {
         writeln!(options, "leave-stopped")?;
     }

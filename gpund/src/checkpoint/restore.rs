@@ -7,7 +7,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -17,12 +17,13 @@ use super::vault::{Vault, is_unreachable};
 use super::written::FilesChanged;
 use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, notes};
 use crate::container::hosts::RESOLVER_COPY;
+use crate::container::{fetched_folder, scratch_folder};
 use crate::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
 use crate::launch::folder::{JobDir, NOTICE, STREAMS};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::step::away;
-use crate::sys::{self, Sys};
+use crate::sys::{self, Linux, Sys};
 
 /// The exit code of `gpund-shim restore` when the job cannot continue on this node. Its last line of output says why.
 pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
@@ -32,11 +33,6 @@ pub const EXIT_OUTDATED: i32 = 67;
 
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
 const NOT_RESTORED: [&str; 3] = [RESOLVER_COPY, NOTICE, door::STAY];
-
-/// Returns the folder where the fetched private folders wait until the container is prepared.
-fn fetched_folder(dir: &JobDir) -> PathBuf {
-    dir.checkpoint().join("from")
-}
 
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
 /// reports a [`Shortage`] if it stays so.
@@ -61,6 +57,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         }
     }
     in_depot::prune(dir, &spec);
+    scratch_folder::receive(&Linux, dir, &spec)?;
     fs::rename(fetched.join(IMAGES_FOLDER), folder.join("img"))?;
     DirBuilder::new().mode(0o700).create(folder.join("work"))
 }

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::sys::tree::{self, DiskUsage};
 
@@ -115,7 +116,8 @@ pub(crate) fn dump_bytes_on_disk(dir: &JobDir) -> u64 {
 /// Returns the bytes that a copy of these folders of a job would take on the disk.
 pub(super) fn copy_bytes(dir: &JobDir, folders: &[&str]) -> u64 {
     let bytes = folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add);
-    if shares_blocks(dir) { 0 } else { bytes }
+    // The scratch folder is usually on another disk, with which the copy shares nothing.
+    if shares_blocks(dir) { bytes_below(&dir.path().join(scratch_folder::FOLDER)) } else { bytes }
 }
 
 /// Returns whether the file system copies a file without taking room, as Btrfs and XFS do.

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -16,13 +15,11 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::record::StepFiles;
 use crate::sys::cgroup::Cgroups;
+use crate::sys::process::differs_in_namespace;
 use crate::sys::{Linux, ProcessHandle, ignore_not_found};
 
 /// How long processes have to exit after SIGTERM, and again after SIGKILL.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// CRIU cannot save a process that differs from its container in one of these namespaces.
-const NAMESPACES: [&str; 6] = ["user", "mnt", "net", "pid", "ipc", "uts"];
 
 /// A message names at most this many processes, and counts the others.
 const NAMES_MAX: usize = 4;
@@ -168,17 +165,6 @@ impl<'a> ObstacleRemover<'a> {
             .collect();
         gpun_proto::file::replace_unsynced(&self.dir.run().join(door::ENDED), notice.as_bytes(), 0o644)
     }
-}
-
-fn differs_in_namespace(pid: i32, init_pid: i32) -> bool {
-    NAMESPACES.iter().any(|kind| match (namespace_id(pid, kind), namespace_id(init_pid, kind)) {
-        (Some(id), Some(init_id)) => id != init_id,
-        _ => false,
-    })
-}
-
-fn namespace_id(pid: i32, kind: &str) -> Option<u64> {
-    Some(fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino())
 }
 
 fn holds_socket(pid: i32, inode: u64) -> bool {

@@ -33,10 +33,25 @@ struct BundleConfig {
     mounts: Vec<Mount>,
 }
 
+/// A mount of the container.
 #[derive(Deserialize)]
-struct Mount {
-    destination: PathBuf,
-    source: PathBuf,
+pub(super) struct Mount {
+    pub destination: PathBuf,
+    pub source: PathBuf,
+    #[serde(default)]
+    options: Vec<String>,
+}
+
+impl Mount {
+    /// Returns true for the bind of an automounter's folder. No other bind brings the mounts below it.
+    pub fn is_recursive(&self) -> bool {
+        self.options.iter().any(|option| option == "rbind")
+    }
+}
+
+/// Returns true for paths in the folders that show the kernel and its devices.
+pub(super) fn is_of_kernel(path: &Path) -> bool {
+    ["/proc", "/sys", "/dev"].iter().any(|folder| path.starts_with(folder))
 }
 
 impl ContainerView {
@@ -56,6 +71,11 @@ impl ContainerView {
     /// Returns whether something is mounted at `path`. The container's root does not count as a mount.
     pub fn has_mount(&self, path: &Path) -> bool {
         self.mounts.iter().any(|mount| mount.destination == path)
+    }
+
+    /// Returns the binds of files and folders, private ones included, in the order of mounting.
+    pub(super) fn node_binds(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.iter().filter(|mount| !is_of_kernel(&mount.destination))
     }
 
     /// Translates the path of a private file on the machine into its path in the container.
@@ -94,6 +114,12 @@ impl ContainerView {
             return Ok(source);
         }
         self.as_user(|| raw::open_below(&source, below, 0))
+    }
+
+    /// Returns the identity of a shared file or folder.
+    pub(super) fn identity(&self, path: &Path) -> io::Result<FileIdentity> {
+        let pinned = self.pin_shared(path)?;
+        Ok(FileIdentity::of(&self.as_user(|| pinned.metadata())?))
     }
 
     /// Opens a shared regular file.
@@ -157,6 +183,10 @@ impl FileIdentity {
 mod tests {
     use super::*;
 
+    fn mount(destination: &str, source: &Path) -> Mount {
+        Mount { destination: destination.into(), source: source.into(), options: Vec::new() }
+    }
+
     #[test]
     fn the_last_mount_over_a_path_says_whether_it_is_shared() {
         let mounts = [
@@ -167,7 +197,7 @@ mod tests {
             ("/tmp/work", "/places/2"),
             ("/tmp/out", "/places/3"),
         ];
-        let mounts = mounts.map(|(at, source)| Mount { destination: at.into(), source: source.into() }).into();
+        let mounts = mounts.map(|(at, source)| mount(at, Path::new(source))).into();
         let view = ContainerView {
             mounts,
             private_sources: vec!["/job/tmp".into()],
@@ -199,7 +229,7 @@ mod tests {
         fs::set_permissions(shared.path(), fs::Permissions::from_mode(0o755)).unwrap();
         symlink("open", at("link")).unwrap();
         symlink(".", at("folder")).unwrap();
-        let mounts = vec![Mount { destination: "/data".into(), source: shared.path().into() }];
+        let mounts = vec![mount("/data", shared.path())];
         let view =
             ContainerView { mounts, private_sources: Vec::new(), user: crate::container::tests::spec().identity };
         // Each row has a name, whether it is opened for writing, and whether that succeeds.

@@ -13,11 +13,11 @@ use super::view::ContainerView;
 use crate::launch::folder::JobDir;
 
 /// The field of a record of `files.img` that describes an inotify descriptor.
-const INOTIFY: u64 = 13;
+pub(super) const INOTIFY: u64 = 13;
 /// The repeated field of [`INOTIFY`] with its watches.
-const WATCH: u64 = 5;
+pub(super) const WATCH: u64 = 5;
 /// The field of [`WATCH`] with the handle of the watched file.
-const HANDLE: u64 = 7;
+pub(super) const HANDLE: u64 = 7;
 /// The field of [`HANDLE`] with the file's path.
 const PATH: u64 = 4;
 

@@ -1,5 +1,5 @@
-//! Plans the root file system of a job without an image: the host's programs read-only, a private `/tmp`, and the
-//! user's own folders.
+//! Plans the root file system of a job without an image: the host's programs read-only, a private `/tmp`, the
+//! user's own folders, and the other folders that the node shows.
 //!
 //! [`plan`] does no I/O. From facts about the host it computes a list of binds and a *skeleton*: an almost empty folder
 //! that holds their mount points. A skeleton depends only on those mount points, so jobs can share it.
@@ -16,11 +16,18 @@ use crate::sys::{FileKind, Sys};
 #[doc(hidden)]
 pub use crate::former::container::hostroot::*;
 
-/// The names in the host's `/` that a job sees.
+/// The names in the host's `/` that every job sees, read-only.
 pub const SYSTEM: [&str; 9] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "etc", "opt"];
 
 /// The folders that every skeleton has.
 const SKELETON_FOLDERS: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/var", "/var/tmp", "/.gpun", "/mnt"];
+
+/// The types of file systems that lie on a machine's own disks or in its memory.
+#[rustfmt::skip]
+const LOCAL_FILE_SYSTEMS: [&str; 22] = [
+    "bcachefs", "btrfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "hugetlbfs", "iso9660", "jfs",
+    "nilfs2", "ntfs3", "overlay", "ramfs", "reiserfs", "squashfs", "tmpfs", "vfat", "xfs", "zfs",
+];
 
 /// At most this many links are followed in one path of the skeleton.
 const LINKS_MAX: usize = 16;
@@ -53,7 +60,7 @@ impl Bind {
     }
 
     /// Returns true if this bind shows the host's `path` under the same name in the container.
-    fn mirrors(&self, path: &Path) -> bool {
+    pub(super) fn mirrors(&self, path: &Path) -> bool {
         self.source == self.target && path.starts_with(&self.target)
     }
 
@@ -85,6 +92,14 @@ pub struct HostFacts {
     pub mount_points: Vec<PathBuf>,
     /// The existing folders that every job may write to.
     pub writable: Vec<PathBuf>,
+    /// The existing folders that every job may read.
+    pub read_only: Vec<PathBuf>,
+    /// The binds of the node's other folders, each before those below it.
+    pub others: Vec<Bind>,
+    /// The host's symbolic links that the job needs to reach those folders, with their destinations.
+    pub links: Vec<(PathBuf, PathBuf)>,
+    /// The bind of the job's scratch folder.
+    pub scratch: Option<Bind>,
     /// The home and the working directory, as far as the user can reach them.
     pub folders: Vec<ReachedPath>,
     /// The folders of the standard streams, as far as the user can reach them.
@@ -124,6 +139,8 @@ pub fn plan(facts: &HostFacts, tmp: &Path, var_tmp: &Path) -> HostPlan {
         plan.skeleton.insert(folder.into(), SkeletonEntry::Dir);
     }
     plan.skeleton.insert("/var/run".into(), SkeletonEntry::Link("/run".into()));
+    // `screen` keeps its sockets here. In the job's own folder they move with it.
+    plan.skeleton.insert("/run/screen".into(), SkeletonEntry::Link("/var/tmp".into()));
     for (name, kind) in &facts.system {
         let path = Path::new("/").join(name);
         match kind {
@@ -133,12 +150,27 @@ pub fn plan(facts: &HostFacts, tmp: &Path, var_tmp: &Path) -> HostPlan {
             FileKind::File => {}
         }
     }
+    for (path, destination) in &facts.links {
+        plan.add_host_link(path, destination);
+    }
+    for bind in &facts.others {
+        plan.add_bind(bind.clone());
+    }
     plan.add_temporary_folder(facts, Path::new("/tmp"), tmp);
     plan.add_temporary_folder(facts, Path::new("/var/tmp"), var_tmp);
     for folder in &facts.writable {
         if folder != Path::new("/tmp") && folder != Path::new("/var/tmp") {
             plan.add_folder_bind(facts, Bind::plain(folder, folder, false));
         }
+    }
+    for folder in &facts.read_only {
+        if !plan.showing(folder).is_some_and(|bind| bind.mirrors(folder)) {
+            plan.add_folder_bind(facts, Bind::plain(folder, folder, true));
+        }
+    }
+    if let Some(scratch) = &facts.scratch {
+        plan.binds.retain(|bind| !bind.target.starts_with(&scratch.target));
+        plan.add_bind(scratch.clone());
     }
     let common_skeleton = plan.skeleton.clone();
     for folder in facts.folders.iter().chain(&facts.stream_folders) {
@@ -189,23 +221,43 @@ impl HostPlan {
         if !may_bind(&folder.held) {
             return;
         }
-        if !self.binds.iter().any(|bind| !bind.read_only && bind.mirrors(&folder.real)) {
+        if !self.showing(&folder.real).is_some_and(|bind| !bind.read_only && bind.mirrors(&folder.real)) {
             self.add_folder_bind(facts, Bind::of_user(&folder.held, &folder.held, false));
         }
         // If the name leads through a link that the container does not see, the folder appears under both names.
-        if folder.named != folder.real && !self.binds.iter().any(|bind| bind.provides_name(folder)) {
+        let has_link = facts.links.iter().any(|(link, _)| folder.named.starts_with(link));
+        let has_name = has_link || self.showing(&folder.named).is_some_and(|bind| bind.provides_name(folder));
+        if folder.named != folder.real && !has_name {
             self.add_folder_bind(facts, Bind::of_user(&folder.real, &folder.named, false));
         }
     }
 
-    /// Adds the bind of a folder, and its mount point unless an earlier bind covers the target. The bind is recursive
-    /// if the host has mounts below its source.
+    /// Returns the bind that is on top at `path`, once the binds are sorted.
+    fn showing(&self, path: &Path) -> Option<&Bind> {
+        let covering = self.binds.iter().filter(|bind| path.starts_with(&bind.target));
+        covering.max_by_key(|bind| bind.target.components().count())
+    }
+
+    /// Adds a link of the host. It replaces an empty folder that every skeleton has, such as `/mnt`.
+    fn add_host_link(&mut self, path: &Path, destination: &Path) {
+        if !self.skeleton.keys().any(|entry| entry.parent() == Some(path)) {
+            self.skeleton.remove(path);
+        }
+        self.link(path, destination);
+    }
+
+    /// Adds the bind of a folder, which is recursive if the host has mounts below its source.
     fn add_folder_bind(&mut self, facts: &HostFacts, bind: Bind) {
-        if !self.binds.iter().any(|earlier| bind.target.starts_with(&earlier.target)) {
+        let recursive = facts.mount_points.iter().any(|point| *point != bind.source && point.starts_with(&bind.source));
+        self.add_bind(Bind { recursive, ..bind });
+    }
+
+    /// Adds a bind, and a folder as its mount point unless an earlier bind covers the target.
+    fn add_bind(&mut self, bind: Bind) {
+        if self.showing(&bind.target).is_none() {
             self.add_entry(&bind.target, SkeletonEntry::Dir);
         }
-        let recursive = facts.mount_points.iter().any(|point| *point != bind.source && point.starts_with(&bind.source));
-        self.binds.push(Bind { recursive, ..bind });
+        self.binds.push(bind);
     }
 
     /// Adds an entry and its missing parents to the skeleton. An existing entry stays.
@@ -262,9 +314,24 @@ pub(crate) fn is_system(path: &Path) -> bool {
     SYSTEM.iter().any(|name| path.starts_with(Path::new("/").join(name)))
 }
 
+/// Returns true for a type of file system that no server provides.
+pub(crate) fn is_local(file_system: &str) -> bool {
+    LOCAL_FILE_SYSTEMS.contains(&file_system)
+}
+
+/// Removes each bind that a later one covers. The job could not see it, and CRIU would have to restore it.
+pub(super) fn remove_covered(binds: Vec<Bind>) -> Vec<Bind> {
+    let mut visible: Vec<Bind> = Vec::new();
+    for bind in binds {
+        visible.retain(|earlier| !earlier.target.starts_with(&bind.target));
+        visible.push(bind);
+    }
+    visible
+}
+
 /// Returns true if a folder that the job names may be bound writable. System folders stay read-only even for root,
 /// the kernel's file systems are the container's own, and a private `/tmp` is meant to hide the host's.
-fn may_bind(folder: &Path) -> bool {
+pub(super) fn may_bind(folder: &Path) -> bool {
     const REFUSED_TREES: [&str; 13] = [
         "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/boot", "/proc", "/sys", "/dev",
         "/.gpun",
@@ -372,6 +439,38 @@ mod tests {
             assert_eq!(shown(&plan), binds, "{named}");
             assert_eq!(plan.shared, shared, "{named}");
         }
+    }
+
+    #[test]
+    fn beside_the_other_folders_only_what_they_do_not_show_is_bound() {
+        let other = |path: &str| Bind::plain(Path::new(path), Path::new(path), false);
+        let common = ["/srv /srv rw", "/var /var rw", "/j/scratch /local rw"];
+        let rows = [
+            ("/srv/p", "/srv/p", None),
+            ("/mnt/p", "/srv/p", None),
+            ("/var/tmp/w", "/var/tmp/w", Some("/var/tmp/w /var/tmp/w rw held")),
+            ("/local/u", "/local/u", Some("/local/u /local/u rw held")),
+        ];
+        for (named, real, further) in rows {
+            let facts = HostFacts {
+                others: ["/srv", "/var", "/local"].map(other).into(),
+                links: vec![("/mnt".into(), "srv".into())],
+                read_only: vec!["/srv/apps".into()],
+                scratch: Some(Bind::plain(Path::new("/j/scratch"), Path::new("/local"), false)),
+                folders: vec![reached(named, real)],
+                ..facts()
+            };
+            let plan = plan(&facts, Path::new("/j/tmp"), Path::new("/j/vartmp"));
+            assert_eq!(shown(&plan), common.into_iter().chain(further).collect::<Vec<_>>(), "{named}");
+            assert_eq!(plan.skeleton[Path::new("/mnt")], SkeletonEntry::Link("srv".into()));
+        }
+    }
+
+    #[test]
+    fn a_covered_bind_is_removed() {
+        let bind = |target: &str| Bind::plain(Path::new("/source"), Path::new(target), false);
+        let left = remove_covered(["/a", "/a/b/c", "/a/bc", "/a/b", "/a/b/d"].map(bind).into());
+        assert_eq!(left, ["/a", "/a/bc", "/a/b", "/a/b/d"].map(bind));
     }
 
     #[test]

@@ -28,14 +28,19 @@ pub mod image;
 mod image_files;
 mod linker_cache;
 pub mod network;
+mod other_folders;
+mod pids;
 pub(crate) mod pin;
+mod restrict;
 mod rootfs;
 pub(crate) mod runtime_error;
+pub(crate) mod scratch_folder;
 pub(crate) mod sealed;
+pub(crate) mod search_paths;
 pub mod target;
 
 use std::io;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use gpun_init::{END_FILE_SIZE, Task};
 
@@ -49,6 +54,7 @@ use crate::sys::{OWNED_LAYERS, Sys, ensure_dir, ignore_not_found, slot};
 use bundle::BundleParts;
 use hostroot::Bind;
 use pin::StagingArea;
+use restrict::Restrictions;
 use rootfs::PreparedRoot;
 
 #[doc(hidden)]
@@ -62,9 +68,10 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_FOLDERS: [&str; 13] = [
+const TEMPORARY_FOLDERS: [&str; 14] = [
     "tmp",
     "vartmp",
+    scratch_folder::FOLDER,
     "workspace",
     "home",
     editors::FOLDER,
@@ -97,10 +104,16 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     staging.pin_user_sources(&mut root.binds)?;
     if spec.sealed.is_some() {
         root.rootfs = staging.stage_sealed(dir, &root.rootfs, &mut root.binds)?;
+    } else {
+        staging.stage_covers(&mut root.binds, &root.placements)?;
     }
-    let left_to_runtime = target::attach(sys, spec, root.binds, &root.placements)?;
+    let mut left_to_runtime = target::attach(sys, spec, root.binds, &root.placements)?;
+    left_to_runtime.extend(bundle::cgroup_v1_binds(sys, spec, cgroups));
     let mut binds = vec![staging.bind_sysfs()?];
     binds.extend(staging.split_by_file_system(left_to_runtime)?);
+    if matches!(spec.root, Root::Host { .. }) {
+        binds = hostroot::remove_covered(binds);
+    }
     let devices = device::of_launch(sys, spec, &root.env)?;
     if spec.equipped().is_some() {
         binds.extend(staging.bind_whole_dev(&devices)?);
@@ -123,13 +136,14 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
 
 /// Builds the root file system and lists its binds, including the launch's own mounts and the GPU's driver.
 fn prepare_root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<PreparedRoot, PrepareError> {
+    let restrictions = Restrictions::of(sys, dir, spec);
     // The sources of a sealed job's mounts are in its workspace; `sealed::binds` checks them.
-    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec)? };
+    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec, &restrictions)? };
     let driver = gpus::bind_driver(spec).map_err(driver_error)?;
     mounts.extend(driver.clone());
     let mut root = match &spec.root {
-        Root::Host { writable } => rootfs::from_host(sys, dir, spec, writable, mounts)?,
-        Root::Image(image) => rootfs::from_image(sys, dir, spec, image, mounts, driver.as_ref())?,
+        Root::Host { writable } => rootfs::from_host(sys, dir, spec, writable, mounts, restrictions)?,
+        Root::Image(image) => rootfs::from_image(sys, dir, spec, image, mounts, driver.as_ref(), &restrictions)?,
     };
     if let Some(driver) = &driver {
         gpus::add_to_search_paths(&driver.target, &mut root.env);
@@ -156,6 +170,11 @@ pub(crate) fn allows_user_namespaces(sys: &dyn Sys) -> bool {
     !sys.read(Path::new("/proc/sys/user/max_user_namespaces")).is_ok_and(|limit| limit.trim_ascii() == b"0")
 }
 
+/// Returns the folder where the private folders of a fetched checkpoint wait until the container is prepared.
+pub(crate) fn fetched_folder(dir: &JobDir) -> PathBuf {
+    dir.checkpoint().join("from")
+}
+
 /// Returns the arguments with which the runtime starts the container.
 pub fn runtime_args(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
     // `run --detach` creates and starts in one process, which saves a start of the Go runtime (about 5 ms).
@@ -175,6 +194,7 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         let _ = sys.unmount(&dir.bundle().join("rootfs"));
         image::remove_remains(sys, spec)?;
     }
+    scratch_folder::remove(sys, dir)?;
     for name in TEMPORARY_FOLDERS {
         sys.remove_tree(&dir.path().join(name))?;
     }
@@ -209,8 +229,11 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     sys.own(&dir.script(), 0o500, owner)?;
     // The file gets its full size now, so that a full disk cannot lose the exit record.
     sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner))?;
-    if !spec.moves.notice.is_empty() {
-        sys.create(&dir.notice(), crate::notice::expand(&spec.moves.notice).as_bytes(), 0o644, None)?;
+    let mut notice =
+        if spec.moves.notice.is_empty() { String::new() } else { crate::notice::expand(&spec.moves.notice) };
+    notice.push_str(root.warning.as_deref().unwrap_or_default());
+    if !notice.is_empty() {
+        sys.create(&dir.notice(), notice.as_bytes(), 0o644, None)?;
     }
     sys.create(&run.join("task"), &script_task(spec, root).encode(), 0o400, Some(owner))
 }
@@ -246,7 +269,7 @@ fn script_task(spec: &LaunchSpec, root: &PreparedRoot) -> Task {
         hold: spec.hold,
         kill_wait_s: spec.kill_wait_s,
         is_root: image::remaps_root(spec),
-        ..Task::default()
+        ..spec.task_with_hooks()
     }
 }
 
@@ -273,8 +296,8 @@ fn check_target(target: &Path) -> Result<(), &'static str> {
 }
 
 /// Returns the binds for the launch's own mounts. Checks that each source exists, that the user can reach those that
-/// the user names, and that no target is reserved.
-fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
+/// the user names and that they are not hidden, and that no target is reserved.
+fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec, restrictions: &Restrictions<'_>) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
     for mount in &spec.mounts {
         let source = mount.source.as_path();
@@ -287,7 +310,12 @@ fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareEr
             sys.kind(source).map(|_| Bind::plain(source, target, mount.read_only))
         };
         match bind {
-            Ok(bind) => binds.push(bind),
+            Ok(bind) => match restrictions.hiding(&bind.source) {
+                Some(folder) if mount.by_user => {
+                    return Err(mount_refused(mount, &format!("this node hides {} from jobs", folder.display())));
+                }
+                _ => binds.push(bind),
+            },
             Err(error) if mount.optional && error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(mount_refused(mount, &error.to_string())),
         }
@@ -301,12 +329,11 @@ fn mount_refused(mount: &Mount, why: &str) -> PrepareError {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::path::PathBuf;
-
     use gpun_node::phase::ExitKind;
 
     use super::rootfs::host_facts;
     use super::*;
+    use crate::launch::node_folders::FolderScope;
     use crate::launch::spec::Stdio;
     use crate::sys::record::RecordingSys;
 
@@ -398,8 +425,38 @@ pub(crate) mod tests {
             let table = format!("{MOUNTS}31 1 0:50 / {automounted} rw - autofs map rw,fd=7,indirect\n");
             sys.files.borrow_mut().insert("/proc/self/mountinfo".into(), Some(table.into_bytes()));
             spec.identity.home = home.into();
-            let shown = host_facts(&sys, &spec, &writable).unwrap().writable;
+            let shown = host_facts(&sys, &spec, &writable, FolderScope::Listed).unwrap().writable;
             assert_eq!(shown, right.iter().map(PathBuf::from).collect::<Vec<_>>(), "{automounted} {home}");
+        }
+    }
+
+    #[test]
+    fn the_other_folders_are_shown_only_to_a_job_that_began_with_them() {
+        // The node's scope, and the run folder's file in the job's checkpoint → whether the job sees `/sw`.
+        let rows = [
+            (FolderScope::Unchosen, None, false),
+            (FolderScope::Listed, None, false),
+            (FolderScope::All, None, true),
+            (FolderScope::All, Some("folders"), true),
+            (FolderScope::All, Some("task"), false),
+            (FolderScope::Unchosen, Some("folders"), false),
+        ];
+        for (scope, fetched, is_shown) in rows {
+            let sys = host();
+            let dir = JobDir::new("/node/jobs/job_7.2");
+            sys.files.borrow_mut().insert("/sw/bin/x".into(), None);
+            let mut spec = spec();
+            spec.folders.scope = scope;
+            if let Some(name) = fetched {
+                sys.files.borrow_mut().insert(fetched_folder(&dir).join("run").join(name), None);
+                spec.resume = Some("manifest".to_owned());
+            }
+            let root = prepare_root(&sys, &dir, &spec).unwrap();
+            assert_eq!(
+                root.binds.iter().any(|bind| bind.target == Path::new("/sw")),
+                is_shown,
+                "{scope:?} {fetched:?}"
+            );
         }
     }
 
@@ -444,6 +501,7 @@ pub(crate) mod tests {
             (mount("/data/p", "/mnt/p", false), None),
             (mount("/none", "/mnt/p", true), None),
             (mount("/none", "/mnt/p", false), Some("cannot mount /none")),
+            (mount("/home/alice", "/mnt/p", true), Some("this node hides /home")),
             (mount("data", "/mnt/p", true), Some("must be absolute")),
             (mount("/data/p", "/mnt/../etc", false), Some("without `..`")),
             (mount("/data/p", "/", false), Some("choose another target")),
@@ -454,6 +512,7 @@ pub(crate) mod tests {
             let sys = host();
             let mut spec = spec();
             spec.mounts = vec![mount.clone()];
+            spec.folders.hidden = vec!["/home".into()];
             let cgroups = Cgroups::detect(&sys).unwrap();
             let result = prepare(&sys, &JobDir::new("/node/jobs/job_7.2"), &spec, &cgroups);
             match (result, expected) {

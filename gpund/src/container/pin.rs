@@ -16,6 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::hostroot::{Bind, automounts, mount_points, read_mountinfo};
+use super::target::MountPlacement;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -107,6 +108,20 @@ impl<'a> StagingArea<'a> {
             let staged = self.new_mount_point(Section::User, kind == FileKind::Dir)?;
             self.sys.pin(&bind.source, user, &staged, bind.recursive).map_err(|error| source_refused(bind, &error))?;
             bind.source = staged;
+        }
+        Ok(())
+    }
+
+    /// Stages the node's folders below which the supervisor will mount something for the user. A mount in the folder
+    /// itself would also change what the supervisor and the runtime find there, such as the cluster's own files.
+    pub(super) fn stage_covers(&self, binds: &mut [Bind], placements: &[MountPlacement]) -> Result<(), PrepareError> {
+        for (index, bind) in binds.iter_mut().enumerate() {
+            let is_cover = placements
+                .iter()
+                .any(|placed| matches!(placed, MountPlacement::Below { cover, .. } if *cover == index));
+            if is_cover && !bind.pin && !bind.recursive {
+                bind.source = self.stage(&bind.source, Section::Node)?;
+            }
         }
         Ok(())
     }
@@ -242,6 +257,8 @@ impl<'a> StagingArea<'a> {
         let kind = self.sys.kind(source).map_err(on_node("cannot mount", source))?;
         let staged = self.new_mount_point(section, kind == FileKind::Dir)?;
         self.sys.bind(source, &staged).map_err(on_node("cannot mount", source))?;
+        // The runtime could not bind it any more if the host mounted something below it meanwhile.
+        self.sys.make_private(&staged).map_err(on_node("cannot mount", source))?;
         Ok(staged)
     }
 

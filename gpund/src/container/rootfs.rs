@@ -9,16 +9,27 @@ use sha2::{Digest, Sha256};
 use super::home::UserFolders;
 use super::hostroot::{self, Bind, HostFacts, HostPlan, ReachedPath, SYSTEM, SkeletonEntry};
 use super::image_files::ImageFiles;
+use super::restrict::{Restrictions, is_empty_cover};
 use super::target::{ContainerView, MountPlacement};
-use super::{RESERVED_FOLDERS, accounts, driver_error, editors, gpus, hosts, image};
+use super::{
+    RESERVED_FOLDERS, accounts, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
+    scratch_folder, search_paths,
+};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
+use crate::launch::node_folders::FolderScope;
 use crate::launch::spec::{ImageRoot, LaunchSpec, Stdio};
 use crate::sys::text::{RawText, to_hex};
 use crate::sys::{FileKind, Sys, ensure_dir, ensure_dirs};
 
 /// A folder in which a login shell looks for programs, whatever the job's `PATH` was.
 const LOGIN_SHELL_BIN: &str = "/usr/local/bin";
+
+/// The file in the run folder which shows that the job did not begin with [`FolderScope::Unchosen`].
+const CHOSEN_SCOPE_FILE: &str = "folders";
+
+/// The sockets and caches of SSSD. A program that has looked up a user stays connected, and could not be saved.
+const SSSD_FOLDER: &str = "/var/lib/sss";
 
 /// A root file system that exists on the host, the binds that complete it, and the settings of the job that depend on
 /// it.
@@ -34,6 +45,8 @@ pub(super) struct PreparedRoot {
     pub work_dir: RawText,
     /// The standard streams, by their paths in the container.
     pub stdio: Stdio,
+    /// A line for the job's user about folders that the job does not see.
+    pub warning: Option<String>,
 }
 
 /// Returns the bind of `/.gpun`. It must be the first bind, because an image's streams are bound below it. No mount of
@@ -51,6 +64,7 @@ pub(super) fn from_image(
     image: &ImageRoot,
     mounts: Vec<Bind>,
     driver: Option<&Bind>,
+    restrictions: &Restrictions<'_>,
 ) -> Result<PreparedRoot, PrepareError> {
     let mut mounted = image::root(sys, dir, spec, image)?;
     // This adds links, so it must precede the checks of where links lead.
@@ -59,8 +73,10 @@ pub(super) fn from_image(
     }
     check_reserved_folders(sys, &mounted.rootfs)?;
     let mut binds = vec![run_folder_bind(dir)];
+    binds.extend(scratch_folder::provide(sys, dir, spec, &[])?);
     binds.extend(mounted.binds);
     binds.extend(mounts);
+    restrictions.apply(&mut binds)?;
     // An image's links are untrusted and could redirect any bind, so the node's own binds are checked too.
     let view = ContainerView { sys, root: &|path| sys.kind(&below(&mounted.rootfs, path)), private: dir.path() };
     let mut placements = vec![MountPlacement::Runtime];
@@ -87,6 +103,7 @@ pub(super) fn from_image(
         env: mounted.env,
         work_dir: mounted.work_dir,
         stdio: mounted.stdio,
+        warning: None,
     })
 }
 
@@ -110,13 +127,24 @@ pub(super) fn from_host(
     spec: &LaunchSpec,
     writable: &[PathBuf],
     mounts: Vec<Bind>,
+    mut restrictions: Restrictions<'_>,
 ) -> Result<PreparedRoot, PrepareError> {
     let tmp = dir.path().join("tmp");
     let var_tmp = dir.path().join("vartmp");
     for private in [&tmp, &var_tmp] {
         ensure_dir(sys, private, 0o1777, None).map_err(on_node("cannot create", private))?;
     }
-    let facts = host_facts(sys, spec, writable)?;
+    let scope = settle_scope(sys, dir, spec)?;
+    let mut facts = host_facts(sys, spec, writable, scope)?;
+    let needed: Vec<&Path> =
+        facts.folders.iter().chain(&facts.stream_folders).map(|folder| folder.real.as_path()).collect();
+    let scratch = scratch_folder::provide(sys, dir, spec, &needed)?;
+    facts.scratch = scratch;
+    let mut unreachable = Vec::new();
+    if scope == FolderScope::All {
+        unreachable = add_other_folders(sys, spec, &mounts, &mut facts)?;
+        restrictions.hidden.push(SSSD_FOLDER.into());
+    }
     let mut plan = hostroot::plan(&facts, &tmp, &var_tmp);
 
     let mut wanted = std::mem::take(&mut plan.binds);
@@ -134,6 +162,7 @@ pub(super) fn from_host(
     wanted.extend(bind_cluster_commands(sys, dir, spec));
     wanted.extend(mounts);
     wanted.extend(editors::binds(sys, dir, spec)?);
+    restrictions.apply(&mut wanted)?;
 
     let mut binds = vec![run_folder_bind(dir)];
     let mut placements = vec![MountPlacement::Runtime];
@@ -141,6 +170,8 @@ pub(super) fn from_host(
         let placement = add_host_bind(sys, dir, spec, bind, &mut binds, &placements, &mut plan)?;
         placements.push(placement);
     }
+    let view = ContainerView { sys, root: &|path| plan.kind(path), private: dir.path() };
+    let warning = search_paths::warning(&view, dir, spec, &binds, &unreachable);
     Ok(PreparedRoot {
         rootfs: ensure_skeleton(sys, dir, spec, &plan)?,
         read_only: true,
@@ -150,7 +181,50 @@ pub(super) fn from_host(
         env: spec.env.clone(),
         work_dir: spec.work_dir.clone(),
         stdio: spec.stdio.clone(),
+        warning,
     })
+}
+
+/// Returns how much of the node the job sees, and records that for its next node.
+///
+/// A job that began with [`FolderScope::Unchosen`], as those of earlier versions did, keeps that scope. Its checkpoint
+/// may name files by paths that lead through a link in the other scopes.
+fn settle_scope(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<FolderScope, PrepareError> {
+    let scope = spec.folders.scope;
+    if spec.resume.is_some() {
+        let has_chosen_scope = sys.kind(&fetched_folder(dir).join("run").join(CHOSEN_SCOPE_FILE)).is_ok();
+        return Ok(if has_chosen_scope { scope } else { FolderScope::Unchosen });
+    }
+    if scope != FolderScope::Unchosen {
+        let file = dir.run().join(CHOSEN_SCOPE_FILE);
+        sys.create(&file, b"", 0o644, None).map_err(on_node("cannot write", &file))?;
+    }
+    Ok(scope)
+}
+
+/// Adds the node's other folders to `facts`, as far as they leave room for `mounts`. Returns the mount points whose
+/// file systems do not answer.
+fn add_other_folders(
+    sys: &dyn Sys,
+    spec: &LaunchSpec,
+    mounts: &[Bind],
+    facts: &mut HostFacts,
+) -> Result<Vec<PathBuf>, PrepareError> {
+    let mountinfo = hostroot::read_mountinfo(sys)?;
+    let mut left_out = facts.writable.clone();
+    left_out.push(spec.node_dir().to_owned());
+    left_out.extend(spec.cluster_dir().map(Path::to_owned));
+    for bind in mounts.iter().chain(&facts.scratch) {
+        left_out.extend(other_folders::folder_in_the_way(sys, &spec.identity, bind));
+    }
+    // The editors' folders must be mounts of their own, and nothing in an automounter's folder is.
+    if spec.moves.session {
+        left_out.extend(automounted_homes(spec, &mountinfo));
+    }
+    let found = other_folders::find(sys, &spec.identity, &mountinfo, &left_out);
+    facts.others = found.binds;
+    facts.links.extend(found.links);
+    Ok(found.unreachable)
 }
 
 /// Appends `bind` to `binds` and returns its placement. Adds its mount point to the skeleton, unless an earlier bind
@@ -166,7 +240,9 @@ fn add_host_bind(
 ) -> Result<MountPlacement, PrepareError> {
     let kind = if bind.pin { sys.kind_as(&bind.source, &spec.identity) } else { sys.kind(&bind.source) };
     let is_dir = matches!(kind, Ok(FileKind::Dir));
-    let user_controls_target = bind.pin || bind.source.starts_with(dir.path().join(editors::FOLDER));
+    let user_controls_target = bind.pin
+        || bind.source.starts_with(dir.path().join(editors::FOLDER))
+        || (is_empty_cover(dir, &bind) && !is_fixed(sys, &bind.target, binds));
     let index = binds.len();
     binds.push(bind);
     let placement = if user_controls_target {
@@ -180,6 +256,12 @@ fn add_host_bind(
         plan.reserve(target, is_dir, user_controls_target);
     }
     Ok(placement)
+}
+
+/// Returns true if only root can exchange what the container has at `target` once `binds` are mounted.
+fn is_fixed(sys: &dyn Sys, target: &Path, binds: &[Bind]) -> bool {
+    let is_in_users_bind = binds.iter().any(|bind| bind.pin && target.starts_with(&bind.target));
+    !is_in_users_bind && matches!(sys.only_root_changes(target), Ok(true))
 }
 
 /// Overlays the cluster's commands on the host's [`LOGIN_SHELL_BIN`], because many scripts begin with `#!/bin/bash -l`
@@ -213,8 +295,13 @@ fn ensure_stream_file(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Result<(
     }
 }
 
-/// Collects what [`hostroot::plan`] needs to know about the host.
-pub(super) fn host_facts(sys: &dyn Sys, spec: &LaunchSpec, writable: &[PathBuf]) -> Result<HostFacts, PrepareError> {
+/// Collects what [`hostroot::plan`] needs to know about the host, except for the other folders and the scratch folder.
+pub(super) fn host_facts(
+    sys: &dyn Sys,
+    spec: &LaunchSpec,
+    writable: &[PathBuf],
+    scope: FolderScope,
+) -> Result<HostFacts, PrepareError> {
     let mut facts = HostFacts::default();
     for folder in stream_files(spec).filter_map(Path::parent) {
         facts.stream_folders.extend(reach_user_folder(sys, spec, folder));
@@ -230,18 +317,49 @@ pub(super) fn host_facts(sys: &dyn Sys, spec: &LaunchSpec, writable: &[PathBuf])
             facts.system.push((name, kind));
         }
     }
-    // If homes are automounted, the job gets only its own folders: it cannot be saved while it sees a mount of the
-    // automounter's.
-    let mut automounted_homes = hostroot::automounts(&mountinfo);
-    automounted_homes.retain(|folder| folder.starts_with("/home") || spec.identity.home.as_path().starts_with(folder));
-    for folder in writable {
-        let has_automounted_homes = automounted_homes.iter().any(|homes| homes.starts_with(folder));
-        if !has_automounted_homes && matches!(sys.kind(folder), Ok(FileKind::Dir)) {
-            facts.writable.push(folder.clone());
+    // Among the listed folders, a job gets only its own of the automounted homes.
+    let automounted_homes = automounted_homes(spec, &mountinfo);
+    for listed in writable {
+        let folder = match scope {
+            FolderScope::Unchosen => listed.clone(),
+            FolderScope::Listed | FolderScope::All => follow_listed(sys, spec, listed, &mut facts),
+        };
+        let has_automounted_homes = automounted_homes.iter().any(|homes| homes.starts_with(&folder));
+        // A link to `/tmp` leads to the job's own.
+        let is_refused = folder != *listed && !hostroot::may_bind(&folder);
+        if !has_automounted_homes && !is_refused && matches!(sys.kind(&folder), Ok(FileKind::Dir)) {
+            facts.writable.push(folder);
         }
+    }
+    for listed in &spec.folders.read_only {
+        let folder = follow_listed(sys, spec, listed, &mut facts);
+        if matches!(sys.kind(&folder), Ok(FileKind::Dir)) {
+            facts.read_only.push(folder);
+        }
+    }
+    if let Some(listed) = &spec.folders.scratch {
+        follow_listed(sys, spec, listed, &mut facts);
     }
     facts.work_dir = sys.reach(spec.work_dir.as_path(), &spec.identity).ok();
     Ok(facts)
+}
+
+fn automounted_homes(spec: &LaunchSpec, mountinfo: &str) -> Vec<PathBuf> {
+    let mut folders = hostroot::automounts(mountinfo);
+    folders.retain(|folder| folder.starts_with("/home") || spec.identity.home.as_path().starts_with(folder));
+    folders
+}
+
+/// Returns a folder of `gpund.toml` without links. If that is another path, the job gets a link to it. A path that a
+/// user could exchange is not returned, because root would bind whatever is there.
+fn follow_listed(sys: &dyn Sys, spec: &LaunchSpec, listed: &Path, facts: &mut HostFacts) -> PathBuf {
+    match sys.reach(listed, &spec.identity) {
+        Ok(real) if real != listed && matches!(sys.only_root_changes(&real), Ok(true)) => {
+            facts.links.push((listed.to_owned(), real.clone()));
+            real
+        }
+        _ => listed.to_owned(),
+    }
 }
 
 /// Resolves a folder that the job names, and chooses the folder to bind for it.

@@ -124,7 +124,7 @@ impl ContainerView<'_> {
     }
 
     /// Looks up `path` in the last bind that covers it, or else in the root file system.
-    fn kind(&self, binds: &[Bind], path: &Path) -> io::Result<FileKind> {
+    pub(super) fn kind(&self, binds: &[Bind], path: &Path) -> io::Result<FileKind> {
         match binds.iter().rfind(|bind| path.starts_with(&bind.target)) {
             Some(bind) if bind.target == path => self.sys.kind(&bind.source),
             Some(bind) => self.sys.kind(&bind.source.join(path.strip_prefix(&bind.target).unwrap_or(path))),

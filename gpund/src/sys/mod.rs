@@ -171,6 +171,11 @@ pub trait Sys {
     fn pin(&self, path: &Path, who: &Identity, at: &Path, recursive: bool) -> io::Result<()>;
     /// Binds `path` to `at`, without the mounts below it.
     fn bind(&self, path: &Path, at: &Path) -> io::Result<()>;
+    /// Keeps what the host mounts later from appearing below the mount at `at`.
+    fn make_private(&self, at: &Path) -> io::Result<()> {
+        raw::make_private(at)
+    }
+
     /// Makes a mount and all mounts below it read-only.
     fn make_read_only(&self, at: &Path) -> io::Result<()>;
     /// Mounts an empty tmpfs that only root can enter.

@@ -241,6 +241,10 @@ impl Sys for RecordingSys {
         self.act(format!("bind {} {}", path.display(), at.display()))
     }
 
+    fn make_private(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     fn make_read_only(&self, at: &Path) -> io::Result<()> {
         self.act(format!("read-only {}", at.display()))
     }

@@ -77,6 +77,12 @@ pub fn mount_mapped(source: &Path, target: &Path, user_namespace: &OwnedFd) -> i
     }
 }
 
+/// Makes a mount private, so that no mount propagates to it.
+pub fn make_private(at: &Path) -> io::Result<()> {
+    const UNUSED: Option<&str> = None;
+    Ok(nix::mount::mount(UNUSED, at, UNUSED, nix::mount::MsFlags::MS_PRIVATE, UNUSED)?)
+}
+
 /// Makes a mount and all mounts below it read-only.
 pub fn make_read_only(at: &Path) -> io::Result<()> {
     let path = c_path(at)?;

@@ -1,0 +1,170 @@
+//! Applies `hidden` and `read_only` of `gpund.toml` to the binds of a plain job, with or without an image.
+//!
+//! A bind of a folder within a restricted one is removed or made read-only. A bind of a folder above it is followed by
+//! a further bind that covers it.
+
+use std::path::{Path, PathBuf};
+
+use super::hostroot::Bind;
+use crate::launch::error::{PrepareError, on_node};
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::{FileKind, Sys, ensure_dir};
+
+/// The restricted folders of the node, for one launch. Their paths are without links, as far as the user can tell.
+pub(super) struct Restrictions<'a> {
+    sys: &'a dyn Sys,
+    dir: &'a JobDir,
+    spec: &'a LaunchSpec,
+    pub hidden: Vec<PathBuf>,
+    pub read_only: Vec<PathBuf>,
+}
+
+/// Returns true for a bind that covers a hidden folder.
+pub(super) fn is_empty_cover(dir: &JobDir, bind: &Bind) -> bool {
+    bind.source.starts_with(covers_folder(dir))
+}
+
+fn covers_folder(dir: &JobDir) -> PathBuf {
+    dir.bundle().join("hidden")
+}
+
+fn resolve(sys: &dyn Sys, spec: &LaunchSpec, folders: &[PathBuf]) -> Vec<PathBuf> {
+    if spec.sealed.is_some() {
+        return Vec::new();
+    }
+    folders.iter().map(|folder| sys.reach(folder, &spec.identity).unwrap_or_else(|_| folder.clone())).collect()
+}
+
+impl<'a> Restrictions<'a> {
+    /// Resolves the launch's folders. A sealed job has none, because it sees only what the owner offers.
+    pub fn of(sys: &'a dyn Sys, dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
+        let hidden = resolve(sys, spec, &spec.folders.hidden);
+        Self { sys, dir, spec, hidden, read_only: resolve(sys, spec, &spec.folders.read_only) }
+    }
+
+    /// Returns the hidden folder that contains `path`, if any.
+    pub fn hiding(&self, path: &Path) -> Option<&PathBuf> {
+        self.hidden.iter().find(|folder| path.starts_with(folder))
+    }
+
+    /// Changes `binds`, which are in the order of mounting, so that they obey the restrictions.
+    pub fn apply(&self, binds: &mut Vec<Bind>) -> Result<(), PrepareError> {
+        for folder in &self.read_only {
+            self.protect(folder, binds);
+        }
+        for (number, folder) in self.hidden.iter().enumerate() {
+            self.hide(folder, number, binds)?;
+        }
+        Ok(())
+    }
+
+    fn protect(&self, folder: &Path, binds: &mut Vec<Bind>) {
+        for bind in binds.iter_mut().filter(|bind| self.is_subject(bind) && bind.source.starts_with(folder)) {
+            bind.read_only = true;
+            bind.recursive |= bind.source == folder;
+        }
+        if self.sys.kind_as(folder, &self.spec.identity).is_err() {
+            return;
+        }
+        let is_fixed = matches!(self.sys.only_root_changes(folder), Ok(true));
+        for (index, target) in self.appearances(folder, binds) {
+            if !binds[index].read_only {
+                let pin = binds[index].pin || !is_fixed;
+                binds.insert(index + 1, Bind { recursive: true, pin, ..Bind::plain(folder, &target, true) });
+            }
+        }
+        // A recursive bind of the folder, or of one above it, shows all that is in it.
+        if binds.iter().any(|bind| bind.read_only && bind.recursive && bind.mirrors(folder)) {
+            binds.retain(|bind| {
+                let is_inside = bind.source == bind.target && bind.source.starts_with(folder) && bind.source != folder;
+                !is_inside || !self.is_subject(bind)
+            });
+        }
+    }
+
+    fn hide(&self, folder: &Path, number: usize, binds: &mut Vec<Bind>) -> Result<(), PrepareError> {
+        binds.retain(|bind| !self.is_subject(bind) || !bind.source.starts_with(folder));
+        let appearances = self.appearances(folder, binds);
+        if appearances.is_empty() {
+            return Ok(());
+        }
+        // A folder that the user cannot reach needs no cover.
+        let Ok(kind) = self.sys.kind_as(folder, &self.spec.identity) else { return Ok(()) };
+        let covers = covers_folder(self.dir);
+        let cover = covers.join(number.to_string());
+        ensure_dir(self.sys, &covers, 0o755, None).map_err(on_node("cannot create", &covers))?;
+        let made = match kind {
+            FileKind::Dir => ensure_dir(self.sys, &cover, 0o755, None),
+            FileKind::File => self.sys.create(&cover, b"", 0o444, None),
+            FileKind::Link(_) => return Ok(()),
+        };
+        made.map_err(on_node("cannot create", &cover))?;
+        // The cover belongs to root. It is not read-only, because the runtime may have to make mount points in it.
+        for (index, target) in appearances {
+            binds.insert(index + 1, Bind::plain(&cover, &target, false));
+        }
+        Ok(())
+    }
+
+    /// Returns each path at which `folder` appears in the container, with the index of the last bind that shows it
+    /// there. The highest index comes first.
+    fn appearances(&self, folder: &Path, binds: &[Bind]) -> Vec<(usize, PathBuf)> {
+        let mut found: Vec<(usize, PathBuf)> = Vec::new();
+        for (index, bind) in binds.iter().enumerate().rev() {
+            let Ok(below) = folder.strip_prefix(&bind.source) else { continue };
+            let target: PathBuf = bind.target.iter().chain(below).collect();
+            if self.is_subject(bind) && !found.iter().any(|(_, known)| *known == target) {
+                found.push((index, target));
+            }
+        }
+        found
+    }
+
+    /// Returns false for the binds without which no job could run: of its own files, and of the cluster's folder.
+    fn is_subject(&self, bind: &Bind) -> bool {
+        let is_own = bind.source.starts_with(self.dir.path()) || bind.source.starts_with(self.spec.node_dir());
+        bind.pin || !(is_own || self.spec.cluster_dir() == Some(bind.source.as_path()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container::tests::spec;
+    use crate::sys::record::RecordingSys;
+
+    #[test]
+    fn restricted_folders_are_covered_and_not_bound() {
+        // The binds as `SOURCE` or `SOURCE:TARGET` → the binds afterwards.
+        let rows: [(&[&str], &[&str]); 8] = [
+            (&["/home", "/backup"], &["/home /home"]),
+            (&["/srv", "/srv/secret/disk"], &["/srv /srv", "/node/jobs/7/bundle/hidden/0 /srv/secret"]),
+            (&["/sw", "/sw/apps/disk"], &["/sw /sw", "/sw/apps /sw/apps ro"]),
+            (&["/sw/apps", "/sw/apps/work"], &["/sw/apps /sw/apps ro"]),
+            (&["/sw/apps/work"], &["/sw/apps/work /sw/apps/work ro"]),
+            (&["/srv:/x"], &["/srv /x", "/node/jobs/7/bundle/hidden/0 /x/secret"]),
+            (&["/sw:/x"], &["/sw /x", "/sw/apps /x/apps ro"]),
+            (&["/sw/apps:/x"], &["/sw/apps /x ro"]),
+        ];
+        let mut spec = spec();
+        spec.folders.hidden = vec!["/srv/secret".into(), "/backup".into()];
+        spec.folders.read_only = vec!["/sw/apps".into()];
+        let dir = JobDir::new("/node/jobs/7");
+        for (sources, expected) in rows {
+            let sys = RecordingSys::with(&[("/srv/secret/x", ""), ("/sw/apps/x", ""), ("/node/jobs/7/bundle/x", "")]);
+            let mut binds = Vec::new();
+            for text in sources {
+                let (source, target) = text.split_once(':').unwrap_or((*text, *text));
+                binds.push(Bind::plain(Path::new(source), Path::new(target), false));
+            }
+            Restrictions::of(&sys, &dir, &spec).apply(&mut binds).unwrap();
+            let mut described = Vec::new();
+            for bind in &binds {
+                let flag = if bind.read_only { " ro" } else { "" };
+                described.push(format!("{} {}{flag}", bind.source.display(), bind.target.display()));
+            }
+            assert_eq!(described, expected);
+        }
+    }
+}
