@@ -75,6 +75,7 @@ impl Service {
         static EXTENSION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         self.require_for_job(caller, Call::ControlJob, id)?;
         let _slot = self.listings.slot(caller.uid()).await?;
+        let wanted_s = self.filter_extension(caller, id, wanted_s.min(LIMIT_MAX_S)).await?;
         let _turn = EXTENSION_LOCK.lock().await;
         let state = self.fresh_view().await?;
         let plan = self.volatile.plan.load_full();
@@ -92,7 +93,6 @@ impl Service {
         // then.
         let who = if job.state == JobState::Pending { caller.identity().clone() } else { Identity::ROOT };
         let old_limit = job.time_limit;
-        let wanted_s = wanted_s.min(LIMIT_MAX_S);
         let (limit, obstacle) =
             blocking(move || gpun_sched::extension(&state, &plan, &job, wanted_s, clock_now())).await?;
         if limit != old_limit {
