@@ -127,7 +127,7 @@ impl IntoResponse for Error {
         let status = match self {
             Self::Refused(Refusal::AccessDenied) | Self::Denied(_) => StatusCode::FORBIDDEN,
             Self::Refused(Refusal::UnknownJob) | Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::Refused(_) | Self::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Refused(_) | Self::Filtered(_) | Self::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
             Self::Full(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
