@@ -291,5 +291,21 @@ pub fn show_accounting(client: &mut BlockingClient) -> Result<BookView, CallErro
 
 /// Asks the controller for a change. A refusal is an [`Outcome`], not an error.
 pub fn act(client: &mut BlockingClient, act: &Act) -> Result<Outcome, CallError> {
-    decode(&client.act(&pb::ActRequest { act: encode(act) })?.outcome).map_err(undecodable)
+    let reply = client.act(&pb::ActRequest { act: encode(act) })?;
+    // The filter sees only the acts of `scontrol`, which in Slurm prints even the lines about a success as errors.
+    report_filter("scontrol: error", reply.filter)?;
+    decode(&reply.outcome).map_err(undecodable)
+}
+
+/// Prints the lines that the site's `job_submit.lua` has for the user, each after `prefix`. Fails if it has refused the
+/// request.
+pub(crate) fn report_filter(prefix: &str, report: Option<pb::FilterReport>) -> Result<(), CallError> {
+    let pb::FilterReport { messages, refusal } = report.unwrap_or_default();
+    for message in messages {
+        out::complain(&format!("{prefix}: {message}"));
+    }
+    if refusal.is_empty() {
+        return Ok(());
+    }
+    Err(CallError::Status { code: Code::FailedPrecondition as u32, message: refusal })
 }

@@ -59,6 +59,7 @@ use crate::{
         Config,
         offer::{self, FileStatus},
     },
+    filter::pool::FilterPool,
     keys::Keys,
     leader::{
         event::LoopEvent,
@@ -202,6 +203,7 @@ impl Leadership {
             users: Arc::new(UserDirectory::default()),
             listings: Listings::default(),
             about: about.clone(),
+            filter: FilterPool::new(about.cluster_dir.clone()),
             access: HttpAuth::new(config.rest.clone()),
             holds: HoldCalls::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),

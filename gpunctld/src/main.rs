@@ -3,11 +3,12 @@
 //! [`serve`] starts the process. [`network`] and [`standing`] run on every member of the Raft group, and [`leadership`]
 //! starts [`leader`] and [`api`] on the one that is elected. There, one loop ([`leader::shell`]) carries out what
 //! [`gpun_control`] decides. Only an applied entry of the [`log`] changes the cluster's state. One member keeps the
-//! [`depot`].
+//! [`depot`]. A site's [`filter`] sees each job before it is proposed.
 
 mod api;
 mod config;
 mod depot;
+mod filter;
 mod keys;
 mod leader;
 mod leadership;
@@ -65,6 +66,9 @@ const DEFAULT_OPEN_FILES_MAX: u64 = 1024;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if std::env::args_os().next().is_some_and(|name| name == filter::child::NAME) {
+        return filter::child::main();
+    }
     let args = Args::parse();
     if args.check_config {
         return check_config(&args.dir);

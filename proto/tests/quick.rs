@@ -49,14 +49,14 @@ impl Controller for EchoController {
 
     async fn submit(&self, request: Request<pb::SubmitRequest>) -> Answer<pb::SubmitReply> {
         let sum: u32 = request.get_ref().script.iter().map(|byte| u32::from(*byte)).sum();
-        Ok(Response::new(pb::SubmitReply { result: Some(pb::submit_reply::Result::JobId(sum)) }))
+        Ok(Response::new(pb::SubmitReply { result: Some(pb::submit_reply::Result::JobId(sum)), filter: None }))
     }
 
     async fn act(&self, request: Request<pb::ActRequest>) -> Answer<pb::ActReply> {
         match request.get_ref().act.as_slice() {
             b"slow" => std::future::pending().await,
             b"down" => Err(Status::unavailable("no leader: 50 % of the members, Größe é")),
-            act => Ok(Response::new(pb::ActReply { outcome: act.to_vec() })),
+            act => Ok(Response::new(pb::ActReply { outcome: act.to_vec(), filter: None })),
         }
     }
 

@@ -153,6 +153,7 @@ pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: boo
         spec,
         components: encoded.collect(),
         test_only,
+        quiet: requester.quiet,
         ..pb::SubmitRequest::default()
     };
     match request::submit(requester.program, requester.clusters, &request, &cluster::dir()) {

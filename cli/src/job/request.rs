@@ -210,7 +210,7 @@ pub(crate) enum Reply {
     Refused(Refusal),
 }
 
-/// Calls [`send`] and decodes the reply.
+/// Calls [`send`], prints the messages of the site's filter, and decodes the reply.
 pub(crate) fn submit(
     program: &str,
     clusters: Option<&str>,
@@ -218,6 +218,15 @@ pub(crate) fn submit(
     dir: &Path,
 ) -> Result<Reply, Failure> {
     let (_, reply) = send(program, clusters, request, dir)?;
+    let is_refused = matches!(reply.result, Some(submit_reply::Result::Refusal(_)));
+    let prefix = if is_refused { format!("{program}: error") } else { program.to_owned() };
+    match controller::report_filter(&prefix, reply.filter) {
+        Ok(()) => {}
+        Err(error) if request.test_only => {
+            return Err(Failure::Text(format!("allocation failure: {}", controller::error_message(&error))));
+        }
+        Err(error) => return Err(Failure::Call(error)),
+    }
     match reply.result {
         Some(submit_reply::Result::JobId(id)) => Ok(Reply::Job(id)),
         Some(submit_reply::Result::Estimate(estimate)) => Ok(Reply::Estimate(estimate)),

@@ -346,7 +346,7 @@ impl Controller for MockService {
             other => panic!("unexpected outcome of a submission: {other:?}"),
         };
         let result = if controller.omits_submit_result { None } else { Some(result) };
-        Ok(Response::new(pb::SubmitReply { result }))
+        Ok(Response::new(pb::SubmitReply { result, filter: None }))
     }
 
     async fn act(&self, request: Request<pb::ActRequest>) -> RpcResult<pb::ActReply> {
@@ -354,7 +354,7 @@ impl Controller for MockService {
         let act: Act = decode(&request.get_ref().act).unwrap();
         controller.acts.push(act.clone());
         let outcome = controller.apply(Command::Act { who: Identity { uid: UID, gid: UID }, act });
-        Ok(Response::new(pb::ActReply { outcome: encode(&outcome) }))
+        Ok(Response::new(pb::ActReply { outcome: encode(&outcome), filter: None }))
     }
 
     type HoldStream = Pin<Box<dyn Stream<Item = Result<pb::HoldReply, Status>> + Send>>;

@@ -5,7 +5,7 @@
 use std::pin::Pin;
 
 use gpun_core::{
-    JobId, RequestId,
+    JobId, Outcome, Refusal, RequestId,
     authz::{Call, Caller},
     job::JobState,
 };
@@ -61,18 +61,24 @@ impl Controller for GrpcService {
             user: request.user,
             group: request.group,
         };
+        let mut report = pb::FilterReport::default();
         let result = if request.test_only {
-            let estimate = service.estimate(&caller, submission).await;
+            let estimate = service.estimate(&caller, submission, &mut report.messages).await;
             estimate.map(estimate_result)
         } else {
-            let job = service.submit(&caller, parse_request_id(&request.request_id)?, submission).await;
+            let id = parse_request_id(&request.request_id)?;
+            let job = service.submit(&caller, id, submission, &mut report.messages).await;
             job.map(|job| submit_reply::Result::JobId(job.0))
         };
+        // `sbatch` submits a job again if its partition wants a workspace, and would print the messages twice.
+        if (result.is_ok() && request.quiet) || matches!(result, Err(Error::Refused(Refusal::WorkspaceWanted))) {
+            report.messages.clear();
+        }
         let result = match result {
             Ok(result) => result,
-            Err(error) => submit_reply::Result::Refusal(encode_refusal(error)?),
+            Err(error) => submit_reply::Result::Refusal(encode_refusal(report_filter_refusal(error, &mut report))?),
         };
-        Ok(Response::new(pb::SubmitReply { result: Some(result) }))
+        Ok(Response::new(pb::SubmitReply { result: Some(result), filter: Some(report) }))
     }
 
     async fn act(&self, request: Request<pb::ActRequest>) -> GrpcResult<pb::ActReply> {
@@ -82,8 +88,14 @@ impl Controller for GrpcService {
             let text = format!("the request has {} bytes, at most {ACT_BYTES_MAX} are allowed", request.act.len());
             return Err(Error::Invalid(text).into());
         }
-        let outcome = self.0.act(&caller, decode(&request.act).map_err(Error::unreadable)?).await?;
-        Ok(Response::new(pb::ActReply { outcome: encode(&outcome) }))
+        let act = decode(&request.act).map_err(Error::unreadable)?;
+        let mut report = pb::FilterReport::default();
+        let result = self.0.act(&caller, act, &mut report.messages).await;
+        let outcome = match result.map_err(|error| report_filter_refusal(error, &mut report)) {
+            Err(Error::Refused(refusal)) => Outcome::Refused(refusal),
+            other => other?,
+        };
+        Ok(Response::new(pb::ActReply { outcome: encode(&outcome), filter: Some(report) }))
     }
 
     async fn list_jobs(&self, request: Request<pb::ListJobsRequest>) -> GrpcResult<Self::ListJobsStream> {
@@ -104,8 +116,8 @@ impl Controller for GrpcService {
     }
 
     async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<pb::ListNodesReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        let nodes = service.nodes(&request.into_inner().names).await?;
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let nodes = service.nodes(&caller, &request.into_inner().names).await?;
         Ok(metered_response(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
     }
 
@@ -113,8 +125,8 @@ impl Controller for GrpcService {
         &self,
         request: Request<pb::ListPartitionsRequest>,
     ) -> GrpcResult<pb::ListPartitionsReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        let partitions = service.partitions(&request.into_inner().names).await?;
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let partitions = service.partitions(&caller, &request.into_inner().names).await?;
         Ok(metered_response(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
     }
 
@@ -122,14 +134,14 @@ impl Controller for GrpcService {
         &self,
         request: Request<pb::ListReservationsRequest>,
     ) -> GrpcResult<pb::ListReservationsReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        let reservations = service.reservations().await?.iter().map(encode).collect();
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let reservations = service.reservations(&caller).await?.iter().map(encode).collect();
         Ok(metered_response(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
     }
 
     async fn show_cluster(&self, request: Request<pb::ShowClusterRequest>) -> GrpcResult<pb::ShowClusterReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        let cluster = service.cluster(request.get_ref().history).await?;
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        let cluster = service.cluster(&caller, request.get_ref().history).await?;
         Ok(Response::new(pb::ShowClusterReply { cluster: encode(&cluster) }))
     }
 
@@ -416,6 +428,14 @@ fn encode_refusal(error: Error) -> Result<Vec<u8>, Error> {
     }
 }
 
+/// Moves a refusal by the site's filter into `report`, and returns one that clients of earlier versions can print.
+fn report_filter_refusal(error: Error, report: &mut pb::FilterReport) -> Error {
+    let Error::Filtered(refusal) = error else { return error };
+    let what = format!("{refusal}: by the site's rules, the request");
+    *report = pb::FilterReport { messages: refusal.messages, refusal: refusal.reason };
+    Refusal::Invalid { what }.into()
+}
+
 fn parse_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
     bytes.try_into().map(RequestId).map_err(Error::unreadable)
 }
@@ -436,7 +456,7 @@ impl From<Error> for Status {
     fn from(error: Error) -> Self {
         let text = error.to_string();
         match error {
-            Error::Refused(_) => Self::failed_precondition(text),
+            Error::Refused(_) | Error::Filtered(_) => Self::failed_precondition(text),
             Error::Invalid(_) => Self::invalid_argument(text),
             Error::Unauthenticated(_) => Self::unauthenticated(text),
             Error::Denied(_) => Self::permission_denied(text),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use gpun_core::{
-    Refusal, State,
+    Outcome, Refusal, State,
     authz::{Call, Caller, Denial, Subject, authorize},
     command::Act,
 };
@@ -28,8 +28,8 @@ impl GuardedService {
     }
 
     /// Carries out an act. This needs no permit, because each kind of [`Act`] has its own row.
-    pub async fn act(&self, caller: &Caller, act: Act) -> Result<gpun_core::Outcome, Error> {
-        self.0.act(caller, act).await
+    pub async fn act(&self, caller: &Caller, act: Act, messages: &mut Vec<String>) -> Result<Outcome, Error> {
+        self.0.act_with_messages(caller, act, messages).await
     }
 
     /// Returns the part of the service that an HTTP request may use before its caller is known.

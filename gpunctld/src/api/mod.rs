@@ -5,6 +5,7 @@
 
 pub mod access;
 mod backup;
+mod filtering;
 pub mod grpc;
 pub mod guard;
 pub mod hold;
@@ -24,12 +25,17 @@ use gpun_core::Refusal;
 use gpun_raft_store::{MirrorError, ProposeError, ReadError};
 use thiserror::Error;
 
+use crate::filter::verdict::FilterRefusal;
+
 /// Why a request failed. Each protocol maps the variants to its own status codes, and shows the text to the user.
 #[derive(Debug, Clone, Error)]
 pub enum Error {
     /// The cluster's rules refuse the request.
     #[error("{0}")]
     Refused(Refusal),
+    /// The site's `job_submit.lua` refuses the request, or has failed.
+    #[error("{0}")]
+    Filtered(FilterRefusal),
     /// The request is malformed.
     #[error("{0}")]
     Invalid(String),

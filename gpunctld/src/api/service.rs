@@ -7,7 +7,7 @@
 use std::{path::Path, sync::Arc};
 
 use gpun_core::{
-    Command, JobId, Outcome, Refusal, State,
+    JobId, Outcome, Refusal, State,
     accounting::book::BookView,
     authz::{Call, Caller, Denial, Subject, authorize, authorize_act},
     command::{Act, Identity, JobRef},
@@ -28,6 +28,7 @@ use super::{
     hold::HoldCalls,
     names,
     read::{
+        cluster,
         jobs::JobListing,
         listing::{Chunk, Listing, Listings},
         records::{self, RecordListing, Visibility},
@@ -35,6 +36,7 @@ use super::{
     },
 };
 use crate::{
+    filter::pool::FilterPool,
     keys::Keys,
     leader::{
         event::LoopEvent,
@@ -59,6 +61,8 @@ pub struct Service {
     pub listings: Listings,
     /// Facts about this controller, such as its host and cluster folder.
     pub about: ControllerInfo,
+    /// Runs the site's `job_submit.lua`.
+    pub filter: FilterPool,
     pub holds: HoldCalls,
     pub keys: Arc<Keys>,
     pub access: super::access::HttpAuth,
@@ -97,6 +101,16 @@ impl Service {
     ///
     /// A refusal by the cluster's rules is an [`Outcome`], not an error. Only confined callers get [`Error::Denied`].
     pub async fn act(&self, caller: &Caller, act: Act) -> Result<Outcome, Error> {
+        self.act_with_messages(caller, act, &mut Vec::new()).await
+    }
+
+    /// Does what [`Service::act`] does, and adds the lines that the site's filter has for the user to `messages`.
+    pub async fn act_with_messages(
+        &self,
+        caller: &Caller,
+        act: Act,
+        messages: &mut Vec<String>,
+    ) -> Result<Outcome, Error> {
         if let Err(denial) = authorize_act(&self.store.view().view, caller, &act) {
             // The same act may be allowed where the user submits jobs, which Slurm's message would not tell them.
             if caller.confined_to().is_some() {
@@ -116,7 +130,7 @@ impl Service {
         if super::queue::raises_priority(&self.view(), caller.identity(), &act) {
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
-        Ok(self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await?)
+        self.propose_filtered(caller, act, messages).await
     }
 
     /// Lists the jobs in the state that match the request and that the caller may see.
@@ -173,36 +187,24 @@ impl Service {
     }
 
     /// Returns the named nodes, or all if `names` is empty, sorted by name.
-    pub async fn nodes(&self, names: &[String]) -> Result<Vec<NodeView>, Error> {
-        let state = self.fresh_view().await?;
-        let mut nodes: Vec<_> = state.nodes().filter(|node| names.is_empty() || names.contains(&node.name)).collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let planned = views::planned_nodes(&self.volatile.plan.load());
-        let reserved = views::active_reservations(&state, clock_now());
-        let mut node_views = Vec::with_capacity(nodes.len());
-        for node in nodes {
-            let reservation = reserved.get(node.name.as_str()).copied();
-            node_views.push(views::node_view(&state, &self.volatile, node, planned.contains(&node.id), reservation));
-        }
-        Ok(node_views)
+    pub async fn nodes(&self, caller: &Caller, names: &[String]) -> Result<Vec<NodeView>, Error> {
+        cluster::nodes(&*self.fresh_view().await?, &self.volatile, caller, names)
     }
 
     /// Returns the named partitions, or all if `names` is empty, in the order of the configuration.
-    pub async fn partitions(&self, names: &[String]) -> Result<Vec<PartitionView>, Error> {
-        let state = self.fresh_view().await?;
-        let mut wanted: Vec<_> =
-            state.partitions().filter(|partition| names.is_empty() || names.contains(&partition.name)).collect();
-        wanted.sort_by(|a, b| (a.rank, &a.name).cmp(&(b.rank, &b.name)));
-        Ok(wanted.into_iter().map(|partition| views::partition_view(&state, partition)).collect())
+    pub async fn partitions(&self, caller: &Caller, names: &[String]) -> Result<Vec<PartitionView>, Error> {
+        cluster::partitions(&*self.fresh_view().await?, caller, names)
     }
 
-    pub async fn reservations(&self) -> Result<Vec<ReservationView>, Error> {
-        Ok(views::reservation_views(&*self.fresh_view().await?))
+    pub async fn reservations(&self, caller: &Caller) -> Result<Vec<ReservationView>, Error> {
+        Ok(cluster::reservations(&*self.fresh_view().await?, caller))
     }
 
     /// Returns the cluster's settings and facts about this controller.
-    pub async fn cluster(&self, with_history: bool) -> Result<ClusterView, Error> {
-        let mut view = views::cluster_view(&*self.fresh_view().await?, &self.about, clock_now());
+    pub async fn cluster(&self, caller: &Caller, with_history: bool) -> Result<ClusterView, Error> {
+        let state = self.fresh_view().await?;
+        let mut view = views::cluster_view(&state, &self.about, clock_now());
+        cluster::redact_settings(&state, caller, &mut view);
         // Measuring the history reads the disk, so it is done only on request.
         if with_history {
             view.history = retention::history_size(&self.store).map_err(Error::internal)?;
@@ -218,7 +220,9 @@ impl Service {
             require(&state, caller, Call::ManageStats, Subject::Any)?;
             self.volatile.stats.reset(&state);
         }
-        Ok(self.volatile.stats.view(&state))
+        let mut view = self.volatile.stats.view(&state);
+        cluster::redact_stats(&state, caller, &mut view);
+        Ok(view)
     }
 
     /// Copies the whole state into a new folder, and returns its path.
@@ -243,20 +247,18 @@ impl Service {
         Ok(views::book_view(&state, caller.identity(), name))
     }
 
-    /// Explains why the referenced jobs wait.
-    ///
-    /// The jobs are not filtered by caller, because whoever has [`Call::ShowRecords`] may see all of them.
+    /// Explains why the referenced jobs wait, as far as the caller may see them.
     pub async fn why(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         // An explanation looks at every job, so it counts as a listing.
         let _slot = self.listings.slot(caller.uid()).await?;
-        self.why_views(wanted).await
+        self.why_views(caller, wanted).await
     }
 
     /// Returns [`Service::why`] as a listing. The tasks of an array share their request in memory, but each encoded
     /// answer repeats it.
     pub async fn why_in_pieces(&self, caller: &Caller, wanted: JobRef) -> Result<Listing<pb::ReplyPiece>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let views = self.why_views(wanted).await?;
+        let views = self.why_views(caller, wanted).await?;
         let mut pieces = views.into_iter().flat_map(|view| cut_reply(pb::WhyReply { answers: vec![encode(&view)] }));
         Ok(Listing::new(slot, move || match pieces.next() {
             Some(piece) => Ok(Chunk::Part(piece)),
@@ -264,10 +266,16 @@ impl Service {
         }))
     }
 
-    async fn why_views(&self, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
+    async fn why_views(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         let state = self.fresh_view().await?;
         let volatile = self.volatile.clone();
-        blocking(move || views::why(&state, &volatile.plan.load(), &wanted)).await
+        let caller = caller.clone();
+        blocking(move || {
+            let mut answers = views::why(&state, &volatile.plan.load(), &wanted);
+            cluster::redact_explanations(&state, &caller, &mut answers);
+            answers
+        })
+        .await
     }
 
     /// Returns a file that a job was submitted with. With `search_history`, a job that has left the state is found too.
@@ -284,6 +292,7 @@ impl Service {
             None if search_history => records::last_recorded_job(&*mirror, id)?,
             job => job,
         };
+        let job = job.filter(|job| may_see(&state, caller, job));
         let job = job.ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
         if authorize(&state, caller, Call::InspectJob, Subject::Job(&job)).is_err() {
             return Err(Error::Denied(format!("the script of job {id} belongs to {}", job.owner.user)));

@@ -16,7 +16,7 @@ use super::{
     read::estimate::{Estimate, JobRequest, estimate},
     service::Service,
 };
-use crate::{log::propose::clock_now, users::UserDirectory};
+use crate::{filter::verdict::JobFiles, log::propose::clock_now, users::UserDirectory};
 
 /// A caller's request for a job, or for the components of a heterogeneous job.
 #[derive(Debug)]
@@ -37,14 +37,29 @@ pub struct Submission {
 /// A submission that has passed the checks, and whose owner is known.
 struct ValidSubmission {
     job: JobRequest,
-    script: Vec<u8>,
-    environment: Vec<u8>,
+    files: JobFiles,
 }
 
 impl Service {
-    /// Submits a job. Repeating a request with the same `id` creates no second job.
-    pub async fn submit(&self, caller: &Caller, id: RequestId, submission: Submission) -> Result<JobId, Error> {
-        let submission = self.validate(caller, submission).await?;
+    /// Submits a job, and adds the lines that the site's filter has for the user to `messages`. Repeating a request
+    /// with the same `id` creates no second job.
+    pub async fn submit(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        submission: Submission,
+        messages: &mut Vec<String>,
+    ) -> Result<JobId, Error> {
+        let mut submission = self.validate(caller, submission).await?;
+        // The filter must not see a job twice: it may count jobs, or refuse this one because it now exists.
+        let known = self.store.view().view.request(id);
+        if let Some(job) = known {
+            return Ok(job);
+        }
+        if let Err(error) = self.filter_submission(caller, &mut submission.job, &mut submission.files, messages).await {
+            // An earlier try may have been applied meanwhile, and its user must not be told that there is no job.
+            return self.fresh_view().await?.request(id).ok_or(error);
+        }
         match self.propose_submission(id, submission).await? {
             Outcome::Submitted { job } => Ok(job),
             Outcome::Refused(refusal) => Err(refusal.into()),
@@ -54,6 +69,17 @@ impl Service {
 
     /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names.
     pub async fn submit_parsed(&self, caller: &Caller, id: RequestId, job: rest::submit::Job) -> Result<JobId, Error> {
+        self.submit_parsed_with_messages(caller, id, job, &mut Vec::new()).await
+    }
+
+    /// Does what [`Service::submit_parsed`] does, and adds the filter's lines for the user to `messages`.
+    pub async fn submit_parsed_with_messages(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        job: rest::submit::Job,
+        messages: &mut Vec<String>,
+    ) -> Result<JobId, Error> {
         let rest::submit::Job { mut spec, mut components, script, environment, user, group } = job;
         let ids = self.ask_users(move |users| resolve_ids(users, user, group)).await?;
         let (mut user, mut group) = ids?;
@@ -68,13 +94,19 @@ impl Service {
         for spec in std::iter::once(&mut spec).chain(&mut components) {
             spec.submit_host = Some(self.about.host.clone());
         }
-        self.submit(caller, id, Submission { spec, components, script, environment, user, group }).await
+        self.submit(caller, id, Submission { spec, components, script, environment, user, group }, messages).await
     }
 
     /// Estimates when the job would start if it were submitted now. Returns `None` if it would wait for something whose
     /// time is unknown.
-    pub async fn estimate(&self, caller: &Caller, submission: Submission) -> Result<Option<Estimate>, Error> {
-        let job = self.validate(caller, submission).await?.job;
+    pub async fn estimate(
+        &self,
+        caller: &Caller,
+        submission: Submission,
+        messages: &mut Vec<String>,
+    ) -> Result<Option<Estimate>, Error> {
+        let ValidSubmission { mut job, mut files } = self.validate(caller, submission).await?;
+        self.filter_submission(caller, &mut job, &mut files, messages).await?;
         // An estimate plans every job, which occupies a thread for longer than a listing does.
         let _slot = self.listings.slot(job.owner.uid).await?;
         let state = self.view();
@@ -86,13 +118,14 @@ impl Service {
         for spec in std::iter::once(&mut submission.spec).chain(&mut submission.components) {
             // A digest from outside could name another user's script.
             spec.long = None;
+            spec.is_filtered = false;
         }
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;
         let owner = self.run_as(caller, submission.user, submission.group).await?;
         let submitter = if caller.uid() == owner.uid { None } else { Some(caller.uid()) };
         let job = JobRequest { owner, submitter, spec: submission.spec, components: submission.components };
-        Ok(ValidSubmission { job, script: submission.script, environment: submission.environment })
+        Ok(ValidSubmission { job, files: JobFiles { script: submission.script, environment: submission.environment } })
     }
 
     /// Returns the job's owner: the caller, or the user and group that root names. A user named without a group gets
@@ -121,8 +154,8 @@ impl Service {
     /// Proposes a submission. The script, the environment and the long parts of each request are stored as blobs.
     async fn propose_submission(&self, request: RequestId, submission: ValidSubmission) -> Result<Outcome, Error> {
         let JobRequest { owner, submitter, mut spec, mut components } = submission.job;
-        let script = blob_of(submission.script);
-        let environment = blob_of(submission.environment);
+        let script = blob_of(submission.files.script);
+        let environment = blob_of(submission.files.environment);
         let mut long_parts = Vec::new();
         for spec in std::iter::once(&mut spec).chain(&mut components) {
             let parts = spec.take_long_parts().map(|parts| blob_of(encode(&parts)));

@@ -1,13 +1,13 @@
 //! Runs one load through gpunion and through Slurm, in turns.
 //!
 //! The rows that start jobs are also measured on gpunion with `direct_start`, and on Slurm with a container for each
-//! job if a bundle is given.
+//! job if a bundle is given. With `--filter`, gpunion is compared with itself instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::cluster::{Cluster, output};
@@ -47,7 +47,13 @@ pub struct Options {
     /// Also draw the ratios into this SVG file
     #[arg(long)]
     plot: Option<PathBuf>,
+    /// Compare gpunion with itself instead, which needs no Slurm: sbatch with and without bench/job_submit.lua. Fails if the filter leaves less than 80 % of the rate
+    #[arg(long, conflicts_with = "plot")]
+    filter: bool,
 }
+
+/// The share of its rate that `sbatch` must keep with the filter.
+const FILTERED_RATE_MIN: f64 = 0.8;
 
 /// A cluster under load, and how its commands are called.
 #[derive(Clone)]
@@ -88,6 +94,9 @@ impl<'a> Side<'a> {
 }
 
 pub fn run(options: &Options) -> Result<()> {
+    if options.filter {
+        return compare_filter(options);
+    }
     let slurm = Side {
         contender: Contender::Slurm,
         root: &options.slurm_root,
@@ -135,6 +144,36 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Measures `sbatch` on two clusters that differ only in the filter.
+fn compare_filter(options: &Options) -> Result<()> {
+    let sizes = ["--nodes", "4", "--cpus", "64", "--mem", "64000"];
+    let settings = "max_job_count = 1000000\n";
+    let plain_cluster = Cluster::up(settings, &sizes)?;
+    let filtered_cluster = Cluster::up(&format!("{settings}job_submit = \"job_submit.lua\"\n"), &sizes)?;
+    std::fs::write(filtered_cluster.dir().join("job_submit.lua"), include_str!("../../../job_submit.lua"))?;
+    let sides = [
+        Side::of_gpunion(Contender::Gpunion, &plain_cluster, &options.user),
+        Side::of_gpunion(Contender::Filtered, &filtered_cluster, &options.user),
+    ];
+    // The first submission starts the filter's process, and shows that the filter is in force.
+    run_on_each(&sides, Row::Submit, 1)?;
+    let limit = filtered_cluster.ask("squeue", &["-h", "-o", "%l"])?;
+    ensure!(limit.trim() == "15:00", "the filter has not set the time limit; it exempts root, so name another --user");
+
+    let measured = measure_submissions(options, &sides)?;
+    print!("{}", report::filter_table(&measured));
+    let is_fast_enough = measured.iter().all(|row| row.rate_kept() >= FILTERED_RATE_MIN);
+    ensure!(is_fast_enough, "the filter leaves less than {:.0} % of the rate", FILTERED_RATE_MIN * 100.0);
+    Ok(())
+}
+
+fn measure_submissions(options: &Options, sides: &[Side<'_>]) -> Result<[Measured; 2]> {
+    Ok([
+        measure(options, sides, Row::Submit, "`sbatch`, one client".to_owned())?,
+        measure(options, sides, Row::SubmitMany, format!("`sbatch`, {CLIENTS} clients"))?,
+    ])
+}
+
 /// Measures the rows that start jobs on `starting_sides`, and the others on `main_sides`.
 fn measure_all(options: &Options, starting_sides: &[Side<'_>], main_sides: &[Side<'_>]) -> Result<Vec<Measured>> {
     let jobs = usize::from(options.jobs);
@@ -152,8 +191,7 @@ fn measure_all(options: &Options, starting_sides: &[Side<'_>], main_sides: &[Sid
 
     eprintln!("waiting until ended jobs are forgotten (MinJobAge)");
     run_on_each(main_sides, Row::Settle, 0)?;
-    measured.push(measure(options, main_sides, Row::Submit, "`sbatch`, one client".to_owned())?);
-    measured.push(measure(options, main_sides, Row::SubmitMany, format!("`sbatch`, {CLIENTS} clients"))?);
+    measured.extend(measure_submissions(options, main_sides)?);
 
     eprintln!("filling the queues");
     run_on_each(main_sides, Row::Fill, pending)?;

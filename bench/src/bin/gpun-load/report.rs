@@ -11,6 +11,8 @@ pub enum Contender {
     Slurm,
     DirectStart,
     SlurmWithContainers,
+    /// gpunion with a `job_submit.lua`.
+    Filtered,
 }
 
 /// The results of one row.
@@ -40,15 +42,34 @@ pub fn median(values: &[f64]) -> f64 {
     f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2])
 }
 
+/// Returns the results of `compare --filter` as a Markdown table.
+pub fn filter_table(measured: &[Measured]) -> String {
+    let mut table = "| | without a filter | with the filter | rate kept |\n| --- | --- | --- | --- |\n".to_owned();
+    for row in measured {
+        let plain = row.figure(Contender::Gpunion);
+        let filtered = row.figure(Contender::Filtered);
+        table.push_str(&format!("| {} | {plain} | {filtered} | {:.0} % |\n", row.name, row.rate_kept() * 100.0));
+    }
+    table
+}
+
 impl Measured {
     fn rounds(&self, contender: Contender) -> &[f64] {
         self.seconds.get(&contender).map_or(&[], Vec::as_slice)
     }
 
     /// Takes the ratio within each round, because the machine's speed varies between rounds.
+    fn ratios(&self, baseline: Contender, contender: Contender) -> Vec<f64> {
+        self.rounds(baseline).iter().zip(self.rounds(contender)).map(|(baseline, own)| baseline / own).collect()
+    }
+
+    /// Returns the share of gpunion's rate that is left with a filter.
+    pub fn rate_kept(&self) -> f64 {
+        median(&self.ratios(Contender::Gpunion, Contender::Filtered))
+    }
+
     fn speedup(&self, contender: Contender) -> Speedup {
-        let pairs = self.rounds(Contender::Slurm).iter().zip(self.rounds(contender));
-        let ratios: Vec<f64> = pairs.map(|(slurm, own)| slurm / own).collect();
+        let ratios = self.ratios(Contender::Slurm, contender);
         Speedup {
             lowest: ratios.iter().copied().fold(f64::INFINITY, f64::min),
             median: median(&ratios),

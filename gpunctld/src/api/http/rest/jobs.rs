@@ -117,7 +117,9 @@ impl Handler<'_> {
             }
             None => RequestId(rand::random()),
         };
-        let job = self.service.submit_parsed(&self.request.caller, id, job).await.map_err(|error| match error {
+        let mut messages = Vec::new();
+        let submitted = self.service.submit_parsed_with_messages(&self.request.caller, id, job, &mut messages).await;
+        let job = submitted.map_err(|error| match error {
             Error::Refused(refusal) => {
                 let why = submit::advice(&refusal).map_or_else(|| refusal.to_string(), str::to_owned);
                 let doing = if refusal == Refusal::AccessDenied { Operation::Change } else { Operation::Submit };
@@ -125,7 +127,7 @@ impl Handler<'_> {
             }
             other => other.into(),
         })?;
-        Ok(Answer::of(json!({"job_id": job.0, "step_id": "batch", "job_submit_user_msg": ""})).into())
+        Ok(Answer::of(json!({"job_id": job.0, "step_id": "batch", "job_submit_user_msg": messages.join("\n")})).into())
     }
 
     pub(super) async fn update_job(&mut self, id: &str, body: Value) -> RestResult {

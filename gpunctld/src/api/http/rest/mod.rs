@@ -90,6 +90,7 @@ impl From<Error> for Problem {
         let text = error.to_string();
         match error {
             Error::Refused(refusal) => Self::refused(&refusal, error::Operation::Other, text),
+            Error::Filtered(refusal) => Self { error: refusal.reason, ..Self::new(refusal.number, text) },
             Error::Invalid(_) | Error::NotFound(_) => Self::invalid(text),
             Error::Unauthenticated(_) => Self::new(AUTHENTICATION_ERROR, text),
             Error::Denied(_) => Self::new(ACCESS_DENIED, text),
