@@ -36,6 +36,7 @@ use super::record::{StepEnd, StepFiles};
 use super::returns::HandoverSocket;
 use super::ssh;
 use super::talk::{DRAIN_WAIT, flush};
+use crate::container::search_paths;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
@@ -191,6 +192,11 @@ async fn serve_new(dir: &JobDir, step: u32, grant: StepGrant, files: &StepFiles,
             && let Err(error) = image_settings::apply(dir, &spec, settings, &mut launch)
         {
             return refuse(&mut link, &spec, &error).await;
+        }
+        if step == 0
+            && let Err(error) = search_paths::warn_in_step(dir, &spec, running.init_pid, &launch.environment)
+        {
+            log(&format!("cannot check the step's search paths: {error}"));
         }
         let container = Container { dir, spec: &spec, running: &running };
         return run_tasks(dir, container, step, grant, launch, link, &cgroups).await;
