@@ -23,7 +23,7 @@ const CONTAINERS: &str = "every job runs in a container of its own, which tracks
 const OWN_ACCOUNTING: &str = "history is kept in the controller's own state";
 const AUTHENTICATION: &str = "the kernel says who calls";
 const PLANNER: &str = "the planner has no such knobs: it plans at every change, with backfill";
-const NO_SITE_FACTOR: &str = "there is no site factor; operators may change a job's nice value";
+const NO_SITE_FACTOR: &str = "there is no site factor; a job_submit.lua or an operator may change a job's nice value";
 const NO_HOOK: &str = "it is not run; each node has a prolog and an epilog in its gpund.toml";
 pub(super) const NO_POWER_SAVING: &str = "nodes are not switched on and off";
 pub(super) const NO_TOPOLOGY: &str = "only the tree of switches in topology.conf is used";
@@ -31,7 +31,7 @@ pub(super) const PER_CPU_LIMIT: &str =
     "a job may ask for any memory per CPU; max_mem_per_node of a partition limits it per node";
 /// The target of `TopologyPlugin`: the `[[switch]]` tables, which are made from topology.conf.
 pub(super) const SWITCHES: &str = "switch";
-const MORE_CONTROLLERS: &str = "`gpun controller add` adds controllers; `gpun invite` admits a machine for one";
+const MORE_CONTROLLERS: &str = "`gpun invite --controller` adds a controller on another machine";
 const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
 const MESSAGES: &str = "messages need no such tuning";
@@ -161,7 +161,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("MpiDefault", Key("mpi")),
     ("MpiParams", NotNeeded("pmix and pmi2 need no ports set aside")),
     ("NamespaceType", NotNeeded(CONTAINERS)),
-    ("NodeFeaturesPlugins", NotCarried("features are fixed")),
+    ("NodeFeaturesPlugins", NotCarried("no job changes a node's features; operators do, with scontrol update")),
     ("OverTimeLimit", NotCarried("a job is ended at its time limit")),
     ("PluginDir", NotNeeded("there are no plugins")),
     ("PlugStackConfig", NotCarried("SPANK plugins are not run; the options of Pyxis are built in")),
