@@ -70,6 +70,7 @@ impl Applier<'_> {
                 JobEvent::NotSaved { why } => self.apply_not_saved(id, node, &why),
                 JobEvent::ImageFetched => self.end_fetch(id, node),
                 JobEvent::Idle => self.apply_idle(id, node),
+                JobEvent::InEpilog(end) => self.apply_in_epilog(id, node, end),
                 JobEvent::Leaving { warning_s } => self.begin_departure(id, warning_s),
                 JobEvent::StepEnded(ended) => self.apply_step_ended(id, node, &ended),
             }
@@ -108,6 +109,19 @@ impl Applier<'_> {
         self.change_job_unindexed(id, |job| {
             if let Some(run) = &mut job.run {
                 run.apply_event(node, event, now);
+            }
+        });
+    }
+
+    /// Records the script's end for those who ask during the epilog. The job's outcome is left to the part's end.
+    fn apply_in_epilog(&mut self, id: JobId, node: NodeId, end: PartEnd) {
+        if !self.is_script_node(id, node) {
+            return;
+        }
+        let now = self.now;
+        self.change_job_unindexed(id, |job| {
+            if let Some(run) = &mut job.run {
+                run.begin_epilog(end, now);
             }
         });
     }
