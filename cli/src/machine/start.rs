@@ -244,7 +244,7 @@ fn wait_for_nodes(
 }
 
 /// Returns whether a node is up, or answers and stays down until an operator resumes it.
-fn has_registered(view: &gpun_core::view::NodeView) -> bool {
+fn has_registered(view: &gpun_proto::core::view::NodeView) -> bool {
     let node = &view.node;
     node.liveness == Liveness::Up || (node.liveness == Liveness::Down && !node.wants_back() && !node.is_gone())
 }
