@@ -243,6 +243,20 @@ impl Inventory {
         (product == self.cpus && (1..=CPUS_MAX).contains(&self.cpus)).then_some(shape)
     }
 
+    /// Returns true if this inventory offers one of the `held` CPUs under another number than the one `before` it.
+    pub(crate) fn renumbers_any(&self, before: &Self, held: &IndexSet) -> bool {
+        let Some(layout) = &self.cpu_layout else { return false };
+        let renumbered_before = before.cpu_layout.as_ref().map_or(&[][..], |layout| layout.renumbered.as_slice());
+        if layout.renumbered == renumbered_before {
+            return false;
+        }
+        held.iter().any(|cpu| {
+            let number = to_kernel(renumbered_before, cpu);
+            let offered = from_kernel(&layout.renumbered, number);
+            offered != cpu && offered < self.cpus && to_kernel(&layout.renumbered, offered) == number
+        })
+    }
+
     /// Returns the number of which every allocation of whole units is a multiple.
     pub fn cpu_grain(&self, unit: CpuUnit) -> u32 {
         self.fold_unit_sizes(unit, greatest_common_divisor)

@@ -71,6 +71,10 @@ pub(crate) fn stranded(node: &Inventory, unit: CpuUnit, taken: &IndexSet) -> u32
     count
 }
 
+pub(crate) fn taken_or_stranded(node: &Inventory, unit: CpuUnit, taken: &IndexSet) -> u32 {
+    taken.len() as u32 + stranded(node, unit, taken)
+}
+
 fn free_blocks(node: &Inventory, unit: CpuUnit, taken: &IndexSet) -> Vec<FreeBlock> {
     let mut blocks = Vec::new();
     node.visit_cpu_blocks(unit, |block| {

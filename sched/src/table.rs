@@ -358,13 +358,15 @@ impl<'a> NodeTable<'a> {
         self.started.entry(slot).or_default().push(ExpectedRelease { end, share, is_leaving: false });
     }
 
-    /// Takes those of `cpus` that are free out of this plan.
-    pub fn set_aside_cpus(&mut self, slot: u32, cpus: &IndexSet) {
+    /// Takes those of `kept` that are free out of this plan, and the CPUs that they leave stranded.
+    pub fn set_aside_cpus(&mut self, slot: u32, kept: &IndexSet) {
+        let inventory = &self.node(slot).inventory;
+        let unit = self.state.settings().cpu_unit;
         let taken = self.taken_on(slot);
-        let mut kept = cpus.clone();
-        kept.remove_all(&taken.cpus);
-        taken.cpus.insert_all(&kept);
-        self.free.take(slot, &NodeShare { cpus: kept.len() as u32, ..NodeShare::default() });
+        let before = cpus::taken_or_stranded(inventory, unit, &taken.cpus);
+        taken.cpus.insert_all(kept);
+        let cpus = cpus::taken_or_stranded(inventory, unit, &taken.cpus).saturating_sub(before);
+        self.free.take(slot, &NodeShare { cpus, ..NodeShare::default() });
     }
 
     /// Takes as many CPUs, GPUs and as much memory out of this plan as `alloc` has on another node.

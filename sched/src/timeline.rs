@@ -225,12 +225,22 @@ impl NodeTable<'_> {
                 }
             }
         }
+        if gone.is_some() {
+            free.level.cpus += self.stranded_cpus_freed_early(slot, at, free.level.cpus);
+        }
         for hold in self.holds_on(slot) {
             if hold.covers(at) {
                 free.take(&hold.share);
             }
         }
         free
+    }
+
+    /// Returns a node's stranded CPUs if preemption has freed all its others, before its last job would have ended.
+    fn stranded_cpus_freed_early(&self, slot: u32, at: TimeMs, free_cpus: u32) -> u32 {
+        let stranded = self.slots[slot as usize].stranded_cpus;
+        let is_early = self.timeline().of(slot).last().is_some_and(|last| at < last.end);
+        if is_early && free_cpus.saturating_add(stranded) == self.node(slot).inventory.cpus { stranded } else { 0 }
     }
 
     pub fn hold(&mut self, slot: u32, mut hold: BackfillHold) {

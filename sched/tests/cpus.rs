@@ -186,6 +186,53 @@ fn the_cores_of_a_job_from_before_an_upgrade_are_not_shared() {
 }
 
 #[test]
+fn a_job_that_holds_parts_of_cores_can_be_preempted_and_keeps_them_to_itself() {
+    let high = Partition { priority_tier: Some(2), ..Partition::all_nodes("high") };
+    let low = Partition { priority_tier: Some(1), rank: 1, ..partition("low", &[]) };
+    let node = Inventory { memory: MemoryMib(100), ..machine(TWO_SOCKETS, &[]) };
+    let rules = PreemptRules { by: PreemptType::Partition, mode: PreemptMode::Suspend, exempt_s: 0 };
+    for (cpus, expected) in [(8, "0,1,2,3,4,5,6,7"), (2, "0,4")] {
+        let nodes = vec![("n1", Inventory { cpu_layout: None, ..node.clone() })];
+        let mut cluster = Cluster::new(nodes, vec![high.clone(), low.clone()]);
+        // This job holds one thread of each core.
+        let old = start(&mut cluster, in_partition("low", task_job(4, 600)));
+        cluster.launch(old);
+        cluster.register_node("n1", node.clone());
+        cluster.configure(|settings| {
+            settings.cpu_unit = CpuUnit::Core;
+            settings.preempt = Some(rules);
+        });
+        cluster.advance(10);
+
+        let preemptor = start(&mut cluster, task_job(cpus, 60));
+        cluster.run_plan();
+        assert_eq!(describe(&cluster, preemptor), expected);
+        let later = start(&mut cluster, in_partition("low", task_job(2, 60)));
+        assert_eq!(describe(&cluster, later), "-");
+    }
+}
+
+#[test]
+fn a_node_is_drained_if_a_running_jobs_cpu_gets_another_number() {
+    // The job has the kernel's CPUs 0 and 4. Columns: the node's new cores, its boot, and whether it is drained.
+    let rows = [
+        ("0,4", START, false),
+        ("0,4 1,5", START, true),
+        ("0,4 1,5", START.plus_s(5), false),
+        (TWO_SOCKETS, START, true),
+        ("0,4 2,6", START, false),
+        ("0 1", START, false),
+    ];
+    for (layout, boot_time, expected) in rows {
+        let mut cluster = cluster_of(machine("0,4", &[]), CpuUnit::Thread);
+        let job = start(&mut cluster, task_job(2, 600));
+        cluster.launch(job);
+        cluster.register_node("n1", Inventory { boot_time, ..machine(layout, &[]) });
+        assert_eq!(cluster.state.node_named("n1").unwrap().is_drained(), expected, "{layout} {boot_time:?}");
+    }
+}
+
+#[test]
 fn the_surplus_of_a_backfilled_job_delays_no_reserved_start() {
     let mut cluster = cluster_of(machine("0,1 2,3 4", &[]), CpuUnit::Core);
     start(&mut cluster, task_job(3, 100));

@@ -43,6 +43,7 @@ impl Applier<'_> {
         };
         self.state.count_lab(self.state.node(id).and_then(|node| node.inventory.lab.clone()), -1);
         self.state.count_lab(inventory.lab.clone(), 1);
+        let inventory_before = self.state.node(id).map(|node| node.inventory.clone());
         let mut is_lent_again = false;
         let stay_down = self.state.settings.stay_down;
         if let Some(node) = self.state.nodes.get_mut(&id) {
@@ -64,12 +65,31 @@ impl Applier<'_> {
                 node.down = None;
             }
         }
+        if let Some(before) = inventory_before {
+            self.drain_if_renumbered(id, &before);
+        }
         self.dirty.nodes.insert(id);
         self.open_node_to_all_users(id);
         if is_lent_again {
             self.call_jobs_home(id);
         }
         Ok(id)
+    }
+
+    /// Drains a node that now offers a running job's CPU under another number, because a second job could get it.
+    fn drain_if_renumbered(&mut self, id: NodeId, before: &Inventory) {
+        let Some(node) = self.state.node(id) else { return };
+        let runs = node.taken.jobs.iter().filter_map(|job| self.state.job(*job)?.run.as_ref());
+        // A job from before the machine's boot no longer runs.
+        let is_renumbered = runs
+            .filter(|run| run.placed >= node.inventory.boot_time)
+            .flat_map(Run::held)
+            .any(|alloc| alloc.node == id && node.inventory.renumbers_any(before, &alloc.cpus));
+        if is_renumbered && node.drain.is_none() {
+            let reason = "its CPUs changed while jobs ran; resume it when they have ended".to_owned();
+            let mark = NodeMark { reason, uid: 0, since: self.now };
+            self.change_node(id, |node| node.drain = Some(mark));
+        }
     }
 
     /// Creates the record of a new node, with an empty inventory.
