@@ -1,6 +1,9 @@
 //! The switches of the cluster's network, which form trees with the nodes at their leaves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter::successors,
+};
 
 use minicbor::{Decode, Encode};
 use thiserror::Error;
@@ -74,6 +77,16 @@ pub fn subtrees(switches: &[Switch]) -> Result<Vec<Subtree>, TopologyError> {
     pairs.map(|(tree, switch)| tree.ok_or_else(|| TopologyError::Loop(switch.name.clone()))).collect()
 }
 
+/// Returns the names of the switches above a node, from the highest to its leaf. Of several that name the node or a
+/// switch, the first counts.
+pub fn switches_above(switches: &[Switch], node: &str) -> Vec<String> {
+    let leaf = switches.iter().find(|switch| switch.nodes.iter().any(|name| name == node));
+    let upwards = successors(leaf, |below| switches.iter().find(|switch| switch.switches.contains(&below.name)));
+    let mut names: Vec<String> = upwards.take(LEVELS_MAX as usize).map(|switch| switch.name.clone()).collect();
+    names.reverse();
+    names
+}
+
 /// Returns the indexes of the switches directly below each switch.
 fn child_indexes(switches: &[Switch]) -> Result<Vec<Vec<usize>>, TopologyError> {
     if switches.len() > SWITCHES_MAX {
@@ -127,6 +140,13 @@ mod tests {
         let found: Vec<(u32, Vec<usize>)> =
             trees.into_iter().map(|tree| (tree.level, tree.leaves.into_iter().collect())).collect();
         assert_eq!(found, [(2, vec![1, 3, 4]), (0, vec![1]), (1, vec![1, 3]), (0, vec![3]), (0, vec![4])]);
+    }
+
+    #[test]
+    fn the_switches_above_a_node_are_listed_from_the_top() {
+        let network = switches("top=mid,c a mid=a,b b c");
+        assert_eq!(switches_above(&network, "n1"), ["top", "mid", "a"]);
+        assert!(switches_above(&network, "n2").is_empty());
     }
 
     #[test]

@@ -19,6 +19,9 @@ fn an_imported_node_confines_and_binds_its_jobs() {
     let bound = output_of(&cluster, "-n2", "srun -n2 --cpu-bind=threads grep Cpus_allowed_list /proc/self/status");
     let lists: Vec<&str> = bound.lines().filter_map(|line| line.split_whitespace().last()).collect();
     assert!(matches!(lists[..], [a, b] if a != b && a.parse::<u32>().is_ok() && b.parse::<u32>().is_ok()), "{bound}");
+    let print_address = "printenv SLURM_TOPOLOGY_ADDR SLURM_TOPOLOGY_ADDR_PATTERN";
+    let addresses = output_of(&cluster, "-n1", &format!("{print_address}; srun {print_address}"));
+    assert_eq!(addresses, "s0.n1\nswitch.node\n".repeat(2));
     assert_eq!(cluster.sh(ALICE, "scontrol show topology"), "SwitchName=s0 Level=0 LinkSpeed=1 Nodes=n1\n");
     cluster.wait_clean();
 }

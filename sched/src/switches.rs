@@ -73,6 +73,15 @@ impl SwitchTrees {
         self.trees.iter().find(|tree| leaves.is_subset(&tree.leaves)).map(|tree| tree.level)
     }
 
+    /// Returns how many of these slots have a common switch at most.
+    pub fn most_connected(&self, slots: &[u32]) -> u32 {
+        let mut counts = vec![0_u32; self.leaf_end];
+        for &slot in slots {
+            counts[self.leaf_of[slot as usize]] += 1;
+        }
+        self.trees.iter().map(|tree| tree.leaves.iter().map(|leaf| counts[*leaf]).sum::<u32>()).max().unwrap_or(0)
+    }
+
     /// Returns the pick with the lowest common switch and then the fewest leaves.
     ///
     /// `candidates` are nodes with their places in the view. `required` are the slots that the job names. `pick_among`

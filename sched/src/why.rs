@@ -87,6 +87,8 @@ pub struct Why {
     pub nodes_total: u32,
     /// How many of these nodes could hold a part of the job now.
     pub nodes_fitting: u32,
+    /// Enough nodes fit, but too few of them have a common switch.
+    pub lacks_common_switch: bool,
     /// The other nodes, grouped by their first shortage. The largest group comes first.
     pub shortages: Vec<(Shortage, Vec<NodeId>)>,
     /// Only the nodes that the job names were examined.
@@ -155,7 +157,7 @@ impl Why {
         if !named.is_empty() {
             self.is_of_named = true;
             self.count_shortages(plan, job, &table, &shape, named);
-            if self.nodes_fitting < self.nodes_needed {
+            if self.nodes_fitting < self.nodes_needed || self.lacks_common_switch {
                 return;
             }
         }
@@ -166,13 +168,13 @@ impl Why {
 
     fn count_shortages(&mut self, plan: &Plan, job: &Job, table: &NodeTable<'_>, shape: &JobShape<'_>, slots: &[u32]) {
         self.nodes_total = slots.len() as u32;
-        self.nodes_fitting = 0;
         self.nodes_needed = if self.is_of_named && shape.request.choice.is_empty() {
             self.nodes_total
         } else {
             shape.request.nodes_min
         };
         let held = nodes_held_for_others(plan, job);
+        let mut fitting = Vec::new();
         let mut nodes_by_shortage: BTreeMap<Shortage, Vec<NodeId>> = BTreeMap::new();
         for &slot in slots {
             let node = table.node(slot).id;
@@ -180,7 +182,7 @@ impl Why {
                 Some(shortage) => shortage,
                 None if held.contains(&node) => Shortage::Kept,
                 None => {
-                    self.nodes_fitting += 1;
+                    fitting.push(slot);
                     continue;
                 }
             };
@@ -189,6 +191,9 @@ impl Why {
             }
             nodes_by_shortage.entry(shortage).or_default().push(node);
         }
+        self.nodes_fitting = fitting.len() as u32;
+        self.lacks_common_switch = self.nodes_fitting >= self.nodes_needed
+            && table.switches().is_some_and(|switches| switches.most_connected(&fitting) < self.nodes_needed);
         self.shortages = nodes_by_shortage.into_iter().collect();
         self.shortages.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
     }

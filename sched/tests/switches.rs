@@ -78,4 +78,11 @@ fn a_job_does_not_span_separate_networks() {
     assert!(cluster.plan().placements.is_empty());
     assert_eq!(cluster.verdict(waiting).start_estimate, Some(START.plus_s(100)));
     assert_eq!(cluster.verdict(too_wide).reason, Reason::BadConstraints);
+
+    let mut cluster = cluster_with(4, APART, &[]);
+    let specs = [on_count(2), on_count(3), on_nodes(on_count(2), &["n1", "n2"])];
+    let jobs = specs.map(|spec| cluster.submit(JobSpec { hold: true, ..spec }));
+    let plan = cluster.plan();
+    let lacks_switch = jobs.map(|job| gpun_sched::why(&cluster.state, &plan, job).unwrap().lacks_common_switch);
+    assert_eq!(lacks_switch, [false, true, true]);
 }

@@ -437,7 +437,8 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
     ("CUDA_VISIBLE_DEVICES", "its GPUs on the first node, counted from 0; AMD's are in `ROCR_VISIBLE_DEVICES` instead. Those that \
         are named by hand are in both, and in `GPU_DEVICE_ORDINAL` and `ZE_AFFINITY_MASK`"),
     ("ENVIRONMENT", "BATCH"),
-    ("HOSTNAME", "the first node; `SLURMD_NODENAME` and `SLURM_TOPOLOGY_ADDR` too, with `SLURM_TOPOLOGY_ADDR_PATTERN` node"),
+    ("HOSTNAME", "the first node; `SLURMD_NODENAME` too. `SLURM_TOPOLOGY_ADDR` puts its switches before it, as in top.s0.n1, \
+        with `SLURM_TOPOLOGY_ADDR_PATTERN` switch.switch.node"),
     ("SLURM_ARRAY_JOB_ID", "the array's number"),
     ("SLURM_ARRAY_TASK_ID", "the task's number"),
     ("SLURM_ARRAY_TASK_COUNT", "how many tasks the array has; `SLURM_ARRAY_TASK_MIN`, `SLURM_ARRAY_TASK_MAX` and `SLURM_ARRAY_TASK_STEP` say which"),

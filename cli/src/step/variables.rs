@@ -9,6 +9,7 @@ use gpun_compat::{
         bind::{gpus_of_task, is_closest},
         srun::Options,
     },
+    submit::environment::topology_variables,
     text::{count::condensed, masks},
 };
 use gpun_proto::{
@@ -247,10 +248,10 @@ pub fn for_task(node: &StepNode, node_id: usize, ranks: &[u32], local_id: usize,
         format!("SLURM_NODEID={node_id}"),
         format!("SLURM_GTIDS={}", ranks.join(",")),
         format!("SLURMD_NODENAME={}", node.name),
-        format!("SLURM_TOPOLOGY_ADDR={}", node.name),
         format!("SLURM_CPUS_ON_NODE={}", node.cpus),
     ];
-    entries.into_iter().chain(gpu_variables(node, options, local_id)).map(String::into_bytes).collect()
+    let topology = topology_variables(&node.switches, &node.name).map(|(name, value)| format!("{name}={value}"));
+    entries.into_iter().chain(topology).chain(gpu_variables(node, options, local_id)).map(String::into_bytes).collect()
 }
 
 /// These variables of a job are set only on the job's nodes.

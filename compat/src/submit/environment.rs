@@ -12,6 +12,7 @@ use gpun_core::{
     run::Run,
     settings::Settings,
     spec::{JobSpec, MemoryRequest},
+    topology::switches_above,
 };
 
 use crate::text::{count::condensed, hostlist::compress, license, masks};
@@ -227,6 +228,14 @@ fn start_time(run: &Run) -> TimeMs {
     run.launched.unwrap_or(run.placed)
 }
 
+/// Returns the variables that name a node's place in the network. `switches` are those above it, the highest first.
+pub fn topology_variables(switches: &[String], node: &str) -> [(&'static str, String); 2] {
+    let mut address: Vec<&str> = switches.iter().map(String::as_str).collect();
+    address.push(node);
+    let pattern = format!("{}node", "switch.".repeat(switches.len()));
+    [("SLURM_TOPOLOGY_ADDR", address.join(".")), ("SLURM_TOPOLOGY_ADDR_PATTERN", pattern)]
+}
+
 /// Returns the variables that every job has.
 fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
     let AllocationFacts { job, run, places, settings, .. } = facts;
@@ -237,6 +246,7 @@ fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
     let cpus: Vec<u32> = places.iter().map(|(_, alloc)| alloc.cpus.len() as u32).collect();
     let tasks: Vec<u32> = places.iter().map(|(_, alloc)| tasks_on_node(spec, alloc)).collect();
     let id = job.id.to_string();
+    let [address, address_pattern] = topology_variables(&switches_above(&settings.switches, first_node), first_node);
     vec![
         ("ENVIRONMENT", "BATCH".into()),
         ("HOME", job.owner.home.clone()),
@@ -269,8 +279,8 @@ fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
         ("SLURM_PROCID", "0".into()),
         ("SLURM_SUBMIT_DIR", spec.work_dir.clone()),
         ("SLURM_TASKS_PER_NODE", condensed(&tasks)),
-        ("SLURM_TOPOLOGY_ADDR", first_node.into()),
-        ("SLURM_TOPOLOGY_ADDR_PATTERN", "node".into()),
+        address,
+        address_pattern,
     ]
 }
 

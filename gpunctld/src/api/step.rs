@@ -8,6 +8,7 @@ use gpun_core::{
     job::NodeAlloc,
     node::signature,
     step::{NewStep, StepAlloc, StepLocality, StepSpec},
+    topology::switches_above,
 };
 use gpun_proto::{pb, step::token_digest};
 
@@ -106,6 +107,7 @@ impl Service {
             job_gpus: job_gpus.len() as u32,
             masks: masks.collect(),
             locality: locality.map(|locality| gpun_proto::encode(&locality)).unwrap_or_default(),
+            switches: node.map(|node| switches_above(&state.settings().switches, &node.name)).unwrap_or_default(),
             gpus,
         }
     }

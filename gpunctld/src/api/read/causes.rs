@@ -59,7 +59,11 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         causes.push(text_cause(what.to_owned()));
     }
     causes.extend(why.verdict.behind.map(|job| Cause::Behind { job }));
-    if why.nodes_fitting < why.nodes_needed {
+    if why.lacks_common_switch {
+        let what = "enough nodes have room for it, but they are in separate networks: too few have a common switch";
+        causes.push(text_cause(what.to_owned()));
+    }
+    if why.nodes_fitting < why.nodes_needed || why.lacks_common_switch {
         causes.extend(shortages(state, why));
         causes.extend(withheld_gpus(state, why));
         causes.extend(crowded_gpus(state, job, why));
