@@ -68,6 +68,7 @@ fn a_filter_guards_every_way_in_and_its_failures_harm_nobody_else() {
     check_repeated_request(&cluster);
     check_what_the_script_reads(&cluster);
     check_updates(&cluster);
+    check_changed_resources(&cluster);
     check_rest(&cluster);
     check_failures(&cluster);
 }
@@ -112,6 +113,20 @@ fn check_updates(cluster: &Cluster) {
     assert_eq!(cluster.run(ALICE, "scontrol", &["update", &format!("job={id}"), "AdminComment=mine"]).code, 1);
     cluster.sh(ALICE, &format!("scontrol update job={id} Name=new"));
     assert_eq!([cluster.shown(job, "JobName"), cluster.shown(job, "AdminComment")], ["new", "seen"]);
+}
+
+fn check_changed_resources(cluster: &Cluster) {
+    let shrink = "job.num_tasks = 2 job.pn_min_memory = 100";
+    let wrapped = "srun echo $SLURM_NTASKS $SLURM_MEM_PER_NODE";
+    let job = cluster.sbatch(ALICE, &["-n4", "--mem=200", "--comment", shrink, "-o", "shrunk", "--wrap", wrapped]);
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_eq!(cluster.read("shrunk"), "2 100\n2 100\n");
+
+    // As in Slurm, the step of `srun` keeps the user's own count of tasks.
+    let fitting = cluster.run(ALICE, "srun", &["--mem=200", "--comment", shrink, "printenv", "SLURM_MEM_PER_NODE"]);
+    assert!(fitting.code == 0 && fitting.out.starts_with("100\n"), "{fitting:?}");
+    let too_large = cluster.run(ALICE, "srun", &["-n4", "--comment", shrink, "true"]);
+    assert!(too_large.code == 1 && too_large.err.contains("More processors requested"), "{too_large:?}");
 }
 
 /// Submits a job through the REST interface for which the filter runs `lua`, and returns the answer.

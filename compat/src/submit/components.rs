@@ -4,12 +4,24 @@ use gpun_core::spec::JobSpec;
 
 /// Copies the shared options between the components of a job.
 ///
-/// The components start together, so a hold, the latest begin time and the first dependency apply to all of them.
-/// A component without an account or a quality of service takes that of the first.
-pub fn share(components: Vec<&mut JobSpec>) {
+/// A component without an account or a quality of service takes that of the first. [`share_start`] does the rest.
+pub fn share(mut components: Vec<&mut JobSpec>) {
     let [first, _, ..] = components.as_slice() else { return };
     let account = first.account.clone();
     let qos = first.qos.clone();
+    for spec in &mut components {
+        if spec.account.is_none() {
+            spec.account.clone_from(&account);
+        }
+        if spec.qos.is_none() {
+            spec.qos.clone_from(&qos);
+        }
+    }
+    share_start(components);
+}
+
+/// Copies a hold, the latest begin time and the first dependency to all components, because they start together.
+pub fn share_start(components: Vec<&mut JobSpec>) {
     let hold = components.iter().any(|spec| spec.hold);
     let begin = components.iter().filter_map(|spec| spec.begin).max();
     let dependency = components.iter().find_map(|spec| spec.dependency.clone());
@@ -17,12 +29,6 @@ pub fn share(components: Vec<&mut JobSpec>) {
         spec.hold = hold;
         spec.begin = begin;
         spec.dependency.clone_from(&dependency);
-        if spec.account.is_none() {
-            spec.account.clone_from(&account);
-        }
-        if spec.qos.is_none() {
-            spec.qos.clone_from(&qos);
-        }
     }
 }
 

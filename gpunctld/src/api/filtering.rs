@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use gpun_compat::submit::components;
+use gpun_compat::{submit::components, text::time};
 use gpun_core::{
     Command, JobId, Outcome, Refusal, State, TimeLimit,
     authz::{Call, Caller, Subject, authorize, decide_submission},
@@ -37,9 +37,12 @@ impl Service {
         let is_heterogeneous = !job.components.is_empty();
         let mut specs = vec![&mut job.spec];
         specs.extend(job.components.iter_mut());
+        // The filter must see the account that a component inherits, even if the client has not filled it in.
+        components::share(specs.iter_mut().map(|spec| &mut **spec).collect());
         for (offset, spec) in specs.iter_mut().enumerate() {
             // The state machine cannot tell the user's values from the filter's, so the user's are checked here.
             decide_submission(&state, caller.uid(), spec)?;
+            shown::check_constraint(spec.features_text.as_deref(), &spec.features, &spec.feature_sets)?;
             spec.is_filtered = true;
             let offset = is_heterogeneous.then_some(offset as u32);
             let mut component = Component { spec, offset, messages: Vec::new() };
@@ -52,7 +55,8 @@ impl Service {
             messages.extend(component.messages.iter().map(|message| format!("{prefix}{message}")));
             result.map_err(|refusal| with_messages(refusal, messages))?;
         }
-        components::share(specs);
+        // An account or a quality of service that the filter has given to one component is not meant for the others.
+        components::share_start(specs);
         let specs = std::iter::once(&job.spec).chain(&job.components);
         Ok(check_submission(specs, &files.script, &files.environment)?)
     }
@@ -85,22 +89,15 @@ impl Service {
         first.ok_or_else(|| Error::internal("an act has led to no command"))
     }
 
-    /// Returns the time limit, at most `wanted_s`, up to which the filter lets `gpun extend` raise that of a job.
-    pub(super) async fn filter_extension(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<u64, Error> {
+    /// Refuses `gpun extend` unless the filter accepts the time limit `wanted_s` as it is.
+    pub(super) async fn filter_extension(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<(), Error> {
         if !self.has_filter() {
-            return Ok(wanted_s);
+            return Ok(());
         }
         let jobs = JobRef { job: id, tasks: None, component: None };
         let asked = JobChange { time_limit: Some(TimeLimit::Seconds(wanted_s)), ..JobChange::default() };
-        let mut filtered = self.filter_change(caller, &jobs, &asked, &mut Vec::new()).await?;
-        let limit = filtered.time_limit.take().ok_or(Refusal::TimeLimit)?;
-        if filtered != JobChange::default() {
-            tracing::warn!(
-                job = id.0,
-                "job_submit.lua changed other fields in an extension; using only the time limit"
-            );
-        }
-        Ok(limit.seconds().map_or(wanted_s, |seconds| seconds.min(wanted_s)))
+        let filtered = self.filter_change(caller, &jobs, &asked, &mut Vec::new()).await?;
+        check_extension(wanted_s, &filtered).map_err(Error::Invalid)
     }
 
     /// Calls `slurm_job_modify` for each record that the caller may change, and returns the change as it has left it.
@@ -111,6 +108,11 @@ impl Service {
         asked: &JobChange,
         messages: &mut Vec<String>,
     ) -> Result<JobChange, Error> {
+        shown::check_constraint(
+            asked.features_text.as_deref(),
+            asked.features.as_deref().unwrap_or_default(),
+            asked.feature_sets.as_deref().unwrap_or_default(),
+        )?;
         let state = self.fresh_view().await?;
         let user = self.owner(caller.identity().clone()).await?;
         let mut agreed: Option<JobChange> = None;
@@ -180,6 +182,22 @@ fn with_messages(refusal: FilterRefusal, messages: &[String]) -> Error {
     Error::Filtered(FilterRefusal { messages: messages.to_vec(), ..refusal })
 }
 
+/// Says why an extension to `wanted_s` cannot be made as the filter has left it. An extension changes only the time
+/// limit, so it would evade any other change. Only comments may be lost.
+fn check_extension(wanted_s: u64, filtered: &JobChange) -> Result<(), String> {
+    let rest = JobChange { time_limit: None, comment: None, admin_comment: None, extra: None, ..filtered.clone() };
+    match filtered.time_limit {
+        None => Err("the site's job_submit.lua leaves the time limit as it is".to_owned()),
+        Some(TimeLimit::Seconds(most_s)) if most_s < wanted_s => {
+            Err(format!("the site's job_submit.lua allows a time limit of at most {}", time::long(most_s)))
+        }
+        Some(_) if rest != JobChange::default() => {
+            Err("the site's job_submit.lua changes more than the time limit: use `scontrol update`".to_owned())
+        }
+        Some(_) => Ok(()),
+    }
+}
+
 /// Returns an act as the change that the filter sees, or `None` if the filter does not see it.
 fn asked_change(act: &Act) -> Option<(JobRef, JobChange)> {
     match act {
@@ -226,6 +244,25 @@ mod tests {
 
     fn change(priority: Option<u32>, admin_comment: Option<&str>) -> JobChange {
         JobChange { priority, admin_comment: admin_comment.map(str::to_owned), ..JobChange::default() }
+    }
+
+    #[test]
+    fn an_extension_is_refused_if_the_filter_shortens_it_or_changes_more() {
+        fn limit(seconds: u64) -> JobChange {
+            JobChange { time_limit: Some(TimeLimit::Seconds(seconds)), ..JobChange::default() }
+        }
+        let cases = [
+            (limit(600), None),
+            (JobChange { comment: Some("seen".to_owned()), ..limit(660) }, None),
+            (limit(300), Some("at most 00:05:00")),
+            (JobChange::default(), Some("as it is")),
+            (JobChange { qos: Some("long".to_owned()), ..limit(600) }, Some("scontrol update")),
+        ];
+        for (filtered, wanted) in cases {
+            let refusal = check_extension(600, &filtered).err();
+            assert_eq!(refusal.is_some(), wanted.is_some(), "{filtered:?}");
+            assert!(refusal.unwrap_or_default().contains(wanted.unwrap_or_default()), "{filtered:?}");
+        }
     }
 
     #[test]

@@ -75,7 +75,8 @@ impl Service {
         static EXTENSION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         self.require_for_job(caller, Call::ControlJob, id)?;
         let _slot = self.listings.slot(caller.uid()).await?;
-        let wanted_s = self.filter_extension(caller, id, wanted_s.min(LIMIT_MAX_S)).await?;
+        let wanted_s = wanted_s.min(LIMIT_MAX_S);
+        self.filter_extension(caller, id, wanted_s).await?;
         let _turn = EXTENSION_LOCK.lock().await;
         let state = self.fresh_view().await?;
         let plan = self.volatile.plan.load_full();

@@ -47,6 +47,9 @@ end
 
 package.path = (path:match("^(.*)/") or ".") .. "/?.lua;/usr/share/lua/5.4/?.lua;/usr/share/lua/5.4/?/init.lua;"
     .. package.path
+-- Debian and Red Hat keep modules that are written in C in these folders.
+package.cpath = "/usr/lib/x86_64-linux-gnu/lua/5.4/?.so;/usr/lib/aarch64-linux-gnu/lua/5.4/?.so;"
+    .. "/usr/lib64/lua/5.4/?.so;" .. package.cpath
 
 -- The results of the call in progress, and the answers that the controller has given in it.
 local verdict, output_bytes, answers
@@ -89,7 +92,7 @@ for level, name in ipairs({ "error", "info", "verbose", "debug", "debug2", "debu
     slurm["log_" .. name] = function(...) log(level - 1, string.format(...)) end
 end
 
-slurm.time_str2mins = minutes_of
+function slurm.time_str2mins(text) return minutes_of(tostring(text)) end
 function slurm.get_qos_priority(name) return ask("qos_priority", name) end
 
 local function job_record(fields)

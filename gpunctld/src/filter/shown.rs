@@ -1,11 +1,11 @@
 //! Shows requests, jobs, partitions and reservations with the fields and the unset values that a script has in Slurm.
 
-use gpun_compat::text::{array, dependency, hostlist, license};
+use gpun_compat::text::{array, constraint, dependency, hostlist, license};
 use gpun_core::{
-    JobId, MemoryMib, QosId, State, TimeLimit, TimeMs,
+    JobId, MemoryMib, QosId, Refusal, State, TimeLimit, TimeMs,
     job::{ArrayRole, Hold, Job, Owner},
     partition::{MemoryLimit, Partition, PartitionState},
-    reservation::Reservation,
+    reservation::{Reservation, ReservationFlag},
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
@@ -136,6 +136,16 @@ fn memory_fields(memory: MemoryRequest) -> Fields {
             vec![("pn_min_memory", Datum::number(MEM_PER_CPU | each.0)), ("min_mem_per_cpu", Datum::number(each.0))]
         }
     }
+}
+
+/// Refuses a constraint whose text, which a script sees, differs from its lists, by which the job is placed. The client
+/// supplies both.
+pub fn check_constraint(text: Option<&str>, all: &[String], any: &[Vec<String>]) -> Result<(), Refusal> {
+    let is_consistent = match text {
+        Some(text) => constraint::parse(text).is_ok_and(|parsed| parsed.all == all && parsed.any == any),
+        None => any.is_empty(),
+    };
+    if is_consistent { Ok(()) } else { Err(Refusal::Invalid { what: "the constraint".to_owned() }) }
 }
 
 /// Returns the fields that `job_desc` and `job_rec` share.
@@ -365,11 +375,28 @@ fn partition_nodes(state: &State, partition: &Partition) -> Datum {
     ])
 }
 
-fn reservation(reservation: &Reservation) -> Datum {
+fn reservation_bit(flag: ReservationFlag) -> u64 {
+    match flag {
+        ReservationFlag::Maint => 1,
+        ReservationFlag::Daily => 1 << 2,
+        ReservationFlag::Weekly => 1 << 4,
+        ReservationFlag::IgnoreJobs => 1 << 6,
+        ReservationFlag::Overlap => 1 << 14,
+        ReservationFlag::SpecNodes => 1 << 15,
+        ReservationFlag::AllNodes => 1 << 19,
+        ReservationFlag::Flex => 1 << 25,
+    }
+}
+
+pub fn reservation(reservation: &Reservation) -> Datum {
+    let flags: u64 = reservation.flags.iter().fold(0, |bits, flag| bits | reservation_bit(*flag));
     Datum::record(&[
         ("accounts", list(&reservation.accounts)),
         ("duration", Datum::number(reservation.end.since_s(reservation.start) / 60)),
         ("end_time", moment(Some(reservation.end))),
+        ("flags", Datum::number(flags)),
+        ("flags_set_node", Datum::Boolean(false)),
+        ("full_nodes", Datum::Boolean(true)),
         ("node_cnt", Datum::number(reservation.nodes.len() as u64)),
         ("node_list", hosts(&reservation.nodes)),
         ("partition", optional_text(&reservation.partition)),

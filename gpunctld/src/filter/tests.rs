@@ -3,7 +3,14 @@
 use std::{fs, rc::Rc};
 
 use gpun_compat::{option::Context, rest::submit::of_script};
-use gpun_core::{MemoryMib, State, TimeLimit, command::JobChange, job::Owner, spec::JobSpec, testing};
+use gpun_core::{
+    MemoryMib, State, TimeLimit, TimeMs,
+    command::JobChange,
+    job::Owner,
+    reservation::{Reservation, ReservationFlag},
+    spec::JobSpec,
+    testing,
+};
 use tempfile::TempDir;
 
 use super::{
@@ -93,6 +100,7 @@ fn a_script_sees_slurms_values() {
         ("-a 1-5%2 -x n[5-6] -C a|b", "d.array_inx == '1-5%2' and d.exc_nodes == 'n[5-6]' and d.features == 'a|b'"),
         ("--mail-type=ALL --spread-job", "d.mail_type == 1295 and d.bitflags & slurm.SPREAD_JOB ~= 0"),
         ("", "slurm.time_str2mins('1:00:01') == 61 and slurm.time_str2mins('x') == -2"),
+        ("", "slurm.time_str2mins(d.comment) == -2 and string.format('%u', 3) == '3'"),
         ("", "string.format('%d %s', 1.5, 'x') == '1 x' and table.getn({ unpack({ 1, 2 }) }) == 2"),
     ];
     let mut site = Site::new();
@@ -100,6 +108,22 @@ fn a_script_sees_slurms_values() {
         let result = site.submit(options, &format!("assert({condition})"));
         assert_eq!(result.err(), None, "{options}: {condition}");
     }
+}
+
+#[test]
+fn a_script_sees_a_reservation() {
+    let reservation = Reservation {
+        end: TimeMs(1_800_000),
+        nodes: vec!["n1".to_owned(), "n2".to_owned()],
+        users: vec!["alice".to_owned(), "bob".to_owned()],
+        flags: vec![ReservationFlag::Maint, ReservationFlag::SpecNodes],
+        ..Reservation::default()
+    };
+    let source = "function slurm_job_submit(r)
+        assert(r.flags == 32769 and r.full_nodes and r.duration == 30 and r.start_time == 0 and r.end_time == 1800)
+        assert(r.node_cnt == 2 and r.node_list == 'n[1-2]' and r.users == 'alice,bob' and r.accounts == nil)
+    end";
+    assert_eq!(Site::new().call(source, shown::reservation(&reservation), Datum::Nil).failure, None);
 }
 
 #[test]
@@ -121,6 +145,7 @@ fn a_written_field_does_what_its_option_does() {
         ("", "d.min_cpus = 4 d.num_tasks = 4", "-n4"),
         ("-c4", "d.cpus_per_task = 2 d.tres_per_task = 'cpu=3'", "-c2"),
         ("", "d.shared = 0 d.priority = 0 d.requeue = 0", "--exclusive -H --no-requeue"),
+        ("-H", "d.priority = slurm.NO_VAL", ""),
         ("", "d.nice = slurm.NICE_OFFSET - 5", "--nice=-5"),
         ("", "d.mail_user = 'a@b' d.mail_type = slurm.MAIL_JOB_END", "--mail-type=END --mail-user=a@b"),
         ("", "d.bitflags = d.bitflags + slurm.KILL_INV_DEP", "--kill-on-invalid-dep=yes"),
@@ -166,6 +191,19 @@ fn no_failure_and_no_write_passes_in_silence() {
     }
     let talkative = site.submit("", "for i = 1, 100000 do slurm.log_user('line') end").unwrap();
     assert!(talkative.messages.len() < 20_000);
+}
+
+#[test]
+fn a_constraint_cannot_show_the_script_other_features_than_it_asks_for() {
+    fn check(spec: &JobSpec) -> bool {
+        shown::check_constraint(spec.features_text.as_deref(), &spec.features, &spec.feature_sets).is_ok()
+    }
+    for options in ["", "-C a,b", "-C a|b", "-C c&[a|b]"] {
+        assert!(check(&request(options)), "{options}");
+    }
+    for (options, text) in [("-C gpu", Some("cpu")), ("-C gpu|big", Some("a|b")), ("-C gpu|big", None)] {
+        assert!(!check(&JobSpec { features_text: text.map(str::to_owned), ..request(options) }), "{options}");
+    }
 }
 
 #[test]

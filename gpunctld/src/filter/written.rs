@@ -186,6 +186,7 @@ pub fn write(spec: &mut JobSpec, name: &str, value: &Datum) -> Result<Effect, In
         "pn_min_tmp_disk" => spec.tmp_disk = number(value, NO_VAL)?.map(amount_of_memory).transpose()?,
         "prefer" => spec.prefer = required_features(value)?,
         "priority" => {
+            // As in Slurm, this hold counts as the user's own. `slurm_job_modify` can refuse its release.
             spec.hold = number(value, NO_VAL)? == Some(0);
             spec.priority = count(value, NO_VAL)?;
         }
