@@ -26,9 +26,10 @@ fn import_site() -> Cluster {
         echo $(squeue -h -j $SLURM_JOB_ID -o %T) running: $(squeue -h -t running -o %i)\n\
         sacct -nP -j $SLURM_JOB_ID.batch -o JobName,State,AveCPU,MaxRSS | grep ^batch\n\
         [ $SLURM_JOB_COMMENT = note ] && { timeout 120 sh -c 'until [ -e ended ]; do sleep 0.1; done; touch left' & }\n\
+        [ $SLURM_JOB_COMMENT = hang ] && timeout 120 sh -c 'until [ -e released ]; do sleep 0.1; done'\n\
         exit 0";
     write_script(&cluster, "epilog", epilog);
-    let task_prolog = "[ -z \"$BAD\" ] || exit 7\n\
+    let task_prolog = "[ -z \"$BAD\" ] || exit 7\n[ -z \"$LOUD\" ] || head -c 1048577 /dev/zero\n\
         echo export TMPDIR=/tmp/of$SLURM_JOB_ID\necho export SET=x$SLURM_STEP_ID\necho unset GONE\necho print before";
     write_script(&cluster, "task_prolog", task_prolog);
     write_script(&cluster, "task_epilog", "echo discarded\necho after $SLURM_STEP_ID >&2");
@@ -78,10 +79,30 @@ fn check_programs_around_a_job(cluster: &Cluster) {
 }
 
 fn check_failing_task_prolog(cluster: &Cluster) {
-    let job = cluster.sbatch(ALICE, &["--export=ALL,BAD=1", "-o", "bad", "--wrap", "echo ran"]);
-    assert_eq!(cluster.wait_over(job), "FAILED");
-    let output = cluster.read("bad");
-    assert!(output.contains("error: TaskProlog failed status=7") && !output.contains("ran\n"), "{output}");
+    for (variable, error) in [("BAD", "error: TaskProlog failed status=7"), ("LOUD", "prints more than 1 MiB")] {
+        let job = cluster.sbatch(ALICE, &[&format!("--export=ALL,{variable}=1"), "-o", "bad", "--wrap", "echo ran"]);
+        assert_eq!(cluster.wait_over(job), "FAILED");
+        let output = cluster.read("bad");
+        assert!(output.contains(error) && !output.contains("ran\n"), "{output}");
+    }
+}
+
+/// The job is saved while a step runs, and its epilog hangs until the owner has the machine.
+fn check_drain_with_hanging_epilog(cluster: &Cluster) {
+    let script = "srun sh -c 'echo > begun; until [ -e go ]; do sleep 0.05; done; echo $SET'";
+    let job = cluster.sbatch(ALICE, &["--comment=hang", "-o", "moved", "--wrap", script]);
+    cluster.wait("the step has begun", || cluster.read_if("begun"));
+    let said = cluster.sh(User::Root, "gpun drain --now");
+    assert!(said.contains("n1 is yours") && said.contains("waits for this machine's epilog"), "{said}");
+
+    cluster.touch("released");
+    cluster.touch("go");
+    cluster.sh(User::Root, "gpun resume");
+    assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+    // No prolog has run twice, and the epilogs of both the task and the script have run.
+    let output = cluster.read("moved");
+    assert_eq!((output.matches("before\n").count(), output.matches("after").count()), (2, 2), "{output}");
+    assert!(output.contains("x0\n"), "{output}");
 }
 
 fn check_limits(cluster: &Cluster) {
@@ -118,6 +139,7 @@ fn an_imported_site_runs_its_programs_and_keeps_its_limits() {
     let cluster = import_site();
     check_programs_around_a_job(&cluster);
     check_failing_task_prolog(&cluster);
+    check_drain_with_hanging_epilog(&cluster);
     check_limits(&cluster);
     check_health_and_reboot(&cluster);
 }

@@ -349,7 +349,8 @@ fn a_cluster_is_made_of_slurms_three_files() {
         files.path(),
         "slurm.conf",
         "ClusterName=old\nAccountingStorageEnforce=safe\nNodeName=lab CPUs=2 RealMemory=2000 Gres=fpga:1 Feature=ib\n\
-         NodeName=other CPUs=4\nPartitionName=all Nodes=lab,other Default=YES\nEpilog=epilog\n",
+         NodeName=other CPUs=4\nPartitionName=all Nodes=lab,other Default=YES\nEpilog=epilog\n\
+         RebootProgram=/bin/true\n",
     );
     let epilog = write_file(files.path(), "epilog", "#!/bin/sh\nsqueue -h -j $SLURM_JOB_ID -o %T > $0.out\n");
     fs::set_permissions(&epilog, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -377,11 +378,22 @@ fn a_cluster_is_made_of_slurms_three_files() {
     let ran = lab.join(&token, &format!("--name typo --import {conf}"));
     assert!(!ran.succeeded && ran.output.contains("slurm.conf has no node typo"), "{}", ran.output);
     let ran = lab.join(&token, &format!("--name lab --import {conf}"));
-    assert!(ran.succeeded && ran.output.contains("cannot drain it with scontrol"), "{}", ran.output);
+    assert!(ran.succeeded && ran.output.contains("cannot read sacct"), "{}", ran.output);
+    assert!(cluster.run(User::Root, "scontrol", &["reboot", "lab"]).err.contains("isn't defined on lab"));
     assert_eq!(cluster.run(ALICE, "sinfo", &["-h", "-o", "%N %c %m %G %f"]).out, "lab 2 2000 fpga:1 ib\n");
 
     let job = cluster.sbatch(User::Root, &["--qos=short", "-t1", "--gres=fpga:1", "-o", "/dev/null", "--wrap", "true"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     assert_eq!(fs::read_to_string(format!("{epilog}.out")).unwrap(), "COMPLETING\n");
     assert_eq!(cluster.run(ALICE, "sbatch", &["--wrap", "true"]).code, 1, "Alice has no association");
+
+    // A health check drains and resumes its own node. It can end neither the owner's drain nor an operator's.
+    let drain = "scontrol update nodename=lab state=drain reason=fan";
+    let resume = "scontrol update nodename=lab state=resume";
+    assert!(!lab.shell(61001, drain).succeeded);
+    let ran = lab.shell(0, &format!("{drain} && sinfo -h -o '%T %E' && {resume} && sinfo -h -o %T"));
+    assert_eq!(ran.output, "drained fan\nidle\n");
+    assert!(lab.shell(0, &format!("gpun drain && ! {resume} && gpun resume")).succeeded);
+    cluster.sh(User::Root, drain);
+    assert!(!lab.shell(0, resume).succeeded);
 }

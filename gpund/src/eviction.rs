@@ -32,6 +32,9 @@ pub struct EvictionOrder {
     pub gpus: BTreeSet<u32>,
     /// How running jobs are removed. `None` lets them finish.
     pub leave: Option<Eviction>,
+    /// The order comes from `scontrol`, as a health check calls it, and gives way to any other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_fault: bool,
 }
 
 impl EvictionOrder {
@@ -58,6 +61,7 @@ impl EvictionOrder {
             reason: sanitize_reason(&drain.reason),
             gpus: drain.gpus.into_iter().collect(),
             leave,
+            is_fault: false,
         };
         let Some(&highest_gpu) = order.gpus.last() else { return Ok(order) };
         if highest_gpu >= gpu_count {
@@ -67,7 +71,7 @@ impl EvictionOrder {
                 many => format!("this node has {many} GPUs, numbered 0 to {}", many - 1),
             });
         }
-        if let Some(previous) = previous {
+        if let Some(previous) = previous.filter(|previous| !previous.is_fault) {
             if previous.gpus.is_empty() {
                 return Err("the whole machine is already yours; run `gpun resume` to lend it again".to_owned());
             }
@@ -76,6 +80,28 @@ impl EvictionOrder {
             order.until_ms = order.until_ms.zip(previous.until_ms).map(|(new, old)| new.max(old));
         }
         Ok(order)
+    }
+
+    /// Returns the order that follows `previous` when a fault is reported, or is over if there is no `reason`.
+    ///
+    /// The request is refused while the owner has taken anything back, which a health check must not undo.
+    pub(crate) fn for_fault(
+        reason: Option<String>,
+        previous: Option<&Self>,
+        uid: u32,
+        now: TimeMs,
+    ) -> Result<Option<Self>, String> {
+        if previous.is_some_and(|previous| !previous.is_fault) {
+            return Err("its owner has taken it back; run `gpun resume` to lend it again".to_owned());
+        }
+        match reason {
+            Some(reason) => {
+                let order = Self::new(OwnerDrain { reason, ..OwnerDrain::default() }, None, 0, uid, now)?;
+                Ok(Some(Self { is_fault: true, ..order }))
+            }
+            None if previous.is_some() => Ok(None),
+            None => Err("it was not drained on this machine; ask an operator to resume it".to_owned()),
+        }
     }
 
     /// Returns true once the time allowed for saving is over.
@@ -164,6 +190,21 @@ mod tests {
         write(dir.path(), None).unwrap();
         write(dir.path(), None).unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
+    }
+
+    #[test]
+    fn a_health_check_ends_only_its_own_drain_and_gives_way_to_the_owner() {
+        let report = |reason: Option<&str>, previous: Option<&EvictionOrder>| {
+            EvictionOrder::for_fault(reason.map(str::to_owned), previous, 0, TimeMs(0))
+        };
+        let fault = report(Some("NHC: fan"), None).unwrap().unwrap();
+        assert_eq!((fault.reason.as_str(), fault.leave), ("NHC: fan", None));
+        assert_eq!(report(None, Some(&fault)), Ok(None));
+        assert!(report(None, None).is_err());
+
+        let drain = OwnerDrain { gpus: vec![1], ..OwnerDrain::default() };
+        let owners = EvictionOrder::new(drain, Some(&fault), 2, 0, TimeMs(0)).unwrap();
+        assert!(report(Some("NHC: fan"), Some(&owners)).is_err() && report(None, Some(&owners)).is_err());
     }
 
     #[test]

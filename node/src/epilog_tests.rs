@@ -1,9 +1,12 @@
 //! Tests when a supervisor is told to run its epilog.
 
+use gpun_core::command::EndKind;
 use gpun_core::desired::JobExits;
 use gpun_core::job::ExitStatus;
 
 use super::*;
+use crate::agent::Instructions;
+use crate::ledger::Notices;
 
 const NOW: Now = Now { boot_ms: 1, wall: TimeMs(1) };
 
@@ -43,4 +46,20 @@ fn an_epilog_starts_at_once_without_a_controller_or_a_script() {
     node.on(Event::Linked, NOW);
     assert_eq!(epilog_orders(node.on(Event::AwaitsEpilog(key(), None), NOW)).len(), 1);
     assert!(!node.has_message());
+}
+
+#[test]
+fn a_time_limit_or_an_eviction_during_the_epilog_leaves_the_scripts_result() {
+    for cause in [Cause::TimeLimit, Cause::Released] {
+        let record =
+            Record { wish: Instructions::default(), warning: None, notices: Notices::default(), done: Sent::default() };
+        let mut node = Node::<()>::new(1, TimeMs(0), vec![Saved { key: key(), record, exit: None }], 1);
+        node.on(Event::AwaitsEpilog(key(), Some(script_end())), NOW);
+        let held = node.ledger.view.held.get_mut(&key()).unwrap();
+        held.done = Sent { term_ms: Some(1), cause: Some(cause), ..held.done };
+        node.on(Event::Ended(key(), script_end()), NOW);
+        let reports = node.ledger.reports(key());
+        let last = &reports.last().unwrap().event;
+        assert!(matches!(last, JobEvent::Ended(end) if end.how == EndKind::Exited), "{cause:?}: {reports:?}");
+    }
 }

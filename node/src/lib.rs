@@ -151,6 +151,8 @@ pub struct Node<L> {
     checkpoint_begun_ms: BTreeMap<Key, u64>,
     /// When each session's last checkpoint succeeded or failed, by the boot clock.
     checkpoint_ended_ms: BTreeMap<Key, u64>,
+    /// The signals that each attempt had been sent before its epilog. Later ones must not change its result.
+    sent_before_epilog: BTreeMap<Key, Sent>,
     sessions: BTreeMap<Key, Session>,
 }
 
@@ -169,6 +171,7 @@ impl<L> Node<L> {
             creating: BTreeMap::new(),
             checkpoint_begun_ms: BTreeMap::new(),
             checkpoint_ended_ms: BTreeMap::new(),
+            sent_before_epilog: BTreeMap::new(),
             sessions: BTreeMap::new(),
         }
     }
@@ -242,8 +245,13 @@ impl<L> Node<L> {
                 self.ledger.running(key, started, since_ms);
                 self.report_attempt(key);
             }
-            Event::AwaitsEpilog(key, Some(exit)) if self.linked => self.report_script_end(key, &exit, now),
-            Event::AwaitsEpilog(key, _) => return vec![self.epilog_order(key)],
+            Event::AwaitsEpilog(key, script_end) => {
+                self.sent_before_epilog.extend(self.ledger.view.held.get(&key).map(|held| (key, held.done)));
+                match script_end {
+                    Some(exit) if self.linked => self.report_script_end(key, &exit, now),
+                    _ => return vec![self.epilog_order(key)],
+                }
+            }
             Event::Ended(key, exit) => self.on_ended(key, exit),
             Event::NotSaved(key) => {
                 self.ledger.not_saved(key);
@@ -324,6 +332,11 @@ impl<L> Node<L> {
 
     fn on_ended(&mut self, key: Key, exit: ExitRecord) {
         self.checkpoint_begun_ms.remove(&key);
+        if let Some(sent) = self.sent_before_epilog.remove(&key)
+            && let Some(held) = self.ledger.view.held.get_mut(&key)
+        {
+            held.done = sent;
+        }
         let start_was_reported = self.ledger.entry(key).is_some_and(|entry| entry.started.is_some());
         if !self.ledger.ended(key, exit) {
             return;

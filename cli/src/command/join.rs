@@ -112,7 +112,10 @@ This machine is apart: it takes only sealed jobs, regardless of the cluster's se
 
 /// Warns that imported programs cannot use all commands that they could under Slurm.
 const LENT_HOOKS_NOTE: &str = "gpun join: this is a lent machine, so its health check, prolog and epilog \
-    cannot drain it with scontrol or read sacct: if they need to, join with `gpun invite --submit` instead";
+    cannot read sacct, and scontrol changes no other node: if they need more, join with `gpun invite --submit` instead";
+
+const LENT_REBOOT_NOTE: &str = "gpun join: ignoring RebootProgram, because this is a lent machine: \
+    set reboot_program in gpund.toml if the cluster's operators may reboot it";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -289,8 +292,14 @@ fn join_as_node(invitation: &Invitation, kind: InvitationKind, node: &NewNode<'_
     let node_dir = dir.join("nodes").join(node.name);
     fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
     write_machine_settings(dir, kind).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
-    imported_keys::write("gpun join", dir, &node.imported_keys)?;
-    if joined.role != Role::Submit.name() && imported_keys::has_root_programs(&node.imported_keys) {
+    let is_lent = joined.role != Role::Submit.name();
+    let mut keys = node.imported_keys.clone();
+    if is_lent && let Some(position) = keys.iter().position(|(key, _)| *key == "reboot_program") {
+        keys.remove(position);
+        complain(LENT_REBOOT_NOTE);
+    }
+    imported_keys::write("gpun join", dir, &keys)?;
+    if is_lent && imported_keys::has_root_programs(&keys) {
         complain(LENT_HOOKS_NOTE);
     }
     let badge = key.certified(invitation.cluster, joined.certificate.clone());

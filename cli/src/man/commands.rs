@@ -443,7 +443,7 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
     ("SLURM_ARRAY_TASK_ID", "the task's number"),
     ("SLURM_ARRAY_TASK_COUNT", "how many tasks the array has; `SLURM_ARRAY_TASK_MIN`, `SLURM_ARRAY_TASK_MAX` and `SLURM_ARRAY_TASK_STEP` say which"),
     ("SLURM_CLUSTER_NAME", "the cluster's name"),
-    ("SLURM_CONF", "a file in the cluster's folder, by which commands in the job find the cluster; its `bin` is at the end of `PATH`"),
+    ("SLURM_CONF", "a file in the cluster's folder, by which commands in the job find the cluster; its `bin` comes before `/usr/bin` in `PATH`"),
     ("SLURM_CPUS_ON_NODE", "CPUs on the first node"),
     ("SLURM_CPUS_PER_TASK", "`--cpus-per-task`, if given"),
     ("SLURM_EXPORT_ENV", "`--export`, if given and not `ALL`"),

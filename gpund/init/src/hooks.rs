@@ -14,7 +14,7 @@ use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
 use crate::child::{self, c_string, report_error};
 use crate::raw::{self, ReapOutcome, ResourceUsage};
 
-/// The most bytes that are read of a prolog's output. A prolog that prints more fails with a broken pipe.
+/// The most bytes that a prolog may print.
 const OUTPUT_MAX: u64 = 1 << 20;
 
 const TASK_PID: &str = "SLURM_TASK_PID";
@@ -45,14 +45,17 @@ fn capture_prolog(task: &Task, env: &[Vec<u8>]) -> io::Result<(Vec<u8>, i32)> {
     let (reader, writer) = io::pipe()?;
     // The task's input is not the prolog's to consume.
     let null = File::open("/dev/null")?;
-    raw::fork(|| {
+    let prolog = raw::fork(|| {
         let _ = raw::dup_to(null.as_raw_fd(), STDIN_FILENO);
         let _ = raw::dup_to(writer.as_raw_fd(), STDOUT_FILENO);
         exec_hook(task, &task.prolog, env, "prolog_task")
     })?;
     drop(writer);
     let mut output = Vec::new();
-    reader.take(OUTPUT_MAX).read_to_end(&mut output)?;
+    if reader.take(OUTPUT_MAX + 1).read_to_end(&mut output)? as u64 > OUTPUT_MAX {
+        raw::kill(prolog, libc::SIGKILL as u8);
+        return Err(io::Error::other("it prints more than 1 MiB"));
+    }
     match raw::reap() {
         ReapOutcome::Ended { status, .. } => Ok((output, status)),
         ReapOutcome::AllRunning | ReapOutcome::NoChildren => Err(io::Error::from_raw_os_error(libc::ECHILD)),

@@ -265,7 +265,7 @@ fn is_fixed(sys: &dyn Sys, target: &Path, binds: &[Bind]) -> bool {
 }
 
 /// Overlays the cluster's commands on the host's [`LOGIN_SHELL_BIN`], because many scripts begin with `#!/bin/bash -l`
-/// and then call `srun`. A failure is not an error: the commands are still at the end of `PATH`.
+/// and then call `srun`. A failure is not an error: the commands are still on the `PATH` of other scripts.
 fn bind_cluster_commands(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<Bind> {
     let host_bin = Path::new(LOGIN_SHELL_BIN);
     let cluster_bin = spec.cluster_dir()?.join("bin");

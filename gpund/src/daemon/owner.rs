@@ -30,6 +30,7 @@ impl Daemon {
             Ask::Policy(policy) => Ok(self.set_policy(&policy, uid)),
             Ask::Drain(drain) => self.drain(drain, uid).map(|()| self.owner_status()),
             Ask::Resume(_) => self.resume(uid).map(|()| self.owner_status()),
+            Ask::Fault(fault) => self.set_fault(fault.reason, uid).map(|()| self.owner_status()),
             Ask::Shutdown(drain) => self.shut_down(drain, uid).map(|()| self.owner_status()),
         };
         // The client may have disconnected.
@@ -48,6 +49,11 @@ impl Daemon {
             tracing::error!(%error, "cannot offer failed GPUs again");
         }
         self.store_eviction_order(None, uid)
+    }
+
+    fn set_fault(&mut self, reason: Option<String>, uid: u32) -> Result<(), String> {
+        let order = EvictionOrder::for_fault(reason, self.eviction_order.as_ref(), uid, probe::now())?;
+        self.store_eviction_order(order, uid)
     }
 
     /// Sends the jobs away. The order is not stored, so it ends when the daemon exits.
@@ -138,7 +144,8 @@ impl Daemon {
     fn guest(&self, key: Key, gpus: &BTreeSet<u32>) -> Option<Guest> {
         let spec = self.disk.job_dir(key).read_launch().ok()?;
         let started = self.started(key);
-        let gone = started.is_some() && self.has_vacated(&spec);
+        let in_epilog = self.disk.job_dir(key).before_epilog().exists();
+        let gone = in_epilog || (started.is_some() && self.has_vacated(&spec));
         let order = self.eviction_order.as_ref();
         Some(Guest {
             job_id: key.job.0,
@@ -152,6 +159,7 @@ impl Daemon {
             in_the_way: order.is_some_and(|order| order.gpus.is_empty() || !order.gpus.is_disjoint(gpus)),
             gone,
             sent_away: false,
+            in_epilog,
         })
     }
 

@@ -34,6 +34,7 @@ use super::spec::LaunchSpec;
 /// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
 /// | `parcel/` | see [`super::parcel`] |
 /// | `phase.json` | [`Running`] |
+/// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
 /// | `exit.json` | [`ExitRecord`] |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobDir {
@@ -124,6 +125,11 @@ impl JobDir {
     /// Reads `exit.json`. Returns `None` if it is missing or damaged.
     pub fn read_exit(&self) -> io::Result<Option<ExitRecord>> {
         none_if_missing_or_torn(read_json(&self.exit()))
+    }
+
+    /// Returns the file that holds the attempt's end from the time when only its epilog is left.
+    pub(crate) fn before_epilog(&self) -> PathBuf {
+        self.path.join("before-epilog.json")
     }
 
     /// Returns the tail of `shim.log`, beginning no earlier than the offset `start`. It is empty if the log cannot be

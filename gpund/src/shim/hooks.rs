@@ -145,16 +145,30 @@ fn described_variables(spec: &LaunchSpec) -> Variables {
     entries.extend_from_slice(&spec.hooks.variables);
 
     let mut variables = Variables::new();
-    let mut room = VARIABLES_BYTES_MAX;
     for entry in entries {
         let Some((name, value)) = entry.split_once('=') else { continue };
         let is_foreign_path = spec.sealed.is_some() && PATH_VARIABLES.contains(&name);
-        if describes_job(name) && !is_foreign_path && !value.contains('\0') && entry.len() <= room {
-            room -= entry.len();
+        if describes_job(name) && !is_foreign_path && !value.contains('\0') {
             variables.insert(name.to_owned(), value.to_owned());
         }
     }
-    variables
+    without_longest(variables)
+}
+
+/// Leaves out the longest variables until the rest fit, so that a user's long text cannot displace the job's GPUs.
+fn without_longest(variables: Variables) -> Variables {
+    let mut shortest_first: Vec<(String, String)> = variables.into_iter().collect();
+    shortest_first.sort_by_key(|(name, value)| name.len() + value.len());
+    let mut kept = Variables::new();
+    let mut total = 0;
+    for (name, value) in shortest_first {
+        total += name.len() + value.len() + 1;
+        if total > VARIABLES_BYTES_MAX {
+            break;
+        }
+        kept.insert(name, value);
+    }
+    kept
 }
 
 fn describes_job(name: &str) -> bool {
@@ -233,6 +247,15 @@ mod tests {
         for start in ["SLURM_JOB_COMMENT=a=b", "PATH=/c/bin:/usr/local/sbin:", "GPUN_DIR=/c"] {
             assert!(all.iter().any(|have| have.starts_with(start)), "{start} in {all:?}");
         }
+    }
+
+    #[test]
+    fn a_long_comment_does_not_displace_the_jobs_gpus() {
+        let mut spec = crate::container::tests::spec();
+        spec.env.clear();
+        let comment = format!("SLURM_JOB_COMMENT={}", "x".repeat(VARIABLES_BYTES_MAX - 20));
+        spec.hooks.variables = vec![comment, "SLURM_JOB_GPUS=2".to_owned()];
+        assert_eq!(described_variables(&spec), Variables::from([("SLURM_JOB_GPUS".to_owned(), "2".to_owned())]));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};
 use crate::container::hostroot::mount_points;
-use crate::launch::folder::{JobDir, is_missing_or_torn};
+use crate::launch::folder::{JobDir, is_missing_or_torn, read_json};
 use crate::launch::parcel::Parcel;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
@@ -125,6 +125,10 @@ pub(super) fn read_script_end(sys: &dyn Sys, dir: &JobDir) -> Option<ScriptExit>
 }
 
 fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<ExitRecord> {
+    // The supervisor died during the epilog. Its record may name the job's checkpoint.
+    if let Ok(record) = read_json(&dir.before_epilog()) {
+        return Ok(record);
+    }
     let cgroups = Cgroups::detect(sys)?;
     let cgroup = spec.cgroup();
     let started_ms = dir.read_running()?.map_or(0, |running| running.started_ms);

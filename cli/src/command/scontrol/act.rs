@@ -11,6 +11,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::{
         Outcome, Refusal, TimeLimit,
+        authz::ASK_ELSEWHERE,
         command::{Act, JobChange, JobRef, NodeChange},
         job::ArrayRole,
     },
@@ -20,6 +21,7 @@ use gpun_proto::{
 
 use crate::{
     controller,
+    machine::{eviction::NodeSocket, reach::ReachProbe},
     out::{Out, complain},
     slurm,
 };
@@ -246,10 +248,31 @@ fn request_update(client: &mut BlockingClient, act: &Act) -> u8 {
     let reason = match controller::act(client, act) {
         Ok(Outcome::Refused(refusal)) => error::of(&refusal, Operation::Change),
         Ok(_) => return 0,
-        Err(error) => controller::error_message(&error),
+        Err(error) => match update_own_node(act, &error) {
+            Some(Ok(())) => return 0,
+            Some(Err(refusal)) => format!("{refusal:#}"),
+            None => controller::error_message(&error),
+        },
     };
     complain(&format!("slurm_update error: {reason}"));
     1
+}
+
+/// Drains or resumes a lent machine through its own daemon, as its owner can, after the controller has refused that
+/// with `error`. Returns `None` for other acts, other errors and other machines' nodes.
+fn update_own_node(act: &Act, error: &CallError) -> Option<anyhow::Result<()>> {
+    let Act::UpdateNode { name, change } = act else { return None };
+    if !matches!(error, CallError::Status { message, .. } if message.ends_with(ASK_ELSEWHERE)) {
+        return None;
+    }
+    let reason = match change {
+        NodeChange::Drain { reason } => Some(reason.clone()),
+        NodeChange::Resume | NodeChange::Idle | NodeChange::Undrain => None,
+        _ => return None,
+    };
+    let mut node = NodeSocket::open(name).ok()?;
+    let answer = node.ask(pb::owner_ask::Ask::Fault(pb::OwnerFault { reason }));
+    Some(answer.and_then(|_| node.wait_until_heard(ReachProbe::start())).map(drop))
 }
 
 /// Applies `change` to each job. `limit_delta_s` is added to each job's own time limit, for `TimeLimit+=` and `-=`.

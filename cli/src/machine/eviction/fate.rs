@@ -35,6 +35,9 @@ use crate::{
 /// A pending job for which a node is free gets that node within this time.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the command waits for the machine's epilog of a job.
+const EPILOG_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The longest that the command waits to see where the jobs go.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,6 +46,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
     let mut unreported: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
     let mut pending_since = BTreeMap::new();
+    let mut epilog_since = BTreeMap::new();
     let mut client = match reach {
         Reach::Answers => controller::connect_to(&node.dir, Duration::ZERO).ok(),
         Reach::Silent => None,
@@ -57,7 +61,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
                 Some(view) => fate_in_cluster(guest, view, &node_state, &mut pending_since),
                 None => fate_on_node(guest, &node_state),
             };
-            match fate {
+            match fate.or_else(|| fate_in_epilog(guest, &node_state, &mut epilog_since)) {
                 Some(fate) => print_fate(guest, &fate, out),
                 None => unreported.push(guest),
             }
@@ -98,6 +102,19 @@ fn fetch_jobs(client: &mut Option<BlockingClient>, guests: &[&Guest]) -> Vec<Job
 
 fn print_fate(guest: &Guest, fate: &str, out: &mut Out) {
     out.line(&printable(&format!("Job {} of {} {fate}.", guest.job_id, guest.user)));
+}
+
+/// Describes a guest whose epilog is slow. `epilog_since` records when each job was first seen in its epilog.
+fn fate_in_epilog(
+    guest: &Guest,
+    node_state: &OwnerAnswer,
+    epilog_since: &mut BTreeMap<u32, Instant>,
+) -> Option<String> {
+    if !node_state.guests.iter().any(|other| other.job_id == guest.job_id && other.in_epilog) {
+        return None;
+    }
+    let since = epilog_since.entry(guest.job_id).or_insert_with(Instant::now);
+    (since.elapsed() >= EPILOG_TIMEOUT).then(|| "has stopped here, and waits for this machine's epilog".to_owned())
 }
 
 /// Describes a guest's fate as the node knows it. Returns `None` while the guest's work is still being stored.

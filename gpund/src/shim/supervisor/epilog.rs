@@ -9,9 +9,25 @@ use gpun_node::shimlink::{Event, KnownExits};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::{Supervisor, log};
+use crate::launch::folder::write_json;
 use crate::shim::hooks;
 
 impl Supervisor<'_> {
+    /// Stores the attempt's end, so that neither the machine's owner nor the job's checkpoint depends on the epilog.
+    pub(super) fn prepare_epilog(&mut self, record: &ExitRecord) {
+        if self.spec.hooks.epilog.is_none() {
+            return;
+        }
+        let is_leaving = record.leaving.is_some();
+        if let Err(error) = write_json(&self.dir.before_epilog(), record, is_leaving) {
+            log(&format!("cannot write {}: {error}", self.dir.before_epilog().display()));
+        }
+        // The job continues elsewhere only after the epilog, which therefore always has a time limit.
+        if is_leaving && self.spec.hooks.epilog_timeout_s == Some(0) {
+            self.spec.hooks.epilog_timeout_s = None;
+        }
+    }
+
     /// Returns the event that gpund is sent before the epilog, or `None` if there is nothing to wait for.
     pub(in crate::shim) fn epilog_announcement(&self) -> Option<Event> {
         let Phase::Ended(record) = &self.phase else { return None };

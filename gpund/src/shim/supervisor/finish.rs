@@ -69,6 +69,7 @@ impl Supervisor<'_> {
             record.reason = self.unsaved_reason.take();
         }
         record.drain = self.drain_reason.take();
+        self.prepare_epilog(&record);
         self.phase = Phase::Ended(record);
     }
 
