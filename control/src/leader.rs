@@ -5,7 +5,8 @@
 //! The caller passes events to [`Leader::step`] one at a time, together with the current state. After entries were
 //! applied, each connected node whose record has changed gets its desired document, and a plan is requested. Once a
 //! second the leader checks what only time can change: a plan that hangs, the log's clock, deadlines in the state,
-//! unsent mail, silent nodes and vanished clients. After every event it begins a plan if one is due.
+//! unsent mail, silent nodes and vanished clients. It also wakes at the moment when a budget is spent. After every
+//! event it begins a plan if one is due.
 //!
 //! # Invariants
 //!
@@ -29,6 +30,9 @@ const AHEAD_TOLERANCE_S: u64 = 1;
 /// How long the log's time must be ahead before it is turned back, in seconds.
 const TURN_BACK_AFTER_S: u64 = 10;
 
+/// The longest wait for a budget's end, so that a huge budget overflows no timer.
+const WAIT_MAX_MS: u64 = 86_400_000;
+
 /// The leading controller's volatile state.
 #[derive(Debug, Default)]
 pub struct Leader {
@@ -37,6 +41,8 @@ pub struct Leader {
     planning: PlanTimer,
     /// For how many consecutive seconds the log's time has been ahead of the wall clock.
     ahead_s: u64,
+    /// When the next budget will be spent, by [`Now::ms`].
+    budget_end_ms: Option<u64>,
 }
 
 impl Leader {
@@ -44,7 +50,7 @@ impl Leader {
     pub fn new(now: Now) -> Self {
         let mut planning = PlanTimer::default();
         planning.request();
-        Self { nodes: NodeStreams::new(now.ms), clients: AllocationClients::default(), planning, ahead_s: 0 }
+        Self { nodes: NodeStreams::new(now.ms), planning, ..Self::default() }
     }
 
     /// Returns true if `stream` is the node's current stream. Messages on an older one must be ignored.
@@ -67,12 +73,19 @@ impl Leader {
     /// Decides what an event leads to. `state` holds everything that was applied before it.
     pub fn step(&mut self, state: &State, event: Event, now: Now) -> Step {
         let mut acts = Vec::new();
+        if self.budget_end_ms.take_if(|end_ms| *end_ms <= now.ms).is_some() {
+            acts.push(Act::propose(Command::Tick));
+        }
+        if matches!(event, Event::Applied | Event::Second) {
+            self.budget_end_ms =
+                state.budget_end_after(now.wall).map(|end| now.ms + (end.0 - now.wall.0).min(WAIT_MAX_MS));
+        }
         match event {
             Event::Applied => {
                 self.planning.request();
                 acts.extend(self.nodes.dispatch_changed(state));
             }
-            Event::Second => acts = self.on_second(state, now),
+            Event::Second => acts.extend(self.on_second(state, now)),
             Event::Wake => {}
             Event::Attached { node, stream } => {
                 if self.nodes.attach(node, stream, now.ms) {
@@ -90,7 +103,7 @@ impl Leader {
             Event::PlanFailed { number, job } => self.planning.on_failed(number, job, now.ms),
         }
         acts.extend(self.planning.begin_if_due(state, now.ms));
-        Step { acts, wake_ms: self.planning.due_ms() }
+        Step { acts, wake_ms: self.planning.due_ms().into_iter().chain(self.budget_end_ms).min() }
     }
 
     fn on_second(&mut self, state: &State, now: Now) -> Vec<Act> {

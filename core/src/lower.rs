@@ -78,6 +78,11 @@ impl Command {
         if let Self::RegisterNode { inventory, .. } = self {
             inventory.cpu_layout = None;
         }
+        if let Self::Configure { settings, .. } = self
+            && let Some(weights) = &mut settings.priority
+        {
+            weights.names_default_billing = false;
+        }
         let needs_sites = match self {
             Self::Submit(submit) => specs(submit).any(|spec| spec.is_filtered),
             Self::Configure { settings, partitions } => {

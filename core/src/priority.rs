@@ -65,9 +65,23 @@ pub struct Weights {
     /// How often all usage is set to zero. `None` means never.
     #[n(14)]
     pub usage_reset: Option<ResetPeriod>,
+    /// Whether the site has set `billing`, and to the default's value. See `Weights::billing_of_site`.
+    #[cbor(n(15), default, skip_if = "is_false")]
+    pub names_default_billing: bool,
+}
+
+fn is_false(value: &bool) -> bool {
+    !value
 }
 
 impl Weights {
+    /// Returns `billing` if the site has set it. The default counts only for fair share: without weights, `billing` in
+    /// a limit means CPUs, as in Slurm.
+    pub(crate) fn billing_of_site(&self) -> Option<&Billing> {
+        static DEFAULT: LazyLock<Billing> = LazyLock::new(|| Weights::default().billing);
+        (self.names_default_billing || self.billing != *DEFAULT).then_some(&self.billing)
+    }
+
     pub fn has(&self, flag: PriorityFlag) -> bool {
         self.flags.contains(&flag)
     }
@@ -212,6 +226,7 @@ impl Default for Weights {
             exact_tres: Vec::new(),
             flags: Vec::new(),
             usage_reset: None,
+            names_default_billing: false,
         }
     }
 }

@@ -242,6 +242,10 @@ impl State {
 
     /// Returns the amount of [`Tres::Billing`] that resources make in a partition. As in Slurm, it is rounded down.
     pub(crate) fn billing_units(&self, partition: &str, resources: &BTreeMap<Tres, u64>) -> u64 {
+        let has_own_weights = self.partition(partition).is_some_and(|partition| partition.billing.is_some());
+        if !has_own_weights && self.weights().billing_of_site().is_none() {
+            return resources.get(&Tres::Cpu).copied().unwrap_or(0);
+        }
         // A weight such as 0.25 for each GiB is stored to within half a millionth for each MiB. Without this allowance
         // 8 GiB would make 1.999 units, and so 1.
         let weighs_memory = self.billing_in(partition).of(|tres| u64::from(*tres == Tres::Memory)) > 0;
@@ -273,6 +277,7 @@ impl State {
         let meter = is_metered.then(|| Meter {
             since: self.now(),
             charged_ms: 0,
+            warned_of: None,
             billing: self.billing_units(partition, &held_tres(job, allocs)),
             factor_millionths: self.usage_factor(job.charge),
         });

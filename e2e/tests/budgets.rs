@@ -20,6 +20,8 @@ fn a_spent_budget_stops_a_job_and_holds_the_next_until_it_is_reset() {
     let stopped = cluster.sbatch(NOBODY, &["--wrap", "sleep 600"]);
     assert_eq!(cluster.wait_over(stopped), "TIMEOUT");
     assert!(cluster.shown(stopped, "AllocTRES").contains("billing=30"));
+    let why = cluster.sh(NOBODY, &format!("gpun why {stopped}"));
+    assert!(why.contains("the budget of account lab is spent"), "{why}");
 
     let next = cluster.sbatch(NOBODY, &["--wrap", "true"]);
     cluster.wait("the reason", || cluster.field(next, "%r").filter(|reason| reason == "AssocGrpBillingMinutes"));

@@ -58,9 +58,7 @@ impl<'a> Planner<'a> {
                 .or_else(|| self.pick_where_fetched(job, part, until))
                 .or_else(|| self.pick_preferred(job, part, until));
             let Some(fit) = fit else { continue };
-            if self.exceeds_limit_on(job, part, fit.shape, &fit.nodes, limit) {
-                continue;
-            }
+            let Some(fit) = self.fit_within_limits(job, part, fit, limit) else { continue };
             if !self.wait_for_image(job, part, &fit, limit.unwrap_or(job.time_limit)) {
                 self.place(job, task, part, &fit, limit);
             }

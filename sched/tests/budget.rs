@@ -14,7 +14,7 @@ use gpun_core::{
     priority::{Billing, ONE, PriorityFlag, ResetPeriod, Weights},
     session::Obstacle,
     settings::{Enforce, Settings},
-    spec::JobSpec,
+    spec::{JobSpec, WarnSignal},
     version,
 };
 
@@ -69,7 +69,7 @@ fn reset(account: &str, user: Option<&str>) -> Act {
 }
 
 fn no_decay() -> Weights {
-    Weights { half_life_s: 0, ..Weights::default() }
+    Weights { half_life_s: 0, names_default_billing: true, ..Weights::default() }
 }
 
 fn set_weights(cluster: &mut Cluster, weights: Weights) {
@@ -128,7 +128,7 @@ fn each_budget_lets_as_many_jobs_start_as_fit() {
         (Mode::Safe, edit(Rule::GrpWallMin, None, 15), 1),
         (Mode::Stopping, edit(Rule::GrpTresRunMin, Some(gpu()), 19), 0),
         (Mode::Stopping, edit(Rule::GrpTresRunMin, Some(Tres::Cpu), 20), 2),
-        // By default a GPU weighs 8 CPUs, so each job is billed 17 units.
+        // A GPU weighs 8 CPUs, so each job is billed 17 units.
         (Mode::Safe, edit(Rule::GrpTresMin, Some(Tres::Billing), 339), 1),
         (Mode::Stopping, edit(Rule::GrpTres, Some(Tres::Billing), 16), 0),
         (Mode::Stopping, edit(Rule::GrpTres, Some(Tres::Billing), 34), 2),
@@ -175,6 +175,78 @@ fn without_safe_the_jobs_that_use_a_spent_budget_are_stopped() {
     assert_eq!(lab_gpu_s(&cluster), 30 * MINUTE, "the time that the jobs take to end is not counted");
     let next = cluster.submit(gpu_job(1, 1));
     assert_eq!(holding_rule(&cluster, next), Some(Rule::GrpTresMin));
+}
+
+#[test]
+fn a_job_is_warned_before_its_budget_ends_and_again_if_that_was_raised() {
+    let mut cluster = site_with_budget(Mode::Stopping, 20);
+    let warn = WarnSignal { signal: 10, before_s: 120, batch_only: true };
+    let job = start(&mut cluster, JobSpec { warn: Some(warn), ..gpu_job(2, 60) });
+    assert_eq!(cluster.state.next_due(), Some(cluster.now.plus_s(8 * MINUTE)));
+    cluster.advance(8 * MINUTE);
+    cluster.advance(MINUTE);
+    assert_eq!(cluster.job(job).signals.len(), 1);
+
+    limit_account(&mut cluster, "lab", edit(Rule::GrpTresMin, Some(gpu()), 40));
+    cluster.advance(9 * MINUTE);
+    assert_eq!(cluster.job(job).signals.len(), 2);
+    assert_eq!(cluster.job(job).state, JobState::Running);
+    cluster.advance(2 * MINUTE);
+    cluster.end(job);
+    assert!(cluster.job(job).is_stopped_for_budget());
+}
+
+#[test]
+fn decay_does_not_feed_the_queue_to_a_spent_budget() {
+    let mut cluster = site_with_budget(Mode::Stopping, 60);
+    set_weights(&mut cluster, Weights::default());
+    run_for(&mut cluster, gpu_job(4, 15), 15 * MINUTE);
+    let next = cluster.submit(gpu_job(1, 60));
+    cluster.advance(MINUTE);
+    assert_eq!(holding_rule(&cluster, next), Some(Rule::GrpTresMin));
+    cluster.advance(10 * MINUTE);
+    assert_eq!(placed_jobs(&cluster.run_plan()), [next]);
+}
+
+#[test]
+fn billing_in_a_limit_counts_cpus_until_the_site_sets_weights() {
+    for (names_default_billing, units) in [(false, 1), (true, 9)] {
+        let mut cluster = site(Mode::Stopping);
+        set_weights(&mut cluster, Weights { names_default_billing, ..Weights::default() });
+        limit_account(&mut cluster, "lab", edit(Rule::GrpTres, Some(Tres::Billing), units));
+        let job = start(&mut cluster, gpu_job(1, 1));
+        assert_eq!(cluster.job(job).meter().unwrap().billing, units);
+    }
+}
+
+#[test]
+fn a_job_takes_other_nodes_if_the_first_choice_exceeds_a_limit() {
+    let a100 = Tres::Gres { name: "gpu".into(), kind: Some("a100".into()) };
+    let flexible = JobSpec { nodes_min: Some(1), nodes_max: Some(3), ntasks: None, ..node_job(1, 1, 60) };
+    // Each row has a request, a limit on a resource, and the CPUs of the nodes that the job gets.
+    let rows = [
+        (gpu_job(1, 1), a100.clone(), 0, vec![4]),
+        (with_gpus(node_job(2, 1, 60), None, 1), a100, 0, vec![4, 2]),
+        (JobSpec { exclusive: true, ..task_job(1, 60) }, Tres::Cpu, 3, vec![2]),
+        (flexible, Tres::Node, 1, vec![8]),
+    ];
+    for (spec, tres, most, expected) in rows {
+        let mut cluster = Cluster::with_nodes(vec![
+            ("n1", gpu_node(8, &[("a100", 1)])),
+            ("n2", gpu_node(4, &[("t4", 1)])),
+            ("n3", gpu_node(2, &[("l4", 1)])),
+        ]);
+        cluster.configure(|settings| {
+            settings.enforce = Enforce { associations: true, limits: true, qos: false, safe: false };
+        });
+        cluster.add_account("lab", 1, None, &[(1000, 1)]);
+        limit_account(&mut cluster, "lab", edit(Rule::GrpTres, Some(tres.clone()), most));
+        let job = start(&mut cluster, spec);
+        let allocs = &cluster.job(job).run.as_ref().unwrap().allocs;
+        let cpus: Vec<u32> =
+            allocs.iter().map(|alloc| cluster.state.node(alloc.node).unwrap().inventory.cpus).collect();
+        assert_eq!(cpus, expected, "{tres:?}");
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, RequestId, TimeLimit,
-    accounting::PreemptMode,
+    accounting::{AssociationChange, Change, Limit, PreemptMode, Rule, Tres, change::AssociationKey, limit::LimitEdit},
     checkpoint::CheckpointOptions,
     client::Client,
     command::{Act, Blob, Identity, JobChange, JobRef, NodeChange, Submit},
@@ -17,8 +17,9 @@ use gpun_core::{
     partition::Partition,
     preempt::{PreemptRules, PreemptType},
     prefetch::AHEAD_BYTES_MIN,
+    priority::Weights,
     reservation::{Reservation, ReservationFlag},
-    settings::Settings,
+    settings::{Enforce, Settings},
     spec::{ArrayRequest, GresRequest, JobSpec, MemoryRequest},
     step::{NewStep, StepSpec},
 };
@@ -47,6 +48,44 @@ pub fn settings(dice: &mut Dice) -> Settings {
         launch_faults_max: 5,
         preempt: dice.choose(&modes).map(|mode| PreemptRules { by: PreemptType::Partition, mode, exempt_s: 0 }),
         ..Settings::default()
+    }
+}
+
+/// The account of all jobs in a world that has a budget.
+pub(crate) const LAB: &str = "lab";
+
+/// The budget of [`LAB`] until the faults end. The jobs of most worlds want more.
+pub(crate) const BUDGET_CPU_MINUTES: u64 = 10;
+
+pub(crate) fn has_budget(seed: u64) -> bool {
+    seed.is_multiple_of(5)
+}
+
+/// Makes the budget hold, without decay. Every other world with a budget has `safe`.
+pub(crate) fn enforce_budget(settings: &mut Settings, seed: u64) {
+    settings.enforce = Enforce { associations: true, limits: true, qos: false, safe: seed.is_multiple_of(2) };
+    settings.priority = Some(Box::new(Weights { half_life_s: 0, ..Weights::default() }));
+}
+
+/// Returns the request that creates [`LAB`] with its users and its budget.
+pub(crate) fn create_lab() -> Act {
+    let account =
+        Change::AddAccount { name: LAB.into(), description: String::new(), organization: String::new(), parent: None };
+    let mut changes = vec![Change::Found, account, set_budget(Some(BUDGET_CPU_MINUTES))];
+    for uid in 1000..=1002 {
+        changes.push(Change::AddUser { name: format!("u{uid}"), uid: Some(uid) });
+        let place = AssociationKey { account: LAB.into(), user: Some(format!("u{uid}")), partition: None };
+        changes.push(Change::AddAssociation { place });
+    }
+    Act::Account(changes)
+}
+
+pub(crate) fn set_budget(cpu_minutes: Option<u64>) -> Change {
+    let limit = Limit { rule: Rule::GrpTresMin, tres: Some(Tres::Cpu) };
+    let limits = vec![LimitEdit { limit, value: cpu_minutes }];
+    Change::ChangeAssociation {
+        place: AssociationKey { account: LAB.into(), user: None, partition: None },
+        change: Box::new(AssociationChange { limits, ..AssociationChange::default() }),
     }
 }
 

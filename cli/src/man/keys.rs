@@ -275,7 +275,8 @@ const PRIORITY: &[Key] = &[
         "billing",
         "text",
         "cpu=1,gres/gpu=8",
-        "What each resource adds to a user's usage, and to `billing` in limits. Memory may have a unit: \"mem=0.25G\".",
+        "What each resource adds to a user's usage. If it is set, it also weighs `billing` in limits, which otherwise \
+         counts CPUs. Memory may have a unit: \"mem=0.25G\".",
     ),
     (
         "flags",

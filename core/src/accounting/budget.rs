@@ -22,6 +22,9 @@ use crate::{JobId, State, TimeMs, job::Job, priority::ONE};
 /// The amount in a [`Balance`] that one unit makes in one second.
 const SECOND: u128 = 1000 * ONE as u128;
 
+/// How long a spent budget has to decay before jobs start again. Slurm applies decay this often.
+const RECOVERY_S: u128 = 300;
+
 /// The rules whose usage stays when the jobs have ended.
 pub(super) const LASTING_RULES: [Rule; 2] = [Rule::GrpWallMin, Rule::GrpTresMin];
 
@@ -75,6 +78,14 @@ impl Budget {
         let used = if self.is_lasting() { balance.used } else { 0 };
         self.size().saturating_sub(used).saturating_sub(balance.reserved)
     }
+}
+
+/// A warning that a job is to get before a budget stops it.
+pub(crate) struct BudgetWarning {
+    pub(crate) job: JobId,
+    pub(crate) due: TimeMs,
+    /// When the budget will be spent.
+    pub(crate) end: TimeMs,
 }
 
 /// Whose a budget is.
@@ -173,14 +184,62 @@ impl State {
         for group in self.derived.draws.keys() {
             let Some(limits) = self.lasting_limits(group) else { continue };
             for budget in LASTING_RULES.into_iter().flat_map(|rule| Budget::all_in(group, limits, rule)) {
-                let balance = self.balance(group, &budget.measure, now);
-                if balance.rate > 0 {
-                    let lasts_ms = budget.size().saturating_sub(balance.used).div_ceil(balance.rate);
-                    ends.push(TimeMs(now.0.saturating_add(u64::try_from(lasts_ms).unwrap_or(u64::MAX))));
-                }
+                ends.extend(self.budget_end(&budget, now));
             }
         }
         ends
+    }
+
+    /// Returns when a budget will be spent at the present rate, or `None` if no running job uses it.
+    fn budget_end(&self, budget: &Budget, now: TimeMs) -> Option<TimeMs> {
+        let balance = self.balance(&budget.group, &budget.measure, now);
+        if balance.rate == 0 {
+            return None;
+        }
+        let lasts_ms = budget.size().saturating_sub(balance.used).div_ceil(balance.rate);
+        Some(TimeMs(now.0.saturating_add(u64::try_from(lasts_ms).unwrap_or(u64::MAX))))
+    }
+
+    /// Returns the first time after `now` at which a budget that stops jobs will be spent. It visits no job.
+    pub fn budget_end_after(&self, now: TimeMs) -> Option<TimeMs> {
+        let now = now.max(self.now());
+        self.budget_ends(now).into_iter().filter(|end| *end > now).min()
+    }
+
+    /// Returns the warnings (`--signal`) that running jobs have yet to get, because a budget will stop them before
+    /// their time limits.
+    pub(crate) fn budget_warnings(&self) -> Vec<BudgetWarning> {
+        if self.budget_ends(self.now()).is_empty() {
+            return Vec::new();
+        }
+        self.derived.readings.iter().filter_map(|(_, id)| self.budget_warning(self.job(*id)?)).collect()
+    }
+
+    fn budget_warning(&self, job: &Job) -> Option<BudgetWarning> {
+        let now = self.now();
+        let before_ms = u64::from(job.spec.warn.as_ref()?.before_s) * 1000;
+        let draw = job.draw()?;
+        let mut budgets = self.budgets_of(job);
+        budgets.retain(|budget| budget.is_lasting() && draw.rate(budget.measure.as_ref()) > 0);
+        let end = budgets.iter().filter_map(|budget| self.budget_end(budget, now)).min()?;
+        let due = TimeMs(end.0.saturating_sub(before_ms));
+        let reaches_limit_first = end.0 - now.0 >= draw.left_ms - draw.unread_ms(now);
+        // A job that has outlived the end of which it was warned is warned again.
+        let is_warned = job.meter()?.warned_of.is_some_and(|warned_of| due <= warned_of);
+        if reaches_limit_first || is_warned { None } else { Some(BudgetWarning { job: job.id, due, end }) }
+    }
+
+    /// Returns what decay takes from a lasting budget's usage in [`RECOVERY_S`], and 1 % of it at most.
+    ///
+    /// Without `safe` a job starts only if that much is left. Decay frees a little of a spent budget at every moment,
+    /// so the whole queue would otherwise be started and stopped within seconds.
+    pub(super) fn recovery_margin(&self, budget: &Budget, balance: Balance) -> u128 {
+        let half_life_s = self.ledger_half_life_s(&budget.group);
+        if half_life_s == 0 || self.settings.enforce.safe {
+            return 0;
+        }
+        // 0.7 is close to the natural logarithm of 2.
+        (balance.used / u128::from(half_life_s) * RECOVERY_S * 7 / 10).min(balance.used / 100)
     }
 
     /// Returns the next time at which a spent budget may stop a job.

@@ -49,6 +49,9 @@ pub struct Meter {
     /// The usage factor of the job's quality of service at the run's start.
     #[n(3)]
     pub factor_millionths: u64,
+    /// The expected end of a budget of which the job was last warned.
+    #[n(4)]
+    pub warned_of: Option<TimeMs>,
 }
 
 /// The resources and the time that one run takes, or would take, from budgets.

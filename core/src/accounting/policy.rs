@@ -542,6 +542,7 @@ impl State {
     ) -> Option<ExceededLimit> {
         for budget in budgets {
             let mut balance = self.balance(&budget.group, &budget.measure, now);
+            balance.used += self.recovery_margin(budget, balance);
             if let Some(planned) = tally.and_then(|tally| tally.draws.get(&budget.group)) {
                 balance.reserved += planned.balance(&budget.measure, now).reserved;
             }

@@ -9,7 +9,7 @@ use crate::{
         meter::{Draw, Ledger},
         usage::held_tres,
     },
-    job::{EndCause, EndOrder, Job, JobState, Reason},
+    job::{EndCause, EndOrder, Job, JobState, Reason, SignalOrder, SignalScope},
     share::Payer,
 };
 
@@ -104,6 +104,16 @@ impl Applier<'_> {
         self.state.jobs().filter(|job| job.holds_resources() && is_wanted(job)).map(|job| job.id).collect()
     }
 
+    /// Sends the warnings that are due before budgets end, and returns their number.
+    pub(super) fn warn_of_budget_ends(&mut self) -> usize {
+        let mut warnings = self.state.budget_warnings();
+        warnings.retain(|warning| warning.due <= self.now);
+        for warning in &warnings {
+            self.change_job(warning.job, |job| job.warn_of_budget_end(warning.end));
+        }
+        warnings.len()
+    }
+
     /// Stops the jobs whose budget is spent, and returns their number.
     pub(super) fn stop_jobs_over_budget(&mut self) -> usize {
         let over = self.state.jobs_over_budget();
@@ -194,6 +204,16 @@ impl Job {
     pub fn is_stopped_for_budget(&self) -> bool {
         self.state == JobState::Timeout
             && self.reason_text.as_ref().is_some_and(|text| text.starts_with(STOP_TEXT_START))
+    }
+
+    fn warn_of_budget_end(&mut self, end: TimeMs) {
+        let Some(warn) = &self.spec.warn else { return };
+        let scope = if warn.batch_only { SignalScope::Batch } else { SignalScope::Steps };
+        let number = self.signals.last().map_or(1, |order| order.number + 1);
+        self.signals.push(SignalOrder { number, signal: warn.signal, scope, step: None });
+        if let Some(meter) = self.meter_mut() {
+            meter.warned_of = Some(end);
+        }
     }
 
     /// Ends the job as one that has reached its time limit, which is what Slurm records.

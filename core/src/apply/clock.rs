@@ -84,6 +84,7 @@ impl ClockCorrection {
             self.correct(&mut bill.since);
             if let Some(meter) = &mut bill.meter {
                 self.correct(&mut meter.since);
+                self.correct_optional(&mut meter.warned_of);
             }
         }
         self.correct_optional(&mut run.launched);

@@ -18,6 +18,7 @@ impl Applier<'_> {
         // A new period comes first, so that a budget which it renews stops no job.
         self.follow_reset_period();
         count += self.read_due_meters();
+        count += self.warn_of_budget_ends();
         count += self.stop_jobs_over_budget();
         count += self.end_gpu_waits();
         count += self.write_time_letters();

@@ -270,7 +270,8 @@ impl State {
         // Preemptions that are already due are left out, because every entry handles them.
         let preempted = self.derived.preempted.range((self.meta.now, JobId(u32::MAX))..).next().map(|(due, _)| *due);
         let reading = self.derived.readings.get_min().map(|(due, _)| *due);
-        let budgets = [reading, self.next_budget_end(), self.next_usage_reset()];
+        let warning = self.budget_warnings().iter().map(|warning| warning.due).min();
+        let budgets = [reading, warning, self.next_budget_end(), self.next_usage_reset()];
         [purge, forget, delay, reserved, deadline, letter, gpus, preempted].into_iter().chain(budgets).flatten().min()
     }
 

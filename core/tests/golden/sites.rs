@@ -21,6 +21,7 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
         exact_tres: vec![(Tres::Memory, -30_000)],
         flags: vec![PriorityFlag::MaxTres],
         usage_reset: Some(ResetPeriod::Monthly),
+        names_default_billing: true,
         ..Weights::default()
     };
     let root = AssociationKey { account: "root".into(), user: None, partition: None };

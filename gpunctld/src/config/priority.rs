@@ -40,6 +40,8 @@ impl PriorityTable {
         let usage_reset = source.parse(&self.usage_reset, "priority.usage_reset", |text| {
             weights::parse_reset_period(text).map_err(anyhow::Error::msg)
         })?;
+        let billing = source.parse(&self.billing, "priority.billing", parse_billing)?;
+        let names_default_billing = billing.as_ref() == Some(&defaults.billing);
         let mut parsed = Weights {
             age: self.weight_age.unwrap_or(defaults.age),
             association: self.weight_association.unwrap_or(defaults.association),
@@ -54,7 +56,8 @@ impl PriorityTable {
                 .parse(&self.half_life, "priority.half_life", parse_seconds)?
                 .unwrap_or(defaults.half_life_s),
             max_age_s: source.parse(&self.max_age, "priority.max_age", parse_seconds)?.unwrap_or(defaults.max_age_s),
-            billing: source.parse(&self.billing, "priority.billing", parse_billing)?.unwrap_or(defaults.billing),
+            billing: billing.unwrap_or(defaults.billing),
+            names_default_billing,
             exact_tres: Vec::new(),
             flags: flags.unwrap_or_default(),
             usage_reset: usage_reset.flatten(),

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     START,
-    invariant::{Violation, budgets::GpuTime, limits, promises::Promises},
+    invariant::{Violation, budgets::UsedTime, limits, promises::Promises},
     message::Ms,
     node::eviction_notice,
 };
@@ -75,7 +75,7 @@ impl MirrorSink for RecordSink<'_> {
 pub(super) struct CampusRun<'a> {
     campus: &'a Campus,
     budgets: &'a Budgets,
-    gpu_time: GpuTime,
+    gpu_time: UsedTime,
     commands: CommandBuilder<'a>,
     records: RecordSink<'a>,
     now: Ms,
@@ -116,7 +116,7 @@ impl<'a> CampusRun<'a> {
         Self {
             campus,
             budgets,
-            gpu_time: GpuTime::default(),
+            gpu_time: UsedTime::default(),
             commands: CommandBuilder::new(campus, arm),
             records: RecordSink(on_record),
             now: 0,
@@ -152,7 +152,6 @@ impl<'a> CampusRun<'a> {
                 self.notify_leader(control::Event::Wake);
             }
             self.settle()?;
-            self.wake_leader_for_budgets();
             let hosts = self.hosts.values().map(|host| host.wake);
             let next = hosts.chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
             self.now = next.unwrap_or(Ms::MAX).max(self.now + 1);
@@ -174,18 +173,9 @@ impl<'a> CampusRun<'a> {
         if self.budgets.gpu_minutes.is_empty() {
             return Ok(());
         }
-        self.gpu_time.count(&self.state, self.now);
+        self.gpu_time.count(&self.state, self.now, |alloc| alloc.gpus().into());
         let gpus = self.campus.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
         self.gpu_time.is_within(&self.state, self.budgets, gpus)
-    }
-
-    /// The leader does not check every second, so it needs a check when a budget is spent.
-    fn wake_leader_for_budgets(&mut self) {
-        if !self.budgets.gpu_minutes.is_empty()
-            && let Some(due) = self.state.next_due()
-        {
-            self.agenda.insert((due.0.saturating_sub(START.0), CampusEvent::Due));
-        }
     }
 
     fn wall(&self) -> TimeMs {

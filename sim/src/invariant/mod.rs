@@ -83,6 +83,7 @@ pub struct Witness {
     /// The state's count of time after the previous entry.
     latest: TimeMs,
     entries: u64,
+    budget: budgets::BudgetWitness,
 }
 
 impl Witness {

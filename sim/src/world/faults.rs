@@ -97,6 +97,9 @@ impl World {
             }
         }
         acts.extend(state.reservations().map(|reservation| Act::DeleteReservation { name: reservation.name.clone() }));
+        if load::has_budget(self.plan.seed) {
+            acts.push(Act::Account(vec![load::set_budget(None)]));
+        }
         // No depot is simulated, and a sealed job is not over until its results are delivered.
         acts.extend(state.undelivered().map(|job| Act::Depot(DepotEvent::Delivered(job.id))));
         for job in state.queue() {

@@ -24,7 +24,10 @@ impl World {
         }
         self.controller.start(self.now).map_err(|what| Violation::new("the mirror holds the state", what))?;
         // A new generator gives every start of the controller the same settings.
-        let settings = load::settings(&mut Dice::new(self.plan.seed));
+        let mut settings = load::settings(&mut Dice::new(self.plan.seed));
+        if load::has_budget(self.plan.seed) {
+            load::enforce_budget(&mut settings, self.plan.seed);
+        }
         let partitions = load::partitions(self.nodes.len(), self.plan.seed);
         self.propose(Command::Configure { settings: Box::new(settings), partitions }, Waiter::Nobody);
         let life = self.controller.life;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gpun_control::{self as control, StreamId};
 use gpun_core::{Command, NodeId, Outcome, node::Liveness};
 
-use super::World;
+use super::{HEAL_TIME, World};
 use crate::{
     controller::NodeStream,
     invariant::{self, Violation},
@@ -30,6 +30,9 @@ impl World {
         // This entry turns the log's time back, and the next stamp must not put it ahead again.
         if matches!(command, Command::TurnBack { .. }) {
             self.controller.log_clock.follow_machine(now);
+        }
+        if self.now < HEAL_TIME {
+            invariant::budgets::hold(self, stamp)?;
         }
         let before = self.nodes_down();
         let step_job = match &command {

@@ -1,6 +1,6 @@
 //! Draws the load and the faults of a run from its seed.
 
-use gpun_core::RequestId;
+use gpun_core::{RequestId, command::Act};
 use gpun_node::agent::Eviction;
 
 use super::{HEAL_TIME, Submission, World};
@@ -16,6 +16,10 @@ impl World {
         for at in 0..count {
             // The draw is from a copy of the generator, so all nodes start at the same time.
             self.schedule(self.dice.clone().range(0, 50), Event::Turn(at));
+        }
+        if load::has_budget(self.plan.seed) {
+            // This comes after the settings and before the first submission.
+            self.schedule(20, Event::Wish(load::ROOT, Box::new(load::create_lab())));
         }
         self.schedule_submissions(count);
         self.schedule_requests(count);
@@ -35,6 +39,9 @@ impl World {
             if shared < count {
                 load::seal(&mut submit.spec, &mut self.dice);
             }
+            if load::has_budget(self.plan.seed) {
+                submit.spec.account = Some(load::LAB.to_owned());
+            }
             self.submissions.insert(request, Submission { submit, acknowledged: None, refused: false });
             let when = self.dice.range(100, HEAL_TIME * 2 / 3);
             self.schedule(when, Event::Submit(request));
@@ -46,6 +53,11 @@ impl World {
         for _ in 0..self.dice.range(0, 30) {
             let when = self.dice.range(1_000, HEAL_TIME);
             let (who, act) = load::user_request(40, count, &mut self.dice);
+            // An operator may give a job more time than its budget has.
+            let sets_time_limit = matches!(&act, Act::UpdateJob { change, .. } if change.time_limit.is_some());
+            if sets_time_limit && load::has_budget(self.plan.seed) {
+                continue;
+            }
             self.schedule(when, Event::Wish(who, Box::new(act)));
         }
         for number in 0..self.dice.range(0, 40) {
