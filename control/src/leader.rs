@@ -10,8 +10,8 @@
 //!
 //! # Invariants
 //!
-//! - The leader changes the state only by proposing commands. It does not track their fate: if one is lost, its cause is
-//!   still there at a later check, and it is proposed again. So a command may also be proposed more than once.
+//! - The leader changes the state only by proposing commands. It does not track their fate: if one is lost, its cause
+//!   is still there at a later check, and it is proposed again. So a command may also be proposed more than once.
 //! - Nothing here is stored or replicated. A new leader starts from the state, sends each node its whole document, and
 //!   allows every node and client a full timeout before it counts as lost.
 //! - The leader waits for at most one plan at a time, and ignores results that carry another plan's number.
