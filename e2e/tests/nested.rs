@@ -114,6 +114,39 @@ fn a_job_runs_containers_and_its_user_is_told_that_it_cannot_be_saved_meanwhile(
     cluster.wait_clean();
 }
 
+/// Mounts a FUSE file system, and lets one thread wait for an answer that another never gives.
+const HANG_ON_FUSE: &str = r#"import ctypes, os, struct, threading
+server = os.open("/dev/fuse", os.O_RDWR)
+os.mkdir("/tmp/hung")
+options = b"fd=%d,rootmode=40000,user_id=0,group_id=0" % server
+assert ctypes.CDLL(None).mount(b"hung", b"/tmp/hung", b"fuse", 0, options) == 0
+# The answer to the first request names version 7.26 of the protocol.
+request = os.read(server, 1 << 20)
+os.write(server, struct.pack("Ii", 80, 0) + request[8:16] + struct.pack("II56x", 7, 26))
+threading.Thread(target=os.stat, args=["/tmp/hung/file"]).start()
+os.read(server, 1 << 20)
+print("waiting", flush=True)
+threading.Event().wait()
+"#;
+
+#[test]
+fn a_job_that_hangs_on_its_own_fuse_mount_still_ends() {
+    let mount = "cd /sys/fs/fuse; mountpoint -q connections || mount -t fusectl fusectl $PWD/connections";
+    assert!(Command::new("sh").args(["-c", mount]).status().unwrap().success());
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "4000"], TOML);
+    fs::write(cluster.work().join("hang.py"), HANG_ON_FUSE).unwrap();
+    let script = "unshare -rm python3 hang.py &\nuntil [ -e go ]; do sleep 0.05; done\n";
+    let [killed, ending] = ["killed", "ending"].map(|out| submit(&cluster, &[], out, script));
+    wait_until_waiting(&cluster, "killed");
+    wait_until_waiting(&cluster, "ending");
+
+    cluster.sh(ALICE, &format!("scancel --signal=KILL {killed}"));
+    cluster.wait_over(killed);
+    cluster.touch("go");
+    assert_eq!(cluster.wait_over(ending), "COMPLETED");
+    cluster.wait_clean();
+}
+
 /// Checks that the files in the work folder whose names begin with `prefix` hold `count` different pids.
 #[track_caller]
 fn assert_different_pids(cluster: &Cluster, prefix: &str, count: usize) {

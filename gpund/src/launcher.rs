@@ -277,6 +277,7 @@ impl NodeSettings {
             cgroup_parent: self.cgroup_parent(),
             runc: self.runc.clone(),
             direct_start: self.direct_start,
+            last_pid: None,
             runc_root: self.runc_root(),
             share: self.share(),
             init: self.init.clone(),

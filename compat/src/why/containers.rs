@@ -46,7 +46,11 @@ pub fn warning(job: &Job, sign: ContainerSign) -> String {
         ContainerSign::Running => "It runs a container of its own, which cannot be saved".to_owned(),
         ContainerSign::InScript(program) => format!("Its script calls {program}, whose containers cannot be saved"),
     };
-    let outcome = if job.spec.session { "the session moves without it" } else { "the job restarts elsewhere" };
+    let outcome = if job.spec.session {
+        "the session moves without it"
+    } else {
+        "the job restarts elsewhere, from its last checkpoint if it has one"
+    };
     format!(
         "{cause}: if its machine is taken back while one runs, {outcome}. \
          A job that is submitted with --container-image, which also takes SIF and SquashFS files, can continue."

@@ -40,7 +40,7 @@ fn main() {
 }
 
 /// Overwrites the start of `/.gpun/exit`, whose blocks exist already. The write need not be atomic, because the shim
-/// reads the record only after this process has exited.
+/// uses the record's contents only after this process has exited.
 fn write_exit_file(bytes: &[u8]) {
     if let Ok(fd) = open(format!("{RUN_DIR}/exit").as_bytes(), libc::O_WRONLY, 0) {
         let _ = raw::write_all(fd, bytes);
@@ -72,8 +72,13 @@ fn run() -> Result<ScriptExit, String> {
         hooks::report_epilog(&task, supervisor.wait_for_epilog(epilog), streams.stderr);
     }
     supervisor.wait_for_steps(Duration::from_secs(task.kill_wait_s.into()));
-    supervisor::kill_remaining_processes();
-    Ok(ScriptExit { code, signal, max_rss_kib: raw::max_rss_kib(), reason: String::new() })
+    let exit = || ScriptExit { code, signal, max_rss_kib: raw::max_rss_kib(), reason: String::new() };
+    if supervisor::kill_remaining_processes() {
+        // The record tells the shim to free the processes that hang on a FUSE mount of the job.
+        write_exit_file(&exit().encode());
+        supervisor::reap_all();
+    }
+    Ok(exit())
 }
 
 fn read_task() -> Result<Task, String> {

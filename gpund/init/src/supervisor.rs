@@ -184,12 +184,17 @@ pub fn write_notice(stderr: RawFd) {
     }
 }
 
-/// Kills and reaps all other processes. One `kill(-1)` is enough, because the kernel lets no fork finish in a process
-/// that has a signal pending.
-pub fn kill_remaining_processes() {
+/// Kills all other processes, and returns whether there were any. One `kill(-1)` is enough, because the kernel lets no
+/// fork finish in a process that has a signal pending.
+pub fn kill_remaining_processes() -> bool {
     if matches!(raw::try_reap(), ReapOutcome::NoChildren) {
-        return;
+        return false;
     }
     raw::kill(-1, libc::SIGKILL as u8);
+    true
+}
+
+/// Waits until all other processes have exited.
+pub fn reap_all() {
     while !matches!(raw::reap(), ReapOutcome::NoChildren) {}
 }

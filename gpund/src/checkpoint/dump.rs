@@ -101,12 +101,17 @@ pub(super) fn dump_into(
     if spec.hold && spec.moves.nodes == 0 {
         return Err(cannot_save("its srun or salloc runs outside the job"));
     }
+    let cgroups = Cgroups::detect(&Linux)?;
+    let mut obstacles = ObstacleRemover::new(dir, &spec, &cgroups, purpose)?;
+    // A job that stays neither has its steps paused nor loses an older checkpoint for a dump that is bound to fail.
+    if is_periodic && !obstacles.processes_in_other_namespaces()?.is_empty() {
+        return Err(cannot_save(WHY_OWN_NAMESPACES));
+    }
     if spec.resume.is_some() {
         make_init_inspectable(dir, spec.identity.uid).map_err(cannot_save)?;
     }
 
     let vault = Vault::open(&spec.means.vault).map_err(|error| vault_failure(&spec, &error))?;
-    let cgroups = Cgroups::detect(&Linux)?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     // A job that leaves is killed before its private folders are stored, so they need no copy.
     let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
@@ -119,7 +124,6 @@ pub(super) fn dump_into(
         in_depot::make_room(dir, &spec, &vault, total_bytes).map_err(cannot_save)?;
     }
 
-    let mut obstacles = ObstacleRemover::new(dir, &spec, &cgroups, purpose)?;
     obstacles.end_processes_in_other_namespaces()?;
     let mut paused_steps =
         PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))

@@ -29,7 +29,7 @@ mod image_files;
 mod linker_cache;
 pub mod network;
 mod other_folders;
-mod pids;
+pub(crate) mod pids;
 pub(crate) mod pin;
 mod restrict;
 mod rootfs;

@@ -1,11 +1,13 @@
 //! Makes the pids of a container begin far from those of the jobs that run with it.
 //!
 //! Every container has a pid namespace, in which the script would get pid 2. Scripts name their files after `$$`, so
-//! the tasks of an array would overwrite each other's. The first pid therefore follows from the job's id, its node, its
-//! attempt and the container's name. No state is needed, and neighbouring jobs are apart on different nodes too.
+//! the tasks of an array would overwrite each other's. The first pid therefore follows from the job's id or its place in
+//! its array, its node, its attempt and the container's name. So neighbouring jobs are apart on different nodes too.
+//! Where two jobs on one node would still begin together, the daemon gives the later one a spare beginning.
 //!
 //! Process 1 has no capability to set the kernel's counter, so a hook of the runtime does. A failure of the hook is
-//! ignored, because a job must also run on a kernel without `ns_last_pid`.
+//! ignored, because a job must also run on a kernel without `ns_last_pid`. The hooks run only programs of the machine,
+//! and never by a relative path, because their working folder may be the job's image.
 
 use serde_json::{Value, json};
 
@@ -25,28 +27,60 @@ const JOB_STRIDE: u64 = 10_946;
 
 // These are the fractions of √2, √3 and √7 of the range, which spread well and are unrelated to each other.
 const NODE_STRIDE: u64 = 7336;
-const ATTEMPT_STRIDE: u64 = 12_965;
+const ARRAY_STRIDE: u64 = 12_965;
 const PART_STRIDE: u64 = 11_437;
+
+/// With this stride, 1,001 consecutive tasks of an array begin at different numbers in all their first ten attempts.
+const ATTEMPT_STRIDE: u64 = 10_017;
+
+/// The least distance between the beginnings on one node. The runtime's threads may take a few pids before the script.
+const DISTANCE_MIN: u64 = 8;
+
+/// The spare beginnings lie above all others, so that a job which gets one meets no task of its array elsewhere.
+const LOWEST_SPARE: u64 = 20_000;
+
+/// The number of spare beginnings, which are [`DISTANCE_MIN`] apart.
+const SPARES: u64 = 1009;
+
+/// Returns the last pid for a job that joins those with the last pids `taken` on its node.
+pub(crate) fn choose_last_pid(spec: &LaunchSpec, taken: &[u64]) -> u64 {
+    let preferred = preferred_last_pid(spec);
+    let first_spare = u64::from(spec.job_id);
+    let spares = (0..SPARES).map(|step| LOWEST_SPARE + (first_spare + step) % SPARES * DISTANCE_MIN);
+    let mut candidates = std::iter::once(preferred).chain(spares);
+    candidates.find(|pid| taken.iter().all(|other| other.abs_diff(*pid) >= DISTANCE_MIN)).unwrap_or(preferred)
+}
+
+/// Returns the offset that stands for the job. A task gets its id only when it starts, so its index counts instead.
+fn job_offset(spec: &LaunchSpec) -> u64 {
+    match (read_number(spec, "SLURM_ARRAY_JOB_ID="), read_number(spec, "SLURM_ARRAY_TASK_ID=")) {
+        (Some(array), Some(index)) => u64::from(array) * ARRAY_STRIDE + u64::from(index) * JOB_STRIDE,
+        _ => u64::from(spec.job_id) * JOB_STRIDE,
+    }
+}
+
+fn read_number(spec: &LaunchSpec, prefix: &str) -> Option<u32> {
+    let value = spec.env.iter().find_map(|entry| entry.0.strip_prefix(prefix.as_bytes()))?;
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
 
 /// Returns the pid after which the container's next process is numbered.
 ///
 /// CRIU does not restore the counter. A restored job gets a new beginning, so that it does not repeat its earlier pids.
-fn last_pid(spec: &LaunchSpec) -> u64 {
+fn preferred_last_pid(spec: &LaunchSpec) -> u64 {
     let node = spec.hosts.iter().position(|(name, _)| *name == spec.node_name).unwrap_or(0);
     let mut part = 0;
     for byte in spec.part.iter().flat_map(|name| name.bytes()) {
         part = (part * 31 + u64::from(byte)) % BEGINNINGS;
     }
-    let offset = u64::from(spec.job_id) * JOB_STRIDE
-        + node as u64 * NODE_STRIDE
-        + u64::from(spec.attempt) * ATTEMPT_STRIDE
-        + part * PART_STRIDE;
+    let offset =
+        job_offset(spec) + node as u64 * NODE_STRIDE + u64::from(spec.attempt) * ATTEMPT_STRIDE + part * PART_STRIDE;
     LOWEST + offset % BEGINNINGS
 }
 
 /// Returns the `hooks` of the container's configuration.
 pub(super) fn hooks(spec: &LaunchSpec) -> Value {
-    let last_pid = last_pid(spec);
+    let last_pid = spec.last_pid.unwrap_or_else(|| preferred_last_pid(spec));
     if spec.resume.is_some() { restore_hooks(last_pid) } else { start_hooks(last_pid) }
 }
 
@@ -113,7 +147,7 @@ mod tests {
             (step_container, 10, 1000),
         ];
         for (row, (launch, count, distance)) in rows.into_iter().enumerate() {
-            let mut pids: Vec<u64> = (0..count).map(|number| last_pid(&launch(number))).collect();
+            let mut pids: Vec<u64> = (0..count).map(|number| preferred_last_pid(&launch(number))).collect();
             pids.sort_unstable();
             assert!(pids.windows(2).all(|pair| pair[1] - pair[0] >= distance), "row {row}: {pids:?}");
             assert!(pids.iter().all(|pid| (2000..20_000).contains(pid)), "row {row}: {pids:?}");
@@ -121,8 +155,36 @@ mod tests {
     }
 
     #[test]
+    fn the_tasks_of_an_array_differ_whatever_their_ids_and_attempts() {
+        let mut pids = std::collections::BTreeSet::new();
+        for index in 0..=1000 {
+            let env = vec!["SLURM_ARRAY_JOB_ID=5".into(), format!("SLURM_ARRAY_TASK_ID={index}").as_str().into()];
+            let mut task = LaunchSpec { env, ..job(6 + index * 17_711) };
+            for attempt in 0..10 {
+                task.attempt = attempt;
+                assert!(pids.insert(preferred_last_pid(&task)), "task {index}, attempt {attempt}");
+            }
+        }
+    }
+
+    #[test]
+    fn jobs_on_one_node_never_begin_together() {
+        let mut taken = Vec::new();
+        for number in 0..200 {
+            // All of these prefer the same beginning.
+            let pid = choose_last_pid(&job(1 + number * 17_711), &taken);
+            taken.push(pid);
+        }
+        assert_eq!(choose_last_pid(&job(2), &taken), preferred_last_pid(&job(2)));
+        taken.sort_unstable();
+        assert!(taken.windows(2).all(|pair| pair[1] - pair[0] >= DISTANCE_MIN), "{taken:?}");
+        assert!(taken.iter().all(|pid| *pid < 30_000), "{taken:?}");
+    }
+
+    #[test]
     fn only_the_hooks_of_a_start_are_read_back() {
-        assert_eq!(read_start_hooks(&hooks(&spec())), Some(last_pid(&spec())));
+        assert_eq!(read_start_hooks(&hooks(&spec())), Some(preferred_last_pid(&spec())));
+        assert_eq!(read_start_hooks(&hooks(&LaunchSpec { last_pid: Some(20_008), ..spec() })), Some(20_008));
         let restored = LaunchSpec { resume: Some(String::new()), ..spec() };
         let mut other_script = hooks(&spec());
         other_script["createContainer"][0]["args"][2] = "true".into();

@@ -15,6 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
+use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
 use crate::launch::folder::JobDir;
@@ -98,6 +99,10 @@ impl Daemon {
             spec.rlimits.retain(|limit| limit.number().is_some_and(|number| spec.hooks.propagates(number)));
         }
         self.lender.furnish(&mut spec, &launch.features);
+        let taken: Vec<u64> = self.last_pids.values().copied().collect();
+        let last_pid = pids::choose_last_pid(&spec, &taken);
+        spec.last_pid = Some(last_pid);
+        self.last_pids.insert(key, last_pid);
         JobDir::prepare(self.disk.job_dir(key).path(), &spec, &launch.script)
             .map_err(|error| self.folder_failure("created", &error))?;
         // This must precede the supervisor's start: a restarted daemon takes a folder without a record as never
@@ -121,6 +126,7 @@ impl Daemon {
         if let Some(held) = self.node.ledger.view.held.get(&key)
             && let Ok(spec) = self.disk.job_dir(key).read_launch()
         {
+            self.last_pids.extend(spec.last_pid.map(|pid| (key, pid)));
             let started = self.started(key).unwrap_or_else(probe::now);
             self.lender.admit(&spec, &held.wish.gpus, started);
         }
@@ -139,6 +145,7 @@ impl Daemon {
     /// Moves the folder of an ended attempt to the trash, and cleans up after it in the background.
     fn forget(&mut self, key: Key, as_of: TimeMs) {
         self.lender.dismiss(key);
+        self.last_pids.remove(&key);
         // The floor is stored first, because after a restart only it keeps an older document from launching the attempt
         // again.
         if as_of > self.node.ledger.floor() {

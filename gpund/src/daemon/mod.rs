@@ -86,6 +86,8 @@ pub struct Daemon {
 
     /// The channel to each supervisor that has not closed its connection for good.
     supervisors: BTreeMap<Key, UnboundedSender<ShimCommand>>,
+    /// The pid after which each attempt's processes are numbered.
+    last_pids: BTreeMap<Key, u64>,
     /// The unit of a process's start time in `/proc`.
     clock_tick_ms: u64,
     steps: StepKeeper,
@@ -142,6 +144,7 @@ impl Daemon {
             node: Node::new(launches_max, floor, found, first_message),
             events,
             supervisors: BTreeMap::new(),
+            last_pids: BTreeMap::new(),
             clock_tick_ms: clock_tick_ms(),
             steps: StepKeeper::default(),
             sessions: Sessions::default(),

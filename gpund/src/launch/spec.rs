@@ -64,6 +64,9 @@ pub struct LaunchSpec {
     /// The supervisor starts a plain container itself, without the runtime.
     #[serde(default)]
     pub direct_start: bool,
+    /// The pid after which the container's processes are numbered, if the daemon has chosen one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_pid: Option<u64>,
     /// The argument of `runc --root`, a folder that belongs to this node alone.
     pub runc_root: PathBuf,
     /// The node's folder for what its jobs share: unpacked images and root skeletons. It is created when missing.

@@ -35,6 +35,7 @@ pub fn spec() -> LaunchSpec {
         cgroup_parent: "/n1".into(),
         runc: "/usr/sbin/runc".into(),
         direct_start: false,
+        last_pid: None,
         runc_root: "/node/runc".into(),
         share: "/node/share".into(),
         init: "/node/gpun-init".into(),

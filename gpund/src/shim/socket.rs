@@ -79,6 +79,7 @@ pub fn run(
             broadcast(&mut clients, supervisor);
         }
         let timeout = lease.wait.min(supervisor.check_sidecars()).min(supervisor.check_memory());
+        let timeout = timeout.min(supervisor.check_last_processes());
         let is_signalled = wait(children.as_fd(), listener.as_fd(), &clients, timeout)?;
         accept(listener, &mut clients, supervisor);
         if is_signalled {

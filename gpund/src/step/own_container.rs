@@ -140,6 +140,7 @@ fn container_spec(job_spec: &LaunchSpec, name: &str, wanted: &StepContainer, lau
     });
     LaunchSpec {
         part: Some(name.to_owned()),
+        last_pid: None,
         env: launch.environment.iter().cloned().map(RawText).collect(),
         stdio: Stdio { stdin: null.clone(), stdout: null.clone(), stderr: null, open_mode: OpenMode::Append },
         root: Root::Image(ImageRoot {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use gpun_node::phase::Usage;
 use gpun_proto::mountinfo;
 
-use crate::sys::{Sys, ensure_dir, ensure_dirs, ignore_not_found, raw};
+use crate::sys::{Sys, ensure_dir, ensure_dirs, fuse, ignore_not_found, raw};
 
 #[doc(hidden)]
 pub use crate::former::sys::cgroup::*;
@@ -386,13 +386,18 @@ impl Cgroups {
     }
 
     /// Kills all processes of a group and its descendants, until none is left. If some are still alive after
-    /// `patience`, as with a hung file server, the error names them.
+    /// `patience`, as with a hung file server, the error names them. Those that wait for a FUSE mount of their job are
+    /// freed, so the job must be one that ends or leaves.
     pub fn kill(&self, sys: &dyn Sys, group: &str, patience: Duration) -> io::Result<()> {
-        self.kill_while(sys, group, patience, &|| true)
+        let before_abort = patience.min(Duration::from_secs(1));
+        self.kill_while(sys, group, before_abort, &|| true).or_else(|_| {
+            fuse::abort_own_mounts(sys, &self.processes(sys, group));
+            self.kill_while(sys, group, patience.saturating_sub(before_abort), &|| true)
+        })
     }
 
-    /// Kills like [`Self::kill`], but stops as soon as `is_meant` returns false. A job that starts again reuses the
-    /// names of its groups, so the group may have become another attempt's.
+    /// Kills like [`Self::kill`], but leaves FUSE mounts alone and stops as soon as `is_meant` returns false. A job
+    /// that starts again reuses the names of its groups, so the group may have become another attempt's.
     pub fn kill_while(
         &self,
         sys: &dyn Sys,

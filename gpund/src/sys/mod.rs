@@ -10,6 +10,7 @@ pub(crate) mod confine;
 pub mod cuda;
 pub mod device;
 pub mod firewall;
+pub(crate) mod fuse;
 pub mod identity;
 pub mod layer;
 mod linux;

@@ -83,6 +83,7 @@ impl TestNode {
             share: self.root.path().join("share"),
             init: self.init.clone(),
             direct_start: false,
+            last_pid: None,
             ..gpund::launch::testing::spec()
         }
     }

@@ -31,9 +31,9 @@ strict! {
         pub root: Root,
         pub hostname: String,
         pub mounts: Vec<Mount>,
-        /// The only hook sets the counter of pids to this value.
-        #[serde(rename = "hooks", deserialize_with = "read_hooks")]
-        pub last_pid: u64,
+        /// The only hook sets the counter of pids to this value. The configurations of earlier versions have none.
+        #[serde(default, rename = "hooks", deserialize_with = "read_hooks")]
+        pub last_pid: Option<u64>,
         pub linux: Linux,
     }
 
@@ -226,8 +226,8 @@ fn read_device_rules<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<Al
     others.iter().map(|rule| AllowedDevice::deserialize(rule).map_err(D::Error::custom)).collect()
 }
 
-fn read_hooks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    pids::read_start_hooks(&Value::deserialize(from)?).ok_or_else(|| D::Error::custom("a hook is not known"))
+fn read_hooks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    pids::read_start_hooks(&Value::deserialize(from)?).map(Some).ok_or_else(|| D::Error::custom("a hook is not known"))
 }
 
 /// The capabilities that a container may keep. The values are the kernel's numbers.

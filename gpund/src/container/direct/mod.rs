@@ -138,8 +138,10 @@ fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixS
     unistd::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     unistd::dup2_stdout(io::stderr())?;
     confine::leave_parent()?;
-    // This takes the place of the configuration's hook, which ignores a failure too.
-    let _ = write_text(Path::new(pids::COUNTER_FILE), &config.last_pid.to_string());
+    if let Some(last_pid) = config.last_pid {
+        // This takes the place of the configuration's hook, which ignores a failure too.
+        let _ = write_text(Path::new(pids::COUNTER_FILE), &last_pid.to_string());
+    }
     root::enter(config)?;
     unistd::sethostname(&config.hostname)?;
 

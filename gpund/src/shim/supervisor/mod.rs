@@ -59,12 +59,15 @@ use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{ReapedChild, Sys};
+use crate::sys::{ReapedChild, Sys, fuse};
 
 pub use finish::clean;
 
 /// How long a process may resist SIGKILL, as in a hung file system, before the supervisor abandons its cgroup.
 const KILL_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How often the supervisor looks whether a job whose script has ended hangs on a FUSE mount.
+const LAST_PROCESSES_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The path of this program. It stays valid when an upgrade replaces the program's file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -274,6 +277,18 @@ impl<'a> Supervisor<'a> {
             // This is some orphan that the supervisor has inherited.
             _ => false,
         }
+    }
+
+    /// Frees the processes that process 1 has killed after the script, because it cannot exit before them. Returns the
+    /// time until the next check.
+    pub(super) fn check_last_processes(&self) -> Duration {
+        if !self.is_running() || self.spec.sealed.is_some() {
+            return Duration::MAX;
+        }
+        if super::recover::read_script_end(self.sys, &self.dir).is_some() {
+            fuse::abort_own_mounts(self.sys, &self.cgroups.processes(self.sys, &self.spec.cgroup()));
+        }
+        LAST_PROCESSES_INTERVAL
     }
 
     fn child_task(&self) -> Option<ChildTask> {
