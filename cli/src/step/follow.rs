@@ -35,7 +35,7 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The location of a step, according to the controller.
 enum StepLocation {
-    On(StepNode),
+    On(Box<StepNode>),
     /// The step's job waits for a node.
     JobWaits,
     /// The step does not exist any more.
@@ -93,7 +93,7 @@ fn fetch_step_node(hello: &StepHello) -> Result<StepLocation, CallError> {
     let Some(create_step_reply::Result::Made(step)) = reply.found.and_then(|found| found.result) else {
         return Ok(StepLocation::Gone);
     };
-    Ok(step.nodes.into_iter().next().map_or(StepLocation::Gone, StepLocation::On))
+    Ok(step.nodes.into_iter().next().map_or(StepLocation::Gone, |node| StepLocation::On(Box::new(node))))
 }
 
 /// Pauses after a node has put off a new step because it is saving the job. Returns whether the step should be tried
@@ -128,7 +128,7 @@ pub(super) fn follow_step(mut endpoint: Endpoint, updates: &Sender<SearchUpdate>
             }
             Ok(StepLocation::On(node)) => {
                 seemed_gone = false;
-                endpoint.node = node;
+                endpoint.node = *node;
                 true
             }
             // Without a controller, the last known node is tried. But a node that the job has left would keep this
