@@ -68,6 +68,13 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
     assert!(warned.contains("warning: this job cannot see /srv/secret/bin (PATH)"), "{warned}");
     let warned = cluster.sh(GUEST, "PYTHONPATH=/srv/secret/bin srun true 2>&1");
     assert!(warned.contains("cannot see /srv/secret/bin (PYTHONPATH)"), "{warned}");
+
+    // A prolog has staged input for the job, which is held so that its id is known.
+    let job = cluster.sbatch(GUEST, &["--hold", "-o", "staged", "--wrap", "true"]);
+    cluster.sh(User::Root, &format!("mkdir -p /srv/local/{job}/input && scontrol release {job}"));
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    let warned = cluster.read("staged");
+    assert!(warned.contains(&format!("warning: this job has a /srv/local/{job} of its own")), "{warned}");
 }
 
 #[test]
@@ -81,7 +88,7 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     };
 
     // The job's second node has lost one mount and gained another, and the file system of a third has other flags.
-    cluster.sh(User::Root, "mount -t tmpfs old /srv/old");
+    cluster.sh(User::Root, "mount -t tmpfs old /srv/old && touch /srv/old/f");
     let script = format!(
         "exec 3< /srv/apps/python/bin/python3; echo 1 >> $SLURM_TMPDIR/f; echo 1 > /srv/disk/f; \
          echo ready $SLURM_TMPDIR; {wait_for_go}; echo 2 >> $SLURM_TMPDIR/f; \
@@ -95,7 +102,10 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     assert!(printed.contains("continues on"), "{printed}");
     cluster.touch("go");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
-    assert_safe_eq!(cluster.read("moved"), format!("ready /srv/local/{job}\n1\n2\n1\nnew\n#!/bin/sh\n"));
+    let out = cluster.read("moved");
+    let (warnings, lines): (Vec<&str>, Vec<&str>) = out.lines().partition(|line| line.contains("warning"));
+    assert_safe_eq!(lines.join("\n"), format!("ready /srv/local/{job}\n1\n2\n1\nnew\n#!/bin/sh"));
+    assert!(matches!(warnings[..], [line] if line.ends_with("saw before it moved: /srv/old")), "{out}");
     cluster.wait("the scratch folder is removed", || fs::read_dir("/srv/local").ok()?.next().is_none().then_some(()));
 
     // The second node has another disk under the same name.
@@ -109,5 +119,19 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let out = cluster.read("again");
     assert!(out.ends_with("ready\n1\n"), "{out}");
+
+    // No watch sees the writes of a container that the job starts. The step lets the watch begin first.
+    fs::remove_file(cluster.work().join("go")).expect("the file exists");
+    let job = submit(
+        "nested",
+        &format!("srun true; unshare -Urm touch /srv/disk/h; echo ready; {wait_for_go}; ls /srv/disk"),
+    );
+    cluster.sh(User::Root, "mount -t tmpfs third /srv/disk");
+    cluster.move_job(job);
+    let out = cluster.wait("it starts again", || cluster.read_if("nested").filter(|out| out.contains("starts again")));
+    assert!(out.contains("it may have written to a local disk") && out.contains("has started a container"), "{out}");
+    cluster.touch("go");
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert!(cluster.read("nested").ends_with("ready\nh\n"));
     cluster.wait_clean();
 }

@@ -14,6 +14,7 @@ pub struct Mount<'a> {
     pub file_system: &'a str,
     /// The options that all mounts of the file system share, separated by commas. Empty if the line ends before them.
     pub superblock_options: &'a str,
+    escaped_root: &'a str,
     escaped_point: &'a str,
 }
 
@@ -21,6 +22,11 @@ impl Mount<'_> {
     /// Returns the mount point, with its escapes decoded.
     pub fn point(&self) -> PathBuf {
         unescape(self.escaped_point).into()
+    }
+
+    /// Returns the folder of the file system that appears at the mount point. It is `/` unless the mount is a bind.
+    pub fn root(&self) -> PathBuf {
+        unescape(self.escaped_root).into()
     }
 }
 
@@ -34,12 +40,13 @@ fn parse_line(line: &str) -> Option<Mount<'_>> {
     // These fields begin with the mount's id, its parent's id, the device, the root and the mount point.
     let mut fields = mount_fields.split(' ');
     let device = fields.nth(2)?;
-    let escaped_point = fields.nth(1)?;
+    let escaped_root = fields.next()?;
+    let escaped_point = fields.next()?;
     // These fields are the type, the source and the options.
     let mut fields = file_system_fields.splitn(3, ' ');
     let file_system = fields.next().unwrap_or_default();
     let superblock_options = fields.nth(1).unwrap_or_default();
-    Some(Mount { device, file_system, superblock_options, escaped_point })
+    Some(Mount { device, file_system, superblock_options, escaped_root, escaped_point })
 }
 
 /// Decodes the octal escapes in a path from mountinfo, such as `\040` for a blank.

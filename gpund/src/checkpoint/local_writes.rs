@@ -1,156 +1,42 @@
 //! Keeps a job from continuing without the files that it has written to a node's local disk.
 //!
-//! While the job runs, its supervisor learns from fanotify in which folders of local file systems it has written. A
-//! dump notes their identities, and a restore refuses a node on which they are other folders. So the job continues on
-//! another node of the same machine, and on one that mounts the disk from a file server.
-//!
-//! The job's mounts are its own, so a watch on them reports only its writes. They do not exist before the job runs,
-//! though. Until then the whole file systems are watched, and the events of others are discarded.
+//! A dump notes the identities of the folders that `write_watch` has listed, and a restore refuses a node on which they
+//! are other folders. So the job continues on another node of the same machine, and on one that mounts the disk from a
+//! file server. If the list is in doubt, the job continues only on the same machine, with the same disks.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::fd::{AsRawFd, BorrowedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
-use gpun_proto::mountinfo;
-use nix::fcntl::AT_FDCWD;
-use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use serde::{Deserialize, Serialize};
 
-use super::held::{OpenFiles, fdinfo_field};
+use super::held::OpenFiles;
 use super::view::{ContainerView, FileIdentity, Mount};
-use crate::container::hostroot::is_local;
+use super::write_watch::{append_to_list, find_doubt, local_binds, note_doubt, read_list};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::raw;
 use crate::sys::text::RawText;
-use crate::sys::{Linux, Sys, raw};
-
-/// The file in a job's bundle that lists one written file for each folder. A NUL byte ends each path.
-const LIST_FILE: &str = "written.list";
-
-/// At most this many folders are noted for each mount.
-const FOLDERS_MAX: usize = 256;
-
-/// The watch on a job that is about to start.
-pub(crate) struct WriteWatch {
-    group: Fanotify,
-    /// The mount points in the container that are on local disks.
-    points: Vec<PathBuf>,
-    list: PathBuf,
-}
-
-impl WriteWatch {
-    /// Begins to watch the file systems of a prepared container. Returns `None` for a job that is never saved, or that
-    /// sees no local disk.
-    pub(crate) fn begin(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Option<Self>> {
-        let is_never_saved = spec.means.criu.is_none() || spec.moves.nodes > 1 || spec.moves.by_itself;
-        if is_never_saved || spec.sealed.is_some() || spec.part.is_some() {
-            return Ok(None);
-        }
-        let view = ContainerView::read(dir, spec)?;
-        let binds = local_binds(&view)?;
-        if binds.is_empty() {
-            return Ok(None);
-        }
-        let flags = EventFFlags::O_RDONLY | EventFFlags::O_NONBLOCK | EventFFlags::O_CLOEXEC;
-        let group = Fanotify::init(InitFlags::FAN_CLOEXEC, flags)?;
-        for bind in &binds {
-            // Without this mark, only the writes of the job's first moments are missed.
-            let _ = mark(&group, MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_FILESYSTEM, &bind.source);
-        }
-        let points = binds.iter().map(|bind| bind.destination.clone()).collect();
-        Ok(Some(Self { group, points, list: dir.bundle().join(LIST_FILE) }))
-    }
-
-    /// Narrows the watch to the mounts of the running job, and lists its writes from a thread that never ends.
-    pub(crate) fn follow(self, init_pid: i32) -> io::Result<()> {
-        // A job that has ended already needs no watch.
-        let Ok(root) = File::open(format!("/proc/{init_pid}/root")) else { return Ok(()) };
-        let mut folders = BTreeMap::new();
-        for point in &self.points {
-            if let Ok(opened) = raw::open_inside(&root, point)
-                && let Some(id) = mount_id(&opened)
-            {
-                mark(&self.group, MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_MOUNT, &raw::descriptor_path(&opened))?;
-                folders.insert(id, BTreeSet::new());
-            }
-        }
-        let flush = MarkFlags::FAN_MARK_FLUSH | MarkFlags::FAN_MARK_FILESYSTEM;
-        self.group.mark(flush, MaskFlags::empty(), AT_FDCWD, Some("/"))?;
-        std::thread::Builder::new().name("gpun-writes".into()).spawn(move || self.list_writes(folders))?;
-        Ok(())
-    }
-
-    /// Reads events for ever. `folders` has the listed folders of each of the job's mounts, by the mount's id.
-    fn list_writes(&self, mut folders: BTreeMap<u64, BTreeSet<PathBuf>>) {
-        loop {
-            // An error concerns one event, whose file could not be opened.
-            let Ok(events) = self.group.read_events() else {
-                std::thread::sleep(std::time::Duration::from_millis(1));
-                continue;
-            };
-            for file in events.iter().filter_map(|event| event.fd()) {
-                self.list_write(file, &mut folders);
-            }
-        }
-    }
-
-    fn list_write(&self, file: BorrowedFd<'_>, folders: &mut BTreeMap<u64, BTreeSet<PathBuf>>) {
-        let Some(listed) = mount_id(&file).and_then(|id| folders.get_mut(&id)) else { return };
-        let Ok(path) = fs::read_link(raw::descriptor_path(&file)) else { return };
-        let Some(folder) = path.parent() else { return };
-        let is_deleted = path.as_os_str().as_bytes().ends_with(b" (deleted)");
-        if is_deleted || listed.len() >= FOLDERS_MAX || listed.contains(folder) {
-            return;
-        }
-        if append_to_list(&self.list, &path).is_ok() {
-            listed.insert(folder.to_owned());
-        }
-    }
-}
-
-fn mark(group: &Fanotify, flags: MarkFlags, path: &Path) -> io::Result<()> {
-    Ok(group.mark(flags, MaskFlags::FAN_CLOSE_WRITE, AT_FDCWD, Some(path))?)
-}
-
-fn mount_id(file: &impl AsRawFd) -> Option<u64> {
-    let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-    fdinfo_field(&fdinfo, "mnt_id:")?.parse().ok()
-}
-
-fn append_to_list(list: &Path, path: &Path) -> io::Result<()> {
-    File::options().append(true).create(true).open(list)?.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
-}
-
-/// Returns the binds that show the node's local disks. Lock files in `/run` mean nothing on another node.
-fn local_binds(view: &ContainerView) -> io::Result<Vec<&Mount>> {
-    let table = Linux.read(Path::new(mountinfo::PATH))?;
-    let table = String::from_utf8_lossy(&table);
-    let file_systems: BTreeMap<PathBuf, &str> =
-        mountinfo::parse(&table).map(|mount| (mount.point(), mount.file_system)).collect();
-    let mut binds = Vec::new();
-    for bind in view.node_binds() {
-        if !view.is_shared(&bind.destination) || bind.destination.starts_with("/run") {
-            continue;
-        }
-        let Ok(source) = bind.source.canonicalize() else { continue };
-        if source.ancestors().find_map(|folder| file_systems.get(folder).copied()).is_some_and(is_local) {
-            binds.push(bind);
-        }
-    }
-    Ok(binds)
-}
 
 /// The folders on local disks in which a job had written when it was dumped.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LocalWrites {
+    /// The node on which the job was dumped.
+    node: String,
     /// The kernel's id of the boot during which the job was dumped.
     boot: String,
     folders: Vec<WrittenFolder>,
+    doubt: Option<Doubt>,
+}
+
+/// Says that the job may have written in further folders.
+#[derive(Debug, Serialize, Deserialize)]
+struct Doubt {
+    why: String,
+    /// The mount points of all local disks to which the job could write.
+    disks: Vec<(RawText, FileIdentity)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -177,7 +63,6 @@ impl Finding {
         match self {
             Self::Same => true,
             Self::OtherFolder => false,
-            // On machines that were installed from one disk image, a folder has the same identity.
             Self::LacksFile => is_same_machine,
             // The job itself may have removed it.
             Self::Missing => is_same_machine && !is_latest,
@@ -189,63 +74,111 @@ fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
+/// Returns whether the mount that holds `path` is one of `binds`.
+fn is_in_one_of(binds: &[&Mount], view: &ContainerView, path: &Path) -> bool {
+    let holder = view.node_binds().filter(|bind| path.starts_with(&bind.destination)).last();
+    holder.is_some_and(|holder| binds.iter().any(|bind| std::ptr::eq(*bind, holder)))
+}
+
 impl LocalWrites {
-    /// Notes the folders in which the frozen job has closed written files, or holds some open.
-    pub(super) fn record(dir: &JobDir, open: &OpenFiles, view: &ContainerView) -> io::Result<Self> {
-        let list = match fs::read(dir.bundle().join(LIST_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read?,
-        };
-        let mut files: Vec<&Path> =
-            list.split(|byte| *byte == 0).map(|path| Path::new(OsStr::from_bytes(path))).collect();
-        let local = local_binds(view)?;
+    /// Notes the folders in which the frozen job has closed written files, or holds some open. `root` is its `/`.
+    pub(super) fn record(
+        dir: &JobDir,
+        spec: &LaunchSpec,
+        root: &File,
+        open: &OpenFiles,
+        view: &ContainerView,
+    ) -> io::Result<Self> {
+        if spec.sealed.is_some() {
+            return Ok(Self::default());
+        }
+        let local = local_binds(dir, view)?;
+        let why_in_doubt = find_doubt(dir, !local.is_empty())?;
+        let mut files = read_list(dir)?;
         for file in open.files.values() {
             let path = file.name.as_path();
-            let holder = view.node_binds().filter(|bind| path.starts_with(&bind.destination)).last();
-            let is_on_local_disk = local.iter().any(|bind| holder.is_some_and(|holder| std::ptr::eq(*bind, holder)));
-            if is_on_local_disk && file.usage.is_written() && !file.usage.is_stream && !file.is_deleted {
-                files.push(path);
-            }
-        }
-        let mut folders = BTreeMap::new();
-        for file in files {
-            // A folder that has been removed holds nothing that the job could miss.
-            if let Some(folder) = file.parent()
-                && let Ok(identity) = view.identity(folder)
+            if file.usage.is_written() && !file.usage.is_stream && !file.is_deleted && is_in_one_of(&local, view, path)
             {
-                let has_file = view.identity(file).is_ok();
-                folders.insert(folder, WrittenFolder { file: file.into(), has_file, identity });
+                files.push(path.to_owned());
             }
         }
-        Ok(Self { boot: boot_id(), folders: folders.into_values().collect() })
+        // The job's own mounts are asked, because the node may have unmounted or replaced a disk since the start.
+        let look = |path: &Path| {
+            if !view.is_shared(path) {
+                return None;
+            }
+            view.as_user(|| raw::open_inside(root, path)?.metadata()).ok().map(|found| FileIdentity::of(&found))
+        };
+        let mut folders = BTreeMap::new();
+        for file in &files {
+            if let Some(written) = WrittenFolder::nearest(file, look) {
+                folders.insert(written.folder().to_owned(), written);
+            }
+        }
+        let points = local.iter().map(|bind| bind.destination.as_path());
+        let doubt = why_in_doubt.map(|why| Doubt {
+            why,
+            disks: points.filter_map(|point| Some((RawText::from(point), look(point)?))).collect(),
+        });
+        Ok(Self { node: spec.node_name.clone(), boot: boot_id(), folders: folders.into_values().collect(), doubt })
     }
 
-    /// Fails unless this node has the same folders. They are then listed for the job's next dump.
+    /// Fails unless this node has the same folders. Those on its own disks are then listed for the job's next dump.
     pub(super) fn check(&self, dir: &JobDir, spec: &LaunchSpec, view: &ContainerView) -> io::Result<()> {
+        // A sealed job writes only to its private folders, and its notes come from another lab.
+        if spec.sealed.is_some() {
+            return Ok(());
+        }
         let is_same_machine = self.boot == boot_id();
+        let node = &spec.node_name;
+        let local = local_binds(dir, view)?;
         for written in &self.folders {
             let file = written.file.as_path();
-            if !written.find(view).is_acceptable(is_same_machine, spec.moves.is_latest) {
+            let is_local_here = is_in_one_of(&local, view, file);
+            // On machines that were installed from one disk image, different folders have the same identity.
+            let is_other_disk = is_local_here && !is_same_machine && self.node != *node;
+            if is_other_disk || !written.find(view).is_acceptable(is_same_machine, spec.moves.is_latest) {
                 return Err(io::Error::other(format!(
-                    "it has written {} on a local disk, and {} does not have that; write to $SLURM_TMPDIR, /tmp or a \
-                     shared folder",
+                    "it has written {} on a local disk, and {node} does not have that; write to $SLURM_TMPDIR, /tmp or \
+                     a shared folder",
                     written.file.lossy().replace(char::is_control, " "),
-                    spec.node_name
                 )));
             }
-            append_to_list(&dir.bundle().join(LIST_FILE), file)?;
+            if is_local_here {
+                append_to_list(dir, file)?;
+            }
         }
-        Ok(())
+        let Some(Doubt { why, disks }) = &self.doubt else { return Ok(()) };
+        let has_same_disks = is_same_machine
+            && disks.iter().all(|(point, disk)| view.identity(point.as_path()).is_ok_and(|own| own.is_same_file(disk)));
+        if !has_same_disks {
+            return Err(io::Error::other(format!(
+                "it may have written to a local disk that {node} does not have, because {why}"
+            )));
+        }
+        note_doubt(dir, why)
     }
 }
 
 impl WrittenFolder {
+    /// Returns the nearest folder above `file` in which `look` finds an identity. A folder that is missing may have
+    /// been renamed, and then still holds the job's files.
+    fn nearest(file: &Path, look: impl Fn(&Path) -> Option<FileIdentity>) -> Option<Self> {
+        file.ancestors().find_map(|entry| {
+            let identity = look(entry.parent()?)?;
+            Some(Self { file: entry.into(), has_file: look(entry).is_some(), identity })
+        })
+    }
+
+    fn folder(&self) -> &Path {
+        self.file.as_path().parent().unwrap_or(self.file.as_path())
+    }
+
     fn find(&self, view: &ContainerView) -> Finding {
-        let file = self.file.as_path();
-        match view.identity(file.parent().unwrap_or(file)) {
+        match view.identity(self.folder()) {
             Err(_) => Finding::Missing,
             Ok(found) if !found.is_same_file(&self.identity) => Finding::OtherFolder,
-            Ok(_) if self.has_file && view.identity(file).is_err() => Finding::LacksFile,
+            Ok(_) if self.has_file && view.identity(self.file.as_path()).is_err() => Finding::LacksFile,
             Ok(_) => Finding::Same,
         }
     }
@@ -267,6 +200,17 @@ mod tests {
         for (finding, expected) in rows {
             let cases = [(false, false), (true, true), (true, false)];
             assert_eq!(cases.map(|(is_same, is_latest)| finding.is_acceptable(is_same, is_latest)), expected);
+        }
+    }
+
+    #[test]
+    fn a_folder_that_was_renamed_counts_as_a_write_to_the_one_above() {
+        let identity = FileIdentity::of(&fs::metadata("/").unwrap());
+        let look = |path: &Path| ["/local", "/local/kept"].map(Path::new).contains(&path).then_some(identity);
+        let rows = [("/local/kept/f", Some("/local/kept/f")), ("/local/tmp/a/f", Some("/local/tmp")), ("", None)];
+        for (file, expected) in rows {
+            let written = WrittenFolder::nearest(Path::new(file), look);
+            assert_eq!(written.as_ref().map(|written| written.file.as_path()), expected.map(Path::new));
         }
     }
 }

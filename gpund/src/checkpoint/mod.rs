@@ -45,7 +45,8 @@ mod held;
 mod images;
 mod in_depot;
 mod labels;
-pub(crate) mod local_writes;
+mod local_writes;
+mod lost_folders;
 mod mounts;
 mod notes;
 mod optional;
@@ -59,6 +60,7 @@ mod unsavable;
 pub mod vault;
 mod view;
 mod watches;
+pub(crate) mod write_watch;
 mod written;
 
 pub(crate) use dump::dump_time;

@@ -20,7 +20,7 @@ use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
 use super::local_writes::LocalWrites;
 use super::view::{ContainerView, is_of_kernel};
 use super::written::{self, WrittenFile};
-use super::{DumpPurpose, foreign, gpu, labels, mounts, optional, ports, watches};
+use super::{DumpPurpose, foreign, gpu, labels, lost_folders, mounts, optional, ports, watches};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};
@@ -45,6 +45,8 @@ struct CheckpointNotes {
     carried: Vec<CarriedFile>,
     connections: Vec<SavedSocket>,
     local_writes: LocalWrites,
+    /// The mount points at which the job saw the node's folders.
+    seen_folders: Vec<RawText>,
     /// The devices that the job had without asking, and can continue without.
     shared_devices: Vec<PathBuf>,
 }
@@ -68,15 +70,17 @@ pub fn record(
     let view = ContainerView::read(dir, spec)?;
     let init_pid = dir.read_running()?.map_or(0, |running| running.init_pid);
     let open = OpenFiles::scan(pids, init_pid, &view)?;
+    let root = File::open(format!("/proc/{init_pid}/root"))?;
     let notes = CheckpointNotes {
         connections: connections::record(&open, &images)?,
         written: record_written_files(&open, &view, purpose, deadline)?,
         carried: carried::record(&open, &view, &images)?,
-        local_writes: LocalWrites::record(dir, &open, &view)?,
+        local_writes: LocalWrites::record(dir, spec, &root, &open, &view)?,
+        seen_folders: lost_folders::record(dir, spec, &root, &view)?,
         shared_devices: spec.limits.shared_devices.iter().map(|device| device.path.clone()).collect(),
     };
     if matches!(spec.root, Root::Host { .. }) {
-        record_search_paths(dir, spec, pids, init_pid, &view)?;
+        record_search_paths(dir, spec, pids, &root, &view)?;
     }
     watches::use_container_paths(dir, &view)?;
     write_json(&images.join(NOTES_FILE), &notes, false)
@@ -87,7 +91,7 @@ fn record_search_paths(
     dir: &JobDir,
     spec: &LaunchSpec,
     pids: &[i32],
-    init_pid: i32,
+    root: &File,
     view: &ContainerView,
 ) -> io::Result<()> {
     let mut paths = SearchPaths::default();
@@ -99,11 +103,10 @@ fn record_search_paths(
             .and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment));
         paths.add(environment.split(|byte| *byte == 0));
     }
-    let root = File::open(format!("/proc/{init_pid}/root"))?;
     paths.0.retain(|folder, _| {
         // The system's folders differ between nodes as they do in Slurm, and every node provides the others.
         let is_provided = is_of_kernel(folder) || folder.starts_with("/run") || folder.starts_with(gpun_init::RUN_DIR);
-        !is_system(folder) && !is_provided && view.as_user(|| raw::open_inside(&root, folder)).is_ok()
+        !is_system(folder) && !is_provided && view.as_user(|| raw::open_inside(root, folder)).is_ok()
     });
     Linux.create(&dir.run().join(SEEN_FILE), &paths.encode(), 0o600, None)
 }
@@ -151,7 +154,10 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
     notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;
-    if let Some(notice) = written::roll_back(&notes.written, &view, spec)? {
+    let rolled_back = written::roll_back(&notes.written, &view, spec)?;
+    // A sealed job's notes come from another lab, which must not learn what this machine has.
+    let lost = if spec.sealed.is_some() { None } else { lost_folders::notice(&notes.seen_folders, dir, spec, &view) };
+    for notice in rolled_back.into_iter().chain(lost) {
         let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
         writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }

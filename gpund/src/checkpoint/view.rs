@@ -107,7 +107,7 @@ impl ContainerView {
     }
 
     /// Returns an `O_PATH` descriptor of a shared file. No link is followed below the mount's source.
-    fn pin_shared(&self, path: &Path) -> io::Result<File> {
+    pub(super) fn pin_shared(&self, path: &Path) -> io::Result<File> {
         let (source, below) = self.locate_shared(path).ok_or(io::ErrorKind::NotFound)?;
         let source = pin(source)?;
         if below.as_os_str().is_empty() {

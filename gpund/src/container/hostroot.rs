@@ -24,9 +24,10 @@ const SKELETON_FOLDERS: [&str; 9] = ["/proc", "/sys", "/dev", "/run", "/tmp", "/
 
 /// The types of file systems that lie on a machine's own disks or in its memory.
 #[rustfmt::skip]
-const LOCAL_FILE_SYSTEMS: [&str; 22] = [
-    "bcachefs", "btrfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "hugetlbfs", "iso9660", "jfs",
-    "nilfs2", "ntfs3", "overlay", "ramfs", "reiserfs", "squashfs", "tmpfs", "vfat", "xfs", "zfs",
+const LOCAL_FILE_SYSTEMS: [&str; 25] = [
+    "bcachefs", "btrfs", "ecryptfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuse.mergerfs", "fuseblk",
+    "hugetlbfs", "iso9660", "jfs", "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs", "squashfs", "tmpfs",
+    "vfat", "xfs", "zfs",
 ];
 
 /// At most this many links are followed in one path of the skeleton.

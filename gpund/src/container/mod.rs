@@ -232,6 +232,7 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     let mut notice =
         if spec.moves.notice.is_empty() { String::new() } else { crate::notice::expand(&spec.moves.notice) };
     notice.push_str(root.warning.as_deref().unwrap_or_default());
+    notice.extend(scratch_folder::warning(sys, dir, spec));
     if !notice.is_empty() {
         sys.create(&dir.notice(), notice.as_bytes(), 0o644, None)?;
     }

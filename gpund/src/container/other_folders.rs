@@ -33,6 +33,19 @@ const KERNEL_FILE_SYSTEMS: [&str; 18] = [
     "mqueue", "nfsd", "nsfs", "proc", "rpc_pipefs", "securityfs", "sysfs", "tracefs",
 ];
 
+/// The mounts in these folders belong to containers, which come and go. A job must not keep them busy.
+const CONTAINER_FOLDERS: [&str; 6] = [
+    "/var/lib/containerd",
+    "/var/lib/containers",
+    "/var/lib/docker",
+    "/var/lib/kubelet",
+    "/var/lib/lxcfs",
+    "/var/snap/docker",
+];
+
+/// The folders in which people mount disks that they will unplug.
+const REMOVABLE_FOLDERS: [&str; 2] = ["/media", "/mnt"];
+
 /// How long a file server may take to answer before a job starts without its folder.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,7 +68,7 @@ pub(super) fn find(sys: &dyn Sys, user: &Identity, table: &str, left_out: &[Path
         let is_automounted = automounts.iter().any(|folder| path.starts_with(folder) && path != folder);
         !is_automounted && !is_in(path, left_out)
     });
-    let mut skipped = Vec::new();
+    let mut skipped = transient_mounts(sys, table);
     let mut remote = Vec::new();
     for (path, file_system) in &candidates {
         let Some(file_system) = file_system else { continue };
@@ -103,6 +116,24 @@ fn list_candidates<'a>(sys: &dyn Sys, table: &'a str) -> BTreeMap<PathBuf, Optio
     }
     candidates.retain(|path, _| path != root && !hostroot::is_system(path) && !is_in(path, &NOT_SHOWN));
     candidates
+}
+
+/// Returns the mount points of containers and of USB disks. An unmount does not reach a job, so a disk that a job had
+/// would stay mounted, and its owner would unplug it in that state.
+fn transient_mounts(sys: &dyn Sys, table: &str) -> Vec<PathBuf> {
+    let mut points = Vec::new();
+    for mount in mountinfo::parse(table) {
+        let point = mount.point();
+        if is_in(&point, &CONTAINER_FOLDERS) || (is_in(&point, &REMOVABLE_FOLDERS) && is_on_usb(sys, mount.device)) {
+            points.push(point);
+        }
+    }
+    points
+}
+
+fn is_on_usb(sys: &dyn Sys, device: &str) -> bool {
+    let link = Path::new("/sys/dev/block").join(device);
+    matches!(sys.kind(&link), Ok(FileKind::Link(path)) if path.to_string_lossy().contains("/usb"))
 }
 
 fn is_in(path: &Path, folders: &[impl AsRef<Path>]) -> bool {
@@ -212,6 +243,19 @@ mod tests {
         assert_eq!(shown, expected);
         assert_eq!(found.links, [(PathBuf::from("/sw"), PathBuf::from("srv/apps"))]);
         assert_eq!(found.unreachable, [PathBuf::from("/srv/no/such/server")]);
+    }
+
+    #[test]
+    fn usb_disks_and_the_mounts_of_containers_are_left_out() {
+        let table = "1 1 8:1 / /media/data rw - ext4 x rw\n1 1 8:17 / /media/stick rw - vfat x rw\n\
+                     1 1 0:9 / /var/lib/docker/a/merged rw - overlay x rw\n";
+        let files =
+            ["/media/data/x", "/media/stick/x", "/var/lib/docker/a/merged/x", "/sys/dev/block/8:17"].map(|at| (at, ""));
+        let sys = RecordingSys::with(&files);
+        sys.links.borrow_mut().insert("/sys/dev/block/8:17".into(), "../../devices/pci0/usb2/2-1/block/sdb1".into());
+        let found = find(&sys, &spec().identity, table, &[]);
+        let shown: Vec<_> = found.binds.iter().map(|bind| bind.target.to_str().unwrap()).collect();
+        assert_eq!(shown, ["/media", "/media/data", "/var"]);
     }
 
     #[test]

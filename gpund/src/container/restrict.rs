@@ -5,13 +5,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::hostroot::Bind;
+use gpun_proto::mountinfo;
+
+use super::hostroot::{Bind, read_mountinfo};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::identity::Identity;
 use crate::sys::{FileKind, Sys, ensure_dir};
 
-/// The restricted folders of the node, for one launch. Their paths are without links, as far as the user can tell.
+/// The restricted folders of the node, for one launch. Their paths are without links.
 pub(super) struct Restrictions<'a> {
     sys: &'a dyn Sys,
     dir: &'a JobDir,
@@ -33,13 +36,50 @@ fn resolve(sys: &dyn Sys, spec: &LaunchSpec, folders: &[PathBuf]) -> Vec<PathBuf
     if spec.sealed.is_some() {
         return Vec::new();
     }
-    folders.iter().map(|folder| sys.reach(folder, &spec.identity).unwrap_or_else(|_| folder.clone())).collect()
+    // The user may reach a folder, but not the link by which the owner names it.
+    let root = Identity { uid: 0, ..spec.identity.clone() };
+    let mut resolved = Vec::new();
+    for folder in folders {
+        let real = sys.reach(folder, &spec.identity).or_else(|_| sys.reach(folder, &root));
+        resolved.push(real.unwrap_or_else(|_| folder.clone()));
+    }
+    resolved
+}
+
+/// Returns the further paths at which the mounts in `table` show all of `folder`, such as `/export/home` for `/home`.
+/// A mount of only a part of it does not count, because the owner has given that part a name of its own.
+fn other_names(table: &str, folder: &Path) -> Vec<PathBuf> {
+    let mounts: Vec<_> = mountinfo::parse(table).map(|mount| (mount.point(), mount)).collect();
+    let Some((holder_point, holder)) = holder_of(&mounts, folder).map(|index| &mounts[index]) else {
+        return Vec::new();
+    };
+    let in_file_system = holder.root().join(folder.strip_prefix(holder_point).unwrap_or(folder));
+    let mut names = Vec::new();
+    for (index, (point, mount)) in mounts.iter().enumerate().filter(|(_, (_, mount))| mount.device == holder.device) {
+        let Ok(below) = in_file_system.strip_prefix(mount.root()) else { continue };
+        let name: PathBuf = point.iter().chain(below).collect();
+        if name != folder && name.parent().is_some() && holder_of(&mounts, &name) == Some(index) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// Returns the index of the mount that shows `path`. Of several mounts at one point, the last is on top.
+fn holder_of(mounts: &[(PathBuf, mountinfo::Mount<'_>)], path: &Path) -> Option<usize> {
+    path.ancestors().find_map(|folder| mounts.iter().rposition(|(point, _)| point == folder))
 }
 
 impl<'a> Restrictions<'a> {
     /// Resolves the launch's folders. A sealed job has none, because it sees only what the owner offers.
     pub fn of(sys: &'a dyn Sys, dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
-        let hidden = resolve(sys, spec, &spec.folders.hidden);
+        let mut hidden = resolve(sys, spec, &spec.folders.hidden);
+        if !hidden.is_empty() {
+            // A launch fails later if the table cannot be read.
+            let table = read_mountinfo(sys).unwrap_or_default();
+            let names: Vec<PathBuf> = hidden.iter().flat_map(|folder| other_names(&table, folder)).collect();
+            hidden.extend(names.into_iter().filter(|name| !name.starts_with(spec.node_dir())));
+        }
         Self { sys, dir, spec, hidden, read_only: resolve(sys, spec, &spec.folders.read_only) }
     }
 
@@ -133,6 +173,24 @@ mod tests {
     use super::*;
     use crate::container::tests::spec;
     use crate::sys::record::RecordingSys;
+
+    #[test]
+    fn a_hidden_folder_is_found_under_the_names_of_other_mounts() {
+        let table = "1 0 8:1 / / rw - ext4 x rw\n2 1 8:2 / /home rw - ext4 x rw\n\
+                     3 1 8:2 / /export/home rw - ext4 x rw\n4 1 8:2 /bob/www /srv/www rw - ext4 x rw\n\
+                     5 3 0:9 / /export/home/eve rw - tmpfs x rw\n6 1 8:1 / /mnt/root rw - ext4 x rw\n";
+        let rows: [(&str, &[&str]); 6] = [
+            ("/home", &["/export/home"]),
+            ("/home/bob", &["/export/home/bob"]),
+            ("/srv/www/keys", &["/home/bob/www/keys", "/export/home/bob/www/keys"]),
+            ("/home/eve", &[]),
+            ("/backup", &["/mnt/root/backup"]),
+            ("/mnt/root", &[]),
+        ];
+        for (folder, expected) in rows {
+            assert_eq!(other_names(table, Path::new(folder)), expected.iter().map(Path::new).collect::<Vec<_>>());
+        }
+    }
 
     #[test]
     fn restricted_folders_are_covered_and_not_bound() {

@@ -70,6 +70,25 @@ fn create(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, needed: &[&Path]) -> i
     Ok(Some(Bind::plain(&mount_store(sys, dir)?, target, false)))
 }
 
+/// Returns a line for the user of a new job if its scratch folder covers files that the node has for the job, as a
+/// site's prolog may put into `/local/JOBID`. They are not moved, because they may be older, and would go with the job.
+pub(super) fn warning(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<String> {
+    if spec.resume.is_some() || spec.part.is_some() {
+        return None;
+    }
+    let covered = recorded_target(sys, &dir.run())?.join(spec.job_id.to_string());
+    if !matches!(sys.kind(&covered), Ok(FileKind::Dir)) || sys.list(&covered).ok()?.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{}: warning: this job has a {} of its own, and cannot see the files that {} has there; copy input in the job \
+         or in a task prolog\n",
+        spec.signature(),
+        covered.display(),
+        spec.node_name
+    ))
+}
+
 /// Returns the bind of a restored job's folder, whose files are in place already.
 fn reopen(sys: &dyn Sys, dir: &JobDir) -> io::Result<Option<Bind>> {
     let Some(target) = recorded_target(sys, &fetched_folder(dir).join("run")) else { return Ok(None) };

@@ -127,16 +127,19 @@ fn warning_line(spec: &LaunchSpec, names: &[String]) -> Option<String> {
     if names.is_empty() {
         return None;
     }
-    let mut list = names[..names.len().min(NAMES_MAX)].join(", ");
-    if names.len() > NAMES_MAX {
-        list.push_str(&format!(" and {} more", names.len() - NAMES_MAX));
-    }
+    let list = short_list(names);
     Some(format!(
         "{}: warning: this job cannot see {list}, so it may run other programs than you expect; ask the owner of {} \
          to show these folders to jobs\n",
         spec.signature(),
         spec.node_name
     ))
+}
+
+/// Joins the first names for a warning, and counts the others.
+pub(crate) fn short_list(names: &[String]) -> String {
+    let first = names[..names.len().min(NAMES_MAX)].join(", ");
+    if names.len() > NAMES_MAX { format!("{first} and {} more", names.len() - NAMES_MAX) } else { first }
 }
 
 fn is_seen(view: &ContainerView<'_>, dir: &JobDir, binds: &[Bind], folder: &Path) -> bool {

@@ -9,7 +9,7 @@ use gpun_node::phase::{Leaving, Phase, Running};
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
-use crate::checkpoint::local_writes::WriteWatch;
+use crate::checkpoint::write_watch::WriteWatch;
 use crate::checkpoint::{self, gpu};
 use crate::container::{self, direct, image, runtime_error};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
