@@ -5,10 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use gpun_compat::text::moment;
 use gpun_proto::{
-    core::{
-        TimeMs, accounting::book::BookView, history::AttemptRecord, node::Inventory, settings::PrivateData,
-        view::NodeView,
-    },
+    core::{TimeMs, history::AttemptRecord, node::Inventory, settings::PrivateData, view::NodeView},
     pb,
     quick::{BlockingClient, CallError},
 };
@@ -25,17 +22,11 @@ const DEFAULT_PERIOD_MS: u64 = 30 * 86_400_000;
 pub(crate) const PARTIAL_REPORT: &str =
     "some data of this cluster is private, so this report covers only what you may see: ask an operator for the whole";
 
-/// Returns the kinds of data that are hidden from the caller, whose view of the accounts is `accounting`.
-pub(crate) fn private_data(client: &mut BlockingClient, accounting: &BookView) -> Result<Vec<PrivateData>, CallError> {
-    if accounting.is_operator {
-        return Ok(Vec::new());
-    }
-    Ok(controller::show_cluster(client)?.settings.private_data)
-}
-
-/// Returns whether reports lack something when these kinds of data are hidden.
-pub(crate) fn limits_reports(private: &[PrivateData]) -> bool {
-    private.iter().any(|kind| *kind != PrivateData::Partitions)
+/// Returns whether the controller hides from the caller something that reports sum up.
+pub(crate) fn is_partial(client: &mut BlockingClient) -> Result<bool, CallError> {
+    let private = controller::show_cluster(client)?.settings.private_data;
+    let limits_reports = private.iter().any(|kind| *kind != PrivateData::Partitions);
+    Ok(limits_reports && !controller::show_accounting(client)?.is_operator)
 }
 
 /// A period of the cluster's history, together with the cluster's machines.
@@ -53,9 +44,7 @@ impl Period {
     pub fn new(start: Option<&str>, end: Option<&str>) -> anyhow::Result<Self> {
         let mut client = controller::connect()?;
         let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
-        // The settings come first, so that a cluster without private data is not asked for its accounts.
-        let private = controller::show_cluster(&mut client)?.settings.private_data;
-        if limits_reports(&private) && !controller::show_accounting(&mut client)?.is_operator {
+        if is_partial(&mut client)? {
             complain(PARTIAL_REPORT);
         }
         let until = match end {

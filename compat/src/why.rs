@@ -374,6 +374,9 @@ pub fn obstacle(obstacle: &Obstacle) -> String {
         Obstacle::Reserved(node) => format!("{node} is reserved after that"),
         Obstacle::ReservationEnds => "its reservation ends then".to_owned(),
         Obstacle::Owner(node) => format!("the owner of {node} does not lend it beyond that time"),
+        Obstacle::Waiting(job) if *job == Obstacle::HIDDEN_JOB => {
+            "a waiting job of another user is due to start then".to_owned()
+        }
         Obstacle::Waiting(job) => format!("waiting job {job} is due to start then"),
     }
 }

@@ -52,6 +52,11 @@ pub enum Obstacle {
     Waiting(#[n(0)] JobId),
 }
 
+impl Obstacle {
+    /// The id in [`Self::Waiting`] of a job that the caller may not see.
+    pub const HIDDEN_JOB: JobId = JobId(0);
+}
+
 /// The location of a step, for a client that follows it from node to node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whereabouts {

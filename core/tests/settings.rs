@@ -168,7 +168,20 @@ fn a_private_job_is_seen_by_its_user_its_coordinators_and_operators() {
         let subject = Subject::Job(world.job(job));
         let seen = for_each_user(&world, |_, caller| authorize(&world.state, caller, Call::ListJobs, subject).is_ok());
         assert_eq!(seen, expected, "{kinds:?}");
+        let named = for_each_user(&world, |viewer, _| {
+            let mut obstacle = gpun_core::session::Obstacle::Waiting(job);
+            viewer.redact_obstacle(&mut obstacle);
+            obstacle == gpun_core::session::Obstacle::Waiting(job)
+        });
+        assert_eq!(named, expected, "{kinds:?}");
     }
+}
+
+#[test]
+fn private_usage_hides_what_another_users_job_has_used() {
+    let mut world = world_with_private(&[PrivateData::Usage]);
+    let job = world.try_submit(&BOB, tasks(1)).unwrap();
+    assert_eq!(for_each_user(&world, |viewer, _| viewer.sees_usage_of_job(world.job(job))), [false, true, true, true]);
 }
 
 #[test]
@@ -249,8 +262,10 @@ fn private_usage_reservations_and_nodes_are_hidden() {
     assert_eq!(for_each_user(&world, |viewer, _| viewer.sees_reservation(&reservation)), [true, true, false, true]);
 
     assert_eq!(for_each_user(&world, |viewer, _| viewer.sees_any_node()), [false, false, false, true]);
-    // A lent machine that names an operator gains nothing by it.
-    let lent = Caller::LentMachine { user: OPERATOR, machine: "n1".into() };
-    let viewer = Viewer::new(&world.state, &lent);
-    assert_eq!([viewer.sees_node("n1"), viewer.sees_node("n2"), viewer.sees_share(&of_bob)], [true, false, false]);
+    // A lent machine that names an operator or root gains nothing by it.
+    for user in [OPERATOR, ROOT] {
+        let lent = Caller::LentMachine { user, machine: "n1".into() };
+        let viewer = Viewer::new(&world.state, &lent);
+        assert_eq!([viewer.sees_node("n1"), viewer.sees_node("n2"), viewer.sees_share(&of_bob)], [true, false, false]);
+    }
 }

@@ -88,3 +88,15 @@ fn a_user_sees_nothing_of_another_users_jobs() {
     let by_user = request(&format!("GET http://127.0.0.1:{metrics}/metrics/jobs-users-accts"), &[], None);
     assert!(by_user.status == 200 && !by_user.text.contains(bob), "{by_user:?}");
 }
+
+#[test]
+fn private_usage_hides_past_jobs_but_not_the_queue() {
+    let toml = "[cluster]\nprivate_data = [\"usage\"]\n";
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "1000"], toml);
+    let job = cluster.sbatch(BOB, &["-J", "secret", "-o", "/dev/null", "--wrap", "sleep 1000"]);
+    cluster.wait_state(job, "RUNNING");
+    assert!(printed(&cluster, ALICE, "squeue").contains("secret"));
+    cluster.sh(BOB, &format!("scancel {job}"));
+    cluster.wait_state(job, "CANCELLED");
+    assert_eq!([BOB, ALICE].map(|user| printed(&cluster, user, "sacct -a").contains("secret")), [true, false]);
+}

@@ -7,7 +7,7 @@ use gpun_compat::sreport::{
     usage::Usage,
 };
 use gpun_proto::{
-    core::{TimeMs, accounting::book::BookView, settings::PrivateData},
+    core::TimeMs,
     pb,
     quick::{BlockingClient, CallError},
 };
@@ -46,10 +46,6 @@ fn refuse(message: &str) -> u8 {
     1
 }
 
-fn is_coordinator(accounting: &BookView) -> bool {
-    accounting.users.iter().any(|user| user.name == accounting.caller && !user.coordinates.is_empty())
-}
-
 fn print_report(
     client: &mut BlockingClient,
     options: &Options,
@@ -65,19 +61,11 @@ fn print_report(
     for view in &nodes {
         usage.add_node(&view.node, &reservations);
     }
-    let private = history::private_data(client, &accounting)?;
-    let mut users = query.users.clone();
-    if private.contains(&PrivateData::Usage) && !is_coordinator(&accounting) {
-        if users.iter().any(|user| *user != accounting.caller) {
-            return Ok(refuse("sreport: error: the usage of other users is private on this cluster"));
-        }
-        users = vec![accounting.caller.clone()];
-    }
-    if history::limits_reports(&private) {
+    if history::is_partial(client)? {
         complain(&format!("sreport: {}", history::PARTIAL_REPORT));
     }
     let request = pb::ListRecordsRequest {
-        users,
+        users: query.users.clone(),
         groups: query.groups.clone(),
         partitions: query.partitions.clone(),
         from_ms: query.period.start.saturating_mul(1000),

@@ -136,7 +136,7 @@ const CLUSTER: &[Key] = &[
         "list",
         "nothing",
         "What only operators see in full, in commands, the REST interface and the dashboard. \"jobs\": users see their \
-         own jobs, past ones too. \"usage\": their own shares. \"users\": their own \
+         own jobs, past ones too. \"usage\": their own shares and past jobs. \"users\": their own \
          associations. \"accounts\": their own accounts and those above. Coordinators also see what is in their \
          accounts. \"reservations\": those that they may use. \"nodes\", \"partitions\": they cannot be listed. Metrics that \
          would show private data are left out.",

@@ -10,6 +10,7 @@ use crate::{
     accounting::{AdminLevel, Association, ROOT, UsageGroup, User, book::BookView},
     job::Job,
     reservation::Reservation,
+    session::Obstacle,
     settings::PrivateData,
     view::{Cause, NodeView, ShareView, WhyView},
 };
@@ -40,15 +41,22 @@ impl<'a> Viewer<'a> {
 
     /// Returns whether the job is public, the viewer's own, or in an account that the viewer coordinates.
     pub(super) fn sees_job(&self, job: &Job) -> bool {
-        !self.is_barred_from(PrivateData::Jobs)
-            || job.owner.uid == self.caller.uid()
+        !self.is_barred_from(PrivateData::Jobs) || self.answers_for(job)
+    }
+
+    /// Returns whether the viewer may see what a job has used. Reports of usage are sums of the jobs' records.
+    pub fn sees_usage_of_job(&self, job: &Job) -> bool {
+        !self.is_barred_from(PrivateData::Usage) || self.answers_for(job)
+    }
+
+    fn answers_for(&self, job: &Job) -> bool {
+        job.owner.uid == self.caller.uid()
             || job.spec.account.as_deref().is_some_and(|account| self.coordinates(account))
     }
 
-    /// Returns whether the viewer may see a node. The commands that start and stop a machine need its nodes, so root
-    /// sees all, and any other user of a lent machine sees that one.
+    /// Returns whether the viewer may see a node. A lent machine sees itself, which its owner's commands need.
     pub fn sees_node(&self, name: &str) -> bool {
-        !self.is_barred_from(PrivateData::Nodes) || self.caller.uid() == 0 || self.caller.confined_to() == Some(name)
+        !self.is_barred_from(PrivateData::Nodes) || self.caller.confined_to() == Some(name)
     }
 
     /// Returns whether [`Self::sees_node`] can hold for any node.
@@ -116,6 +124,16 @@ impl<'a> Viewer<'a> {
                 _ => continue,
             };
             *cause = Cause::Limit { what: what.to_owned() };
+        }
+    }
+
+    /// Replaces the id of a hidden job by [`Obstacle::HIDDEN_JOB`].
+    pub fn redact_obstacle(&self, obstacle: &mut Obstacle) {
+        if let Obstacle::Waiting(id) = obstacle
+            && self.is_barred_from(PrivateData::Jobs)
+            && !self.sees_job_with_id(*id)
+        {
+            *id = Obstacle::HIDDEN_JOB;
         }
     }
 

@@ -228,8 +228,8 @@ impl Controller for GrpcService {
     }
 
     async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<pb::ShowMembersReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        Ok(metered_response(pb::ShowMembersReply { members: service.members(), machines: service.machines() }))
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        Ok(metered_response(pb::ShowMembersReply { members: service.members(), machines: service.machines(&caller) }))
     }
 
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {
@@ -260,8 +260,8 @@ impl Members for GrpcService {
     type FetchBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<pb::ShowContactReply> {
-        let (service, _) = self.permit(&request, Call::ShowCluster)?;
-        Ok(metered_response(service.contact()))
+        let (service, caller) = self.permit(&request, Call::ShowCluster)?;
+        Ok(metered_response(service.contact(&caller)))
     }
 
     async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> GrpcResult<pb::TakeNumberReply> {

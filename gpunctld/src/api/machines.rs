@@ -1,16 +1,23 @@
 //! Lists the cluster's machines, and admits those that root adds without an invitation, as `gpun up` does.
 
-use gpun_core::{Command, Digest, Outcome, authz::Caller, command::Act, machine::Role};
+use gpun_core::{
+    Command, Digest, Outcome,
+    authz::{Caller, Viewer},
+    command::Act,
+    machine::Role,
+};
 use gpun_proto::pb;
 
 use super::{Error, service::Service};
 use crate::network::join::{certify, parse_public_key};
 
 impl Service {
-    /// Returns the admitted machines, sorted by name.
-    pub fn machines(&self) -> Vec<pb::Machine> {
+    /// Returns the admitted machines that the caller may see, sorted by name.
+    pub fn machines(&self, caller: &Caller) -> Vec<pb::Machine> {
         let view = self.view();
-        let machines = view.machines().members.iter().map(|(name, machine)| pb::Machine {
+        let viewer = Viewer::new(&view, caller);
+        let visible = view.machines().members.iter().filter(|(name, _)| viewer.sees_node(name));
+        let machines = visible.map(|(name, machine)| pb::Machine {
             name: name.clone(),
             role: machine.role.name().to_owned(),
             since_ms: machine.since.0,

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use gpun_core::{
     Command, Outcome, Refusal,
+    authz::{Caller, Viewer},
     command::{Act, Identity},
     settings::Settings,
     version,
@@ -80,7 +81,7 @@ impl Service {
     }
 
     /// Returns the versions of controllers and nodes, which controllers answer, and which nodes have the current key.
-    pub fn contact(&self) -> pb::ShowContactReply {
+    pub fn contact(&self, caller: &Caller) -> pb::ShowContactReply {
         let mut reply = pb::ShowContactReply::default();
         for controller in self.store.status().members {
             let id = controller.member.node_id;
@@ -90,7 +91,8 @@ impl Service {
         }
         let state = self.view();
         let key = self.keys.authority().public();
-        for node in state.nodes() {
+        let viewer = Viewer::new(&state, caller);
+        for node in state.nodes().filter(|node| viewer.sees_node(&node.name)) {
             let Some(greeting) = self.volatile.health_of(node.id).greeting else { continue };
             let contact = pb::NodeContact { has_key: greeting.cluster == Some(key), version: greeting.version.into() };
             reply.nodes.insert(node.name.clone(), contact);

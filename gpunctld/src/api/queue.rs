@@ -94,7 +94,7 @@ impl Service {
         // then.
         let who = if job.state == JobState::Pending { caller.identity().clone() } else { Identity::ROOT };
         let old_limit = job.time_limit;
-        let (limit, obstacle) =
+        let (limit, mut obstacle) =
             blocking(move || gpun_sched::extension(&state, &plan, &job, wanted_s, clock_now())).await?;
         if limit != old_limit {
             let change = Box::new(JobChange { time_limit: Some(limit), ..JobChange::default() });
@@ -102,6 +102,9 @@ impl Service {
             if let Outcome::Refused(refusal) = self.proposer.propose(Command::Act { who, act }).await? {
                 return Err(refusal.into());
             }
+        }
+        if let Some(obstacle) = &mut obstacle {
+            Viewer::new(&self.view(), caller).redact_obstacle(obstacle);
         }
         Ok(obstacle)
     }

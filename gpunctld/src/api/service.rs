@@ -9,7 +9,7 @@ use std::{path::Path, sync::Arc};
 use gpun_core::{
     JobId, Outcome, Refusal, State,
     accounting::book::BookView,
-    authz::{Call, Caller, Denial, Subject, authorize, authorize_act},
+    authz::{Call, Caller, Denial, Subject, Viewer, authorize, authorize_act},
     command::{Act, Identity, JobRef},
     job::{Job, Owner},
     mirror::Table,
@@ -271,7 +271,7 @@ impl Service {
         let volatile = self.volatile.clone();
         let caller = caller.clone();
         blocking(move || {
-            let mut answers = views::why(&state, &volatile.plan.load(), &wanted);
+            let mut answers = views::why(&state, &volatile.plan.load(), Viewer::new(&state, &caller), &wanted);
             cluster::redact_explanations(&state, &caller, &mut answers);
             answers
         })

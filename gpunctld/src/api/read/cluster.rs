@@ -63,9 +63,10 @@ pub fn reservations(state: &State, caller: &Caller) -> Vec<ReservationView> {
     all
 }
 
-/// Removes the text of the configuration if the caller may not see the partitions that it describes.
+/// Removes the text of the configuration if the caller may not see the nodes or partitions that it describes.
 pub fn redact_settings(state: &State, caller: &Caller, view: &mut ClusterView) {
-    if Viewer::new(state, caller).is_barred_from(PrivateData::Partitions) {
+    let viewer = Viewer::new(state, caller);
+    if viewer.is_barred_from(PrivateData::Nodes) || viewer.is_barred_from(PrivateData::Partitions) {
         view.settings.source = None;
     }
 }

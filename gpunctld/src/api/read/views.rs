@@ -185,13 +185,13 @@ fn license_view(state: &State, license: &License) -> LicenseView {
 }
 
 /// Explains why each of the referenced jobs waits.
-pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
+pub fn why(state: &State, plan: &Plan, viewer: Viewer<'_>, wanted: &JobRef) -> Vec<WhyView> {
     let referenced = state.jobs_meant(std::slice::from_ref(wanted));
     // Each hint costs several plans, so only the first waiting record of an array gets hints.
     let first = referenced.iter().find(|job| job.is_ready()).map(|job| job.id);
     let mut answers = Vec::with_capacity(referenced.len());
     for job in referenced {
-        let mut answer = why_job(state, plan, job);
+        let mut answer = why_job(state, plan, viewer, job);
         if Some(job.id) == first {
             answer.hints = hints::find(state, plan, job);
         }
@@ -200,11 +200,13 @@ pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
     answers
 }
 
-fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
+fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
     let mut causes = causes::explain(state, job, why.as_ref());
-    if let Reason::Policy(policy) = view.reason {
+    if let Reason::Policy(policy) = view.reason
+        && viewer.sees_usage_of_job(job)
+    {
         let standings = state.budget_standings(job, policy, clock_now());
         causes.extend(standings.iter().map(|standing| Cause::Limit { what: budget::explain(standing) }));
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, vec};
 
 use gpun_core::{
     JobId, Shared, State,
-    authz::Caller,
+    authz::{Caller, Viewer},
     history::{AttemptEnd, AttemptRecord, RecordKey},
     job::{ArrayRole, Job},
 };
@@ -38,11 +38,12 @@ pub enum Visibility {
 }
 
 impl Visibility {
-    fn includes(&self, state: &State, job: &Job) -> bool {
-        match self {
-            Self::All => true,
-            Self::Of(caller) => may_see(state, caller, job),
-        }
+    fn includes(&self, state: &State, record: &AttemptRecord) -> bool {
+        let Self::Of(caller) = self else { return true };
+        let job = &record.view.job;
+        // Private usage does not hide the queue, whose steps `squeue` reads from these records.
+        let is_in_queue = record.end == AttemptEnd::WithJob && !job.state.is_final();
+        may_see(state, caller, job) && (is_in_queue || Viewer::new(state, caller).sees_usage_of_job(job))
     }
 }
 
@@ -177,7 +178,7 @@ impl RecordListing {
     }
 
     fn is_wanted(&self, filter: &RecordFilter, record: &AttemptRecord) -> bool {
-        filter.matches(record) && self.visibility.includes(&self.state, &record.view.job)
+        filter.matches(record) && self.visibility.includes(&self.state, record)
     }
 
     /// Returns the record, without steps, of a job that has not ended.
