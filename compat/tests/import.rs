@@ -253,6 +253,20 @@ fn each_line_of_cgroup_conf_is_reported() {
 }
 
 #[test]
+fn what_slurmdbd_hides_stays_private_or_the_report_says_that_it_is_unknown() {
+    let text = format!("AccountingStorageType=accounting_storage/slurmdbd\nPrivateData=users\n{NODES_AND_PARTITION}");
+    let conf = parse_file("slurm.conf", text.as_bytes());
+    assert!(import(&conf, &[]).report().contains("no slurmdbd.conf could be read"));
+
+    let dbd = parse_file("slurmdbd.conf", b"StoragePass=sesame\nPrivateData=users,jobs,events\n");
+    let imported = import_files(SlurmFiles { dbd: Some(&dbd), ..SlurmFiles::of(&conf) });
+    let written = imported.to_toml("f") + &imported.report();
+    assert!(written.contains("private_data = [\"users\", \"jobs\"]\n"), "{written}");
+    assert!(written.contains("private in squeue too"), "{written}");
+    assert!(!written.contains("sesame") && !written.contains("could be read"), "{written}");
+}
+
+#[test]
 fn files_as_people_save_them_give_the_same_cluster() {
     let clean =
         import_texts("ClusterName=c\nNodeName=a CPUs=2\nPartitionName=p Nodes=a Default=YES MaxTime=INFINITE\n", "");

@@ -20,7 +20,9 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::import::*;
 
-/// Make a gpunion.toml from a slurm.conf, the files that it includes, and gres.conf, cgroup.conf and topology.conf beside it.
+/// Make a gpunion.toml from a slurm.conf, the files that it includes, and the files beside it.
+///
+/// Those are gres.conf, cgroup.conf, topology.conf and, for what it keeps private, slurmdbd.conf.
 ///
 /// Prints the result, or writes it with -o. Each line that cannot be carried over is reported on standard error, with
 /// what to do instead.

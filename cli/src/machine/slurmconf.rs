@@ -18,10 +18,18 @@ pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
     };
     let cgroup = lines(&conf.with_file_name("cgroup.conf"))?.unwrap_or_default();
     let topology = lines(&conf.with_file_name("topology.conf"))?.unwrap_or_default();
+    // The report says if this file was not read. The error is dropped, because it could quote the database's password.
+    let dbd = lines(&conf.with_file_name("slurmdbd.conf")).ok().flatten();
     let absolute = std::path::absolute(conf).with_context(|| format!("cannot locate {}", conf.display()))?;
     let folder = absolute.parent().unwrap_or(Path::new("/")).to_string_lossy();
-    let files =
-        SlurmFiles { folder: &folder, conf: &conf_lines, gres: &gres_lines, cgroup: &cgroup, topology: &topology };
+    let files = SlurmFiles {
+        folder: &folder,
+        conf: &conf_lines,
+        gres: &gres_lines,
+        cgroup: &cgroup,
+        topology: &topology,
+        dbd: dbd.as_deref(),
+    };
     Ok(slurmconf::import_files(files))
 }
 

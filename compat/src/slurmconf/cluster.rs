@@ -8,6 +8,7 @@ use super::{
     ImportNote, ImportOutcome,
     keys::{ANYWAY, Conversion, NO_TOPOLOGY, SWITCHES, becomes},
     lines::Line,
+    machine::MACHINE_KEYS,
     nodes::DRAIN,
     partitions::{Value, preempt_mode},
     setting::{self, REPLACED, Setting},
@@ -137,13 +138,13 @@ fn last_settings<'a>(conf: &'a [Line], notes: &mut Vec<ImportNote>) -> SettingsB
             _ if setting.line.is("FrontendName") => {
                 notes.push(setting.note(ImportOutcome::NotCarried, "there are no front ends"));
             }
+            // `machine::convert` writes the note for these.
+            Some(Conversion::Key(key)) if MACHINE_KEYS.contains(&key) => {}
             Some(Conversion::Key(key)) => {
                 if let Some((_, replaced)) = last.insert(key, (position, setting)) {
                     notes.push(replaced.note(ImportOutcome::NotNeeded, REPLACED));
                 }
             }
-            // `machine::convert` writes the note for these.
-            Some(Conversion::MachineKey(_)) => {}
             Some(Conversion::NotNeeded(reason)) => notes.push(setting.note(ImportOutcome::NotNeeded, reason)),
             Some(Conversion::NotCarried(advice)) => notes.push(setting.left_out(advice)),
             None => notes.push(setting.note(ImportOutcome::Wrong, "there is no such parameter")),
@@ -294,13 +295,15 @@ fn convert_mpi(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Option<Val
             return None;
         }
     };
-    differences
-        .push("srun uses it, and a job cannot be saved while such a step runs; `srun --mpi=none` keeps it savable");
+    differences.push(
+        "srun uses it, and a job cannot be saved while any such step runs, even one without MPI; for more jobs to \
+         move, remove `mpi` from [cluster] and set SLURM_MPI_TYPE in the modules of your MPI libraries",
+    );
     Some(Value::Text(name.to_owned()))
 }
 
 /// Converts `PrivateData`. An unknown word does not drop the others, which would make their data public.
-fn convert_private_data(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Option<Value> {
+pub(super) fn convert_private_data(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Option<Value> {
     let mut kinds = Vec::new();
     for word in setting.list().map(str::to_lowercase) {
         // Slurm reads the singular too.

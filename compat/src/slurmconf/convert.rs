@@ -10,6 +10,7 @@ use gpun_core::topology::Switch;
 use super::{
     ImportNote, ImportOutcome, cgroup,
     cluster::{self, SiteFacts},
+    dbd,
     lines::Line,
     nodes::{self, Node},
     partitions::{self, Partition, Value},
@@ -47,12 +48,14 @@ pub struct SlurmFiles<'a> {
     pub gres: &'a [Line],
     pub cgroup: &'a [Line],
     pub topology: &'a [Line],
+    /// The lines of slurmdbd.conf, or `None` if it could not be read.
+    pub dbd: Option<&'a [Line]>,
 }
 
 impl<'a> SlurmFiles<'a> {
     /// Returns a slurm.conf in its usual folder, with no file beside it.
     pub fn of(conf: &'a [Line]) -> Self {
-        Self { folder: "/etc/slurm", conf, gres: &[], cgroup: &[], topology: &[] }
+        Self { folder: "/etc/slurm", conf, gres: &[], cgroup: &[], topology: &[], dbd: None }
     }
 }
 
@@ -71,7 +74,8 @@ pub fn import_files(files: SlurmFiles<'_>) -> Imported {
     let switches = topology::convert(conf, files.topology, &mut notes);
     let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
     let site = SiteFacts { folder, has_threads, has_switches: !switches.is_empty() };
-    let keys = cluster::convert(conf, &site, &mut notes);
+    let mut keys = cluster::convert(conf, &site, &mut notes);
+    dbd::add_private_data(conf, files.dbd, &mut keys, &mut notes);
     let machine = super::machine::convert(conf, folder, &mut notes);
     cgroup::note_all(files.cgroup, &mut notes);
     if partitions.is_empty() {
@@ -87,7 +91,7 @@ pub fn import_files(files: SlurmFiles<'_>) -> Imported {
     let mut seen = BTreeSet::new();
     notes.retain(|note| seen.insert(note.clone()));
     notes.sort_by_cached_key(|note| {
-        let beside = [gres, files.cgroup, files.topology];
+        let beside = [gres, files.cgroup, files.topology, files.dbd.unwrap_or_default()];
         let is_from_file_beside = beside.iter().any(|lines| lines.first().is_some_and(|line| line.file == note.file));
         (is_from_file_beside, note.file.clone(), note.line)
     });

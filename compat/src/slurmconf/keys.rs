@@ -6,17 +6,15 @@ pub use crate::former::slurmconf::keys::*;
 /// How a parameter is converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conversion {
-    /// The parameter becomes this key of `gpunion.toml`.
+    /// The parameter becomes this key of `gpunion.toml`, or of each machine's `gpund.toml`.
     Key(&'static str),
-    /// The parameter becomes this key of each machine's `gpund.toml`.
-    MachineKey(&'static str),
     /// The parameter needs no equivalent, for this reason.
     NotNeeded(&'static str),
     /// The parameter affects users and has no equivalent. The text is the advice for the report.
     NotCarried(&'static str),
 }
 
-use Conversion::{Key, MachineKey, NotCarried, NotNeeded};
+use Conversion::{Key, NotCarried, NotNeeded};
 
 const OWN_DAEMONS: &str = "gpunctld and gpund have their own places for files, logs and ports";
 const CONTAINERS: &str = "every job runs in a container of its own, which tracks and limits its processes";
@@ -31,6 +29,10 @@ pub(super) const PER_CPU_LIMIT: &str =
     "a job may ask for any memory per CPU; max_mem_per_node of a partition limits it per node";
 /// The target of `TopologyPlugin`: the `[[switch]]` tables, which are made from topology.conf.
 pub(super) const SWITCHES: &str = "switch";
+/// The target of `PrologEpilogTimeout`, which is the default of the two others.
+pub(super) const BOTH_TIMEOUTS: &str = "prolog_timeout_s and epilog_timeout_s";
+const PROLOG_FLAGS: &str =
+    "a prolog runs on every node of a job before its container, as with Alloc and Contain; X11 is not forwarded";
 const MORE_CONTROLLERS: &str = "`gpun invite --controller` adds a controller on another machine";
 const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
@@ -94,10 +96,10 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("DisableRootJobs", NotCarried("set disable_root_jobs in each partition")),
     ("EioTimeout", NotNeeded(MESSAGES)),
     ("EnforcePartLimits", Key("enforce_partition_limits")),
-    ("Epilog", MachineKey("epilog")),
+    ("Epilog", Key("epilog")),
     ("EpilogMsgTime", NotNeeded(MESSAGES)),
     ("EpilogSlurmctld", NotCarried(NO_HOOK)),
-    ("EpilogTimeout", MachineKey("epilog_timeout_s")),
+    ("EpilogTimeout", Key("epilog_timeout_s")),
     ("FairShareDampeningFactor", NotNeeded("it has no effect on the fair tree")),
     ("FastSchedule", NotNeeded(REMOVED)),
     ("FederationParameters", NotCarried(FEDERATION)),
@@ -108,9 +110,9 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("GroupUpdateForce", NotNeeded("groups are those of the submission")),
     ("GroupUpdateTime", NotNeeded("groups are those of the submission")),
     ("HashPlugin", NotNeeded(AUTHENTICATION)),
-    ("HealthCheckInterval", MachineKey("health_check_interval_s")),
-    ("HealthCheckNodeState", MachineKey("health_check_states")),
-    ("HealthCheckProgram", MachineKey("health_check")),
+    ("HealthCheckInterval", Key("health_check_interval_s")),
+    ("HealthCheckNodeState", Key("health_check_states")),
+    ("HealthCheckProgram", Key("health_check")),
     ("HttpParserType", NotNeeded(MESSAGES)),
     ("InactiveLimit", NotNeeded("an allocation ends soon after its srun or salloc is gone")),
     (
@@ -190,15 +192,15 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("PriorityWeightTRES", Key("weight_tres")),
     ("PrivateData", Key("private_data")),
     ("ProctrackType", NotNeeded(CONTAINERS)),
-    ("Prolog", MachineKey("prolog")),
-    ("PrologEpilogTimeout", MachineKey("prolog_timeout_s and epilog_timeout_s")),
-    ("PrologFlags", NotCarried("a prolog runs on every node of a job before its container, as with Alloc and Contain")),
+    ("Prolog", Key("prolog")),
+    ("PrologEpilogTimeout", Key(BOTH_TIMEOUTS)),
+    ("PrologFlags", NotCarried(PROLOG_FLAGS)),
     ("PrologSlurmctld", NotCarried(NO_HOOK)),
-    ("PrologTimeout", MachineKey("prolog_timeout_s")),
+    ("PrologTimeout", Key("prolog_timeout_s")),
     ("PropagatePrioProcess", NotCarried("scheduling priority is not passed on")),
-    ("PropagateResourceLimits", MachineKey("propagate_limits")),
-    ("PropagateResourceLimitsExcept", MachineKey("propagate_limits")),
-    ("RebootProgram", MachineKey("reboot_program")),
+    ("PropagateResourceLimits", Key("propagate_limits")),
+    ("PropagateResourceLimitsExcept", Key("propagate_limits")),
+    ("RebootProgram", Key("reboot_program")),
     ("ReconfigFlags", NotNeeded("a restart reads the file again")),
     ("RequeueExit", Key("requeue_exit")),
     ("RequeueExitHold", Key("requeue_exit_hold")),
@@ -254,14 +256,14 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("SuspendTimeout", NotCarried(NO_POWER_SAVING)),
     ("SwitchParameters", NotCarried("there are no plugins for interconnects")),
     ("SwitchType", NotCarried("there are no plugins for interconnects")),
-    ("TaskEpilog", MachineKey("task_epilog")),
+    ("TaskEpilog", Key("task_epilog")),
     ("TaskPlugin", NotCarried("every job is held to the CPUs, memory and devices that it was given")),
     ("TaskPluginParam", NotNeeded(CONTAINERS)),
-    ("TaskProlog", MachineKey("task_prolog")),
+    ("TaskProlog", Key("task_prolog")),
     ("TCPTimeout", NotNeeded(MESSAGES)),
     ("TLSParameters", NotNeeded(AUTHENTICATION)),
     ("TLSType", NotNeeded(AUTHENTICATION)),
-    ("TmpFS", MachineKey("scratch")),
+    ("TmpFS", Key("scratch")),
     ("TopologyParam", NotCarried(NO_TOPOLOGY)),
     ("TopologyPlugin", Key(SWITCHES)),
     ("TrackWCKey", NotCarried("keys of workload are noted, not accounted")),

@@ -4,7 +4,7 @@
 
 use super::{
     ImportNote, ImportOutcome,
-    keys::{Conversion, becomes},
+    keys::{BOTH_TIMEOUTS, Conversion, becomes},
     lines::Line,
     partitions::Value,
     setting::{self, REPLACED, Setting},
@@ -14,8 +14,22 @@ use crate::text::rlimits;
 /// The keys that take several lines of slurm.conf.
 const PROGRAM_LISTS: [&str; 2] = ["prolog", "epilog"];
 
-/// The key of `PrologEpilogTimeout`, which is the default of the two others.
-const BOTH_TIMEOUTS: &str = "prolog_timeout_s and epilog_timeout_s";
+/// The targets in [`super::keys::KEYS`] that belong to `gpund.toml`.
+pub(super) const MACHINE_KEYS: &[&str] = &[
+    "epilog",
+    "epilog_timeout_s",
+    "health_check",
+    "health_check_interval_s",
+    "health_check_states",
+    "prolog",
+    "prolog_timeout_s",
+    BOTH_TIMEOUTS,
+    "propagate_limits",
+    "reboot_program",
+    "scratch",
+    "task_epilog",
+    "task_prolog",
+];
 
 const NODE_STATES: [&str; 5] = ["any", "alloc", "idle", "mixed", "nondrained_idle"];
 
@@ -27,7 +41,9 @@ pub(super) fn convert(conf: &[Line], folder: &str, notes: &mut Vec<ImportNote>) 
     let lines = conf.iter().filter(|line| !["NodeName", "PartitionName", "NodeSet"].iter().any(|kind| line.is(kind)));
     let mut settings = Vec::new();
     for setting in lines.flat_map(setting::of) {
-        if let Some(Conversion::MachineKey(key)) = becomes(setting.key) {
+        if let Some(Conversion::Key(key)) = becomes(setting.key)
+            && MACHINE_KEYS.contains(&key)
+        {
             settings.push((key, setting));
         }
     }

@@ -11,6 +11,7 @@
 //! | `gres` | combines the `Gres` of those lines with `gres.conf` |
 //! | [`partitions`] | converts `PartitionName` and `NodeSet` lines |
 //! | `cgroup` | compares `cgroup.conf` with how jobs are confined |
+//! | `dbd` | carries `PrivateData` of `slurmdbd.conf` |
 //! | [`topology`] | converts `topology.conf` |
 //! | [`convert`] | runs the conversion, and writes the `gpunion.toml` and the report |
 //!
@@ -22,6 +23,7 @@
 mod cgroup;
 mod cluster;
 pub mod convert;
+mod dbd;
 mod gres;
 pub mod keys;
 pub mod lines;
