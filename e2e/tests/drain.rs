@@ -276,7 +276,7 @@ fn a_job_that_cannot_be_saved_saves_itself_and_starts_again() {
     gpun(&cluster, &["checkpoint", &job.to_string()]);
     cluster.wait("gpun why explains that the job cannot be saved", || {
         let why = cluster.run(ALICE, "gpun", &["why", &job.to_string()]).out;
-        why.contains("cannot be saved: step 0: its tasks are an MPI program.").then_some(())
+        why.contains("cannot be saved: step 0: its tasks are an MPI program (if they use no MPI").then_some(())
     });
 
     // On a drain, the script gets the signal that it has asked for, and the job then starts again.

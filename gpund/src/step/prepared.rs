@@ -112,7 +112,7 @@ impl PreparedStep {
             None => start_pmi(launch, pmi_sockets),
         };
         let save_obstacle = if pmi.is_some() {
-            Some("its tasks are an MPI program")
+            Some("its tasks are an MPI program (if they use no MPI, start them with `srun --mpi=none`)")
         } else if spec.part.is_some() {
             Some("it has a container of its own")
         } else {
