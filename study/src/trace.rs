@@ -53,18 +53,21 @@ struct SkippedRows {
 }
 
 impl Trace {
-    /// Reads a trace, whose first line decides the format.
+    /// Reads a trace. It is a table if one of its first lines names columns, or else its first line decides.
     ///
     /// An error names the first invalid line and says what is wrong with it.
     pub fn read(text: &str, options: ReadOptions<'_>) -> Result<Self, String> {
         let mut lines = text.lines().map(str::trim);
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).ok_or("it is empty")?;
-        let is_swf = first.starts_with(';') || first.split_whitespace().all(|word| word.parse::<f64>().is_ok());
+        let header = table::find_header(text, options.columns);
+        let is_swf = header.is_none()
+            && (first.starts_with(';') || first.split_whitespace().all(|word| word.parse::<f64>().is_ok()));
         if is_swf && !options.columns.is_empty() {
             return Err("it is in the Standard Workload Format, whose columns are fixed: leave --column out".to_owned());
         }
+        let header = header.unwrap_or(table::HeaderLine { number: 0, text: first });
         let mut trace =
-            if is_swf { read_swf(text, options.swf_gpus)? } else { table::read(text, first, options.columns)? };
+            if is_swf { read_swf(text, options.swf_gpus)? } else { table::read(text, header, options.columns)? };
         trace.jobs = shift_to_zero(trace.jobs);
         Ok(trace)
     }

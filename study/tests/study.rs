@@ -150,6 +150,24 @@ fn real_tables_are_read_and_their_columns_named() {
 }
 
 #[test]
+fn tables_as_people_save_them_give_the_same_jobs() {
+    for text in [
+        "Jobs of May, all labs\r\n\r\n\r\nsubmit,runtime\r\n0,90\r\n60,30\r\n",
+        "sep=;\nsubmit;runtime;note, if any\n0;90;a\n60;30;b\n",
+        ";;\n;submit;runtime\n0;0;90\n1;60;30\n",
+        "Submit|ElapsedRaw\n0|90\nSubmit|ElapsedRaw\n60|30\n",
+        "JobID,submit,runtime\n7.0,0,90\n8.0,60,30\n",
+        "JobID,User,submit,runtime\n7,ann,0,90\n7,,1,80\n7.1,,81,9\n8,ann,60,30\n",
+    ] {
+        let trace = read_table(text, "").unwrap_or_else(|why| panic!("{text}: {why}"));
+        let read: Vec<_> = trace.jobs.iter().map(|job| (job.submitted, job.runs)).collect();
+        assert_eq!(read, [(0, 90_000), (60_000, 30_000)], "{text}");
+    }
+    let why = read_table("title\r\nsubmit,runtime\r\n\r\n\r\n0,soon\r\n", "").unwrap_err();
+    assert!(why.starts_with("line 5: "), "{why}");
+}
+
+#[test]
 fn a_missing_or_misnamed_column_is_reported() {
     let table = "submit,runtime,cards\n0,60,1\n";
     assert!(read_table(table, "").unwrap().notes()[1].starts_with("warning: no column has the GPUs"));

@@ -1,4 +1,4 @@
-//! Reads a table of jobs whose first line names its columns: CSV, or the output of `sacct -P`.
+//! Reads a table of jobs whose header names its columns: CSV, or the output of `sacct -P`.
 
 use gpun_core::MemoryMib;
 use gpun_sim::{campus::CampusJob, message::Ms};
@@ -11,12 +11,42 @@ use super::{
 const MOMENT_ADVICE: &str = "seconds, or a moment such as 2026-01-31T09:00:00";
 const DURATION_ADVICE: &str = "seconds, or a time such as 1:30:00 or 90m";
 
-/// Reads a table. `first_line` decides the delimiter, and `choices` are those of [`Columns::find`].
-pub(super) fn read(text: &str, first_line: &str, choices: &[String]) -> Result<Trace, String> {
-    let delimiter =
-        [b',', b';', b'\t', b'|'].into_iter().find(|byte| first_line.as_bytes().contains(byte)).unwrap_or(b',');
+/// The most lines in which the header is looked for.
+const TOP_LINES_MAX: usize = 20;
+
+/// The line that names a table's columns. Lines with a lower number are titles.
+#[derive(Clone, Copy)]
+pub(super) struct HeaderLine<'a> {
+    pub number: u64,
+    pub text: &'a str,
+}
+
+/// Returns the first line that names the columns that a table needs. `choices` are those of [`Columns::find`].
+pub(super) fn find_header<'a>(text: &'a str, choices: &[String]) -> Option<HeaderLine<'a>> {
+    for (number, line) in (1..).zip(text.lines()).take(TOP_LINES_MAX) {
+        // A comment, also one of SWF, may list the names of columns.
+        if line.trim_start().starts_with('#') || line.starts_with("; ") {
+            continue;
+        }
+        let names = line.split(char::from(delimiter_of(line))).map(|name| name.trim().trim_matches('"'));
+        if Columns::find(names.collect(), choices).is_ok() {
+            return Some(HeaderLine { number, text: line });
+        }
+    }
+    None
+}
+
+/// Returns the most frequent delimiter of a header. In a tie, the later one of the list wins.
+fn delimiter_of(header: &str) -> u8 {
+    let delimiters = [b'|', b'\t', b';', b','].into_iter();
+    delimiters.max_by_key(|delimiter| header.matches(char::from(*delimiter)).count()).unwrap_or(b',')
+}
+
+/// Reads a table. `choices` are those of [`Columns::find`].
+pub(super) fn read(text: &str, header: HeaderLine<'_>, choices: &[String]) -> Result<Trace, String> {
+    let delimiter = delimiter_of(header.text);
     // `sacct` quotes nothing, so a `|` or a line break in a job's name or command line breaks that job's row.
-    let is_sacct = delimiter == b'|' && !first_line.contains('"');
+    let is_sacct = delimiter == b'|' && !header.text.contains('"');
     // Without `flexible`, a line with the wrong number of fields would be dropped below instead of being reported.
     let reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
@@ -25,19 +55,22 @@ pub(super) fn read(text: &str, first_line: &str, choices: &[String]) -> Result<T
         .flexible(true)
         .trim(csv::Trim::All)
         .from_reader(text.as_bytes());
-    let mut records = reader.into_records().filter_map(Result::ok).filter(has_content);
-    let header = records.next().ok_or("it is empty")?;
-    let header_line = line_number(text, &header);
-    let columns = Columns::find(header, choices).map_err(|why| format!("line {header_line}: {why}"))?;
+    let records = reader.into_records().filter_map(Result::ok).filter(has_content);
+    let mut records = records.skip_while(|record| line_number(text, record) < header.number);
+    let names = records.next().ok_or("it is empty")?;
+    let header_line = line_number(text, &names);
+    let columns = Columns::find(names.clone(), choices).map_err(|why| format!("line {header_line}: {why}"))?;
 
     let mut trace = Trace { column_notes: column_notes(&columns, is_sacct), ..Trace::default() };
-    for record in records {
+    let mut last_job = String::new();
+    // Exports that were joined into one file repeat the header.
+    for record in records.filter(|record| *record != names) {
         let row = if record.len() == columns.count() {
-            Row { columns: &columns, record: &record }.parse()
+            Row { columns: &columns, record: &record }.parse(&mut last_job)
         } else if is_sacct {
             Ok(ParsedRow::Skipped(SkipReason::BrokenRow))
         } else {
-            Err(format!("it has {} fields, and the first line has {}", record.len(), columns.count()))
+            Err(format!("it has {} fields, and the header has {}", record.len(), columns.count()))
         };
         trace.add(line_number(text, &record), row)?;
     }
@@ -65,7 +98,8 @@ fn has_content(record: &csv::StringRecord) -> bool {
 fn line_number(text: &str, record: &csv::StringRecord) -> u64 {
     let Some(position) = record.position() else { return 0 };
     // The reader's position is before the empty lines that it has skipped.
-    let skipped = text.bytes().skip(position.byte() as usize).take_while(|byte| *byte == b'\n').count();
+    let line_ends = text.bytes().skip(position.byte() as usize).take_while(|byte| matches!(byte, b'\r' | b'\n'));
+    let skipped = line_ends.filter(|byte| *byte == b'\n').count();
     position.line() + skipped as u64
 }
 
@@ -75,9 +109,13 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn parse(&self) -> Result<ParsedRow, String> {
-        if cells::is_step(self.cell(Role::Id)) {
+    /// Parses the row. `last_job` is the last id so far that has no dot, and is kept up to date.
+    fn parse(&self, last_job: &mut String) -> Result<ParsedRow, String> {
+        if self.is_step(last_job) {
             return Ok(ParsedRow::Skipped(SkipReason::Step));
+        }
+        if !self.cell(Role::Id).contains('.') {
+            self.cell(Role::Id).clone_into(last_job);
         }
         let runs = self.run_time()?;
         if runs == 0 {
@@ -99,6 +137,16 @@ impl Row<'_> {
             save_takes: None,
             patience: is_interactive.then_some(0),
         }))
+    }
+
+    /// Returns whether the row is a step. pandas writes job 7 as `7.0`, and a spreadsheet writes step `7.0` as `7`.
+    fn is_step(&self, last_job: &str) -> bool {
+        let id = self.cell(Role::Id);
+        if last_job.is_empty() {
+            return cells::is_step(id) && !id.ends_with(".0");
+        }
+        // `sacct` names no user in the row of a step.
+        cells::is_step(id) || (id == last_job && self.columns.has(Role::User) && self.cell(Role::User).is_empty())
     }
 
     /// Returns how long the job ran, or 0 if the row does not say.
