@@ -199,8 +199,7 @@ fn check_job_environment(n1: &Machine, n2: &Machine) -> Result<()> {
     let expected = "uid=7001(alice) gid=7001(alice) groups=7001(alice),7100(lab)\nnameserver 127.0.0.53\nunlimited\nautomounted\n\
                  in an image\na later step\nin namespaces of its own\n";
     ensure!(printed.ends_with(expected), "the job should have printed:\n{expected}");
-    // The automounter would unmount it after five minutes. Until then no job on n2 can be saved (docs/operators.md).
-    n2.run("umount /data/public")?;
+    // `/data/public` stays mounted, so the next moves from n2 also show that an automounted folder does not stop a save.
     Ok(())
 }
 
