@@ -21,12 +21,12 @@ fn a_value_is_optional_only_where_it_is_in_slurm() {
     );
     assert_eq!(
         with_optional_value(&salloc::COMMAND.flags()),
-        "exclusive immediate kill-command nice no-kill oom-kill-step resv-ports"
+        "exclusive immediate kill-command nice no-kill oom-kill-step resv-ports x11"
     );
     assert_eq!(
         with_optional_value(&srun::COMMAND.flags()),
         "bcast compress exclusive immediate kill-on-bad-exit nice no-kill oom-kill-step overlap propagate pty \
-         resv-ports send-libs"
+         resv-ports send-libs x11"
     );
 }
 

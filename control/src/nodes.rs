@@ -131,11 +131,17 @@ impl NodeStreams {
 
 /// Compares two documents without their time stamps.
 fn has_same_content(a: &Desired, b: &Desired) -> bool {
-    a.jobs == b.jobs
-        && a.porters == b.porters
-        && a.fetches == b.fetches
-        && a.kill_wait_s == b.kill_wait_s
-        && a.node_down_s == b.node_down_s
+    // Every field is named, so that a new one cannot be forgotten here.
+    let Desired { as_of: _, jobs, porters, fetches, kill_wait_s, node_down_s, is_drained, is_full, exits, reboot } = a;
+    *jobs == b.jobs
+        && *porters == b.porters
+        && *fetches == b.fetches
+        && *kill_wait_s == b.kill_wait_s
+        && *node_down_s == b.node_down_s
+        && *is_drained == b.is_drained
+        && *is_full == b.is_full
+        && *exits == b.exits
+        && *reboot == b.reboot
 }
 
 #[cfg(test)]

@@ -249,7 +249,9 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     assert!(ran.succeeded, "{}\n{}\n{}", ran.output, lab.logs(), cluster.logs());
 
     let work = cluster.work().display().to_string();
-    let output = lab.shell(61001, &format!("cd {work} && sbatch -w n1 -o there --wrap 'echo $SLURMD_NODENAME'")).output;
+    let output = lab
+        .shell(61001, &format!("cd {work} && sbatch -w n1 -o there -e errors --wrap 'echo $SLURMD_NODENAME'"))
+        .output;
     let job: u32 = output.trim().strip_prefix("Submitted batch job ").expect(&output).parse().unwrap();
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     assert_eq!(cluster.read("there"), "n1\n");
@@ -258,7 +260,7 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
         Some("61001)"),
         "the login node's kernel identifies the user"
     );
-    let ran = lab.shell(61001, &format!("cd {work} && srun -w n1 -n1 echo far"));
+    let ran = lab.shell(61001, &format!("cd {work} && srun -w n1 -n1 -e errors echo far"));
     assert_eq!((ran.succeeded, ran.output.as_str()), (true, "far\n"));
 
     // The cluster stops trusting the machine as soon as it is removed.

@@ -221,7 +221,7 @@ fn commands_for(who: &Identity, act: Act, jobs: &JobRef, asked: &JobChange, mut 
     // A user's own value stays in the user's command, which is then refused.
     let admin_comment = filtered.admin_comment.clone().filter(|text| Some(text) != asked.admin_comment.as_ref());
     if admin_comment.is_some() {
-        filtered.admin_comment = None;
+        filtered.admin_comment.clone_from(&asked.admin_comment);
     }
     let mut commands = Vec::new();
     if !matches!(act, Act::UpdateJob { .. }) && filtered.priority == asked.priority {

@@ -23,7 +23,7 @@ use super::view::{ContainerView, Mount, is_of_kernel};
 use super::watches::{HANDLE, INOTIFY, WATCH};
 use crate::container::hostroot::mount_points;
 use crate::container::pin::user_sources_folder;
-use crate::launch::spec::{LaunchSpec, Root};
+use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, Sys};
 
 /// Further fields of a record of `mountpoints-N.img`.
@@ -62,13 +62,9 @@ struct WantedMount {
     is_slave: bool,
 }
 
-fn is_adaptable(spec: &LaunchSpec) -> bool {
-    matches!(spec.root, Root::Host { .. }) && spec.sealed.is_none()
-}
-
 /// Returns the options that tell CRIU of the automounted folders of a frozen job, whose process 1 is `init_pid`.
 pub(super) fn dump_options(spec: &LaunchSpec, view: &ContainerView, init_pid: i32) -> io::Result<String> {
-    if !is_adaptable(spec) || !view.node_binds().any(Mount::is_recursive) {
+    if !spec.has_node_folders() || !view.node_binds().any(Mount::is_recursive) {
         return Ok(String::new());
     }
     let table = fs::read(format!("/proc/{init_pid}/mountinfo"))?;
@@ -94,7 +90,7 @@ fn external_option(key: &Path, value: &Path) -> io::Result<String> {
 /// Rewrites the table of mounts in `images`, and the references to it in `files`. Returns options for CRIU.
 pub(super) fn adapt(images: &Path, files: &mut Image, spec: &LaunchSpec, view: &ContainerView) -> io::Result<String> {
     let mut options = String::new();
-    if !is_adaptable(spec) {
+    if !spec.has_node_folders() {
         return Ok(options);
     }
     let mut wanted = Vec::new();
@@ -198,12 +194,13 @@ fn rewrite_table(records: &mut Vec<Message>, root: u64, wanted: &[WantedMount]) 
     let mut unused: u64 = 0;
     let mut removed = BTreeSet::new();
     let mut earlier = BTreeMap::new();
-    for record in std::mem::take(records) {
+    for mut record in std::mem::take(records) {
         for field in [entry::ID, entry::PARENT, entry::PEER_GROUP, entry::MASTER] {
             unused = unused.max(record.number(field).unwrap_or(0));
         }
         let point = point_of(&record).to_owned();
         if point == Path::new("/") || is_of_kernel(&point) {
+            make_private(&mut record);
             records.push(record);
         } else {
             removed.extend(record.number(entry::ID));
@@ -228,6 +225,16 @@ fn rewrite_table(records: &mut Vec<Message>, root: u64, wanted: &[WantedMount]) 
         removed.remove(&id);
     }
     removed
+}
+
+/// Takes a slave's master away. CRIU would look for it among the binds of the same file system, which are private.
+fn make_private(record: &mut Message) {
+    if record.number(entry::MASTER).unwrap_or(0) == 0 {
+        return;
+    }
+    let flags = record.number(entry::FLAGS).unwrap_or(0) & !MsFlags::MS_SLAVE.bits();
+    record.set_numbers(entry::FLAGS, [flags | MsFlags::MS_PRIVATE.bits()]);
+    record.set_numbers(entry::MASTER, [0]);
 }
 
 fn new_record(point: &Path, id: u64) -> Message {
@@ -284,6 +291,7 @@ mod tests {
     fn the_table_gets_the_mounts_of_this_node() {
         let dumped = [("/", 10), ("/dev/shm", 11), ("/srv", 12), ("/srv/old", 13), ("/srv/a/b", 14)];
         let mut records: Vec<Message> = dumped.iter().map(|(point, id)| new_record(Path::new(point), *id)).collect();
+        records[0].set_numbers(entry::MASTER, [3]);
         let mut mounts = Vec::new();
         for point in ["/srv/covered", "/srv", "/srv/a", "/srv/a/b"] {
             add(&mut mounts, wanted(point, false));

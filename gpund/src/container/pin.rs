@@ -257,8 +257,11 @@ impl<'a> StagingArea<'a> {
         let kind = self.sys.kind(source).map_err(on_node("cannot mount", source))?;
         let staged = self.new_mount_point(section, kind == FileKind::Dir)?;
         self.sys.bind(source, &staged).map_err(on_node("cannot mount", source))?;
-        // The runtime could not bind it any more if the host mounted something below it meanwhile.
-        self.sys.make_private(&staged).map_err(on_node("cannot mount", source))?;
+        // The runtime could not bind it any more if the host mounted something below it meanwhile. Other jobs' mounts
+        // must stay slaves, because their checkpoints are restored with the propagation that they had.
+        if self.spec.has_node_folders() {
+            self.sys.make_private(&staged).map_err(on_node("cannot mount", source))?;
+        }
         Ok(staged)
     }
 

@@ -129,8 +129,8 @@ fn warning_line(spec: &LaunchSpec, names: &[String]) -> Option<String> {
     }
     let list = short_list(names);
     Some(format!(
-        "{}: warning: this job cannot see {list}, so it may run other programs than you expect; ask the owner of {} \
-         to show these folders to jobs\n",
+        "{}: warning: this job cannot see {list}, so it may run other programs than you expect; each job has its \
+         own /tmp and /var/tmp, and the owner of {} can show other folders\n",
         spec.signature(),
         spec.node_name
     ))

@@ -341,6 +341,11 @@ impl LaunchSpec {
         self.sealed.as_ref().map(|sealed| sealed.slot)
     }
 
+    /// Returns true if the job's root consists of the node's own folders.
+    pub(crate) fn has_node_folders(&self) -> bool {
+        matches!(self.root, Root::Host { .. }) && self.sealed.is_none()
+    }
+
     pub(crate) fn node_dir(&self) -> &Path {
         self.share.parent().unwrap_or(&self.share)
     }
