@@ -48,6 +48,8 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
     let cluster = start_site();
     let in_script = format!("{LMOD}; python3");
     let lock_output = cluster.sh(GUEST, "stat -c %i /run/lock; echo locked");
+    let dir = cluster.dir().display();
+    let closed = format!("ls {dir}/nodes/n1 2>&1 | grep -o denied; test -e /run/user || echo own");
     let rows = [
         (LMOD, "python3", "Python of the site\n"),
         (":", in_script.as_str(), "Python of the site\n"),
@@ -56,7 +58,7 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
         (":", "stat -c %i /var/lock/; flock /var/lock echo locked", lock_output.as_str()),
         (":", "cp /bin/echo /dev/shm; /dev/shm/echo ran", "ran\n"),
         (":", "screen -dmS s sleep 600; until screen -ls | grep -o Detached; do sleep 0.1; done", "Detached\n"),
-        (":", "ls $GPUN_DIR/nodes/n1 2>&1 | grep -o denied; test -e /run/user || echo own", "denied\nown\n"),
+        (":", closed.as_str(), "denied\nown\n"),
     ];
     for (before, script, expected) in rows {
         assert_eq!(output_of(&cluster, before, script), expected, "{script}");

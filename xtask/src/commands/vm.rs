@@ -127,7 +127,7 @@ fn run_campus(n1: &Machine, n2: &Machine, package: &Path, programs: &Path) -> Re
         &[
             ("a campus", &|| set_up_campus(n1, n2)),
             ("the package, and a cluster of two", &|| install_cluster(n1, n2, package)),
-            ("what a job finds", &|| check_job_environment(n1, n2)),
+            ("what a job finds", &|| check_job_environment(n1)),
             ("a guest is never somebody else", &|| check_uid_conflict(n1, n2)),
             ("real programs move to other libraries", &|| check_move_to_other_libraries(n1, n2, programs)),
             ("the owner needs the memory", &|| check_memory_pressure(n1, n2)),
@@ -191,7 +191,7 @@ fn as_alice(line: &str) -> String {
 }
 
 /// Checks that a job on `n2` has its user's groups, name server, limits and automounts, and can start steps.
-fn check_job_environment(n1: &Machine, n2: &Machine) -> Result<()> {
+fn check_job_environment(n1: &Machine) -> Result<()> {
     let script = "id; grep ^nameserver /etc/resolv.conf; ulimit -Hl; cat /data/public/data; \
                   srun -Q --container-image=/opt/sh.tar sh -c \"echo in an image\"; srun -Q --mem=50 echo a later step; \
                   unshare -rmpf --mount-proc sh -c \": < /dev/fuse && echo in namespaces of its own\"";
