@@ -49,7 +49,8 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
     let in_script = format!("{LMOD}; python3");
     let lock_output = cluster.sh(GUEST, "stat -c %i /run/lock; echo locked");
     let dir = cluster.dir().display();
-    let closed = format!("ls {dir}/nodes/n1 2>&1 | grep -o denied; test -e /run/user || echo own");
+    let own_run = "[ \"$(ls /run/user)\" = $UID ] && touch /run/user/$UID/f && echo own";
+    let closed = format!("ls {dir}/nodes/n1 2>&1 | grep -o denied; {own_run}");
     let rows = [
         (LMOD, "python3", "Python of the site\n"),
         (":", in_script.as_str(), "Python of the site\n"),

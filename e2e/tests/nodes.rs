@@ -111,7 +111,7 @@ fn programs_of_the_machine_run_around_each_job_and_drain_it_when_they_fail() {
     // Both programs log their calls. The prolog fails on n1, and the epilog fails once the file `bad` exists.
     let log = cluster.work().join("hooks.log");
     let log_call = format!("echo $SLURM_SCRIPT_CONTEXT $SLURM_JOB_ID $SLURM_JOB_USER $(id -u) >> {}", log.display());
-    let prolog = write_script(&cluster, "prolog", &format!("{log_call}\n[ $SLURMD_NODENAME = n2 ]"));
+    let prolog = write_script(&cluster, "prolog", &format!("{log_call}\necho no gpfs >&2; [ $SLURMD_NODENAME = n2 ]"));
     let epilog =
         write_script(&cluster, "epilog", &format!("{log_call}\n[ ! -e {} ]", cluster.work().join("bad").display()));
     fs::write(cluster.dir().join("gpund.toml"), format!("prolog = {prolog:?}\nepilog = {epilog:?}\n")).unwrap();
@@ -130,6 +130,8 @@ fn programs_of_the_machine_run_around_each_job_and_drain_it_when_they_fail() {
     assert!(lines.last().unwrap().starts_with(&format!("epilog_slurmd {job} ")), "{calls}");
     let reasons = cluster.run(User::Root, "sinfo", &["-h", "-N", "-o", "%N %E"]).out;
     assert!(reasons.contains("n1 Prolog error") && reasons.contains("n2 none"), "{reasons}");
+    let logs = fs::read_to_string(cluster.dir().join("log/gpund-n1.log")).unwrap();
+    assert!(logs.contains("no gpfs") && logs.contains("/prolog failed: exit code 1"), "{logs}");
 
     // An epilog that fails drains its node, but does not fail the job.
     cluster.touch("bad");
@@ -137,4 +139,15 @@ fn programs_of_the_machine_run_around_each_job_and_drain_it_when_they_fail() {
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let reasons = cluster.run(User::Root, "sinfo", &["-h", "-N", "-o", "%N %E"]).out;
     assert!(reasons.contains("n2 Epilog error"), "{reasons}");
+
+    // A task prolog that cannot run drains the node, and the job waits for another.
+    fs::write(cluster.dir().join("gpund.toml"), "task_prolog = \"/no/such/program\"\n").unwrap();
+    cluster.kill("nodes/n1/gpund.pid");
+    cluster.start();
+    cluster.sh(User::Root, "scontrol update nodename=n1 state=resume");
+    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "out", "--wrap", "exit 0"]);
+    cluster.wait("n1 is drained", || {
+        cluster.sh(User::Root, "sinfo -h -N -o '%N %E'").contains("n1 TaskProlog error").then_some(())
+    });
+    cluster.wait_state(job, "PENDING");
 }

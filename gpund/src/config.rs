@@ -404,7 +404,8 @@ impl MachineConfig {
         toml::from_str(text)
     }
 
-    /// Returns one message for each group, program or folder that the file names and this machine lacks.
+    /// Returns one message for each group, program or folder that the file names and this machine lacks, and for each
+    /// program that cannot run.
     pub fn missing(&self) -> Vec<String> {
         let mut missing = Vec::new();
         if let Some(name) = &self.owners
@@ -413,8 +414,13 @@ impl MachineConfig {
             missing.push(format!("owners: there is no group {name}, so only root can take the machine back"));
         }
         for (key, path) in self.programs() {
-            if !path.exists() {
-                missing.push(format!("{key}: {} does not exist", path.display()));
+            if let Some(defect) = hooks::defect(&path) {
+                missing.push(format!("{key}: {} {defect}", path.display()));
+            }
+        }
+        for (key, list) in [("prolog", &self.prolog), ("epilog", &self.epilog)] {
+            for folder in hooks::missing_folders(list.as_deref()) {
+                missing.push(format!("{key}: {} does not exist", folder.display()));
             }
         }
         // Few machines have all the default folders, so those are not reported.
@@ -561,7 +567,8 @@ mod tests {
     #[test]
     fn hooks_are_a_path_or_a_list_and_limits_are_named() {
         assert_eq!(missing("prolog = \"/no/p\""), ["prolog: /no/p does not exist"]);
-        assert_eq!(missing("epilog = [\"/bin/sh\", \"/no/*\", \"/no/e\"]"), ["epilog: /no/e does not exist"]);
+        assert_eq!(missing("epilog = [\"/bin/sh\", \"/etc/no*such\", \"/no/e\"]"), ["epilog: /no/e does not exist"]);
+        assert_eq!(missing("prolog = \"/no/d/*/p*\""), ["prolog: /no/d does not exist"]);
 
         let hooks = MachineConfig::parse("prolog = []\npropagate_limits = [\"stack\"]").unwrap().hooks();
         assert_eq!(hooks.prolog, None);

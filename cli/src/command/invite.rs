@@ -79,9 +79,10 @@ impl Options {
 
 const DEFAULT_VALIDITY_S: u32 = 3600;
 
-const LOOPBACK_WARNING: &str = "gpun invite: the controller accepts connections only from this machine. To admit \
-    others, set its network address in gpunion.toml, such as\n\n  [controller]\n  link_address = \
-    \"10.0.0.5:6817\"\n\nthen run `gpun down --keep-jobs` and `gpun up`, and invite again.";
+const USUAL_PORT: u16 = 6817;
+
+/// The first of the ports that Linux picks for a controller without `link_address`.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 const PROVIDER_NOTE: &str = "That machine needs the cluster's users and homes, and guests can reach its files and \
     services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n";
@@ -109,7 +110,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     membership::change(&mut client, &Act::Invite { secret: secret_digest, role, valid_s })?;
 
     if are_all_loopback(&controllers) {
-        complain(LOOPBACK_WARNING);
+        complain(&loopback_warning(&controllers));
     }
     if role == Role::Provider {
         out.line(PROVIDER_NOTE);
@@ -134,6 +135,18 @@ fn check_lab_exists(client: &mut BlockingClient, lab: &str) -> anyhow::Result<()
         "--lab: there is no account {lab}; create it with `sacctmgr add account {lab}`"
     );
     Ok(())
+}
+
+/// Returns advice for controllers on the loopback. It keeps a port that the operator has chosen.
+fn loopback_warning(addresses: &[String]) -> String {
+    let present = addresses.first().and_then(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
+    let port = present.filter(|port| *port < FIRST_EPHEMERAL_PORT).unwrap_or(USUAL_PORT);
+    let hint = if port == USUAL_PORT { " Choose another port if Slurm runs on this machine." } else { "" };
+    format!(
+        "gpun invite: the controller accepts connections only from this machine. To admit others, set its network \
+         address in gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:{port}\"\n\nthen run \
+         `gpun down --keep-jobs` and `gpun up`, and invite again.{hint}"
+    )
 }
 
 fn are_all_loopback(addresses: &[String]) -> bool {
@@ -167,6 +180,13 @@ mod tests {
         let rows = [(3600, "one hour"), (172_800, "2 days"), (90, "90 seconds"), (120, "2 minutes")];
         for (seconds, text) in rows {
             assert_eq!(format_duration(seconds), text);
+        }
+    }
+
+    #[test]
+    fn the_advice_keeps_a_chosen_port() {
+        for (address, advised) in [("127.0.0.1:7866", "10.0.0.5:7866"), ("[::1]:41234", "10.0.0.5:6817")] {
+            assert!(loopback_warning(&[address.to_owned()]).contains(advised), "{address}");
         }
     }
 

@@ -74,14 +74,23 @@ pub use save::{
 };
 pub(crate) use unsavable::ended_processes;
 
-use crate::container::{editors, scratch_folder};
+use crate::container::{editors, runtime_folder, scratch_folder};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::*;
 
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
-const PRIVATE_FOLDERS: [&str; 8] =
-    ["tmp", "vartmp", scratch_folder::FOLDER, "upper", "workspace", "home", editors::FOLDER, "run"];
+const PRIVATE_FOLDERS: [&str; 9] = [
+    "tmp",
+    "vartmp",
+    runtime_folder::FOLDER,
+    scratch_folder::FOLDER,
+    "upper",
+    "workspace",
+    "home",
+    editors::FOLDER,
+    "run",
+];
 
 /// The path of CRIU's images within a checkpoint, and within a job's folder.
 const IMAGES_FOLDER: &str = "checkpoint/img";

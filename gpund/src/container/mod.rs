@@ -34,6 +34,7 @@ pub(crate) mod pin;
 mod restrict;
 mod rootfs;
 pub(crate) mod runtime_error;
+pub(crate) mod runtime_folder;
 pub(crate) mod scratch_folder;
 pub(crate) mod sealed;
 pub(crate) mod search_paths;
@@ -68,9 +69,10 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_FOLDERS: [&str; 14] = [
+const TEMPORARY_FOLDERS: [&str; 15] = [
     "tmp",
     "vartmp",
+    runtime_folder::FOLDER,
     scratch_folder::FOLDER,
     "workspace",
     "home",

@@ -13,7 +13,7 @@ use super::restrict::{Restrictions, is_empty_cover};
 use super::target::{ContainerView, MountPlacement};
 use super::{
     RESERVED_FOLDERS, accounts, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
-    scratch_folder, search_paths,
+    runtime_folder, scratch_folder, search_paths,
 };
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
@@ -162,6 +162,8 @@ pub(super) fn from_host(
     wanted.extend(bind_cluster_commands(sys, dir, spec));
     wanted.extend(mounts);
     wanted.extend(editors::binds(sys, dir, spec)?);
+    let runtime_bind = runtime_folder::provide(sys, dir, spec, &wanted)?;
+    wanted.extend(runtime_bind);
     restrictions.apply(&mut wanted)?;
 
     let mut binds = vec![run_folder_bind(dir)];

@@ -20,6 +20,7 @@ use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
 use crate::launch::folder::JobDir;
 use crate::notice;
+use crate::shim::hooks;
 use crate::step::keeper::NodeContext;
 use crate::sys::{clock, probe};
 use crate::watch::SupervisorWatcher;
@@ -235,6 +236,11 @@ impl Daemon {
             reason = exit.reason,
             "ended"
         );
+        // The supervisor's log names a failed hook and has its output, but is removed with the job's folder.
+        if let Some(reason) = exit.drain.as_deref() {
+            let log = self.disk.job_dir(key).log_from(0);
+            tracing::warn!(job = %key, reason, output = hooks::end_of_output(&log), "the node must be drained");
+        }
         self.lender.dismiss(key);
         if let Some(held) = self.node.ledger.view.held.get(&key) {
             self.former_guests.record(&exit, &held.done);

@@ -2,6 +2,8 @@
 //!
 //! The controller only says in which state the node is, and when it may reboot.
 
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use tokio::time::Instant;
 use super::Daemon;
 use crate::config::{HealthCheckState, MachineConfig};
 use crate::shim::hooks;
+use crate::sys::{Linux, Sys};
 
 /// How long a health check may run, as in Slurm.
 const HEALTH_CHECK_TIMEOUT_S: u32 = 60;
@@ -80,7 +83,7 @@ impl Daemon {
             let site = &self.site;
             let arguments =
                 hooks::machine_arguments(&check.program, &site.cluster_dir, &site.node_name, HEALTH_CHECK_TIMEOUT_S);
-            check.running = Some(tokio::spawn(run("health_check", arguments)));
+            check.running = Some(tokio::spawn(run("health_check", check.program.clone(), arguments)));
         }
         (!check.interval.is_zero()).then_some(check.interval)
     }
@@ -101,7 +104,7 @@ impl Daemon {
         let mut arguments =
             hooks::machine_arguments(Path::new(program), &self.site.cluster_dir, &self.site.node_name, 0);
         arguments.extend_from_slice(extra);
-        tokio::spawn(run("reboot_program", arguments));
+        tokio::spawn(run("reboot_program", PathBuf::from(program), arguments));
     }
 }
 
@@ -116,15 +119,31 @@ fn is_in_state(desired: &Desired, state: HealthCheckState) -> bool {
     }
 }
 
-/// Runs the program of `key` in gpund.toml, and logs a failure. As in Slurm, its output is discarded.
-async fn run(key: &'static str, arguments: Vec<String>) {
+/// Runs the program of `key` in gpund.toml, and logs a failure with the end of its standard error.
+async fn run(key: &'static str, program: PathBuf, arguments: Vec<String>) {
+    // A process that the program leaves behind would keep a pipe open. The program also runs if there is no file.
+    let errors = Linux.unnamed_file(&std::env::temp_dir()).ok();
+    let stderr = errors.as_ref().and_then(|file| file.try_clone().ok()).map_or_else(Stdio::null, Stdio::from);
     let mut command = Command::new(hooks::RUNNER);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
     match command.status().await {
         Ok(status) if status.success() => {}
-        Ok(status) => tracing::warn!(key, %status, "a program of gpund.toml has failed"),
+        Ok(status) => {
+            let text = errors.and_then(|file| read_end(file).ok()).unwrap_or_default();
+            let failure = hooks::describe_failure(key, &program, &status.to_string());
+            tracing::warn!(output = hooks::end_of_output(&text), "{failure}");
+        }
         Err(error) => tracing::error!(key, %error, "cannot start a program of gpund.toml"),
     }
+}
+
+fn read_end(mut file: File) -> io::Result<String> {
+    let limit = hooks::LOGGED_OUTPUT_BYTES as u64;
+    let start = file.metadata()?.len().saturating_sub(limit);
+    file.seek(SeekFrom::Start(start))?;
+    let mut bytes = Vec::new();
+    file.take(limit).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use super::spec::LaunchSpec;
 /// | `shim.log` | messages of the shim and the runtime; mostly empty |
 /// | `bundle/` | the OCI bundle |
 /// | `run/` | `/.gpun` of the container: `init`, `script`, `task`, `exit` |
-/// | `tmp/`, `vartmp/` | the container's `/tmp` and `/var/tmp` |
+/// | `tmp/`, `vartmp/`, `runuser/` | the container's `/tmp`, `/var/tmp` and `/run/user` |
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |

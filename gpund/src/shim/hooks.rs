@@ -5,8 +5,12 @@
 //! here. It can neither name a program, nor set a variable by which a shell, the loader or a command would run one.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use gpun_node::phase::Leaving;
 use gpun_node::shimlink::KnownExits;
 
 use crate::launch::spec::LaunchSpec;
@@ -37,6 +41,12 @@ const OTHER_JOB_VARIABLES: [&str; 6] = [
 /// The variables that hold paths. Those of a sealed job are not paths of this machine.
 const PATH_VARIABLES: [&str; 4] = ["SLURM_JOB_WORK_DIR", "SLURM_JOB_STDIN", "SLURM_JOB_STDOUT", "SLURM_JOB_STDERR"];
 
+/// The kernel reads no more than this of a script's `#!` line.
+const FIRST_LINE_BYTES_MAX: u64 = 256;
+
+/// How much of a failed program's output the node's log gets.
+pub(crate) const LOGGED_OUTPUT_BYTES: usize = 1000;
+
 type Variables = BTreeMap<String, String>;
 
 /// Returns the programs of a prolog or an epilog in the order in which they run. `list` is joined as in `PATH`.
@@ -50,7 +60,7 @@ pub(crate) fn programs(list: Option<&Path>) -> Vec<PathBuf> {
     }
     let mut programs = Vec::new();
     for entry in std::env::split_paths(list) {
-        match entry.to_str().filter(|text| text.contains(['*', '?', '['])).map(glob::glob) {
+        match entry.to_str().filter(|text| is_pattern(text)).map(glob::glob) {
             Some(Ok(matches)) => {
                 let mut files: Vec<PathBuf> = matches.flatten().filter(|path| is_visible_file(path)).collect();
                 files.sort_by(|a, b| b.as_os_str().cmp(a.as_os_str()));
@@ -63,6 +73,59 @@ pub(crate) fn programs(list: Option<&Path>) -> Vec<PathBuf> {
     programs
 }
 
+fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}
+
+/// Returns the folders in which the patterns of `list` would search, and which do not exist.
+pub(crate) fn missing_folders(list: Option<&Path>) -> Vec<PathBuf> {
+    let Some(list) = list.filter(|list| !list.exists()) else { return Vec::new() };
+    let mut missing = Vec::new();
+    for entry in std::env::split_paths(list) {
+        let folder = entry.ancestors().find(|path| !is_pattern(&path.to_string_lossy()));
+        if let Some(folder) = folder.filter(|folder| *folder != entry && folder.is_absolute() && !folder.exists()) {
+            missing.push(folder.to_owned());
+        }
+    }
+    missing
+}
+
+/// Returns why nobody can run `program`, in words that follow its name. A file that this process may not examine has no
+/// defect, because a file server may show root less than a job's user.
+pub(crate) fn defect(program: &Path) -> Option<&'static str> {
+    let metadata = match fs::metadata(program) {
+        Ok(metadata) => metadata,
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Some("does not exist");
+        }
+        Err(_) => return None,
+    };
+    if !metadata.is_file() {
+        return Some("is not a file");
+    }
+    if metadata.permissions().mode() & 0o111 == 0 {
+        return Some("is not executable; run `chmod +x` on it");
+    }
+    let mut start = Vec::new();
+    File::open(program).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start).ok()?;
+    let first_line = start.split_inclusive(|byte| *byte == b'\n').next()?;
+    let has_crlf = first_line.starts_with(b"#!") && first_line.ends_with(b"\r\n");
+    has_crlf.then_some("has Windows line ends (CRLF); run `dos2unix` on it")
+}
+
+/// Returns a line for the log about the `program` of `key` in gpund.toml, which has ended with `status`.
+pub(crate) fn describe_failure(key: &str, program: &Path, status: &str) -> String {
+    let cause = defect(program).map(|defect| format!("; it {defect}")).unwrap_or_default();
+    format!("the {key} {} failed: {status}{cause}", program.display())
+}
+
+/// Returns as much of the end of a failed program's output as the node's log gets.
+pub(crate) fn end_of_output(output: &str) -> &str {
+    let output = output.trim();
+    let earliest = output.len().saturating_sub(LOGGED_OUTPUT_BYTES);
+    (earliest..output.len()).find_map(|start| output.get(start..)).unwrap_or_default()
+}
+
 fn is_visible_file(path: &Path) -> bool {
     path.is_file() && path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
 }
@@ -73,7 +136,13 @@ pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String
 }
 
 /// Returns the arguments of [`RUNNER`] that run a program of the epilog, which also learns how the job has ended.
-pub(crate) fn epilog_arguments(program: &Path, spec: &LaunchSpec, exits: KnownExits, ended_ms: u64) -> Vec<String> {
+pub(crate) fn epilog_arguments(
+    program: &Path,
+    spec: &LaunchSpec,
+    exits: KnownExits,
+    ended_ms: u64,
+    leaving: Option<&Leaving>,
+) -> Vec<String> {
     let (code, signal) = exits.script;
     let results = [
         ("SLURM_JOB_EXIT_CODE", wait_status(exits.script).to_string()),
@@ -83,6 +152,9 @@ pub(crate) fn epilog_arguments(program: &Path, spec: &LaunchSpec, exits: KnownEx
     ];
     let mut variables = job_variables("epilog_slurmd", spec);
     variables.extend(results.map(|(name, value)| (name.to_owned(), value)));
+    if leaving.is_some() {
+        variables.insert("GPUN_JOB_LEAVING".to_owned(), "1".to_owned());
+    }
     command_line(&variables, spec.hooks.epilog_timeout_s.unwrap_or(TIMEOUT_S), program)
 }
 
@@ -262,7 +334,7 @@ mod tests {
     fn an_epilog_learns_the_results_in_slurms_form() {
         let mut spec = crate::container::tests::spec();
         spec.hooks.epilog_timeout_s = Some(0);
-        let all = epilog_arguments(Path::new("/e"), &spec, KnownExits { script: (3, 0), steps: (0, 9) }, 5999);
+        let all = epilog_arguments(Path::new("/e"), &spec, KnownExits { script: (3, 0), steps: (0, 9) }, 5999, None);
         let results = ["EXIT_CODE=768", "EXIT_CODE2=3:0", "DERIVED_EC=9", "END_TIME=5"];
         for entry in results.map(|result| format!("SLURM_JOB_{result}")) {
             assert!(all.contains(&entry), "{entry} in {all:?}");
@@ -271,12 +343,48 @@ mod tests {
     }
 
     #[test]
+    fn an_epilog_can_tell_a_move_from_a_kill() {
+        let spec = crate::container::tests::spec();
+        for leaving in [None, Some(Leaving::Lost)] {
+            let exits = KnownExits { script: (0, 9), steps: (0, 0) };
+            let all = epilog_arguments(Path::new("/e"), &spec, exits, 0, leaving.as_ref());
+            assert_eq!(all.iter().any(|have| have == "GPUN_JOB_LEAVING=1"), leaving.is_some(), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn a_program_that_cannot_run_is_recognised() {
+        let folder = tempfile::tempdir().unwrap();
+        let program = folder.path().join("p");
+        assert_eq!(defect(&program), Some("does not exist"));
+        assert_eq!(defect(folder.path()), Some("is not a file"));
+        let rows = [
+            ("#!/bin/sh\necho '\r\n'", 0o700, None),
+            ("", 0o755, None),
+            ("#!/bin/sh\n", 0o644, Some("is not executable; run `chmod +x` on it")),
+            ("#!/bin/sh\r\ntrue\r\n", 0o755, Some("has Windows line ends (CRLF); run `dos2unix` on it")),
+        ];
+        for (text, mode, expected) in rows {
+            fs::write(&program, text).unwrap();
+            fs::set_permissions(&program, fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(defect(&program), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn long_output_is_cut_between_characters() {
+        assert_eq!(end_of_output("a\nb\n"), "a\nb");
+        let end = "x".repeat(LOGGED_OUTPUT_BYTES - 1);
+        assert_eq!(end_of_output(&format!("é{end}")), end);
+    }
+
+    #[test]
     fn the_files_of_a_pattern_run_in_reverse_order() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
-        std::fs::create_dir_all(dir.join("d/old")).unwrap();
+        fs::create_dir_all(dir.join("d/old")).unwrap();
         for name in ["d/10-a", "d/20-b", "d/Z", "d/c", "d/.swap", "a:b[1]"] {
-            std::fs::write(dir.join(name), "").unwrap();
+            fs::write(dir.join(name), "").unwrap();
         }
         let rows: [(&[&str], &[&str]); 3] = [
             (&["d/*", "last"], &["d/c", "d/Z", "d/20-b", "d/10-a", "last"]),

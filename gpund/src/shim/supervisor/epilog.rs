@@ -58,13 +58,14 @@ impl Supervisor<'_> {
             exits.script = (record.code, record.signal);
         }
         for program in hooks::programs(self.spec.hooks.epilog.as_deref()) {
-            let arguments = hooks::epilog_arguments(&program, &self.spec, exits, record.ended_ms);
+            let arguments =
+                hooks::epilog_arguments(&program, &self.spec, exits, record.ended_ms, record.leaving.as_ref());
             let problem = match run_on_host(self.host_mounts.as_ref(), &arguments) {
                 Ok(status) if status.success() => continue,
                 Ok(status) => status.to_string(),
                 Err(error) => error.to_string(),
             };
-            log(&format!("the epilog {} failed: {problem}", program.display()));
+            log(&hooks::describe_failure("epilog", &program, &problem));
             return false;
         }
         true

@@ -126,7 +126,7 @@ pub struct Supervisor<'a> {
     lease: lease::Lease,
     sidecars: sealed::Sidecars,
     parking: Option<gpus::Parking>,
-    /// The programs of the prolog that have not been started yet.
+    /// The programs of the prolog that have not ended yet. The first is the one that runs.
     prologs: VecDeque<PathBuf>,
     /// The machine's mount namespace, which this process leaves for the job. It is held only for an epilog.
     host_mounts: Option<File>,

@@ -35,10 +35,26 @@ impl Supervisor<'_> {
     }
 
     fn start_next_prolog(&mut self) {
-        let Some(prolog) = self.prologs.pop_front() else { return self.unpack_image() };
-        let arguments = hooks::arguments(&prolog, "prolog_slurmd", &self.spec);
-        let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", &prolog));
+        let Some(prolog) = self.prologs.front() else { return self.check_task_prolog() };
+        let arguments = hooks::arguments(prolog, "prolog_slurmd", &self.spec);
+        let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", prolog));
         self.await_child(ChildTask::Prolog, spawned);
+    }
+
+    /// Drains the node if its task prolog cannot run, because each plain job would fail there. This follows the prolog,
+    /// which may mount the program's folder.
+    fn check_task_prolog(&mut self) {
+        if matches!(self.spec.root, Root::Host { .. })
+            && let Some(program) = &self.spec.hooks.task_prolog
+            && program.is_absolute()
+            && let Some(defect) = hooks::defect(program)
+        {
+            let reason = format!("the node's task prolog {} {defect}", program.display());
+            log(&reason);
+            self.drain_reason = Some("TaskProlog error".to_owned());
+            return self.fail_start(PrepareError::node(reason));
+        }
+        self.unpack_image();
     }
 
     /// Records the child that performs the next step, or ends the attempt if that child could not be started.
@@ -58,11 +74,13 @@ impl Supervisor<'_> {
         if self.is_killed {
             return self.fail_start(PrepareError::node("killed"));
         }
+        let prolog = self.prologs.pop_front().unwrap_or_default();
         let status = match child.code_signal() {
             (0, 0) => return self.start_next_prolog(),
             (code, 0) => format!("exit code {code}"),
             (_, signal) => format!("signal {signal}"),
         };
+        log(&hooks::describe_failure("prolog", &prolog, &status));
         self.drain_reason = Some("Prolog error".to_owned());
         self.fail_start(PrepareError::node(format!("the node's prolog failed with {status}")));
     }
