@@ -29,8 +29,10 @@ pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity
     // This folder stays empty. CRIU's plugins for GPUs would thaw the job, and repeat what `gpu` has done.
     sys.make_dir(&folder.join("plugins"), 0o700, None)?;
     let ids: Vec<String> = [user.uid, user.gid].iter().chain(&user.groups).map(u32::to_string).collect();
+    // CRIU saves `/dev/shm` with tar, whose default format keeps only the whole seconds of a file's time.
     let script = format!(
         "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\" CRIU_LIBS_DIR=\"${{0%/*}}/plugins\"\n\
+         export TAR_OPTIONS=--format=posix\n\
          exec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
@@ -127,6 +129,18 @@ mod tests {
             assert_eq!(String::from_utf8_lossy(&ran.stdout), expected, "{ran:?}");
             assert_eq!(fs::read(home.join("out")).unwrap().is_empty(), expected.is_empty());
         }
+    }
+
+    #[test]
+    fn tar_keeps_the_nanoseconds_of_shared_memory() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = JobDir::new(temp.path());
+        fs::create_dir_all(dir.criu_wrapper_dir().parent().unwrap()).unwrap();
+        install_wrapper(&Linux, &dir, Path::new("/bin/sh"), &crate::container::tests::spec().identity).unwrap();
+        let line = "touch -d @1.123456789 f && mkdir to && tar -cf - f | tar -xf - -C to && stat -c %.9Y to/f";
+        let mut criu = Command::new(dir.criu_wrapper_dir().join("criu"));
+        let ran = criu.args(["-c", line]).current_dir(temp.path()).env("LC_ALL", "C").output().unwrap();
+        assert_eq!(ran.stdout, b"1.123456789\n", "{ran:?}");
     }
 
     #[test]

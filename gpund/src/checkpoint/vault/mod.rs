@@ -275,10 +275,8 @@ impl Vault {
             .map(|(name, targets)| self.fetch_chunk(name, &list.salt, targets, from))
             .buffer_unordered(self.backend.concurrency());
         self.runtime.block_on(fetches.try_collect::<()>())?;
-        for (entry, file) in list.entries.iter().zip(&files) {
-            if let Some(file) = file {
-                entry.restore_modified_time(file)?;
-            }
+        for entry in &list.entries {
+            entry.restore_modified_time(into)?;
         }
         // The list came from the other node. Without it, a sweep would remove the chunks that were just stored here.
         if !has_list {
@@ -498,6 +496,31 @@ mod tests {
     use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 
     use super::*;
+
+    #[test]
+    fn times_of_modification_come_back_to_the_nanosecond() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to, outside] = ["from", "to", "outside"].map(|name| dir.path().join(name));
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
+        fs::create_dir_all(from.join("tmp/folder")).unwrap();
+        fs::create_dir(&to).unwrap();
+        fs::write(&outside, b"").unwrap();
+        fs::write(from.join("tmp/folder/small"), b"data").unwrap();
+        fs::write(from.join("tmp/big"), vec![1; CHUNK_BYTES + 1]).unwrap();
+        std::os::unix::fs::symlink(&outside, from.join("tmp/link")).unwrap();
+        nix::unistd::mkfifo(&from.join("tmp/fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let names = ["tmp", "tmp/folder", "tmp/folder/small", "tmp/big", "tmp/link", "tmp/fifo"];
+        let mut touch = std::process::Command::new("touch");
+        assert!(touch.args(["-h", "-d", "@1000.123456789"]).args(names).current_dir(&from).status().unwrap().success());
+
+        let stored = vault.store(&from, &["tmp"], None).unwrap();
+        vault.fetch(&stored.manifest, &to, None).unwrap();
+        for name in names {
+            let found = fs::symlink_metadata(to.join(name)).unwrap();
+            assert_eq!((found.mtime(), found.mtime_nsec()), (1000, 123_456_789), "{name}");
+        }
+        assert_ne!(fs::metadata(&outside).unwrap().mtime(), 1000, "a link was followed");
+    }
 
     #[test]
     fn what_is_stored_comes_back_and_damage_is_seen() {

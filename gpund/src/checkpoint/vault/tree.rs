@@ -1,17 +1,19 @@
 //! Converts between a tree of files and the entries of a checkpoint's list.
 //!
 //! [`scan`] lists a tree and plans its chunks. [`sanitize`] checks a list that was fetched, and [`Entry::create`]
-//! recreates each of its files. Owners, modes, hard links and an overlay's markers are kept. Sockets, devices and other
-//! extended attributes are not, and times of modification only for sealed jobs.
+//! recreates each of its files. Owners, modes, times of modification, hard links and an overlay's markers are kept.
+//! Sockets, devices and other extended attributes are not.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::sys::stat::{Mode, SFlag};
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::sys::slot::Slot;
@@ -45,7 +47,7 @@ pub struct Entry {
     /// The folder has [`OPAQUE_XATTR`].
     #[serde(default)]
     opaque: bool,
-    /// Kept only for the regular files of a sealed job, whose results are recognised by it.
+    /// The lists of earlier versions have it only for the regular files of a sealed job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     modified: Option<SystemTime>,
     #[serde(rename = "what")]
@@ -260,7 +262,7 @@ pub fn scan(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<
         };
         let opaque = file_type.is_dir() && has_xattr(&path, OPAQUE_XATTR);
         let (uid, gid) = listed_owner(&metadata, slot);
-        let modified = if slot.is_some() && file_type.is_file() { listed_time(&metadata) } else { None };
+        let modified = listed_time(&metadata);
         entries.push(Entry { path: name, mode: metadata.mode(), uid, gid, opaque, modified, kind });
     }
     Ok((entries, plan.into_sources()))
@@ -274,9 +276,9 @@ fn listed_owner(metadata: &Metadata, slot: Option<Slot>) -> (u32, u32) {
     (uid.unwrap_or(NODE_ID), gid.unwrap_or(NODE_ID))
 }
 
-/// Returns a file's time of modification, unless it is before 1970, which cannot be serialised.
+/// Returns a file's time of modification. One before 1970 cannot be serialised, and becomes the start of 1970.
 fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
-    metadata.modified().ok().filter(|time| *time >= SystemTime::UNIX_EPOCH)
+    metadata.modified().ok().map(|time| time.max(SystemTime::UNIX_EPOCH))
 }
 
 impl Entry {
@@ -301,12 +303,13 @@ impl Entry {
         (self.uid, self.gid) = slot.outside((uid, gid));
     }
 
-    /// Sets the time of modification of the file that was created for this entry. Call it after the last write.
-    pub fn restore_modified_time(&self, file: &Path) -> io::Result<()> {
-        match self.modified {
-            Some(time) => File::open(file)?.set_modified(time),
-            None => Ok(()),
-        }
+    /// Sets the time of modification of the entry below `base`. Call it when the whole tree has been written, because a
+    /// new name changes the time of its folder.
+    pub fn restore_modified_time(&self, base: &Path) -> io::Result<()> {
+        let Some(modified) = self.modified else { return Ok(()) };
+        let time = TimeSpec::from_duration(modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        let path = join_inside(base, &self.path)?;
+        Ok(utimensat(AT_FDCWD, &path, &TimeSpec::UTIME_OMIT, &time, UtimensatFlags::NoFollowSymlink)?)
     }
 
     /// Creates the entry below `base`. For a regular file, returns its path: it has its full size, but holds only
