@@ -181,6 +181,22 @@ fn streams_and_work_directory_behave_as_in_slurm() {
         "slurmstepd-n1: error: couldn't chdir to `/no/such/dir': No such file or directory: going to /tmp instead";
     assert_eq!(out, format!("{warning}\n/tmp\n"));
 
+    // What the script leaves there ends with the job, which therefore fails.
+    let mut spec = node.spec();
+    spec.work_dir = "/no/such/dir".into();
+    let (exit, out) = node.run(&spec, "#!/bin/sh\necho result > out.dat\n");
+    assert!(exit.code == 1 && out.contains("such as /tmp/out.dat, is removed"), "{exit:?}: {out}");
+
+    // A work directory that is made for the output file is used.
+    let mut spec = node.spec();
+    let made = spec.identity.home.as_path().join("run7");
+    spec.work_dir = made.as_path().into();
+    spec.stdio.stdout = made.join("out").as_path().into();
+    spec.stdio.stderr = made.join("out").as_path().into();
+    let (exit, out) = node.run(&spec, "#!/bin/sh\necho result > out.dat\n");
+    assert_eq!((exit.code, out.as_str()), (0, ""));
+    assert_eq!(fs::read_to_string(made.join("out.dat")).unwrap(), "result\n");
+
     // TMPDIR is created if its parent exists. One that cannot be used is replaced by /tmp.
     let instead = "slurmstepd-n1: error: Setting TMPDIR to /tmp\n/tmp\n";
     for (folder, expected) in [

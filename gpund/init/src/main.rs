@@ -9,6 +9,7 @@
 
 mod child;
 mod hooks;
+mod lost_files;
 mod raw;
 mod step;
 mod supervisor;
@@ -21,6 +22,7 @@ use gpun_init::{READY, RUN_DIR, SIGNAL_IO, ScriptExit, Task};
 use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
 
 use child::{c_string, describe, report_error};
+use lost_files::DoomedFolder;
 use supervisor::Supervisor;
 
 /// The script's standard streams, as descriptors of process 1.
@@ -52,20 +54,28 @@ fn write_exit_file(bytes: &[u8]) {
 fn run() -> Result<ScriptExit, String> {
     let task = read_task()?;
     raw::umask(task.umask);
-    // The streams may have relative paths, so this comes first. Its message has to wait until they are open.
-    let chdir_problem = child::enter_work_dir(&task.work_dir);
+    // The streams may have relative paths, so this comes first.
+    let lacks_work_dir = child::enter_work_dir(&task.work_dir).is_some();
     let streams = open_streams(&task)?;
     supervisor::write_notice(streams.stderr);
-    if let Some(problem) = chdir_problem {
+    // The work folder may have been made for an output file. As in Slurm, the script then starts in it.
+    if lacks_work_dir && let Some(problem) = child::enter_work_dir(&task.work_dir) {
         report_error(streams.stderr, &task, &problem);
     }
+    let doomed_folder = if lacks_work_dir && !task.hold { DoomedFolder::current() } else { None };
     let script = if task.hold {
         None
     } else {
         Some(raw::fork(|| exec_script(&task, streams)).map_err(|error| format!("cannot fork: {}", describe(&error)))?)
     };
     let mut supervisor = Supervisor::new(script, streams.stderr);
-    let (code, signal) = raw::split_status(supervisor.wait_for_script());
+    let (mut code, signal) = raw::split_status(supervisor.wait_for_script());
+    if (code, signal) == (0, 0)
+        && let Some(loss) = doomed_folder.as_ref().and_then(DoomedFolder::describe_loss)
+    {
+        report_error(streams.stderr, &task, &loss);
+        code = 1;
+    }
     if let Some(script) = script
         && let Some(epilog) = hooks::start_epilog(&task, script, streams.stderr)
     {

@@ -129,6 +129,9 @@ fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
     }
     if let Some(problem) = child::enter_work_dir(&task.work_dir) {
         report_error(STDERR_FILENO, task, &problem);
+        if !crate::lost_files::is_tmp_kept() {
+            report_error(STDERR_FILENO, task, "files in /tmp are removed when the job ends");
+        }
     }
     let mut env = child::prepare_environment(task);
     if !task.pmi.is_empty() {

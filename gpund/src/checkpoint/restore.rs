@@ -32,7 +32,7 @@ pub const EXIT_NOT_ON_THIS_NODE: i32 = 66;
 pub const EXIT_OUTDATED: i32 = 67;
 
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
-const NOT_RESTORED: [&str; 3] = [RESOLVER_COPY, NOTICE, door::STAY];
+const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, door::STAY, gpun_init::KEPT_TMP_FILE];
 
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
 /// reports a [`Shortage`] if it stays so.

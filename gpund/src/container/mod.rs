@@ -238,6 +238,10 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     if !notice.is_empty() {
         sys.create(&dir.notice(), notice.as_bytes(), 0o644, None)?;
     }
+    let own_tmp = dir.path().join("tmp");
+    if root.binds.iter().any(|bind| bind.target == Path::new("/tmp") && bind.source != own_tmp) {
+        sys.create(&run.join(gpun_init::KEPT_TMP_FILE), &[], 0o644, None)?;
+    }
     sys.create(&run.join("task"), &script_task(spec, root).encode(), 0o400, Some(owner))
 }
 
