@@ -82,6 +82,7 @@ static bool make_context(int gpu) {
     return put(gpu, "utilisation", "0\n") && (!is_graphics || put(gpu, "graphics", ""));
 }
 
+/* The folder stays. gpund has seen a job write in it, and refuses to restore that job if it is gone or made anew. */
 static void remove_context(const char *uuid) {
     char path[PATH_MAX];
     if (access(in_context(uuid, "", path), F_OK)) return;
@@ -89,7 +90,6 @@ static void remove_context(const char *uuid) {
     unlink(in_context(uuid, "utilisation", path));
     unlink(in_context(uuid, "graphics", path));
     unlink(in_context(uuid, "released", path));
-    rmdir(in_context(uuid, "", path));
 }
 
 /* The kernel reuses the inodes of namespaces, so a dead process may have left folders of our name, on any GPU. */

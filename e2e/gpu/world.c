@@ -201,6 +201,7 @@ static bool is_older_than(const char *folder, pid_t pid) {
 /* Returns whether the context is to be listed. */
 static bool read_context(const char *folder, pid_t pid, struct context *context) {
     struct stat status;
+    if (!stat_file(folder, "utilisation", &status)) return false;
     *context = (struct context){.pid = pid, .is_graphics = stat_file(folder, "graphics", &status)};
     context->is_released = stat_file(folder, "released", &status);
     if (context->is_released && is_a_second_old(&status)) return false;

@@ -35,7 +35,7 @@ struct context {
     pid_t pid;
     /* The sum of the sizes of the `mem.*` files in its folder. */
     uint64_t bytes;
-    /* From its file `utilisation`, in percent; 0 without. */
+    /* From its file `utilisation`, in percent. A folder without that file holds no context. */
     unsigned utilisation;
     /* Its folder has a file `graphics`. */
     bool is_graphics;
