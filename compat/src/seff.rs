@@ -1,6 +1,6 @@
 //! `seff`: its command line, and its report of how much of its CPUs and memory a job has used.
 //!
-//! The lines are those that sites' manuals show. The figures are those of `sacct`, for the job's last attempt.
+//! The lines are those that sites' manuals show. The figures are those of `sacct`, for all attempts of the job.
 
 use gpun_core::{
     JobId,
@@ -46,35 +46,41 @@ pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionEr
 
 /// Returns the report on the job that `selector` names, or `None` if it is not among `records`.
 pub fn report(selector: &Selector, records: &[AttemptRecord], shown: &FormatContext<'_>) -> Option<String> {
-    let job = find_job(selector, records)?;
-    let mut lines = describe(&job, shown);
+    let attempts = find_attempts(selector, records);
+    let job = attempts.last()?;
+    let mut lines = describe(job, shown);
     let state = job.record.view.job.state;
     if state == JobState::Pending {
         lines.push("Efficiency not available for jobs in the PENDING state.".to_owned());
     } else {
-        lines.extend(cpu_lines(&job, shown));
-        lines.extend(memory_lines(&job, shown));
-        lines.extend(warnings(&job));
+        lines.extend(cpu_lines(&attempts, shown));
+        lines.extend(memory_lines(job, &attempts, shown));
+        let runs = attempts.iter().filter(|attempt| attempt.record.view.job.run.is_some()).count();
+        lines.extend(warnings(job, runs));
     }
     Some(lines.join("\n") + "\n")
 }
 
-/// Finds one job. The id of an array selects all its tasks, of which the one with that id of its own is meant.
-fn find_job<'a>(selector: &Selector, records: &'a [AttemptRecord]) -> Option<SacctLine<'a>> {
+/// Finds the attempts of one job, in their order. The id of an array selects all its tasks, of which the one with that
+/// id of its own is meant.
+fn find_attempts<'a>(selector: &Selector, records: &'a [AttemptRecord]) -> Vec<SacctLine<'a>> {
     let wanted_task = selector.tasks.as_ref().and_then(|tasks| tasks.iter().next());
-    let mut found = None;
+    let mut found = Vec::new();
     for record in records {
         let job = &record.view.job;
         let task = match &job.array {
             Some(ArrayRole::Waiting { tasks }) => wanted_task.filter(|task| tasks.contains(*task)),
             _ => None,
         };
-        if selects_job(selector, job, task) && (found.is_none() || job.id == JobId(selector.job)) {
+        if selects_job(selector, job, task) {
             let row = JobRow { view: &record.view, task };
             let part = LinePart::Job;
-            found = Some(SacctLine { record, row, asked: row, part, unit: None, cut: None, expand_patterns: false });
+            found.push(SacctLine { record, row, asked: row, part, unit: None, cut: None, expand_patterns: false });
         }
     }
+    let ids: Vec<JobId> = found.iter().map(|line| line.record.view.job.id).collect();
+    let meant = ids.iter().find(|id| **id == JobId(selector.job)).or(ids.first());
+    found.retain(|line| Some(&line.record.view.job.id) == meant);
     found
 }
 
@@ -103,11 +109,18 @@ fn describe(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Vec<String> {
     lines
 }
 
-fn cpu_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 3] {
-    let usage = job.usage();
-    let used_s = usage.user_ms.saturating_add(usage.system_ms).saturating_add(500) / 1000;
-    let elapsed_s = job.elapsed_s(shown);
-    let allocated_s = elapsed_s.saturating_mul(job.cpus());
+fn cpu_lines(attempts: &[SacctLine<'_>], shown: &FormatContext<'_>) -> [String; 3] {
+    let mut used_ms: u64 = 0;
+    let mut elapsed_s: u64 = 0;
+    let mut allocated_s: u64 = 0;
+    for attempt in attempts {
+        let usage = attempt.usage();
+        let attempt_s = attempt.elapsed_s(shown);
+        used_ms = used_ms.saturating_add(usage.user_ms).saturating_add(usage.system_ms);
+        elapsed_s = elapsed_s.saturating_add(attempt_s);
+        allocated_s = allocated_s.saturating_add(attempt_s.saturating_mul(attempt.cpus()));
+    }
+    let used_s = used_ms.saturating_add(500) / 1000;
     [
         format!("CPU Utilized: {}", time::long(used_s)),
         format!("CPU Efficiency: {} of {} core-walltime", percent(used_s, allocated_s), time::long(allocated_s)),
@@ -115,11 +128,11 @@ fn cpu_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 3] {
     ]
 }
 
-fn memory_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 2] {
+fn memory_lines(job: &SacctLine<'_>, attempts: &[SacctLine<'_>], shown: &FormatContext<'_>) -> [String; 2] {
     // Only a step's largest task is measured, so all its tasks are taken to be that large.
-    let mut used_kib = job.usage().max_rss_kib;
+    let mut used_kib = attempts.iter().map(|attempt| attempt.usage().max_rss_kib).max().unwrap_or(0);
     let mut remark = "";
-    for step in &job.record.steps {
+    for step in attempts.iter().flat_map(|attempt| &attempt.record.steps) {
         let step_kib = step.usage.max_rss_kib.saturating_mul(step.tasks.into());
         if step_kib > used_kib {
             used_kib = step_kib;
@@ -137,14 +150,16 @@ fn memory_lines(job: &SacctLine<'_>, shown: &FormatContext<'_>) -> [String; 2] {
     ]
 }
 
-fn warnings(line: &SacctLine<'_>) -> Vec<String> {
+fn warnings(line: &SacctLine<'_>, attempts: usize) -> Vec<String> {
     let job = &line.record.view.job;
     let mut warnings = Vec::new();
     if !job.state.is_final() {
         let state = job_state::base(job.state).long;
         warnings.push(format!("WARNING: Efficiency statistics may be misleading for {state} jobs."));
     }
-    if let Some(earlier_s) = job.run.as_ref().and_then(|run| run.resumed_s) {
+    if attempts > 1 {
+        warnings.push(format!("NOTE: The figures cover all {attempts} attempts, which `sacct -D` lists."));
+    } else if let Some(earlier_s) = job.run.as_ref().and_then(|run| run.resumed_s) {
         let earlier = time::long(earlier_s);
         warnings
             .push(format!("WARNING: The job continued from a checkpoint. The {earlier} before it are not counted."));

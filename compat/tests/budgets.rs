@@ -114,6 +114,28 @@ ClusterName=ref Account=bud UserName= Partition= Priority=0 ID=3
 }
 
 #[test]
+fn hidden_usage_is_not_shown_as_zero() {
+    let accounting = BookView { usage: Vec::new(), hidden_usage: vec![UsageGroup::Association(BUD)], ..accounting() };
+    let selection = assoc_mgr::Selection::parse(&words("accounts=bud users=bob flags=assoc")).unwrap();
+    let text = assoc_mgr::text(&selection, &accounting, &[], false);
+    assert!(text.contains(",gres/gpu=10(?)\n") && text.contains("GrpWall=30(?)") && !text.contains("(0)"), "{text}");
+}
+
+#[test]
+fn a_limit_on_a_resource_that_no_node_has_gets_a_warning() {
+    let warning = "no node has gres/gpus, so a limit on it has no effect; the nodes have gres/gpu";
+    let rows: [(&str, &[&str]); 4] = [
+        ("account bud set GrpTRESMins=gres/gpus=5", &[warning]),
+        ("qos bq set MaxTRESPerUser=gres/gpus=5 GrpTRES=gres/gpus=9", &[warning]),
+        ("account bud set GrpTRESMins=gres/gpus=-1", &[]),
+        ("account bud set GrpTRESMins=gres/gpu=5,cpu=1", &[]),
+    ];
+    for (line, expected) in rows {
+        assert_eq!(modify(&site(), &words(line)).unwrap().warnings(&site()), expected, "{line}");
+    }
+}
+
+#[test]
 fn sshare_shows_the_minutes_used_and_those_of_running_jobs() {
     const OTHERS: &str = "mem=0,energy=0,node=0,billing=0,fs/disk=0,vmem=0,pages=0,gres/gpu=0";
     let line = words("-nP -o grptresmins,grptresraw,tresrunmins");

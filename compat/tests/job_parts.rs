@@ -9,7 +9,7 @@ use gpun_compat::{
         report::{self, Caller},
     },
     submit::{
-        lacking::{lacking, missing_cuda},
+        lacking::{lacking, missing_cuda, over_cpu_limit},
         sbatch::{Line, resolve},
     },
 };
@@ -20,6 +20,7 @@ use gpun_core::{
     gpu::Gpu,
     job::{EndCause, EndOrder, HetRole, Hold, Job, JobState, NodeAlloc, Owner, Reason, Suspension},
     node::{GresInventory, Inventory},
+    partition::Partition,
     run::Run,
     spec::{GresRequest, JobSpec},
     view::JobView,
@@ -313,6 +314,17 @@ fn a_refusal_names_the_cuda_version_of_the_image_and_of_the_newest_driver() {
     assert!(missing_cuda(&asking_for(None), &[&old]).unwrap().starts_with(expected));
     assert!(missing_cuda(&asking_for(Some("t4")), &[&old, &new]).unwrap().starts_with(expected));
     assert_eq!(missing_cuda(&asking_for(None), &[&old, &new]), None);
+}
+
+#[test]
+fn a_refusal_names_the_partitions_limit_on_cpus() {
+    let node = idle_node(1, "n1", Inventory { cpus: 8, ..Inventory::default() }, at(0));
+    let partition = Partition { max_cpus_per_node: Some(6), ..Partition::all_nodes("cpu") };
+    let hint = "the job would take 8 CPUs of a node, but partition cpu allows 6 (MaxCPUsPerNode)";
+    for (exclusive, expected) in [(true, Some(hint)), (false, None)] {
+        let spec = JobSpec { exclusive, ..JobSpec::default() };
+        assert_eq!(over_cpu_limit(&spec, &[&node], &partition).as_deref(), expected);
+    }
 }
 
 #[test]

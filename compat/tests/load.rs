@@ -135,6 +135,15 @@ fn all_missing_qualities_of_service_are_named_with_the_way_to_bring_them() {
 }
 
 #[test]
+fn a_change_of_an_existing_record_is_listed() {
+    let mut context = empty_context();
+    assert_eq!(load_and_apply(&mut context, "Name|MaxTRESPU\nnormal|cpu=4\n"), " Modified\n  QOS normal\n");
+    load_and_apply(&mut context, "Account - 'lab'\n");
+    let output = load_and_apply(&mut context, "Account - 'lab':GrpJobs=2\n");
+    assert!(output.starts_with(" Modified\n") && output.contains("A = lab"), "{output}");
+}
+
+#[test]
 fn a_dump_is_loaded_and_what_differs_is_named_with_its_line() {
     let mut context = empty_context();
     let output = load_and_apply(&mut context, QOS);

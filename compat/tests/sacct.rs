@@ -367,6 +367,21 @@ fn seff_compares_what_a_job_used_with_what_it_had() {
 }
 
 #[test]
+fn seff_covers_all_attempts_of_a_job() {
+    let attempts = [(JobState::Preempted, 50), (JobState::Completed, 20)].map(|(state, mib)| {
+        let mut record = job_with_step();
+        let job = record.view.job.make_mut();
+        job.state = state;
+        job.ended = Some(at(101));
+        record.steps[0].usage = Usage { max_rss_kib: mib << 10, user_ms: 140_000, system_ms: 9_900, gpu: None };
+        record
+    });
+    let report = seff_report("70658", &attempts).unwrap();
+    let parts = ["State: COMPLETED", "75.00% of 00:06:40", "time: 00:03:20", "Utilized: 100.00 MB", "all 2 attempts"];
+    assert!(parts.iter().all(|part| report.contains(part)), "{report}");
+}
+
+#[test]
 fn seff_finds_one_job_and_says_when_its_figures_are_incomplete() {
     let mut task = ended_job(8, JobState::Failed, exit_code(3));
     task.view.job.make_mut().array = Some(ArrayRole::Task { array: JobId(7), task: 1 });

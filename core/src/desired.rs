@@ -73,6 +73,9 @@ pub struct DesiredJob {
     /// which they send before this limit.
     #[n(16)]
     pub script_limit_s: Option<u64>,
+    /// Whether a spent budget ordered `end`.
+    #[cbor(n(17), default, skip_if = "is_false")]
+    pub is_over_budget: bool,
 }
 
 /// A step that the job's owner may start on a node.
@@ -211,6 +214,7 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         gpus: run.gpus_on(node),
         leaves_s,
         is_preempted: preemption.is_some() && job.end_order.is_some(),
+        is_over_budget: job.is_stopped_for_budget(),
         returns: job.returns || job.sleep == Some(Sleep::Falling),
         idle_s: state.idle_s(job),
         relays_departure: state.relays_departure(job),

@@ -245,6 +245,12 @@ fn private_usage_reservations_and_nodes_are_hidden() {
     assert_eq!(for_each_user(&world, |viewer, _| viewer.sees_share(&of_bob)), [false, true, true, true]);
     let of_chem = ShareView { account: "chem".into(), ..ShareView::default() };
     assert_eq!(for_each_user(&world, |viewer, _| viewer.sees_share(&of_chem)), [false, false, true, true]);
+    let hides_usage = for_each_user(&world, |viewer, _| {
+        let mut view = world.state.book().view("c");
+        viewer.redact_book(&mut view);
+        !view.hidden_usage.is_empty()
+    });
+    assert_eq!(hides_usage, [true, true, true, false]);
 
     let reservation = Reservation {
         name: "r".into(),

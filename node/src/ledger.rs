@@ -38,6 +38,8 @@ pub struct Notices {
     pub node_fail: String,
     #[serde(default)]
     pub preempted: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub over_budget: String,
 }
 
 impl Notices {

@@ -582,8 +582,11 @@ impl<L> Node<L> {
 
     fn termination_notice(&self, key: Key, cause: Cause) -> Option<&str> {
         let notices = &self.ledger.entry(key)?.notices;
-        let is_preempted = self.ledger.view.held.get(&key).is_some_and(|held| held.wish.is_preempted);
-        if is_preempted && !notices.preempted.is_empty() {
+        let held = self.ledger.view.held.get(&key);
+        if held.is_some_and(|held| held.wish.is_over_budget) && !notices.over_budget.is_empty() {
+            return Some(&notices.over_budget);
+        }
+        if held.is_some_and(|held| held.wish.is_preempted) && !notices.preempted.is_empty() {
             return Some(&notices.preempted);
         }
         notices.of(cause)

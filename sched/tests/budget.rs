@@ -161,6 +161,9 @@ fn without_safe_the_jobs_that_use_a_spent_budget_are_stopped() {
     let on_gpus = [start(&mut cluster, gpu_job(1, 60)), start(&mut cluster, gpu_job(2, 60))];
     let on_cpu = start(&mut cluster, task_job(1, 3600));
     assert_eq!(cluster.state.next_due(), Some(cluster.now.plus_s(10 * MINUTE)));
+    let (end, owner) = cluster.state.budget_stop(cluster.job(on_gpus[0]), cluster.now).unwrap();
+    assert_eq!((end, owner.to_string().as_str()), (cluster.now.plus_s(10 * MINUTE), "account lab"));
+    assert_eq!(cluster.state.budget_stop(cluster.job(on_cpu), cluster.now), None);
 
     cluster.advance(10 * MINUTE - 1);
     assert_eq!(cluster.job(on_gpus[0]).state, JobState::Running);
@@ -168,6 +171,9 @@ fn without_safe_the_jobs_that_use_a_spent_budget_are_stopped() {
     for job in on_gpus {
         assert_eq!(cluster.job(job).state, JobState::Timeout);
         assert_eq!(cluster.job(job).reason_text.as_deref(), Some("the budget of account lab is spent"));
+        let node = cluster.job(job).run.as_ref().unwrap().allocs[0].node;
+        let orders = gpun_core::desired::desired(&cluster.state, node).jobs;
+        assert!(orders.iter().all(|order| order.is_over_budget == (order.job != on_cpu)), "{orders:?}");
     }
     assert_eq!(cluster.job(on_cpu).state, JobState::Running);
 
@@ -199,10 +205,12 @@ fn a_job_is_warned_before_its_budget_ends_and_again_if_that_was_raised() {
 #[test]
 fn decay_does_not_feed_the_queue_to_a_spent_budget() {
     let mut cluster = site_with_budget(Mode::Stopping, 60);
-    set_weights(&mut cluster, Weights::default());
+    // Usage decays in 256 steps during a half-life, so here every 84 seconds.
+    set_weights(&mut cluster, Weights { half_life_s: DAY / 4, ..Weights::default() });
     run_for(&mut cluster, gpu_job(4, 15), 15 * MINUTE);
     let next = cluster.submit(gpu_job(1, 60));
-    cluster.advance(MINUTE);
+    cluster.advance(2 * MINUTE);
+    assert!(lab_gpu_s(&cluster) < 60 * MINUTE);
     assert_eq!(holding_rule(&cluster, next), Some(Rule::GrpTresMin));
     cluster.advance(10 * MINUTE);
     assert_eq!(placed_jobs(&cluster.run_plan()), [next]);

@@ -42,6 +42,8 @@ pub struct LabFigures {
     pub waits_s: Vec<u64>,
     /// Jobs that completed.
     pub completed: u64,
+    /// Jobs that were still running at the end.
+    pub running: u64,
     /// Jobs that had never started and were still waiting at the end.
     pub waiting: u64,
     /// How often a job had to leave its node.
@@ -207,6 +209,9 @@ impl FiguresBuilder {
         if period.contains(&run.placed) && job.attempt == Attempt(1) {
             let wait_s = run.placed.since_s(job.eligible.unwrap_or(job.submitted));
             self.update_lab(lab, |row| row.waits_s.push(wait_s));
+        }
+        if run.placed < period.end && ended.is_none_or(|at| at >= period.end) {
+            self.update_lab(lab, |row| row.running += 1);
         }
         let ended_in_period = ended.is_some_and(|at| period.contains(&at));
         if !ended_in_period || run.launched.is_none() {

@@ -91,6 +91,7 @@ pub fn arms(runs: &[ArmResult]) -> String {
         arm_row(runs, &format!("{unit} utilisation"), |run, total| percent(run.figures.utilisation(total))),
         arm_row(runs, "  without lost work and checkpoints", |run, _| percent(run.useful())),
         arm_row(runs, "jobs completed", |_, total| total.completed.to_string()),
+        arm_row(runs, "jobs still running", |_, total| total.running.to_string()),
         arm_row(runs, "jobs still waiting", |_, total| total.waiting.to_string()),
         arm_row(runs, "jobs refused", |run, _| run.outcome.refused.to_string()),
         arm_row(runs, "median wait", |_, total| wait(total, 0.5)),

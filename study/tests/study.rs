@@ -157,6 +157,8 @@ fn tables_as_people_save_them_give_the_same_jobs() {
         ";;\n;submit;runtime\n0;0;90\n1;60;30\n",
         "Submit|ElapsedRaw\n0|90\nSubmit|ElapsedRaw\n60|30\n",
         "JobID,submit,runtime\n7.0,0,90\n8.0,60,30\n",
+        // Job 7 has moved, and job 8 was requeued before it ran.
+        "JobID|Submit|ElapsedRaw\n7|0|70\n7.batch|0|70\n7|0|20\n8|0|0\n8|60|30\n",
         "JobID,User,submit,runtime\n7,ann,0,90\n7,,1,80\n7.1,,81,9\n8,ann,60,30\n",
     ] {
         let trace = read_table(text, "").unwrap_or_else(|why| panic!("{text}: {why}"));
@@ -292,6 +294,19 @@ fn figures_say_who_lent_to_whom_and_what_was_lost() {
     // The JSON and the table show the same moves.
     assert_eq!(json::arms(&runs)["arms"][1]["figures"]["labs"][1]["moves"]["restarted"], 1);
     assert!(text::arms(&runs).lines().any(|line| line.split_whitespace().eq(["moves", "0", "1", "1"])));
+}
+
+#[test]
+fn the_end_of_the_period_loses_no_session_and_no_job() {
+    let description =
+        CampusDescription::parse("days = 0.001\n[[machine]]\nname = \"a1\"\nlab = \"a\"\ngpus = 2").unwrap();
+    let trace = trace::read("submit,runtime,lab,gpus,interactive\n0,30,a,1,1\n0,600,a,1,0\n", false).unwrap();
+    let campus = description.campus(Some(trace)).unwrap();
+    for arm in ARMS {
+        let run = ArmResult::new(&campus, arm, &mut |_| {}).unwrap();
+        assert_eq!((run.outcome.sessions_served, run.outcome.sessions), (1, 1), "{}", run.name);
+        assert_eq!((run.figures.total.completed, run.figures.total.running), (1, 1), "{}", run.name);
+    }
 }
 
 #[test]

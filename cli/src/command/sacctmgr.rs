@@ -261,6 +261,9 @@ fn commit(client: &mut BlockingClient, world: &AccountingContext, proposal: &Pro
             return report_refusal(world, proposal, &refusal);
         }
     }
+    for warning in proposal.warnings(world) {
+        complain(&format!("sacctmgr: warning: {}", printable_lines(&warning)));
+    }
     let text = printable_lines(if options.quiet { "" } else { &proposal.text });
     let prints_first = !options.immediate || proposal.is_announced_first();
     let mut out = Out::default();

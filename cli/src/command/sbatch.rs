@@ -396,7 +396,7 @@ fn submit(job: &mut BatchJob) -> Result<u32, u8> {
 
 /// Prints Slurm's lines for a refusal, and hints on a terminal. Returns the exit status.
 fn report_refusal(job: &BatchJob, refusal: &Refusal) -> u8 {
-    if *refusal == Refusal::UnknownPartition {
+    if *refusal == Refusal::UnknownPartition && !job.submission.spec.partitions.is_empty() {
         let partitions = job.submission.spec.partitions.join(",");
         complain(&job.error_text(&format!("sbatch: error: invalid partition specified: {partitions}")));
     }

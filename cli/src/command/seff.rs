@@ -42,8 +42,8 @@ pub fn run(args: &[String]) -> u8 {
 
 fn print_report(client: &mut BlockingClient, selector: &Selector, out: &mut Out) -> Result<u8, CallError> {
     let cluster = controller::show_cluster(client)?;
-    let request =
-        pb::ListRecordsRequest { jobs: vec![gpun_proto::encode(&selector.reference())], ..Default::default() };
+    let jobs = vec![gpun_proto::encode(&selector.reference())];
+    let request = pb::ListRecordsRequest { jobs, duplicates: true, ..Default::default() };
     let mut records = Vec::new();
     controller::each_records(client, &request, |chunk| records.extend(chunk.records))?;
     let display = Display::new(&cluster, cluster.now.0, &TimeZone::UTC);

@@ -112,7 +112,7 @@ impl Requester<'_> {
     /// Returns Slurm's lines for a refusal, followed by a hint if no node has what the job requests.
     fn refusal_text(&self, specs: &[JobSpec], refusal: &Refusal) -> String {
         let mut text = String::new();
-        if *refusal == Refusal::UnknownPartition {
+        if *refusal == Refusal::UnknownPartition && specs.iter().any(|spec| !spec.partitions.is_empty()) {
             let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
             text = format!("{}: error: invalid partition specified: {}\n", self.program, partitions.join(","));
         }

@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_compat::text::{hostlist, moment};
+use gpun_compat::{
+    submit::lacking,
+    text::{hostlist, moment},
+};
 use gpun_proto::{
     core::{Refusal, node::Node, partition::Partition, spec::JobSpec},
     decode,
@@ -163,7 +166,10 @@ pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
     if !is_about_nodes || !std::io::stderr().is_terminal() {
         return None;
     }
-    compare_with_nodes(specs, gpun_compat::submit::lacking::lacking)
+    compare_with_nodes(specs, |spec, nodes, partitions| {
+        lacking::lacking(spec, nodes)
+            .or_else(|| partitions.iter().find_map(|partition| lacking::over_cpu_limit(spec, nodes, partition)))
+    })
 }
 
 /// Returns the reason for a refusal if no driver suits the job's image. Nothing on the command line shows that need, so
@@ -173,11 +179,14 @@ pub(crate) fn missing_cuda(specs: &[JobSpec], refusal: &Refusal) -> Option<Strin
     if *refusal != Refusal::NodeConfigUnavailable || !needs_cuda {
         return None;
     }
-    compare_with_nodes(specs, gpun_compat::submit::lacking::missing_cuda)
+    compare_with_nodes(specs, |spec, nodes, _| lacking::missing_cuda(spec, nodes))
 }
 
-/// Returns the first text that `compare` gives for one of `specs` and the nodes of its partitions.
-fn compare_with_nodes(specs: &[JobSpec], compare: fn(&JobSpec, &[&Node]) -> Option<String>) -> Option<String> {
+/// Returns the first text that `compare` gives for one of `specs`, the nodes of its partitions, and those partitions.
+fn compare_with_nodes(
+    specs: &[JobSpec],
+    compare: impl Fn(&JobSpec, &[&Node], &[&Partition]) -> Option<String>,
+) -> Option<String> {
     let mut client = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
     let (nodes, _) = controller::list_nodes(&mut client, Vec::new()).ok()?;
     let partitions = controller::list_partitions(&mut client, Vec::new()).ok()?;
@@ -190,7 +199,7 @@ fn compare_with_nodes(specs: &[JobSpec], compare: fn(&JobSpec, &[&Node]) -> Opti
                 candidates.push(&view.node);
             }
         }
-        if let Some(hint) = compare(spec, &candidates) {
+        if let Some(hint) = compare(spec, &candidates, &requested) {
             return Some(hint);
         }
     }

@@ -316,8 +316,8 @@ pub const COMMANDS: &[CommandProse] = &[
             next one can ask for the right amounts. JOB is a number, or a task of an array such as `17_3`.\n\n\
             The memory is the peak of the largest process. For a step with several tasks it is multiplied by their \
             number, and called an estimated maximum. A script that runs several processes at once needs more than is \
-            shown. The figures are complete only when the job has ended, and are those of its last attempt: for a job \
-            that continued from a checkpoint, a last line says how long it had run before.",
+            shown. The figures are complete only when the job has ended. For a job that has moved or was requeued, \
+            they cover all its attempts.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
         status: &[("0", "done"), ("1", "there is no such job, or the controller did not answer")],

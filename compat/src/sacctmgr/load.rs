@@ -37,6 +37,8 @@ const NO_EFFECT_HEADING: &str = "Kept, but without effect on jobs";
 /// The state of one `load`. Where a method's error is a `String`, the caller adds the line number.
 struct Loader<'a> {
     world: &'a AccountingContext,
+    /// The records before the first line. They include those that every cluster starts with.
+    before: Book,
     /// The records with `changes` applied.
     after: Book,
     changes: Vec<Change>,
@@ -91,6 +93,7 @@ impl Loader<'_> {
             && !self.after.is_founded()
         {
             self.apply(Change::Found).map_err(|reason| flat::line_error(first.number, &reason))?;
+            self.before = self.after.clone();
         }
         self.add_qos(lines)?;
         self.check_qos_exist(lines)?;
@@ -122,6 +125,21 @@ impl Loader<'_> {
             "qos" => self.load_qos(line),
             other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account, User or QOS")),
         }
+    }
+
+    /// Lists the records that existed before and are different now.
+    fn describe_modified(&self) -> String {
+        let mut lines = String::new();
+        for qos in self.before.all_qos().filter(|qos| self.after.qos(qos.id) != Some(*qos)) {
+            lines.push_str(&format!("  QOS {}\n", qos.name));
+        }
+        for user in self.before.users().filter(|user| self.after.user(&user.name) != Some(*user)) {
+            lines.push_str(&format!("  User {}\n", user.name));
+        }
+        for row in self.before.associations_all().filter(|row| self.after.association(row.id) != Some(*row)) {
+            lines.push_str(&super::association_line(&self.world.cluster, &row.account, row.user.as_deref()));
+        }
+        if lines.is_empty() { lines } else { format!(" Modified\n{lines}") }
     }
 
     /// Applies `change` to the copy of the records, and adds it to the proposal.
@@ -325,6 +343,7 @@ fn sets_unenforced_limit(limits: &[LimitEdit], earlier_edits: usize) -> bool {
 pub fn load(world: &AccountingContext, text: &str) -> Result<Proposal, EarlyExit> {
     let mut loader = Loader {
         world,
+        before: world.book.clone(),
         after: world.book.clone(),
         changes: Vec::new(),
         added: AddedRecords::default(),
@@ -336,7 +355,7 @@ pub fn load(world: &AccountingContext, text: &str) -> Result<Proposal, EarlyExit
     if loader.changes.is_empty() {
         return Err(EarlyExit { out: notes + " Nothing new added.\n", err: String::new(), status: 0 });
     }
-    let text = loader.added.describe() + &notes;
+    let text = loader.added.describe() + &loader.describe_modified() + &notes;
     Ok(Proposal { text, changes: loader.changes, trouble: " Problem with requests: " })
 }
 

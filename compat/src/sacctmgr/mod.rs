@@ -28,7 +28,9 @@ pub mod show;
 pub mod table;
 pub mod words;
 
-use gpun_core::accounting::{AssociationChange, Book, Change, change::AssociationKey};
+use std::collections::BTreeSet;
+
+use gpun_core::accounting::{AssociationChange, Book, Change, Tres, change::AssociationKey};
 
 #[doc(hidden)]
 pub use crate::former::sacctmgr::*;
@@ -82,6 +84,34 @@ impl Proposal {
     /// Returns the prompt that asks the user to confirm.
     pub fn question(&self) -> &'static str {
         if self.changes.iter().any(Change::resets_usage) { RESET_QUESTION } else { COMMIT_QUESTION }
+    }
+
+    /// Returns a warning for each generic resource that gets a limit although no node has it. There is none while no
+    /// node has any, because a site sets its limits before its nodes join.
+    pub fn warnings(&self, world: &AccountingContext) -> Vec<String> {
+        if world.gres.is_empty() {
+            return Vec::new();
+        }
+        let mut unknown = BTreeSet::new();
+        for change in &self.changes {
+            let edits = match change {
+                Change::ChangeAssociation { change, .. } => &change.limits,
+                Change::ChangeQos { change, .. } => &change.limits,
+                _ => continue,
+            };
+            for edit in edits.iter().filter(|edit| edit.value.is_some()) {
+                if let Some(Tres::Gres { name, .. }) = &edit.limit.tres
+                    && !world.gres.contains(name)
+                {
+                    unknown.insert(name);
+                }
+            }
+        }
+        let known = world.gres.join(", gres/");
+        unknown
+            .into_iter()
+            .map(|name| format!("no node has gres/{name}, so a limit on it has no effect; the nodes have gres/{known}"))
+            .collect()
     }
 
     /// Returns whether the text is printed even if the change is then refused, as Slurm does for a few commands.

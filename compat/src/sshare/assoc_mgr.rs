@@ -159,16 +159,16 @@ impl LimitsInUse<'_> {
     }
 
     fn running(&self, rule: Rule) -> String {
-        format!("{}({})", self.value(rule, None), self.usage.running_jobs())
+        format!("{}({})", self.value(rule, None), self.usage.show(self.usage.running_jobs()))
     }
 
     fn waiting(&self, rule: Rule) -> String {
         let waiting = self.usage.submitted_jobs().saturating_sub(self.usage.running_jobs());
-        format!("{}({waiting})", self.value(rule, None))
+        format!("{}({})", self.value(rule, None), self.usage.show(waiting))
     }
 
     fn submitted(&self, rule: Rule) -> String {
-        format!("{}({})", self.value(rule, None), self.usage.submitted_jobs())
+        format!("{}({})", self.value(rule, None), self.usage.show(self.usage.submitted_jobs()))
     }
 
     fn if_set(&self, rule: Rule, format: fn(&Self, Rule) -> String) -> String {
@@ -176,7 +176,8 @@ impl LimitsInUse<'_> {
     }
 
     fn wall(&self) -> String {
-        format!("{}({:.2})", self.value(Rule::GrpWallMin, None), self.usage.used_s(None) as f64 / 60.0)
+        let minutes = format!("{:.2}", self.usage.used_s(None) as f64 / 60.0);
+        format!("{}({})", self.value(Rule::GrpWallMin, None), self.usage.show(minutes))
     }
 
     /// Formats a rule for every resource, as in `cpu=100(3),mem=N(366)`.
@@ -188,7 +189,7 @@ impl LimitsInUse<'_> {
                 _ if rule.is_budget() => self.usage.reserved_s(&tres) / 60,
                 _ => self.usage.held(&tres),
             };
-            parts.push(format!("{}={}({used})", tres_name(&tres), self.value(rule, Some(&tres))));
+            parts.push(format!("{}={}({})", tres_name(&tres), self.value(rule, Some(&tres)), self.usage.show(used)));
         }
         parts.join(",")
     }
@@ -286,7 +287,7 @@ impl Printer<'_> {
             association.priority.unwrap_or(0),
             association.id.0
         )];
-        record.extend(self.share_lines(association));
+        record.extend(self.share_lines(association, &group.usage));
         record.extend([
             format!(
                 "    ParentAccount={} Lineage={} DefAssoc={}",
@@ -315,7 +316,7 @@ impl Printer<'_> {
         record
     }
 
-    fn share_lines(&self, association: &Association) -> [String; 2] {
+    fn share_lines(&self, association: &Association, usage: &Usage<'_>) -> [String; 2] {
         let unknown = ShareView::default();
         let view = self.shares.get(&association.id).copied().unwrap_or(&unknown);
         let shares = match association.fairshare {
@@ -332,10 +333,10 @@ impl Printer<'_> {
                 fraction(view.fairshare.unwrap_or(0))
             ),
             format!(
-                "    UsageRaw/Norm/Efctv={}.00/{}/{}",
-                view.usage_s,
-                fraction(view.normal_usage),
-                fraction(view.effective_usage)
+                "    UsageRaw/Norm/Efctv={}/{}/{}",
+                usage.show(format!("{}.00", view.usage_s)),
+                usage.show(fraction(view.normal_usage)),
+                usage.show(fraction(view.effective_usage))
             ),
         ]
     }
@@ -344,7 +345,10 @@ impl Printer<'_> {
         let group = LimitsInUse { limits: &qos.limits, usage: Usage::of(self.accounting, &UsageGroup::Qos(qos.id)) };
         let mut record = vec![
             format!("QOS={}({})", qos.name, qos.id.0),
-            format!("    UsageRaw={}.000000", group.usage.used_s(Some(&Tres::Billing))),
+            format!(
+                "    UsageRaw={}",
+                group.usage.show(format!("{}.000000", group.usage.used_s(Some(&Tres::Billing))))
+            ),
             format!(
                 "    GrpJobs={} GrpJobsAccrue={} GrpSubmitJobs={} GrpWall={}",
                 group.running(Rule::GrpJobs),

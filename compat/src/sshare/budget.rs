@@ -1,6 +1,9 @@
 //! Puts the figures of a budget into words, for `gpun why`.
 
-use gpun_core::accounting::{Rule, budget::BudgetStanding};
+use gpun_core::accounting::{
+    Rule,
+    budget::{BudgetOwner, BudgetStanding},
+};
 
 use crate::{sacctmgr::limit::tres_name, text::time};
 
@@ -36,6 +39,12 @@ pub fn explain(standing: &BudgetStanding) -> String {
     text
 }
 
+/// Says that a budget will stop a running job in `left_s` seconds, which is before its time limit.
+pub fn explain_stop(owner: &BudgetOwner, left_s: u64) -> String {
+    let left = time::short(left_s);
+    format!("it will be stopped earlier, in {left}, when the budget of {owner} is spent at the present rate of use")
+}
+
 /// Formats seconds as minutes, with one decimal place unless they are whole.
 fn minutes(seconds: u64) -> String {
     match seconds % 60 / 6 {
@@ -46,7 +55,7 @@ fn minutes(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::accounting::{Tres, budget::BudgetOwner};
+    use gpun_core::accounting::Tres;
 
     use super::*;
 

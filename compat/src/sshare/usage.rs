@@ -1,5 +1,7 @@
 //! Looks up what a group of jobs holds and has used, for `sshare` and `scontrol show assoc_mgr`.
 
+use std::fmt::Display;
+
 use gpun_core::accounting::{Limits, Tres, UsageGroup, book::BookView, budget::UsageReport, meter::Measure};
 
 /// The resources that Slurm lists on every cluster, in its order.
@@ -9,6 +11,7 @@ const ALWAYS_LISTED: [Tres; 8] =
 /// The usage of one group. All figures are 0 if the controller has sent none.
 pub(super) struct Usage<'a> {
     report: Option<&'a UsageReport>,
+    is_hidden: bool,
     /// The names of the cluster's generic resources.
     gres: &'a [String],
 }
@@ -16,7 +19,13 @@ pub(super) struct Usage<'a> {
 impl<'a> Usage<'a> {
     pub(super) fn of(accounting: &'a BookView, group: &UsageGroup) -> Self {
         let position = accounting.usage.binary_search_by(|report| report.group.cmp(group)).ok();
-        Self { report: position.map(|position| &accounting.usage[position]), gres: &accounting.gres }
+        let is_hidden = accounting.hidden_usage.binary_search(group).is_ok();
+        Self { report: position.map(|position| &accounting.usage[position]), is_hidden, gres: &accounting.gres }
+    }
+
+    /// Formats a figure of this usage. A hidden one is `?`, because 0 would show a spent budget as unused.
+    pub(super) fn show(&self, figure: impl Display) -> String {
+        if self.is_hidden { "?".to_owned() } else { figure.to_string() }
     }
 
     pub(super) fn running_jobs(&self) -> u64 {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use gpun_core::gpu::{Gpu, GpuNeed};
 use gpun_core::need::{MemoryNeed, NodeRequirements};
 use gpun_core::node::Node;
+use gpun_core::partition::Partition;
 use gpun_core::spec::JobSpec;
 
 /// The most features or generic resources that a hint lists.
@@ -22,6 +23,20 @@ pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
         .or_else(|| missing_memory(spec, nodes))
         .or_else(|| missing_nodes(spec, nodes))
         .or_else(|| missing_total_cpus(spec, nodes))
+}
+
+/// Describes how the `MaxCPUsPerNode` of `partition` rules out each of its nodes among `nodes`, if it does.
+pub fn over_cpu_limit(spec: &JobSpec, nodes: &[&Node], partition: &Partition) -> Option<String> {
+    let most = partition.max_cpus_per_node?;
+    let needed = if spec.exclusive || partition.exclusive {
+        nodes.iter().filter(|node| partition.has_node(&node.name)).map(|node| node.inventory.cpus).min()?
+    } else {
+        spec.cpus_on_one_node_min()
+    };
+    let name = &partition.name;
+    (needed > most).then(|| {
+        format!("the job would take {needed} CPUs of a node, but partition {name} allows {most} (MaxCPUsPerNode)")
+    })
 }
 
 fn missing_feature(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {

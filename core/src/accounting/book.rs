@@ -6,7 +6,8 @@ use imbl::{OrdMap, OrdSet};
 use minicbor::{Decode, Encode};
 
 use super::{
-    Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, budget::UsageReport, change::AssociationKey,
+    Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, UsageGroup, User, budget::UsageReport,
+    change::AssociationKey,
 };
 use crate::{
     Shared,
@@ -74,6 +75,9 @@ pub struct BookView {
     /// The usage of each group of jobs, in the order of the groups.
     #[cbor(n(20), default, skip_if = "Vec::is_empty")]
     pub usage: Vec<UsageReport>,
+    /// The listed associations and qualities of service whose usage the caller may not see, sorted.
+    #[cbor(n(21), default, skip_if = "Vec::is_empty")]
+    pub hidden_usage: Vec<UsageGroup>,
 }
 
 impl Book {

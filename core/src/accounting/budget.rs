@@ -174,11 +174,15 @@ impl State {
         }
     }
 
+    fn budgets_stop_jobs(&self) -> bool {
+        self.settings.enforce.limits && !self.settings.enforce.safe
+    }
+
     /// Returns when each budget that running jobs use will be spent, or `now` for one that is. It is empty if budgets
     /// stop no jobs.
     fn budget_ends(&self, now: TimeMs) -> Vec<TimeMs> {
         let mut ends = Vec::new();
-        if !self.settings.enforce.limits || self.settings.enforce.safe {
+        if !self.budgets_stop_jobs() {
             return ends;
         }
         for group in self.derived.draws.keys() {
@@ -218,15 +222,26 @@ impl State {
     fn budget_warning(&self, job: &Job) -> Option<BudgetWarning> {
         let now = self.now();
         let before_ms = u64::from(job.spec.warn.as_ref()?.before_s) * 1000;
-        let draw = job.draw()?;
-        let mut budgets = self.budgets_of(job);
-        budgets.retain(|budget| budget.is_lasting() && draw.rate(budget.measure.as_ref()) > 0);
-        let end = budgets.iter().filter_map(|budget| self.budget_end(budget, now)).min()?;
+        let (end, _) = self.budget_stop(job, now)?;
         let due = TimeMs(end.0.saturating_sub(before_ms));
-        let reaches_limit_first = end.0 - now.0 >= draw.left_ms - draw.unread_ms(now);
         // A job that has outlived the end of which it was warned is warned again.
         let is_warned = job.meter()?.warned_of.is_some_and(|warned_of| due <= warned_of);
-        if reaches_limit_first || is_warned { None } else { Some(BudgetWarning { job: job.id, due, end }) }
+        if is_warned { None } else { Some(BudgetWarning { job: job.id, due, end }) }
+    }
+
+    /// Returns when a budget will stop a running job at the present rate of use, and whose budget it is. Returns `None`
+    /// if the job reaches its time limit first.
+    pub fn budget_stop(&self, job: &Job, now: TimeMs) -> Option<(TimeMs, BudgetOwner)> {
+        if !self.budgets_stop_jobs() {
+            return None;
+        }
+        let draw = job.draw().filter(|draw| draw.running_since.is_some())?;
+        let mut budgets = self.budgets_of(job);
+        budgets.retain(|budget| budget.is_lasting() && draw.rate(budget.measure.as_ref()) > 0);
+        let ends = budgets.iter().filter_map(|budget| Some((self.budget_end(budget, now)?, budget)));
+        let (end, budget) = ends.min_by_key(|(end, _)| *end)?;
+        let reaches_limit_first = end.0 - now.0 >= draw.left_ms - draw.unread_ms(now);
+        if reaches_limit_first { None } else { Some((end, self.budget_owner(&budget.group)?)) }
     }
 
     /// Returns what decay takes from a lasting budget's usage in [`RECOVERY_S`], and 1 % of it at most.

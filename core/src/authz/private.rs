@@ -147,6 +147,10 @@ impl<'a> Viewer<'a> {
         let book = self.state.book();
         view.active.retain(|(id, _)| book.association(*id).is_some_and(|row| self.sees_jobs_of(row)));
         view.usage.retain(|report| self.sees_usage_of(&report.group));
+        let associations = view.associations.iter().map(|row| UsageGroup::Association(row.id));
+        let groups = associations.chain(view.qos.iter().map(|qos| UsageGroup::Qos(qos.id)));
+        view.hidden_usage = groups.filter(|group| !self.sees_usage_of(group)).collect();
+        view.hidden_usage.sort_unstable();
         if !self.is_barred_from(PrivateData::Users) && !self.is_barred_from(PrivateData::Accounts) {
             return;
         }

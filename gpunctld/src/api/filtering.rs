@@ -45,12 +45,21 @@ impl Service {
             shown::check_constraint(spec.features_text.as_deref(), &spec.features, &spec.feature_sets)?;
             spec.is_filtered = true;
             let offset = is_heterogeneous.then_some(offset as u32);
+            let asked_partitions = spec.partitions.clone();
             let mut component = Component { spec, offset, messages: Vec::new() };
             let request = component.description(&state, &job.owner, files);
             let call =
                 self.script_call(&state, caller, request, Datum::Nil, shown::partition_names(&state, &job.owner));
             let verdict = self.run_script(&state, &call, &files.environment).await;
             let result = component.apply(files, verdict);
+            // The client can name only the partitions that the user has asked for.
+            for name in component.spec.partitions.iter().filter(|name| !asked_partitions.contains(name)) {
+                if state.partition(name).is_none() {
+                    component
+                        .messages
+                        .push(format!("job_submit.lua has set the partition {name}, which does not exist"));
+                }
+            }
             let prefix = offset.map(|offset| format!("{offset}: ")).unwrap_or_default();
             messages.extend(component.messages.iter().map(|message| format!("{prefix}{message}")));
             result.map_err(|refusal| with_messages(refusal, messages))?;

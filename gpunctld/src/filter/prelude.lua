@@ -53,6 +53,8 @@ package.cpath = "/usr/lib/x86_64-linux-gnu/lua/5.4/?.so;/usr/lib/aarch64-linux-g
 
 -- The results of the call in progress, and the answers that the controller has given in it.
 local verdict, output_bytes, answers
+-- The warning about an unknown error name that the call in progress has read.
+local misspelling
 
 local function ask_once(topic, key)
     local question = topic .. " " .. (key or "")
@@ -84,6 +86,17 @@ local function log(level, text)
         verdict.log[#verdict.log + 1] = { level = level, text = text }
     end
 end
+
+-- A misspelt error name is nil, and a script that returns it accepts the request that it meant to refuse.
+setmetatable(slurm, {
+    __index = function(_, name)
+        if type(name) == "string" and name:find("^ESLURM") then
+            misspelling = "slurm." .. name .. " does not exist"
+            log(0, misspelling)
+        end
+        return nil
+    end,
+})
 
 function slurm.log_user(...) slurm.user_msg(string.format(...)) end
 function slurm.error(text) log(0, text) end
@@ -253,10 +266,14 @@ end
 return function(cluster, ...)
     verdict, output_bytes, answers = { messages = {}, log = {}, fields = {}, variables = {} }, 0, {}
     slurm.CLUSTER_NAME = cluster
+    misspelling = nil
     local has_returned, result = xpcall(run_script, locate_error, ...)
     if has_returned then
         -- As in Slurm, a function that returns no number accepts the request.
         verdict.code = truncate(tonumber(result) or 0)
+        if misspelling and result == nil then
+            slurm.user_msg("warning: job_submit.lua has returned nothing, and " .. misspelling)
+        end
     else
         verdict.failure = tostring(result):sub(1, OUTPUT_BYTES_MAX)
     end

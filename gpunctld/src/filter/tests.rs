@@ -194,6 +194,16 @@ fn no_failure_and_no_write_passes_in_silence() {
 }
 
 #[test]
+fn a_misspelt_error_name_gets_a_warning() {
+    let warning = "warning: job_submit.lua has returned nothing, and slurm.ESLURM_TYPO does not exist";
+    let mut site = Site::new();
+    assert_eq!(site.submit("", "return slurm.ESLURM_TYPO").unwrap().messages, [warning]);
+    for body in ["return", "return slurm.ESLURM_TYPO or slurm.SUCCESS", "return slurm.no_such_name"] {
+        assert!(site.submit("", body).unwrap().messages.is_empty(), "{body}");
+    }
+}
+
+#[test]
 fn a_constraint_cannot_show_the_script_other_features_than_it_asks_for() {
     fn check(spec: &JobSpec) -> bool {
         shown::check_constraint(spec.features_text.as_deref(), &spec.features, &spec.feature_sets).is_ok()

@@ -408,6 +408,7 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
         ),
         requeued: format!("{cancelled} DUE TO JOB REQUEUE ***"),
         preempted: format!("{cancelled} DUE TO PREEMPTION ***"),
+        over_budget: format!("{cancelled} DUE TO SPENT BUDGET, SEE `gpun why {}` ***", job.id),
         node_fail: format!("{cancelled} DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS ***"),
     }
 }

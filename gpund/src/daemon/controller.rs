@@ -141,6 +141,7 @@ fn to_arrived(launch: pb::Launch) -> Arrived<Box<pb::Launch>> {
             requeued: notices.requeued,
             node_fail: notices.node_fail,
             preempted: notices.preempted,
+            over_budget: notices.over_budget,
         },
         launch: Box::new(launch),
     }

@@ -169,6 +169,7 @@ mod tests {
             gpus: IndexSet::new(),
             leaves_s: None,
             is_preempted: false,
+            is_over_budget: false,
             idle_s: None,
             relays_departure: false,
             departs_after_s: None,

@@ -478,6 +478,7 @@ impl Cluster {
             gpus: gpun_core::IndexSet::new(),
             returns: false,
             is_preempted: false,
+            is_over_budget: false,
             leaves_s: None,
             idle_s: None,
             relays_departure: false,
@@ -504,6 +505,7 @@ impl Cluster {
                 requeued: cancel_notice(id, " DUE TO JOB REQUEUE"),
                 node_fail: String::new(),
                 preempted: String::new(),
+                over_budget: String::new(),
             }),
             ..pb::Launch::default()
         };

@@ -184,6 +184,9 @@ pub struct Instructions {
     /// See [`DesiredJob::is_preempted`].
     #[serde(default)]
     pub is_preempted: bool,
+    /// See [`DesiredJob::is_over_budget`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_over_budget: bool,
     /// See [`DesiredJob::relays_departure`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relays_departure: bool,
@@ -213,6 +216,7 @@ impl Instructions {
             returns: job.returns,
             leaves_s: job.leaves_s,
             is_preempted: job.is_preempted,
+            is_over_budget: job.is_over_budget,
             relays_departure: job.relays_departure,
             departs_after_s: job.departs_after_s,
             script_limit_s: job.script_limit_s,
@@ -235,6 +239,7 @@ impl Default for Instructions {
             returns: false,
             leaves_s: None,
             is_preempted: false,
+            is_over_budget: false,
             relays_departure: false,
             departs_after_s: None,
             script_limit_s: None,

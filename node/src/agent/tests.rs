@@ -21,6 +21,7 @@ fn job(key: Key) -> DesiredJob {
         gpus: gpun_core::IndexSet::new(),
         returns: false,
         is_preempted: false,
+        is_over_budget: false,
         leaves_s: None,
         idle_s: None,
         relays_departure: false,

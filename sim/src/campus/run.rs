@@ -156,6 +156,12 @@ impl<'a> CampusRun<'a> {
             let next = hosts.chain(self.wake).chain(self.agenda.first().map(|(when, _)| *when)).min();
             self.now = next.unwrap_or(Ms::MAX).max(self.now + 1);
         }
+        // The period may end before the patience of a user whose session has started.
+        for &(_, event) in &self.agenda {
+            if matches!(event, CampusEvent::GivesUp(job) if !self.has_never_started(job)) {
+                self.outcome.sessions_served += 1;
+            }
+        }
         for job in self.state.jobs().filter(|job| !job.is_over()) {
             let view = history::view(&self.state, job);
             (self.records.0)(AttemptRecord {
@@ -199,8 +205,7 @@ impl<'a> CampusRun<'a> {
             }
             CampusEvent::Submitted(at) => self.submit(at),
             CampusEvent::GivesUp(job) => {
-                // A session that waits again after it has run counts as served.
-                if self.state.job(job).is_some_and(|job| job.state == JobState::Pending && job.attempt == Attempt(0)) {
+                if self.has_never_started(job) {
                     let act = Act::Cancel(JobRef { job, tasks: None, component: None });
                     self.apply(vec![Command::Act { who: Identity::ROOT, act }]);
                 } else {
@@ -219,6 +224,11 @@ impl<'a> CampusRun<'a> {
                 self.notify_leader(control::Event::Second);
             }
         }
+    }
+
+    /// Returns whether a job still waits for its first start. A session that waits again counts as served.
+    fn has_never_started(&self, job: JobId) -> bool {
+        self.state.job(job).is_some_and(|job| job.state == JobState::Pending && job.attempt == Attempt(0))
     }
 
     /// Registers a machine that is switched on, lent again or, with an eviction, taken back.

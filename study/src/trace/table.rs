@@ -63,6 +63,8 @@ pub(super) fn read(text: &str, header: HeaderLine<'_>, choices: &[String]) -> Re
 
     let mut trace = Trace { column_notes: column_notes(&columns, is_sacct), ..Trace::default() };
     let mut last_job = String::new();
+    // The id of the last job in the trace.
+    let mut added_id = String::new();
     // Exports that were joined into one file repeat the header.
     for record in records.filter(|record| *record != names) {
         let row = if record.len() == columns.count() {
@@ -72,9 +74,30 @@ pub(super) fn read(text: &str, header: HeaderLine<'_>, choices: &[String]) -> Re
         } else {
             Err(format!("it has {} fields, and the header has {}", record.len(), columns.count()))
         };
+        if let Ok(ParsedRow::Job(job)) = &row {
+            let id = columns.cell(&record, Role::Id);
+            // `sacct -D` has a row for each attempt of a job that has moved.
+            if let Some(earlier) = trace.jobs.last_mut()
+                && !id.is_empty()
+                && id == added_id
+                && earlier.submitted == job.submitted
+            {
+                add_attempt(earlier, job);
+                continue;
+            }
+            id.clone_into(&mut added_id);
+        }
         trace.add(line_number(text, &record), row)?;
     }
     Ok(trace)
+}
+
+/// Adds the run time of a later attempt to a job. Attempts that repeated work must not make it exceed its time limit.
+fn add_attempt(job: &mut CampusJob, attempt: &CampusJob) {
+    let longest = job.runs.max(attempt.runs);
+    let most = attempt.limit_s.map_or(Ms::MAX, |limit_s| limit_s.saturating_sub(1).saturating_mul(1000));
+    job.runs = job.runs.saturating_add(attempt.runs).min(most).max(longest);
+    job.limit_s = attempt.limit_s;
 }
 
 fn column_notes(columns: &Columns, is_sacct: bool) -> Vec<String> {

@@ -210,6 +210,12 @@ fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) ->
         let standings = state.budget_standings(job, policy, clock_now());
         causes.extend(standings.iter().map(|standing| Cause::Limit { what: budget::explain(standing) }));
     }
+    let now = clock_now();
+    if let Some((end, owner)) = state.budget_stop(job, now)
+        && viewer.sees_usage_of_job(job)
+    {
+        causes.push(Cause::Limit { what: budget::explain_stop(&owner, end.since_s(now)) });
+    }
     let first = why.iter().flat_map(|why| &why.ahead_first).filter_map(|id| state.job(*id));
     let script_node = match &job.run {
         Some(run) if job.holds_resources() => run.script_node().and_then(|id| state.node(id)),

@@ -34,6 +34,7 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         gpus: gpun_core::IndexSet::new(),
         returns: false,
         is_preempted: false,
+        is_over_budget: false,
         leaves_s: None,
         idle_s: None,
         relays_departure: false,
