@@ -140,9 +140,9 @@ pub struct Options {
     external_launcher: bool,
     /// Whether the command line or the environment decides `mpi`, so that the cluster's default does not.
     mpi_said: bool,
-    /// The same for `kill_on_bad_exit`.
+    /// Whether the command line or the environment decides `kill_on_bad_exit`.
     kill_said: bool,
-    /// The same for `wait_s`.
+    /// Whether the command line or the environment decides `wait_s`.
     wait_said: bool,
 }
 

@@ -5,7 +5,7 @@
 //! file server. If the list is in doubt, the job continues only on the same machine, with the same disks.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::held::OpenFiles;
 use super::view::{ContainerView, FileIdentity, Mount};
 use super::write_watch::{append_to_list, find_doubt, local_binds, note_doubt, read_list};
+use crate::launch::attempts::boot_id;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::raw;
@@ -68,10 +69,6 @@ impl Finding {
             Self::Missing => is_same_machine && !is_latest,
         }
     }
-}
-
-fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 /// Returns whether the mount that holds `path` is one of `binds`.
@@ -205,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_folder_that_was_renamed_counts_as_a_write_to_the_one_above() {
-        let identity = FileIdentity::of(&fs::metadata("/").unwrap());
+        let identity = FileIdentity::of(&std::fs::metadata("/").unwrap());
         let look = |path: &Path| ["/local", "/local/kept"].map(Path::new).contains(&path).then_some(identity);
         let rows = [("/local/kept/f", Some("/local/kept/f")), ("/local/tmp/a/f", Some("/local/tmp")), ("", None)];
         for (file, expected) in rows {

@@ -3,7 +3,7 @@
 //! Every container has a pid namespace, in which the script would get pid 2. Scripts name their files after `$$`, so
 //! the tasks of an array would overwrite each other's. The first pid therefore follows from the job's id or its place
 //! in its array, its node, its attempt and the container's name. So neighbouring jobs are apart on different nodes too.
-//! Where two jobs on one node would still begin together, the daemon gives the later one a spare beginning.
+//! If two jobs on one node would still get the same first pid, the daemon chooses a free one for the later job.
 //!
 //! Process 1 has no capability to set the kernel's counter, so a hook of the runtime does. A failure of the hook is
 //! ignored, because a job must also run on a kernel without `ns_last_pid`. The hooks run only programs of the machine,
