@@ -1,3 +1,4 @@
+#!/bin/bash
 # Prints a transcript of the commands on standard input, which are the lines that begin with "$ ".
 
 # Prints these fields of the last job that `batch` has submitted.
