@@ -76,6 +76,7 @@ pub fn idle_node(id: u32, name: &str, inventory: Inventory, since: TimeMs) -> No
         taken: NodeAllocation::default(),
         departures: Vec::new(),
         watched_since: None,
+        cached: Vec::new(),
         reboot: None,
         fetches: Vec::new(),
     }

@@ -523,6 +523,7 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         lab: None,
         fetches_ahead: false,
         cpu_layout: None,
+        runs_projects: false,
         boot: None,
     };
     NodeView {

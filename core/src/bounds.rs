@@ -58,7 +58,7 @@ pub fn check_submission<'a>(
 }
 
 /// Refuses a request in which a text, a list or a number exceeds its limit. It also refuses an invalid mail address,
-/// and a session that is not a single batch job on one node.
+/// data folders that cannot be mounted, and a session that is not a single batch job on one node.
 pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
     // Every field is named, so that a new one does not compile until somebody has considered its limit.
     let JobSpec {
@@ -178,6 +178,9 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
     }
     check_texts(NAME_MAX, &names)?;
     check_texts(PATH_MAX, &paths)?;
+    if let Some(workspace) = workspace {
+        workspace.check_folders(work_dir)?;
+    }
     check_texts(LIST_MAX, &[("the constraint", features_text.as_ref())])?;
     check_texts(SUBMIT_LINE_MAX, &[("the command line", submit_line.as_ref())])?;
 

@@ -268,6 +268,9 @@ pub struct PartitionChange {
     /// `u32::MAX` removes the limit.
     #[n(116)]
     pub max_cpus_per_node: Option<u32>,
+    /// `u64::MAX` removes the setting.
+    #[n(117)]
+    pub workspace_every_s: Option<u64>,
 }
 
 /// Replaces a field if the change has a value for it.

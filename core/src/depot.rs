@@ -14,6 +14,7 @@ use crate::{
 
 #[doc(hidden)]
 pub use crate::former::depot::*;
+pub use crate::project::{DataAccess, DataFolder, EnvironmentKind, ProgramEnvironment};
 
 /// A job's image, resolved at submission, so that every task, restart and restore gets the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -39,7 +40,7 @@ pub struct PinnedImage {
     pub cuda: Option<CudaVersion>,
 }
 
-/// The depot's copy of a job's working folder.
+/// The depot's copy of a job's working folder, and the other folders that the job takes along.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Workspace {
@@ -52,6 +53,15 @@ pub struct Workspace {
     /// The total size of the files.
     #[n(2)]
     pub bytes: u64,
+    /// The data folders. They are sent at submission, and stay the same when `list` is taken later or again.
+    #[cbor(n(3), default, skip_if = "Vec::is_empty")]
+    pub folders: Vec<DataFolder>,
+    #[n(4)]
+    pub environment: Option<ProgramEnvironment>,
+    /// The time between two copies of the running job's workspace. 0 means never, and `None` leaves it to
+    /// [`State::workspace_interval_on`].
+    #[n(5)]
+    pub every_s: Option<u64>,
 }
 
 /// The state of a sealed job's files until they have all been delivered to its working folder.

@@ -77,6 +77,8 @@ impl JobSpec {
             + gres.into_iter().map(Vec::len).sum::<usize>()
             + self.feature_sets.iter().map(|set| 1 + set.len()).sum::<usize>()
             + self.licenses.len()
+            // A data folder has a path and a digest.
+            + 2 * self.data_folders().len()
             // Conditions are stored both in the request and in the job.
             + self.dependency.as_ref().map_or(0, |dependency| 2 * dependency.conditions.len())
             + self.array.as_ref().map_or(0, |array| array.tasks.ranges().len());

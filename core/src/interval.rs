@@ -1,8 +1,10 @@
-//! Computes how often a running job is saved.
+//! Computes how often a running job is saved, and how often its workspace is sent to the depot.
 //!
 //! If a checkpoint costs `C`, and a machine leaves without notice every `M` on average, the least time is lost with an
 //! interval of √(2·C·M) (J. W. Young, *A first order approximation to the optimum checkpoint interval*, 1974). `C` is
 //! the duration of the job's last checkpoint. `M` is estimated from the node's recent departures.
+
+use minicbor::{Decode, Encode};
 
 use crate::{
     State, TimeLimit, TimeMs, checkpoint::CheckpointOptions, job::Job, node::Node, run::Run, savable::Unsavable,
@@ -24,6 +26,39 @@ const ASSUMED_STAY_S: u64 = 3 * 24 * 3600;
 const DEPARTURES_MAX: usize = 16;
 /// Losses within this time of a departure count as the same departure.
 const SAME_DEPARTURE_S: u64 = 600;
+
+/// The periodic copies of a running job's workspace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct WorkspaceInterval {
+    /// The time between two copies. It is never 0.
+    #[n(0)]
+    pub every_s: u64,
+    /// Whether each copy is also delivered to the job's working folder. Otherwise files come home at the job's end.
+    #[n(1)]
+    pub comes_home: bool,
+}
+
+/// Whether a job needs copies of its workspace to outlive a machine that leaves without notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Exposure {
+    /// The machine is not lent, or the job gets periodic checkpoints, which include its files.
+    Covered,
+    /// The job would lose all that it has written.
+    Uncovered,
+}
+
+/// Returns the periodic copies of a sealed job's workspace, given the interval that the job or its partition names.
+///
+/// A copy does not pause the job and sends only what has changed, so the default is the shortest interval of
+/// checkpoints. Nobody has asked for those copies, so they change nothing in the working folder.
+fn workspace_interval(named_s: Option<u64>, exposure: Exposure) -> Option<WorkspaceInterval> {
+    match (named_s, exposure) {
+        (Some(0), _) | (None, Exposure::Covered) => None,
+        (Some(every_s), _) => Some(WorkspaceInterval { every_s, comes_home: true }),
+        (None, Exposure::Uncovered) => Some(WorkspaceInterval { every_s: INTERVAL_MIN_S, comes_home: false }),
+    }
+}
 
 impl Node {
     /// Records that the node has left without notice, so that its jobs lost their unsaved work.
@@ -55,6 +90,25 @@ impl State {
         let options = job.spec.checkpoint.or_else(|| self.partition_checkpoints(run, node)).unwrap_or_default();
         let every_s = self.checkpoint_interval_s(job, node, options);
         CheckpointOptions { every_s, timed: None, ..options }
+    }
+
+    /// Returns the periodic copies of the workspace of a job that runs on `node`.
+    pub fn workspace_interval_on(&self, job: &Job, node: &Node) -> Option<WorkspaceInterval> {
+        let workspace = job.spec.workspace.as_ref()?;
+        let run = job.run.as_ref()?;
+        if !node.inventory.runs_projects {
+            return None;
+        }
+        let named_s = workspace.every_s.or_else(|| self.partition(&run.partition)?.workspace_every_s);
+        let options = self.checkpoints_on(job, node);
+        // The interval of a job whose last checkpoint failed is only that of the next try.
+        let is_saved = options.every_s > 0 && !options.by_itself && job.unsaved.is_none();
+        let exposure = if self.is_lent(node) && !is_saved { Exposure::Uncovered } else { Exposure::Covered };
+        workspace_interval(named_s, exposure)
+    }
+
+    fn is_lent(&self, node: &Node) -> bool {
+        node.inventory.lab.is_some() || self.machines.is_lent(&node.name)
     }
 
     /// Returns the checkpoint options of the run's partition.
@@ -94,15 +148,34 @@ impl State {
 
     /// Returns true if a job that has not said so is saved at a computed interval.
     fn is_timed_by_default(&self, job: &Job, node: &Node) -> bool {
-        let is_lent = node.inventory.lab.is_some() || self.machines.is_lent(&node.name);
         let is_long_enough = job.time_limit > TimeLimit::Seconds(2 * INTERVAL_MIN_S);
         // The driver destroys some programs when it saves them, such as those with managed memory.
         let is_at_risk = job.run.as_ref().is_some_and(|run| has_detected_gpus(run, node));
         // Going back to a checkpoint repeats work, which only a job that may be requeued has agreed to.
-        is_lent && is_long_enough && !is_at_risk && job.may_requeue()
+        self.is_lent(node) && is_long_enough && !is_at_risk && job.may_requeue()
     }
 }
 
 fn has_detected_gpus(run: &Run, node: &Node) -> bool {
     run.gpus_on(node).first().is_some_and(|position| (position as usize) < node.inventory.gpus.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_workspace_is_copied_if_that_is_named_or_nothing_else_saves_it() {
+        let rows = [
+            (None, Exposure::Covered, None),
+            (None, Exposure::Uncovered, Some((INTERVAL_MIN_S, false))),
+            (Some(0), Exposure::Uncovered, None),
+            (Some(60), Exposure::Covered, Some((60, true))),
+            (Some(60), Exposure::Uncovered, Some((60, true))),
+        ];
+        for (named_s, exposure, expected) in rows {
+            let interval = workspace_interval(named_s, exposure).map(|found| (found.every_s, found.comes_home));
+            assert_eq!(interval, expected, "{named_s:?} {exposure:?}");
+        }
+    }
 }

@@ -26,6 +26,7 @@
 //! | [`cpus`], [`topology`] | the cores and sockets of a node, and the switches between nodes |
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
+//! | [`project`] | the data folders and the environment of a sealed job, and the nodes that have them |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
 //! | [`reboot`] | reboots of nodes at an operator's request |
 //! | [`moves`], [`shortage`] | why a job left its node or could not start there, and how much work it lost |
@@ -83,6 +84,7 @@ pub mod partition;
 pub mod preempt;
 pub mod prefetch;
 pub mod priority;
+pub mod project;
 pub mod queue;
 pub mod quota;
 pub mod reboot;

@@ -28,6 +28,9 @@ impl Command {
                 report.lower_departure(version);
             }
         }
+        if version < version::PROJECTS {
+            self.lower_below_projects()?;
+        }
         if version < version::SITES {
             self.lower_below_sites()?;
         }
@@ -71,6 +74,23 @@ impl Command {
             Self::Configure { settings, .. } => settings.session_idle_s.is_some(),
             _ => false,
         }
+    }
+
+    fn lower_below_projects(&mut self) -> Result<(), Refusal> {
+        if let Self::RegisterNode { inventory, .. } = self {
+            inventory.runs_projects = false;
+        }
+        let needs_projects = match self {
+            Self::Submit(submit) => specs(submit).any(uses_project_fields),
+            Self::Configure { partitions, .. } => {
+                partitions.iter().any(|partition| partition.workspace_every_s.is_some())
+            }
+            Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
+                change.workspace_every_s.is_some()
+            }
+            _ => false,
+        };
+        if needs_projects { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
     fn lower_below_sites(&mut self) -> Result<(), Refusal> {
@@ -248,6 +268,12 @@ impl Command {
 /// Returns the requests of all components of a submission.
 fn specs(submit: &Submit) -> impl Iterator<Item = &JobSpec> {
     submit.components.iter().chain([&submit.spec])
+}
+
+/// Returns whether a request uses a field that came with [`version::PROJECTS`].
+fn uses_project_fields(spec: &JobSpec) -> bool {
+    let Some(workspace) = &spec.workspace else { return false };
+    !workspace.folders.is_empty() || workspace.environment.is_some() || workspace.every_s.is_some()
 }
 
 fn is_timed(wanted: Option<CheckpointOptions>) -> bool {

@@ -4,6 +4,7 @@
 use crate::{
     cpus::CpuUnit,
     cuda::CudaVersion,
+    depot::Workspace,
     gpu::{GpuNeed, SHARD},
     job::Job,
     layout::{GPU, Layout},
@@ -97,19 +98,24 @@ pub struct MachineRequirements<'a> {
     pub only_apart: bool,
     /// The architectures of the job's image, if that is in the depot. Empty means any.
     pub architectures: Option<&'a [String]>,
-    /// The disk space that a sealed job's image and workspace take, rounded down.
+    /// The disk space that a sealed job's image, workspace and data take, rounded down.
     pub disk_gib: u64,
+    /// See [`Workspace::needs_projects`].
+    pub needs_projects: bool,
 }
 
 impl<'a> MachineRequirements<'a> {
     fn new(spec: &'a JobSpec) -> Self {
         let image = spec.image.as_deref();
         let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED_SIZE_FACTOR));
+        let workspace = spec.workspace.as_deref();
+        let files = workspace.map(|workspace| workspace.bytes.saturating_add(workspace.data_bytes()));
         Self {
             is_sealed: spec.is_sealed(),
             only_apart: false,
             architectures: image.map(|image| image.architectures.as_slice()),
-            disk_gib: spec.workspace.as_ref().map_or(0, |workspace| workspace.bytes.saturating_add(unpacked) >> 30),
+            disk_gib: files.map_or(0, |bytes| bytes.saturating_add(unpacked) >> 30),
+            needs_projects: workspace.is_some_and(Workspace::needs_projects),
         }
     }
 
@@ -118,6 +124,7 @@ impl<'a> MachineRequirements<'a> {
         let runs_this_kind_of_job = if self.is_sealed { node.seals } else { !node.apart };
         runs_this_kind_of_job
             && (node.apart || !self.only_apart)
+            && (node.runs_projects || !self.needs_projects)
             && self.can_run_image(node)
             && self.disk_gib <= node.tmp_disk.0 >> 10
     }

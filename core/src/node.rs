@@ -14,6 +14,7 @@ use crate::{
     job::NodeAlloc,
     layout::GPU,
     prefetch::ImageFetch,
+    project::CachedList,
 };
 
 #[doc(hidden)]
@@ -120,6 +121,9 @@ pub struct Inventory {
     /// `None` if the CPUs are not real ones, and on nodes of an earlier version.
     #[n(28)]
     pub cpu_layout: Option<Box<CpuLayout>>,
+    /// Whether the node gives sealed jobs their data folders, and copies their workspaces at an interval.
+    #[cbor(n(29), default, skip_if = "is_false")]
+    pub runs_projects: bool,
 }
 
 /// Returns the prefix of a node's messages to its users.
@@ -235,6 +239,9 @@ pub struct Node {
     /// The images that the node was last ordered to fetch ahead, oldest first.
     #[cbor(n(98), default, skip_if = "Vec::is_empty")]
     pub fetches: Vec<ImageFetch>,
+    /// The data folders with which jobs last started on the node, oldest first.
+    #[cbor(n(99), default, skip_if = "Vec::is_empty")]
+    pub cached: Vec<CachedList>,
     #[n(110)]
     pub reboot: Option<Box<crate::reboot::Reboot>>,
 }

@@ -136,6 +136,9 @@ pub struct Partition {
     /// The most CPUs of one node that the partition's jobs may hold together.
     #[n(107)]
     pub max_cpus_per_node: Option<u32>,
+    /// The [`crate::depot::Workspace::every_s`] of sealed jobs that name none.
+    #[n(108)]
+    pub workspace_every_s: Option<u64>,
 }
 
 /// A limit on a job's memory, either on each node or for each CPU.
@@ -194,6 +197,7 @@ impl Partition {
             needs_reservation: false,
             by_command: false,
             max_cpus_per_node: None,
+            workspace_every_s: None,
         }
     }
 

@@ -1,5 +1,5 @@
-//! Lets a node fetch a GPU job's image before the job is placed there, so that the job neither holds its GPUs nor is
-//! billed for them during a long pull.
+//! Lets a node fetch a GPU job's image and data folders before the job is placed there, so that the job neither holds
+//! its GPUs nor is billed for them during a long download.
 //!
 //! The planner orders the fetch with [`crate::Command::FetchImage`]. The node finds the order in its desired document,
 //! and reports [`crate::command::JobEvent::ImageFetched`] when it is over.
@@ -14,19 +14,19 @@ use crate::{Attempt, Digest, JobId, TimeMs, depot::PinnedImage, job::Job, node::
 /// The attempt by which a node names a job to the depot, and in its report, while it fetches ahead.
 pub const ATTEMPT_AHEAD: Attempt = Attempt(u32::MAX);
 
-/// An image with a smaller download size is fetched by the launch, which is quicker than a round through the log.
+/// A smaller download is left to the launch, which is quicker than a round through the log.
 pub const AHEAD_BYTES_MIN: u64 = 16 << 20;
 
 /// The longest time for which a job waits for a fetch.
 const FETCH_MAX_S: u64 = 3600;
 
-/// After this time a node may well have removed an image, and is asked to fetch it again.
-const REMEMBERED_S: u64 = 86_400;
+/// After this time a node may well have removed an image or a data folder, and is asked to fetch it again.
+pub(crate) const REMEMBERED_S: u64 = 86_400;
 
 /// The most fetches that are recorded for a node.
 const FETCHES_MAX: usize = 16;
 
-/// An order to a node to fetch an image for a user. Nodes keep their users' images apart.
+/// An order to a node to fetch a job's image and data folders. Nodes keep those of their users apart.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ImageFetch {
@@ -45,6 +45,9 @@ pub struct ImageFetch {
     pub ordered: TimeMs,
     #[n(5)]
     pub is_over: bool,
+    /// The [`crate::depot::DataFolder::list`] of each of the job's data folders, without repeats.
+    #[cbor(n(6), default, skip_if = "Vec::is_empty")]
+    pub lists: Vec<Digest>,
 }
 
 impl ImageFetch {
@@ -56,13 +59,9 @@ impl ImageFetch {
     fn is_awaited(&self, now: TimeMs) -> bool {
         !self.is_over && now.since_s(self.ordered) < FETCH_MAX_S
     }
-
-    fn is_of(&self, uid: u32, digest: Digest) -> bool {
-        self.uid == uid && self.digest == digest
-    }
 }
 
-/// The step that a job's image needs on a node before the job is placed there.
+/// The step that a job's image and data need on a node before the job is placed there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FetchNeed {
     Nothing,
@@ -73,13 +72,39 @@ pub enum FetchNeed {
 }
 
 impl Job {
-    /// Returns the job's image if nodes fetch it ahead. The components of a heterogeneous job do not wait for that, and
-    /// neither does a job whose client would give up meanwhile.
+    /// Returns the job's image if nodes fetch it ahead, together with the job's data folders. The components of a
+    /// heterogeneous job do not wait for that, and neither does a job whose client would give up meanwhile.
     pub fn image_to_fetch_ahead(&self) -> Option<&PinnedImage> {
         let image = self.spec.image.as_deref()?;
-        let is_worth_it = image.bytes >= AHEAD_BYTES_MIN && self.spec.wants_gpus();
+        let data_bytes = self.spec.workspace.as_ref().map_or(0, |workspace| workspace.data_bytes());
+        let is_worth_it = image.bytes.saturating_add(data_bytes) >= AHEAD_BYTES_MIN && self.spec.wants_gpus();
         let can_wait = self.het.is_none() && !self.spec.immediate;
         if is_worth_it && image.is_there && can_wait { Some(image) } else { None }
+    }
+}
+
+/// The part of a job's image and data folders that a node is not known to have.
+#[derive(Default)]
+struct Lacking {
+    /// The bytes for which no fetch has been ordered.
+    unordered_bytes: u64,
+    /// The bytes that are being fetched.
+    awaited_bytes: u64,
+    /// When the last of those fetches was ordered.
+    last_ordered: Option<TimeMs>,
+}
+
+impl Lacking {
+    /// Counts an image or a folder, given the first recent fetch that includes it.
+    fn add(&mut self, bytes: u64, fetch: Option<&ImageFetch>, now: TimeMs) {
+        match fetch {
+            None => self.unordered_bytes = self.unordered_bytes.saturating_add(bytes),
+            Some(fetch) if fetch.is_awaited(now) => {
+                self.awaited_bytes = self.awaited_bytes.saturating_add(bytes);
+                self.last_ordered = self.last_ordered.max(Some(fetch.ordered));
+            }
+            Some(_) => {}
+        }
     }
 }
 
@@ -89,13 +114,35 @@ impl Node {
         if !self.inventory.fetches_ahead || !self.takes_jobs() {
             return FetchNeed::Nothing;
         }
-        let known = self.fetches.iter().find(|fetch| fetch.is_of(job.owner.uid, image.digest) && fetch.is_recent(now));
+        let lacking = self.lacking(job, image, now);
         let awaited = self.fetches.iter().filter(|fetch| fetch.is_awaited(now)).count();
-        match known {
-            Some(fetch) if fetch.is_awaited(now) => FetchNeed::Wait(fetch.ordered),
-            None if awaited < FETCHES_MAX => FetchNeed::Order,
+        if lacking.unordered_bytes >= AHEAD_BYTES_MIN && awaited < FETCHES_MAX {
+            return FetchNeed::Order;
+        }
+        match lacking.last_ordered {
+            Some(ordered) if lacking.awaited_bytes >= AHEAD_BYTES_MIN => FetchNeed::Wait(ordered),
             _ => FetchNeed::Nothing,
         }
+    }
+
+    /// Returns the size of the downloads for which a job waits before it is placed on the node.
+    pub fn bytes_to_fetch(&self, job: &Job, now: TimeMs) -> u64 {
+        let Some(image) = job.image_to_fetch_ahead() else { return 0 };
+        let lacking = self.lacking(job, image, now);
+        lacking.unordered_bytes.saturating_add(lacking.awaited_bytes)
+    }
+
+    fn lacking(&self, job: &Job, image: &PinnedImage, now: TimeMs) -> Lacking {
+        let uid = job.owner.uid;
+        let fetches = self.fetches.iter().filter(|fetch| fetch.uid == uid && fetch.is_recent(now));
+        let mut lacking = Lacking::default();
+        lacking.add(image.bytes, fetches.clone().find(|fetch| fetch.digest == image.digest), now);
+        for folder in job.spec.distinct_data_folders() {
+            if !self.has_cached(uid, folder.list, now) {
+                lacking.add(folder.bytes, fetches.clone().find(|fetch| fetch.lists.contains(&folder.list)), now);
+            }
+        }
+        lacking
     }
 
     /// Returns the fetches that the node must carry out. A node that is drained or taken back has none.

@@ -114,6 +114,10 @@ pub(crate) const REMAPPED_ROOT: u16 = SHORTAGES;
 /// script's end before its epilog, and can be rebooted. A job names the resource limits that it inherits.
 pub const SITES: u16 = 26;
 
+/// A sealed job has data folders, an environment and an interval for its workspace, which its partition may set too.
+/// Nodes say whether they can run such jobs and fetch their data ahead, and the state remembers which data they have.
+pub const PROJECTS: u16 = 27;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -243,7 +243,8 @@ fn lab_with_jobs() -> (World, [JobId; 3]) {
     world.register("login", Inventory { has_depot: true, ..cpus(1) });
 
     let plain = JobSpec { name: "first".into(), time_limit: Some(TimeLimit::Seconds(600)), ..tasks(1) };
-    let workspace = Some(Box::new(Workspace { porter: "login".into(), list: Some(digest(5)), bytes: 6 }));
+    let workspace =
+        Some(Box::new(Workspace { porter: "login".into(), list: Some(digest(5)), bytes: 6, ..Workspace::default() }));
     let image = PinnedImage {
         digest: digest(4),
         bytes: 5,

@@ -7,6 +7,7 @@
 mod changes;
 mod departures;
 mod hooks;
+mod projects;
 mod shares;
 mod shortages;
 mod sites;
@@ -48,7 +49,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 30] = [
+const FILES: [&str; 31] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -79,6 +80,7 @@ const FILES: [&str; 30] = [
     "entries_v28",
     "entries_v29",
     "entries_v30",
+    "entries_v31",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -137,6 +139,7 @@ fn entries() -> Vec<Entry> {
         fetches_ahead: false,
         boot: None,
         cpu_layout: None,
+        runs_projects: false,
     };
     let full = JobSpec {
         name: "full".into(),
@@ -370,6 +373,7 @@ fn entries() -> Vec<Entry> {
         needs_reservation: false,
         by_command: false,
         max_cpus_per_node: None,
+        workspace_every_s: None,
     };
     let other = Partition {
         is_default: false,
@@ -610,6 +614,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, shortages::commands(&submit)),
         entry(5002, sites::commands(&act, &submit)),
         entry(5002, hooks::commands(&submit)),
+        entry(5002, projects::commands(&act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -653,7 +658,12 @@ fn sealing(
     let sealed = JobSpec {
         container_image: Some("/image.tar".into()),
         image: Some(Box::new(image)),
-        workspace: Some(Box::new(Workspace { porter: "n1".into(), list: Some(digest(5)), bytes: 6 })),
+        workspace: Some(Box::new(Workspace {
+            porter: "n1".into(),
+            list: Some(digest(5)),
+            bytes: 6,
+            ..Workspace::default()
+        })),
         ..tasks(1)
     };
     let news = [

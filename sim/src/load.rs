@@ -118,6 +118,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
         has_depot: true,
         seals: true,
         fetches_ahead: true,
+        runs_projects: true,
         ..Inventory::default()
     }
 }
@@ -128,7 +129,7 @@ pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
         let digest = Digest([1; 32]);
         let bytes = AHEAD_BYTES_MIN;
         let image = PinnedImage { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true, cuda: None };
-        let workspace = Workspace { porter: node_name(0), list: Some(digest), bytes: 1 };
+        let workspace = Workspace { porter: node_name(0), list: Some(digest), bytes: 1, ..Workspace::default() };
         (spec.nodes_max, spec.container_image) = (Some(1), Some("/image".into()));
         (spec.image, spec.workspace) = (Some(Box::new(image)), Some(Box::new(workspace)));
     }

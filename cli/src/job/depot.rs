@@ -317,7 +317,8 @@ pub fn seal(program: &str, spec: &mut JobSpec, is_test: bool, quiet: bool) -> io
     // A sealed job runs on one node, so several tasks must not spread it over more.
     spec.nodes_max.get_or_insert(1);
     spec.container_image.get_or_insert(terms.default_image);
-    let mut workspace = Workspace { porter: delivering_node()?, list: None, bytes: list::bytes(&scanned.list) };
+    let mut workspace =
+        Workspace { porter: delivering_node()?, list: None, bytes: list::bytes(&scanned.list), ..Workspace::default() };
     // `pin` must see that the job is sealed.
     spec.workspace = Some(Box::new(workspace.clone()));
     pin(program, spec)?;

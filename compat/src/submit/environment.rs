@@ -414,6 +414,7 @@ mod tests {
             taken: Default::default(),
             departures: Vec::new(),
             watched_since: None,
+            cached: Vec::new(),
             reboot: None,
             fetches: Vec::new(),
         }

@@ -46,6 +46,7 @@ fn node(name: &str, cpus: u32, memory_mib: u64) -> Node {
         taken: Default::default(),
         departures: Vec::new(),
         watched_since: None,
+        cached: Vec::new(),
         reboot: None,
         fetches: Vec::new(),
     }

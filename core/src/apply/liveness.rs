@@ -116,6 +116,7 @@ impl Applier<'_> {
             dismissed: false,
             departures: Vec::new(),
             watched_since: None,
+            cached: Vec::new(),
             fetches: Vec::new(),
             reboot: None,
         };

@@ -158,6 +158,8 @@ fn change_scheduling(partition: &mut Partition, change: &PartitionChange) {
     set_some(&mut partition.priority_job_factor, &change.priority_job_factor);
     set(&mut partition.exclusive, &change.exclusive);
     set(&mut partition.seals, &change.seals);
+    set_some(&mut partition.workspace_every_s, &change.workspace_every_s);
+    partition.workspace_every_s.take_if(|every_s| *every_s == u64::MAX);
     set_some(&mut partition.checkpoint, &change.checkpoint);
     set_some(&mut partition.grace_s, &change.grace_s);
     set_some(&mut partition.preempt_mode, &change.preempt_mode);

@@ -64,7 +64,10 @@ impl Applier<'_> {
             let id = report.job;
             match report.event {
                 JobEvent::Launching { at } => self.apply_part_event(id, node, PartEvent::Launching(at)),
-                JobEvent::Launched { at } => self.apply_part_event(id, node, PartEvent::Launched(at)),
+                JobEvent::Launched { at } => {
+                    self.apply_part_event(id, node, PartEvent::Launched(at));
+                    self.note_data_on_node(id, node);
+                }
                 JobEvent::Ended(ended) => self.apply_ended(id, node, ended),
                 JobEvent::Saved(saved) => self.apply_saved(id, node, saved),
                 JobEvent::NotSaved { why } => self.apply_not_saved(id, node, &why),

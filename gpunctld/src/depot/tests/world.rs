@@ -226,7 +226,7 @@ impl World {
             is_sent: true,
             is_there: true,
         }));
-        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1 }));
+        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1, ..Workspace::default() }));
         let submit = Submit {
             request: RequestId(u128::from(self.version()).to_be_bytes()),
             owner: Owner { uid: 0, user: "root".into(), ..Owner::default() },

@@ -149,6 +149,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         gpus: Vec::new(),
         lab: None,
         fetches_ahead: true,
+        runs_projects: true,
         boot: None,
         cpu_layout: layout.map(Box::new),
     })
