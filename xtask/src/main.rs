@@ -56,7 +56,7 @@ enum Task {
     Package(commands::package::Options),
     /// Install the package on emulated Debian machines, follow the manual there, and move jobs between them
     Vm(commands::vm::Options),
-    /// Take real programs through a drain, and measure a move beside bare runc; installs 7 GB of packages
+    /// Take real programs through a drain, and measure a move beside bare runc; installs 9 GB of packages
     Survive(commands::survive::Options),
     /// Run one load through gpunion and through a Slurm, in turns, and print the ratios; `-- --help` lists the options
     Compare(commands::load::Options),
@@ -64,6 +64,8 @@ enum Task {
     Scale,
     /// Time a large image from a registry to its job, beside skopeo and umoci; `-- --help` lists the options
     ImageTime(commands::load::Options),
+    /// Time a project's data and environment on their way to a job, beside rsync; `-- --help` lists the options
+    DataTime(commands::load::Options),
     /// Measure the planner beside that of the last release
     PlanTime(commands::plan_time::Options),
     /// Prove the invariants by absence: crate borders, tidiness, licences
@@ -98,6 +100,7 @@ fn run(task: Task) -> Result<()> {
         Task::Compare(options) => commands::load::compare(&mut context, &options),
         Task::Scale => commands::load::scale(&mut context),
         Task::ImageTime(options) => commands::load::image_time(&mut context, &options),
+        Task::DataTime(options) => commands::load::data_time(&mut context, &options),
         Task::PlanTime(options) => commands::plan_time::run(&context, &options),
         Task::Ci(options) => commands::ci::run(&context, &options),
     }

@@ -1,4 +1,4 @@
-//! `cargo xtask compare`, `scale` and `image-time` run the loads of `gpun-load` against release builds.
+//! `cargo xtask compare`, `scale`, `image-time` and `data-time` run the loads of `gpun-load` against release builds.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -25,6 +25,11 @@ pub fn compare(context: &mut Context, options: &Options) -> Result<()> {
 /// Times an image's way from a registry to a job. The options are passed on to `gpun-load image`.
 pub fn image_time(context: &mut Context, options: &Options) -> Result<()> {
     context::run(Command::new(build_load_program(context)?).arg("image").args(&options.options))
+}
+
+/// Times a project's data on its way to a job. The options are passed on to `gpun-load data`.
+pub fn data_time(context: &mut Context, options: &Options) -> Result<()> {
+    context::run(Command::new(build_load_program(context)?).arg("data").args(&options.options))
 }
 
 /// Measures a controller with a long queue, and one with many simulated nodes.

@@ -2,12 +2,14 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenario of [`chain`].
+//! measurements of [`mod@bench`] and the scenarios of [`chain`] and [`project`].
 
 mod bench;
 mod chain;
 mod containers;
 mod gpu_cluster;
+mod project;
+mod training_job;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
@@ -22,12 +24,13 @@ use clap::Args;
 use super::setup;
 use crate::clients::PYTHON;
 use crate::cluster::{Cluster, wait_until};
-use crate::context::{self, Context, is_root};
+use crate::context::{self, Context, is_root, on_path};
 use crate::rocksdb::Archive;
 
 #[derive(Args)]
 pub struct Options {
-    /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs
+    /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
+    /// `project` for a project in a conda environment
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -153,10 +156,11 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let selected: Vec<_> =
         PROGRAMS.iter().chain(&UNSAVABLE_PROGRAMS).filter(|(what, _)| what.contains(filter)).collect();
     let has_programs = !selected.is_empty();
-    // The default filter is empty, and so selects all three.
+    // The default filter is empty, and so selects everything.
     let has_bench = "bench".contains(filter);
     let has_chain = chain::DESCRIPTION.contains(filter);
-    ensure!(has_programs || has_bench || has_chain, "no program has `{filter}` in its description");
+    let has_project = project::DESCRIPTION.contains(filter);
+    ensure!(has_programs || has_bench || has_chain || has_project, "no program has `{filter}` in its description");
 
     setup::for_tests(context, Archive::Quick)?;
     let dir = std::path::absolute(&options.dir)?;
@@ -164,7 +168,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let cluster = Cluster::build(context, &options.profile, &dir.join("cluster"))?;
     let site =
         TestSite { cluster, packages: dir.join("packages"), apptainer: dir.join("apptainer"), work: dir.join("work") };
-    site.install_packages(&programs)?;
+    if has_programs || has_bench || has_chain {
+        site.install_packages(&programs)?;
+    }
 
     let mut result = Ok(());
     if has_programs || has_bench {
@@ -185,7 +191,20 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
     }
+    if has_project {
+        result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
+    }
     result
+}
+
+/// Makes a conda environment with these packages in `prefix`, unless one is there.
+fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> Result<()> {
+    if prefix.join("conda-meta/history").is_file() {
+        return Ok(());
+    }
+    ensure!(on_path("micromamba"), "{} must come from conda-forge: put micromamba on the PATH", packages.join(", "));
+    let create = ["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"];
+    context::run(Command::new("micromamba").args(create).arg(prefix).args(packages))
 }
 
 /// Writes an image of the system's Python, as `docker save` would. The folder `additions` is merged into the image's

@@ -57,9 +57,7 @@ impl Cluster {
 
     /// Returns the controller's resident memory, in MB.
     pub fn memory(&self) -> Result<f64> {
-        let status = fs::read_to_string(self.controller_proc_dir()?.join("status"))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        Ok(kib.context("no VmRSS")?.parse::<f64>()? * 1024.0 / 1e6)
+        crate::memory::status_mb(&self.controller_proc_dir()?, "VmRSS:")
     }
 
     /// Returns the processor time that the controller has used.

@@ -1,10 +1,12 @@
-//! Puts loads on real daemons, for `cargo xtask compare`, `cargo xtask scale` and `cargo xtask image-time`.
+//! Puts loads on real daemons, for `cargo xtask compare`, `scale`, `image-time` and `data-time`.
 //!
 //! Results go to standard output as Markdown, and progress goes to standard error.
 
 mod cluster;
 mod compare;
+mod data;
 mod image;
+mod memory;
 mod nodes;
 mod queue;
 mod report;
@@ -24,6 +26,8 @@ enum LoadCommand {
     Nodes(nodes::Options),
     /// Time a large image from a registry to its job, beside skopeo and umoci
     Image(image::Options),
+    /// Time a project's data and environment on their way to a job, beside rsync
+    Data(data::Options),
     /// Do one row of `compare` on one side
     #[command(hide = true)]
     Row(rows::Options),
@@ -35,6 +39,7 @@ fn main() -> Result<()> {
         LoadCommand::Queue(options) => queue::run(&options),
         LoadCommand::Nodes(options) => nodes::run(&options),
         LoadCommand::Image(options) => image::run(&options),
+        LoadCommand::Data(options) => data::run(&options),
         LoadCommand::Row(options) => rows::run(&options),
     }
 }

@@ -4,7 +4,6 @@
 //! Each job resumes from the `checkpoints/` of the one before, which `.gitignore` names. The jobs together must train
 //! every epoch once, and the weights that arrive at home must equal those of a single undisturbed job.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::chown;
@@ -13,12 +12,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
 
 use super::gpu_cluster::GpuCluster;
+use super::training_job::TrainingJob;
 use super::{USER, make_python_image};
 use crate::clients;
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::Cluster;
 use crate::context::{self, Context};
 
 /// The text that the filter is matched against.
@@ -65,7 +64,7 @@ fn compare_runs(cluster: &GpuCluster, undisturbed: &Project, chained: &Project) 
     let first = chained.submit(1..=EPOCHS_PER_JOB, None, &[SLOW_UNTIL_MOVED])?;
     let second = chained.submit(EPOCHS_PER_JOB + 1..=2 * EPOCHS_PER_JOB, Some(&first), &[SLOW_UNTIL_MOVED])?;
     let third = chained.submit(2 * EPOCHS_PER_JOB + 1..=3 * EPOCHS_PER_JOB, Some(&second), &[])?;
-    drain(cluster, &first)?;
+    first.drain(cluster)?;
     let after_power_cut = cut_power(cluster, &second)?;
     third.wait_until_completed()?;
 
@@ -77,16 +76,6 @@ fn compare_runs(cluster: &GpuCluster, undisturbed: &Project, chained: &Project) 
     println!("| third | none | completes | {:?} |", third.epochs);
     println!("\nThe weights at home equal those of the undisturbed run, bit for bit.");
     Ok(())
-}
-
-/// Drains the job's machine, and checks that the job continues on the other GPU and completes.
-fn drain(cluster: &GpuCluster, job: &TrainingJob) -> Result<()> {
-    job.wait_for_next_epoch()?;
-    cluster.lab_of(&job.id)?.drain()?;
-    job.wait_until_completed()?;
-    let last_move = job.last_move()?;
-    ensure!(last_move["course"] == "continues", "job {} did not continue after the drain: {last_move}", job.id);
-    job.check_both_gpus_were_used()
 }
 
 /// Saves the job, lets it train further and cuts its machine's power. Checks that it completes, and returns how it
@@ -141,9 +130,7 @@ impl<'a> Project<'a> {
             sbatch.arg(format!("--dependency=afterok:{}", earlier.id));
         }
         sbatch.arg("train.sh").arg(format!("--epochs={}", epochs.end())).args(program_options);
-        let id = context::read(&mut sbatch)?.trim().to_owned();
-        let output_file = self.folder.join(format!("slurm-{id}.out"));
-        Ok(TrainingJob { home: self.home, id, epochs, output_file })
+        TrainingJob::submit(self.home, &mut sbatch, epochs)
     }
 
     /// Returns the bytes of the last checkpoint, which holds the weights and the optimiser's state.
@@ -151,74 +138,4 @@ impl<'a> Project<'a> {
         let path = self.folder.join("checkpoints/last.pt");
         fs::read(&path).with_context(|| format!("cannot read {}", path.display()))
     }
-}
-
-struct TrainingJob<'a> {
-    home: &'a Cluster,
-    id: String,
-    /// The epochs that the job must train, each once.
-    epochs: RangeInclusive<u32>,
-    output_file: PathBuf,
-}
-
-/// A line `epoch N on GPU` of a job's output.
-struct EpochLine {
-    number: u32,
-    gpu_uuid: String,
-}
-
-impl TrainingJob<'_> {
-    /// Returns the output that has arrived at home.
-    fn output(&self) -> String {
-        fs::read_to_string(&self.output_file).unwrap_or_default()
-    }
-
-    fn epoch_lines(&self) -> Vec<EpochLine> {
-        self.output().lines().filter_map(parse_epoch_line).collect()
-    }
-
-    fn has_ended(&self) -> Result<bool> {
-        let queued = self.home.run_gpun(&["squeue", "--noheader", "--format=%i"])?;
-        Ok(!queued.lines().any(|id| id == self.id))
-    }
-
-    fn why(&self) -> Result<Value> {
-        let mut answer: Value = serde_json::from_str(&self.home.run_gpun(&["why", "--json", &self.id])?)?;
-        Ok(answer["jobs"][0].take())
-    }
-
-    fn last_move(&self) -> Result<Value> {
-        Ok(self.why()?["last_move"].take())
-    }
-
-    fn wait_for_next_epoch(&self) -> Result<()> {
-        let epochs_before = self.epoch_lines().len();
-        wait_until(&format!("job {} finishes an epoch", self.id), || {
-            ensure!(!self.has_ended()?, "job {} has ended early:\n{}", self.id, self.output());
-            Ok((self.epoch_lines().len() > epochs_before).then_some(()))
-        })
-    }
-
-    /// Waits for the job's end, and checks that it has completed with exactly its epochs.
-    fn wait_until_completed(&self) -> Result<()> {
-        wait_until(&format!("job {} ends", self.id), || Ok(self.has_ended()?.then_some(())))?;
-        let why = self.why()?;
-        ensure!(why["state"] == "COMPLETED", "job {} has not completed: {}\n{}", self.id, why["text"], self.output());
-        let trained: Vec<u32> = self.epoch_lines().iter().map(|line| line.number).collect();
-        let expected: Vec<u32> = self.epochs.clone().collect();
-        ensure!(trained == expected, "job {} has trained the epochs {trained:?} instead of {:?}", self.id, self.epochs);
-        Ok(())
-    }
-
-    /// Checks by the job's own output that one process has trained on both machines.
-    fn check_both_gpus_were_used(&self) -> Result<()> {
-        let gpus: BTreeSet<String> = self.epoch_lines().into_iter().map(|line| line.gpu_uuid).collect();
-        ensure!(gpus.len() == 2, "job {} has trained on {gpus:?} instead of two GPUs", self.id);
-        Ok(())
-    }
-}
-
-fn parse_epoch_line(line: &str) -> Option<EpochLine> {
-    let (number, gpu_uuid) = line.strip_prefix("epoch ")?.split_once(" on ")?;
-    Some(EpochLine { number: number.parse().ok()?, gpu_uuid: gpu_uuid.to_owned() })
 }

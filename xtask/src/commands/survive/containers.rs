@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use super::setup;
+use super::{install_from_conda_forge, setup};
 use crate::cluster::Cluster;
-use crate::context::{self, on_path};
+use crate::context;
 
 /// Runs its further arguments with a `/dev/fuse` that is open to all users, as it is on a machine with udev. The file
 /// is made at `$0`, and the machine's own stays as it is.
@@ -17,13 +17,8 @@ const WITH_OPEN_FUSE: &str = r#"rm -f "$0"; mknod -m 666 "$0" c 10 229 && mount 
 /// file beside it.
 pub(super) fn prepare(apptainer: &Path, image: &Path) -> Result<()> {
     setup::install_podman()?;
-    let program = apptainer.join("bin/apptainer");
-    if !program.is_file() {
-        ensure!(on_path("micromamba"), "Apptainer comes from conda-forge: put micromamba on the PATH");
-        let create = ["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"];
-        context::run(Command::new("micromamba").args(create).arg(apptainer).arg("apptainer"))?;
-    }
-    let mut build = Command::new(program);
+    install_from_conda_forge(apptainer, &["apptainer"])?;
+    let mut build = Command::new(apptainer.join("bin/apptainer"));
     build.env("PATH", format!("{}/bin:/usr/bin:/bin", apptainer.display()));
     build.args(["--silent", "build", "--disable-cache"]).arg(image.with_extension("sif"));
     context::run(build.arg(format!("docker-archive:{}", image.display())))
