@@ -12,7 +12,14 @@ from pathlib import Path
 
 import numpy as np  # type: ignore[import-not-found]
 import torch  # type: ignore[import-not-found]
-from train import BATCH_SIZE, BATCHES_PER_EPOCH, CHECKPOINTS, FEATURES, LAST_CHECKPOINT, GpuMemory
+from train import (
+    BATCH_SIZE,
+    BATCHES_PER_EPOCH,
+    CHECKPOINTS,
+    FEATURES,
+    LAST_CHECKPOINT,
+    GpuMemory,
+)
 
 INPUTS = Path("data/inputs.npy")
 PRETRAINED = Path.home() / ".cache/huggingface/hub/pretrained.pt"

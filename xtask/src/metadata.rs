@@ -10,6 +10,14 @@ use crate::context::{self, Context};
 /// The resolved graph of the workspace.
 pub struct Metadata(Value);
 
+/// A crate that is not ours.
+pub struct Dependency {
+    /// The name and the version.
+    pub name: String,
+    pub license: String,
+    pub folder: PathBuf,
+}
+
 impl Metadata {
     /// Runs `cargo metadata`, which may fetch the index and the manifests of crates that were never built here.
     pub fn load(context: &Context) -> Result<Self> {
@@ -31,6 +39,22 @@ impl Metadata {
             }
         }
         members
+    }
+
+    /// Returns all crates that are not ours, including those that only tests or other systems need.
+    pub fn dependencies(&self) -> Vec<Dependency> {
+        let mut dependencies = Vec::new();
+        for package in array_field(&self.0, "packages") {
+            if string_field(package, "source").is_empty() {
+                continue;
+            }
+            dependencies.push(Dependency {
+                name: format!("{} {}", string_field(package, "name"), string_field(package, "version")),
+                license: string_field(package, "license").to_owned(),
+                folder: Path::new(string_field(package, "manifest_path")).with_file_name(""),
+            });
+        }
+        dependencies
     }
 
     /// Returns the source folder of the package with this name.

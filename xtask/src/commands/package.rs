@@ -1,6 +1,7 @@
 //! `cargo xtask package` builds the Debian package, which is the same for every machine of a cluster, and a tarball
 //! with the same files for systems without dpkg.
 
+mod notices;
 mod portability;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use clap::Args;
 
 use super::{build, setup};
 use crate::context::{self, Context};
+use crate::metadata::Metadata;
 use crate::rocksdb::{self, Archive};
 
 #[derive(Args)]
@@ -78,6 +80,8 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     };
     let completion = context::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
     install_other_files(&context.root, &root, &completion)?;
+    let notices = notices::collect(&Metadata::load(context)?.dependencies())?;
+    fs::write(root.join("usr/share/doc/gpunion/NOTICES"), notices)?;
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.
     let (compression, extension) = if profile == "release" { ("-Zxz", "tar.xz") } else { ("-Znone", "tar") };
