@@ -2,6 +2,7 @@
 //!
 //! All state is in files, so any process may continue what a killed one has begun.
 
+mod hold;
 mod scan;
 mod snapshot;
 
@@ -17,11 +18,12 @@ use gpun_proto::{
     file,
     pb::{
         DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
-        FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask,
+        FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask, file_entry::Kind,
     },
 };
 use prost::Message;
 
+pub use self::hold::{ContentHold, HOLDS};
 pub(crate) use self::scan::list_results;
 use self::{
     scan::{FileFate, JobFolder, JobScan, ScanOrder},
@@ -32,7 +34,7 @@ use crate::{
     error::{DepotError, if_present},
     folder::{OpenFolder, ScannedEntry},
     list, send,
-    unpack::unpack,
+    unpack::{ContentCache, receive_list, unpack_with_cache},
     walk::open_plain,
 };
 
@@ -116,7 +118,12 @@ impl SealedAttempt {
     }
 
     /// Tells the depot that the attempt begins, with streams of these lengths, and keeps the list that was sent from home.
-    fn announce(&self, depot: &mut Depot, lengths: Vec<u64>) -> Result<DepotStart, DepotError> {
+    fn announce(
+        &self,
+        depot: &mut Depot,
+        lengths: Vec<u64>,
+        cache: Option<&dyn ContentCache>,
+    ) -> Result<DepotStart, DepotError> {
         // The depot waits for a last snapshot from now on, so the node must know that even if the answer is lost.
         if self.files.ticket().is_none() {
             self.files.write_note(TICKET_FILE, &self.new_ticket(0).encode_to_vec())?;
@@ -132,7 +139,7 @@ impl SealedAttempt {
         };
         if !self.files.notes.join(BASE_FILE).exists() {
             self.files.write_note(TICKET_FILE, &self.new_ticket(start.submitted_ms).encode_to_vec())?;
-            if let Some(base) = if_present(list::fetch_encoded(depot, name(&start.base)?))? {
+            if let Some(base) = if_present(receive_list(depot, cache, name(&start.base)?))? {
                 self.files.write_note(BASE_FILE, &base)?;
             }
         }
@@ -141,30 +148,58 @@ impl SealedAttempt {
 
     /// Begins an attempt that continues from a checkpoint, whose streams have these lengths.
     pub fn resume(&self, lengths: Vec<u64>) -> Result<(), DepotError> {
-        self.announce(&mut self.connect()?, lengths)?;
+        self.resume_with_cache(lengths, None)
+    }
+
+    /// Like [`SealedAttempt::resume`], on a node that has a cache.
+    pub fn resume_with_cache(&self, lengths: Vec<u64>, cache: Option<&dyn ContentCache>) -> Result<(), DepotError> {
+        self.announce(&mut self.connect()?, lengths, cache)?;
         Ok(())
     }
 
     /// Begins an attempt that starts from the job's files, and creates its workspace and home for that owner. Neither may exist.
     pub fn start(&self, owner: (u32, u32)) -> Result<(), DepotError> {
+        self.start_with_cache(owner, None)
+    }
+
+    /// Like [`SealedAttempt::start`], and copies the files from the node's cache if that can take them.
+    pub fn start_with_cache(&self, owner: (u32, u32), cache: Option<&dyn ContentCache>) -> Result<(), DepotError> {
         let mut depot = self.connect()?;
-        let start = self.announce(&mut depot, Vec::new())?;
+        let start = self.announce(&mut depot, Vec::new(), cache)?;
         let mut index = FileList::default();
-        for (list_name, into) in [(&start.workspace, &self.files.workspace), (&start.home, &self.files.home)] {
+        // The home bypasses the cache. Another lab has listed it, and the depot checks those names only as it sends them.
+        let folders = [(&start.workspace, &self.files.workspace, cache), (&start.home, &self.files.home, None)];
+        for (list_name, into, cache) in folders {
             if !list_name.is_empty() {
-                let files = list::fetch(&mut depot, name(list_name)?)?;
-                unpack(&mut depot, &files, into, owner)?;
+                let files = list::decode(&receive_list(&mut depot, cache, name(list_name)?)?)?;
+                unpack_with_cache(&mut depot, cache, &files, into, owner)?;
                 add_unpacked(&mut index, into, &files)?;
             }
         }
         Ok(self.files.write_note(INDEX_FILE, &index.encode_to_vec())?)
     }
 
+    /// Returns the paths of the plain files that the snapshot of a checkpoint has: those in the workspace and the home,
+    /// without caches and environments.
+    pub fn snapshot_paths(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for file in self.scan(&DepotAdmission::default(), 0)?.scan.files {
+            let top = match file.folder {
+                JobFolder::Workspace => &self.files.workspace,
+                JobFolder::Home => &self.files.home,
+            };
+            if file.entry.kind() == Kind::File {
+                paths.push(top.join(list::as_path(file.path_on_disk())));
+            }
+        }
+        Ok(paths)
+    }
+
     /// Connects to send the output of a running job.
     pub fn open_output(&self) -> Result<OutputUploader, DepotError> {
         let mut depot = self.connect()?;
         // A depot that has lost its disk hears of the attempt again.
-        self.announce(&mut depot, Vec::new())?;
+        self.announce(&mut depot, Vec::new(), None)?;
         Ok(OutputUploader { depot, streams: self.files.open_streams()? })
     }
 

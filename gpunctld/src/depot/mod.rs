@@ -22,6 +22,7 @@
 //! | [`jobs`] | what a job has written, and how much of it is at home |
 //! | [`chains`] | what a job inherits from those that it waited for |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
+//! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
 
 mod chains;
@@ -35,6 +36,7 @@ pub mod settings;
 mod store;
 #[cfg(test)]
 mod tests;
+pub mod traffic;
 
 use std::{
     io,

@@ -17,7 +17,7 @@ use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Linux;
 
-fn uses_depot(spec: &LaunchSpec) -> bool {
+pub(super) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
 }
 
@@ -63,7 +63,7 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u
 }
 
 /// Returns the bytes of the quota that are not reserved for results. A depot too old to tell counts as unlimited.
-fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
+pub(super) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     match spec.open_depot()?.call::<DepotNeeds>(Ask::SpareRoom(wanted)) {
         Err(DepotError::UnknownRequest) => Ok(u64::MAX),
         answer => Ok(answer?.room_for_others),

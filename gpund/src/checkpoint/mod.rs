@@ -4,6 +4,7 @@
 //!
 //! A checkpoint has three parts: CRIU's images of the job's processes, notes on what CRIU cannot handle (`notes`: TCP
 //! connections and files outside the job), and the job's private folders. All three are stored in the [`vault`].
+//! Of a sealed job's workspace and home, a checkpoint has mostly only the names of their contents (`named_files`).
 //!
 //! - A job that leaves its node is dumped by [`dump()`]: its steps are paused, its CUDA programs are taken off their
 //!   GPUs ([`gpu`]), its control group is frozen, and CRIU writes the images. The supervisor kills the frozen job, and
@@ -34,10 +35,12 @@
 //! A job that runs on several nodes is not saved. Connections that lead out of the job are reset by a restore. The code
 //! that edits images depends on the file formats of CRIU 4. ADR 0011 explains the reasons.
 
+mod cached_files;
 mod carried;
 mod connections;
 mod criu;
 mod dump;
+mod entry_watch;
 mod foreign;
 pub mod gpu;
 pub(crate) mod handover;
@@ -48,6 +51,7 @@ mod labels;
 mod local_writes;
 mod lost_folders;
 mod mounts;
+mod named_files;
 mod notes;
 mod optional;
 mod ports;
@@ -63,6 +67,7 @@ mod watches;
 pub(crate) mod write_watch;
 mod written;
 
+pub(crate) use cached_files::JobContents;
 pub(crate) use dump::dump_time;
 pub use dump::{dump, resume_after_dump};
 pub use restore::{

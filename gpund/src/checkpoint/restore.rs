@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use gpun_init::door;
 
-use super::vault::{Vault, is_unreachable};
+use super::vault::{NamedTargets, Vault, is_unreachable};
 use super::written::FilesChanged;
-use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, notes};
+use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes};
 use crate::container::hosts::RESOLVER_COPY;
 use crate::container::{fetched_folder, scratch_folder};
 use crate::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
@@ -47,7 +47,8 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         sys::tree::remove(&folder)?;
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
-        match Vault::open(&spec.means.vault)?.fetch(manifest, &fetched, spec.resume_at) {
+        let write_named = |targets: &NamedTargets<'_>| named_files::receive(&spec, targets).map_err(io::Error::from);
+        match Vault::open(&spec.means.vault)?.fetch_with_named(manifest, &fetched, spec.resume_at, write_named) {
             Ok(()) => break,
             Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_secs(1));

@@ -130,7 +130,7 @@ fn shares_blocks(dir: &JobDir) -> bool {
 }
 
 /// Returns the size of a tree. A folder that is missing or cannot be measured counts as empty.
-fn bytes_below(folder: &Path) -> u64 {
+pub(super) fn bytes_below(folder: &Path) -> u64 {
     let no_limit = DiskUsage { bytes: u64::MAX, files: u64::MAX };
     tree::measure(folder, no_limit).ok().flatten().map_or(0, |amount| amount.bytes)
 }

@@ -12,7 +12,7 @@ use gpun_node::phase::Leaving;
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
 use super::room::Reservation;
 use super::vault::Vault;
-use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, gpu, handover, in_depot, timing};
+use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, gpu, handover, in_depot, named_files, timing};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
@@ -136,14 +136,16 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
     let mut names = vec![IMAGES_FOLDER];
     names.extend(private_folders_in(base));
     let spec = dir.read_launch()?;
+    let named = named_files::send(dir, &spec, base, &names)?;
     let previous = periodic_checkpoints(dir).into_iter().filter_map(manifest_of).next_back().or(spec.resume);
     let images = base.join(IMAGES_FOLDER);
     let steps = away::saved_steps(&images);
     let required = gpu::required_gpus(&images);
     let gpu_mib = required.as_ref().map(|required| required.mib);
     let gpus = required.map(|required| Box::new((required.chip, required.count)));
-    let stored = Vault::open(&spec.means.vault)?
-        .store_with_cleanup(base, &names, previous.as_deref(), || sys::tree::remove(&images))?;
+    let stored =
+        Vault::open(&spec.means.vault)?
+            .store_with_cleanup(base, &names, previous.as_deref(), &named, || sys::tree::remove(&images))?;
     let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps, gpus, gpu_mib };
     write_json(&result_file(dir), &saved, false)
 }

@@ -14,7 +14,7 @@ use gpun_depot::attempt::{DepositOutcome, SealedAttempt};
 use gpun_depot::client::patiently;
 use gpun_proto::pb::DepotOccasion;
 
-use crate::checkpoint;
+use crate::checkpoint::{self, JobContents};
 use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
@@ -44,14 +44,15 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let Some(slot) = spec.slot() else { return Ok(()) };
     Parcel::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
+    let cache = JobContents::of_workspace(&spec);
     patiently(UNREACHABLE_TIMEOUT, || {
         if spec.resume.is_some() {
-            return Ok(attempt.resume(checkpoint::stream_lengths(dir))?);
+            return Ok(attempt.resume_with_cache(checkpoint::stream_lengths(dir), Some(&cache))?);
         }
         // An earlier try may have left a part of the files.
         tree::remove(&attempt.files.workspace)?;
         tree::remove(&attempt.files.home)?;
-        Ok(attempt.start(slot.user())?)
+        Ok(attempt.start_with_cache(slot.user(), Some(&cache))?)
     })
 }
 

@@ -22,7 +22,11 @@ use tokio::{
 };
 
 use self::page::MetricsPage;
-use crate::{leader::volatile::VolatileState, log::app::StateMachine};
+use crate::{
+    depot::traffic::{WITH_NODES, WITH_USERS},
+    leader::volatile::VolatileState,
+    log::app::StateMachine,
+};
 
 /// Most connections that are served at the same time.
 const CONNECTIONS_MAX: usize = 16;
@@ -79,6 +83,7 @@ fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Sta
             write_partitions(&mut page, state);
             write_scheduler(&mut page, stats);
             write_controllers(&mut page, status);
+            write_depot(&mut page);
         }
         "/metrics/jobs" => write_jobs(&mut page, state),
         "/metrics/nodes" => write_nodes(&mut page, state),
@@ -87,6 +92,7 @@ fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Sta
         "/metrics/scheduler" => write_scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => write_users(&mut page, state),
         "/metrics/controllers" => write_controllers(&mut page, status),
+        "/metrics/depot" => write_depot(&mut page),
         _ => return None,
     }
     Some(page.into_text())
@@ -341,6 +347,16 @@ fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
     page.counter("slurm_sdiag_jobs_completed", "Jobs that completed successfully", stats.jobs.completed);
     page.counter("slurm_sdiag_jobs_canceled", "Jobs that were cancelled", stats.jobs.cancelled);
     page.counter("slurm_sdiag_jobs_failed", "Jobs that failed", stats.jobs.failed);
+}
+
+/// Writes the traffic of this controller's depot. It does not grow while another controller keeps the depot.
+fn write_depot(page: &mut MetricsPage) {
+    for (peers, traffic) in [("nodes", &WITH_NODES), ("users", &WITH_USERS)] {
+        let help = format!("Bytes that the depot has sent to {peers}");
+        page.counter(&format!("gpunion_depot_to_{peers}_bytes_total"), &help, traffic.sent_bytes());
+        let help = format!("Bytes that the depot has received from {peers}");
+        page.counter(&format!("gpunion_depot_from_{peers}_bytes_total"), &help, traffic.received_bytes());
+    }
 }
 
 fn write_controllers(page: &mut MetricsPage, status: &Status) {

@@ -326,11 +326,15 @@ impl JobFiles {
         self.record.is_released |= has_ended && context.job.is_some();
         self.save()?;
 
-        let removable: Vec<Digest> = match garbage {
+        let mut removable: HashSet<Digest> = match garbage {
             Garbage::All => entries(&self.folder.join("files")).filter_map(|path| name_of(&path)).collect(),
             Garbage::Delivered => list::contents(&delivered).collect(),
         };
-        for content in removable.into_iter().filter(|content| !kept.contains(content)) {
+        removable.retain(|content| !kept.contains(content));
+        if !self.record.is_released {
+            self.spare_held(&mut removable)?;
+        }
+        for content in removable {
             self.remove_contents(content)?;
         }
         if self.record.is_released {

@@ -10,12 +10,13 @@
 //! 4. The job's last lines name what is not at home ([`status`]), and the leader hears that the job is over.
 //!
 //! A job's folder holds `note` (the record), `stream-0` and `stream-1` ([`output`]), `files/` (contents and lists) and
-//! `vault/` (checkpoints).
+//! `vault/` (checkpoints, and their [`holds`]).
 
 mod attempts;
 mod changes;
 mod contents;
 mod delivery;
+mod holds;
 mod output;
 mod record;
 mod refresh;

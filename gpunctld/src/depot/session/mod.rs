@@ -42,6 +42,7 @@ use super::{
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     quota::BLOCK_BYTES,
     store::BlobStore,
+    traffic::MeteredStream,
 };
 
 /// How long a client may be silent. A porter is silent while it merges, and a node while it hashes.
@@ -116,8 +117,8 @@ struct StoredFile {
 struct Session<'a> {
     depot: &'a Depot,
     caller: Caller,
-    reader: BufReader<&'a UnixStream>,
-    writer: BufWriter<&'a UnixStream>,
+    reader: BufReader<&'a MeteredStream<'a>>,
+    writer: BufWriter<&'a MeteredStream<'a>>,
     scope: SessionScope,
     /// The files that were put since the last Settle, or why one was refused.
     unsettled: Result<Vec<StoredFile>, DepotError>,
@@ -149,11 +150,12 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
+    let metered = MeteredStream::new(stream);
     let mut session = Session {
         depot,
         caller,
-        reader: BufReader::with_capacity(BUFFER, stream),
-        writer: BufWriter::with_capacity(BUFFER, stream),
+        reader: BufReader::with_capacity(BUFFER, &metered),
+        writer: BufWriter::with_capacity(BUFFER, &metered),
         scope: SessionScope::User,
         unsettled: Ok(Vec::new()),
         sent_contents: None,
@@ -164,7 +166,10 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
     };
     loop {
         match read_frame::<DepotAsk>(&mut session.reader)?.ask {
-            Some(ask) => session.serve_request(ask)?,
+            Some(ask) => {
+                metered.note_request(&ask);
+                session.serve_request(ask)?;
+            }
             None => session.reply(Err(DepotError::UnknownRequest))?,
         }
         session.writer.flush()?;
@@ -248,6 +253,7 @@ impl Session<'_> {
             Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
             Ask::Deposit(snapshot) => self.deposit(&snapshot)?.into(),
+            Ask::Held(hold) => Reply::with_message(&self.check_hold(name(&hold)?)?),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
             Ask::Put(_) | Ask::PutList(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
                 return Err(DepotError::UnknownRequest);

@@ -32,6 +32,7 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
         | Ask::Start(_)
         | Ask::Append(_)
         | Ask::Object(_)
+        | Ask::Held(_)
         | Ask::Attempt(_)
         | Ask::Needs(_)
         | Ask::Deposit(_)

@@ -1,4 +1,5 @@
-//! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them.
+//! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them,
+//! except for the holds, which name the contents that it must keep.
 
 use std::{
     fs::{self, File},
@@ -7,10 +8,11 @@ use std::{
     time::SystemTime,
 };
 
-use gpun_depot::{client::name, error::DepotError};
+use gpun_core::{Digest, State, job::Job, node::Liveness};
+use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
-    pb::{DepotAnswer, DepotObject, depot_object::Act},
+    pb::{DepotAnswer, DepotHeld, DepotObject, depot_object::Act},
 };
 
 use super::{Reply, Session, Upload, missing};
@@ -77,7 +79,21 @@ impl Session<'_> {
         let bytes = bytes_below(&path);
         ignore_not_found(fs::remove_file(path))?;
         self.depot.store.quota.release(key.uid, bytes);
+        if object.kind == HOLDS {
+            self.with_job(&self.depot.cluster.state(), key, |files, context| files.collect_after_hold(context))?;
+        }
         Ok(())
+    }
+
+    /// Says which contents of one of its holds the connection's job cannot fetch.
+    pub(super) fn check_hold(&self, hold: Digest) -> Result<DepotHeld, DepotError> {
+        let state = self.depot.cluster.state();
+        let job = self.running_sealed(&state)?;
+        let lacking = self.depot.jobs.with_job(&job, |files| files.lacking_in_hold(hold))?;
+        Ok(DepotHeld {
+            lacking: lacking.into_iter().flat_map(|content| content.0).collect(),
+            has_earlier_nodes: may_go_to_earlier_node(&state, &job),
+        })
     }
 
     fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
@@ -85,4 +101,13 @@ impl Session<'_> {
         let since = written.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(DepotAnswer { written_ms: since.as_millis() as u64, ..DepotAnswer::default() })
     }
+}
+
+/// Returns true if a job may continue on a node whose version refuses a checkpoint that names contents.
+fn may_go_to_earlier_node(state: &State, job: &Job) -> bool {
+    // Such a node gets no job with data folders.
+    job.spec.data_folders().is_empty()
+        && state
+            .nodes()
+            .any(|node| node.liveness == Liveness::Up && node.inventory.seals && !node.inventory.runs_projects)
 }

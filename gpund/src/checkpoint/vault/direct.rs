@@ -124,6 +124,7 @@ async fn exchange(at: SocketAddr, request: StepObject, limit: u64) -> io::Result
 mod tests {
     use std::fs;
     use std::io::ErrorKind;
+    use std::time::UNIX_EPOCH;
 
     use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits};
     use tokio::sync::mpsc::unbounded_channel;
@@ -158,6 +159,15 @@ mod tests {
         assert_eq!(fetch(&ours, "nobody", None).unwrap_err().kind(), ErrorKind::NotFound);
         assert_eq!(fetch(&ours, "first", Some(node)).unwrap(), data);
         assert_eq!(fetch(&ours, "second", None).unwrap(), data, "it is here now");
+
+        // Chunks that are here without a list, and old enough to be swept, are written anew.
+        ours.forget(&saved, None).unwrap();
+        let chunks = || glob::glob(&format!("{}/chunks/*/*", here.at)).unwrap().map(|path| path.unwrap());
+        for chunk in chunks() {
+            fs::File::open(chunk).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        }
+        assert_eq!(fetch(&ours, "renewed", Some(node)).unwrap(), data);
+        assert_eq!(chunks().filter(|chunk| fs::metadata(chunk).unwrap().modified().unwrap() > UNIX_EPOCH).count(), 3);
 
         let list = SecretName::parse(&saved).unwrap();
         let name = list.public_name().as_bytes().to_vec();

@@ -2,8 +2,10 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use gpun_core::Digest;
+use gpun_depot::attempt::ContentHold;
 use serde::{Deserialize, Serialize};
 
 use super::tree::{self, Entry, EntryKind};
@@ -26,6 +28,27 @@ impl ContentList {
         names.map(String::as_str).filter(|name| !name.is_empty())
     }
 
+    /// Returns the hold of the contents that the list only names, or `None` if there are none.
+    pub fn hold(&self) -> io::Result<Option<ContentHold>> {
+        let mut contents = Vec::new();
+        for entry in &self.entries {
+            contents.extend(entry.named_content()?);
+        }
+        Ok(if contents.is_empty() { None } else { Some(ContentHold::of(contents)) })
+    }
+
+    /// Returns the files whose contents the list only names. `files` is as for [`ContentList::chunk_targets`].
+    pub fn named_targets<'a>(&self, files: &'a [Option<PathBuf>]) -> io::Result<NamedTargets<'a>> {
+        let mut targets = NamedTargets::default();
+        for (entry, file) in self.entries.iter().zip(files) {
+            if let (Some(content), Some(file)) = (entry.named_content()?, file) {
+                targets.contents.push(content);
+                targets.paths.push(file.as_path());
+            }
+        }
+        Ok(targets)
+    }
+
     /// Returns the name of each stored chunk, and where its bytes have to be written. `files` has an element for each
     /// entry: the path of the regular file that was created for it, if any.
     pub fn chunk_targets(&self, files: &[Option<PathBuf>]) -> Vec<(&str, Vec<ChunkTarget>)> {
@@ -44,6 +67,14 @@ impl ContentList {
         chunks.retain(|(name, _)| !name.is_empty());
         chunks
     }
+}
+
+/// The created files whose contents a checkpoint only names. Another machine has chosen those names.
+#[derive(Default)]
+pub(crate) struct NamedTargets<'a> {
+    /// The name and size of the contents of each of `paths`.
+    pub(crate) contents: Vec<(Digest, u64)>,
+    pub(crate) paths: Vec<&'a Path>,
 }
 
 /// A part of a file that is filled from a chunk.

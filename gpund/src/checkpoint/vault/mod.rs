@@ -15,6 +15,9 @@
 //! for a list also the hash of its removal token. So any node can collect garbage without being able to read a
 //! checkpoint. The nonce and the compressed, encrypted contents follow.
 //!
+//! In the depot, a list may also *name* a file's contents, which are then among the job's plain files there. It refers
+//! to a third kind of object, a *hold*, by which the depot knows to keep them (see `named_files`).
+//!
 //! # Invariants
 //!
 //! - A list is written only after its chunks are durable, and [`Vault::store`] returns only after the list is.
@@ -45,6 +48,7 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use gpun_depot::attempt::HOLDS;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -55,6 +59,8 @@ use self::secret::SecretName;
 use self::tree::{CHUNK_BYTES, ChunkSource, EntryKind};
 
 pub(crate) use self::error::is_unreachable;
+pub(crate) use self::list::NamedTargets;
+pub(crate) use self::tree::{NamedFiles, open_created};
 pub use crate::launch::spec::VaultLocation;
 pub use crate::launch::spec::VaultRateLimit;
 use crate::sys::slot::Slot;
@@ -165,16 +171,19 @@ impl Vault {
     /// Stores the trees with these names in the folder `base`. What the job's checkpoint `before` holds is not stored
     /// again. Once this returns, the checkpoint survives a power cut.
     pub fn store(&self, base: &Path, names: &[&str], before: Option<&str>) -> io::Result<StoredCheckpoint> {
-        self.store_with_cleanup(base, names, before, || Ok(()))
+        self.store_with_cleanup(base, names, before, &NamedFiles::new(), || Ok(()))
     }
 
     /// Works like [`Vault::store`], and calls `cleanup` once all files are read, before the vault is flushed. It should
     /// remove files that are no longer needed: if they lie on the vault's disk, they would be flushed too.
+    ///
+    /// Of the files in `named`, only the names of their contents are stored.
     pub(crate) fn store_with_cleanup(
         &self,
         base: &Path,
         names: &[&str],
         before: Option<&str>,
+        named: &NamedFiles,
         cleanup: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<StoredCheckpoint> {
         // Without the previous list, all chunks are stored again under a new salt, so an error is ignored.
@@ -182,10 +191,13 @@ impl Vault {
         let salt = previous.as_ref().map_or_else(rand::random, |list| list.salt);
         // These chunks stay as long as the previous checkpoint does, which is until this one has replaced it.
         let referenced: BTreeSet<&str> = previous.iter().flat_map(ContentList::chunk_names).collect();
-        let (entries, sources) = tree::scan(base, names, self.slot)?;
+        let (entries, sources) = tree::scan(base, names, self.slot, named)?;
         let mut list = ContentList { salt, entries, packs: Vec::new() };
         let now = self.time()?;
-        let bytes = self.runtime.block_on(self.store_chunks(sources, &mut list, &referenced, now))?;
+        let mut bytes = self.runtime.block_on(self.store_chunks(sources, &mut list, &referenced, now))?;
+        for entry in &list.entries {
+            bytes += entry.named_content()?.map_or(0, |(_, size)| size);
+        }
         cleanup()?;
         Ok(StoredCheckpoint { manifest: self.commit_list(&list, now)?, bytes })
     }
@@ -247,6 +259,7 @@ impl Vault {
         let json = serde_json::to_vec(list)?;
         let secret = SecretName::of(&LIST_SALT, &json);
         let mut references: Vec<Hash> = chunks.into_iter().collect();
+        references.extend(self.runtime.block_on(self.store_hold(list))?);
         // This reference names no chunk. By it, `direct` recognises who may remove the list.
         references.push(blake3::hash(&secret.removal_token()));
         // No list may refer to a chunk that a power cut can still destroy.
@@ -259,40 +272,77 @@ impl Vault {
         Ok(secret.to_hex())
     }
 
+    /// Stores the hold of a list that names contents, unless the vault has it, and returns its name.
+    async fn store_hold(&self, list: &ContentList) -> io::Result<Option<Hash>> {
+        let Some(hold) = list.hold()? else { return Ok(None) };
+        let name = Hash::from_bytes(hold.name().0);
+        if self.backend.written_at(HOLDS, &name).await?.is_none() {
+            self.backend.put(HOLDS, &name, hold.into_bytes()).await?;
+        }
+        Ok(Some(name))
+    }
+
     /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
     /// the node that saved the checkpoint, at `from`, and stored here too.
     ///
     /// # Errors
     /// An error of kind `TimedOut` means that the vault or that node is unreachable. Another try may succeed.
     pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
+        self.fetch_with_named(manifest, into, from, |_| Err(io::Error::other("it names files that only the depot has")))
+    }
+
+    /// Works like [`Vault::fetch`], and has `write_named` fill the files whose contents the checkpoint only names.
+    pub(crate) fn fetch_with_named(
+        &self,
+        manifest: &str,
+        into: &Path,
+        from: Option<SocketAddr>,
+        write_named: impl FnOnce(&NamedTargets<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let from = if self.backend.is_folder() { from } else { None };
         let public_name = SecretName::parse(manifest)?.public_name();
-        let has_list = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
         let mut list = self.runtime.block_on(self.read_list(manifest, from))?;
+        // This comes second, because reading a damaged list removes it.
+        let has_list = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
+        let unlisted_at = if has_list { None } else { Some(self.time()?) };
         tree::sanitize(&mut list.entries, self.slot)?;
         let files = list.entries.iter().map(|entry| entry.create(into)).collect::<io::Result<Vec<_>>>()?;
+        let named = list.named_targets(&files)?;
+        if !named.paths.is_empty() {
+            write_named(&named)?;
+        }
         let fetches = stream::iter(list.chunk_targets(&files))
-            .map(|(name, targets)| self.fetch_chunk(name, &list.salt, targets, from))
+            .map(|(name, targets)| self.fetch_chunk(name, &list.salt, targets, from, unlisted_at))
             .buffer_unordered(self.backend.concurrency());
         self.runtime.block_on(fetches.try_collect::<()>())?;
         for entry in &list.entries {
             entry.restore_modified_time(into)?;
         }
         // The list came from the other node. Without it, a sweep would remove the chunks that were just stored here.
-        if !has_list {
-            self.commit_list(&list, self.time()?)?;
+        if let Some(now) = unlisted_at {
+            self.commit_list(&list, now)?;
         }
         Ok(())
     }
 
+    /// Fills the targets of a chunk. `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.
     async fn fetch_chunk(
         &self,
         name: &str,
         salt: &[u8; 32],
         targets: Vec<ChunkTarget>,
         from: Option<SocketAddr>,
+        unlisted_at: Option<SystemTime>,
     ) -> io::Result<()> {
         let contents = self.read_object(CHUNKS, salt, name, from).await?;
+        // An old chunk that an earlier checkpoint has left here could be swept before the list refers to it.
+        if let Some(now) = unlisted_at {
+            let secret = SecretName::parse(name)?;
+            let written = self.backend.written_at(CHUNKS, &secret.public_name()).await?;
+            if !written.is_some_and(|written| is_safe_from_sweep(written, now)) {
+                self.write_object(CHUNKS, secret, contents.clone(), &[]).await?;
+            }
+        }
         run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents))).await
     }
 
@@ -329,7 +379,8 @@ impl Vault {
             // The mark is written first, so that other nodes do not begin the same sweep meanwhile.
             self.backend.put(SWEEP_MARKS, &mark, Vec::new()).await?;
             let referenced = self.remove_lists(|_, written| is_older(written, now, LIST_LIFETIME)).await?;
-            let removed = self.remove_chunks(&referenced, |written| is_older(written, now, CHUNK_GRACE)).await?;
+            let removed =
+                self.remove_unreferenced(CHUNKS, &referenced, |written| is_older(written, now, CHUNK_GRACE)).await?;
             self.backend.remove_partial_files(|written| is_older(written, now, CHUNK_GRACE))?;
             Ok(removed)
         })
@@ -343,7 +394,9 @@ impl Vault {
         }
         self.runtime.block_on(async {
             let referenced = self.remove_lists(|list, _| !kept.contains(list)).await?;
-            self.remove_chunks(&referenced, |_| true).await?;
+            for kind in [CHUNKS, HOLDS] {
+                self.remove_unreferenced(kind, &referenced, |_| true).await?;
+            }
             Ok(())
         })
     }
@@ -367,16 +420,17 @@ impl Vault {
         Ok(referenced)
     }
 
-    /// Removes the chunks that are not `referenced` and whose time of writing `may_remove` accepts. Returns how many.
-    async fn remove_chunks(
+    /// Removes the objects that are not `referenced` and whose time of writing `may_remove` accepts. Returns how many.
+    async fn remove_unreferenced(
         &self,
+        kind: &str,
         referenced: &HashSet<Hash>,
         may_remove: impl Fn(SystemTime) -> bool,
     ) -> io::Result<usize> {
         let mut removed = 0;
-        for (chunk, written) in self.backend.list(CHUNKS).await? {
-            if !referenced.contains(&chunk) && may_remove(written) {
-                self.backend.delete(CHUNKS, &chunk).await?;
+        for (object, written) in self.backend.list(kind).await? {
+            if !referenced.contains(&object) && may_remove(written) {
+                self.backend.delete(kind, &object).await?;
                 removed += 1;
             }
         }
@@ -474,8 +528,8 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 
 /// The two parts of a stored object.
 struct ObjectParts<'a> {
-    /// The public names of the chunks that the object refers to, and for a list the hash of its removal token.
-    /// Everybody can read these.
+    /// The public names of the chunks that the object refers to, and for a list the name of its hold and the hash of its
+    /// removal token. Everybody can read these.
     references: Vec<Hash>,
     encrypted: &'a mut [u8],
 }
@@ -568,6 +622,41 @@ mod tests {
         vault.expect(1, false).unwrap();
         assert!(vault.expect(u64::MAX / 10 * 9, true).is_err());
         assert_eq!(vault.expect(u64::MAX, false).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+
+    #[test]
+    fn named_contents_are_held_as_long_as_their_checkpoint_and_not_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to, refused] = ["from", "to", "refused"].map(|name| dir.path().join(name));
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
+        for folder in [&from.join("workspace"), &to, &refused] {
+            fs::create_dir_all(folder).unwrap();
+        }
+        let [input, again] = ["workspace/input", "workspace/again"].map(|name| from.join(name));
+        fs::write(&input, "text").unwrap();
+        fs::set_permissions(&input, Permissions::from_mode(0o640)).unwrap();
+        fs::hard_link(&input, &again).unwrap();
+        let content = (gpun_core::Digest(blake3::hash(b"text").into()), 4);
+        let named = NamedFiles::from([(input.clone(), content), (again, content)]);
+        let count = |kind: &str| vault.runtime.block_on(vault.backend.list(kind)).unwrap().len();
+
+        let stored = vault.store_with_cleanup(&from, &["workspace"], None, &named, || Ok(())).unwrap();
+        vault.keep_only(std::slice::from_ref(&stored.manifest)).unwrap();
+        assert_eq!((stored.bytes, count(CHUNKS), count(HOLDS)), (4, 0, 1));
+
+        let write_named = |targets: &NamedTargets<'_>| {
+            assert_eq!(targets.contents, [content]);
+            fs::write(targets.paths[0], "text")
+        };
+        vault.fetch_with_named(&stored.manifest, &to, None, write_named).unwrap();
+        assert_eq!(fs::read(to.join("workspace/again")).unwrap(), b"text");
+        let restored = fs::metadata(to.join("workspace/input")).unwrap();
+        assert_eq!((restored.nlink(), restored.mode() & 0o777), (2, 0o640));
+        assert_eq!(restored.modified().unwrap(), fs::metadata(&input).unwrap().modified().unwrap());
+        assert!(vault.fetch(&stored.manifest, &refused, None).unwrap_err().to_string().contains("only the depot"));
+
+        vault.keep_only(&[]).unwrap();
+        assert_eq!(count(HOLDS), 0);
     }
 
     #[test]

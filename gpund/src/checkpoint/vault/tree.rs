@@ -4,13 +4,14 @@
 //! recreates each of its files. Owners, modes, times of modification, hard links and an overlay's markers are kept.
 //! Sockets, devices and other extended attributes are not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
+use gpun_core::Digest;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
@@ -34,6 +35,9 @@ const NODE_ID: u32 = u32::MAX;
 
 /// The folders of a sealed job in which only the node writes.
 const NODE_FOLDERS: [&str; 2] = ["run", "checkpoint"];
+
+/// The files whose contents the depot has, by their paths on this machine: the name of each content, and its size.
+pub(crate) type NamedFiles = HashMap<PathBuf, (Digest, u64)>;
 
 /// An entry in a checkpoint's list, which describes one name in the saved tree.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,6 +82,12 @@ pub enum EntryKind {
         at: usize,
         size: usize,
     },
+    /// A regular file whose contents are among the job's files in the depot. Earlier versions refuse a list with one.
+    Named {
+        size: u64,
+        /// The plain BLAKE3 hash of the contents, in hexadecimal.
+        content: String,
+    },
     /// A hard link to the file that is listed earlier under this path.
     #[serde(rename = "same")]
     HardLink(RawText),
@@ -89,7 +99,7 @@ impl EntryKind {
     }
 
     fn has_contents(&self) -> bool {
-        matches!(self, Self::File { .. } | Self::Packed { .. })
+        matches!(self, Self::File { .. } | Self::Packed { .. } | Self::Named { .. })
     }
 }
 
@@ -110,7 +120,7 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
             EntryKind::Folder | EntryKind::File { .. } | EntryKind::Packed { .. } => true,
             // The streams of a step's tasks are pipes that the node makes there.
             EntryKind::Fifo => !belongs_to_node || path.starts_with("run/steps"),
-            EntryKind::Link(_) | EntryKind::Whiteout => !belongs_to_node,
+            EntryKind::Link(_) | EntryKind::Whiteout | EntryKind::Named { .. } => !belongs_to_node,
             EntryKind::HardLink(target) => link_targets.contains(target.as_path()) && !belongs_to_node,
         };
         let is_well_placed = match path.parent() {
@@ -186,12 +196,22 @@ struct ChunkPlan {
 
 impl ChunkPlan {
     /// Adds the file at `path`, which has this `index` and `name` in the list, and returns its kind of entry.
-    fn add_file(&mut self, index: usize, name: &RawText, path: &Path, metadata: &Metadata) -> EntryKind {
+    fn add_file(
+        &mut self,
+        index: usize,
+        name: &RawText,
+        path: &Path,
+        metadata: &Metadata,
+        named: &NamedFiles,
+    ) -> EntryKind {
         let inode = (metadata.dev(), metadata.ino());
         if let Some(first_name) = self.first_names.get(&inode) {
             return EntryKind::HardLink(first_name.clone());
         }
         self.first_names.insert(inode, name.clone());
+        if let Some(&(content, size)) = named.get(path) {
+            return EntryKind::Named { size, content: content.to_string() };
+        }
         let size = metadata.len();
         if size > 0 && size < PACKED_BELOW {
             return self.add_to_pack(path, size as usize);
@@ -229,13 +249,22 @@ pub fn is_all_zeros(bytes: &[u8]) -> bool {
 
 /// Writes the chunk with this index into a file that [`Entry::create`] has made.
 pub fn write_chunk(path: &Path, index: usize, bytes: &[u8]) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    file.write_all_at(bytes, (index * CHUNK_BYTES) as u64)
+    open_created(path)?.write_all_at(bytes, (index * CHUNK_BYTES) as u64)
+}
+
+/// Opens a file that [`Entry::create`] has made, to write its contents.
+pub(crate) fn open_created(path: &Path) -> io::Result<fs::File> {
+    OpenOptions::new().write(true).custom_flags(libc::O_NOFOLLOW).open(path)
 }
 
 /// Lists the trees with these names in `base`. Returns their entries, which name no chunks yet, and the chunks to read,
-/// in the order in which their names belong into the list.
-pub fn scan(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
+/// in the order in which their names belong into the list. The files in `named` get no chunks.
+pub fn scan(
+    base: &Path,
+    names: &[&str],
+    slot: Option<Slot>,
+    named: &NamedFiles,
+) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
     let mut pending: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
@@ -253,7 +282,7 @@ pub fn scan(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<
         } else if file_type.is_fifo() {
             EntryKind::Fifo
         } else if file_type.is_file() {
-            plan.add_file(entries.len(), &name, &path, &metadata)
+            plan.add_file(entries.len(), &name, &path, &metadata, named)
         } else if file_type.is_char_device() && metadata.rdev() == 0 {
             EntryKind::Whiteout
         } else {
@@ -285,6 +314,12 @@ impl Entry {
     /// Returns the names of the chunks that hold only this file.
     pub fn chunk_names(&self) -> &[String] {
         if let EntryKind::File { chunks, .. } = &self.kind { chunks } else { &[] }
+    }
+
+    /// Returns the name and size of the contents, if the entry only names them.
+    pub fn named_content(&self) -> io::Result<Option<(Digest, u64)>> {
+        let EntryKind::Named { size, content } = &self.kind else { return Ok(None) };
+        Ok(Some((Digest::from_hex(content).ok_or_else(super::damaged)?, *size)))
     }
 
     /// Replaces the owner in a sealed job's list by ids of this machine. What is given to root loses its special mode
@@ -325,7 +360,7 @@ impl Entry {
                 fs::hard_link(join_inside(base, target)?, &path)?;
                 return Ok(None);
             }
-            EntryKind::File { size, .. } => create_file(&path, *size)?,
+            EntryKind::File { size, .. } | EntryKind::Named { size, .. } => create_file(&path, *size)?,
             EntryKind::Packed { size, .. } => create_file(&path, *size as u64)?,
         }
         std::os::unix::fs::lchown(&path, Some(self.uid), Some(self.gid))?;
@@ -363,14 +398,15 @@ fn create_folder(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Builds a list from words: `a/` is a folder, `a>` a symbolic link, `a=b` a hard link to `b`, and `a` a file. A
-    /// path that contains `job` belongs to user 5, all others to the node.
+    /// Builds a list from words: `a/` is a folder, `a>` a symbolic link, `a=b` a hard link to `b`, `a#` a file whose
+    /// contents are named, and `a` any other file. A path that contains `job` belongs to user 5, all others to the node.
     fn entries(words: &str) -> Vec<Entry> {
         let entry = |word: &str| {
             let (path, kind) = match word.split_once('=') {
                 Some((path, other)) => (path, EntryKind::HardLink(other.into())),
                 None if word.ends_with('/') => (word, EntryKind::Folder),
                 None if word.ends_with('>') => (word, EntryKind::Link("/etc".into())),
+                None if word.ends_with('#') => (word, EntryKind::Named { size: 1, content: String::new() }),
                 None => (word, EntryKind::File { size: 0, chunks: Vec::new() }),
             };
             let path = path.trim_end_matches(['/', '>']).into();
@@ -389,11 +425,14 @@ mod tests {
             "upper/ upper/a> upper/a/",
             "upper/ upper/a> upper/b=upper/a/passwd",
             "tmp/a",
+            "upper/ upper/a> upper/a/b#",
         ];
         for words in forged {
             sanitize(&mut entries(words), None).and(Ok(words)).unwrap_err();
         }
-        for words in ["run/ run/steps>", "checkpoint/img/ checkpoint/img/a>", "run/ run/a upper/ upper/b=run/a"] {
+        for words in
+            ["run/ run/steps>", "checkpoint/img/ checkpoint/img/a>", "run/ run/a upper/ upper/b=run/a", "run/ run/a#"]
+        {
             sanitize(&mut entries(words), slot).and(Ok(words)).unwrap_err();
         }
         let mut sound = entries("run/ run/job/ run/init run/job.out upper/ upper/job");

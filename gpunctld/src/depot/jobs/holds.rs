@@ -1,0 +1,82 @@
+//! Keeps the contents that a job's checkpoints name instead of holding them.
+//!
+//! The depot cannot read a checkpoint. So the node stores a *hold* among the checkpoint's objects: the names and sizes
+//! of those contents. It deletes the hold with the last checkpoint that has it.
+//!
+//! A hold comes from a lent machine, and grants nothing. It only keeps contents in the job's own folder from being
+//! removed. Those that were sent from home stay anyway until the job has ended.
+
+use std::{
+    collections::HashSet,
+    fs::{self, File},
+    io::{self, ErrorKind, Read},
+    path::{Path, PathBuf},
+};
+
+use gpun_core::Digest;
+use gpun_depot::{
+    attempt::{ContentHold, HOLDS},
+    error::DepotError,
+};
+
+use super::{JobContext, JobFiles, contents::Garbage};
+use crate::depot::store::entries;
+
+/// Reads a hold. Returns `None` if the depot does not have it.
+fn read_hold(path: &Path) -> io::Result<Option<ContentHold>> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = Vec::new();
+    file.take(ContentHold::BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(Some(ContentHold::from_bytes(bytes)))
+}
+
+impl JobFiles {
+    fn holds_folder(&self) -> PathBuf {
+        self.folder.join("vault").join(HOLDS)
+    }
+
+    /// Returns the contents of a hold that the job's node cannot fetch. The user's other files count as lacking, so the
+    /// answer says nothing about them.
+    pub fn lacking_in_hold(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
+        let stored = read_hold(&self.holds_folder().join(name.to_string()))?;
+        // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
+        let Some(hold) = stored.filter(|hold| hold.name() == name) else {
+            return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
+        };
+        let sent = self.sent_contents();
+        let mut lacking = Vec::new();
+        for (content, size) in hold.contents() {
+            let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
+            if !fs::metadata(path).is_ok_and(|metadata| metadata.len() == size) {
+                lacking.push(content);
+            }
+        }
+        Ok(lacking)
+    }
+
+    /// Takes the contents that a checkpoint names out of `unneeded`.
+    pub(super) fn spare_held(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
+        for path in entries(&self.holds_folder()) {
+            if unneeded.is_empty() {
+                break;
+            }
+            let Some(hold) = read_hold(&path)? else { continue };
+            for (content, _) in hold.contents() {
+                unneeded.remove(&content);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the contents that only a deleted hold has kept.
+    pub fn collect_after_hold(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        // A snapshot that is being sent has contents that no record names yet, and collects at its end.
+        if self.activity.open_uploads > 0 {
+            return Ok(());
+        }
+        self.save_and_collect(context, Garbage::All)
+    }
+}

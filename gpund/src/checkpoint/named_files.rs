@@ -1,0 +1,149 @@
+//! Lets a sealed job's checkpoint name the contents of its workspace and home instead of holding them.
+//!
+//! The depot has the files that were sent from home, and a snapshot brings it the others with each checkpoint. So the
+//! node sends only what the depot lacks, as plain files of the job, and the snapshot finds them there. A
+//! [`ContentHold`] keeps them for as long as the checkpoint exists.
+//!
+//! Naming only saves bytes. A file that cannot be named goes into the checkpoint's chunks, as does any other.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use gpun_core::Digest;
+use gpun_depot::attempt::ContentHold;
+use gpun_depot::client::{Depot, NAMES_MAX, is_passing, names, patiently};
+use gpun_depot::error::DepotError;
+use gpun_depot::walk::open_plain;
+use gpun_depot::{file_count, unpack};
+use nix::unistd::{Whence, lseek};
+
+use super::cached_files::{JobContents, PacedReader};
+use super::vault::{NamedFiles, NamedTargets, open_created};
+use super::{in_depot, room};
+use crate::launch::folder::JobDir;
+use crate::launch::parcel::running_attempt;
+use crate::launch::spec::LaunchSpec;
+
+/// How long the depot may be unreachable. It is short, because a machine's owner is waiting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Each file counts for at least this many bytes of a quota.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Returns the files that a checkpoint of the trees `trees` in `base` can name, once the depot has their contents. No
+/// process may be able to change those trees. Fails only if the depot is unreachable.
+pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str]) -> io::Result<NamedFiles> {
+    if !in_depot::uses_depot(spec) {
+        return Ok(NamedFiles::new());
+    }
+    let mut files = NamedFiles::new();
+    for path in running_attempt(dir, spec, base).snapshot_paths().unwrap_or_default() {
+        if let Ok(Some(content)) = hash_file(&path) {
+            files.insert(path, content);
+        }
+    }
+    if files.is_empty() {
+        return Ok(files);
+    }
+    let upload = NamedUpload { spec, base, trees, files: &files };
+    match patiently(RETRY_TIMEOUT, || Ok(upload.send_lacking()?)) {
+        Ok(Some(lacking)) => files.retain(|_, (content, _)| !lacking.contains(content)),
+        Err(error) if is_passing(&error) => return Err(error),
+        // A depot of an earlier version knows no holds, for example.
+        Ok(None) | Err(_) => files.clear(),
+    }
+    Ok(files)
+}
+
+/// Returns the name and size of a file's contents. Returns `None` if it is empty or has holes, which chunks keep.
+///
+/// The file is always read. Its times would not show what a program has written through a mapping.
+fn hash_file(path: &Path) -> io::Result<Option<(Digest, u64)>> {
+    let file = open_plain(path)?;
+    let size = file.metadata()?.len();
+    if size == 0 || (lseek(&file, 0, Whence::SeekHole)? as u64) < size {
+        return Ok(None);
+    }
+    lseek(&file, 0, Whence::SeekSet)?;
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(&file)?;
+    Ok(Some((Digest(hasher.finalize().into()), hasher.count())))
+}
+
+/// The files of one checkpoint that could be named.
+struct NamedUpload<'a> {
+    spec: &'a LaunchSpec,
+    base: &'a Path,
+    trees: &'a [&'a str],
+    files: &'a NamedFiles,
+}
+
+impl NamedUpload<'_> {
+    /// Has the depot hold the contents, sends those that it lacks if they fit, and returns what it still lacks. Returns
+    /// `None` if nothing may be named.
+    fn send_lacking(&self) -> Result<Option<HashSet<Digest>>, DepotError> {
+        let mut depot = self.spec.open_depot()?;
+        // The hold comes first, because the depot removes contents that nothing names.
+        let hold = ContentHold::of(self.files.values().copied());
+        let held = hold.store(&mut depot)?;
+        if held.has_earlier_nodes {
+            return Ok(None);
+        }
+        let lacking: HashSet<Digest> = names(&held.lacking).collect();
+        let mut by_content: HashMap<Digest, (&Path, u64)> = HashMap::new();
+        for (path, (content, size)) in self.files {
+            if lacking.contains(content) {
+                by_content.insert(*content, (path.as_path(), *size));
+            }
+        }
+        let to_send: Vec<(&Path, u64)> = by_content.into_values().collect();
+        if to_send.is_empty() || !self.has_room_for(&to_send)? {
+            return Ok(Some(lacking));
+        }
+        match self.put(&mut depot, &to_send) {
+            // Another job of the user has taken the room.
+            Ok(()) | Err(DepotError::NoRoom(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(Some(names(&hold.check(&mut depot)?.lacking).collect()))
+    }
+
+    /// Returns true if these files leave room for the rest of the checkpoint. If not, they may still fit as chunks,
+    /// which are compressed and packed.
+    fn has_room_for(&self, to_send: &[(&Path, u64)]) -> io::Result<bool> {
+        let all_bytes: u64 = self.trees.iter().map(|tree| room::bytes_below(&self.base.join(tree))).sum();
+        let named_bytes: u64 = self.files.values().map(|(_, size)| *size).sum();
+        let sent_bytes: u64 = to_send.iter().map(|(_, size)| (*size).max(BLOCK_BYTES)).sum();
+        let wanted = all_bytes.saturating_sub(named_bytes).saturating_add(sent_bytes);
+        Ok(wanted <= in_depot::spare_room(self.spec, wanted)?)
+    }
+
+    fn put(&self, depot: &mut Depot, to_send: &[(&Path, u64)]) -> Result<(), DepotError> {
+        let pace = self.spec.means.vault.pace.as_ref();
+        for batch in to_send.chunks(NAMES_MAX) {
+            for (path, size) in batch {
+                depot.put(*size, PacedReader { inner: open_plain(path)?, pace })?;
+            }
+            depot.settle()?;
+        }
+        Ok(())
+    }
+}
+
+/// Fills the files whose contents a fetched checkpoint names, from the node's cache as far as that has them.
+pub(super) fn receive(spec: &LaunchSpec, targets: &NamedTargets<'_>) -> Result<(), DepotError> {
+    // The cache also has the files of the user's other jobs, so the depot must confirm that all names are this job's.
+    let held = ContentHold::of(targets.contents.iter().copied()).check(&mut spec.open_depot()?)?;
+    let lacking = names(&held.lacking).count() as u64;
+    if lacking > 0 {
+        return Err(DepotError::Missing(format!("it names {} that the depot does not have", file_count(lacking))));
+    }
+    let cache = JobContents::of_checkpoint(spec);
+    let mut source = cache;
+    unpack::receive(&mut source, Some(&cache), &targets.contents, &mut |index, incoming| {
+        incoming.write_to(&open_created(targets.paths[index])?)
+    })?;
+    Ok(())
+}
