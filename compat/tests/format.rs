@@ -524,6 +524,7 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         fetches_ahead: false,
         cpu_layout: None,
         runs_projects: false,
+        data_bytes_max: None,
         boot: None,
     };
     NodeView {

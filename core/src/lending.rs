@@ -169,7 +169,9 @@ impl LendingPolicy {
     /// `closes` is the end of the current lending hours.
     pub fn offered(&self, machine: &Inventory, closes: Option<TimeMs>) -> Inventory {
         let terms = LendingTerms { closes, ..self.terms.clone() };
+        let disk_bytes = self.disk.map(|limit| limit.0.saturating_mul(1 << 20));
         let mut offered = Inventory {
+            data_bytes_max: machine.data_bytes_max.into_iter().chain(disk_bytes).min(),
             terms: (terms != LendingTerms::default()).then(|| Box::new(terms)),
             memory: self.memory.map_or(machine.memory, |limit| limit.min(machine.memory)),
             tmp_disk: self.disk.map_or(machine.tmp_disk, |limit| limit.min(machine.tmp_disk)),

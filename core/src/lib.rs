@@ -26,6 +26,7 @@
 //! | [`cpus`], [`topology`] | the cores and sockets of a node, and the switches between nodes |
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
+//! | [`advice`] | the way to get a refused request accepted |
 //! | [`project`] | the data folders and the environment of a sealed job, and the nodes that have them |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
 //! | [`reboot`] | reboots of nodes at an operator's request |
@@ -45,6 +46,7 @@
 //! | [`history`] | the records of ended jobs |
 //! | [`mirror`] | how records are kept on disk |
 pub mod accounting;
+pub mod advice;
 pub mod apply;
 pub mod authz;
 pub mod bounds;

@@ -79,6 +79,7 @@ impl Command {
     fn lower_below_projects(&mut self) -> Result<(), Refusal> {
         if let Self::RegisterNode { inventory, .. } = self {
             inventory.runs_projects = false;
+            inventory.data_bytes_max = None;
         }
         let needs_projects = match self {
             Self::Submit(submit) => specs(submit).any(uses_project_fields),

@@ -102,6 +102,8 @@ pub struct MachineRequirements<'a> {
     pub disk_gib: u64,
     /// See [`Workspace::needs_projects`].
     pub needs_projects: bool,
+    /// See [`Workspace::data_bytes`].
+    pub data_bytes: u64,
 }
 
 impl<'a> MachineRequirements<'a> {
@@ -109,13 +111,15 @@ impl<'a> MachineRequirements<'a> {
         let image = spec.image.as_deref();
         let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED_SIZE_FACTOR));
         let workspace = spec.workspace.as_deref();
-        let files = workspace.map(|workspace| workspace.bytes.saturating_add(workspace.data_bytes()));
+        let data_bytes = workspace.map_or(0, Workspace::data_bytes);
+        let files = workspace.map(|workspace| workspace.bytes.saturating_add(data_bytes));
         Self {
             is_sealed: spec.is_sealed(),
             only_apart: false,
             architectures: image.map(|image| image.architectures.as_slice()),
             disk_gib: files.map_or(0, |bytes| bytes.saturating_add(unpacked) >> 30),
             needs_projects: workspace.is_some_and(Workspace::needs_projects),
+            data_bytes,
         }
     }
 
@@ -125,6 +129,7 @@ impl<'a> MachineRequirements<'a> {
         runs_this_kind_of_job
             && (node.apart || !self.only_apart)
             && (node.runs_projects || !self.needs_projects)
+            && node.data_bytes_max.is_none_or(|max| self.data_bytes <= max)
             && self.can_run_image(node)
             && self.disk_gib <= node.tmp_disk.0 >> 10
     }

@@ -124,6 +124,9 @@ pub struct Inventory {
     /// Whether the node gives sealed jobs their data folders, and copies their workspaces at an interval.
     #[cbor(n(29), default, skip_if = "is_false")]
     pub runs_projects: bool,
+    /// The cap of the node's cache, which one job's data folders must not exceed. `None` means that there is none.
+    #[n(30)]
+    pub data_bytes_max: Option<u64>,
 }
 
 /// Returns the prefix of a node's messages to its users.

@@ -13,6 +13,7 @@ use crate::{
     JobId, Shared, State, TimeLimit, TimeMs,
     job::Job,
     mirror::encode,
+    need::NodeRequirements,
     spec::JobSpec,
     state::{QueueKey, queue_key},
 };
@@ -57,7 +58,7 @@ fn kind_of(job: &Job) -> Option<JobKind> {
         return None;
     }
     // Every field that is not cleared here is part of the kind. So a new field can only split kinds, which is safe.
-    let request = JobSpec {
+    let mut request = JobSpec {
         name: String::new(),
         work_dir: String::new(),
         comment: None,
@@ -76,7 +77,14 @@ fn kind_of(job: &Job) -> Option<JobKind> {
         nice: 0,
         ..spec.clone()
     };
-    let encoded = encode(&(job.owner.uid, &job.owner.user, job.charge, request));
+    // Data folders would make the kind too long. They decide whether a job fits only through these requirements.
+    let ground = NodeRequirements::new(spec).ground;
+    if let Some(workspace) = &mut request.workspace {
+        workspace.folders.clear();
+        workspace.environment = None;
+    }
+    let data = (ground.needs_projects, ground.data_bytes);
+    let encoded = encode(&(job.owner.uid, &job.owner.user, job.charge, data, request));
     if encoded.len() > KIND_BYTES_MAX {
         return None;
     }

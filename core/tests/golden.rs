@@ -140,6 +140,7 @@ fn entries() -> Vec<Entry> {
         boot: None,
         cpu_layout: None,
         runs_projects: false,
+        data_bytes_max: None,
     };
     let full = JobSpec {
         name: "full".into(),

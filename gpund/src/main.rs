@@ -265,6 +265,7 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     create_folder(&socket_dir)?;
     let seals = doctor::sealing::watch(&machine, dir).context("cannot test sealed jobs")?;
     let site = NodeSettings { gpus, ..NodeSettings::new(&machine, dir, &args.node, &inventory)? };
+    inventory.data_bytes_max = site.image_cache;
     watch_gpus(&site, &machine, &shim, dir)?;
     let desk = open_desk(&site.means.vault)?;
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);

@@ -27,7 +27,8 @@
 //! | `planner`, `het` | the pass over the queue, and heterogeneous jobs in it |
 //! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
 //! | `accounting` | the limits that depend on what a job would be allocated |
-//! | `prefetch` | the images that nodes fetch before a job starts |
+//! | `prefetch` | the images and data that nodes fetch before a job starts |
+//! | `data` | the preference for nodes that have a job's data |
 //! | `request`, `shape`, `cache` | a job's needs, shared between jobs that need the same |
 //! | `reserved` | the nodes that reservations and owners' terms close to a job |
 //! | `table`, `level`, `view`, `timeline` | free resources now and in the future |
@@ -41,6 +42,7 @@ mod accounting;
 mod backfill;
 mod cache;
 mod cpus;
+mod data;
 mod extend;
 mod fair;
 mod het;

@@ -41,6 +41,7 @@ use gpun_core::{
 use crate::{
     Plan, PlanLimits, Ranking, Verdict,
     cache::ViewKey,
+    data::DataHolders,
     fair::FairTree,
     limits::{UserWork, WorkBudget},
     preempt::Preemptions,
@@ -149,6 +150,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) contested: Vec<usize>,
     pub(crate) preemptions: Preemptions<'a>,
     pub(crate) fetches: Fetches<'a>,
+    /// Built at first use.
+    pub(crate) data_holders: Option<DataHolders>,
 
     /// The users' ranks, including the jobs that this plan starts.
     tree: FairTree,
@@ -207,6 +210,7 @@ impl<'a> Planner<'a> {
             contested: Vec::new(),
             preemptions: Preemptions::default(),
             fetches: Fetches::new(state, now),
+            data_holders: None,
             tree: ranking.tree.clone(),
             started: BTreeMap::new(),
             array_started: BTreeMap::new(),

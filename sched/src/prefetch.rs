@@ -1,4 +1,5 @@
-//! Has nodes fetch a job's image before the job starts there. [`gpun_core::prefetch`] says which jobs that concerns.
+//! Has nodes fetch a job's image before the job starts there. [`gpun_core::prefetch`] says which jobs that concerns. A
+//! job's data folders are fetched with its image.
 //!
 //! A job that fits, but whose nodes lack its image, is not placed. Its resources are held from the time at which the
 //! fetch is expected to end, so later jobs get them only if they end before that. The job that is first in line has its
@@ -57,10 +58,13 @@ impl<'a> Fetches<'a> {
 impl<'a> Planner<'a> {
     /// Makes a job that fits wait for its image, if some of its nodes have yet to fetch that. Returns whether it waits.
     pub(crate) fn wait_for_image(&mut self, job: &'a Job, part: usize, fit: &Fit, limit: TimeLimit) -> bool {
-        let Some(image) = job.image_to_fetch_ahead() else { return false };
+        if job.image_to_fetch_ahead().is_none() {
+            return false;
+        }
         let nodes: Vec<NodeId> = fit.nodes.iter().map(|picked| self.table.node(picked.slot).id).collect();
         let Some(last_ordered) = self.order_fetches(job, &nodes) else { return false };
-        let expected = last_ordered.plus_s(image.bytes / FETCH_BYTES_PER_S).max(self.now);
+        let bytes = fit.nodes.iter().map(|picked| self.table.node(picked.slot).bytes_to_fetch(job, self.now)).max();
+        let expected = last_ordered.plus_s(bytes.unwrap_or(0) / FETCH_BYTES_PER_S).max(self.now);
         let window = TimeWindow::new(self.now, end_with(job, limit, self.now));
         // Otherwise a job that is shorter than the fetch would not meet the hold of a similar job, and any number of
         // them would wait for the same GPU.

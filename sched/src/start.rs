@@ -99,7 +99,7 @@ impl<'a> Planner<'a> {
                         let shape =
                             self.shape_with(job, part, Preference { features, gpu_memory_max, only_apart }, set);
                         if let Some(fit) = self.pick_for_shape(part, shape, until) {
-                            return Some(fit);
+                            return Some(self.move_to_data(job, part, fit, until));
                         }
                     }
                 }

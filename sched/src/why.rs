@@ -7,7 +7,7 @@ use gpun_core::{
     cuda::CudaVersion,
     job::{Job, Reason},
     need::{MachineRequirements, MemoryNeed, NodeRequirements},
-    node::Node,
+    node::{Inventory, Node},
     partition::Partition,
 };
 
@@ -66,6 +66,10 @@ pub enum Shortage {
     Gres(String),
     /// The node is free, but held for another job that would start before this one ended.
     Kept,
+    /// The node runs a version without data folders and periodic copies of workspaces.
+    Projects,
+    /// The job's data folders exceed the cap of the node's cache.
+    DataCap,
 }
 
 /// Everything that a job waits for.
@@ -277,7 +281,8 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
     let sealed = ResourceRequest { need: NodeRequirements { ground, ..request.need }, ..*request };
     let request = if lacks_home { &sealed } else { request };
     if !request.need.ground.admits(inventory) {
-        return Some(if lacks_home && !inventory.seals { Shortage::Apart } else { Shortage::Ground });
+        let is_only_apart = lacks_home && !inventory.seals;
+        return Some(if is_only_apart { Shortage::Apart } else { ground_shortage(request.need.ground, inventory) });
     }
     if let Some(name) = request.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));
@@ -306,6 +311,19 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         return Some(Shortage::Terms);
     }
     None
+}
+
+/// Returns the reason why a node is not the kind of machine that a job needs.
+fn ground_shortage(ground: MachineRequirements<'_>, node: &Inventory) -> Shortage {
+    let with_less_data = MachineRequirements { data_bytes: 0, ..ground };
+    let without_project = MachineRequirements { needs_projects: false, ..with_less_data };
+    if with_less_data.admits(node) {
+        Shortage::DataCap
+    } else if without_project.admits(node) {
+        Shortage::Projects
+    } else {
+        Shortage::Ground
+    }
 }
 
 fn fits_when_idle(request: &ResourceRequest<'_>, node: &Node) -> bool {

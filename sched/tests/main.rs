@@ -6,6 +6,7 @@ mod backfill;
 mod budget;
 mod build;
 mod cpus;
+mod data;
 mod extend;
 mod fit;
 mod het;

@@ -10,7 +10,7 @@ use gpun_core::{
     client::Client,
     command::{Act, Blob, Identity, JobChange, JobRef, NodeChange, Submit},
     dependency::{Condition, Dependency, DependencyKind},
-    depot::{PinnedImage, Workspace},
+    depot::{DataAccess, DataFolder, PinnedImage, Workspace},
     job::{Owner, SignalScope},
     mail::{self, MailEvent},
     node::{GresInventory, Inventory},
@@ -132,6 +132,16 @@ pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
         let workspace = Workspace { porter: node_name(0), list: Some(digest), bytes: 1, ..Workspace::default() };
         (spec.nodes_max, spec.container_image) = (Some(1), Some("/image".into()));
         (spec.image, spec.workspace) = (Some(Box::new(image)), Some(Box::new(workspace)));
+    }
+}
+
+/// Gives a sealed job one of three data folders, which is large enough to be fetched ahead. `number` is the index of
+/// its submission.
+pub(crate) fn add_data(spec: &mut JobSpec, number: u64) {
+    if let Some(workspace) = &mut spec.workspace {
+        let list = Digest([2 + (number % 3) as u8; 32]);
+        let folder = DataFolder { path: "/data".into(), list, bytes: AHEAD_BYTES_MIN, access: DataAccess::ReadOnly };
+        workspace.folders.push(folder);
     }
 }
 

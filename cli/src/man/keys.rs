@@ -452,6 +452,14 @@ const PARTITION: &[Key] = &[
          often.",
     ),
     ("workspace", "shared or sync", "shared", "The default for batch jobs without `--workspace`."),
+    (
+        "workspace_every",
+        "time such as 10m, or never",
+        "none",
+        "The default for sealed jobs without `--workspace-every`: their files are sent to the depot, and from there \
+         home, at this interval. Without this key, a job on a lent machine that gets no periodic checkpoints sends \
+         them every 5 minutes, and they come home at its end.",
+    ),
 ];
 
 const SWITCH: &[Key] = &[

@@ -198,6 +198,13 @@ pub fn advice(refusal: &Refusal) -> Option<&'static str> {
     }
 }
 
+/// Returns the reason for a refused submission, followed by the controller's `messages` for the user.
+pub fn refusal_text(refusal: &Refusal, messages: &[String]) -> String {
+    let mut parts = vec![advice(refusal).map_or_else(|| refusal.to_string(), str::to_owned)];
+    parts.extend_from_slice(messages);
+    parts.join("; ")
+}
+
 /// Joins a message of `sbatch` into one line, without its prefixes.
 fn single_line(text: &str) -> String {
     let lines = text.lines().map(|line| line.trim_start_matches("sbatch: ").trim_start_matches("error: "));

@@ -1,6 +1,7 @@
 //! `scontrol show job`: a block of lines, or one line with `-o`.
 
 use gpun_core::{
+    depot::{DataAccess, EnvironmentKind, Workspace},
     job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc},
     view::JobView,
 };
@@ -15,6 +16,7 @@ use crate::{
     text::{
         array, hostlist, memory,
         time::{self, Limit},
+        workspace_every,
     },
 };
 
@@ -324,5 +326,61 @@ fn optional_lines(row: &JobRow<'_>) -> Vec<String> {
         let recipient = wanted.to.as_ref().unwrap_or(&row.view.job.owner.user);
         out.push(format!("MailUser={recipient} MailType={}", mail::show(wanted)));
     }
+    if let Some(workspace) = &spec.workspace {
+        out.extend(project_lines(workspace));
+    }
     out
+}
+
+/// Returns the lines for a sealed job's data folders, environment and interval, which Slurm does not have.
+fn project_lines(workspace: &Workspace) -> Vec<String> {
+    let mut lines = Vec::new();
+    for folder in &workspace.folders {
+        let suffix = match folder.access {
+            DataAccess::ReadOnly => "",
+            DataAccess::Scratch => ":scratch",
+        };
+        let size = memory::exact(folder.bytes.div_ceil(1 << 20));
+        lines.push(format!("Data={}{suffix} DataSize={size}", folder.path));
+    }
+    if let Some(environment) = &workspace.environment {
+        let kind = match environment.kind {
+            EnvironmentKind::Conda => "conda",
+            EnvironmentKind::Venv => "venv",
+        };
+        lines.push(format!("Env={} EnvType={kind}", environment.path));
+    }
+    lines.extend(workspace.every_s.map(|every_s| format!("WorkspaceEvery={}", workspace_every::show(every_s))));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{
+        Digest,
+        depot::{DataFolder, ProgramEnvironment},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_project_has_lines_only_for_what_it_names() {
+        assert!(project_lines(&Workspace::default()).is_empty());
+        let workspace = Workspace {
+            folders: vec![
+                DataFolder { path: "/cache".into(), list: Digest([1; 32]), bytes: 1, access: DataAccess::Scratch },
+                DataFolder { path: "/env".into(), list: Digest([2; 32]), bytes: 3 << 20, access: DataAccess::ReadOnly },
+            ],
+            environment: Some(ProgramEnvironment { path: "/env".into(), kind: EnvironmentKind::Conda }),
+            every_s: Some(600),
+            ..Workspace::default()
+        };
+        let expected = [
+            "Data=/cache:scratch DataSize=1M",
+            "Data=/env DataSize=3M",
+            "Env=/env EnvType=conda",
+            "WorkspaceEvery=600s",
+        ];
+        assert_eq!(project_lines(&workspace), expected);
+    }
 }

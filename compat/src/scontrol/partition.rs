@@ -9,7 +9,7 @@ use gpun_core::{
 use super::job::Detail;
 use crate::{
     format::block,
-    text::{checkpoint, hostlist, preempt, printable::printable, time::Limit, tres::Tres, weights},
+    text::{checkpoint, hostlist, preempt, printable::printable, time::Limit, tres::Tres, weights, workspace_every},
 };
 
 /// Formats a partition as a block that ends with a blank line, or as one line. `nodes` are all nodes of the cluster;
@@ -68,6 +68,9 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
     }
     if partition.seals {
         lines.push("Workspace=SYNC".to_owned());
+    }
+    if let Some(every_s) = partition.workspace_every_s {
+        lines.push(format!("WorkspaceEvery={}", workspace_every::show(every_s)));
     }
     if detail.one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
 }

@@ -22,3 +22,4 @@ pub mod signal;
 pub mod time;
 pub mod tres;
 pub mod weights;
+pub mod workspace_every;

@@ -3,6 +3,7 @@
 use super::Applier;
 use crate::{
     Digest, JobId, Refusal, State,
+    advice::way_to_seal,
     checkpoint::WHY_MAX,
     depot::{DepotEvent, Undelivered},
     job::{EndCause, EndOrder, Job, JobState, Reason},
@@ -116,8 +117,7 @@ fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, porter
     if spec.image.is_none() {
         return refuse("a job with --workspace=sync needs an image");
     }
-    // The table of rights does not let a lent machine send or fetch its users' own files.
-    if !state.node_named(porter).is_some_and(|node| node.inventory.has_depot && !state.machines.is_lent(&node.name)) {
+    if !state.node_named(porter).is_some_and(|node| state.can_run_porter(node)) {
         return refuse(format!("{porter} cannot bring results home: it is lent, or runs an earlier version"));
     }
     let mut candidates =
@@ -135,7 +135,7 @@ fn admit_plain_job(state: &State, spec: &JobSpec, partition: &Partition) -> Resu
     if partition.seals && spec.client.is_none() && !spec.needs_home {
         return Err(Refusal::WorkspaceWanted);
     }
-    let advice = if spec.client.is_some() { "use sbatch --workspace=sync" } else { "add --workspace=sync" };
+    let advice = way_to_seal(spec);
     if let Some(name) = unavoidable_apart_node(state, spec) {
         return refuse(format!("{name} does not have your home: {advice}"));
     }

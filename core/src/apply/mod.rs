@@ -46,7 +46,7 @@ mod reserve;
 mod shrink;
 mod step;
 mod stranded;
-mod submit;
+pub(crate) mod submit;
 mod suspend;
 mod tick;
 mod update;

@@ -225,7 +225,7 @@ impl Applier<'_> {
 }
 
 /// Writes the site's defaults into a request that leaves them open. Of several partitions, the first counts.
-fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
+pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
     let settings = state.settings();
     if settings.no_requeue {
         spec.requeue.get_or_insert(false);

@@ -15,7 +15,8 @@ use crate::build::{cpus, tasks};
 pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
     let partition = Partition { is_default: false, workspace_every_s: Some(600), ..Partition::all_nodes("projects") };
     let change = Box::new(PartitionChange { workspace_every_s: Some(900), ..PartitionChange::default() });
-    let inventory = Inventory { has_depot: true, seals: true, runs_projects: true, ..cpus(2) };
+    let inventory =
+        Inventory { has_depot: true, seals: true, runs_projects: true, data_bytes_max: Some(12), ..cpus(2) };
     vec![
         Command::Configure { settings: Box::<Settings>::default(), partitions: vec![partition] },
         act(Act::UpdatePartition { name: "projects".into(), change }),

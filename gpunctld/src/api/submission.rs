@@ -41,8 +41,8 @@ struct ValidSubmission {
 }
 
 impl Service {
-    /// Submits a job, and adds the lines that the site's filter has for the user to `messages`. Repeating a request
-    /// with the same `id` creates no second job.
+    /// Submits a job, and adds to `messages` the lines that the site's filter has for the user, and any advice on a
+    /// refusal. Repeating a request with the same `id` creates no second job.
     pub async fn submit(
         &self,
         caller: &Caller,
@@ -60,7 +60,7 @@ impl Service {
             // An earlier try may have been applied meanwhile, and its user must not be told that there is no job.
             return self.fresh_view().await?.request(id).ok_or(error);
         }
-        match self.propose_submission(id, submission).await? {
+        match self.propose_submission(id, submission, messages).await? {
             Outcome::Submitted { job } => Ok(job),
             Outcome::Refused(refusal) => Err(refusal.into()),
             _ => Err(Error::internal("unexpected outcome of a submission")),
@@ -68,12 +68,7 @@ impl Service {
     }
 
     /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names.
-    pub async fn submit_parsed(&self, caller: &Caller, id: RequestId, job: rest::submit::Job) -> Result<JobId, Error> {
-        self.submit_parsed_with_messages(caller, id, job, &mut Vec::new()).await
-    }
-
-    /// Does what [`Service::submit_parsed`] does, and adds the filter's lines for the user to `messages`.
-    pub async fn submit_parsed_with_messages(
+    pub async fn submit_parsed(
         &self,
         caller: &Caller,
         id: RequestId,
@@ -111,7 +106,14 @@ impl Service {
         let _slot = self.listings.slot(job.owner.uid).await?;
         let state = self.view();
         let plan = self.volatile.plan.load_full();
-        Ok(blocking(move || estimate(&state, &plan, job, clock_now())).await??)
+        let request = job.clone();
+        let estimated = blocking(move || estimate(&state, &plan, request, clock_now())).await?;
+        if let Err(refusal) = &estimated
+            && job.components.is_empty()
+        {
+            messages.extend(self.view().advice(&job.owner, &job.spec, refusal));
+        }
+        Ok(estimated?)
     }
 
     async fn validate(&self, caller: &Caller, mut submission: Submission) -> Result<ValidSubmission, Error> {
@@ -152,7 +154,12 @@ impl Service {
     }
 
     /// Proposes a submission. The script, the environment and the long parts of each request are stored as blobs.
-    async fn propose_submission(&self, request: RequestId, submission: ValidSubmission) -> Result<Outcome, Error> {
+    async fn propose_submission(
+        &self,
+        request: RequestId,
+        submission: ValidSubmission,
+        messages: &mut Vec<String>,
+    ) -> Result<Outcome, Error> {
         let JobRequest { owner, submitter, mut spec, mut components } = submission.job;
         let script = blob_of(submission.files.script);
         let environment = blob_of(submission.files.environment);
@@ -180,6 +187,11 @@ impl Service {
         let view = self.view();
         submit.blobs = blobs.iter().filter(|blob| !view.has_blob(&blob.digest)).cloned().collect();
         let outcome = self.proposer.propose(Command::Submit(Box::new(submit.clone()))).await?;
+        if let Outcome::Refused(refusal) = &outcome
+            && submit.components.is_empty()
+        {
+            messages.extend(self.view().advice(&submit.owner, &submit.spec, refusal));
+        }
         if outcome != Outcome::Refused(Refusal::BlobMissing) {
             return Ok(outcome);
         }

@@ -306,6 +306,15 @@ mod tests {
     }
 
     #[test]
+    fn a_partition_sets_the_interval_of_workspaces() {
+        for (value, expected) in [("\"10m\"", Some(600)), ("90", Some(90)), ("\"never\"", Some(0)), ("\"soon\"", None)]
+        {
+            let config = Config::parse(&format!("[[partition]]\nname=\"a\"\nworkspace_every={value}\n"));
+            assert_eq!(config.ok().map(|config| config.partitions[0].workspace_every_s), expected.map(Some), "{value}");
+        }
+    }
+
+    #[test]
     fn all_that_an_import_writes_is_read() {
         let conf = "DefMemPerNode=4000 DefMemPerGPU=9 DefCpuPerGPU=2 SelectTypeParameters=CR_CPU JobRequeue=0 JobFileAppend=1\n\
             RequeueExit=1-2,99 RequeueExitHold=7 SlurmdTimeout=0 MaxMemPerNode=500 MailDomain=uni.example\n\

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use anyhow::{Context, bail};
-use gpun_compat::text::{checkpoint, hostlist};
+use gpun_compat::text::{checkpoint, hostlist, workspace_every};
 use gpun_core::{
     TimeLimit,
     checkpoint::CheckpointOptions,
@@ -55,6 +55,7 @@ pub(super) struct PartitionTable {
     hidden: bool,
     #[serde(default)]
     workspace: WorkspaceValue,
+    workspace_every: Option<Spanned<TextOrNumber>>,
     preempt_mode: Option<Spanned<String>>,
     grace_s: Option<u32>,
     billing: Option<Spanned<String>>,
@@ -144,6 +145,11 @@ impl PartitionTable {
             no_root: self.disable_root_jobs,
             needs_reservation: self.needs_reservation,
             seals: self.workspace == WorkspaceValue::Sync,
+            workspace_every_s: source.parse(
+                &self.workspace_every,
+                &self.describe_key("workspace_every"),
+                parse_workspace_every,
+            )?,
             checkpoint: source.parse(&self.checkpoint, &self.describe_key("checkpoint"), parse_checkpoint)?,
             ..Partition::all_nodes(&self.name)
         })
@@ -209,4 +215,8 @@ fn parse_default_time(text: &str) -> anyhow::Result<TimeLimit> {
 
 fn parse_checkpoint(text: &str) -> anyhow::Result<CheckpointOptions> {
     Ok(checkpoint::parse(text)?)
+}
+
+fn parse_workspace_every(text: &str) -> anyhow::Result<u64> {
+    Ok(workspace_every::parse(text)?)
 }

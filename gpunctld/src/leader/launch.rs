@@ -160,6 +160,7 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
         limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
         image,
         sealed: spec.is_sealed(),
+        workspace: spec.workspace.as_deref().map(gpun_proto::encode).unwrap_or_default(),
         features: spec.features.clone(),
         mounts,
         nodes: total_node_count(state, job),

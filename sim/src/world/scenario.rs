@@ -39,6 +39,9 @@ impl World {
             if shared < count {
                 load::seal(&mut submit.spec, &mut self.dice);
             }
+            if self.plan.seed.is_multiple_of(5) {
+                load::add_data(&mut submit.spec, number);
+            }
             if load::has_budget(self.plan.seed) {
                 submit.spec.account = Some(load::LAB.to_owned());
             }

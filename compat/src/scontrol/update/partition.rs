@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     slurmconf::keys::is_usual,
-    text::{checkpoint, preempt, weights},
+    text::{checkpoint, preempt, weights, workspace_every},
 };
 
 const FIXED_KEYS: &[FixedKey] = &[
@@ -88,6 +88,14 @@ fn parse_cpu_limit(arg: Assignment<'_>) -> Result<u32, UpdateError> {
     arg.value.parse().map_err(|_| arg.invalid_value("MaxCPUsPerNode"))
 }
 
+/// Parses `WorkspaceEvery`. An empty value or `default` removes the setting, which is `u64::MAX`.
+fn parse_workspace_every(arg: Assignment<'_>) -> Result<u64, UpdateError> {
+    if arg.value.is_empty() || arg.value.eq_ignore_ascii_case("default") {
+        return Ok(u64::MAX);
+    }
+    workspace_every::parse(arg.value).map_err(|_| arg.invalid_value("WorkspaceEvery"))
+}
+
 /// Records one assignment in `change`.
 fn apply_key(change: &mut PartitionChange, arg: Assignment<'_>) -> Result<(), UpdateError> {
     let Assignment { key, value, word } = arg;
@@ -152,6 +160,7 @@ fn apply_key(change: &mut PartitionChange, arg: Assignment<'_>) -> Result<(), Up
                 _ => return Err(unacceptable(arg, "Workspace", "SYNC and SHARED")),
             });
         }
+        _ if arg.is("WorkspaceEvery", 10) => change.workspace_every_s = Some(parse_workspace_every(arg)?),
         _ if arg.is("Nodes", 1) => set_nodes(change, value)?,
         _ if arg.is("AllowAccounts", 6) => change.allow_accounts = Some(parse_names(value)),
         _ if arg.is("AllowGroups", 6) => {

@@ -49,9 +49,8 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     if why.verdict.awaits_image {
         let nodes = why.verdict.planned_nodes.iter().filter_map(|node| state.node(*node));
         let names = hostlist::compress(nodes.map(|node| node.name.as_str()));
-        return vec![text_cause(format!(
-            "its image is being fetched on {names}; it keeps its turn, and is not billed"
-        ))];
+        let what = if job.spec.data_folders().is_empty() { "image is" } else { "image and data are" };
+        return vec![text_cause(format!("its {what} being fetched on {names}; it keeps its turn, and is not billed"))];
     }
     let mut causes: Vec<Cause> = blocking_jobs(state, &why.verdict).into_iter().collect();
     if why.verdict.costly {
@@ -443,6 +442,8 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Terms => "its owner's consent".to_owned(),
         Shortage::Apart => "your home".to_owned(),
         Shortage::Ground => "what its image or workspace needs".to_owned(),
+        Shortage::Projects => "a version of gpunion with --data, --env and --workspace-every".to_owned(),
+        Shortage::DataCap => "a cache that is large enough for its data".to_owned(),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
         Shortage::SavedGpus => "GPUs of its checkpoint".to_owned(),

@@ -150,6 +150,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         lab: None,
         fetches_ahead: true,
         runs_projects: true,
+        data_bytes_max: None,
         boot: None,
         cpu_layout: layout.map(Box::new),
     })

@@ -118,10 +118,10 @@ impl Handler<'_> {
             None => RequestId(rand::random()),
         };
         let mut messages = Vec::new();
-        let submitted = self.service.submit_parsed_with_messages(&self.request.caller, id, job, &mut messages).await;
+        let submitted = self.service.submit_parsed(&self.request.caller, id, job, &mut messages).await;
         let job = submitted.map_err(|error| match error {
             Error::Refused(refusal) => {
-                let why = submit::advice(&refusal).map_or_else(|| refusal.to_string(), str::to_owned);
+                let why = submit::refusal_text(&refusal, &messages);
                 let doing = if refusal == Refusal::AccessDenied { Operation::Change } else { Operation::Submit };
                 Problem::refused(&refusal, doing, format!("Batch job submission failed: {why}"))
             }

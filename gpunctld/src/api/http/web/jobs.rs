@@ -6,7 +6,7 @@ use axum::extract::{Path, RawQuery};
 use gpun_compat::{
     format::job::JobRow,
     names::{job_state, reason},
-    rest::submit::{advice, of_script},
+    rest::submit::{advice, of_script, refusal_text},
     scancel,
     text::{hostlist, jobid::shown_id, time},
     why,
@@ -324,8 +324,12 @@ pub async fn submit(
     let job = blocking(move || of_script(script, &directory, variables, &render.option_context()))
         .await?
         .map_err(Error::Invalid)?;
-    match service.submit_parsed(caller, RequestId(rand::random()), job).await {
-        Err(Error::Refused(refusal)) if let Some(advice) = advice(&refusal) => Err(Error::Invalid(advice.to_owned())),
+    let mut messages = Vec::new();
+    let submitted = service.submit_parsed(caller, RequestId(rand::random()), job, &mut messages).await;
+    match submitted {
+        Err(Error::Refused(refusal)) if advice(&refusal).is_some() || !messages.is_empty() => {
+            Err(Error::Invalid(refusal_text(&refusal, &messages)))
+        }
         submitted => Ok(Json::of(&types::Submitted { id: submitted?.0 })),
     }
 }
