@@ -167,7 +167,7 @@ fn is_plain_absolute(path: &str) -> bool {
     !path.contains(char::is_control) && relative.split('/').all(|name| !matches!(name, "" | "." | ".."))
 }
 
-/// Returns true if `path` is `folder` or lies inside it.
+/// Returns true if `path` is `folder` or is inside it.
 fn is_within(path: &str, folder: &str) -> bool {
     path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -27,7 +27,7 @@ fn gpu_job() -> JobSpec {
     with_gpus(task_job(1, 3600), None, 1)
 }
 
-/// Seals a job, and gives it a folder `/N` for each number and size in MiB. Its image is tiny.
+/// Returns a sealed job with a folder `/N` for each number and size in MiB. Its image is tiny.
 fn with_data(spec: JobSpec, folders: &[(u8, u64)]) -> JobSpec {
     let digest = Digest([0; 32]);
     let image = PinnedImage { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true, cuda: None };
