@@ -98,6 +98,7 @@ impl<'a> Viewer<'a> {
     pub fn redact_node(&self, view: &mut NodeView) {
         if self.is_barred_from(PrivateData::Jobs) {
             view.node.fetches.clear();
+            view.node.cached.clear();
             for reading in &mut view.readings {
                 // A lent machine can name any user, so it gets no job's figures.
                 reading.jobs.retain(|(id, _)| self.trusted_uid().is_some() && self.sees_job_with_id(*id));
