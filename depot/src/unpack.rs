@@ -19,7 +19,7 @@ use crate::{
 
 /// A node's store of contents, which spares the depot sending them again.
 ///
-/// It has the files of all of a user's jobs. So it must be asked only for names that the depot has given to the job.
+/// The cache has the files of all of a user's jobs, so callers ask only for names that the depot has given to the job.
 pub trait ContentCache {
     /// Returns a list, or `None` if it must be fetched from the depot.
     fn list(&self, name: Digest) -> Option<FileList>;
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn files_are_copies_from_the_cache_or_else_come_checked_from_the_depot() {
-        // What the cache and the depot have, and how many files the depot sends. `None` means that the damage is seen.
+        // Each row has the cache's text, the depot's, and how many files the depot sends or `None` for a failure.
         let rows = [
             (Some("text"), "text", Some(0)),
             (None, "text", Some(2)),

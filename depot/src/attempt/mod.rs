@@ -167,7 +167,7 @@ impl SealedAttempt {
         let mut depot = self.connect()?;
         let start = self.announce(&mut depot, Vec::new(), cache)?;
         let mut index = FileList::default();
-        // The home bypasses the cache. Another lab has listed it, and the depot checks those names only as it sends them.
+        // The home bypasses the cache, because another lab has listed it and the depot checks its names only in a Get.
         let folders = [(&start.workspace, &self.files.workspace, cache), (&start.home, &self.files.home, None)];
         for (list_name, into, cache) in folders {
             if !list_name.is_empty() {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use gpun_init::door;
 
-use super::vault::{NamedTargets, Vault, is_unreachable};
+use super::vault::{Vault, is_unreachable};
 use super::written::FilesChanged;
 use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes};
 use crate::container::hosts::RESOLVER_COPY;
@@ -47,8 +47,10 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         sys::tree::remove(&folder)?;
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
-        let write_named = |targets: &NamedTargets<'_>| named_files::receive(&spec, targets).map_err(io::Error::from);
-        match Vault::open(&spec.means.vault)?.fetch_with_named(manifest, &fetched, spec.resume_at, write_named) {
+        let vault = Vault::open(&spec.means.vault)?;
+        match vault
+            .fetch_with_named(manifest, &fetched, spec.resume_at, |named| Ok(named_files::receive(&spec, named)?))
+        {
             Ok(()) => break,
             Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_secs(1));

@@ -5,6 +5,7 @@
 
 mod access;
 mod cases;
+mod holds;
 mod kill;
 mod operations;
 mod rules;

@@ -162,12 +162,15 @@ mod tests {
 
         // Chunks that are here without a list, and old enough to be swept, are written anew.
         ours.forget(&saved, None).unwrap();
-        let chunks = || glob::glob(&format!("{}/chunks/*/*", here.at)).unwrap().map(|path| path.unwrap());
-        for chunk in chunks() {
+        let chunks: Vec<_> = glob::glob(&format!("{}/chunks/*/*", here.at)).unwrap().flatten().collect();
+        for chunk in &chunks {
             fs::File::open(chunk).unwrap().set_modified(UNIX_EPOCH).unwrap();
         }
         assert_eq!(fetch(&ours, "renewed", Some(node)).unwrap(), data);
-        assert_eq!(chunks().filter(|chunk| fs::metadata(chunk).unwrap().modified().unwrap() > UNIX_EPOCH).count(), 3);
+        assert_eq!(
+            chunks.iter().filter(|chunk| fs::metadata(chunk).unwrap().modified().unwrap() > UNIX_EPOCH).count(),
+            3
+        );
 
         let list = SecretName::parse(&saved).unwrap();
         let name = list.public_name().as_bytes().to_vec();

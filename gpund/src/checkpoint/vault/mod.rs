@@ -288,7 +288,9 @@ impl Vault {
     /// # Errors
     /// An error of kind `TimedOut` means that the vault or that node is unreachable. Another try may succeed.
     pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
-        self.fetch_with_named(manifest, into, from, |_| Err(io::Error::other("it names files that only the depot has")))
+        self.fetch_with_named(manifest, into, from, |_| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "it names files that only the depot has"))
+        })
     }
 
     /// Works like [`Vault::fetch`], and has `write_named` fill the files whose contents the checkpoint only names.
@@ -528,8 +530,8 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 
 /// The two parts of a stored object.
 struct ObjectParts<'a> {
-    /// The public names of the chunks that the object refers to, and for a list the name of its hold and the hash of its
-    /// removal token. Everybody can read these.
+    /// The public names of the chunks that the object refers to, and for a list the name of its hold and the hash of
+    /// its removal token. Everybody can read these.
     references: Vec<Hash>,
     encrypted: &'a mut [u8],
 }
@@ -624,6 +626,10 @@ mod tests {
         assert_eq!(vault.expect(u64::MAX, false).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
+    fn count(vault: &Vault, kind: &str) -> usize {
+        vault.runtime.block_on(vault.backend.list(kind)).unwrap().len()
+    }
+
     #[test]
     fn named_contents_are_held_as_long_as_their_checkpoint_and_not_stored() {
         let dir = tempfile::tempdir().unwrap();
@@ -638,17 +644,16 @@ mod tests {
         fs::hard_link(&input, &again).unwrap();
         let content = (gpun_core::Digest(blake3::hash(b"text").into()), 4);
         let named = NamedFiles::from([(input.clone(), content), (again, content)]);
-        let count = |kind: &str| vault.runtime.block_on(vault.backend.list(kind)).unwrap().len();
 
         let stored = vault.store_with_cleanup(&from, &["workspace"], None, &named, || Ok(())).unwrap();
         vault.keep_only(std::slice::from_ref(&stored.manifest)).unwrap();
-        assert_eq!((stored.bytes, count(CHUNKS), count(HOLDS)), (4, 0, 1));
+        assert_eq!((stored.bytes, count(&vault, CHUNKS), count(&vault, HOLDS)), (4, 0, 1));
 
-        let write_named = |targets: &NamedTargets<'_>| {
+        let fetched = vault.fetch_with_named(&stored.manifest, &to, None, |targets| {
             assert_eq!(targets.contents, [content]);
             fs::write(targets.paths[0], "text")
-        };
-        vault.fetch_with_named(&stored.manifest, &to, None, write_named).unwrap();
+        });
+        fetched.unwrap();
         assert_eq!(fs::read(to.join("workspace/again")).unwrap(), b"text");
         let restored = fs::metadata(to.join("workspace/input")).unwrap();
         assert_eq!((restored.nlink(), restored.mode() & 0o777), (2, 0o640));
@@ -656,7 +661,7 @@ mod tests {
         assert!(vault.fetch(&stored.manifest, &refused, None).unwrap_err().to_string().contains("only the depot"));
 
         vault.keep_only(&[]).unwrap();
-        assert_eq!(count(HOLDS), 0);
+        assert_eq!(count(&vault, HOLDS), 0);
     }
 
     #[test]

@@ -399,7 +399,8 @@ mod tests {
     use super::*;
 
     /// Builds a list from words: `a/` is a folder, `a>` a symbolic link, `a=b` a hard link to `b`, `a#` a file whose
-    /// contents are named, and `a` any other file. A path that contains `job` belongs to user 5, all others to the node.
+    /// contents are named, and `a` any other file. A path that contains `job` belongs to user 5, all others to the
+    /// node.
     fn entries(words: &str) -> Vec<Entry> {
         let entry = |word: &str| {
             let (path, kind) = match word.split_once('=') {
