@@ -17,6 +17,7 @@ use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 
+use crate::container::data::CHANGES_FOLDER;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 use crate::sys::{has_xattr, set_xattr};
@@ -124,6 +125,8 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
             EntryKind::HardLink(target) => link_targets.contains(target.as_path()) && !belongs_to_node,
         };
         let is_well_placed = match path.parent() {
+            // The node mounts each entry of this folder by its path.
+            Some(parent) if parent == CHANGES_FOLDER && !is_folder => false,
             Some(parent) if parent != "" && parent != "checkpoint" => is_folder_by_path.get(parent) == Some(&true),
             // The top level and `checkpoint` exist before the fetch, and may hold only folders.
             _ => is_folder,
@@ -426,6 +429,7 @@ mod tests {
             "upper/ upper/a> upper/a/",
             "upper/ upper/a> upper/b=upper/a/passwd",
             "tmp/a",
+            "overlays/ overlays/0>",
             "upper/ upper/a> upper/a/b#",
         ];
         for words in forged {
