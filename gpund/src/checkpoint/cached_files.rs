@@ -64,8 +64,14 @@ impl ContentCache for JobContents<'_> {
             return Ok(None);
         }
         let contents: Vec<Content> = contents.iter().map(|&(name, size)| Content { name, size }).collect();
-        let mut source = *self;
-        match Cache::of_job(self.spec).fetch_from(&contents, &mut source) {
+        let cache = Cache::of_job(self.spec);
+        let mut paced_source = *self;
+        let fetched = match self.pace {
+            Some(_) => cache.fetch_from(&contents, &mut paced_source),
+            // With its own connections, the cache can continue a large file after a break.
+            None => cache.fetch(&contents, &|| self.spec.open_depot()),
+        };
+        match fetched {
             Ok(held) => Ok(Some(Box::new(move |name| held.path(name)))),
             Err(error) if is_passing(&error) => Err(error),
             // The job does not depend on the cache. A fault of the depot shows again when the files come from there.
