@@ -91,6 +91,7 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     };
 
     // The job's second node has lost one mount and gained another, and the file system of a third has other flags.
+    // What another process changes on the lost one is not the job's.
     cluster.sh(User::Root, "mount -t tmpfs old /srv/old && touch /srv/old/f");
     let script = format!(
         "exec 3< /srv/apps/python/bin/python3; echo 1 >> $SLURM_TMPDIR/f; echo 1 > /srv/disk/f; \
@@ -98,8 +99,8 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
          cat $SLURM_TMPDIR/f /srv/disk/f /srv/new/f; head -1 <&3"
     );
     let job = submit("moved", &script);
-    let changes = "umount /srv/old && mount -t tmpfs -o noexec new /srv/new && echo new > /srv/new/f && \
-                   mount -o remount,bind,nosuid,nodev,noatime /srv/apps";
+    let changes = "mkdir /srv/old/of-another && umount /srv/old && mount -t tmpfs -o noexec new /srv/new && \
+                   echo new > /srv/new/f && mount -o remount,bind,nosuid,nodev,noatime /srv/apps";
     cluster.sh(User::Root, changes);
     let printed = cluster.move_job(job);
     assert!(printed.contains("continues on"), "{printed}");
@@ -122,6 +123,17 @@ fn a_job_moves_with_its_scratch_folder_but_not_without_what_it_wrote_to_another_
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let out = cluster.read("again");
     assert!(out.ends_with("ready\n1\n"), "{out}");
+
+    // A folder that the job has made counts too.
+    fs::remove_file(cluster.work().join("go")).expect("the file exists");
+    let job = submit("made", &format!("mkdir /srv/disk/d; echo ready; {wait_for_go}; ls /srv/disk"));
+    cluster.sh(User::Root, "mount -t tmpfs next /srv/disk");
+    cluster.move_job(job);
+    let out = cluster.wait("it starts again", || cluster.read_if("made").filter(|out| out.contains("starts again")));
+    assert!(out.contains("it has changed /srv/disk on a local disk"), "{out}");
+    cluster.touch("go");
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert!(cluster.read("made").ends_with("ready\nd\n"));
 
     // No watch sees the writes of a container that the job starts. The step lets the watch begin first.
     fs::remove_file(cluster.work().join("go")).expect("the file exists");

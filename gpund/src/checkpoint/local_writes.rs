@@ -3,17 +3,21 @@
 //! A dump notes the identities of the folders that `write_watch` has listed, and a restore refuses a node on which they
 //! are other folders. So the job continues on another node of the same machine, and on one that mounts the disk from a
 //! file server. If the list is in doubt, the job continues only on the same machine, with the same disks.
+//!
+//! On some disks only written files are followed, and not the other changes. Most jobs leave such a disk alone, so a
+//! job continues without it, and is warned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::held::OpenFiles;
 use super::view::{ContainerView, FileIdentity, Mount};
-use super::write_watch::{append_to_list, find_doubt, local_binds, note_doubt, read_list};
+use super::write_watch::{PathList, find_doubt, is_stream, local_binds, needs_watch, note_doubt};
+use crate::container::search_paths::short_list;
 use crate::launch::attempts::boot_id;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -29,7 +33,18 @@ pub(super) struct LocalWrites {
     /// The kernel's id of the boot during which the job was dumped.
     boot: String,
     folders: Vec<WrittenFolder>,
+    /// The paths of [`PathList::Changed`].
+    changed: Vec<KnownPath>,
+    /// The paths of [`PathList::Unfollowed`].
+    unfollowed: Vec<KnownPath>,
     doubt: Option<Doubt>,
+}
+
+/// A folder, or a file that is mounted by itself, as it was at the dump.
+#[derive(Debug, Serialize, Deserialize)]
+struct KnownPath {
+    path: RawText,
+    identity: FileIdentity,
 }
 
 /// Says that the job may have written in further folders.
@@ -90,8 +105,8 @@ impl LocalWrites {
             return Ok(Self::default());
         }
         let local = local_binds(dir, view)?;
-        let why_in_doubt = find_doubt(dir, !local.is_empty())?;
-        let mut files = read_list(dir)?;
+        let why_in_doubt = find_doubt(dir, needs_watch(&local, view))?;
+        let mut files = PathList::Written.read(dir)?;
         for file in open.files.values() {
             let path = file.name.as_path();
             if file.usage.is_written() && !file.usage.is_stream && !file.is_deleted && is_in_one_of(&local, view, path)
@@ -107,8 +122,11 @@ impl LocalWrites {
             view.as_user(|| raw::open_inside(root, path)?.metadata()).ok().map(|found| FileIdentity::of(&found))
         };
         let mut folders = BTreeMap::new();
-        for file in &files {
-            if let Some(written) = WrittenFolder::nearest(file, look) {
+        let mut changed = PathList::Changed.read(dir)?;
+        for file in files {
+            if view.has_mount(&file) && !is_stream(spec, &file) {
+                changed.push(file);
+            } else if let Some(written) = WrittenFolder::nearest(&file, look) {
                 folders.insert(written.folder().to_owned(), written);
             }
         }
@@ -117,36 +135,69 @@ impl LocalWrites {
             why,
             disks: points.filter_map(|point| Some((RawText::from(point), look(point)?))).collect(),
         });
-        Ok(Self { node: spec.node_name.clone(), boot: boot_id(), folders: folders.into_values().collect(), doubt })
+        Ok(Self {
+            node: spec.node_name.clone(),
+            boot: boot_id(),
+            folders: folders.into_values().collect(),
+            changed: KnownPath::nearest_of_each(&changed, look),
+            unfollowed: KnownPath::nearest_of_each(&PathList::Unfollowed.read(dir)?, look),
+            doubt,
+        })
     }
 
-    /// Fails unless this node has the same folders. Those on its own disks are then listed for the job's next dump.
-    pub(super) fn check(&self, dir: &JobDir, spec: &LaunchSpec, view: &ContainerView) -> io::Result<()> {
+    /// Fails unless this node has the same folders, and lists them for the job's next dump. Returns a warning for the
+    /// job's user, if there is one.
+    pub(super) fn check(&self, dir: &JobDir, spec: &LaunchSpec, view: &ContainerView) -> io::Result<Option<String>> {
         // A sealed job writes only to its private folders, and its notes come from another lab.
         if spec.sealed.is_some() {
-            return Ok(());
+            return Ok(None);
         }
         let is_same_machine = self.boot == boot_id();
         let node = &spec.node_name;
         let local = local_binds(dir, view)?;
+        let is_acceptable = |path: &Path, finding: Finding| {
+            // On machines that were installed from one disk image, different folders have the same identity.
+            let is_other_disk = is_in_one_of(&local, view, path) && !is_same_machine && self.node != *node;
+            !is_other_disk && finding.is_acceptable(is_same_machine, spec.moves.is_latest)
+        };
         for written in &self.folders {
             let file = written.file.as_path();
-            let is_local_here = is_in_one_of(&local, view, file);
-            // On machines that were installed from one disk image, different folders have the same identity.
-            let is_other_disk = is_local_here && !is_same_machine && self.node != *node;
-            if is_other_disk || !written.find(view).is_acceptable(is_same_machine, spec.moves.is_latest) {
-                return Err(io::Error::other(format!(
-                    "it has written {} on a local disk, and {node} does not have that; write to $SLURM_TMPDIR, /tmp or \
-                     a shared folder",
-                    written.file.lossy().replace(char::is_control, " "),
-                )));
+            if !is_acceptable(file, written.find(view)) {
+                return Err(refusal("written", &written.file, node));
             }
-            if is_local_here {
-                append_to_list(dir, file)?;
+            if is_in_one_of(&local, view, file) {
+                PathList::Written.append(dir, file)?;
             }
         }
+        for changed in &self.changed {
+            if !is_acceptable(changed.path.as_path(), changed.find(view)) {
+                return Err(refusal("changed", &changed.path, node));
+            }
+            PathList::Changed.append(dir, changed.path.as_path())?;
+        }
+        self.check_doubt(dir, node, view)?;
+        let mut lost = Vec::new();
+        for disk in &self.unfollowed {
+            if is_acceptable(disk.path.as_path(), disk.find(view)) {
+                PathList::Unfollowed.append(dir, disk.path.as_path())?;
+            } else {
+                lost.push(printable(&disk.path));
+            }
+        }
+        if lost.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "warning: if this job has changed something in {} before it moved, that may have stayed on a local disk of \
+             {}, which could not follow such changes",
+            short_list(&lost),
+            self.node
+        )))
+    }
+
+    fn check_doubt(&self, dir: &JobDir, node: &str, view: &ContainerView) -> io::Result<()> {
         let Some(Doubt { why, disks }) = &self.doubt else { return Ok(()) };
-        let has_same_disks = is_same_machine
+        let has_same_disks = self.boot == boot_id()
             && disks.iter().all(|(point, disk)| view.identity(point.as_path()).is_ok_and(|own| own.is_same_file(disk)));
         if !has_same_disks {
             return Err(io::Error::other(format!(
@@ -154,6 +205,44 @@ impl LocalWrites {
             )));
         }
         note_doubt(dir, why)
+    }
+}
+
+fn refusal(participle: &str, path: &RawText, node: &str) -> io::Error {
+    io::Error::other(format!(
+        "it has {participle} {} on a local disk, and {node} does not have that; write to $SLURM_TMPDIR, /tmp or a \
+         shared folder",
+        printable(path)
+    ))
+}
+
+fn printable(path: &RawText) -> String {
+    path.lossy().replace(char::is_control, " ")
+}
+
+impl KnownPath {
+    /// Returns each of `paths` once, or the nearest folder above it in which `look` finds an identity.
+    fn nearest_of_each(paths: &[PathBuf], look: impl Fn(&Path) -> Option<FileIdentity>) -> Vec<Self> {
+        let mut known = Vec::new();
+        let mut seen = BTreeSet::new();
+        for path in paths {
+            if let Some((nearest, identity)) = path.ancestors().find_map(|entry| Some((entry, look(entry)?)))
+                && seen.insert(nearest)
+            {
+                known.push(Self { path: nearest.into(), identity });
+            }
+        }
+        known
+    }
+
+    fn find(&self, view: &ContainerView) -> Finding {
+        // Only a path that leads into a folder makes an automounter mount it.
+        let _ = view.pin_shared(&self.path.as_path().join("entry"));
+        match view.identity(self.path.as_path()) {
+            Err(_) => Finding::Missing,
+            Ok(found) if found.is_same_file(&self.identity) => Finding::Same,
+            Ok(_) => Finding::OtherFolder,
+        }
     }
 }
 
@@ -209,5 +298,9 @@ mod tests {
             let written = WrittenFolder::nearest(Path::new(file), look);
             assert_eq!(written.as_ref().map(|written| written.file.as_path()), expected.map(Path::new));
         }
+        let changed = ["/local/kept", "/local/tmp/a", "/local/gone", "/private"].map(PathBuf::from);
+        let known = KnownPath::nearest_of_each(&changed, look);
+        let paths: Vec<&Path> = known.iter().map(|known| known.path.as_path()).collect();
+        assert_eq!(paths, ["/local/kept", "/local"].map(Path::new));
     }
 }

@@ -79,18 +79,19 @@ pub use save::{
 };
 pub(crate) use unsavable::ended_processes;
 
-use crate::container::{editors, runtime_folder, scratch_folder};
+use crate::container::{data, editors, runtime_folder, scratch_folder};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::*;
 
 /// The folders in a job's folder that belong to a checkpoint: the dump refers to them, and no other node has them.
-const PRIVATE_FOLDERS: [&str; 9] = [
+const PRIVATE_FOLDERS: [&str; 10] = [
     "tmp",
     "vartmp",
     runtime_folder::FOLDER,
     scratch_folder::FOLDER,
     "upper",
+    data::CHANGES_FOLDER,
     "workspace",
     "home",
     editors::FOLDER,

@@ -152,12 +152,12 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
         Err(error) => return Err(error),
     };
     optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
-    notes.local_writes.check(dir, spec, &view)?;
+    let unfollowed = notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;
     let rolled_back = written::roll_back(&notes.written, &view, spec)?;
     // A sealed job's notes come from another lab, which must not learn what this machine has.
     let lost = if spec.sealed.is_some() { None } else { lost_folders::notice(&notes.seen_folders, dir, spec, &view) };
-    for notice in rolled_back.into_iter().chain(lost) {
+    for notice in rolled_back.into_iter().chain(lost).chain(unfollowed) {
         let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
         writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }

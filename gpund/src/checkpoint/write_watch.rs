@@ -1,7 +1,8 @@
 //! Lists the folders of local disks in which a running job writes, for `local_writes`.
 //!
 //! The job's mounts are its own, so fanotify marks on them report only its writes. They do not exist before the job
-//! runs, though. Until then the whole file systems are watched, and the events of others are discarded.
+//! runs, though. Until then the whole file systems are watched, and the events of others are discarded. The changes
+//! that such marks do not report, such as a `mkdir`, come from `entry_watch`.
 //!
 //! A dump trusts the list only if the watch answers it, which shows that all earlier events have been read, and if
 //! nobody has noted a *doubt*: a reason why writes may be missing.
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,9 +20,11 @@ use std::time::{Duration, Instant};
 use gpun_proto::mountinfo;
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
+use super::entry_watch::{Disk, EntryWatch, WatchedMounts};
 use super::held::fdinfo_field;
 use super::view::{ContainerView, Mount};
 use crate::container::hostroot::is_local;
@@ -30,8 +33,6 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::{Linux, Sys, ignore_not_found, raw};
 
-/// The file in a job's bundle that lists one written file for each folder. A NUL byte ends each path.
-const LIST_FILE: &str = "written.list";
 /// The file in a job's bundle that says why the list may be incomplete.
 const DOUBT_FILE: &str = "written.doubt";
 /// The file in a job's bundle that a dump writes to ask the watch for an answer.
@@ -41,6 +42,9 @@ const ANSWER_FILE: &str = "written.answer";
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The watch looks this often at how many changes of entries wait.
+const ENTRY_INTERVAL_MS: u16 = 250;
+
 /// This many folders are listed for each mount. For the others, a folder is listed that contains them all.
 const FOLDERS_MAX: usize = 256;
 
@@ -49,6 +53,41 @@ const WHY_OVERFLOW: &str = "files were written faster than its node could follow
 const WHY_CONTAINER: &str = "it has started a container";
 const WHY_UNREADABLE: &str = "it has started a container, or written a file that its node could not open";
 const WHY_STEP: &str = "a step with its own image has mounted one";
+
+/// The lists in a job's bundle. Their paths are those in the container, and a NUL byte ends each.
+#[derive(Clone, Copy)]
+pub(super) enum PathList {
+    /// One written file for each folder.
+    Written,
+    /// The folders in which the job has changed entries, and the changed files that are mounted by themselves.
+    Changed,
+    /// The mount points below which changes of entries cannot be followed.
+    Unfollowed,
+}
+
+impl PathList {
+    fn file(self, dir: &JobDir) -> PathBuf {
+        dir.bundle().join(match self {
+            Self::Written => "written.list",
+            Self::Changed => "changed.list",
+            Self::Unfollowed => "unfollowed.list",
+        })
+    }
+
+    pub(super) fn append(self, dir: &JobDir, path: &Path) -> io::Result<()> {
+        let mut list = File::options().append(true).create(true).open(self.file(dir))?;
+        list.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
+    }
+
+    pub(super) fn read(self, dir: &JobDir) -> io::Result<Vec<PathBuf>> {
+        let list = match fs::read(self.file(dir)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read?,
+        };
+        let paths = list.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+        Ok(paths.map(|path| PathBuf::from(OsStr::from_bytes(path))).collect())
+    }
+}
 
 /// The watch on a job that is about to start.
 pub(crate) struct WriteWatch {
@@ -63,6 +102,9 @@ pub(crate) struct WriteWatch {
     proc_device: Option<u64>,
     /// The listed folders of each of the job's mounts, by the mount's id.
     listed: BTreeMap<u64, ListedFolders>,
+    entries: EntryWatch,
+    /// The changed folders of each of the job's mounts, by the mount point.
+    changed: BTreeMap<PathBuf, ListedFolders>,
 }
 
 impl WriteWatch {
@@ -74,7 +116,7 @@ impl WriteWatch {
             return Ok(None);
         }
         let view = ContainerView::read(dir, spec)?;
-        let binds = local_binds(dir, &view)?;
+        let mut binds = local_binds(dir, &view)?;
         if spec.part.is_some() {
             let has_users_bind = binds.iter().any(|bind| bind.source.starts_with(user_sources_folder(spec)));
             if has_users_bind && let Some(job) = dir.path().ancestors().nth(2) {
@@ -82,9 +124,10 @@ impl WriteWatch {
             }
             return Ok(None);
         }
-        if binds.is_empty() {
+        if !needs_watch(&binds, &view) {
             return Ok(None);
         }
+        binds.retain(|bind| !is_stream(spec, &bind.destination));
         let flags = EventFFlags::O_RDONLY | EventFFlags::O_NONBLOCK | EventFFlags::O_CLOEXEC;
         let group = Fanotify::init(InitFlags::FAN_CLOEXEC, flags)?;
         let question_file = dir.bundle().join(QUESTION_FILE);
@@ -102,6 +145,8 @@ impl WriteWatch {
             minds_containers: !spec.moves.session,
             proc_device: None,
             listed: BTreeMap::new(),
+            entries: EntryWatch::begin(watched_mounts(dir, spec, &view, &binds), spec.identity.uid)?,
+            changed: BTreeMap::new(),
         }))
     }
 
@@ -109,14 +154,18 @@ impl WriteWatch {
     pub(crate) fn follow(mut self, init_pid: i32) -> io::Result<()> {
         // A job that has ended already needs no watch.
         let Ok(root) = File::open(format!("/proc/{init_pid}/root")) else { return Ok(()) };
+        let Ok(namespace) = File::open(format!("/proc/{init_pid}/ns/pid")) else { return Ok(()) };
         match self.narrow(&root) {
-            Err(_) if fs::metadata(format!("/proc/{init_pid}/root")).is_err() => return Ok(()),
+            Err(_) if has_ended(init_pid) => return Ok(()),
             narrowed => narrowed?,
         }
         std::thread::Builder::new().name("gpun-writes".into()).spawn(move || {
-            let why = self.list_writes();
-            // Without the note, a dump is still in doubt, because it gets no answer.
-            let _ = note_doubt(&self.dir, why);
+            let why = self.list_writes(&namespace);
+            // The folder of a job that has ended is being removed.
+            if !has_ended(init_pid) {
+                // Without the note, a dump is still in doubt, because it gets no answer.
+                let _ = note_doubt(&self.dir, why);
+            }
         })?;
         Ok(())
     }
@@ -138,9 +187,22 @@ impl WriteWatch {
         Ok(())
     }
 
-    /// Reads events until one of them is a reason for doubt, and returns that reason.
-    fn list_writes(&mut self) -> &'static str {
+    /// Reads events until one of them is a reason for doubt, and returns that reason. `namespace` is that of the job's
+    /// pids.
+    fn list_writes(&mut self, namespace: &File) -> &'static str {
+        let mut next_look = Instant::now();
         loop {
+            if Instant::now() >= next_look {
+                if self.list_changes_if_due(namespace).is_err() {
+                    return WHY_UNWATCHED;
+                }
+                next_look = Instant::now() + Duration::from_millis(ENTRY_INTERVAL_MS.into());
+            }
+            match poll(&mut [PollFd::new(self.group.as_fd(), PollFlags::POLLIN)], ENTRY_INTERVAL_MS) {
+                Ok(0) | Err(Errno::EINTR) => continue,
+                Ok(_) => {}
+                Err(_) => return WHY_UNWATCHED,
+            }
             let events = match self.group.read_events() {
                 Ok(events) => events,
                 Err(Errno::EINTR) => continue,
@@ -149,7 +211,7 @@ impl WriteWatch {
             };
             for event in &events {
                 let Some(file) = event.fd() else { return WHY_OVERFLOW };
-                match self.take_event(file) {
+                match self.take_event(file, namespace) {
                     Ok(None) => {}
                     Ok(Some(why)) => return why,
                     Err(_) => return WHY_UNWATCHED,
@@ -158,21 +220,45 @@ impl WriteWatch {
         }
     }
 
+    fn list_changes_if_due(&mut self, namespace: &File) -> io::Result<()> {
+        if self.entries.is_due()? { self.list_changes(namespace) } else { Ok(()) }
+    }
+
+    fn list_changes(&mut self, namespace: &File) -> io::Result<()> {
+        for change in self.entries.take_changes(namespace)? {
+            if let Some(folder) = self.changed.entry(change.mount_point).or_default().add_folder(&change.path) {
+                PathList::Changed.append(&self.dir, folder)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the lists, and tells the dump that has asked.
+    fn answer(&mut self, namespace: &File) -> io::Result<()> {
+        self.entries.update_automounted()?;
+        self.list_changes(namespace)?;
+        let listed = PathList::Unfollowed.read(&self.dir)?;
+        for point in self.entries.unfollowed().iter().filter(|point| !listed.contains(point)) {
+            PathList::Unfollowed.append(&self.dir, point)?;
+        }
+        File::create(self.dir.bundle().join(ANSWER_FILE)).map(drop)
+    }
+
     /// Acts on a file that has been closed after writing. Returns a reason for doubt, if it is one.
-    fn take_event(&mut self, file: BorrowedFd<'_>) -> io::Result<Option<&'static str>> {
+    fn take_event(&mut self, file: BorrowedFd<'_>, namespace: &File) -> io::Result<Option<&'static str>> {
         let link = raw::descriptor_path(&file);
         if let Some(listed) = self.listed.get_mut(&mount_id(&file)?) {
             let path = fs::read_link(&link)?;
             let is_deleted = fs::metadata(&link)?.nlink() == 0;
             if !is_deleted && let Some(entry) = listed.add(&path) {
-                append_to_list(&self.dir, entry)?;
+                PathList::Written.append(&self.dir, entry)?;
             }
             return Ok(None);
         }
         // The other events are of the job's `/proc`, of a dump, or of other processes at the job's start.
         let Ok(metadata) = fs::metadata(&link) else { return Ok(None) };
         if (metadata.dev(), metadata.ino()) == (self.question.dev(), self.question.ino()) {
-            File::create(self.dir.bundle().join(ANSWER_FILE))?;
+            self.answer(namespace)?;
         } else if Some(metadata.dev()) == self.proc_device
             && fs::read_link(&link)?.file_name().is_some_and(|name| name.as_bytes().starts_with(b"uid_map"))
         {
@@ -193,19 +279,59 @@ struct ListedFolders {
 impl ListedFolders {
     /// Takes note of a written file. Returns the path to add to the list, if any: the file, or a folder above it.
     fn add<'a>(&mut self, file: &'a Path) -> Option<&'a Path> {
-        let folder = file.parent()?;
+        let folder = self.add_folder(file.parent()?)?;
+        file.ancestors().find(|entry| entry.parent() == Some(folder))
+    }
+
+    /// Takes note of a folder. Returns the folder to add to the list, if any: this one, or one above it.
+    fn add_folder<'a>(&mut self, folder: &'a Path) -> Option<&'a Path> {
         if self.first.contains(folder) || self.rest.as_ref().is_some_and(|rest| folder.starts_with(rest)) {
             return None;
         }
         if self.first.len() < FOLDERS_MAX {
             self.first.insert(folder.to_owned());
-            return Some(file);
+            return Some(folder);
         }
         let rest = self.rest.as_deref().unwrap_or(folder);
-        let entry = file.ancestors().find(|entry| entry.parent().is_some_and(|above| rest.starts_with(above)))?;
-        self.rest = entry.parent().map(Path::to_owned);
-        Some(entry)
+        let common = folder.ancestors().find(|above| rest.starts_with(above))?;
+        self.rest = Some(common.to_owned());
+        Some(common)
     }
+}
+
+/// Returns whether a job with these `local` binds can write to a local disk. An automounter may mount one later.
+pub(super) fn needs_watch(local: &[&Mount], view: &ContainerView) -> bool {
+    !local.is_empty() || view.node_binds().any(Mount::is_recursive)
+}
+
+/// Returns whether `path` is the file of a standard stream, which a job may go on writing on another disk.
+pub(super) fn is_stream(spec: &LaunchSpec, path: &Path) -> bool {
+    [&spec.stdio.stdin, &spec.stdio.stdout, &spec.stdio.stderr].iter().any(|stream| stream.as_path() == path)
+}
+
+fn is_of_job(dir: &JobDir, view: &ContainerView, bind: &Mount) -> bool {
+    !view.is_shared(&bind.destination) || bind.source.starts_with(dir.path())
+}
+
+fn watched_mounts(dir: &JobDir, spec: &LaunchSpec, view: &ContainerView, local: &[&Mount]) -> WatchedMounts {
+    let mut mounts = WatchedMounts { private: vec![spec.node_dir().to_owned()], ..WatchedMounts::default() };
+    for (index, bind) in view.node_binds().enumerate() {
+        let later_points = view.node_binds().skip(index + 1).map(|later| &later.destination);
+        let covered = later_points.filter(|point| point.starts_with(&bind.destination)).cloned().collect();
+        let disk = Disk { source: bind.source.clone(), point: bind.destination.clone(), covered };
+        if bind.is_recursive() {
+            mounts.automounters.push(disk);
+        } else if local.iter().any(|other| std::ptr::eq(*other, bind)) {
+            mounts.local.push(disk);
+        } else if bind.source.is_absolute() && is_of_job(dir, view, bind) {
+            mounts.private.push(disk.source);
+        }
+    }
+    mounts
+}
+
+fn has_ended(init_pid: i32) -> bool {
+    fs::metadata(format!("/proc/{init_pid}/root")).is_err()
 }
 
 fn mark(group: &Fanotify, scope: MarkFlags, path: &Path) -> io::Result<()> {
@@ -216,19 +342,6 @@ fn mount_id(file: &impl AsRawFd) -> io::Result<u64> {
     let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = fdinfo_field(&fdinfo, "mnt_id:").and_then(|text| text.parse().ok());
     id.ok_or_else(|| io::Error::other("the kernel does not name a file's mount"))
-}
-
-pub(super) fn append_to_list(dir: &JobDir, path: &Path) -> io::Result<()> {
-    let mut list = File::options().append(true).create(true).open(dir.bundle().join(LIST_FILE))?;
-    list.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
-}
-
-pub(super) fn read_list(dir: &JobDir) -> io::Result<Vec<PathBuf>> {
-    let list = match fs::read(dir.bundle().join(LIST_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        read => read?,
-    };
-    Ok(list.split(|byte| *byte == 0).map(|path| PathBuf::from(OsStr::from_bytes(path))).collect())
 }
 
 pub(super) fn note_doubt(dir: &JobDir, why: &str) -> io::Result<()> {
@@ -263,9 +376,8 @@ pub(super) fn local_binds<'a>(dir: &JobDir, view: &'a ContainerView) -> io::Resu
         |path: &Path| path.ancestors().find_map(|folder| file_systems.get(folder).copied()).is_some_and(is_local);
     let mut binds = Vec::new();
     for bind in view.node_binds() {
-        let is_of_job = !view.is_shared(&bind.destination) || bind.source.starts_with(dir.path());
         // The table is asked before the source is touched, because a file server may have stopped answering.
-        if is_of_job || bind.destination.starts_with("/run") || !is_on_local_disk(&bind.source) {
+        if is_of_job(dir, view, bind) || bind.destination.starts_with("/run") || !is_on_local_disk(&bind.source) {
             continue;
         }
         let Ok(source) = bind.source.canonicalize() else { continue };

@@ -6,6 +6,7 @@
 
 mod file;
 mod mount;
+mod notify;
 mod process;
 mod socket;
 mod terminal;
@@ -16,6 +17,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+pub(crate) use self::notify::*;
 pub use self::{file::*, mount::*, process::*, socket::*, terminal::*, user::*};
 
 /// Turns the negative result of a failed call into its error.
