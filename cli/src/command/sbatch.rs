@@ -8,11 +8,13 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{anyhow, bail};
 use gpun_compat::{
     names::error,
     option::OptionError,
     submit::{
         directive::{self, Directives},
+        project::EnvironmentRequest,
         sbatch::{self, COMMAND, Line, Resolved},
         submission::Submission,
     },
@@ -36,6 +38,7 @@ use crate::{
         environment::{self, Caller},
         login::{self, Variables},
         request::{self, Reply, connect},
+        seal,
     },
     out::{self, complain},
     people::{self, People, Person},
@@ -117,17 +120,17 @@ impl BatchJob {
     }
 
     /// Pins the job's images, uploads a sealed job's workspace, and fills in the rest of the request.
-    fn complete_request(&mut self) -> io::Result<()> {
+    fn complete_request(&mut self) -> anyhow::Result<()> {
         let Self { submission, components, request, variables, login_variables } = self;
         let own_uid = nix::unistd::Uid::current().as_raw();
         let job_uid = request.user.unwrap_or(own_uid);
+        seal_for_project_options(submission)?;
         if submission.spec.is_sealed() {
             if job_uid != own_uid {
-                return Err(io::Error::other(
-                    "--workspace=sync copies your own files, so it cannot be used with --uid",
-                ));
+                bail!("--workspace=sync copies your own files, so it cannot be used with --uid");
             }
-            depot::seal(COMMAND.program, &mut submission.spec, submission.test_only, submission.quiet)?;
+            let program = if submission.spec.session { "gpun session" } else { COMMAND.program };
+            seal::seal(program, submission, &request.script)?;
         }
         for spec in std::iter::once(&mut submission.spec).chain(components.iter_mut()) {
             depot::pin(COMMAND.program, spec)?;
@@ -156,6 +159,24 @@ impl BatchJob {
     }
 }
 
+/// Seals a job with an option such as `--data` if that is its partition's default, and otherwise refuses the option.
+fn seal_for_project_options(submission: &mut Submission) -> anyhow::Result<()> {
+    let Some(option) = submission.project.first_given() else { return Ok(()) };
+    let spec = &mut submission.spec;
+    if spec.is_sealed() {
+        return Ok(());
+    }
+    if spec.needs_home
+        || !request::is_sealed_by_default(spec).map_err(|error| anyhow!(controller::error_message(&error)))?
+    {
+        bail!(
+            "{option} needs --workspace=sync: add that, or leave {option} out for a job that uses your files in place"
+        );
+    }
+    spec.workspace = Some(Box::default());
+    Ok(())
+}
+
 /// A batch script and its origin.
 struct Script {
     bytes: Vec<u8>,
@@ -180,6 +201,11 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     }
     let dir = std::env::current_dir()
         .map_err(|error| general_error(&format!("getcwd failed: {error}: the current folder no longer exists")))?;
+    if early_options.project.environment == Some(EnvironmentRequest::Active)
+        && let Some(folder) = line.script.as_ref().filter(|script| Path::new(script).is_dir())
+    {
+        return Err(general_error(&format!("{folder} is a folder, not a script: write --env={folder}")));
+    }
     let (script, directives) = match &early_options.wrap {
         Some(command) => (wrap_script(command), Directives::default()),
         None => {
@@ -195,6 +221,9 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         resolved = sbatch::resolve(&line, &directives, &slurm::variable, &slurm::context(&zone))?;
     }
     let Resolved { mut submission, mut components, warning } = resolved;
+    if let Some(option) = components.iter().find_map(|component| component.project.first_given()) {
+        return Err(general_error(&format!("{option} needs --workspace=sync, which a heterogeneous job cannot have")));
+    }
     if !warning.is_empty() && !submission.quiet {
         complain(warning.trim_end());
     }

@@ -21,6 +21,7 @@ use crate::{
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun session start --gres=gpu:1 -t 8:00:00", "a GPU for eight hours"),
+    ("gpun session start --gres=gpu:1 --workspace=sync --env=.venv", "on any lab's machine, with this project"),
     ("gpun session list", "your sessions, and when they end"),
     ("gpun session stop 7", "end it"),
 ]))]
@@ -33,7 +34,7 @@ pub struct Options {
 enum Verb {
     /// Start a session, wait until it runs, and show how to enter it
     Start {
-        /// Options of sbatch, such as --gres=gpu:1, --mem=16G, -t 8:00:00 or --container-image=NAME
+        /// Options of sbatch, such as --gres=gpu:1, --mem=16G, -t 8:00:00, --workspace=sync, --env or --data=FOLDER
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<String>,
     },

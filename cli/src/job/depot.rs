@@ -1,7 +1,4 @@
-//! The work with the depot that precedes a submission: pins the job's image, and uploads the folder of a sealed job.
-//!
-//! A sealed job (`--workspace=sync`) does not see the submitter's file system. It runs on a copy of its working folder,
-//! its workspace.
+//! The work with the depot that precedes a submission: pins the job's image, and uploads folders.
 
 use std::{
     io::{self, IsTerminal},
@@ -10,27 +7,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_compat::text::{mount::Mount, printable::printable};
 use gpun_depot::{
     client::{Depot, patiently},
     list,
     name::Name,
-    outgoing::{self, OutgoingFiles, StayReason},
+    outgoing::{self, OutgoingFiles},
     send, size,
     walk::{self, ListingPurpose},
 };
 use gpun_proto::{
     DEPOT_SOCKET,
-    core::{
-        Digest,
-        depot::{PinnedImage, Workspace},
-        spec::JobSpec,
-    },
+    core::{Digest, depot::PinnedImage, spec::JobSpec},
     decode,
     pb::{DepotPin, DepotProgress, FileList, depot_ask::Ask},
 };
 
-use super::{credentials, image_file, request::CONTROLLER_WAIT};
+use super::{
+    credentials, image_file,
+    request::CONTROLLER_WAIT,
+    sending::{Amount, SendingLine},
+};
 use crate::{cluster, out::complain};
 
 /// How often the depot is asked about a download.
@@ -38,12 +34,6 @@ const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The least time before the first line of progress, and between two such lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The most paths that one message lists.
-const LISTED_PATHS_MAX: usize = 5;
-
-/// The most links out of a workspace about which the user is warned.
-const LINK_WARNINGS_MAX: usize = 10;
 
 /// Returns the path of the socket through which this machine reaches the depot.
 ///
@@ -94,6 +84,15 @@ fn is_local_image(image: &str) -> bool {
     image.starts_with(['/', '.']) || Path::new(image).is_file() || Path::new(image).join("index.json").is_file()
 }
 
+/// Lists the files of the job's image, if that is on this machine, can be used, and is still to be uploaded.
+pub(super) fn list_local_image(spec: &JobSpec) -> Option<(PathBuf, FileList)> {
+    let image = spec.container_image.as_ref().filter(|image| spec.image.is_none() && is_local_image(image))?;
+    let path = PathBuf::from(image);
+    image_file::check(&path).ok()?;
+    let files = walk::walk(&path, ListingPurpose::Whole).ok()?;
+    Some((path, files))
+}
+
 /// Resolves the name of the job's image to a digest, so that the job gets the same image whenever it starts.
 ///
 /// A local image is only checked and given an absolute path, unless the job is sealed: then it is uploaded.
@@ -111,7 +110,7 @@ pub fn pin(program: &str, spec: &mut JobSpec) -> io::Result<()> {
         if !is_sealed {
             return Ok(());
         }
-        upload_image(program, Path::new(image))
+        upload_image(Path::new(image))
     } else {
         pin_registry_image(program, &Name::parse(image).map_err(io::Error::other)?)
     };
@@ -146,10 +145,10 @@ fn image_error_text(image: &str, reason: &str) -> String {
     format!("the image {image}: {reason}")
 }
 
-fn upload_image(program: &str, path: &Path) -> io::Result<PinnedImage> {
+fn upload_image(path: &Path) -> io::Result<PinnedImage> {
     let files = walk::walk(path, ListingPurpose::Whole)?;
     let bytes = list::bytes(&files);
-    let digest = upload(program, path, &files)?;
+    let digest = upload(path, &files, &mut SendingLine::new(false))?;
     Ok(PinnedImage { digest, bytes, architectures: Vec::new(), is_sent: true, is_there: true, cuda: None })
 }
 
@@ -164,11 +163,10 @@ fn pin_registry_image(program: &str, name: &Name) -> io::Result<PinnedImage> {
 }
 
 /// Uploads `files`, whose paths are relative to `root`, and returns the digest of their list.
-fn upload(program: &str, root: &Path, files: &FileList) -> io::Result<Digest> {
-    let mut printer = ProgressPrinter::new(program);
+pub(super) fn upload(root: &Path, files: &FileList, line: &mut SendingLine) -> io::Result<Digest> {
     with_depot(|depot| {
-        send::for_user(depot, root, files.clone(), &mut |sent, total| {
-            printer.print_if_due(|| format!("sending {}: {} of {}", root.display(), size(sent), size(total)));
+        send::for_user(depot, root, files.clone(), &mut |done_bytes, total_bytes| {
+            line.update("sending", root, Amount { done_bytes, total_bytes, files: None });
         })
     })
 }
@@ -207,6 +205,11 @@ pub fn pin_and_wait(program: &str, spec: &mut JobSpec) -> io::Result<()> {
 
 /// Lists which files of a workspace are sent and which stay behind. Refuses the user's home and any folder above it.
 pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
+    refuse_home(folder)?;
+    outgoing::scan(folder, &FileList::default())
+}
+
+pub(super) fn refuse_home(folder: &Path) -> io::Result<()> {
     let home = match std::env::var_os("HOME") {
         Some(home) => canonical_or_unchanged(home.as_ref()),
         None => PathBuf::from("/"),
@@ -217,122 +220,11 @@ pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
             "{folder} is or contains your home folder, so it cannot be a workspace: give the job a folder of its own"
         )));
     }
-    outgoing::scan(folder, &FileList::default())
+    Ok(())
 }
 
 fn canonical_or_unchanged(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
-}
-
-/// Tells a user at a terminal which files the job will lack, and which it gets although git ignores them.
-fn report_surprising_files(program: &str, files: &OutgoingFiles) {
-    if !io::stderr().is_terminal() {
-        return;
-    }
-    let mut not_sent = Vec::new();
-    for (path, reason) in &files.left_behind {
-        let is_noise = path.ends_with("__pycache__") || matches!(reason, StayReason::Protected | StayReason::Generated);
-        if !is_noise {
-            not_sent.push(path.as_path());
-        }
-    }
-    if !not_sent.is_empty() {
-        complain(&format!("{program}: not sent: {} (`gpun workspace show` shows why)", list_first_paths(&not_sent)));
-    }
-    let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
-    if !despite_git.is_empty() {
-        complain(&format!("{program}: sent although git ignores it: {}", list_first_paths(&despite_git)));
-    }
-}
-
-fn list_first_paths(paths: &[&Path]) -> String {
-    let listed: Vec<String> = paths.iter().take(LISTED_PATHS_MAX).map(|path| path.display().to_string()).collect();
-    let listed = printable(&listed.join(", ")).to_string();
-    if paths.len() > LISTED_PATHS_MAX {
-        format!("{listed} and {} more", paths.len() - LISTED_PATHS_MAX)
-    } else {
-        listed
-    }
-}
-
-fn warn_of_outward_links(program: &str, files: &FileList, folder: &Path) {
-    for link in list::leading_out(files, folder).take(LINK_WARNINGS_MAX) {
-        complain(&format!(
-            "{program}: warning: {} is a link that points outside the workspace: the job will not find its target",
-            link.display()
-        ));
-    }
-}
-
-/// Returns the name of the node on this machine whose daemon will deliver the job's results.
-fn delivering_node() -> io::Result<String> {
-    let local_nodes = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
-    local_nodes.into_iter().next().ok_or_else(|| {
-        io::Error::other(
-            "no node daemon is running on this machine, so results could not come back: start it with `gpun up`",
-        )
-    })
-}
-
-/// Checks that the job's mounts and its input file are inside its workspace, because nothing else is sent.
-fn check_paths_in_workspace(spec: &JobSpec, folder: &Path) -> io::Result<()> {
-    for mount in &spec.container_mounts {
-        check_path_in_workspace("--container-mounts", &PathBuf::from(Mount::parse(mount).source), folder)?;
-    }
-    if let Some(input) = &spec.std_in
-        && input != "/dev/null"
-    {
-        check_path_in_workspace("--input", &folder.join(input), folder)?;
-    }
-    Ok(())
-}
-
-fn check_path_in_workspace(option: &str, path: &Path, folder: &Path) -> io::Result<()> {
-    if path.starts_with(folder) && !path.iter().any(|component| component == "..") {
-        return Ok(());
-    }
-    Err(io::Error::other(format!(
-        "{option} names {}, but a job with --workspace=sync can only use files in {}",
-        path.display(),
-        folder.display()
-    )))
-}
-
-/// Turns `spec` into a sealed job: makes its working folder its workspace, pins its image, and uploads the folder.
-///
-/// The folder is not uploaded with `is_test`, or if the job has a dependency.
-pub fn seal(program: &str, spec: &mut JobSpec, is_test: bool, quiet: bool) -> io::Result<()> {
-    let folder = Path::new(&spec.work_dir)
-        .canonicalize()
-        .map_err(|error| io::Error::other(format!("{}: {error}", spec.work_dir)))?;
-    check_paths_in_workspace(spec, &folder)?;
-    let scanned = scan(&folder)?;
-    let terms = with_depot(Depot::terms)?;
-    walk::check_size(&folder, &scanned.list, &terms)?;
-    if !quiet {
-        report_surprising_files(program, &scanned);
-        warn_of_outward_links(program, &scanned.list, &folder);
-    }
-    spec.work_dir = folder.to_string_lossy().into_owned();
-    // A sealed job runs on one node, so several tasks must not spread it over more.
-    spec.nodes_max.get_or_insert(1);
-    spec.container_image.get_or_insert(terms.default_image);
-    let mut workspace =
-        Workspace { porter: delivering_node()?, list: None, bytes: list::bytes(&scanned.list), ..Workspace::default() };
-    // `pin` must see that the job is sealed.
-    spec.workspace = Some(Box::new(workspace.clone()));
-    pin(program, spec)?;
-    workspace.list = if is_test {
-        // Nothing is uploaded for a test. The digest is a placeholder, because a job without one waits for its copy.
-        Some(Digest([0; 32]))
-    } else if spec.dependency.is_some() {
-        // The folder is uploaded later, so that it includes the results of the jobs for which this one waits.
-        None
-    } else {
-        Some(upload(program, &folder, &scanned.list)?)
-    };
-    spec.workspace = Some(Box::new(workspace));
-    Ok(())
 }
 
 #[cfg(test)]

@@ -2,12 +2,15 @@
 
 pub mod allocation;
 pub(crate) mod credentials;
+mod data;
 pub(crate) mod depot;
 pub mod environment;
 mod image_file;
 pub mod login;
 pub mod named;
 pub mod request;
+pub(crate) mod seal;
+mod sending;
 pub(crate) mod session;
 pub(crate) mod ssh;
 pub(crate) mod web;

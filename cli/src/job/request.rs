@@ -13,7 +13,7 @@ use gpun_compat::{
     text::{hostlist, moment},
 };
 use gpun_proto::{
-    core::{Refusal, node::Node, partition::Partition, spec::JobSpec},
+    core::{Refusal, advice, node::Node, partition::Partition, spec::JobSpec},
     decode,
     pb::{self, submit_reply},
     quick::{BlockingClient, CallError, Code},
@@ -182,6 +182,14 @@ pub(crate) fn missing_cuda(specs: &[JobSpec], refusal: &Refusal) -> Option<Strin
     compare_with_nodes(specs, |spec, nodes, _| lacking::missing_cuda(spec, nodes))
 }
 
+/// Returns the reason why no node would take a sealed job's data folders, which need not have been sent yet.
+pub(crate) fn why_project_fits_nowhere(spec: &JobSpec) -> Option<String> {
+    if spec.hold || !spec.workspace.as_ref().is_some_and(|workspace| workspace.needs_projects()) {
+        return None;
+    }
+    compare_with_nodes(std::slice::from_ref(spec), |spec, nodes, _| advice::why_project_fits_nowhere(spec, nodes))
+}
+
 /// Returns the first text that `compare` gives for one of `specs`, the nodes of its partitions, and those partitions.
 fn compare_with_nodes(
     specs: &[JobSpec],
@@ -204,6 +212,14 @@ fn compare_with_nodes(
         }
     }
     None
+}
+
+/// Returns whether one of the job's partitions seals the jobs that do not say `--workspace`.
+pub(crate) fn is_sealed_by_default(spec: &JobSpec) -> Result<bool, CallError> {
+    let dir = cluster::dir();
+    let mut client = controller::connect_to(&dir, if dir.exists() { CONTROLLER_WAIT } else { Duration::ZERO })?;
+    let partitions = controller::list_partitions(&mut client, Vec::new())?;
+    Ok(partitions.iter().any(|view| view.partition.seals && is_requested(&view.partition, spec)))
 }
 
 /// Returns whether the job names the partition. A job that names none asks for the default partition.

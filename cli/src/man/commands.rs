@@ -77,6 +77,10 @@ pub const COMMANDS: &[CommandProse] = &[
                 "sbatch --time=10 --mem=4G --gpus=1 train.sh",
                 "run train.sh for at most ten minutes with 4 GiB and one GPU",
             ),
+            (
+                "sbatch --workspace=sync --env=.venv --data=~/datasets/digits train.sh",
+                "bring this folder, its environment and its data, so that any lab's machine can run the job",
+            ),
             ("sbatch --array=0-99%8 sweep.sh", "one hundred tasks, at most eight at the same time"),
             ("sbatch --dependency=afterok:17 --wrap='make report'", "a single command, once job 17 has succeeded"),
             ("job=$(sbatch --parsable step1.sh) && sbatch -d afterany:$job step2.sh", "a chain in a shell"),

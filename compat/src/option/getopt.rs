@@ -24,6 +24,9 @@ const LEGACY_NAMES: &[(&str, &str)] = &[
     ("users", "user"),
 ];
 
+/// Long names that a prefix means only if it fits no other, so that scripts keep their abbreviations of older options.
+const YIELDING_NAMES: &[&str] = &["workspace-every"];
+
 /// An option that was found on a command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundOption {
@@ -124,6 +127,9 @@ fn find_long(flags: &[&Flag], name: &str, arg: &str) -> Result<usize, GetoptErro
     let mut candidates: Vec<usize> = (0..flags.len())
         .filter(|&index| !flags[index].long.is_empty() && flags[index].long.starts_with(name))
         .collect();
+    if candidates.len() > 1 {
+        candidates.retain(|&index| !YIELDING_NAMES.contains(&flags[index].long));
+    }
     candidates.sort_by_key(|&index| flags[index].long);
     let Some(&first) = candidates.first() else {
         return find_legacy(flags, name).ok_or_else(|| GetoptError::Unrecognized(arg.to_owned()));

@@ -17,6 +17,7 @@ use crate::{
     },
     submit::{
         gpus, layout,
+        project::ONLY_FOR_BATCH_JOBS,
         submission::{Submission, non_empty, set},
     },
     text::jobid,
@@ -441,11 +442,13 @@ pub static ROWS: &[Row<Options>] = &[
     row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SLURM_CPUS_PER_GPU"], Done, of_job!(gpus::cpus_per_gpu), "CPUs for each GPU"),
     row("cpus-per-task", Some('c'), Value("n"), &["SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_TASK"], Done, cpus_per_task, "CPUs for each task; implies --exact"),
+    refused("data", None, Value("folder"), &[], "a folder that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("deadline", None, Value("time"), &[], Done, of_job!(set::deadline), "give the job up if it cannot end by this time"),
     row("delay-boot", None, Value("minutes"), &["SLURM_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &["SLURM_DEPENDENCY"], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("disable-status", Some('X'), Nothing, &["SLURM_DISABLE_STATUS"], Done, on!(disable_status), "hand Ctrl-C on at once instead of showing the tasks' states"),
     row("distribution", Some('m'), Value("method"), &["SLURM_DISTRIBUTION"], Done, distribution, "how ranks are laid over the nodes: block, cyclic or plane=N"),
+    refused("env", None, Optional("folder"), &[], "the environment that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("epilog", None, Value("program"), &["SLURM_EPILOG"], Done, epilog, "program to run here after the step"),
     row("error", Some('e'), Value("file"), &["SLURM_STDERRMODE"], Done, of_job!(set::error), "file for standard error; follows --output if not given"),
     row("exact", None, Nothing, &["SLURM_EXACT"], Done, on!(exact), "only the CPUs that the tasks need, so that other steps can run beside"),
@@ -553,6 +556,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Value("seconds"), &["SLURM_WAIT"], Done, wait, "so long after the first task's end the others are ended; 0: never"),
     row("wckey", None, Value("key"), &["SLURM_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
+    refused("workspace", None, Value("sync"), &[], "work on a copy of this folder", ONLY_FOR_BATCH_JOBS),
+    refused("workspace-every", None, Value("time"), &[], "how often a sealed job's files come home", ONLY_FOR_BATCH_JOBS),
     refused("x11", None, Optional("all|first|last"), &["SLURM_X11"], "forward X11", NO_EQUIVALENT),
 ];
 

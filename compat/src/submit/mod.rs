@@ -7,6 +7,7 @@ pub(crate) mod gpus;
 pub mod lacking;
 pub(crate) mod layout;
 pub mod mail;
+pub mod project;
 pub mod salloc;
 pub mod sbatch;
 pub mod submission;

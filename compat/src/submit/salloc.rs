@@ -3,6 +3,7 @@
 
 use super::{
     gpus, layout,
+    project::ONLY_FOR_BATCH_JOBS,
     submission::{Submission, set},
 };
 use crate::{
@@ -86,10 +87,12 @@ pub static ROWS: &[Row<Options>] = &[
     row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SALLOC_CPUS_PER_GPU"], Done, of_job!(gpus::cpus_per_gpu), "CPUs for each GPU"),
     row("cpus-per-task", Some('c'), Value("n"), &[], Done, of_job!(set::cpus_per_task), "CPUs for each task"),
+    refused("data", None, Value("folder"), &[], "a folder that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("deadline", None, Value("time"), &[], Done, of_job!(set::deadline), "give the job up if it cannot end by this time"),
     row("delay-boot", None, Value("minutes"), &["SALLOC_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &[], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("distribution", Some('m'), Value("method"), &["SALLOC_DISTRIBUTION"], Done, of_job!(layout::distribution), "how tasks are laid over nodes"),
+    refused("env", None, Optional("folder"), &[], "the environment that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
     row("exclusive", None, Optional("user|mcs|topo"), &["SALLOC_EXCLUSIVE"], Done, of_job!(set::exclusive), "whole nodes, shared with no other job"),
     row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
@@ -166,6 +169,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), ignore, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
+    refused("workspace", None, Value("sync"), &[], "work on a copy of this folder", ONLY_FOR_BATCH_JOBS),
+    refused("workspace-every", None, Value("time"), &[], "how often a sealed job's files come home", ONLY_FOR_BATCH_JOBS),
     refused("x11", None, Optional("all|first|last"), &[], "forward X11", NO_EQUIVALENT),
 ];
 

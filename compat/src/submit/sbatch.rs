@@ -4,7 +4,7 @@
 use super::{
     components,
     directive::{Directives, ScriptError},
-    gpus, layout,
+    gpus, layout, project,
     submission::{Submission, set},
 };
 use crate::option::{
@@ -58,10 +58,12 @@ pub static ROWS: &[Row<Submission>] = &[
     row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SBATCH_CPUS_PER_GPU"], Done, gpus::cpus_per_gpu, "CPUs for each GPU"),
     row("cpus-per-task", Some('c'), Value("n"), &[], Done, set::cpus_per_task, "CPUs for each task"),
+    row("data", None, Value("folder[:scratch]"), &[], Done, project::data, "with --workspace=sync: bring this folder too, read-only and under its own path, such as --data=~/datasets/digits; may be repeated; :scratch allows changes, which are dropped"),
     row("deadline", None, Value("time"), &[], Done, set::deadline, "give the job up if it cannot end by this time"),
     row("delay-boot", None, Value("minutes"), &["SBATCH_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &[], Done, set::dependency, "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("distribution", Some('m'), Value("method"), &["SBATCH_DISTRIBUTION"], Done, layout::distribution, "how tasks are laid over nodes"),
+    row("env", None, Optional("folder"), &[], Done, project::env, "with --workspace=sync: run in this conda, uv or venv environment, such as --env=.venv; without a value, in the active one"),
     row("error", Some('e'), Value("file"), &["SBATCH_ERROR"], Done, set::error, "file for standard error; follows --output if not given"),
     row("exclude", Some('x'), Value("nodes"), &[], Done, set::exclude, "nodes that are not to be used"),
     row("exclusive", None, Optional("user|mcs|topo"), &["SBATCH_EXCLUSIVE"], Done, set::exclusive, "whole nodes, shared with no other job"),
@@ -152,7 +154,8 @@ pub static ROWS: &[Row<Submission>] = &[
     row("wait", Some('W'), Nothing, &["SBATCH_WAIT"], Done, set::wait, "return when the job has ended, with its exit code"),
     row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), ignore, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SBATCH_WCKEY"], Done, set::wckey, "workload characterization key"),
-    row("workspace", None, Value("sync|shared"), &["SBATCH_WORKSPACE"], Done, set::workspace, "sync: work on a copy of this folder, so that any lab can run the job"),
+    row("workspace", None, Value("sync|shared"), &["SBATCH_WORKSPACE"], Done, set::workspace, "sync: work on a copy of this folder, so that any lab can run the job; see also --env and --data"),
+    row("workspace-every", None, Value("time"), &[], Done, project::workspace_every, "with --workspace=sync: bring the job's files home at this interval, such as 10m, so that they outlive its machine"),
     row("wrap", None, Value("command"), &[], Done, set::wrap, "run this command instead of a script"),
 ];
 

@@ -10,7 +10,7 @@ use gpun_core::{
     spec::{ArrayRequest, JobSpec, MemoryRequest, OpenMode},
 };
 
-use super::{gpus, layout, mail};
+use super::{gpus, layout, mail, project::ProjectOptions};
 use crate::{
     option::{GivenOption, SetResult, Show, Source, ValueError, list},
     text::{
@@ -118,6 +118,7 @@ pub struct Submission {
     /// The request for the controller, with host names expanded and times resolved. The command fills in what only its
     /// process knows: `command`, `args`, `submit_line`, `umask`, `submit_host` and `rlimits`.
     pub spec: JobSpec,
+    pub project: ProjectOptions,
     /// The value of `--wrap`.
     pub wrap: Option<String>,
     /// Print only the job's id.

@@ -40,6 +40,13 @@ pub const SUBMISSION: Texts = &[
     ("cpus-per-gpu", "The job has to ask for GPUs. Default: what its tasks need."),
     ("cpus-per-task", "They are all on one node. A job without `--ntasks` has one task on each node. The job sees it as `SLURM_CPUS_PER_TASK`. \
         Default: 1."),
+    ("data", "The job finds the folder under the path that you name, and under the path that links on the way lead to. `~` is your home, also \
+        in a `#GPUN` line, and a relative path begins in the working folder. The folder is sent at the submission as it is then, whatever git \
+        ignores; later only changed files travel, and nodes keep it. A link in the workspace that leads to it is sent even if it is ignored. \
+        Known token files stay here. Your home, `.ssh` and the system's folders are refused.\n\n\
+        With `:scratch` the job may write there, and what it writes is dropped at its end. That is the default for folders in `~/.cache`, \
+        `XDG_CACHE_HOME`, `HF_HOME`, `HF_HUB_CACHE`, `HF_DATASETS_CACHE` and `TORCH_HOME`, where libraries take locks; `:ro` overrides it. \
+        The job gets those of these variables that lead into a data folder."),
     ("deadline", "Written as for `--begin`. A job whose limit would go past it is not started any more and ends in state DEADLINE, and so does one that still runs then. Default: none."),
     ("dependency", "`after`: the other has started or was cancelled; `+MINUTES` behind the number adds to it. `afterany`: it has ended. `afterok`: \
         it has ended with 0. `afternotok`: it has failed. `aftercorr`: the task of the same number of another array has ended with 0. \
@@ -49,6 +56,10 @@ pub const SUBMISSION: Texts = &[
     ("distribution", "`block`, `cyclic` or `plane=N` over nodes, then, behind colons, `block`, `cyclic` or `fcyclic` over sockets and cores, and \
         `Pack` or `NoPack` behind a comma. It is handed to the job's steps as `SLURM_DISTRIBUTION`; what a job gets does not change. \
         `arbitrary` is refused."),
+    ("env", "The environment is sent as with `--data`, and its programs come first in the job's `PATH`. The value needs the `=`. It is a folder \
+        or the name of a conda environment. Without it, the active environment is taken, else `.venv`, else conda's active `base`. A venv brings \
+        its Python if that is uv's, pyenv's or conda's. One on the system's Python needs an image that has the same: the cluster's `env_image`, \
+        or `--container-image`. `conda activate` and `module load` do not work in the job. To set variables, use `--export`."),
     ("error", "A pattern as for `--output`; `none` is /dev/null."),
     ("exclude", "A host list such as `n[1-4],gpu2`. Default: none."),
     ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. `user`, `mcs` and `topo` are refused. Default: \
@@ -143,5 +154,8 @@ pub const SUBMISSION: Texts = &[
         would go. Of the environment it gets Slurm's variables, the \
         language and what `--export` names. It has one node. With `shared` it has your home, whatever its partition's default is. \
         Write `#GPUN --workspace=sync` in a script that Slurm runs too."),
+    ("workspace-every", "Seconds, or a number with `s`, `m`, `h` or `d`. A program that saves its own state then loses at most this much when its \
+        machine is lost. Default: the partition's. Without that, a job on a lent machine that gets no periodic checkpoints sends its files to the \
+        depot regularly, and they come home at its end. `never` turns both off."),
     ("wrap", "It is run by /bin/sh. Not together with a script."),
 ];

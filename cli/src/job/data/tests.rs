@@ -1,0 +1,209 @@
+//! Tests what `--data` and `--env` make of folders on disk.
+
+use std::{fs, os::unix::fs::symlink};
+
+use gpun_compat::submit::project::{DataRequest, EnvironmentRequest};
+use gpun_depot::outgoing::{self, OutgoingFiles};
+
+use super::*;
+
+/// A temporary folder with files in it.
+pub(super) struct Tree {
+    root: PathBuf,
+    _folder: tempfile::TempDir,
+}
+
+impl Tree {
+    /// Makes `folder/`, `file=text` and `link>target`, with their parents. In a text or a target, `@` is the root.
+    pub(super) fn new(entries: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        for entry in entries.split_whitespace() {
+            let end = entry.find(['=', '>']).unwrap_or(entry.len());
+            let path = root.join(&entry[..end]);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            let value = entry.get(end + 1..).unwrap_or_default().replace('@', root.to_str().unwrap());
+            match entry.as_bytes().get(end) {
+                Some(b'=') => fs::write(path, value).unwrap(),
+                Some(_) => symlink(value, path).unwrap(),
+                None => fs::create_dir_all(path).unwrap(),
+            }
+        }
+        Self { root, _folder: folder }
+    }
+
+    pub(super) fn path(&self, relative: &str) -> PathBuf {
+        self.root.join(relative)
+    }
+
+    /// Joins paths, without the root.
+    pub(super) fn names<'a>(&self, paths: impl Iterator<Item = &'a Path>) -> String {
+        let names: Vec<&str> = paths.map(|path| path.strip_prefix(&self.root).unwrap().to_str().unwrap()).collect();
+        names.join(" ")
+    }
+
+    /// Returns a user whose home is `h` and whose workspace is `h/w`.
+    fn submitter(&self, variables: &[(&'static str, &str)]) -> Submitter {
+        fs::create_dir_all(self.path("h/w")).unwrap();
+        let root = self.root.to_str().unwrap();
+        Submitter {
+            workspace: self.path("h/w"),
+            home: self.path("h"),
+            job_home: self.path("h"),
+            variables: variables.iter().map(|(name, value)| (*name, value.replace('@', root))).collect(),
+        }
+    }
+
+    /// Lists the job's folders. Those that it may write have a `+`.
+    fn mounts(&self, project: &Project) -> String {
+        let mut words = Vec::new();
+        for folder in project.folders(&vec![Digest([0; 32]); project.scans().len()]) {
+            let mark = if folder.access == DataAccess::Scratch { "+" } else { "" };
+            words.push(self.names([Path::new(&folder.path)].into_iter()) + mark);
+        }
+        words.join(" ")
+    }
+}
+
+/// Prepares a submission. Each word of `options` is `--env`, `--env=NAME` or a data folder.
+fn prepare(submitter: Submitter, options: &str, script: &str) -> anyhow::Result<(Project, OutgoingFiles)> {
+    let mut parsed = ProjectOptions::default();
+    for word in options.split_whitespace() {
+        match word.strip_prefix("--env") {
+            Some("") => parsed.environment = Some(EnvironmentRequest::Active),
+            Some(value) => parsed.environment = Some(EnvironmentRequest::Named(value[1..].to_owned())),
+            None => parsed.data.push(DataRequest { path: word.to_owned(), access: None }),
+        }
+    }
+    let root = submitter.workspace.clone();
+    let mut project = Project::scan(&parsed, submitter, &mut |_| {})?;
+    let workspace = outgoing::scan_with_data(&root, &FileList::default(), &project.roots())?;
+    project.settle_paths(&workspace.list, script)?;
+    Ok((project, workspace))
+}
+
+/// A venv whose Python is behind the link that uv keeps for each minor version.
+const UV_PROJECT: &str = "h/uv/3.12.9/bin/python3.12=x h/uv/3.12>3.12.9 \
+                          h/w/.venv/pyvenv.cfg=home=@/h/uv/3.12/bin h/w/.venv/bin/python>@/h/uv/3.12/bin/python3.12";
+
+#[test]
+fn options_become_the_folders_that_the_scripts_paths_need() {
+    let on_pyenv = "py/bin/python3=x e/pyvenv.cfg=home=@/py/bin e/bin/python=copy";
+    let rows = [
+        ("h/d/ h/.cache/hf/", "~/d/ ../d ~/.cache/hf", "", "h/.cache/hf+ h/d"),
+        ("s/hf/ h/.cache>../s", "~/.cache/hf", "", "h/.cache/hf+ s/hf+"),
+        ("s/d/ h/sets>../s h/w/data>@/h/sets/d h/w/.gitignore=data", "../../s/d", "", "h/sets/d s/d"),
+        ("s/d/ h/sets>../s", "../../s/d", "train ~/sets/d", "h/sets/d s/d"),
+        ("h/w/data/a=1", "data", "", "h/w/data"),
+        (UV_PROJECT, "--env", "", "h/uv/3.12 h/uv/3.12.9 h/w/.venv"),
+        (on_pyenv, "--env=../../e", "", "e py"),
+        ("c/ml/conda-meta/ h/.conda/environments.txt=@/c/ml", "--env=ml", "", "c/ml"),
+    ];
+    for (entries, options, script, right) in rows {
+        let tree = Tree::new(entries);
+        let (project, workspace) = prepare(tree.submitter(&[]), options, script).unwrap();
+        assert_eq!(tree.mounts(&project), right, "{options}");
+        assert_eq!(project.warnings(&workspace), Vec::<String>::new(), "{options}");
+    }
+}
+
+#[test]
+fn the_tilde_and_the_caches_variables_lead_to_the_data_in_the_job() {
+    let tree = Tree::new("h/d/ s/hf/ s/torch/");
+    let mut submitter = tree.submitter(&[("HF_HOME", "@/s/hf"), ("TORCH_HOME", "@/s/torch")]);
+    submitter.job_home = tree.path("j");
+    let (project, _) = prepare(submitter, "~/d ../../s/hf", "").unwrap();
+    assert_eq!(tree.mounts(&project), "h/d j/d s/hf+");
+    assert_eq!(project.cache_variables(), [("HF_HOME", tree.path("s/hf").to_str().unwrap().to_owned())]);
+}
+
+#[test]
+fn a_bare_env_is_the_active_one_and_condas_base_comes_last() {
+    let base = [("CONDA_PREFIX", "@/c"), ("CONDA_DEFAULT_ENV", "base")];
+    let rows: [(&str, &[(&'static str, &str)], &str); 4] = [
+        ("h/w/.venv/conda-meta/", &[("CONDA_PREFIX", "@/c")], "c"),
+        ("v/conda-meta/", &[("CONDA_PREFIX", "@/c"), ("VIRTUAL_ENV", "@/v")], "v"),
+        ("h/w/.venv/conda-meta/", &base, "h/w/.venv"),
+        ("", &base, "c"),
+    ];
+    for (entries, variables, right) in rows {
+        let tree = Tree::new(&format!("c/conda-meta/ {entries}"));
+        let (project, _) = prepare(tree.submitter(variables), "--env", "").unwrap();
+        assert_eq!(Path::new(&project.environment().unwrap().unwrap().path), tree.path(right), "{variables:?}");
+    }
+}
+
+#[test]
+fn what_cannot_be_sent_is_refused_with_its_reason() {
+    let tree = Tree::new(
+        "h/.ssh/old/ h/w/keys>../.ssh h/w/file=1 h/w/plain/ h/w/gone/pyvenv.cfg=home=/gone py/bin/python3=x \
+         h/bin/python3>@/py/bin/python3 h/w/far/pyvenv.cfg=home=@/h/bin h/w/far/bin/python>@/h/bin/python3",
+    );
+    let rows = [
+        ("~", "your home"),
+        ("../..", "your home"),
+        (".", "the workspace"),
+        ("~/.ssh/old", "may hold keys"),
+        ("keys", "may hold keys"),
+        ("/etc", "folder of the system"),
+        ("file", "is not a folder"),
+        ("missing", "No such file"),
+        ("--env", "no environment is active"),
+        ("--env=A=1", "--export"),
+        ("--env=plain", "is not a conda, uv or venv environment"),
+        ("--env=gone", "no longer exists"),
+        ("--env=far", "uv venv"),
+    ];
+    for (options, reason) in rows {
+        let error = prepare(tree.submitter(&[]), options, "").err().unwrap().to_string();
+        assert!(error.contains(reason), "{options}: {error}");
+    }
+}
+
+#[test]
+fn a_venv_on_the_systems_python_needs_the_image_that_has_it() {
+    let tree = Tree::new(&format!("{UV_PROJECT} h/w/sys/pyvenv.cfg=home=/usr/bin h/w/sys/bin/python>/usr/bin/env"));
+    let (project, _) = prepare(tree.submitter(&[]), "--env=sys", "").unwrap();
+    assert_eq!(tree.mounts(&project), "h/w/sys");
+    assert_eq!(project.default_image("usual", "login").unwrap(), "login");
+    assert!(project.default_image("usual", "").unwrap_err().to_string().contains("uv venv --managed-python"));
+
+    let (project, _) = prepare(tree.submitter(&[]), "--env=.venv", "").unwrap();
+    assert_eq!(project.default_image("usual", "login").unwrap(), "usual");
+}
+
+#[test]
+fn what_stays_behind_is_named_with_the_option_that_brings_it() {
+    let editable = "e/conda-meta/ h/w/src/ h/lib/ h/pkg/ e/site-packages/own.pth=@/h/w/src";
+    let rows = [
+        ("h/d/ h/w/data>../d".to_owned(), "", "", "add --data=data"),
+        ("h/d/ h/w/data>../d h/w/.gitignore=data".to_owned(), "", "", "add --data=data"),
+        ("h/d/a=1 h/w/a>../d/a".to_owned(), "", "", "add --data=~/d"),
+        ("h/d/ h/more/ h/d/l>../more".to_owned(), "~/d", "", "add --data=~/d/l"),
+        (
+            "h/.cache/huggingface/token=1".to_owned(),
+            "~/.cache/huggingface",
+            "",
+            "~/.cache/huggingface/token is not sent",
+        ),
+        (format!("{UV_PROJECT} h/w/.gitignore=.venv"), "", "", "add --env=.venv"),
+        (format!("{editable} e/site-packages/lib.pth=@/h/lib"), "--env=../../e", "", "add --data=~/lib"),
+        (
+            format!("{editable} e/site-packages/__editable___p_finder.py=MAPPING={{'p':'@/h/pkg'}}"),
+            "--env=../../e",
+            "",
+            "add --data=~/pkg",
+        ),
+        (format!("{editable} e/site-packages/all.pth=@/h"), "--env=../../e", "", "submit from that folder"),
+        (UV_PROJECT.to_owned(), "--env", "conda activate x", "--env makes it unnecessary"),
+        ("h/d/a=1".to_owned(), "", "cd ~/; train $HOME/d/a ~/missing ~/w /usr/bin/env /tmp", "add --data=~/d"),
+    ];
+    for (entries, options, script, right) in rows {
+        let tree = Tree::new(&entries);
+        let (project, workspace) = prepare(tree.submitter(&[]), options, script).unwrap();
+        let mut lines = project.warnings(&workspace);
+        lines.extend(project.warnings_about_programs(&workspace, script));
+        lines.extend(project.hints_about_paths(script));
+        assert!(matches!(&lines[..], [line] if line.contains(right)), "{entries}: {lines:?}");
+    }
+}

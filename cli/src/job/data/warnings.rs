@@ -1,0 +1,152 @@
+//! Tells the user what a sealed job will lack, and which option would bring it.
+
+use std::path::{Path, PathBuf};
+
+use gpun_depot::{
+    list,
+    outgoing::{OutgoingFiles, StayReason},
+};
+
+use super::{
+    Project,
+    paths::is_system_folder,
+    python,
+    script::{self, SetupCommand},
+};
+
+/// The most warnings of one kind.
+const WARNINGS_MAX: usize = 10;
+
+/// A script's paths in these folders are more likely to mean the job's own files than those of this machine.
+const JOBS_OWN_FOLDERS: [&str; 5] = ["/opt", "/run", "/tmp", "/var", "/offers"];
+
+impl Project {
+    /// Returns a line for each thing that the job certainly lacks.
+    pub(crate) fn warnings(&self, workspace: &OutgoingFiles) -> Vec<String> {
+        let mut lines = Vec::new();
+        for path in list::leading_out(&workspace.list, self.paths.workspace()) {
+            let link = self.paths.workspace().join(path);
+            if lines.len() < WARNINGS_MAX && !self.paths.holds(&link) {
+                lines.push(format!(
+                    "{} is a link that points outside the workspace: the job will not find its target{}",
+                    path.display(),
+                    self.advice(&link)
+                ));
+            }
+        }
+        lines.extend(self.ignored_links(workspace).take(WARNINGS_MAX));
+        for scan in &self.scans {
+            let links = list::leading_out(&scan.list, &scan.root).map(|path| scan.root.join(path));
+            let mut broken = links.filter(|link| link.exists() && !self.paths.holds(link));
+            if let Some(link) = broken.next() {
+                let more = match broken.count() {
+                    0 => String::new(),
+                    count => format!(" (and {count} more)"),
+                };
+                lines.push(format!("{}{more} is a link to what is not sent{}", self.shown(&link), self.advice(&link)));
+            }
+            for (path, _) in scan.left_behind.iter().filter(|(_, reason)| *reason == StayReason::Secrets) {
+                let secret = self.shown(&scan.root.join(path));
+                lines
+                    .push(format!("{secret} is not sent, because it may hold a token; --export=NAME sends a variable"));
+            }
+        }
+        lines.extend(self.editable_sources.iter().filter_map(|source| self.missing_source(source)).take(WARNINGS_MAX));
+        lines
+    }
+
+    fn missing_source(&self, source: &Path) -> Option<String> {
+        let workspace = self.paths.workspace();
+        let advice = if workspace != source && workspace.starts_with(source) {
+            "; submit from that folder".to_owned()
+        } else if self.paths.holds(source) {
+            return None;
+        } else {
+            self.advice(source)
+        };
+        Some(format!("the environment imports from {}, which is not sent{advice}", self.shown(source)))
+    }
+
+    /// Warns of ignored links that lead out of the workspace, as a project's link to its data often does.
+    fn ignored_links<'a>(&'a self, workspace: &'a OutgoingFiles) -> impl Iterator<Item = String> + 'a {
+        workspace.left_behind.iter().filter_map(|(path, reason)| {
+            let link = self.paths.workspace().join(path);
+            if !matches!(reason, StayReason::Rule { .. }) || !link.is_symlink() || !link.is_dir() {
+                return None;
+            }
+            (!self.paths.holds(&link))
+                .then(|| format!("neither the link {} nor its target is sent{}", path.display(), self.advice(&link)))
+        })
+    }
+
+    /// Returns a line for each thing that the job lacks unless its image has it.
+    pub(crate) fn warnings_about_programs(&self, workspace: &OutgoingFiles, script: &str) -> Vec<String> {
+        let mut lines = Vec::new();
+        if self.environment.is_none() {
+            let in_workspace = workspace.environments.iter().map(|path| self.paths.workspace().join(path));
+            let mut candidates = python::activated(&self.submitter).into_iter().chain(in_workspace);
+            if let Some(path) =
+                candidates.find(|path| path.canonicalize().is_ok_and(|real| !self.paths.touches_data(&real)))
+            {
+                lines.push(format!("the environment {0} is not sent: add --env={0} to run in it", self.shown(&path)));
+            }
+        }
+        for command in script::setup_commands(script) {
+            let line = match command {
+                SetupCommand::CondaActivate if self.environment.is_some() => {
+                    "`conda activate` will fail in the job; --env makes it unnecessary, so append `|| true`"
+                }
+                SetupCommand::CondaActivate => "`conda activate` will fail in the job: use --env=NAME instead",
+                SetupCommand::ModuleLoad => {
+                    "`module load` will fail in the job: take those programs from --env or --container-image"
+                }
+            };
+            lines.push(line.to_owned());
+        }
+        lines
+    }
+
+    /// Returns a line for each path in the script that exists here and not in the job. The script may not need it.
+    pub(crate) fn hints_about_paths(&self, script: &str) -> Vec<String> {
+        let mut lines = Vec::new();
+        for word in script::outside_paths(script) {
+            let Ok(path) = self.submitter.absolute(&word) else { continue };
+            let Ok(real) = path.canonicalize() else { continue };
+            let is_jobs_own = word.starts_with('/')
+                && !real.starts_with(&self.submitter.home)
+                && JOBS_OWN_FOLDERS.iter().any(|folder| path.starts_with(folder));
+            let is_above_own = self.submitter.home.starts_with(&real) || self.paths.workspace().starts_with(&real);
+            if !is_jobs_own && !is_above_own && !is_system_folder(&real) && !self.paths.holds(&path) {
+                lines.push(format!("the script names {word}, which the job will not find{}", self.advice(&path)));
+            }
+        }
+        lines.truncate(WARNINGS_MAX);
+        lines
+    }
+
+    /// Returns the end of a message that names the option which makes `path` hold. It is empty if none would.
+    fn advice(&self, path: &Path) -> String {
+        let Ok(real) = path.canonicalize() else { return String::new() };
+        let folder: PathBuf = match path.parent() {
+            _ if real.is_dir() => path.to_owned(),
+            Some(parent) if !path.is_symlink() => parent.to_owned(),
+            _ => real.parent().unwrap_or(&real).to_owned(),
+        };
+        if self.submitter.check_data_folder(&folder).is_err() {
+            return String::new();
+        }
+        let is_environment = self.environment.is_none() && python::kind_of(&folder).is_some();
+        format!("; add --{}={}", if is_environment { "env" } else { "data" }, self.shown(&folder))
+    }
+
+    /// Returns a path as the user would type it.
+    fn shown(&self, path: &Path) -> String {
+        if let Ok(below) = path.strip_prefix(self.paths.workspace()) {
+            return below.display().to_string();
+        }
+        match path.strip_prefix(&self.submitter.home) {
+            Ok(below) if self.submitter.home != Path::new("/") => format!("~/{}", below.display()),
+            _ => path.display().to_string(),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Prepares a sealed job (`--workspace=sync`), which does not see the submitter's file system.
+//!
+//! The job runs on a copy of its working folder, its workspace, and brings the folders of `--data` and `--env`. Paths
+//! and limits are checked before anything is sent.
+
+use std::{
+    io::{self, IsTerminal},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{anyhow, bail};
+use gpun_compat::{
+    submit::submission::Submission,
+    text::{mount::Mount, printable::printable},
+};
+use gpun_depot::{
+    client::Depot,
+    data::{self, DataProgress, DataStage},
+    list,
+    outgoing::{self, OutgoingFiles, StayReason},
+    walk,
+};
+use gpun_proto::{
+    core::{Digest, depot::Workspace, spec::JobSpec},
+    pb::FileList,
+};
+
+use super::{
+    data::{Project, Submitter},
+    depot::{self, with_depot},
+    request,
+    sending::{Amount, SendingLine},
+};
+use crate::{
+    cluster,
+    out::{complain, hint},
+};
+
+/// The most paths that one message lists.
+const LISTED_PATHS_MAX: usize = 5;
+
+/// Turns a submission into a sealed job: pins its image, and uploads its data folders and its workspace.
+///
+/// Neither is uploaded for `--test-only`, and the workspace of a job with a dependency is uploaded later.
+pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) -> anyhow::Result<()> {
+    let work_dir = &submission.spec.work_dir;
+    let folder = Path::new(work_dir).canonicalize().map_err(|error| anyhow!("{work_dir}: {error}"))?;
+    check_paths_in_workspace(&submission.spec, &folder)?;
+    depot::refuse_home(&folder)?;
+
+    let script = format!("{}\nscript {}", String::from_utf8_lossy(script), submission.spec.args.join(" "));
+    let mut project = scan_project(submission, &folder)?;
+    check_no_mount_of_data(&submission.spec, &project.roots())?;
+    let scanned = outgoing::scan_with_data(&folder, &FileList::default(), &project.roots())?;
+    project.settle_paths(&scanned.list, &script)?;
+    let terms = with_depot(Depot::terms)?;
+    walk::check_size(&folder, &scanned.list, &terms)?;
+    if !submission.quiet {
+        report(program, &submission.spec, &project, &scanned, &script);
+    }
+    export_cache_variables(&project, submission);
+
+    let spec = &mut submission.spec;
+    spec.work_dir = folder.to_string_lossy().into_owned();
+    // A sealed job runs on one node, so several tasks must not spread it over more.
+    spec.nodes_max.get_or_insert(1);
+    if spec.container_image.is_none() {
+        spec.container_image = Some(project.default_image(&terms.default_image, &terms.env_image)?);
+    }
+    let mut workspace = Workspace {
+        porter: delivering_node()?,
+        // A test keeps this placeholder, because a job without a list would wait for its copy.
+        list: Some(Digest([0; 32])),
+        bytes: list::bytes(&scanned.list),
+        folders: project.folders(&placeholder_lists(&project)),
+        environment: project.environment()?,
+        every_s: submission.project.every_s,
+    };
+
+    let local_image = depot::list_local_image(spec);
+    let mut others = vec![(folder.as_path(), &scanned.list)];
+    match &local_image {
+        Some((path, files)) => others.push((path.as_path(), files)),
+        // A wrong name must not come to light only after a long upload.
+        None => depot::pin(program, spec)?,
+    }
+    let everything = data::Submission { data: project.scans(), others: &others };
+    data::check_limits(&everything, &terms)?;
+    spec.workspace = Some(Box::new(workspace.clone()));
+    if let Some(reason) = request::why_project_fits_nowhere(spec) {
+        bail!(reason);
+    }
+    if submission.test_only {
+        return Ok(depot::pin(program, spec)?);
+    }
+
+    workspace.folders = project.folders(&send_data(&everything, &mut SendingLine::new(submission.quiet))?);
+    depot::pin(program, spec)?;
+    workspace.list = if spec.dependency.is_some() {
+        // The folder is uploaded later, so that it includes the results of the jobs for which this one waits.
+        None
+    } else {
+        Some(depot::upload(&folder, &scanned.list, &mut SendingLine::new(submission.quiet))?)
+    };
+    spec.workspace = Some(Box::new(workspace));
+    Ok(())
+}
+
+/// Returns a different name for the list of each data folder, as a placeholder until that is sent.
+fn placeholder_lists(project: &Project) -> Vec<Digest> {
+    project.scans().iter().map(|scan| Digest(blake3::hash(scan.root.as_os_str().as_encoded_bytes()).into())).collect()
+}
+
+fn scan_project(submission: &Submission, workspace: &Path) -> anyhow::Result<Project> {
+    let mut line = SendingLine::new(submission.quiet);
+    Project::scan(&submission.project, Submitter::current(workspace), &mut |folder| line.listing(folder))
+}
+
+/// Uploads the data folders, and returns the name of each one's list.
+fn send_data(everything: &data::Submission<'_>, line: &mut SendingLine) -> anyhow::Result<Vec<Digest>> {
+    if everything.data.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(with_depot(|depot| data::send(depot, everything, &mut |progress| show_progress(&progress, line)))?)
+}
+
+fn show_progress(progress: &DataProgress<'_>, line: &mut SendingLine) {
+    let verb = match progress.stage {
+        DataStage::Reading => "reading",
+        DataStage::Sending => "sending",
+    };
+    let amount = Amount {
+        done_bytes: progress.done_bytes,
+        total_bytes: progress.total_bytes,
+        files: Some((progress.done_files, progress.total_files)),
+    };
+    line.update(verb, progress.folder, amount);
+}
+
+/// Passes on the variables that lead libraries to a cache among the data, unless `--export` sets them.
+fn export_cache_variables(project: &Project, submission: &mut Submission) {
+    let exported = submission.export_text.as_deref().unwrap_or_default();
+    for (name, value) in project.cache_variables() {
+        if !exported.split(',').any(|part| part.split('=').next() == Some(name)) {
+            submission.told.push((name, value));
+        }
+    }
+}
+
+/// Prints what the job will lack. What it may not miss is only shown on a terminal.
+fn report(program: &str, spec: &JobSpec, project: &Project, workspace: &OutgoingFiles, script: &str) {
+    report_surprising_files(program, workspace);
+    let mut warnings = project.warnings(workspace);
+    let mut hints = Vec::new();
+    // An image that the user has chosen may bring the programs.
+    if spec.container_image.is_some() {
+        hints.extend(project.warnings_about_programs(workspace, script));
+    } else {
+        warnings.extend(project.warnings_about_programs(workspace, script));
+    }
+    if io::stderr().is_terminal() {
+        hints.extend(project.hints_about_paths(script));
+    }
+    for text in warnings {
+        complain(&format!("{program}: warning: {}", printable(&text)));
+    }
+    for text in hints {
+        hint(&printable(&text));
+    }
+}
+
+/// Tells a user at a terminal which files the job will lack, and which it gets although git ignores them.
+fn report_surprising_files(program: &str, files: &OutgoingFiles) {
+    if !io::stderr().is_terminal() {
+        return;
+    }
+    let mut not_sent = Vec::new();
+    for (path, reason) in &files.left_behind {
+        let is_noise = path.ends_with("__pycache__")
+            || matches!(reason, StayReason::Protected | StayReason::Generated | StayReason::Data);
+        if !is_noise {
+            not_sent.push(path.as_path());
+        }
+    }
+    if !not_sent.is_empty() {
+        complain(&format!("{program}: not sent: {} (`gpun workspace show` shows why)", list_first_paths(&not_sent)));
+    }
+    let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
+    if !despite_git.is_empty() {
+        complain(&format!("{program}: sent although git ignores it: {}", list_first_paths(&despite_git)));
+    }
+}
+
+fn list_first_paths(paths: &[&Path]) -> String {
+    let listed: Vec<String> = paths.iter().take(LISTED_PATHS_MAX).map(|path| path.display().to_string()).collect();
+    let listed = printable(&listed.join(", ")).to_string();
+    if paths.len() > LISTED_PATHS_MAX {
+        format!("{listed} and {} more", paths.len() - LISTED_PATHS_MAX)
+    } else {
+        listed
+    }
+}
+
+/// Returns the name of the node on this machine whose daemon will deliver the job's results.
+fn delivering_node() -> anyhow::Result<String> {
+    let local_nodes = cluster::local_nodes(&cluster::dir()).unwrap_or_default();
+    local_nodes.into_iter().next().ok_or_else(|| {
+        anyhow!("no node daemon is running on this machine, so results could not come back: start it with `gpun up`")
+    })
+}
+
+/// Checks that the job's mounts and its input file are inside its workspace, because nothing else is sent.
+fn check_paths_in_workspace(spec: &JobSpec, folder: &Path) -> anyhow::Result<()> {
+    for mount in &spec.container_mounts {
+        check_path_in_workspace("--container-mounts", &PathBuf::from(Mount::parse(mount).source), folder)?;
+    }
+    if let Some(input) = &spec.std_in
+        && input != "/dev/null"
+    {
+        check_path_in_workspace("--input", &folder.join(input), folder)?;
+    }
+    Ok(())
+}
+
+/// Refuses a mount whose source is in a data folder. A node takes sources from the workspace, which lacks those files.
+fn check_no_mount_of_data(spec: &JobSpec, data_folders: &[PathBuf]) -> anyhow::Result<()> {
+    for mount in &spec.container_mounts {
+        let source = PathBuf::from(Mount::parse(mount).source);
+        if source.canonicalize().is_ok_and(|real| data_folders.iter().any(|folder| real.starts_with(folder))) {
+            bail!("--container-mounts names {}, but data can only be under its own path: use that", source.display());
+        }
+    }
+    Ok(())
+}
+
+fn check_path_in_workspace(option: &str, path: &Path, folder: &Path) -> anyhow::Result<()> {
+    if path.starts_with(folder) && !path.iter().any(|component| component == "..") {
+        return Ok(());
+    }
+    Err(anyhow!(
+        "{option} names {}, but a job with --workspace=sync can only use files in {}",
+        path.display(),
+        folder.display()
+    ))
+}
