@@ -1,10 +1,11 @@
-//! Measures the size of the node's folder for the machine's owner. Images hold very many files, so this is done seldom,
-//! and in the background.
+//! Measures the sizes of the node's folder and of its cache for the machine's owner. They hold very many files, so this
+//! is done seldom, and in the background.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use crate::container::{data, image};
 use crate::sys::tree::{self, DiskUsage};
 
 /// A measurement is repeated after this many times as long as it took.
@@ -26,9 +27,20 @@ pub(crate) struct DiskUse {
     latest: Option<Arc<OnceLock<Measurement>>>,
 }
 
+/// Returns the space that everything in a folder takes.
+pub(crate) fn of_folder(folder: &Path) -> Option<u64> {
+    let usage = tree::measure(folder, DiskUsage { bytes: u64::MAX, files: u64::MAX }).ok()??;
+    Some(usage.bytes)
+}
+
+/// Returns the space that users' files take in the cache, given [`crate::launch::spec::LaunchSpec::share`].
+pub(crate) fn of_cache(share: &Path) -> Option<u64> {
+    Some(data::measure(&image::store(share)))
+}
+
 impl DiskUse {
-    /// Takes the result of a measurement, and starts the next one if that is due.
-    pub(crate) fn update(&mut self, node_dir: &Path) {
+    /// Takes the result of a measurement, and starts the next one of `folder` if that is due.
+    pub(crate) fn update(&mut self, folder: &Path, measure: fn(&Path) -> Option<u64>) {
         if let Some(latest) = &self.latest {
             let Some(measurement) = latest.get() else { return };
             self.bytes = measurement.bytes;
@@ -37,14 +49,13 @@ impl DiskUse {
             }
         }
         let result = self.latest.insert(Arc::default()).clone();
-        let node_dir = node_dir.to_owned();
+        let folder = folder.to_owned();
         // This is a plain thread, because the daemon would wait for a blocking task of tokio before it exits.
         let spawned = std::thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
             let begun = Instant::now();
-            let amount = tree::measure(&node_dir, DiskUsage { bytes: u64::MAX, files: u64::MAX }).ok().flatten();
+            let bytes = measure(&folder);
             let rest = REST_MIN.max(begun.elapsed() * REST_FACTOR);
-            let _ =
-                result.set(Measurement { bytes: amount.map(|amount| amount.bytes), next_due: Instant::now() + rest });
+            let _ = result.set(Measurement { bytes, next_due: Instant::now() + rest });
         });
         if spawned.is_err() {
             // The next call tries again.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use gpun_core::depot::Workspace;
 use gpun_core::layout::GPU;
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_node::agent::Key;
@@ -20,6 +21,7 @@ use crate::container::{device, embed};
 use crate::gpu::NodeGpus;
 use crate::launch::folder::STREAMS;
 use crate::launch::node_folders::NodeFolders;
+use crate::launch::project::Project;
 use crate::launch::spec::{
     CheckpointTools, CpuLimit, DepotImage, Hooks, ImageRoot, LaunchSpec, Limits, Mount, MoveFacts, OpenMode, Rlimit,
     Root, Sealed, Stdio, VaultLocation,
@@ -70,7 +72,7 @@ pub struct NodeSettings {
     pub gpus: Arc<NodeGpus>,
     /// The node takes only sealed jobs.
     pub apart: bool,
-    /// The limit for all unpacked images together, in bytes.
+    /// The limit for all unpacked images and cached data together, in bytes.
     pub image_cache: Option<u64>,
 }
 
@@ -183,10 +185,15 @@ impl NodeSettings {
             return if self.apart { Err(BadLaunch::Apart) } else { Ok(self.with_shared_devices(self.plain(launch)?)) };
         }
         let spec = self.without_host_paths(self.plain(launch)?)?;
+        let project = project_of(launch)?;
         let job_dir = self.node_dir.join(format!("jobs/{}", Key::new(spec.job_id, spec.attempt)));
         let slot = Slot::take(&job_dir, spec.identity.uid, spec.identity.gid)
             .map_err(|error| BadLaunch::NoSlot(error.to_string()))?;
-        Ok(self.in_slot(spec, slot))
+        let mut spec = self.in_slot(spec, slot);
+        if let Some(sealed) = &mut spec.sealed {
+            sealed.project = project;
+        }
+        Ok(spec)
     }
 
     /// Adds the devices that need no request. Those of generic resources are only for the jobs that ask for them.
@@ -236,7 +243,7 @@ impl NodeSettings {
         spec.means.vault.slot = Some(slot);
         LaunchSpec {
             runc_root: stage.join("runc"),
-            sealed: Some(Sealed { slot, stage, gpun, offers: Vec::new() }),
+            sealed: Some(Sealed { slot, stage, gpun, offers: Vec::new(), project: Project::default() }),
             ..spec
         }
     }
@@ -393,6 +400,18 @@ impl NodeSettings {
         let read_only = mount.read_only || mount.cluster;
         Ok(Mount { source, target, read_only, optional: mount.optional, by_user: !mount.cluster })
     }
+}
+
+/// Returns a sealed job's data folders and environment. A controller of an earlier version sends none.
+fn project_of(launch: &pb::Launch) -> Result<Project, BadLaunch> {
+    if launch.workspace.is_empty() {
+        return Ok(Project::default());
+    }
+    let workspace: Workspace =
+        gpun_proto::decode(&launch.workspace).map_err(|_| BadLaunch::Missing("valid workspace"))?;
+    let work_dir = String::from_utf8_lossy(&launch.work_dir);
+    workspace.check_folders(&work_dir).map_err(|_| BadLaunch::Missing("valid list of data folders"))?;
+    Ok(Project::of(&workspace))
 }
 
 /// Returns where a sealed job writes the stream `name`. A request for any device becomes `/dev/null`.

@@ -26,6 +26,9 @@ pub const RUN_DIR: &str = "/.gpun";
 /// The empty file in the run folder which says that the job's `/tmp` is a folder of the node, and outlasts the job.
 pub const KEPT_TMP_FILE: &str = "tmp.kept";
 
+/// The variable which says that the scripts of the job's conda environment have been sourced.
+pub const ACTIVATED_VARIABLE: &str = "GPUN_ACTIVATED";
+
 /// The text at the start of `/.gpun/exit` from the moment when process 1 accepts orders until it exits. The shim waits
 /// for it, because the kernel drops signals for a process 1 that does not handle or block them yet.
 pub const READY: &[u8] = b"ready";

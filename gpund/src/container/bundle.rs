@@ -329,7 +329,13 @@ pub(crate) mod tests {
     /// Returns the launch of a sealed job.
     pub fn sealed_spec() -> LaunchSpec {
         let slot = Slot { first: 1 << 30, uid: 7001, gid: 7001 };
-        let sealed = Sealed { slot, stage: "/stage".into(), gpun: "/gpun".into(), offers: Vec::new() };
+        let sealed = Sealed {
+            slot,
+            stage: "/stage".into(),
+            gpun: "/gpun".into(),
+            offers: Vec::new(),
+            project: Default::default(),
+        };
         LaunchSpec { sealed: Some(sealed), ..spec() }
     }
 

@@ -254,6 +254,7 @@ mod tests {
                 stage: PathBuf::new(),
                 gpun: PathBuf::new(),
                 offers: Vec::new(),
+                project: Default::default(),
             });
             let spec = LaunchSpec { gpus: Some(gpus), sealed, ..crate::container::tests::spec() };
             let env = [RawText::from(format!("NVIDIA_DRIVER_CAPABILITIES={capabilities}"))];

@@ -14,6 +14,7 @@
 
 pub(crate) mod accounts;
 pub mod bundle;
+pub(crate) mod data;
 pub mod device;
 pub(crate) mod direct;
 mod driver_copy;
@@ -69,7 +70,7 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_FOLDERS: [&str; 15] = [
+const TEMPORARY_FOLDERS: [&str; 16] = [
     "tmp",
     "vartmp",
     runtime_folder::FOLDER,
@@ -79,6 +80,7 @@ const TEMPORARY_FOLDERS: [&str; 15] = [
     editors::FOLDER,
     "doors",
     "upper",
+    data::CHANGES_FOLDER,
     "work",
     OWNED_LAYERS,
     "run",
@@ -194,6 +196,7 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     if matches!(spec.root, Root::Image(_)) {
         // The overlay exists only in the supervisor's mount namespace. In any other there is nothing to unmount.
         let _ = sys.unmount(&dir.bundle().join("rootfs"));
+        data::mounts::unmount(sys, dir, spec);
         image::remove_remains(sys, spec)?;
     }
     scratch_folder::remove(sys, dir)?;
@@ -238,6 +241,7 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
     if !notice.is_empty() {
         sys.create(&dir.notice(), notice.as_bytes(), 0o644, None)?;
     }
+    data::environment::write_activation_script(sys, dir, spec)?;
     let own_tmp = dir.path().join("tmp");
     if root.binds.iter().any(|bind| bind.target == Path::new("/tmp") && bind.source != own_tmp) {
         sys.create(&run.join(gpun_init::KEPT_TMP_FILE), &[], 0o644, None)?;

@@ -15,6 +15,7 @@ use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::data::mounts::is_data;
 use super::hostroot::{Bind, automounts, mount_points, read_mountinfo};
 use super::target::MountPlacement;
 use crate::launch::error::{PrepareError, on_node};
@@ -127,13 +128,14 @@ impl<'a> StagingArea<'a> {
     }
 
     /// Stages a sealed job's root file system and returns its staged path, because that job's runtime cannot enter the
-    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder.
+    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder. So
+    /// are the data folders, because a checkpoint copies none of the open files that are staged there.
     pub fn stage_sealed(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
         for folder in [staging_folder(self.spec), Section::User.folder(self.spec), Section::Node.folder(self.spec)] {
             self.sys.own(&folder, 0o711, (0, 0)).map_err(on_node("cannot open", &folder))?;
         }
         for bind in binds {
-            if !bind.read_only || bind.source.starts_with(dir.workspace()) {
+            if !bind.read_only || bind.source.starts_with(dir.workspace()) || is_data(dir, bind) {
                 bind.source = self.stage(&bind.source, Section::User)?;
             }
         }

@@ -12,7 +12,7 @@ use super::image_files::ImageFiles;
 use super::restrict::{Restrictions, is_empty_cover};
 use super::target::{ContainerView, MountPlacement};
 use super::{
-    RESERVED_FOLDERS, accounts, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
+    RESERVED_FOLDERS, accounts, data, driver_error, editors, fetched_folder, gpus, hosts, image, other_folders,
     runtime_folder, scratch_folder, search_paths,
 };
 use crate::launch::error::{PrepareError, on_node};
@@ -80,15 +80,23 @@ pub(super) fn from_image(
     // An image's links are untrusted and could redirect any bind, so the node's own binds are checked too.
     let view = ContainerView { sys, root: &|path| sys.kind(&below(&mounted.rootfs, path)), private: dir.path() };
     let mut placements = vec![MountPlacement::Runtime];
-    for index in 1..binds.len() {
-        placements.push(view.settle(&mut binds, &placements, index)?);
+    while placements.len() < binds.len() {
+        let index = placements.len();
+        let placement = view.settle(&mut binds, &placements, index)?;
+        if data::mounts::repeats_earlier(dir, &binds, index) {
+            binds.remove(index);
+        } else {
+            placements.push(placement);
+        }
     }
+    data::mounts::make_mount_points(dir, spec, &mounted.rootfs, &binds)?;
     // A restored job has brought its folders and its environment along.
     if spec.resume.is_none() {
         let owner = (spec.identity.uid, spec.identity.gid);
         let files = ImageFiles::open(&mounted.rootfs, owner).map_err(on_node("cannot open", &mounted.rootfs))?;
         let folders = UserFolders { spec, image, files: &files, view: &view, binds: &binds };
         folders.provide_home(&mut mounted.env);
+        data::environment::add_to_profile(&files, spec).map_err(on_node("cannot write in", &mounted.rootfs))?;
         // A folder that the user has named is not made. If it is misspelt, the job's results would vanish with it.
         if image.work_dir.is_none() {
             folders.provide(mounted.work_dir.as_path());

@@ -1,5 +1,6 @@
-//! Provides what a sealed job sees besides its image: its workspace, an empty home, generated files for host and user
-//! names, and Slurm's commands with their sockets. Of the lab's files it sees only those that the owner offers.
+//! Provides what a sealed job sees besides its image: its workspace, an empty home, its data folders, generated files
+//! for host and user names, and Slurm's commands with their sockets. Of the lab's files it sees only those that the
+//! owner offers.
 
 use std::fs;
 use std::io;
@@ -9,7 +10,7 @@ use gpun_proto::step::{SOCKET_FOLDER, socket_name};
 use gpun_proto::{CONTROLLER_SOCKET, SEALED_DIR};
 
 use super::hostroot::Bind;
-use super::{accounts, check_target, mount_refused, network};
+use super::{accounts, check_target, data, mount_refused, network};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Mount, Sealed};
@@ -45,6 +46,7 @@ pub fn binds(
         binds.push(Bind::plain(&empty_home, home, false));
     }
     binds.push(Bind::plain(&dir.workspace(), workspace, false));
+    binds.extend(data::mounts::binds(sys, dir, spec)?);
     for mount in &spec.mounts {
         binds.push(bind_from_workspace(dir, workspace, mount)?);
     }

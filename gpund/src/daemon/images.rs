@@ -1,5 +1,5 @@
-//! Fetches the images of jobs that are not placed yet, as the desired document orders. [`gpun_core::prefetch`]
-//! describes the method.
+//! Fetches the images and data folders of jobs that are not placed yet, as the desired document orders.
+//! [`gpun_core::prefetch`] describes the method.
 //!
 //! Each fetch is a child process. Nothing is stored: a document that still lists a fetch has it run again, which is
 //! quick if the image is there.
@@ -75,6 +75,7 @@ impl Daemon {
             uid: fetch.uid,
             image_percent: Some(self.site.image_percent),
             image_cache: self.site.image_cache.into_iter().chain(owners_cap).min(),
+            lists: fetch.lists.iter().map(|list| list.0).collect(),
         };
         let mut command = std::process::Command::new(&self.shim);
         command.arg(ShimMode::Prefetch.word()).arg(self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET));

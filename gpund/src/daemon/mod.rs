@@ -118,6 +118,7 @@ pub struct Daemon {
     sleep_lock: SleepLock,
     former_guests: FormerGuests,
     disk_use: DiskUse,
+    cache_use: DiskUse,
     upkeep: upkeep::Upkeep,
 }
 
@@ -164,6 +165,7 @@ impl Daemon {
             sleep_lock: SleepLock::default(),
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
+            cache_use: DiskUse::default(),
             upkeep: upkeep::Upkeep::default(),
         };
         daemon.node.ledger.processor = processor::features();

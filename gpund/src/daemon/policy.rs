@@ -6,6 +6,7 @@ use gpun_proto::pb::{self, OwnerAnswer};
 
 use super::{Daemon, publish};
 use crate::container::helpers::HelperLimits;
+use crate::disk_use;
 use crate::eviction::EvictionOrder;
 use crate::sys::probe;
 
@@ -27,7 +28,10 @@ impl Daemon {
         publish(&self.helper_limits, limits);
 
         if self.lender.has_policy() {
-            self.disk_use.update(&self.site.node_dir);
+            self.disk_use.update(&self.site.node_dir, disk_use::of_folder);
+        }
+        if self.lender.has_policy() || self.site.apart {
+            self.cache_use.update(&self.site.share(), disk_use::of_cache);
         }
         wait
     }

@@ -7,6 +7,7 @@ pub mod folder;
 pub mod gpus;
 pub mod node_folders;
 pub(crate) mod parcel;
+pub mod project;
 pub mod shim_client;
 pub mod shim_mode;
 pub mod spec;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gpus::JobGpus;
 use super::node_folders::NodeFolders;
+use super::project::{ACTIVATION_SCRIPT, DataMount, Environment, Project};
 use crate::sys::device::Device;
 use crate::sys::identity::Identity;
 use crate::sys::slot::Slot;
@@ -124,6 +125,8 @@ pub struct Sealed {
     pub gpun: PathBuf,
     /// The machine's folders that the job may read: the name below `/offers`, and the path on the machine.
     pub offers: Vec<(String, String)>,
+    #[serde(default)]
+    pub project: Project,
 }
 
 /// An image that is stored in the depot.
@@ -229,7 +232,7 @@ pub struct Limits {
     /// The space that the job asked for with `--tmp`. It may write this much to its private folders in any case.
     #[serde(default)]
     pub tmp_mib: u64,
-    /// The most bytes that all unpacked images may take together. `None` means unlimited.
+    /// The most bytes that all unpacked images and cached data may take together. `None` means unlimited.
     #[serde(default)]
     pub image_cache: Option<u64>,
     /// The most bytes that the job may write on this machine, whatever it has asked for.
@@ -317,9 +320,13 @@ impl LaunchSpec {
         signature(&self.node_name, &host.to_string_lossy())
     }
 
-    /// Returns a task that has only the site's task prolog and epilog. A job in an image gets neither, because the
-    /// machine's programs do not exist there.
+    /// Returns a task that has only a prolog and an epilog. A job in an image does not get the site's, because the
+    /// machine's programs do not exist there. A conda environment is activated by a prolog.
     pub(crate) fn task_with_hooks(&self) -> Task {
+        if self.has_conda_environment() {
+            let prolog = format!("{}/{ACTIVATION_SCRIPT}", gpun_init::RUN_DIR).into_bytes();
+            return Task { prolog, ..Task::default() };
+        }
         if matches!(self.root, Root::Image(_)) {
             return Task::default();
         }
@@ -339,6 +346,22 @@ impl LaunchSpec {
     /// Returns the ids of a sealed job, or `None` for any other.
     pub fn slot(&self) -> Option<Slot> {
         self.sealed.as_ref().map(|sealed| sealed.slot)
+    }
+
+    /// Returns the data folders of a sealed job, in the order of mounting.
+    pub(crate) fn data_folders(&self) -> &[DataMount] {
+        match &self.sealed {
+            Some(sealed) => &sealed.project.folders,
+            None => &[],
+        }
+    }
+
+    pub(crate) fn environment(&self) -> Option<&Environment> {
+        self.sealed.as_ref()?.project.environment.as_ref()
+    }
+
+    pub(crate) fn has_conda_environment(&self) -> bool {
+        matches!(self.environment(), Some(Environment::Conda(_)))
     }
 
     /// Returns true if the job's root consists of the node's own folders.

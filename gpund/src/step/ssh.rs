@@ -4,9 +4,10 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, lchown};
 
-use gpun_init::{Order, RUN_DIR, Task, door};
+use gpun_init::{ACTIVATED_VARIABLE, Order, RUN_DIR, Task, door};
 use gpun_proto::pb::{StepLaunch, StepTask};
 
+use super::image_settings::read_task;
 use super::placed::ContainerInit;
 use super::task::{self, PipeFolder};
 use crate::launch::folder::JobDir;
@@ -45,10 +46,19 @@ pub(super) fn start_server(
 ) -> io::Result<()> {
     install(dir, spec)?;
     let key = format!("{}={}", door::KEY, to_hex(&launch.ssh_key)).into_bytes();
-    let env = launch.environment.iter().cloned().chain([key]).collect();
+    let mut env = launch.environment.clone();
+    env.retain(|entry| !entry.starts_with(format!("{ACTIVATED_VARIABLE}=").as_bytes()));
+    let mut prolog = Vec::new();
+    if spec.has_conda_environment() {
+        // The environment's scripts must start from the job's variables, and the server then keeps their changes.
+        env = task::merge_environments(&env, &read_task(dir)?.env);
+        prolog = spec.task_with_hooks().prolog;
+    }
+    env.push(key);
     let server = Task {
         argv: command_line("start"),
         env,
+        prolog,
         work_dir: b"/".to_vec(),
         umask: spec.umask,
         stdin: b"/dev/null".to_vec(),

@@ -263,7 +263,7 @@ pub fn resize(master: &OwnedFd, size: &WindowSize) -> io::Result<()> {
 }
 
 /// Joins two lists of `NAME=value`. The task's variables replace the step's.
-fn merge_environments(of_step: &[Vec<u8>], of_task: &[Vec<u8>]) -> Vec<Vec<u8>> {
+pub(super) fn merge_environments(of_step: &[Vec<u8>], of_task: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let kept = of_step.iter().filter(|entry| !of_task.iter().any(|own| variable_name(own) == variable_name(entry)));
     kept.chain(of_task).cloned().collect()
 }

@@ -73,7 +73,7 @@ pub struct Overlay {
     pub lower: Vec<String>,
     /// The folder that receives all writes.
     pub upper: PathBuf,
-    /// The kernel's working folder, beside `upper`.
+    /// The kernel's working folder, on the file system of `upper`. The lower folders are prepared beside it.
     pub work: PathBuf,
     /// The mount point.
     pub target: PathBuf,

@@ -22,8 +22,9 @@ pub const OWNED_LAYERS: &str = "layers";
 pub(crate) const LAYERS_MAX: usize = 500;
 
 /// With these options the upper folder holds every changed file in full, whatever the kernel's defaults are. A
-/// checkpoint keeps none of the attributes by which it would otherwise refer to a lower layer.
-const WHOLE_FILES: &str = "redirect_dir=off,metacopy=off";
+/// checkpoint keeps none of the attributes by which it would otherwise refer to a lower layer. Nor does a change to a
+/// file show under its other names, which in a data folder are those of all equal files.
+const WHOLE_FILES: &str = "redirect_dir=off,metacopy=off,index=off";
 
 /// With these options a change of owner copies no contents.
 const ATTRIBUTES_ONLY: &str = "metacopy=on";
@@ -135,7 +136,7 @@ pub(crate) fn change_owners_of_copy(overlay: &Overlay) -> io::Result<()> {
 
 /// See [`super::Sys::mount_overlay`].
 pub(super) fn mount(overlay: &Overlay) -> io::Result<()> {
-    let folder = overlay.upper.with_file_name(OWNED_LAYERS);
+    let folder = overlay.work.with_file_name(OWNED_LAYERS);
     let Some(owners) = OwnerMap::of(overlay) else {
         let links = link_layers(overlay, &folder)?;
         return mount_layers(overlay, &links, WHOLE_FILES);

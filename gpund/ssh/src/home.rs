@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use gpun_init::{Task, door};
+use gpun_init::{ACTIVATED_VARIABLE, Task, door};
 use rustix::process::{Resource, Rlimit, getrlimit, getuid, setrlimit};
 
 use crate::{editors, node_file, private_file};
@@ -46,8 +46,11 @@ impl LoginEnvironment {
     /// links the editors' folders, creates `XDG_RUNTIME_DIR`, and raises the limit on open files.
     pub fn set_up() -> Self {
         let task = fs::read(node_file("task")).ok().and_then(|bytes| Task::decode(&bytes).ok()).unwrap_or_default();
-        let script_variables = task.env.iter().filter_map(|entry| split_variable(entry));
-        let mut variables: BTreeMap<_, _> = std::env::vars_os().chain(script_variables).collect();
+        let mut variables: BTreeMap<_, _> = std::env::vars_os().collect();
+        // With a conda environment this process has the script's variables already, as its activation has changed them.
+        if !variables.contains_key(OsStr::new(ACTIVATED_VARIABLE)) {
+            variables.extend(task.env.iter().filter_map(|entry| split_variable(entry)));
+        }
         variables.retain(|name, _| !is_stale(&name.to_string_lossy()));
 
         let home = variables.get(OsStr::new("HOME")).map(PathBuf::from).filter(|home| home.is_dir());

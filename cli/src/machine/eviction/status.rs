@@ -114,6 +114,10 @@ fn node_table(answer: &OwnerAnswer) -> String {
             gpun_depot::size(bytes)
         ));
     }
+    if answer.cache_bytes > 0 {
+        let size = gpun_depot::size(answer.cache_bytes);
+        lines.push(format!("  The cache of guests' data took {size} when it was last measured."));
+    }
     if answer.guests.is_empty() {
         lines.push("  no jobs are here".to_owned());
     } else {

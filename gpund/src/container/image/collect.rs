@@ -1,17 +1,23 @@
-//! Removes unpacked layers that have not been used for long, or that exceed the store's size.
+//! Removes unpacked layers and cached [`data`] that have not been used for long, or that exceed the store's size.
 //!
 //! Each layer has a *use file*, whose modification time is the layer's last use. A launch holds a shared lock on the
 //! use files of its layers for as long as its supervisor lives. A collector needs the exclusive lock, so it never
-//! removes a layer that a job is using.
+//! removes a layer that a job is using. The tree of a data folder is treated like a layer, and takes with it the
+//! contents that nothing else needs.
 
+use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use crate::container::data::{self, user_folder::UserFolder};
 use crate::sys::layer::is_at;
 use crate::sys::tree;
+
+/// File systems note the time of a change less exactly than the clock tells it, but within this.
+const FILE_TIME_SLACK: Duration = Duration::from_secs(2);
 
 /// Returns the path of a layer's use file.
 pub fn use_file(layers: &Path, name: &str) -> PathBuf {
@@ -21,7 +27,7 @@ pub fn use_file(layers: &Path, name: &str) -> PathBuf {
 /// The things that [`collect`] has removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// The names of the layers.
+    /// The names of the layers, and of the trees of data folders.
     pub layers: Vec<String>,
     /// The number of records, each of which said what image an archive holds.
     pub notes: usize,
@@ -58,6 +64,18 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
     for name in sorted_names(&layers)? {
         remove_if_leftover(&layers, &name, expiry)?;
     }
+    let trees = data::trees_folder(store);
+    for name in layer_names(&trees)? {
+        if last_used(&trees, &name).is_ok_and(|time| expiry.is_old(time)) && remove_tree(store, &name)?.is_some() {
+            removed.layers.push(name);
+        }
+    }
+    for name in sorted_names(&trees)? {
+        remove_if_leftover(&trees, &name, expiry)?;
+    }
+    for user in UserFolder::all(store) {
+        user.remove_loose(|time| expiry.is_old(time))?;
+    }
     let records = store.join("refs");
     for name in sorted_names(&records)? {
         let path = records.join(&name);
@@ -75,54 +93,133 @@ fn last_used(layers: &Path, name: &str) -> io::Result<SystemTime> {
     fs::metadata(use_file(layers, name)).or_else(|_| fs::metadata(layers.join(name)))?.modified()
 }
 
-/// A layer with its size. Sorting puts the least recently used first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct MeasuredLayer {
-    last_used: SystemTime,
-    bytes: u64,
-    name: String,
+/// Something in the store that is removed as a whole to make room.
+enum Removable {
+    Layer(String),
+    Tree(String),
+    /// One user's contents to which no tree links.
+    LooseContents(UserFolder),
 }
 
-/// Removes unused layers, the least recently used first, until all layers together take at most `max_bytes`.
-pub fn shrink(store: &Path, max_bytes: u64) -> io::Result<()> {
+/// Returns all that may be removed unless it is in use, the least recently used first.
+fn removables(store: &Path) -> io::Result<Vec<Removable>> {
+    let mut found = Vec::new();
     let layers = store.join("layers");
-    let unlimited = tree::DiskUsage { bytes: u64::MAX, files: u64::MAX };
-    let mut measured = Vec::new();
     for name in layer_names(&layers)? {
-        let Ok(last_used) = last_used(&layers, &name) else { continue };
-        let Ok(Some(usage)) = tree::measure(&layers.join(&name), unlimited) else { continue };
-        measured.push(MeasuredLayer { last_used, bytes: usage.bytes, name });
+        found.push((last_used(&layers, &name).ok(), Removable::Layer(name)));
     }
-    measured.sort();
-    let mut total_bytes: u64 = measured.iter().map(|layer| layer.bytes).sum();
-    for layer in measured {
-        if total_bytes > max_bytes && remove_if_unused(&layers, &layer.name)? {
-            total_bytes -= layer.bytes;
-        }
+    let trees = data::trees_folder(store);
+    for name in layer_names(&trees)? {
+        found.push((last_used(&trees, &name).ok(), Removable::Tree(name)));
     }
+    for user in UserFolder::all(store) {
+        found.push((user.last_used().ok(), Removable::LooseContents(user)));
+    }
+    found.sort_by_key(|(last_used, _)| *last_used);
+    Ok(found.into_iter().map(|(_, removable)| removable).collect())
+}
+
+/// The space that the store takes.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::container) struct StoreUsage {
+    layer_bytes: u64,
+    pub data_bytes: u64,
+}
+
+impl StoreUsage {
+    pub fn total_bytes(self) -> u64 {
+        self.layer_bytes.saturating_add(self.data_bytes)
+    }
+}
+
+/// Waits until no other process measures the store or reserves room in it. The lock lasts as long as the file.
+pub(in crate::container) fn lock_store(store: &Path) -> io::Result<File> {
+    let folder = File::open(store)?;
+    folder.lock()?;
+    Ok(folder)
+}
+
+/// Removes unused layers and data, the least recently used first, until the store takes at most `max_bytes`.
+pub fn shrink(store: &Path, max_bytes: u64) -> io::Result<()> {
+    if !store.exists() {
+        return Ok(());
+    }
+    let _lock = lock_store(store)?;
+    data::record_used_bytes(store, remove_until(store, max_bytes)?.total_bytes());
     Ok(())
 }
 
-/// Frees some disk space: removes what an interrupted fetch has left, or else the least recently used layer that is not
-/// in use. Returns false if there is neither.
+/// Does the work of [`shrink`] for a caller that holds [`lock_store`]. Returns what is left.
+pub(in crate::container) fn remove_until(store: &Path, max_bytes: u64) -> io::Result<StoreUsage> {
+    let layers = store.join("layers");
+    let unlimited = tree::DiskUsage { bytes: u64::MAX, files: u64::MAX };
+    let mut sizes = HashMap::new();
+    for name in layer_names(&layers)? {
+        if let Ok(Some(usage)) = tree::measure(&layers.join(&name), unlimited) {
+            sizes.insert(name, usage.bytes);
+        }
+    }
+    let mut usage = StoreUsage { layer_bytes: sizes.values().sum(), data_bytes: data::measure(store) };
+    for removable in removables(store)? {
+        if usage.total_bytes() <= max_bytes {
+            break;
+        }
+        let freed_data_bytes = match removable {
+            Removable::Layer(name) => {
+                if let Some(bytes) = sizes.get(&name)
+                    && remove_if_unused(&layers, &name)?
+                {
+                    usage.layer_bytes -= bytes;
+                }
+                0
+            }
+            Removable::Tree(name) => remove_tree(store, &name)?.unwrap_or(0),
+            Removable::LooseContents(user) => user.remove_loose(|_| true)?,
+        };
+        usage.data_bytes = usage.data_bytes.saturating_sub(freed_data_bytes);
+    }
+    Ok(usage)
+}
+
+/// Frees some disk space: removes what an interrupted fetch has left, or else the least recently used layer or data
+/// that is not in use. Returns false if there is neither.
 pub(super) fn remove_least_needed(store: &Path) -> io::Result<bool> {
     let layers = store.join("layers");
     let at_any_age = Expiry { now: SystemTime::now(), keep: Duration::ZERO };
     // Another process may be removing the same things, so after an error the next one is tried.
-    for name in sorted_names(&layers)? {
-        let is_unfinished = name.ends_with(".new") || name.ends_with(".old");
-        if is_unfinished && remove_if_leftover(&layers, &name, at_any_age).is_ok() && !layers.join(&name).exists() {
-            return Ok(true);
+    for folder in [&layers, &data::trees_folder(store)] {
+        for name in sorted_names(folder)? {
+            let is_unfinished = name.ends_with(".new") || name.ends_with(".old");
+            if is_unfinished && remove_if_leftover(folder, &name, at_any_age).is_ok() && !folder.join(&name).exists() {
+                return Ok(true);
+            }
         }
     }
-    let mut names = layer_names(&layers)?;
-    names.sort_by_cached_key(|name| last_used(&layers, name).ok());
-    for name in names {
-        if remove_if_unused(&layers, &name).unwrap_or(false) {
+    for removable in removables(store)? {
+        let is_removed = match removable {
+            Removable::Layer(name) => remove_if_unused(&layers, &name).unwrap_or(false),
+            Removable::Tree(name) => matches!(remove_tree(store, &name), Ok(Some(_))),
+            Removable::LooseContents(user) => user.remove_loose(|_| true).is_ok_and(|freed_bytes| freed_bytes > 0),
+        };
+        if is_removed {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Removes the tree of a data folder with the contents that it leaves loose, and returns the space that they took.
+/// Returns `None` if it is in use.
+fn remove_tree(store: &Path, name: &str) -> io::Result<Option<u64>> {
+    let trees = data::trees_folder(store);
+    let own_bytes = data::own_bytes_of_tree(&trees.join(name));
+    let begun = SystemTime::now() - FILE_TIME_SLACK;
+    if !remove_if_unused(&trees, name)? {
+        return Ok(None);
+    }
+    // The loss of a link counts as a content's last use.
+    let freed_bytes = UserFolder::of_tree(store, name).remove_loose(|last_use| last_use >= begun)?;
+    Ok(Some(own_bytes.saturating_add(freed_bytes)))
 }
 
 /// Removes the entry `name` if an interrupted launch or collection has left it beside the layers.

@@ -27,6 +27,7 @@ use super::layer_store::{StoreFolder, archive_key, depot_key, file_system_id, st
 use super::manifest::{Image, Layer};
 use super::source::{BlobSource, ImageFile, Opened, Origin, Wanted, digest_mismatch};
 use super::{IMAGE_PERCENT, collect, environment, room, squashfs};
+use crate::container::data;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::spec::{DepotImage, ImageRoot, LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::budget::{BadImage, Budget};
@@ -43,7 +44,7 @@ const WORKERS_MAX: usize = 6;
 const BOMB_RATIO: u64 = 200;
 const BOMB_MIN_BYTES: u64 = 16 << 20;
 
-/// A request for an image of the depot, before any job with it is launched on this node.
+/// A request for a job's image and data folders, before the job is launched on this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AheadOrder {
     /// See [`LaunchSpec::share`].
@@ -57,9 +58,13 @@ pub struct AheadOrder {
     pub image_percent: Option<u32>,
     /// See [`crate::launch::spec::Limits::image_cache`].
     pub image_cache: Option<u64>,
+    /// The names of the lists of the job's data folders.
+    #[serde(default)]
+    pub lists: Vec<[u8; 32]>,
 }
 
-/// Fetches and unpacks an image, so that the user's jobs find it in the store. The process may be killed at any time.
+/// Fetches an image and data folders, so that the user's jobs find them in the store. The process may be killed at any
+/// time.
 pub fn fetch_ahead(
     order: &AheadOrder,
     open_depot: &(dyn Fn() -> io::Result<Depot> + Sync),
@@ -73,7 +78,7 @@ pub fn fetch_ahead(
         image_cache: order.image_cache,
     };
     request.fetch(Origin::Depot(DepotAccess { open_depot, image: order.image, patience: UNREACHABLE_TIMEOUT }))?;
-    Ok(())
+    data::fetch_ahead(order, open_depot)
 }
 
 /// Resolves a job's image, unpacks the layers that the store lacks, and holds all of them until this process ends.

@@ -295,7 +295,7 @@ fn rename_after(sync: impl FnOnce(&Path) -> io::Result<()>, folder: &Path, to: &
 }
 
 /// Writes all of the file system that holds `path` to the disk, which is faster than a sync of each of many files.
-pub(super) fn sync_file_system(path: &Path) -> io::Result<()> {
+pub(in crate::container) fn sync_file_system(path: &Path) -> io::Result<()> {
     Ok(nix::unistd::syncfs(File::open(path)?)?)
 }
 

@@ -15,7 +15,7 @@ pub mod environment;
 pub mod fetch;
 mod layer_store;
 pub mod manifest;
-mod room;
+pub(super) mod room;
 mod source;
 pub mod squashfs;
 
@@ -28,11 +28,12 @@ use gpun_core::savable::WHY_REMAPPED_ROOT;
 
 use gpun_core::cuda::CudaVersion;
 
+pub(super) use self::layer_store::sync_file_system;
 use self::layer_store::{LayerStore, layer_name};
 use self::manifest::Image;
 use super::home::SPARE_HOME;
 use super::hostroot::Bind;
-use super::{accounts, gpus, hosts, sealed};
+use super::{accounts, data, gpus, hosts, sealed};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::GpuKind;
@@ -73,7 +74,7 @@ pub fn is_unpacked(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &Imag
     matches!(LayerStore::new(sys, spec).find_unpacked(&job_record(dir), wanted), Ok(Some(_)))
 }
 
-/// Resolves a launch's image and unpacks the layers that the store lacks.
+/// Resolves a launch's image, and fetches the layers and the data folders that the store lacks.
 ///
 /// This may take long and reads untrusted data, so it runs in a process of its own. That process may be killed at any
 /// time: [`remove_remains`] cleans up after it.
@@ -84,7 +85,8 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     ensure_dir(sys, &bundle, 0o755, None).map_err(on_node("cannot create", &bundle))?;
     let record = job_record(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
-    sys.create(&record, &text, 0o600, None).map_err(on_node("cannot write", &record))
+    sys.create(&record, &text, 0o600, None).map_err(on_node("cannot write", &record))?;
+    data::fetch_for_job(spec)
 }
 
 /// Removes the unfinished layer that an interrupted [`unpack_for`] has left.
@@ -153,6 +155,7 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
     }
     if let Some(sealed) = &spec.sealed {
         sealed::add_commands_to_path(&mut mounted.env);
+        data::environment::activate(spec, &mut mounted.env);
         mounted.binds = sealed::binds(sys, dir, spec, sealed, &mounted.rootfs)?;
         return Ok(mounted);
     }
@@ -189,6 +192,7 @@ pub(crate) fn step_environment(
     let mut env = merge_env(of_step, &image.env, override_names);
     if spec.sealed.is_some() {
         sealed::add_commands_to_path(&mut env);
+        data::environment::activate(spec, &mut env);
     }
     if spec.equipped().is_some() {
         gpus::add_to_search_paths(Path::new(gpus::DRIVER_IN_IMAGE), &mut env);

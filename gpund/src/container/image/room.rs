@@ -19,7 +19,7 @@ const STEP: DiskUsage = DiskUsage { bytes: 16 << 20, files: 1024 };
 ///
 /// `taken` is the space that earlier tries have filled for this image. It counts against the image's share, because
 /// otherwise each try would get that share of what the last one has left, until the disk is full.
-pub(super) fn budget(store: &Path, percent: u32, taken: DiskUsage) -> io::Result<Budget> {
+pub(in crate::container) fn budget(store: &Path, percent: u32, taken: DiskUsage) -> io::Result<Budget> {
     let disk = FreeSpace::of(store)?;
     let room = DiskUsage {
         bytes: disk.free.bytes.saturating_add(taken.bytes),
@@ -49,7 +49,7 @@ impl DiskShare {
         }
     }
 
-    /// Removes one unused layer or leftover. Returns false if there is none.
+    /// Removes one unused layer, data folder or leftover. Returns false if there is none.
     fn free_some(&mut self, before: DiskUsage) -> io::Result<bool> {
         if !collect::remove_least_needed(&self.store)? {
             return Ok(false);

@@ -11,7 +11,7 @@ use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
 use crate::checkpoint::write_watch::WriteWatch;
 use crate::checkpoint::{self, gpu};
-use crate::container::{self, direct, image, runtime_error};
+use crate::container::{self, data, direct, image, runtime_error};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
@@ -85,9 +85,14 @@ impl Supervisor<'_> {
         self.fail_start(PrepareError::node(format!("the node's prolog failed with {status}")));
     }
 
+    /// Holds the job's image and data folders in the node's store, and has a child fetch what that lacks.
     fn unpack_image(&mut self) {
+        let has_data = match data::hold_for_job(&self.spec) {
+            Ok(has_data) => has_data,
+            Err(error) => return self.fail_start(error),
+        };
         match &self.spec.root {
-            Root::Image(image) if !image::is_unpacked(self.sys, &self.dir, &self.spec, image) => {
+            Root::Image(image) if !image::is_unpacked(self.sys, &self.dir, &self.spec, image) || !has_data => {
                 self.await_child(ChildTask::Unpack, self.spawn_shim(ShimMode::Unpack, &[]));
             }
             _ => self.fetch_files(),
@@ -96,7 +101,13 @@ impl Supervisor<'_> {
 
     pub(super) fn on_unpack_exit(&mut self, child: &ReapedChild) {
         let error = match child.code_signal() {
-            (0, 0) if !self.is_killed => return self.fetch_files(),
+            (0, 0) if !self.is_killed => {
+                // The child's hold on the layers has ended, and the fetch of the workspace may make room in the store.
+                if let Root::Image(image) = &self.spec.root {
+                    image::is_unpacked(self.sys, &self.dir, &self.spec, image);
+                }
+                return self.fetch_files();
+            }
             (UNPACK_REFUSED, 0) => PrepareError::request(self.last_log_line()),
             (EXIT_SHORTAGE, 0) => PrepareError::shortage(self.last_log_line()),
             // A Rust program aborts when an allocation fails or a stack overflows.

@@ -1,0 +1,120 @@
+//! Activates a sealed job's conda or virtual environment, whose folder is one of its data folders.
+//!
+//! The node sets the variables. Conda's packages also bring scripts, which must run inside the container: a generated
+//! task prolog sources them before the script, before each task that has not inherited their effect, and before the SSH
+//! server.
+
+use std::io;
+use std::path::Path;
+
+use gpun_init::ACTIVATED_VARIABLE;
+
+use crate::container::image_files::ImageFiles;
+use crate::launch::folder::JobDir;
+use crate::launch::project::{ACTIVATION_SCRIPT, Environment};
+use crate::launch::spec::LaunchSpec;
+use crate::sys::Sys;
+use crate::sys::text::RawText;
+
+const ACTIVATION_TEXT: &str = include_str!("activate.sh");
+
+/// A login shell reads this file after `/etc/profile`, which in many images replaces `PATH`.
+const PROFILE_FILE: &str = "/etc/profile.d/zz-gpun-environment.sh";
+
+/// Sets the variables of the job's environment, if it has one, in `env`. That must have a `PATH`.
+pub(in crate::container) fn activate(spec: &LaunchSpec, env: &mut Vec<RawText>) {
+    if let Some(environment) = spec.environment() {
+        set_variables(environment, env);
+    }
+}
+
+/// Returns the variable that names the environment's folder, and that folder.
+fn prefix_variable(environment: &Environment) -> (&'static str, &str) {
+    match environment {
+        Environment::Conda(path) => ("CONDA_PREFIX", path),
+        Environment::Venv(path) => ("VIRTUAL_ENV", path),
+    }
+}
+
+fn set_variables(environment: &Environment, env: &mut Vec<RawText>) {
+    let (variable, prefix) = prefix_variable(environment);
+    let bin = format!("{prefix}/bin");
+    let mut path = format!("PATH={bin}").into_bytes();
+    let earlier = env.iter().rev().find_map(|entry| entry.0.strip_prefix(b"PATH=")).unwrap_or_default();
+    for folder in earlier.split(|byte| *byte == b':').filter(|folder| *folder != bin.as_bytes()) {
+        path.push(b':');
+        path.extend_from_slice(folder);
+    }
+    // With `PYTHONHOME`, Python would look for its library outside the environment.
+    let replaced = ["PATH", variable, "PYTHONHOME", ACTIVATED_VARIABLE];
+    env.retain(|entry| !replaced.iter().any(|name| entry.0.starts_with(format!("{name}=").as_bytes())));
+    env.push(RawText(path));
+    env.push(format!("{variable}={prefix}").into());
+}
+
+/// Writes the task prolog of a job with a conda environment into its run folder.
+pub(in crate::container) fn write_activation_script(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+    if !spec.has_conda_environment() {
+        return Ok(());
+    }
+    sys.create(&dir.run().join(ACTIVATION_SCRIPT), ACTIVATION_TEXT.as_bytes(), 0o555, None)
+}
+
+/// Adds the file to the job's image with which login shells keep the environment's programs first in `PATH`.
+pub(in crate::container) fn add_to_profile(files: &ImageFiles, spec: &LaunchSpec) -> io::Result<()> {
+    let Some(environment) = spec.environment() else { return Ok(()) };
+    let (variable, _) = prefix_variable(environment);
+    let text = format!(
+        "if [ -n \"${{{variable}:-}}\" ] && [ \"${{PATH%%:*}}\" != \"${variable}/bin\" ]; then\n    \
+         PATH=\"${variable}/bin:$PATH\"\nfi\n"
+    );
+    files.put_file(Path::new(PROFILE_FILE), text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_environments_programs_come_first_and_its_variable_is_set() {
+        let venv = Environment::Venv("/p/.venv".to_owned());
+        let conda = Environment::Conda("/c".to_owned());
+        let rows = [
+            (&venv, "A=1 PATH=/bin PYTHONHOME=/x", "A=1 PATH=/p/.venv/bin:/bin VIRTUAL_ENV=/p/.venv"),
+            (&venv, "VIRTUAL_ENV=/old PATH=/a:/p/.venv/bin:/b", "PATH=/p/.venv/bin:/a:/b VIRTUAL_ENV=/p/.venv"),
+            (&conda, "PATH=/bin GPUN_ACTIVATED=1 PATHS=x", "PATHS=x PATH=/c/bin:/bin CONDA_PREFIX=/c"),
+        ];
+        for (environment, before, after) in rows {
+            let mut env: Vec<RawText> = before.split(' ').map(RawText::from).collect();
+            set_variables(environment, &mut env);
+            assert_eq!(env.iter().map(RawText::lossy).collect::<Vec<_>>().join(" "), after);
+        }
+    }
+
+    #[test]
+    fn the_prolog_prints_what_condas_scripts_change_and_does_so_once() {
+        let prefix = tempfile::tempdir().unwrap();
+        let scripts = prefix.path().join("etc/conda/activate.d");
+        fs::create_dir_all(&scripts).unwrap();
+        fs::write(scripts.join("a.sh"), "set -u; echo export NOISE=1; export NEW='a b=c'; unset OLD; false").unwrap();
+        fs::write(scripts.join("b.sh"), "export KEPT=$KEPT:$NEW").unwrap();
+        let prolog = prefix.path().join(ACTIVATION_SCRIPT);
+        fs::write(&prolog, ACTIVATION_TEXT).unwrap();
+        let printed_with = |mark: &str| {
+            let mut command = Command::new("/bin/sh");
+            command.arg(&prolog).env_clear().env("CONDA_PREFIX", prefix.path()).env(ACTIVATED_VARIABLE, mark);
+            command.envs([("PATH", "/usr/bin:/bin"), ("OLD", "1"), ("KEPT", "k"), ("LINES_OF", "a\nexport B=1")]);
+            let ran = command.output().unwrap();
+            assert!(ran.status.success(), "{ran:?}");
+            let mut lines: Vec<String> = String::from_utf8_lossy(&ran.stdout).lines().map(str::to_owned).collect();
+            lines.sort();
+            lines
+        };
+        let changes = ["export GPUN_ACTIVATED=1", "export KEPT=k:a b=c", "export NEW=a b=c", "unset OLD"];
+        assert_eq!(printed_with(""), changes);
+        assert_eq!(printed_with("1"), [""; 0]);
+    }
+}
