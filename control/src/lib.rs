@@ -5,6 +5,7 @@
 //! acts out, and the simulator runs the same code on virtual time. `leader.rs` describes the loop.
 
 mod clients;
+pub mod depot;
 mod leader;
 mod log_clock;
 mod nodes;

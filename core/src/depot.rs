@@ -14,6 +14,7 @@ use crate::{
 
 #[doc(hidden)]
 pub use crate::former::depot::*;
+pub use crate::keeper::DepotKeeper;
 pub use crate::project::{DataAccess, DataFolder, EnvironmentKind, ProgramEnvironment};
 
 /// A job's image, resolved at submission, so that every task, restart and restore gets the same bytes.
@@ -98,6 +99,13 @@ pub enum DepotEvent {
     /// released.
     #[n(5)]
     Held(#[n(0)] JobId, #[n(1)] String),
+    /// A controller keeps the depot from now on.
+    #[n(6)]
+    Keeper(#[n(0)] DepotKeeper),
+    /// A data folder of a starting job is lost, for this reason. The job is held, and has the folder as given here when
+    /// it is released.
+    #[n(7)]
+    FolderLost(#[n(0)] JobId, #[n(1)] DataFolder, #[n(2)] String),
 }
 
 impl JobSpec {

@@ -70,6 +70,7 @@ pub mod index_set;
 pub mod interval;
 pub mod job;
 pub mod job_ref;
+mod keeper;
 pub mod layout;
 pub mod lending;
 pub mod logins;

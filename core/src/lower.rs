@@ -89,6 +89,7 @@ impl Command {
             Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
                 change.workspace_every_s.is_some()
             }
+            Self::Act { act: Act::Depot(DepotEvent::Keeper(_) | DepotEvent::FolderLost(..)), .. } => true,
             _ => false,
         };
         if needs_projects { Err(Refusal::Upgrading) } else { Ok(()) }

@@ -132,6 +132,8 @@ pub struct Meta {
     /// When usage was last set to zero for a new period, or when the site set a period. `None` if it has none.
     #[n(8)]
     pub usage_period_start: Option<TimeMs>,
+    #[n(9)]
+    pub depot_keeper: Option<crate::depot::DepotKeeper>,
 }
 
 /// The job that a request id created, so that a repeated submission returns the same one.

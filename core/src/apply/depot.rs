@@ -2,10 +2,10 @@
 
 use super::Applier;
 use crate::{
-    Digest, JobId, Refusal, State,
+    Digest, JobId, Refusal, State, TimeMs,
     advice::way_to_seal,
     checkpoint::WHY_MAX,
-    depot::{DepotEvent, Undelivered},
+    depot::{DataFolder, DepotEvent, Undelivered},
     job::{EndCause, EndOrder, Job, JobState, Reason},
     partition::Partition,
     spec::JobSpec,
@@ -31,9 +31,18 @@ impl Applier<'_> {
             }
             DepotEvent::Held(id, why) => self.change_job_if(*id, is_starting, |job| {
                 job.forget_copy();
-                job.reason_text = Some(shorten(why));
-                job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
+                hold_at_start(job, why, now);
             }),
+            DepotEvent::FolderLost(id, folder, why) => self.change_job_if(*id, is_starting, |job| {
+                replace_folder(job, folder);
+                hold_at_start(job, why, now);
+            }),
+            DepotEvent::Keeper(keeper) => {
+                if keeper.follows(self.state.meta.depot_keeper) {
+                    self.state.meta.depot_keeper = Some(*keeper);
+                }
+                0
+            }
             DepotEvent::Failed(id, why) => self.change_job_if(*id, depends_on_depot, |job| {
                 let reason = if job.awaits_depot() { Reason::LaunchFailure } else { job.reason };
                 job.finish(now, JobState::Failed, reason);
@@ -76,6 +85,21 @@ impl Applier<'_> {
         {
             self.touch_node(node);
         }
+    }
+}
+
+fn hold_at_start(job: &mut Job, why: &str, now: TimeMs) {
+    job.reason_text = Some(shorten(why));
+    job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
+}
+
+/// Gives a job's data folder new contents, under each of the paths that the folder has.
+fn replace_folder(job: &mut Job, new: &DataFolder) {
+    let Some(workspace) = &mut job.spec.make_mut().workspace else { return };
+    let lost = workspace.folders.iter().find(|folder| folder.path == new.path).map(|folder| folder.list);
+    for folder in workspace.folders.iter_mut().filter(|folder| Some(folder.list) == lost) {
+        folder.list = new.list;
+        folder.bytes = new.bytes;
     }
 }
 

@@ -1,9 +1,11 @@
 //! The commands that came with version 27.
 
 use gpun_core::{
-    Command, Digest,
+    Command, Digest, JobId,
     command::{Act, PartitionChange},
-    depot::{DataAccess, DataFolder, EnvironmentKind, PinnedImage, ProgramEnvironment, Workspace},
+    depot::{
+        DataAccess, DataFolder, DepotEvent, DepotKeeper, EnvironmentKind, PinnedImage, ProgramEnvironment, Workspace,
+    },
     node::Inventory,
     partition::Partition,
     settings::Settings,
@@ -17,7 +19,11 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
     let change = Box::new(PartitionChange { workspace_every_s: Some(900), ..PartitionChange::default() });
     let inventory =
         Inventory { has_depot: true, seals: true, runs_projects: true, data_bytes_max: Some(12), ..cpus(2) };
+    let keeper = DepotKeeper { controller: 2, term: 9, previous_term: 0, cluster: 8 };
+    let folder = DataFolder { path: "/env".into(), list: Digest([8; 32]), bytes: 9, access: DataAccess::ReadOnly };
     vec![
+        act(Act::Depot(DepotEvent::Keeper(keeper))),
+        act(Act::Depot(DepotEvent::FolderLost(JobId(1013), folder, "it has changed".into()))),
         Command::Configure { settings: Box::<Settings>::default(), partitions: vec![partition] },
         act(Act::UpdatePartition { name: "projects".into(), change }),
         Command::RegisterNode { name: "n10".into(), inventory: Box::new(inventory) },

@@ -1,0 +1,57 @@
+//! The record of the controller that keeps a depot which has a copy.
+
+use minicbor::{Decode, Encode};
+
+use crate::State;
+
+/// Says which controller keeps the depot. Only a controller whose depot has a copy records itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct DepotKeeper {
+    #[n(0)]
+    pub controller: u64,
+    /// A number that grows with each record. It is derived from the time, so it also grows over a restore from a
+    /// backup.
+    #[n(1)]
+    pub term: u64,
+    /// The term of the record that this one replaces, or 0 for the first.
+    #[n(2)]
+    pub previous_term: u64,
+    /// A random number from the first record, by which the copy tells this cluster from others.
+    #[n(3)]
+    pub cluster: u64,
+}
+
+impl DepotKeeper {
+    /// Returns true if this record was decided with `current` in view. Of two that were, only the first counts.
+    pub(crate) fn follows(&self, current: Option<Self>) -> bool {
+        self.previous_term == current.map_or(0, |current| current.term) && self.term > self.previous_term
+    }
+}
+
+impl State {
+    /// Returns the last record of the depot's keeper. That controller may have left the cluster since.
+    pub fn depot_keeper(&self) -> Option<DepotKeeper> {
+        self.meta.depot_keeper
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_record_that_knows_the_current_one_replaces_it() {
+        let keeper = |previous_term, term| DepotKeeper { controller: 1, term, previous_term, cluster: 7 };
+        let rows = [
+            (None, keeper(0, 5), true),
+            (None, keeper(3, 5), false),
+            (Some(keeper(0, 5)), keeper(5, 9), true),
+            (Some(keeper(0, 5)), keeper(0, 9), false),
+            (Some(keeper(0, 5)), keeper(5, 5), false),
+        ];
+        for (current, next, follows) in rows {
+            assert_eq!(next.follows(current), follows, "{next:?} after {current:?}");
+        }
+    }
+}
