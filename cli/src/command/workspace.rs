@@ -1,5 +1,6 @@
 //! `gpun workspace` shows what `sbatch --workspace=sync` would send. It also lists, fetches and discards those files of
-//! sealed jobs that have not come back to the folder from which the job was submitted.
+//! sealed jobs that have not come back to the folder from which the job was submitted, and pushes changes
+//! in that folder into a running job.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,11 +13,11 @@ use gpun_compat::text::printable::printable;
 use gpun_depot::{
     client::Depot,
     error::DepotError,
-    file_count, list,
+    file_count, list, merge,
     porter::{Porter, PullReport, PullScope},
     size, walk,
 };
-use gpun_proto::pb::{DepotJobStatus, DepotJobStatuses, FileEntry, depot_ask::Ask, file_entry::Kind};
+use gpun_proto::pb::{DepotJobStatus, DepotJobStatuses, DepotPushReport, FileEntry, depot_ask::Ask, file_entry::Kind};
 
 use crate::{
     catalog::examples,
@@ -24,10 +25,10 @@ use crate::{
     out::{Out, complain},
 };
 
-/// A pull says what it is waiting for after this long.
+/// A pull or a push says what it is waiting for after this long.
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
-/// Show which files a job with --workspace=sync would get, or fetch its results.
+/// Show which files a job with --workspace=sync would get, fetch its results, or push changes into it.
 ///
 /// A sealed job gets a copy of its folder, without what git ignores, what `.gpunignore` lists, .git, .ssh, .env files,
 /// Python environments and slurm-*.out. Its new and changed files come home when it ends. If you have changed a file in
@@ -37,6 +38,7 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 #[command(after_help = examples(&[
     ("gpun workspace show", "show which files of this folder would be sent"),
     ("gpun workspace pull 17", "fetch the current results of job 17"),
+    ("gpun workspace push 17", "bring your edits in its folder into the running job 17"),
     ("gpun workspace list", "list your jobs with files that have not come home"),
     ("gpun workspace pull --all 17", "also fetch the files that do not come home automatically"),
 ]))]
@@ -62,6 +64,13 @@ enum Verb {
         /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks
         job: String,
     },
+    /// Bring the changes in a running job's folder here into that job or session
+    ///
+    /// A file that the job has changed too, or has open for writing, stays as the job has it, and the exit status is 1.
+    Push {
+        /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks that run
+        job: String,
+    },
     /// List your ended jobs with files that have not come home, or the files of one job
     List {
         /// The job as squeue names it
@@ -79,6 +88,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
         Verb::Show { folder } => show(folder.as_deref().unwrap_or(".".as_ref()), out)?,
         Verb::Pull { all, job } => return pull(job, if *all { PullScope::All } else { PullScope::Results }, out),
+        Verb::Push { job } => return push(job, out),
         Verb::List { job: None } => list_jobs(out)?,
         Verb::List { job: Some(job) } => list_files(job, out)?,
         Verb::Discard { job } => discard(job, out)?,
@@ -153,19 +163,68 @@ fn print_indented(lines: &[String], out: &mut Out) {
     }
 }
 
-fn pull_job(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
+/// Returns a function that says what a transfer is waiting for, once that has taken a while.
+fn waiting_printer() -> impl FnMut(&str) {
     let started = Instant::now();
     let mut last_reported = String::new();
+    move |awaited| {
+        if started.elapsed() >= PROGRESS_DELAY && last_reported != awaited {
+            complain(&printable(&format!("gpun workspace: waiting for {awaited}")));
+            awaited.clone_into(&mut last_reported);
+        }
+    }
+}
+
+/// Pushes into the jobs that `name` names. The exit status is 1 unless each has got all changes.
+fn push(name: &str, out: &mut Out) -> anyhow::Result<u8> {
+    check_job_name(name)?;
+    let mut exit_status = 0;
+    for job in fetch_statuses(name)? {
+        let mut waits = waiting_printer();
+        let pushed = with_depot(|_| Ok(merge::push(&depot::socket(), job.job_id, &mut waits)?));
+        match pushed {
+            Ok(report) => {
+                print_push_report(&job, &report, out);
+                if report.refused_files > 0 {
+                    exit_status = 1;
+                }
+            }
+            Err(error) => {
+                complain(&printable(&format!("gpun workspace: cannot push into job {}: {error}", job.label)));
+                exit_status = 1;
+            }
+        }
+        out.flush();
+    }
+    Ok(exit_status)
+}
+
+fn print_push_report(job: &DepotJobStatus, report: &DepotPushReport, out: &mut Out) {
+    let DepotJobStatus { label, folder, .. } = job;
+    let summary = match (report.written, report.deleted, report.refused_files) {
+        (0, 0, 0) => format!("Job {label}: nothing to push from {folder}."),
+        (written, 0, _) => format!("Job {label}: pushed {} from {folder}.", file_count(written)),
+        (written, deleted, _) => {
+            format!("Job {label}: pushed {} from {folder}, and deleted {}.", file_count(written), file_count(deleted))
+        }
+    };
+    out.line(&printable(&summary));
+    let mut lines = Vec::new();
+    for file in &report.refused {
+        lines.push(format!("{:?} was not pushed: {}", list::as_path(&file.path), file.problem));
+    }
+    if report.refused_files > lines.len() as u64 {
+        lines.push(format!("in total, {} were not pushed", file_count(report.refused_files)));
+    }
+    print_indented(&lines, out);
+}
+
+fn pull_job(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
+    let mut waits = waiting_printer();
     // The porter opens a connection of its own. `with_depot` only supplies the retries while the depot is starting.
     with_depot(|_| {
         let mut porter = Porter::connect(&depot::socket(), std::env::home_dir().as_deref())?;
-        let report = porter.pull(job_id, scope, &mut |awaited| {
-            if started.elapsed() >= PROGRESS_DELAY && last_reported != awaited {
-                complain(&printable(&format!("gpun workspace: waiting for {awaited}")));
-                awaited.clone_into(&mut last_reported);
-            }
-        })?;
-        Ok(report)
+        Ok(porter.pull(job_id, scope, &mut waits)?)
     })
 }
 

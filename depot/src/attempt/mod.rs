@@ -3,6 +3,8 @@
 //! All state is in files, so any process may continue what a killed one has begun.
 
 mod hold;
+mod round;
+mod running;
 mod scan;
 mod snapshot;
 
@@ -12,6 +14,7 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use gpun_proto::{
@@ -206,8 +209,7 @@ impl SealedAttempt {
     /// Sends the rest of the output and a snapshot of the files, as far as they fit.
     pub fn deposit(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
         // Two rounds at once would each make the depot remove what the other has sent.
-        let lock = File::open(&self.files.notes)?;
-        lock.lock()?;
+        let _lock = self.files.lock()?;
         let mut depot = Depot::connect(&self.socket)?;
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         ticket.set_occasion(occasion);
@@ -247,12 +249,13 @@ impl SealedAttempt {
         let base_list = list::decode(base.as_deref().unwrap_or_default())?;
         let sent = scan::paths_of(&base_list);
         let last_fate = if admission.may_restart { FileFate::Regenerable } else { FileFate::Withheld };
-        let mut scan = JobScan::default();
+        let mut scan = JobScan::without_mount_points(self.files.mount_points());
         scan.add(&ScanOrder { top: &workspace, folder: JobFolder::Workspace, sent: &sent, last_fate });
         if let Some(top) = &home {
             scan.add(&ScanOrder { top, folder: JobFolder::Home, sent: &HashSet::new(), last_fate: FileFate::Withheld });
         }
-        Ok(SnapshotUpload { scan, workspace, home, base, quota: admission.quota, unsent_output, has_sent_files: false })
+        let quota = admission.quota;
+        Ok(SnapshotUpload { scan, workspace, home, base, quota, unsent_output, has_sent_files: false, round: None })
     }
 
     /// Sends the output and the results to a depot that knows no snapshots. It takes them only while the attempt holds its node.
@@ -295,11 +298,28 @@ pub struct OutputUploader {
 impl OutputUploader {
     /// Sends what the job has written since the last call. Returns true if its user waits for a snapshot of its files.
     pub fn send(&mut self) -> Result<bool, DepotError> {
+        Ok(self.send_and_ask()?.wants_files)
+    }
+
+    /// Like [`OutputUploader::send`], and returns all that the depot wants of the node.
+    pub fn send_and_ask(&mut self) -> Result<DepotRequests, DepotError> {
         // An empty append only asks how much of each stream the depot has.
         let answer = self.depot.ask(Ask::Append(DepotAppend::default()))?;
         send_output(&mut self.depot, &self.streams, &answer.lengths)?;
-        Ok(answer.wanted)
+        let every = (answer.every_s > 0).then(|| Duration::from_secs(answer.every_s));
+        Ok(DepotRequests { wants_files: answer.wanted, has_push: answer.has_push, every })
     }
+}
+
+/// The work that the depot has for a running job's node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DepotRequests {
+    /// The job's user waits for a snapshot.
+    pub wants_files: bool,
+    /// The job's user waits for [`SealedAttempt::take_push`].
+    pub has_push: bool,
+    /// The time between two calls of [`SealedAttempt::deposit_round`], if the job gets any.
+    pub every: Option<Duration>,
 }
 
 /// How many bytes of output were sent, and how many had no room.

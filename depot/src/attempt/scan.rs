@@ -3,7 +3,11 @@
 //! The job is hostile and may still run. So the scan follows no link, and a file that exceeds a limit or cannot be read costs only
 //! itself: it is reported, and the scan continues.
 
-use std::{collections::HashSet, io, path::Path};
+use std::{
+    collections::{BTreeSet, HashSet},
+    io,
+    path::Path,
+};
 
 use gpun_proto::pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
@@ -84,7 +88,7 @@ impl JobFile {
     }
 }
 
-fn shown_path(folder: JobFolder, path: &[u8]) -> Vec<u8> {
+pub(super) fn shown_path(folder: JobFolder, path: &[u8]) -> Vec<u8> {
     let path = &path[..path.len().min(list::PATH_MAX)];
     match folder {
         JobFolder::Workspace => path.to_vec(),
@@ -101,6 +105,8 @@ pub(super) struct JobScan {
     pub(super) environments: Vec<Vec<u8>>,
     list_bytes: u64,
     has_long_paths: Vec<JobFolder>,
+    /// The shown paths at which the job has data folders.
+    mount_points: Vec<Vec<u8>>,
 }
 
 /// How one of a job's folders is scanned.
@@ -120,6 +126,11 @@ struct PendingFolder {
 }
 
 impl JobScan {
+    /// Begins a scan that leaves out the folders which the node has made for mounts at these shown paths.
+    pub(super) fn without_mount_points(mount_points: Vec<Vec<u8>>) -> Self {
+        Self { mount_points, ..Self::default() }
+    }
+
     /// Adds one of the job's folders. Results are visited first, so that the limits of a list cut off what matters least.
     pub(super) fn add(&mut self, order: &ScanOrder<'_>) {
         let now_s = unix_time_s();
@@ -138,11 +149,41 @@ impl JobScan {
                 folder.rules = with_ignore_file(order.top, &folder);
             }
             for scanned in entries {
+                if scanned.is_folder() && self.is_made_mount_point(order, &scanned.entry.path) {
+                    continue;
+                }
                 let fate = self.fate_of(order, &folder, &scanned);
                 if fate <= order.last_fate && self.admit(order, &scanned, fate, now_s) && scanned.is_folder() {
                     let rules = folder.rules.clone();
                     pending[fate as usize].push(PendingFolder { path: scanned.entry.path, fate, rules });
                 }
+            }
+        }
+        self.drop_folders_of_mount_points(order);
+    }
+
+    /// A folder that came from home stays in the list although a mount hides it, or it would count as deleted.
+    fn is_made_mount_point(&self, order: &ScanOrder<'_>, path: &[u8]) -> bool {
+        self.mount_points.contains(&shown_path(order.folder, path)) && !order.sent.contains(path)
+    }
+
+    /// Removes the folders that hold nothing but the way to a mount point.
+    fn drop_folders_of_mount_points(&mut self, order: &ScanOrder<'_>) {
+        let mut above = BTreeSet::new();
+        for shown in &self.mount_points {
+            match (order.folder, shown.strip_prefix(b"~/")) {
+                (JobFolder::Home, Some(inside)) => above.extend(list::ancestors(inside)),
+                (JobFolder::Workspace, None) => above.extend(list::ancestors(shown)),
+                _ => {}
+            }
+        }
+        // A folder is looked at after those in it.
+        for folder in above.into_iter().rev().filter(|folder| !order.sent.contains(folder)) {
+            let mut listed = self.files.iter().filter(|file| file.folder == order.folder);
+            if !listed.any(|file| list::split_path(&file.entry.path).0 == folder) {
+                self.files.retain(|file| {
+                    file.folder != order.folder || file.entry.path != folder || file.entry.kind() != Kind::Folder
+                });
             }
         }
     }

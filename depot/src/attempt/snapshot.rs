@@ -39,6 +39,16 @@ pub(super) struct SnapshotUpload {
     pub(super) quota: u64,
     pub(super) unsent_output: u64,
     pub(super) has_sent_files: bool,
+    /// `None` unless the snapshot is a periodic one.
+    pub(super) round: Option<RoundFacts>,
+}
+
+/// The fields that only a periodic [`DepotSnapshot`] has.
+#[derive(Default)]
+pub(super) struct RoundFacts {
+    pub(super) fingerprint: Vec<u8>,
+    pub(super) held: DepotUnsent,
+    pub(super) may_lack_files: bool,
 }
 
 /// Names of contents, in the form that entries have.
@@ -76,12 +86,20 @@ impl SnapshotUpload {
         Ok(())
     }
 
-    fn open(&self, file: &JobFile) -> io::Result<std::fs::File> {
+    pub(super) fn open(&self, file: &JobFile) -> io::Result<std::fs::File> {
         let top = match file.folder {
             JobFolder::Workspace => &self.workspace,
             JobFolder::Home => self.home.as_ref().ok_or(ErrorKind::NotFound)?,
         };
         top.open_file(file.path_on_disk())
+    }
+
+    /// Notes that a periodic snapshot lacks a file which the job is writing. The caller leaves it out of the scan.
+    pub(super) fn hold_back(&mut self, file: &JobFile) {
+        if let Some(round) = &mut self.round {
+            count_unsent(&mut round.held, unsent_file(file, ""));
+            round.may_lack_files = true;
+        }
     }
 
     /// Returns the files whose contents the next round need not read again. Stamps identify them, so paths are left out.
@@ -102,7 +120,11 @@ impl SnapshotUpload {
         let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
         let mut lacking = content_names(&needs);
         let chosen = choose(&self.scan.files, &lacking, &needs, self.quota);
-        match self.put_files(depot, &chosen, &mut lacking) {
+        let sent = match self.round {
+            Some(_) => self.put_steady_files(depot, &chosen, &mut lacking),
+            None => self.put_files(depot, &chosen, &mut lacking),
+        };
+        match sent {
             // Another job of the user has taken the room.
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
@@ -117,6 +139,11 @@ impl SnapshotUpload {
         snapshot.unsent_others = self.unsent(FileFate::Withheld, &lacking);
         snapshot.unsent_output = self.unsent_output;
         snapshot.environments = self.scan.environments.iter().take(NAMED_MAX).cloned().collect();
+        if let Some(round) = self.round.take() {
+            snapshot.fingerprint = round.fingerprint;
+            snapshot.may_lack_files = round.may_lack_files;
+            snapshot.held = (round.held.files > 0).then_some(round.held);
+        }
         depot.ask(Ask::Deposit(snapshot.clone()))?;
         Ok(snapshot)
     }
@@ -138,6 +165,43 @@ impl SnapshotUpload {
                 entry.content = name.0.to_vec();
                 lacking.remove(&entry.content);
                 self.has_sent_files = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`SnapshotUpload::put_files`], but holds back the files that are no longer what was hashed.
+    fn put_steady_files(
+        &mut self,
+        depot: &mut Depot,
+        chosen: &[usize],
+        lacking: &mut ContentNames,
+    ) -> Result<(), DepotError> {
+        let mut changed = ContentNames::new();
+        for batch in chosen.chunks(NAMES_MAX) {
+            let mut sent = Vec::new();
+            for &index in batch {
+                let file = &self.scan.files[index];
+                changed.insert(file.entry.content.clone());
+                if let Ok(opened) = self.open(file) {
+                    // The zeros keep the connection usable if the job truncates the file. Its name then differs.
+                    depot.put(file.entry.size, opened.chain(io::repeat(0)))?;
+                    sent.push(file);
+                }
+            }
+            for (file, name) in sent.into_iter().zip(depot.settle()?) {
+                if file.entry.content == name.0 {
+                    changed.remove(&file.entry.content);
+                    lacking.remove(&file.entry.content);
+                    self.has_sent_files = true;
+                }
+            }
+        }
+        for file in std::mem::take(&mut self.scan.files) {
+            if file.entry.kind() == Kind::File && changed.contains(&file.entry.content) {
+                self.hold_back(&file);
+            } else {
+                self.scan.files.push(file);
             }
         }
         Ok(())

@@ -66,7 +66,7 @@ impl HomeFile<'_> {
     }
 
     /// False also if the file cannot be read, or was written while it was read.
-    fn equals(&self, entry: &FileEntry) -> bool {
+    pub(super) fn equals(&self, entry: &FileEntry) -> bool {
         match entry.kind() {
             Kind::Folder => false,
             Kind::Link => fs::read_link(self.path).is_ok_and(|target| target.as_os_str().as_bytes() == entry.content),
@@ -159,7 +159,7 @@ impl Read for ReaderAt<'_> {
     }
 }
 
-pub(super) fn hash_range(file: &File, offset: u64, length: u64) -> io::Result<blake3::Hash> {
+pub(crate) fn hash_range(file: &File, offset: u64, length: u64) -> io::Result<blake3::Hash> {
     Ok(blake3::Hasher::new().update_reader(ReaderAt(file, offset).take(length))?.finalize())
 }
 

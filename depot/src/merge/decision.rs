@@ -93,7 +93,7 @@ pub(super) fn arriving_mode(job: &FileEntry, given: Option<&FileEntry>, at_home:
 }
 
 /// True for formats in which each line is a record, so that two such files can be joined.
-pub(super) fn has_one_record_per_line(name: &[u8]) -> bool {
+pub(crate) fn has_one_record_per_line(name: &[u8]) -> bool {
     const ENDINGS: [&str; 7] = [".txt", ".log", ".jsonl", ".ndjson", ".out", ".err", ".dat"];
     has_header_line(name) || ENDINGS.iter().any(|ending| name.to_ascii_lowercase().ends_with(ending.as_bytes()))
 }

@@ -103,11 +103,23 @@ impl Merger<'_> {
     fn delete_file(&mut self, old: &FileEntry) -> io::Result<()> {
         let Some(slot) = self.find_slot(&old.path)? else { return Ok(()) };
         match self.action_for(&old.path, &slot, None) {
+            MergeAction::Remove if self.is_interim(&old.path) => {
+                fs::remove_file(&slot.path)?;
+                self.pending.add_folder_of(&slot.path)
+            }
             MergeAction::Remove => self.keep_copy(&slot),
             MergeAction::RefuseDeletion => {
                 self.note(&old.path, "was kept: the job deleted it, but it was changed here in the meantime")
             }
             _ => Ok(()),
+        }
+    }
+
+    /// True if the version that was last delivered needs no copy.
+    fn is_interim(&self, job_path: &[u8]) -> bool {
+        match (self.before.get(job_path), self.interim.get(job_path)) {
+            (Some(given), Some(interim)) => list::has_same_contents(given, interim),
+            _ => false,
         }
     }
 
@@ -168,6 +180,7 @@ impl Merger<'_> {
                 }
                 self.put(entry, &staged, &slot)
             }
+            MergeAction::Replace if self.is_interim(&entry.path) => self.move_into(entry, &staged, &slot),
             MergeAction::Replace => self.put(entry, &staged, &slot),
             MergeAction::ReplaceUnsent => {
                 if !is_contained(&slot.path, &staged) {
@@ -226,7 +239,13 @@ impl Merger<'_> {
 
     /// Puts the staged version into a slot, and keeps a copy of what was there.
     fn put(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot) -> io::Result<()> {
-        let needs_copy = slot.existing.is_some() && !is_contained(&slot.path, staged);
+        if slot.existing.is_some() && !is_contained(&slot.path, staged) {
+            self.keep_copy(slot)?;
+        }
+        self.move_into(entry, staged, slot)
+    }
+
+    fn move_into(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot) -> io::Result<()> {
         let folder = fs::metadata(slot.folder.path_of(b""))?;
         if folder.mode() & libc::S_ISGID != 0 {
             // A file that is created in such a folder gets its group. That fails if the user is not a member.
@@ -234,9 +253,6 @@ impl Merger<'_> {
         }
         if entry.kind() == Kind::File {
             fs::set_permissions(staged, self.mode_for(entry, slot))?;
-        }
-        if needs_copy {
-            self.keep_copy(slot)?;
         }
         // No job has the id 0, so this temporary name is not that of a job's staging folder.
         move_file(staged, &slot.path, &slot.folder.path_of(staging_name(0).as_bytes()))?;

@@ -8,10 +8,13 @@
 //! 4. Folders are made, and each file is compared with the one at home and merged. `decision.rs` has the table.
 //! 5. All changes are flushed. Only then does the merge count as done.
 //!
-//! No step destroys contents: a file is overwritten only by one that begins with it. A merge that is killed continues from its
-//! journal, which stays until [`tidy`] is called.
+//! No step destroys contents: a file is overwritten only by one that begins with it, or if it is an *interim* version,
+//! which an earlier periodic delivery of the job has brought. A merge that is killed continues from its journal, which
+//! stays until [`tidy`] is called.
 //!
 //! Another lab wrote the job's list. So nothing is touched outside the folder, through a link, or in `.git` or `.ssh`.
+//!
+//! A [`push`] is the merge in the other direction. `into_job.rs` has its table.
 
 mod compare;
 mod decision;
@@ -19,10 +22,13 @@ mod diversions;
 mod durable;
 mod files;
 mod folders;
+mod from_home;
+mod into_job;
 mod kept;
 mod staging;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,8 +41,14 @@ use std::{
 use gpun_proto::pb::{DepotDiversion, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
-pub use self::diversions::Diversions;
-pub(crate) use self::kept::keep_output;
+pub(crate) use self::{
+    compare::hash_range,
+    decision::has_one_record_per_line,
+    into_job::{PushOrder, merge_into_job},
+    kept::keep_output,
+    writers::WrittenFiles,
+};
+pub use self::{diversions::Diversions, from_home::push, into_job::differs, writers::JobProcesses};
 use self::{
     durable::PendingFlush,
     staging::{JournalRecord, Staging},
@@ -60,6 +72,8 @@ pub(crate) struct MergeOrder<'a> {
     /// The list that was last delivered, or else the one that was sent.
     pub(crate) before: &'a FileList,
     pub(crate) after: &'a FileList,
+    /// Versions in `before` that are replaced or deleted without a copy, as they would be in a shared folder.
+    pub(crate) interim: &'a FileList,
     /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at home.
     pub(crate) copied_ms: Option<u64>,
     pub(crate) diversions: &'a [DepotDiversion],
@@ -134,6 +148,7 @@ struct Merger<'a> {
     sent: BTreeMap<&'a [u8], &'a FileEntry>,
     before: BTreeMap<&'a [u8], &'a FileEntry>,
     after: BTreeMap<&'a [u8], &'a FileEntry>,
+    interim: BTreeMap<&'a [u8], &'a FileEntry>,
     /// The entries of `after` that differ from `before` and may come home, by their index.
     changed: BTreeMap<usize, &'a FileEntry>,
     staging: Staging,
@@ -174,6 +189,7 @@ impl<'a> Merger<'a> {
             sent: list::by_path(order.sent),
             before,
             after: list::by_path(order.after),
+            interim: list::by_path(order.interim),
             changed,
             staging: stage(order, &to_fetch, source)?,
             diversions: Diversions::new(order.diversions),
@@ -360,6 +376,7 @@ impl Home {
             sent: before,
             before,
             after,
+            interim: &FileList::default(),
             copied_ms: None,
             diversions: &[],
             may_append: false,

@@ -185,6 +185,10 @@ impl Porter {
             let sent = list::fetch(&mut source, name(&delivery.sent)?)?;
             let before = list::fetch(&mut source, name(&delivery.before)?)?;
             let after = list::fetch(&mut source, name(&delivery.after)?)?;
+            let mut interim = FileList::default();
+            if !delivery.interim.is_empty() {
+                interim = list::fetch(&mut source, name(&delivery.interim)?)?;
+            }
             let order = MergeOrder {
                 workspace,
                 state_folder: self.state_folder.as_deref(),
@@ -194,6 +198,7 @@ impl Porter {
                 sent: &sent,
                 before: &before,
                 after: &after,
+                interim: &interim,
                 copied_ms: Some(delivery.copied_ms),
                 diversions: &delivery.diversions,
                 may_append: true,

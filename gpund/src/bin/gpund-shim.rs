@@ -130,6 +130,8 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
             workspace::courier(&args.job_dir()?, |why| eprintln!("cannot send the job's output yet: {why}"))?
         }
         ShimMode::Return => workspace::give_back(&args.job_dir()?)?,
+        ShimMode::Round => workspace::send_round(&args.job_dir()?)?,
+        ShimMode::Push => workspace::take_push(&args.job_dir()?)?,
         ShimMode::Send => {
             let code = workspace::send_parcel(args.word()?.as_ref(), args.seconds()?, log_line)?;
             std::process::exit(code.into())

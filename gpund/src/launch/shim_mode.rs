@@ -31,6 +31,10 @@ pub enum ShimMode {
     Courier,
     /// Sends a sealed job's output and its files to the depot, as they are now.
     Return,
+    /// Sends a sealed job's files to the depot, except those that it is writing.
+    Round,
+    /// Merges the changes that a sealed job's user has pushed into its workspace.
+    Push,
     /// `SOCKET NODE NAME UID GID [GROUP...]`: delivers the results of a user's sealed jobs to that user's folders.
     Porter,
     /// `PATH FROM NAME UID GID [GROUP...]`: prints a part of a user's file.

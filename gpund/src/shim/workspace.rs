@@ -3,9 +3,8 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -14,13 +13,16 @@ use gpun_depot::attempt::{DepositOutcome, SealedAttempt};
 use gpun_depot::client::patiently;
 use gpun_proto::pb::DepotOccasion;
 
-use crate::checkpoint::{self, JobContents};
+use super::errands::Errands;
+pub(crate) use super::errands::was_killed;
+use crate::checkpoint::{self, JobContents, handover};
 use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
-use crate::sys::{raw, tree};
+use crate::sys::cgroup::Cgroups;
+use crate::sys::{Linux, tree};
 
 /// The exit code of `gpund-shim send` when it has sent only a part of the parcel.
 pub(crate) const SENT_PART: u8 = 75;
@@ -44,6 +46,8 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let Some(slot) = spec.slot() else { return Ok(()) };
     Parcel::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
+    let data: Vec<&Path> = spec.data_folders().iter().map(|folder| folder.path.as_path()).collect();
+    attempt.files.note_mount_points(&data, spec.work_dir.as_path(), spec.identity.home.as_path())?;
     let cache = JobContents::of_workspace(&spec);
     patiently(UNREACHABLE_TIMEOUT, || {
         if spec.resume.is_some() {
@@ -56,13 +60,14 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     })
 }
 
-/// Sends the job's output while it runs, and its files whenever its user asks for them. Runs until it is killed.
+/// Sends the job's output while it runs, and starts the transfers of its files. Runs until it is killed.
 pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     HelperGroup::Small.join(dir)?;
     let attempt = attempt_in(dir)?;
+    let mut errands = Errands::new(dir);
     let mut last_error = String::new();
     loop {
-        let Err(error) = send_output(dir, &attempt);
+        let Err(error) = send_output(&attempt, &mut errands);
         if error.to_string() != last_error {
             last_error = error.to_string();
             log(&last_error);
@@ -71,30 +76,15 @@ pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     }
 }
 
-/// Sends output until an error occurs. Sending the files is repeated with more memory if the small cgroup has too
-/// little.
-fn send_output(dir: &JobDir, attempt: &SealedAttempt) -> io::Result<std::convert::Infallible> {
+/// Sends output until an error occurs.
+fn send_output(attempt: &SealedAttempt, errands: &mut Errands<'_>) -> io::Result<std::convert::Infallible> {
     let mut uploader = attempt.open_output()?;
     loop {
-        let wants_files = uploader.send()?;
-        if wants_files && was_killed(run_give_back(dir, HelperGroup::Small)?) {
-            run_give_back(dir, HelperGroup::Large)?;
-        }
+        // An errand that ends after the depot's answer may have done what that asks for, so it is collected before.
+        errands.collect()?;
+        errands.start_due(uploader.send_and_ask()?)?;
         std::thread::sleep(OUTPUT_INTERVAL);
     }
-}
-
-/// Runs [`give_back`] in a child, so that the memory of its lists is free again afterwards.
-fn run_give_back(dir: &JobDir, group: HelperGroup) -> io::Result<ExitStatus> {
-    let mut command = Command::new("/proc/self/exe");
-    raw::die_with_parent(&mut command);
-    group.place(&mut command, &dir.read_launch()?.cgroup_parent)?;
-    command.arg(ShimMode::Return.word()).arg(dir.path()).status()
-}
-
-/// Returns true if a sender was killed, as happens when its lists of files exceed its cgroup's memory.
-pub(crate) fn was_killed(status: ExitStatus) -> bool {
-    status.signal() == Some(libc::SIGKILL)
 }
 
 /// Returns the command that runs [`send_parcel`] in one of the node's groups for helpers.
@@ -116,6 +106,23 @@ pub(crate) fn send_command(
 pub fn give_back(dir: &JobDir) -> io::Result<()> {
     attempt_in(dir)?.deposit(DepotOccasion::Requested)?;
     Ok(())
+}
+
+/// Sends a periodic snapshot of a running job's files.
+pub fn send_round(dir: &JobDir) -> io::Result<()> {
+    let cgroups = Cgroups::detect(&Linux)?;
+    let group = dir.read_launch()?.cgroup();
+    attempt_in(dir)?.deposit_round(&|| cgroups.processes(&Linux, &group))?;
+    Ok(())
+}
+
+/// Merges the changes that a running job's user has pushed.
+pub fn take_push(dir: &JobDir) -> io::Result<()> {
+    let spec = dir.read_launch()?;
+    let Some(slot) = spec.slot() else { return Ok(()) };
+    let cgroups = Cgroups::detect(&Linux)?;
+    let processes = || cgroups.processes(&Linux, &spec.cgroup());
+    Ok(attempt_in(dir)?.take_push(slot.user(), &processes, &|| handover::is_under_way(dir))?)
 }
 
 /// Sends one round of a parcel, and removes the parcel if nothing is left. Waits at most `patience` for the depot.

@@ -67,6 +67,7 @@ impl JobFiles {
             self.archive_snapshot()?;
         }
         if starts_from_files {
+            self.record.notes.extend(self.restart_line(job.attempt.0));
             self.record.notes.extend(self.incomplete_start_line(job.attempt.0));
         }
         if let Some(previous) = self.record.attempts.last_mut() {
@@ -175,7 +176,7 @@ impl JobFiles {
     }
 
     /// Keeps the latest snapshot as [`EarlierFiles`], because the job does not continue from it. That is needed only
-    /// for an attempt's last snapshot: the files of any other are at home, or in the checkpoint.
+    /// for an attempt's last snapshot: the files of any other are at home, in the checkpoint, or still on the node.
     fn archive_snapshot(&mut self) -> Result<(), DepotError> {
         let Some(snapshot) = self.record.snapshot.clone() else { return Ok(()) };
         if is_last(self.record.snapshot_occasion()) {
@@ -204,6 +205,7 @@ impl JobFiles {
             names: self.record.restart_list().to_vec(),
             lengths: self.node_lengths(),
             wanted: self.activity.requested.is_some(),
+            has_push: self.is_push_offered(),
             ..DepotAnswer::default()
         }
     }

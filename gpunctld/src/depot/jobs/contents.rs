@@ -51,6 +51,8 @@ pub enum Garbage {
     All,
     /// Only the contents that are at home. Others may be the first part of a snapshot that a node is still sending.
     Delivered,
+    /// Only the contents of this list of the job's.
+    NamedIn(Digest),
 }
 
 /// A reader of a job's lists that reads each from disk only once.
@@ -110,6 +112,7 @@ impl ListReader<'_> {
             delivered,
             home: Arc::default(),
             earlier: Vec::new(),
+            previous_round: self.get(record.offered_previous_round())?,
         };
         if let Some(snapshot) = &record.snapshot {
             self.put_snapshot(&mut lists, snapshot)?;
@@ -139,6 +142,12 @@ impl ListReader<'_> {
         has_ended: bool,
     ) -> Result<HashSet<(Digest, u64)>, DepotError> {
         let mut needed = HashSet::new();
+        if !has_ended {
+            let offered_push = record.pushes.last().filter(|push| push.is_in_doubt).map(|push| &push.after);
+            for list_name in record.previous_round.iter().map(|previous| &previous.list).chain(offered_push) {
+                add_contents(&mut needed, &self.get(list_name)?.entries);
+            }
+        }
         if record.snapshot.is_none() && record.earlier.is_empty() {
             return Ok(needed);
         }
@@ -182,6 +191,9 @@ fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
         lists.extend([&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home].map(Vec::as_slice));
     }
     lists.extend(record.earlier.iter().map(|earlier| earlier.list.as_slice()));
+    lists.extend(record.previous_round.iter().map(|previous| previous.list.as_slice()));
+    lists.extend(record.pushes.iter().flat_map(|push| [push.before.as_slice(), push.after.as_slice()]));
+    lists.push(&record.interim);
     lists.extend(record.delivery.iter().map(|delivery| delivery.target.as_slice()));
     lists
 }
@@ -264,6 +276,7 @@ impl JobFiles {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&lists_of(&self.record).join(&0));
         hasher.update(&[self.record.wants_all, rules.has_unsent, rules.has_gone_back, rules.is_released].map(u8::from));
+        hasher.update(self.record.offered_previous_round());
         let inputs = hasher.finalize();
         if let Some(plan) = &self.plan
             && plan.inputs == inputs
@@ -329,6 +342,7 @@ impl JobFiles {
         let mut removable: HashSet<Digest> = match garbage {
             Garbage::All => entries(&self.folder.join("files")).filter_map(|path| name_of(&path)).collect(),
             Garbage::Delivered => list::contents(&delivered).collect(),
+            Garbage::NamedIn(named) => list::contents(&*self.lists().get(&named.0)?).collect(),
         };
         removable.retain(|content| !kept.contains(content));
         if !self.record.is_released {

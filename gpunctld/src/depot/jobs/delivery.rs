@@ -185,7 +185,8 @@ impl JobFiles {
     }
 
     /// Returns the task that merges the job's files into the user's folder. An unfinished delivery is handed out again.
-    /// A new one begins for a pull, or once the job has ended and its node has deposited.
+    /// A new one begins for a pull, after a periodic snapshot that is to come home, or once the job has ended and its
+    /// node has deposited.
     fn delivery_task(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Option<DepotTask>, DepotError> {
         let is_backing_off =
             self.activity.files_problem.as_ref().is_some_and(|problem| problem.last.elapsed() < RETRY_INTERVAL);
@@ -193,9 +194,7 @@ impl JobFiles {
             return Ok(None);
         }
         if self.record.delivery.is_none() {
-            let awaits_node = context.job.is_some_and(Job::is_returning) && self.awaited_node(context).is_some();
-            let is_due = claimant.is_pull || (context.has_ended() && !awaits_node);
-            if !is_due {
+            if !self.may_begin_delivery(context, claimant) {
                 return Ok(None);
             }
             self.begin_delivery(context, claimant)?;
@@ -212,14 +211,29 @@ impl JobFiles {
                 label: self.label().to_owned(),
                 diversions: self.record.diversions.clone(),
                 is_merged: delivery.is_merged,
+                interim: if delivery.is_periodic { self.record.interim.clone() } else { Vec::new() },
             }),
             ClientVersion::Version20 => What::Files(DepotFiles { before, after }),
         };
         Ok(Some(self.task(self.record.workspace(), what)))
     }
 
+    fn may_begin_delivery(&self, context: JobContext<'_>, claimant: Claimant) -> bool {
+        if context.has_ended() {
+            let awaits_node = context.job.is_some_and(Job::is_returning) && self.awaited_node(context).is_some();
+            return claimant.is_pull || !awaits_node;
+        }
+        if claimant.is_pull {
+            return !self.is_push_with_node();
+        }
+        // A push and a refresh each compare the folder with the list that was last at home.
+        let is_refreshing = context.job.is_some_and(|job| job.attempt.0 > self.record.attempt);
+        self.is_round_due_at_home(context) && !self.is_pushing() && !is_refreshing
+    }
+
     /// Records the target of a new delivery, or else that the results are too large to come without a pull.
     fn begin_delivery(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<(), DepotError> {
+        self.align_with_pushes()?;
         let plan = self.plan()?;
         if plan.is_at_home {
             return Ok(());
@@ -232,7 +246,8 @@ impl JobFiles {
         } else {
             let targets = self.lists().targets(&self.record)?;
             let target = self.store_list(if self.record.wants_all { &targets.complete } else { &targets.automatic })?;
-            self.record.delivery = Some(DeliveryRecord { target, is_merged: false });
+            let is_periodic = !claimant.is_pull && !context.has_ended();
+            self.record.delivery = Some(DeliveryRecord { target, is_merged: false, is_periodic });
         }
         Ok(self.save()?)
     }
@@ -387,6 +402,10 @@ impl JobFiles {
         if delivery.target != merged.after || delivery.is_merged {
             return Ok(());
         }
+        let is_periodic = delivery.is_periodic;
+        if is_periodic {
+            self.note_interim_files(&merged.after)?;
+        }
         // Without all diversions, a path might name the user's own file, which must not be sent to the next lab.
         if let Some(job) = context.job
             && !merged.has_more_diversions
@@ -398,7 +417,7 @@ impl JobFiles {
         }
         self.record.diversions = merged.diversions;
         self.record.delivered.clone_from(&merged.after);
-        self.record.delivery = Some(DeliveryRecord { target: merged.after, is_merged: true });
+        self.record.delivery = Some(DeliveryRecord { target: merged.after, is_merged: true, is_periodic });
         self.record.needs_pull = None;
         self.activity.files_problem = None;
         self.activity.last_progress = Some(Instant::now());
@@ -577,6 +596,7 @@ impl JobFiles {
         self.record.is_discarded = true;
         self.record.snapshot = None;
         self.record.earlier.clear();
+        self.record.previous_round = None;
         self.record.delivery = None;
         self.record.needs_pull = None;
         for attempt in &mut self.record.attempts {

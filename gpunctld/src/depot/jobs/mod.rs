@@ -18,8 +18,11 @@ mod contents;
 mod delivery;
 mod holds;
 mod output;
+mod push;
+mod push_lists;
 mod record;
 mod refresh;
+mod rounds;
 mod snapshots;
 mod status;
 mod target;
@@ -51,6 +54,7 @@ pub use self::{
 use self::{
     changes::UserChanges,
     contents::DeliveryPlan,
+    push::PushRequest,
     record::{HomeRecord, JobRecord},
     refresh::RefreshRequest,
 };
@@ -137,6 +141,7 @@ struct JobActivity {
     /// A workspace or image that the depot no longer has. A node waits until the porter has sent it again.
     lost_copy: Option<DepotCopy>,
     refresh: Option<RefreshRequest>,
+    push: Option<PushRequest>,
     output_problem: Option<PorterProblem>,
     files_problem: Option<PorterProblem>,
     /// When a snapshot or a delivery last brought something new.

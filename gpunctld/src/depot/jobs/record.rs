@@ -76,6 +76,24 @@ pub struct JobRecord {
     /// Something was not at home when the user discarded the job's files.
     #[prost(bool, tag = "25")]
     pub has_discarded_files: bool,
+    /// When the latest periodic snapshot was deposited, in Unix milliseconds.
+    #[prost(uint64, tag = "60")]
+    pub round_ms: u64,
+    /// When a periodic snapshot last had room for all files; 0 means never.
+    #[prost(uint64, tag = "61")]
+    pub whole_round_ms: u64,
+    /// The files that the latest periodic snapshot has replaced or deleted.
+    #[prost(message, optional, tag = "62")]
+    pub previous_round: Option<EarlierFiles>,
+    /// The list of the files at home that periodic deliveries have brought. It may be empty.
+    #[prost(bytes = "vec", tag = "63")]
+    pub interim: Vec<u8>,
+    /// The latest is last.
+    #[prost(message, repeated, tag = "64")]
+    pub pushes: Vec<PushRecord>,
+    /// A snapshot has come since `delivered` was last checked against `pushes`.
+    #[prost(bool, tag = "65")]
+    pub is_unaligned: bool,
 }
 
 /// The facts about a job that a delivery needs after the state has forgotten it.
@@ -170,6 +188,21 @@ pub struct DeliveryRecord {
     /// The files are on disk at home, and the porter has still to remove its journal.
     #[prost(bool, tag = "2")]
     pub is_merged: bool,
+    /// The job runs, and its interval has caused the delivery.
+    #[prost(bool, tag = "60")]
+    pub is_periodic: bool,
+}
+
+/// Changes at home that were offered to the running job. The lists are those of a [`gpun_proto::pb::DepotPushOrder`].
+#[derive(Clone, Message)]
+pub struct PushRecord {
+    #[prost(bytes = "vec", tag = "1")]
+    pub before: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub after: Vec<u8>,
+    /// The depot does not know which of the two versions the job was given.
+    #[prost(bool, tag = "3")]
+    pub is_in_doubt: bool,
 }
 
 /// Returns the snapshot of a node of version 20, which sends only its results.
@@ -185,7 +218,7 @@ pub fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
 
 /// Returns true for the occasions after which an attempt's files no longer change.
 pub fn is_last(occasion: DepotOccasion) -> bool {
-    !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint)
+    !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint | DepotOccasion::Periodic)
 }
 
 impl JobRecord {

@@ -40,7 +40,7 @@ pub(super) struct RefreshRequest {
     answer: Option<Result<Digest, String>>,
 }
 
-type EntriesByPath = BTreeMap<Vec<u8>, FileEntry>;
+pub(super) type EntriesByPath = BTreeMap<Vec<u8>, FileEntry>;
 
 /// The paths that were changed at home.
 struct HomeChanges {
@@ -202,7 +202,7 @@ fn workspace_lists(record: &mut JobRecord) -> Vec<&mut Vec<u8>> {
     names
 }
 
-fn by_path(list: &FileList) -> EntriesByPath {
+pub(super) fn by_path(list: &FileList) -> EntriesByPath {
     list.entries.iter().map(|entry| (entry.path.clone(), entry.clone())).collect()
 }
 
@@ -236,7 +236,7 @@ fn take_home_changes(lists: &mut [EntriesByPath], at_home: &EntriesByPath) -> Ho
     HomeChanges { taken, refused }
 }
 
-fn is_folder(entry: &FileEntry) -> bool {
+pub(super) fn is_folder(entry: &FileEntry) -> bool {
     entry.kind() == Kind::Folder
 }
 
@@ -247,7 +247,7 @@ fn is_same(one: Option<&FileEntry>, other: Option<&FileEntry>) -> bool {
     }
 }
 
-fn has_entries_below(list: &EntriesByPath, folder: &[u8]) -> bool {
+pub(super) fn has_entries_below(list: &EntriesByPath, folder: &[u8]) -> bool {
     let prefix = [folder, b"/"].concat();
     list.range(prefix.clone()..).next().is_some_and(|(path, _)| path.starts_with(&prefix))
 }
@@ -259,11 +259,11 @@ fn has_place_for(list: &EntriesByPath, path: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// In a row `a=text` is a file, and any other word a folder.
-    fn entries(row: &str) -> EntriesByPath {
+    pub(in crate::depot::jobs) fn entries(row: &str) -> EntriesByPath {
         let mut list = FileList::default();
         for word in row.split_whitespace() {
             list.entries.push(match word.split_once('=') {

@@ -7,16 +7,17 @@
 //!
 //! The node may belong to another lab. Its lists, sizes and texts are checked or cut before they are used.
 
-use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
+use std::{collections::HashSet, fs, path::PathBuf, sync::Arc, time::Instant};
 
 use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError, list};
-use gpun_proto::pb::{DepotOccasion, DepotSnapshot, DepotUnsent, FileList};
+use gpun_proto::pb::{DepotOccasion, DepotSnapshot, DepotUnsent, DepotUnsentFile, FileList};
 
 use super::{
     JobContext, JobFiles,
     contents::{Garbage, ListReader, target_rules},
     record::{AttemptRecord, EarlierFiles, JobRecord, is_last, snapshot_of_results},
+    rounds::add_round,
     target::{only_in, targets, with_older_entries},
     unix_ms,
 };
@@ -85,6 +86,10 @@ impl JobFiles {
 
     /// Decides whether a node is to send a snapshot of a recorded attempt.
     pub fn admit(&mut self, context: JobContext<'_>, ticket: DepositTicket) -> Result<Admission, DepotError> {
+        let is_periodic = ticket.occasion == DepotOccasion::Periodic;
+        if is_periodic && ticket.attempt != self.record.attempt {
+            return Ok(Admission::Done);
+        }
         let is_superseded = self.record.snapshot_attempt > ticket.attempt;
         let is_discarded = self.record.is_discarded;
         let is_requested = self.activity.requested.is_some();
@@ -137,7 +142,8 @@ impl JobFiles {
     pub fn reserve_access(&self, context: JobContext<'_>, ticket: DepositTicket) -> ReserveAccess {
         let is_latest = self.record.is_latest_state(ticket.attempt, ticket.occasion);
         let restarts = !context.has_ended() && is_last(ticket.occasion) && ticket.occasion != DepotOccasion::Saved;
-        let are_results_due = is_latest && ticket.occasion != DepotOccasion::Checkpoint;
+        let is_timed = matches!(ticket.occasion, DepotOccasion::Checkpoint | DepotOccasion::Periodic);
+        let are_results_due = is_latest && !is_timed;
         ReserveAccess {
             for_results: are_results_due || self.record.wants_all,
             for_others: (is_latest && restarts) || self.record.wants_all,
@@ -217,7 +223,8 @@ impl JobFiles {
         snapshot: &DepotSnapshot,
     ) -> Result<(), DepotError> {
         let had_deposited = self.record.find_attempt(ticket.attempt).is_some_and(|attempt| attempt.ended_as.is_some());
-        if self.record.is_discarded || (had_deposited && !is_last(ticket.occasion)) {
+        let is_late_round = ticket.occasion == DepotOccasion::Periodic && ticket.attempt != self.record.attempt;
+        if self.record.is_discarded || is_late_round || (had_deposited && !is_last(ticket.occasion)) {
             return Ok(());
         }
         self.recover_base(snapshot)?;
@@ -244,8 +251,12 @@ impl JobFiles {
             }
         }
         self.record = record;
-        // A snapshot that was opened before a pull's request is too old to answer it.
-        self.activity.requested.take_if(|requested| *requested <= ticket.opened);
+        if ticket.occasion == DepotOccasion::Periodic {
+            self.renew_request();
+        } else {
+            // A snapshot that was opened before a pull's request is too old to answer it.
+            self.activity.requested.take_if(|requested| *requested <= ticket.opened);
+        }
         self.save_and_collect(context, Garbage::All)
     }
 
@@ -287,8 +298,10 @@ fn record_with(
         add_earlier(lists, &mut record, ticket.attempt, &snapshot)?;
         return Ok(record);
     }
-    // A restart takes the older version of a file whose latest had no room.
-    if is_partial && !context.has_ended() {
+    if ticket.occasion == DepotOccasion::Periodic {
+        add_round(lists, &mut record, ticket.attempt, &mut snapshot)?;
+    } else if is_partial && !context.has_ended() {
+        // A restart takes the older version of a file whose latest had no room.
         let mut older = FileList::clone(&*lists.get(record.restart_list())?);
         if let Some(unsent) = record.find_attempt(ticket.attempt).and_then(unsent_paths) {
             // The job has deleted the other entries that its snapshot lacks.
@@ -297,6 +310,10 @@ fn record_with(
         let restart = with_older_entries(&*lists.get(&snapshot.restart)?, &older);
         snapshot.restart = lists.add_derived(restart);
     }
+    if is_last(ticket.occasion) {
+        record.previous_round.take_if(|previous| previous.attempt == ticket.attempt);
+    }
+    record.is_unaligned = !record.pushes.is_empty();
     record.snapshot = Some(snapshot);
     record.snapshot_attempt = ticket.attempt;
     record.set_snapshot_occasion(ticket.occasion);
@@ -313,6 +330,7 @@ pub(super) fn add_earlier(
 ) -> Result<(), DepotError> {
     let mut lists = reader.job_lists(record)?;
     lists.earlier.clear();
+    lists.previous_round = Arc::default();
     // The attempt's own last snapshot is about to be replaced, so it does not count as another place.
     let is_own_last = record.snapshot_attempt == attempt && is_last(record.snapshot_occasion());
     let latest = if is_own_last { FileList::default() } else { targets(&lists, target_rules(record)).complete };
@@ -363,7 +381,9 @@ fn bounded(snapshot: &DepotSnapshot) -> DepotSnapshot {
     for path in &mut snapshot.environments {
         path.truncate(TEXT_MAX_BYTES);
     }
-    for unsent in [&mut snapshot.unsent_results, &mut snapshot.unsent_others].into_iter().flatten() {
+    snapshot.fingerprint.truncate(blake3::OUT_LEN);
+    for unsent in [&mut snapshot.unsent_results, &mut snapshot.unsent_others, &mut snapshot.held].into_iter().flatten()
+    {
         bound_unsent(unsent);
     }
     snapshot
@@ -371,8 +391,10 @@ fn bounded(snapshot: &DepotSnapshot) -> DepotSnapshot {
 
 fn bound_unsent(unsent: &mut DepotUnsent) {
     unsent.first.truncate(NAMED_MAX);
-    for file in &mut unsent.first {
-        file.path.truncate(TEXT_MAX_BYTES);
-        file.problem = file.problem.chars().filter(|character| !character.is_control()).take(TEXT_MAX_BYTES).collect();
-    }
+    unsent.first.iter_mut().for_each(bound_file);
+}
+
+pub(super) fn bound_file(file: &mut DepotUnsentFile) {
+    file.path.truncate(TEXT_MAX_BYTES);
+    file.problem = file.problem.chars().filter(|character| !character.is_control()).take(TEXT_MAX_BYTES).collect();
 }

@@ -106,7 +106,7 @@ fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
             1 => format!("{} ({})", quoted(path), size(group.bytes)),
             _ => format!("{} ({amount})", quoted(path)),
         };
-        let is_older = matches!(reason, WithheldReason::Earlier(_)) && !path.is_empty();
+        let is_older = matches!(reason, WithheldReason::Earlier(_) | WithheldReason::PreviousRound) && !path.is_empty();
         let version = if is_older { "an earlier version of " } else { "" };
         lines.push(format!("{version}{subject} did not come home: {}", reason_text(*reason, label)));
     }
@@ -125,6 +125,10 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
         }
         WithheldReason::LongPath => "its path is too long (`pull --all` gives it a shorter one)".to_owned(),
         WithheldReason::InHome => format!("it is outside the workspace (`pull --all` puts it into job-{label}.home)"),
+        WithheldReason::PreviousRound => format!(
+            "it is from the copy before the one with which the job started again (`pull --all` puts it into \
+             job-{label}.previous-round)"
+        ),
         WithheldReason::Earlier(attempt) => {
             format!(
                 "it is from attempt {attempt}, an earlier run of the job (`pull --all` puts it into \
@@ -167,9 +171,9 @@ impl JobFiles {
             lines.push("some of its files never came home, because you discarded them".to_owned());
         }
         if record.has_gone_back {
-            lines.push(
-                "it went back to a checkpoint after a pull; files that only the lost run wrote stay here".to_owned(),
-            );
+            let line = "it went back to a checkpoint after files had been exchanged with it; files that only the lost \
+                        run had stay here";
+            lines.push(line.to_owned());
         }
         Ok(lines)
     }
@@ -289,7 +293,8 @@ impl JobFiles {
     /// Returns what `gpun workspace list` and `pull` show of the job.
     pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         let plan = self.plan()?;
-        let lines = self.status_lines(context)?;
+        let mut lines = self.round_lines(context);
+        lines.extend(self.status_lines(context)?);
         let record = &self.record;
         let mut status = DepotJobStatus {
             job_id: self.key.id.0,

@@ -7,6 +7,7 @@
 //! | in `.git` or `.ssh` | waits | comes, with `job-7.git` in place of `.git` |
 //! | in the job's home | waits | comes into `job-7.home/` |
 //! | of an attempt that the job did not continue from | waits | comes into `job-7.attempt-1/` |
+//! | replaced by the last periodic snapshot before a restart | waits | comes into `job-7.previous-round/` |
 //! | a link that may lead out | is named | is named |
 //! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
 //!
@@ -30,6 +31,8 @@ pub struct JobLists {
     pub home: Arc<FileList>,
     /// The files of attempts that the job did not continue from, each with its attempt's number.
     pub earlier: Vec<(u32, Arc<FileList>)>,
+    /// The versions before those from which the job has started again.
+    pub previous_round: Arc<FileList>,
 }
 
 /// The facts besides a job's lists that decide its targets.
@@ -54,6 +57,7 @@ pub enum WithheldReason {
     InHome,
     /// The job did not continue from this attempt.
     Earlier(u32),
+    PreviousRound,
 }
 
 /// A file that waits for `gpun workspace pull --all`.
@@ -98,8 +102,9 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     let has_withheld = complete.withheld.iter().any(|file| !is_setting(&file.path));
     let is_incomplete = rules.has_unsent || has_withheld || !complete.unsafe_links.is_empty();
     for (attempt, files) in &lists.earlier {
-        complete.add_earlier(*attempt, files, &automatic);
+        complete.add_earlier(&format!("attempt-{attempt}"), WithheldReason::Earlier(*attempt), files, &automatic);
     }
+    complete.add_earlier("previous-round", WithheldReason::PreviousRound, &lists.previous_round, &automatic);
 
     let mut postponed = Vec::new();
     for old in &lists.delivered.entries {
@@ -225,14 +230,13 @@ impl CompleteTarget<'_> {
         }
     }
 
-    fn add_earlier(&mut self, attempt: u32, files: &FileList, automatic: &ListBuilder) {
-        let folder = self.own_name(&format!("attempt-{attempt}"));
+    fn add_earlier(&mut self, name: &str, reason: WithheldReason, files: &FileList, automatic: &ListBuilder) {
+        let folder = self.own_name(name);
         for entry in files.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
             // An equal result makes the earlier copy needless, but only once no further attempt can change that result.
             if self.rules.is_released && automatic.has_same(entry) {
                 continue;
             }
-            let reason = WithheldReason::Earlier(attempt);
             self.add(
                 entry,
                 &folder,
@@ -336,6 +340,7 @@ mod tests {
                 workspace: list(&format!("{results} {rest}")),
                 home: list(home),
                 earlier: Vec::new(),
+                previous_round: list(""),
             };
             let found = targets(&lists, rules);
             assert_eq!([files(&found.automatic), files(&found.complete)], [automatic, complete], "{results}, {rest}");
@@ -352,6 +357,7 @@ mod tests {
             results,
             home: list("best.pt"),
             earlier: vec![(1, list("c/ c/last.pt same"))],
+            previous_round: list(""),
         };
         let found = files(&targets(&lists, whole_job()).complete);
         assert!(

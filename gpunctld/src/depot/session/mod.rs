@@ -11,6 +11,7 @@
 //! Uploads are pipelined. `Put` has no answer, and the next `Settle` flushes the files and answers for all of them.
 
 mod node;
+mod push;
 mod rights;
 mod user;
 mod vault;
@@ -254,6 +255,10 @@ impl Session<'_> {
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
             Ask::Deposit(snapshot) => self.deposit(&snapshot)?.into(),
             Ask::Held(hold) => Reply::with_message(&self.check_hold(name(&hold)?)?),
+            Ask::Unchanged(_) => self.deposit_nothing()?.into(),
+            Ask::Push(push) => Reply::with_message(&self.push(push)?),
+            Ask::TakePush(_) => Reply::with_message(&self.take_push()?),
+            Ask::PushDone(outcome) => self.push_done(outcome)?.into(),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
             Ask::Put(_) | Ask::PutList(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
                 return Err(DepotError::UnknownRequest);

@@ -265,9 +265,10 @@ impl Session<'_> {
         if !more.bytes.is_empty() {
             self.depot.charge(key.uid, more.bytes.len() as u64, 0)?;
         }
-        let answer = self.with_job(&state, key, |files, _| {
+        let answer = self.with_job(&state, key, |files, context| {
             files.append_output(attempt, more)?;
-            Ok(files.running_answer())
+            let every_s = context.interval().map_or(0, |interval| interval.every_s);
+            Ok(DepotAnswer { every_s, ..files.running_answer() })
         })?;
         if !more.bytes.is_empty() {
             self.depot.jobs.notify(key.uid);
@@ -300,6 +301,9 @@ impl Session<'_> {
             let may_end_here = matches!(ticket.occasion, DepotOccasion::Evicted | DepotOccasion::Ended);
             admission.may_restart = may_end_here && !context.has_ended();
             admission.lengths = files.lengths_for(ticket.attempt);
+            if ticket.occasion == DepotOccasion::Periodic {
+                files.describe_latest(ticket.attempt, &mut admission);
+            }
             files.admit(context, ticket)
         })?;
         let verdict = match decided {
@@ -431,13 +435,29 @@ impl Session<'_> {
         let mut lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
         let wanted = lacking.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add((*size).max(BLOCK_BYTES)));
         let used = self.depot.store.quota.used(key.uid);
-        let room = self.snapshot_room(&state, key, ticket, wanted)?;
+        let mut room = self.snapshot_room(&state, key, ticket, wanted)?;
+        if room.for_others < wanted
+            && self.with_job(&state, key, |files, context| files.drop_previous_round(context))?
+        {
+            room = self.snapshot_room(&state, key, ticket, wanted)?;
+        }
         // Making room may have removed the user's copy of a file that the job has moved.
         if self.depot.store.quota.used(key.uid) < used {
             lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
         }
         let names = lacking.into_iter().flat_map(|(content, _)| content.0).collect();
         Ok(DepotNeeds { names, room: room.for_results, room_for_others: room.for_others })
+    }
+
+    /// Ends the deposit of a periodic snapshot that would equal the last.
+    pub(super) fn deposit_nothing(&mut self) -> Result<(), DepotError> {
+        let (key, ticket) = self.deposit_scope()?;
+        self.depot.jobs.with(key, |files| {
+            files.note_unchanged(ticket);
+            Ok(())
+        })?;
+        self.set_scope(SessionScope::User);
+        Ok(())
     }
 
     /// Records a snapshot whose contents have been sent, and ends the deposit.

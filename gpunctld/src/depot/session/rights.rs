@@ -24,6 +24,7 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
         | Ask::Done(_)
         | Ask::Inherited(_)
         | Ask::Pull(_)
+        | Ask::Push(_)
         | Ask::Jobs(_)
         | Ask::Discard(_) => Call::UseOwnFiles,
         Ask::Job(_)
@@ -36,6 +37,9 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
         | Ask::Attempt(_)
         | Ask::Needs(_)
         | Ask::Deposit(_)
+        | Ask::Unchanged(_)
+        | Ask::TakePush(_)
+        | Ask::PushDone(_)
         | Ask::SpareRoom(_) => Call::MoveJobFiles,
         Ask::Put(_) | Ask::PutList(_) | Ask::Enter(_) | Ask::Get(_) | Ask::GetFrom(_) => match scope {
             SessionScope::User | SessionScope::OwnJob(_) => Call::UseOwnFiles,

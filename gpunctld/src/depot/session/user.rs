@@ -103,7 +103,7 @@ impl Session<'_> {
     }
 
     /// Finds a sealed job of the caller's, in the state or else among the folders that the depot keeps.
-    fn own_job(&self, state: &State, job_id: u32) -> Result<JobKey, DepotError> {
+    pub(super) fn own_job(&self, state: &State, job_id: u32) -> Result<JobKey, DepotError> {
         let uid = self.caller.uid();
         if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
             return Ok(JobKey::of(job));

@@ -1,0 +1,178 @@
+//! Keeps the periodic snapshots of a running job, which are called *rounds*.
+//!
+//! The depot tells the node the interval, and the node keeps the time. A round leaves out the files that the job is
+//! writing, and those without room. The depot puts their earlier versions in their place, and since one of them may
+//! replace a file that the job has deleted, such a round deletes nothing.
+//!
+//! The files that the latest round has replaced are kept too, while there is room. If the job starts again and cannot
+//! use the latest files, because the round fell between two that belong together, its user can pull those.
+
+use std::time::Instant;
+
+use gpun_core::{Digest, interval::WorkspaceInterval};
+use gpun_depot::{client::name, error::DepotError};
+use gpun_proto::pb::{DepotAdmission, DepotOccasion, DepotSnapshot};
+
+use super::{
+    DepositTicket, JobContext, JobFiles,
+    contents::{Garbage, ListReader},
+    record::{EarlierFiles, JobRecord, snapshot_of_results},
+    status::first_and_more,
+    target::{only_in, with_older_entries},
+    unix_ms,
+};
+
+impl JobContext<'_> {
+    /// Returns the interval of the job's rounds, if it runs and has any.
+    pub fn interval(&self) -> Option<WorkspaceInterval> {
+        let job = self.job.filter(|job| job.holds_resources())?;
+        let node = self.state.node(job.run.as_ref()?.script_node()?)?;
+        self.state.workspace_interval_on(job, node)
+    }
+}
+
+impl JobFiles {
+    /// Tells a node that begins a round what the depot has from the rounds before.
+    pub fn describe_latest(&self, attempt: u32, admission: &mut DepotAdmission) {
+        admission.restart = self.record.restart_list().to_vec();
+        let Some(snapshot) = &self.record.snapshot else { return };
+        admission.home.clone_from(&snapshot.home);
+        let has_unsent = self.record.find_attempt(attempt).is_some_and(|attempt| attempt.has_unsent());
+        if self.record.snapshot_attempt == attempt && self.record.is_from_round() && !has_unsent {
+            admission.fingerprint.clone_from(&snapshot.fingerprint);
+        }
+    }
+
+    /// Notes a round that has found nothing changed. Only times are affected, so the record is not written.
+    pub fn note_unchanged(&mut self, ticket: DepositTicket) {
+        if self.record.snapshot_attempt != ticket.attempt || !self.record.is_from_round() {
+            return;
+        }
+        self.record.round_ms = unix_ms();
+        self.record.whole_round_ms = self.record.round_ms;
+        if let Some(snapshot) = &mut self.record.snapshot {
+            snapshot.taken_ms = self.record.round_ms;
+        }
+    }
+
+    /// Lets a pull wait anew for the node, which could not answer it during a round.
+    pub(super) fn renew_request(&mut self) {
+        if let Some(requested) = &mut self.activity.requested {
+            *requested = Instant::now();
+        }
+    }
+
+    /// Gives up the files that the latest round has replaced. Returns false if there are none.
+    pub fn drop_previous_round(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
+        let Some(previous) = self.record.previous_round.take() else { return Ok(false) };
+        let list: Digest = name(&previous.list)?;
+        self.save_and_collect(context, Garbage::NamedIn(list))?;
+        Ok(true)
+    }
+
+    /// Returns true if the latest snapshot is a round's, and the job's user wants those at home.
+    pub(super) fn is_round_due_at_home(&self, context: JobContext<'_>) -> bool {
+        self.record.is_from_round() && context.interval().is_some_and(|interval| interval.comes_home)
+    }
+
+    /// Notes which files at home are versions that rounds have brought. The next round replaces those without keeping a
+    /// copy, or each checkpoint that a program writes would take its user's space for two weeks.
+    pub(super) fn note_interim_files(&mut self, merged_to: &[u8]) -> Result<(), DepotError> {
+        let mut lists = self.lists();
+        let others = only_in(&*lists.get(self.record.delivered_list())?, &[&*lists.get(&self.record.interim)?]);
+        let interim = only_in(&*lists.get(merged_to)?, &[&others]);
+        self.record.interim = self.store_list(&interim)?;
+        Ok(())
+    }
+
+    /// Returns the line for an attempt that starts from a round of an earlier one.
+    pub(super) fn restart_line(&self, attempt: u32) -> Option<String> {
+        if !self.record.is_from_round() {
+            return None;
+        }
+        let node = self.node_of(self.record.snapshot_attempt)?;
+        let age = age_text(self.record.round_ms);
+        Some(format!("attempt {attempt} started with the files that {node} had last sent, {age} before that start"))
+    }
+
+    /// Returns the lines on the rounds of a running job.
+    pub(super) fn round_lines(&self, context: JobContext<'_>) -> Vec<String> {
+        let Some(interval) = context.interval() else { return Vec::new() };
+        let every = span_text(interval.every_s);
+        let destination = if interval.comes_home { "home" } else { "to the depot" };
+        let last = match self.record.whole_round_ms {
+            0 => "that has not succeeded yet".to_owned(),
+            whole_ms => format!("that last succeeded {} ago", age_text(whole_ms)),
+        };
+        let mut lines = vec![format!("its files are sent {destination} every {every}; {last}")];
+        if let Some(held) = self.record.snapshot.as_ref().and_then(|snapshot| snapshot.held.as_ref())
+            && let Some(first) = held.first.first()
+        {
+            let files = first_and_more(&first.path, held.files);
+            lines.push(format!("it was writing {files} at the last try, which therefore deleted nothing either"));
+        }
+        lines
+    }
+}
+
+/// Makes a round's snapshot complete from the one before, and notes what it replaces. The caller then stores it.
+pub(super) fn add_round(
+    lists: &mut ListReader<'_>,
+    record: &mut JobRecord,
+    attempt: u32,
+    snapshot: &mut DepotSnapshot,
+) -> Result<(), DepotError> {
+    let older = record.snapshot.clone().unwrap_or_else(|| snapshot_of_results(record.delivered_list().to_vec(), 0));
+    let has_unsent = record.find_attempt(attempt).is_some_and(|attempt| attempt.unsent().next().is_some());
+    if has_unsent || snapshot.may_lack_files {
+        let pairs = [
+            (&mut snapshot.results, &older.results),
+            (&mut snapshot.workspace, &older.workspace),
+            (&mut snapshot.restart, &older.restart),
+            (&mut snapshot.home, &older.home),
+        ];
+        for (list_name, older_name) in pairs {
+            let completed = with_older_entries(&*lists.get(list_name)?, &*lists.get(older_name)?);
+            *list_name = lists.add_derived(completed);
+        }
+    }
+    let latest = lists.get(&snapshot.workspace)?;
+    let base = lists.get(&record.base)?;
+    let replaced = only_in(&*lists.get(&older.workspace)?, &[&latest, &base]);
+    record.previous_round = None;
+    if record.snapshot.is_some() && !replaced.entries.is_empty() {
+        record.previous_round = Some(EarlierFiles { attempt, list: lists.add_derived(replaced) });
+    }
+    record.round_ms = unix_ms();
+    if !has_unsent {
+        record.whole_round_ms = record.round_ms;
+    }
+    Ok(())
+}
+
+impl JobRecord {
+    pub(super) fn is_from_round(&self) -> bool {
+        self.snapshot.is_some() && self.snapshot_occasion() == DepotOccasion::Periodic
+    }
+
+    /// Returns the list of the files that the latest round has replaced, once a later attempt has begun. Otherwise the
+    /// name is empty.
+    pub(super) fn offered_previous_round(&self) -> &[u8] {
+        match &self.previous_round {
+            Some(previous) if previous.attempt < self.attempt => &previous.list,
+            _ => &[],
+        }
+    }
+}
+
+fn age_text(time_ms: u64) -> String {
+    span_text(unix_ms().saturating_sub(time_ms) / 1000)
+}
+
+fn span_text(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3600),
+    }
+}
