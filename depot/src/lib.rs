@@ -11,8 +11,11 @@
 //! | [`send`] | sends a user's folder to the depot |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
 //! | [`porter`], [`merge`] | a job's output and files arrive in its user's folder |
+//! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
 
 pub mod attempt;
+#[cfg(feature = "bucket")]
+pub mod bucket;
 pub mod client;
 pub mod error;
 mod folder;

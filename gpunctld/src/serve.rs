@@ -126,6 +126,7 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     file::replace_unsynced(&dir.join(PID_FILE), format!("{}\n", std::process::id()).as_bytes(), 0o644)?;
     let mut tasks = JoinSet::new();
     tasks.spawn(listeners.clone().accept_machines(link_listener));
+    depot.start_copying().context("cannot start the threads for the depot's copy")?;
     tasks.spawn(depot.run());
     if let Some(address) = leadership.config.rest.address {
         tasks.spawn(http::serve(listeners.clone(), address, rest_tls));

@@ -20,7 +20,7 @@ use crate::{
     cluster, controller, gpus,
     machine::{
         daemon::Daemon,
-        eviction,
+        depot_copy, eviction,
         lab::{LabStanding, NO_LAB},
         reach::{Reach, ReachProbe},
     },
@@ -80,8 +80,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
     let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
     let counts = JobCounts::of(&jobs);
+    let copy = depot_copy::state(&cluster::dir());
     if args.json {
-        out.line(&status_json(&cluster, &nodes, &counts, now_ms).to_string());
+        let mut status = status_json(&cluster, &nodes, &counts, now_ms);
+        status["depot"] = copy.as_ref().map_or(Value::Null, depot_copy::json);
+        out.line(&status.to_string());
         return Ok(0);
     }
 
@@ -94,6 +97,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     if let Some(history) = format_history(&cluster) {
         out.line(&history);
+    }
+    if let Some(copy) = &copy {
+        out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));
     }
     print_lab_standings(&mut client, out);
     Ok(0)

@@ -1,7 +1,7 @@
 //! Implements `gpun controller backup` and `gpun controller restore`.
 //!
 //! A backup is a tar archive with the controller's database, the cluster's key and configuration, and a checksum for
-//! each file. The checksums come last, so a truncated archive is recognised too.
+//! each file. The checksums come last, so a truncated archive is recognised too. It has none of the depot's files.
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +20,7 @@ use gpun_proto::{
     trust::Authority,
 };
 
+use super::depot_copy;
 use crate::{
     cluster, controller,
     out::{Out, complain},
@@ -37,6 +38,9 @@ const RESTORED_NUMBER_STEP: u64 = 100;
 
 /// The name of the controller's state folder in the cluster's folder.
 const STATE_FOLDER: &str = "state";
+
+/// What neither a node, a user's folder nor a registry can send to the depot again.
+const ONLY_IN_DEPOT: &str = "the checkpoints of sealed jobs that wait, and results that have not come home";
 
 /// The contents of an archive, without its checksums.
 struct ArchiveSize {
@@ -70,6 +74,12 @@ pub fn save(destination: &Path, out: &mut Out) -> anyhow::Result<u8> {
         dir.display(),
         bytes >> 20
     ));
+    match depot_copy::state(&dir) {
+        Some(copy) => out.line(&format!("It holds none of the depot's files; {}.", depot_copy::describe(&copy))),
+        None => out.line(&format!(
+            "It holds none of the depot's files. Only `copy` in [depot] of gpunion.toml protects {ONLY_IN_DEPOT}."
+        )),
+    }
     Ok(0)
 }
 
@@ -169,6 +179,10 @@ pub fn restore(archive: &Path, out: &mut Out) -> anyhow::Result<u8> {
     out.line(&format!("The cluster has been restored in {}; start it with `gpun up`.", dir.display()));
     out.line(&format!(
         "It has one controller, number {number}. Stop all of the cluster's other controllers before you start it."
+    ));
+    out.line(&format!(
+        "The backup has none of the depot's files. Workspaces, data and images are sent again. Unless the depot still \
+         has its folder, or its `copy` in [depot] of gpunion.toml, it lacks {ONLY_IN_DEPOT}."
     ));
     Ok(0)
 }

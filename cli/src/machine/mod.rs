@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub mod checks;
 pub(crate) mod controllers;
 pub mod daemon;
+pub(crate) mod depot_copy;
 pub mod eviction;
 pub mod folder;
 pub(crate) mod handover;

@@ -334,7 +334,21 @@ const DEPOT: &[Key] = &[
         "folder",
         "path",
         "depot in the cluster's folder",
-        "Where the depot is stored. With several controllers, choose a folder that they all share.",
+        "Where the depot is stored. With several controllers, set copy, or choose a folder that they all share.",
+    ),
+    (
+        "copy",
+        "path or s3://BUCKET/PREFIX",
+        "none",
+        "Where a copy of the depot is kept, from which a lost depot is filled again. With it, another controller takes \
+         the depot over after node_down_s. Give all controllers of a cluster the same, and no other cluster.",
+    ),
+    (
+        "copy_options_file",
+        "path",
+        "none: a bucket requires it",
+        "A file for root alone, with lines such as endpoint = \"URL\", access_key_id and secret_access_key. Its keys \
+         are those of vault_options in gpund.toml.",
     ),
     (
         "registries",
@@ -358,6 +372,13 @@ const DEPOT: &[Key] = &[
          list shared, in which a name may end with *.",
     ),
     ("default_image", "name", "ubuntu:24.04", "The image of sealed jobs that name none."),
+    (
+        "env_image",
+        "name or path",
+        "none",
+        "The image of jobs whose --env is a virtual environment on the system's Python. It must have the distribution \
+         and the Python of the machines on which users submit.",
+    ),
     ("workspace_gib", "GiB", "2", "A larger workspace is refused."),
     ("workspace_files", "number", "50000", "A workspace with more files is refused."),
     ("results_gib", "GiB", "20", "Larger results of a job wait for `gpun workspace pull`."),

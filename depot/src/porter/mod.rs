@@ -17,6 +17,7 @@ use prost::Message;
 
 use crate::{
     client::{Depot, name},
+    data,
     error::DepotError,
     list,
     merge::{self, Home, MergeOrder},
@@ -171,6 +172,7 @@ impl Porter {
                 output::deliver(&mut self.depot, task, piece.clone(), &bytes, self.state_folder.as_deref())
             }
             Some(What::Delivery(delivery)) => self.deliver(task, delivery),
+            Some(What::Send(copy)) if !copy.data_folder.is_empty() => self.send_data_folder(&copy.data_folder),
             Some(What::Send(copy)) => self.send_copy(task, copy),
             Some(What::Files(files)) => self.deliver_in_version_20(task, files),
             Some(What::Copy(_)) => self.send_copy(task, &DepotCopy::default()),
@@ -247,13 +249,22 @@ impl Porter {
         notes
     }
 
+    /// Sends a data folder of which the depot has lost something. The depot checks whether it is still the same.
+    fn send_data_folder(&self, path: &str) -> Result<DepotDone, DepotError> {
+        let list = data::send_again(&mut Depot::connect(&self.socket)?, Path::new(path))?;
+        Ok(DepotDone { list: list.0.to_vec(), ..DepotDone::default() })
+    }
+
     /// Sends a workspace or an image after `sbatch` has exited: the job's dependency is met, or the depot has lost its
     /// copy.
     fn send_copy(&mut self, task: &DepotTask, copy: &DepotCopy) -> Result<DepotDone, DepotError> {
         let root = list::as_path(&task.path);
         let mut depot = Depot::connect(&self.socket)?;
-        let found =
-            if copy.is_image { walk::walk(root, ListingPurpose::Whole)? } else { scan_workspace(&mut depot, task)? };
+        let found = if copy.is_image {
+            walk::walk(root, ListingPurpose::Whole)?
+        } else {
+            scan_workspace(&mut depot, task, copy)?
+        };
         let sent = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {});
         let list = match sent {
             Err(DepotError::NoRoom(why)) => {
@@ -267,13 +278,14 @@ impl Porter {
 }
 
 /// Lists a workspace with what the job's predecessors have returned. Those files do not count against the site's limits.
-fn scan_workspace(depot: &mut Depot, task: &DepotTask) -> Result<FileList, DepotError> {
+fn scan_workspace(depot: &mut Depot, task: &DepotTask, copy: &DepotCopy) -> Result<FileList, DepotError> {
     let inherited: FileList = match depot.call(Ask::Inherited(task.job_id)) {
         Err(DepotError::UnknownRequest) => FileList::default(),
         answered => answered?,
     };
     let root = list::as_path(&task.path);
-    let found = outgoing::scan(root, &inherited)?.list;
+    let data_folders: Vec<PathBuf> = copy.job_folders.iter().map(PathBuf::from).collect();
+    let found = outgoing::scan_with_data(root, &inherited, &data_folders)?.list;
     let inherited: HashSet<&[u8]> = inherited.entries.iter().map(|entry| entry.path.as_slice()).collect();
     let mut own = found.clone();
     own.entries.retain(|entry| !inherited.contains(entry.path.as_slice()));

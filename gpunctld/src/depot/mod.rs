@@ -1,8 +1,8 @@
 //! The depot stores images from registries, workspaces, and the output, files and checkpoints of sealed jobs.
 //!
-//! The controller with the lowest number keeps it, whichever leads. Its files are not replicated. It reads the
-//! replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O, and each connection has a
-//! thread.
+//! One controller keeps it, whichever leads ([`gpun_control::depot`]). Its files are not in the log, but may have a
+//! [`copy`]. It reads the replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O,
+//! and each connection has a thread.
 //!
 //! These words are used throughout:
 //!
@@ -22,11 +22,13 @@
 //! | [`jobs`] | what a job has written, and how much of it is at home |
 //! | [`chains`] | what a job inherits from those that it waited for |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
+//! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
 //! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
 
 mod chains;
 mod collector;
+mod copy;
 mod images;
 mod jobs;
 mod quota;
@@ -45,6 +47,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gpun_control::depot::keeper_among;
 use gpun_core::{
     State, TimeMs,
     authz::Caller,
@@ -56,9 +59,14 @@ use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
 use gpun_proto::{admission::ConnectionPermit, encode, pb};
 use gpun_raft_store::{Member, Store};
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
+use tokio::{
+    runtime::Handle,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use self::{
+    copy::Copier,
     images::ImageStore,
     jobs::{JobContext, JobKey, JobTable},
     settings::Settings,
@@ -85,6 +93,12 @@ trait ClusterLink: Send + Sync {
     /// Returns the address of the member that keeps the depot, if that is another.
     fn keeper_elsewhere(&self) -> Option<String>;
 
+    /// Returns the number of this controller.
+    fn own_number(&self) -> u64;
+
+    /// Claims the depot when that is due, and gives `copier` its leases, for ever. Tests do that by themselves.
+    fn hold_office(&self, _copier: &Copier) {}
+
     /// Returns how long a porter waits for a task before it is told that the cluster has no work for it.
     fn idle_wait(&self) -> Duration {
         Duration::from_secs(30)
@@ -96,6 +110,12 @@ struct RaftLink {
     store: Store<StateMachine>,
     cluster_folder: PathBuf,
     own: Member,
+}
+
+impl RaftLink {
+    fn member_numbers(&self) -> Vec<u64> {
+        self.store.status().members.iter().map(|status| status.member.node_id).collect()
+    }
 }
 
 impl ClusterLink for RaftLink {
@@ -118,9 +138,17 @@ impl ClusterLink for RaftLink {
     }
 
     fn keeper_elsewhere(&self) -> Option<String> {
-        let members = self.store.status().members.into_iter().map(|status| status.member);
-        let lowest = members.min_by_key(|member| member.node_id)?;
-        (lowest.node_id != self.own.node_id).then_some(lowest.addr)
+        let keeper = keeper_among(&self.member_numbers(), self.store.view().view.depot_keeper())?;
+        let mut members = self.store.status().members.into_iter().map(|status| status.member);
+        members.find(|member| member.node_id == keeper && keeper != self.own.node_id).map(|member| member.addr)
+    }
+
+    fn own_number(&self) -> u64 {
+        self.own.node_id
+    }
+
+    fn hold_office(&self, copier: &Copier) {
+        copy::office::run(self, copier);
     }
 }
 
@@ -131,6 +159,8 @@ pub struct Depot {
     store: Arc<BlobStore>,
     images: Arc<ImageStore>,
     jobs: JobTable,
+    /// `None` if the depot has no copy.
+    copier: Option<Copier>,
     uploads: Mutex<Vec<FolderUpload>>,
 }
 
@@ -157,6 +187,7 @@ impl Depot {
     }
 
     fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
+        let copier = Copier::new(&settings, folder.clone());
         let store = Arc::new(BlobStore::new(folder, settings::bytes(settings.user_gib), keep_free));
         let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
         Arc::new(Self {
@@ -165,6 +196,7 @@ impl Depot {
             jobs: JobTable::new(store.clone()),
             store,
             images,
+            copier,
             uploads: Mutex::default(),
         })
     }
@@ -172,6 +204,37 @@ impl Depot {
     /// Returns the address of the member that keeps the depot, if that is another.
     pub fn keeper_elsewhere(&self) -> Option<String> {
         self.cluster.keeper_elsewhere()
+    }
+
+    /// Returns once the member at this address no longer keeps the depot. One that is cut off closes no connection.
+    pub async fn has_moved_from(&self, address: &str) {
+        while self.keeper_elsewhere().as_deref() == Some(address) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Fails with `Unavailable` while a depot that has a copy may not serve or report.
+    fn check_open(&self) -> Result<(), DepotError> {
+        self.copier.as_ref().map_or(Ok(()), |copier| copier.check_open(&self.cluster.state()))
+    }
+
+    /// Starts the threads that keep the depot's copy, if it has one. They run until the process ends.
+    pub fn start_copying(self: &Arc<Self>) -> io::Result<()> {
+        if self.copier.is_none() {
+            return Ok(());
+        }
+        self.spawn_with_copier(|depot, copier| depot.cluster.hold_office(copier))?;
+        self.spawn_with_copier(|depot, copier| copier.run(depot))
+    }
+
+    fn spawn_with_copier(self: &Arc<Self>, task: fn(&Self, &Copier)) -> io::Result<()> {
+        let depot = self.clone();
+        std::thread::Builder::new().name("depot-copy".to_owned()).spawn(move || {
+            if let Some(copier) = &depot.copier {
+                task(&depot, copier);
+            }
+        })?;
+        Ok(())
     }
 
     /// Serves a connection on a thread of its own.
@@ -197,7 +260,7 @@ impl Depot {
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
             let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
-            if !(has_work || is_sweep_due) || self.keeper_elsewhere().is_some() {
+            if !(has_work || is_sweep_due) || self.keeper_elsewhere().is_some() || self.check_open().is_err() {
                 continue;
             }
             let depot = self.clone();

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use gpun_depot::name::{self, Name};
+use gpun_depot::{
+    bucket::S3_SCHEME,
+    name::{self, Name},
+};
 use serde::Deserialize;
 
 use super::registry::Endpoint;
@@ -13,6 +16,10 @@ use super::registry::Endpoint;
 pub struct Settings {
     /// `None` means `depot` in the cluster's folder.
     pub folder: Option<PathBuf>,
+    /// The folder or `s3://BUCKET/PREFIX` that has a copy of the depot.
+    pub copy: Option<String>,
+    /// The bucket's endpoint and keys. They are not in `gpunion.toml`, because users can read that file.
+    pub copy_options_file: Option<PathBuf>,
     /// The only registries that the depot dials. One that begins with `http://` is reached without TLS.
     pub registries: Vec<String>,
     /// For a registry, the address of a mirror that is asked first.
@@ -21,6 +28,8 @@ pub struct Settings {
     pub logins: BTreeMap<String, SiteLogin>,
     /// The image of sealed jobs that name none.
     pub default_image: String,
+    /// The image of jobs whose `--env` is a virtual environment on the submitting machine's own Python.
+    pub env_image: Option<String>,
     /// The largest workspace that may be submitted.
     pub workspace_gib: f64,
     /// Most files in a workspace that is submitted.
@@ -60,10 +69,13 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             folder: None,
+            copy: None,
+            copy_options_file: None,
             registries: ["docker.io", "ghcr.io", "nvcr.io", "quay.io"].map(str::to_owned).into(),
             mirrors: BTreeMap::new(),
             logins: BTreeMap::new(),
             default_image: "ubuntu:24.04".to_owned(),
+            env_image: None,
             workspace_gib: 2.0,
             workspace_files: 50_000,
             results_gib: 20.0,
@@ -92,6 +104,11 @@ impl Settings {
         if let Err(why) = Name::parse(&self.default_image) {
             return Err(format!("depot.default_image: {why}"));
         }
+        // Like `--container-image`, this may name a file or folder on the submitting machine.
+        if let Some(Err(why)) = self.env_image.as_deref().filter(|image| !image.starts_with('/')).map(Name::parse) {
+            return Err(format!("depot.env_image: {why}"));
+        }
+        self.check_copy()?;
         for (registry, mirror) in &self.mirrors {
             if self.endpoint_of(&name::registry(registry)).is_err() {
                 return Err(format!("depot.mirrors names {registry}, which is not in depot.registries"));
@@ -102,6 +119,22 @@ impl Settings {
             self.check_login(host, login).map_err(|why| format!("depot.logins of {host}: {why}"))?;
         }
         Ok(())
+    }
+
+    fn check_copy(&self) -> Result<(), &'static str> {
+        let bucket = self.copy.as_deref().and_then(|copy| copy.strip_prefix(S3_SCHEME));
+        if self.copy.as_ref().is_some_and(|copy| !copy.starts_with('/')) && bucket.is_none_or(str::is_empty) {
+            return Err("depot.copy is neither the absolute path of a folder nor s3://BUCKET/PREFIX");
+        }
+        if bucket.is_some_and(|bucket| bucket.contains('@')) {
+            return Err("depot.copy must not hold a login, because users can read it: use depot.copy_options_file");
+        }
+        match (bucket, &self.copy_options_file) {
+            (Some(_), None) => Err("depot.copy is a bucket, so depot.copy_options_file must name a file with its keys"),
+            (None, Some(_)) => Err("depot.copy_options_file has no effect unless depot.copy is s3://BUCKET/PREFIX"),
+            (_, Some(file)) if file.is_relative() => Err("depot.copy_options_file is not an absolute path"),
+            _ => Ok(()),
+        }
     }
 
     fn check_login(&self, host: &str, login: &SiteLogin) -> Result<(), &'static str> {
@@ -178,6 +211,27 @@ mod tests {
         let login = settings.login_for(&settings.endpoint_of("docker.io").unwrap()).unwrap();
         let repositories = ["lab/a/b", "one/tool", "one/tool2", "lab2/a"];
         assert_eq!(repositories.map(|repository| login.shares(repository)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_copy_is_a_folder_or_a_bucket_with_its_keys_elsewhere() {
+        for text in ["copy = '/c'", "copy = 's3://b/p'\ncopy_options_file = '/k'", "env_image = 'python:3.12'"] {
+            parse(text).unwrap();
+        }
+        let rows = [
+            ("copy = 'c'", "neither"),
+            ("copy = 's3://'", "neither"),
+            ("copy = 'gs://b'", "neither"),
+            ("copy = 's3://b'", "must name a file"),
+            ("copy = 's3://key:secret@b'\ncopy_options_file = '/k'", "must not hold a login"),
+            ("copy = 's3://b'\ncopy_options_file = 'k'", "absolute"),
+            ("copy = '/c'\ncopy_options_file = '/k'", "no effect"),
+            ("env_image = 'not a name'", "depot.env_image"),
+        ];
+        for (text, words) in rows {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(words), "{text}: {error}");
+        }
     }
 
     #[test]

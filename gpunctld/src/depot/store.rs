@@ -7,6 +7,7 @@
 //! | `users/UID/pins/NAME` | marks a list that was sent for a job which has not started yet |
 //! | `users/UID/returned/` | see [`super::chains`] |
 //! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
+//! | `users/mark` | see [`super::copy`] |
 //! | `images/` | see [`super::images`] |
 //! | `new/` | files that are being written |
 
@@ -23,7 +24,7 @@ use gpun_core::Digest;
 use gpun_depot::{client::BUFFER, list};
 use gpun_proto::{file::ignore_not_found, pb::FileList};
 
-use super::quota::Quota;
+use super::{copy::Recall, quota::Quota};
 
 /// How long a file that nothing refers to is kept. A younger one may belong to a list that is being sent, or to a job
 /// that is being submitted.
@@ -41,6 +42,7 @@ pub struct BlobStore {
     /// Bytes of the disk that are left to the cluster's state.
     keep_free: u64,
     pub quota: Quota,
+    pub recall: Recall,
 }
 
 /// A file that is being written. It is removed unless it is [kept](NewFile::keep).
@@ -104,7 +106,7 @@ pub fn read_list(path: &Path) -> io::Result<FileList> {
 impl BlobStore {
     /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
     pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
-        Self { root, keep_free, quota: Quota::new(user_max) }
+        Self { root, keep_free, quota: Quota::new(user_max), recall: Recall::default() }
     }
 
     pub fn images(&self) -> PathBuf {
@@ -125,9 +127,11 @@ impl BlobStore {
         self.root.join(format!("users/{uid}"))
     }
 
-    /// Returns the path of a file that a user has sent.
+    /// Returns the path of a file that a user has sent, after fetching it if only the depot's copy has it.
     pub fn file(&self, uid: u32, name: Digest) -> PathBuf {
-        self.user(uid).join(format!("files/{name}"))
+        let path = self.user(uid).join(format!("files/{name}"));
+        self.recall_file(uid, name, &path);
+        path
     }
 
     /// Returns the file that holds the name of the last list of a user's folder.

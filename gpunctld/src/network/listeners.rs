@@ -363,7 +363,10 @@ impl Listeners {
         }
         match self.dial(&address, &connection.destination).await {
             Ok(mut keeper) => {
-                let _ = copy_bidirectional(&mut connection.stream, &mut keeper).await;
+                tokio::select! {
+                    _ = copy_bidirectional(&mut connection.stream, &mut keeper) => {}
+                    () = self.depot.has_moved_from(&address) => {}
+                }
             }
             Err(error) => {
                 let why = format!("cannot reach the controller that hosts the depot, at {address}: {error}");

@@ -129,7 +129,7 @@ impl JobFiles {
         if self.record.is_released {
             self.activity.lost_copy = Some(DepotCopy::default());
         } else if !self.locate(name(&self.record.base)?).exists() {
-            self.activity.lost_copy = Some(DepotCopy { expected: self.record.base.clone(), is_image: false });
+            self.activity.lost_copy = Some(DepotCopy { expected: self.record.base.clone(), ..DepotCopy::default() });
         } else {
             return Ok(());
         }
@@ -138,7 +138,8 @@ impl JobFiles {
 
     /// Asks the porter to send the job's image again, because the depot has lost it.
     pub fn request_image(&mut self, image: Digest) {
-        self.activity.lost_copy = Some(DepotCopy { expected: image.0.to_vec(), is_image: true });
+        self.activity.lost_copy =
+            Some(DepotCopy { expected: image.0.to_vec(), is_image: true, ..DepotCopy::default() });
     }
 
     /// Makes a new copy of the workspace the job's base. Files of earlier runs that are not at home stay for a pull.

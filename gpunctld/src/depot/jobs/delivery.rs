@@ -150,7 +150,8 @@ impl JobFiles {
     /// Returns the task that sends the job's workspace or image to the depot, if the job waits for one of them.
     fn copy_task(&self, context: JobContext<'_>, claimant: Claimant) -> Option<DepotTask> {
         let job = context.job?;
-        let copy = self.wanted_copy(context, job)?;
+        let job_folders = job.spec.data_folders().iter().map(|folder| folder.path.clone()).collect();
+        let copy = DepotCopy { job_folders, ..self.wanted_copy(context, job)? };
         let path = if copy.is_image { job.spec.container_image.as_deref()? } else { &job.spec.work_dir };
         match claimant.version {
             ClientVersion::Current => Some(self.task(path, What::Send(copy))),
@@ -443,6 +444,7 @@ impl JobFiles {
         done: DepotDone,
     ) -> Result<Option<DepotEvent>, DepotError> {
         match what {
+            What::Send(copy) if !copy.data_folder.is_empty() => return self.folder_sent(context, &copy, &done),
             What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
             What::Output(_) if !done.problem.is_empty() => {
                 PorterProblem::record(&mut self.activity.output_problem, &done.problem);

@@ -15,8 +15,10 @@
 mod attempts;
 mod changes;
 mod contents;
+mod copied;
 mod delivery;
 mod holds;
+mod lost;
 mod output;
 mod push;
 mod push_lists;
@@ -47,6 +49,7 @@ use prost::Message;
 
 pub use self::{
     attempts::AttemptStart,
+    copied::{OUTPUT_PREFIX, RecordForCopy},
     delivery::{Claimant, ClientVersion, Work},
     output::is_stream,
     snapshots::{Admission, DepositTicket, WantedRoom},
@@ -63,7 +66,7 @@ use super::{
     store::{BlobStore, age, entries, in_folder},
 };
 
-const RECORD_FILE: &str = "note";
+pub const RECORD_FILE: &str = "note";
 
 /// Identifies a job's folder. A job's number alone may be used again by a new cluster in the same place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,13 +81,16 @@ impl JobKey {
         Self { uid: job.owner.uid, id: job.id, submitted: job.submitted }
     }
 
-    fn parse(uid: u32, folder: &Path) -> Option<Self> {
+    pub fn parse(uid: u32, folder: &Path) -> Option<Self> {
         let (id, submitted) = folder.file_name()?.to_str()?.split_once('-')?;
         Some(Self { uid, id: JobId(id.parse().ok()?), submitted: TimeMs(submitted.parse().ok()?) })
     }
 
+    /// Returns the job's folder, after fetching the files of it that only the depot's copy has.
     pub fn folder(self, store: &BlobStore) -> PathBuf {
-        store.user(self.uid).join(format!("jobs/{}-{}", self.id, self.submitted.0))
+        let folder = store.user(self.uid).join(format!("jobs/{}-{}", self.id, self.submitted.0));
+        store.recall_job_files(self, &folder);
+        folder
     }
 }
 
@@ -138,7 +144,7 @@ struct JobActivity {
     requested: Option<Instant>,
     /// The time since which the next attempt has been waiting for the files of the one before.
     awaits_earlier: Option<Instant>,
-    /// A workspace or image that the depot no longer has. A node waits until the porter has sent it again.
+    /// A workspace, image or data folder that the depot no longer has. A node waits until the porter has sent it again.
     lost_copy: Option<DepotCopy>,
     refresh: Option<RefreshRequest>,
     push: Option<PushRequest>,
@@ -269,6 +275,7 @@ impl JobTable {
             Some(files) => files,
             empty => empty.insert(JobFiles::load(self.store.clone(), key)?),
         };
+        self.store.recall_record(key, files);
         let result = act(files);
         // A change that could not be saved must not count, so the record is read again.
         if matches!(result, Err(DepotError::Io(_))) {
@@ -287,6 +294,17 @@ impl JobTable {
             files.learn_from(job);
             act(files)
         })
+    }
+
+    /// Reads the records that are in memory again, because the folder has been lost or another keeper has used it.
+    pub fn reread_records(&self) -> io::Result<()> {
+        let slots: Vec<_> = self.loaded.lock().values().cloned().collect();
+        for slot in slots {
+            if let Some(files) = &mut *slot.lock() {
+                files.record = JobFiles::load(self.store.clone(), files.key)?.record;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the jobs of a user that have a folder, in the order of their numbers.

@@ -21,7 +21,7 @@ use crate::depot::store::in_folder;
 const STREAM_PREFIX: &str = "stream-";
 
 /// How many streams the job writes.
-const JOB_STREAMS: usize = 2;
+pub(super) const JOB_STREAMS: usize = 2;
 
 /// The stream of the last lines follows the job's own.
 const LAST_LINES_STREAM: usize = JOB_STREAMS;
@@ -41,7 +41,7 @@ pub fn is_stream(path: &Path) -> bool {
 }
 
 impl JobFiles {
-    fn stream_path(&self, number: usize) -> PathBuf {
+    pub(super) fn stream_path(&self, number: usize) -> PathBuf {
         self.folder.join(format!("{STREAM_PREFIX}{number}"))
     }
 
@@ -50,7 +50,7 @@ impl JobFiles {
         in_folder(&path, || File::options().read(true).write(true).create(true).truncate(false).open(&path))
     }
 
-    fn stream_length(&self, number: usize) -> u64 {
+    pub(super) fn stream_length(&self, number: usize) -> u64 {
         if number == LAST_LINES_STREAM {
             return self.record.last_lines.len() as u64;
         }

@@ -10,6 +10,7 @@
 //!
 //! Uploads are pipelined. `Put` has no answer, and the next `Settle` flushes the files and answers for all of them.
 
+mod lost;
 mod node;
 mod push;
 mod rights;
@@ -259,6 +260,8 @@ impl Session<'_> {
             Ask::Push(push) => Reply::with_message(&self.push(push)?),
             Ask::TakePush(_) => Reply::with_message(&self.take_push()?),
             Ask::PushDone(outcome) => self.push_done(outcome)?.into(),
+            Ask::CopyState(_) => Reply::with_message(&self.copy_state()),
+            Ask::HandOver(controller) => Reply::with_message(&self.hand_over(controller)),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
             Ask::Put(_) | Ask::PutList(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
                 return Err(DepotError::UnknownRequest);
@@ -403,7 +406,7 @@ impl Session<'_> {
     }
 
     fn open_file(&mut self, name: Digest) -> Result<File, DepotError> {
-        File::open(self.locate(name)?).map_err(|_| missing())
+        File::open(self.locate(name)?).map_err(|_| self.explain_missing(name))
     }
 
     /// Sends a file from its current position to its end.

@@ -14,6 +14,8 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
     match ask {
         // Settle only reports what became of this connection's own uploads.
         Ask::Terms(_) | Ask::Settle(_) => Call::ReachDepot,
+        Ask::CopyState(_) => Call::UseOwnFiles,
+        Ask::HandOver(_) => Call::ManageCluster,
         Ask::Pin(_) | Ask::Progress(_) => Call::PinImage,
         Ask::Job(job) if job.attempt == 0 => Call::UseOwnFiles,
         Ask::Login(_)
@@ -51,6 +53,7 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
 impl Session<'_> {
     /// Checks that this kind of caller may make the request at all. The handlers check which job it is about.
     pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
+        self.check_open(ask)?;
         let call = call_of(ask, self.scope);
         match authorize(&self.depot.cluster.state(), &self.caller, call, Subject::Any) {
             Ok(()) => Ok(()),

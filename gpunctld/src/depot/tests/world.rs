@@ -85,6 +85,10 @@ impl ClusterLink for World {
         None
     }
 
+    fn own_number(&self) -> u64 {
+        1
+    }
+
     fn idle_wait(&self) -> Duration {
         Duration::ZERO
     }

@@ -1,7 +1,6 @@
 //! Reads and writes the vault's raw objects, wherever they lie: in a folder, in a bucket of an S3 service, or in the
 //! depot.
 
-use std::error::Error as _;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -11,31 +10,18 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use futures_util::TryStreamExt;
+use gpun_depot::bucket::{self, S3_SCHEME};
 use gpun_depot::client::names;
 use gpun_proto::pb::depot_object::Act;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 
 use super::depot::DepotObjects;
 use super::error::Unreachable;
 use crate::launch::spec::{VaultLocation, VaultRateLimit};
 use crate::sys::ignore_not_found;
-
-/// How long an S3 service may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long an S3 service may take for one object.
-const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long a request is repeated while the service refuses it or is unreachable. It is short, because a machine's
-/// owner is waiting.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-
-const S3_SCHEME: &str = "s3://";
 
 impl VaultLocation {
     /// Returns the location of a vault in this folder.
@@ -68,7 +54,8 @@ impl VaultBackend {
             return Ok(Self { store: Storage::Depot(depot), folder: None, pace });
         }
         if place.at.starts_with(S3_SCHEME) {
-            return Ok(Self { store: Storage::Objects(open_bucket(place)?), folder: None, pace });
+            let store = bucket::open(&place.at, &place.options, "vault_options")?;
+            return Ok(Self { store: Storage::Objects(store), folder: None, pace });
         }
         if !place.at.starts_with('/') {
             let why = format!("`{}` is neither the path of a folder nor s3://BUCKET/PREFIX", place.at);
@@ -236,38 +223,8 @@ fn readable_entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
-fn open_bucket(place: &VaultLocation) -> io::Result<Arc<dyn ObjectStore>> {
-    #[expect(deprecated, reason = "the other one needs cmake, and what is sent is encrypted already")]
-    let provider = rustls::crypto::ring::default_provider();
-    // This fails only if a provider is installed already.
-    let _ = provider.install_default();
-    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(OBJECT_TIMEOUT);
-    let mut builder = AmazonS3Builder::new().with_client_options(client).with_retry(retry).with_url(&place.at);
-    for (name, value) in &place.options {
-        let key: AmazonS3ConfigKey = name.parse().map_err(|_| {
-            io::Error::new(io::ErrorKind::InvalidInput, format!("unknown key `{name}` in vault_options"))
-        })?;
-        builder = builder.with_config(key, value);
-    }
-    let prefix =
-        place.at.strip_prefix(S3_SCHEME).and_then(|rest| rest.split_once('/')).map_or("", |(_, prefix)| prefix);
-    let bucket_store =
-        builder.build().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, to_io_error(error)))?;
-    Ok(Arc::new(PrefixStore::new(bucket_store, prefix)))
-}
-
-/// Converts an error, and keeps all its causes in the message, because the last one says what to do.
 fn to_io_error(error: object_store::Error) -> io::Error {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        let more = next.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        cause = next.source();
-    }
+    let text = bucket::describe(&error);
     match error {
         object_store::Error::NotFound { .. } => io::Error::new(io::ErrorKind::NotFound, text),
         // The request was repeated for a while, so the service is unreachable or busy.

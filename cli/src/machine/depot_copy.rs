@@ -1,0 +1,121 @@
+//! Asks the depot about its copy, for `gpun status`, for backups, and before a controller is removed.
+
+use std::{path::Path, sync::mpsc, thread, time::Duration};
+
+use anyhow::bail;
+use gpun_compat::text::{printable::printable, time};
+use gpun_depot::{client::Depot, error::DepotError};
+use gpun_proto::{
+    DEPOT_SOCKET,
+    pb::{DepotCopyState, DepotNothing, depot_ask::Ask},
+};
+use serde_json::{Value, json};
+
+use crate::out::complain;
+
+/// How long the depot may take to answer. Its controller may be the one that is down.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A copy that lags by less than this is shown as up to date.
+const USUAL_LAG_S: u64 = 5;
+
+fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
+    let socket = dir.join(DEPOT_SOCKET);
+    let (sender, answer) = mpsc::channel();
+    thread::Builder::new().spawn(move || {
+        let connected = Depot::connect(&socket).map_err(DepotError::from);
+        let _ = sender.send(connected.and_then(|mut depot| depot.call::<DepotCopyState>(request)));
+    })?;
+    answer.recv_timeout(ANSWER_WAIT).map_err(|_| DepotError::Unavailable("the depot does not answer".to_owned()))?
+}
+
+/// Returns the state of the depot's copy, or `None` if it has none or does not say.
+pub(crate) fn state(dir: &Path) -> Option<DepotCopyState> {
+    ask(dir, Ask::CopyState(DepotNothing {})).ok().filter(|state| !state.location.is_empty())
+}
+
+/// Says where the copy is, and how far it lags.
+pub(crate) fn describe(state: &DepotCopyState) -> String {
+    let lag_s = state.complete_ms.map(|complete_ms| state.now_ms.saturating_sub(complete_ms) / 1000);
+    let progress = match lag_s {
+        _ if state.is_recalling => "is being read back into the depot".to_owned(),
+        None => "is not complete yet".to_owned(),
+        Some(lag_s) if lag_s < USUAL_LAG_S && state.problem.is_empty() => "is up to date".to_owned(),
+        Some(lag_s) => format!("is {} behind", time::long(lag_s)),
+    };
+    let mut text = format!("its copy in {} {progress}", state.location);
+    if !state.problem.is_empty() {
+        text = format!("{text}, and cannot be updated: {}", state.problem);
+    }
+    printable(&text).to_string()
+}
+
+pub(crate) fn json(state: &DepotCopyState) -> Value {
+    json!({
+        "controller": state.keeper,
+        "copy": state.location,
+        "complete_ms": state.complete_ms,
+        "is_recalling": state.is_recalling,
+        "problem": (!state.problem.is_empty()).then_some(&state.problem),
+    })
+}
+
+/// If the controller with this number keeps the depot, waits until the depot has stopped and its copy is complete.
+pub(crate) fn hand_over(dir: &Path, controller: u64) -> anyhow::Result<()> {
+    let mut is_announced = false;
+    loop {
+        // A keeper that does not answer cannot hand over, and an older one has no copy.
+        let Ok(state) = ask(dir, Ask::HandOver(controller)) else { return Ok(()) };
+        if state.keeper != controller || state.is_handed_over || state.is_empty {
+            return Ok(());
+        }
+        if state.location.is_empty() {
+            complain(&format!(
+                "gpun controller: controller {controller} keeps the depot, which has no copy. Unless the next keeper \
+                 has the same folder, it lacks the checkpoints and results that wait there"
+            ));
+            return Ok(());
+        }
+        if !state.problem.is_empty() {
+            bail!(
+                "controller {controller} keeps the depot, and {}. Repair that first; to remove the controller anyway, \
+                 stop it before",
+                describe(&state)
+            );
+        }
+        if !is_announced {
+            complain(&format!("gpun controller: controller {controller} keeps the depot; completing its copy"));
+            is_announced = true;
+        }
+        thread::sleep(HANDOVER_POLL_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copy_is_up_to_date_only_without_lag_and_problem() {
+        let rows = [
+            (Some(99_000), "", false, "its copy in /c is up to date"),
+            (Some(10_000), "", false, " behind"),
+            (Some(99_000), "it is full", false, " behind, and cannot be updated: it is full"),
+            (None, "", false, "is not complete yet"),
+            (None, "", true, "is being read back into the depot"),
+        ];
+        for (complete_ms, problem, is_recalling, end) in rows {
+            let state = DepotCopyState {
+                location: "/c".to_owned(),
+                now_ms: 100_000,
+                complete_ms,
+                problem: problem.to_owned(),
+                is_recalling,
+                ..DepotCopyState::default()
+            };
+            assert!(describe(&state).ends_with(end), "{}", describe(&state));
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Opens a bucket of an S3 service, for the nodes' vault and for the depot's copy.
+
+use std::{collections::BTreeMap, error::Error as _, io, sync::Arc, time::Duration};
+
+use object_store::{
+    ClientOptions, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    prefix::PrefixStore,
+};
+
+pub const S3_SCHEME: &str = "s3://";
+
+/// How long an S3 service may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an S3 service may take for one object.
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a request is repeated while the service refuses it or is unreachable. It is short, because a machine's
+/// owner or a job is waiting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Checks the address `s3://BUCKET/PREFIX` and the options, which have the keys of `object_store`. The service is not
+/// contacted yet. `options_name` says in an error where the options are from.
+pub fn open(address: &str, options: &BTreeMap<String, String>, options_name: &str) -> io::Result<Arc<dyn ObjectStore>> {
+    #[expect(deprecated, reason = "the other one needs cmake")]
+    let provider = rustls::crypto::ring::default_provider();
+    // This fails only if a provider is installed already.
+    let _ = provider.install_default();
+    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(OBJECT_TIMEOUT);
+    let mut builder = AmazonS3Builder::new().with_client_options(client).with_retry(retry).with_url(address);
+    for (name, value) in options {
+        let key: AmazonS3ConfigKey = name.parse().map_err(|_| {
+            io::Error::new(io::ErrorKind::InvalidInput, format!("unknown key `{name}` in {options_name}"))
+        })?;
+        builder = builder.with_config(key, value);
+    }
+    let prefix = address.strip_prefix(S3_SCHEME).and_then(|rest| rest.split_once('/')).map_or("", |(_, prefix)| prefix);
+    let bucket = builder.build().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, describe(&error)))?;
+    Ok(Arc::new(PrefixStore::new(bucket, prefix)))
+}
+
+/// Returns the text of an error with all its causes, because the last one says what to do.
+pub fn describe(error: &object_store::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(next) = cause {
+        let more = next.to_string();
+        if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+        cause = next.source();
+    }
+    text
+}

@@ -1,0 +1,102 @@
+//! Carries out what [`gpun_control::depot`] decides: claims the depot through the log, and renews the keeper's lease.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use gpun_control::depot::{KeeperFacts, keeper_among};
+use gpun_core::depot::DepotEvent;
+use gpun_proto::{pb, peers, quick::BlockingClient};
+
+use super::{Copier, POLL_INTERVAL};
+use crate::{
+    depot::{ClusterLink, RaftLink},
+    log::propose::clock_now,
+};
+
+/// How often the keeper is determined.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often the keeper asks the leader to confirm it.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the leader may take for that, and then this member to catch up with it.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A leader to which no majority has answered for this long may itself be the one that is cut off.
+const MAJORITY_SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// The length of a lease that nobody has to confirm.
+const UNCONTESTED_LEASE_MS: u64 = 10_000;
+
+/// Claims the depot when that is due, and holds a lease while this controller keeps it. This never returns.
+pub(in crate::depot) fn run(link: &RaftLink, copier: &Copier) {
+    let mut leads_since = None;
+    let mut renewed: Option<Instant> = None;
+    loop {
+        let state = link.state();
+        let members = link.member_numbers();
+        let recorded = state.depot_keeper();
+        leads_since = leads_majority(link).then(|| leads_since.unwrap_or_else(Instant::now));
+        let keeper_silence = leads_since.zip(keeper_among(&members, recorded)).map(|(since, keeper)| {
+            let answered = link.store.last_answer(keeper).map_or(Duration::MAX, |answer| answer.age);
+            answered.min(since.elapsed())
+        });
+        let facts = KeeperFacts {
+            own: link.own.node_id,
+            members: &members,
+            recorded,
+            keeper_silent_ms: keeper_silence.unwrap_or_default().as_millis() as u64,
+            node_down_s: state.settings().node_down_s,
+        };
+        if let Some(claim) = facts.claim(clock_now(), rand::random()) {
+            if let Err(error) = link.tell(&DepotEvent::Keeper(claim)) {
+                tracing::debug!(%error, "cannot claim the depot; retrying");
+            }
+        } else if renewed.is_none_or(|renewed| renewed.elapsed() > RENEW_INTERVAL) {
+            renewed = renew_lease(link, copier, &facts);
+        }
+        thread::sleep(CHECK_INTERVAL);
+    }
+}
+
+fn leads_majority(link: &RaftLink) -> bool {
+    link.store.status().role.is_leader
+        && link.store.majority_silence().is_some_and(|silence| silence < MAJORITY_SILENCE_MAX)
+}
+
+/// Renews the lease if this controller is the recorded keeper, and returns the time from which it counts.
+fn renew_lease(link: &RaftLink, copier: &Copier, facts: &KeeperFacts<'_>) -> Option<Instant> {
+    let keeper =
+        facts.recorded.filter(|keeper| keeper.controller == facts.own && facts.members.contains(&facts.own))?;
+    let asked = Instant::now();
+    let lease_ms = facts.lease_ms();
+    if lease_ms.is_some() && !catch_up_with_leader(link) {
+        return None;
+    }
+    // The lease is for one term, so it is void if the entries that have just been applied name another keeper.
+    let length = Duration::from_millis(lease_ms.unwrap_or(UNCONTESTED_LEASE_MS));
+    copier.grant_lease(keeper.term, asked.checked_add(length)?);
+    Some(asked)
+}
+
+/// Returns true if this controller is a member, and has applied all entries that were committed before the call.
+fn catch_up_with_leader(link: &RaftLink) -> bool {
+    let ask = |client: &mut BlockingClient| {
+        client.set_timeout(Some(CONFIRM_TIMEOUT))?;
+        // Unlike the members, the reservations are shown only by a leader that a majority has just confirmed.
+        client.list_reservations(&pb::ListReservationsRequest::default())?;
+        client.show_members(&pb::ShowMembersRequest {})
+    };
+    let Ok(reply) = peers::ask(&link.cluster_folder, std::slice::from_ref(&link.own.addr), ask) else { return false };
+    let Some(leader) = reply.members.iter().find(|member| member.leader) else { return false };
+    let answered = Instant::now();
+    while link.version() < leader.applied_index {
+        if answered.elapsed() > CONFIRM_TIMEOUT {
+            return false;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    reply.members.iter().any(|member| member.id == link.own.node_id)
+}

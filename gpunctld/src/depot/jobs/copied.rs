@@ -1,0 +1,161 @@
+//! A job's record on its way into the depot's copy, and back from it.
+//!
+//! The streams are not copied: what is at home is never read again, and a running job's node sends the rest again.
+//! Only output that is neither at home nor on a node accompanies the record.
+
+use std::{
+    fs::File,
+    io::{self, Seek, SeekFrom},
+    path::PathBuf,
+};
+
+use prost::Message;
+
+use super::{JobFiles, RECORD_FILE, output::JOB_STREAMS, record::JobRecord};
+
+/// The beginning of [`UndeliveredOutput::name`].
+pub const OUTPUT_PREFIX: &str = "output-";
+
+pub struct RecordForCopy {
+    pub bytes: Vec<u8>,
+    pub output: Vec<UndeliveredOutput>,
+}
+
+/// The end of a stream, which only the depot has.
+pub struct UndeliveredOutput {
+    /// Its name in the copy, which follows from the record.
+    pub name: String,
+    pub stream: PathBuf,
+    pub offset: u64,
+    pub bytes: u64,
+    number: usize,
+}
+
+/// How far a job has come according to a record. The fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RecordProgress {
+    attempt: u32,
+    is_discarded: bool,
+    has_last_snapshot: bool,
+    snapshot_ms: u64,
+    is_released: bool,
+    is_at_home: bool,
+}
+
+impl RecordProgress {
+    fn of(record: &JobRecord) -> Self {
+        Self {
+            attempt: record.attempt,
+            is_discarded: record.is_discarded,
+            has_last_snapshot: has_last_snapshot(record),
+            snapshot_ms: record.snapshot.as_ref().map_or(0, |snapshot| snapshot.taken_ms),
+            is_released: record.is_released,
+            is_at_home: !record.holds_files,
+        }
+    }
+}
+
+/// Returns true if the latest attempt's node has deposited for the last time, and so may have removed its files.
+fn has_last_snapshot(record: &JobRecord) -> bool {
+    record.find_attempt(record.attempt).is_some_and(|attempt| attempt.ended_as.is_some())
+}
+
+fn output_name(attempt: u32, number: usize, offset: u64) -> String {
+    format!("{OUTPUT_PREFIX}{attempt}-{number}-{offset}")
+}
+
+impl JobFiles {
+    pub fn record_for_copy(&self) -> RecordForCopy {
+        let mut output = Vec::new();
+        for (number, stream) in self.record.streams.iter().take(JOB_STREAMS).enumerate() {
+            let offset = stream.delivered;
+            let bytes = self.stream_length(number).saturating_sub(offset);
+            if bytes > 0 && !stream.path.is_empty() && has_last_snapshot(&self.record) {
+                let name = output_name(self.record.attempt, number, offset);
+                output.push(UndeliveredOutput { name, stream: self.stream_path(number), offset, bytes, number });
+            }
+        }
+        RecordForCopy { bytes: self.record.encode_to_vec(), output }
+    }
+
+    /// Returns true if a part of `output` has been replaced by a hole since it was found.
+    pub fn has_freed(&self, output: &UndeliveredOutput) -> bool {
+        self.record.streams.get(output.number).is_none_or(|stream| stream.freed > output.offset)
+    }
+
+    /// Returns true if the job has no record of its own, or has come further in the `copied` one.
+    pub fn is_behind(&self, copied: &[u8]) -> bool {
+        let copied = JobRecord::decode(copied).unwrap_or_default();
+        !self.folder.join(RECORD_FILE).exists() || RecordProgress::of(&self.record) < RecordProgress::of(&copied)
+    }
+
+    /// Replaces the record and the streams. The job's files must have been fetched. `fetch_output` writes the output of
+    /// that name to the stream, if the copy has it.
+    pub fn take_copied_record(
+        &mut self,
+        copied: &[u8],
+        fetch_output: impl Fn(&str, &mut File) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut record = JobRecord::decode(copied).unwrap_or_default();
+        let attempt = record.attempt;
+        let may_have_output = has_last_snapshot(&record);
+        let mut new_streams = Vec::new();
+        for (number, stream) in record.streams.iter_mut().take(JOB_STREAMS).enumerate() {
+            // A hole stands for what is at home, so that the node continues behind it.
+            let mut new = self.store.begin(0)?;
+            new.file.set_len(stream.delivered)?;
+            new.file.seek(SeekFrom::End(0))?;
+            if may_have_output {
+                fetch_output(&output_name(attempt, number, stream.delivered), &mut new.file)?;
+            }
+            stream.freed = stream.delivered;
+            stream.base = stream.base.min(new.file.metadata()?.len());
+            new_streams.push(new);
+        }
+        for (number, new) in new_streams.into_iter().enumerate() {
+            new.keep(&self.stream_path(number))?;
+        }
+        if record.snapshot.is_some() || !record.earlier.is_empty() {
+            self.store.flush_all()?;
+        }
+        self.record = record;
+        self.save()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::pb::{DepotOccasion, DepotSnapshot};
+
+    use super::{super::record::AttemptRecord, *};
+
+    fn record(attempt: u32, ended_as: Option<DepotOccasion>, snapshot_ms: Option<u64>) -> JobRecord {
+        let mut record = JobRecord::default();
+        record.attempt = attempt;
+        let ended_as = ended_as.map(i32::from);
+        record.attempts.push(AttemptRecord { number: attempt, ended_as, ..AttemptRecord::default() });
+        record.snapshot = snapshot_ms.map(|taken_ms| DepotSnapshot { taken_ms, ..DepotSnapshot::default() });
+        record.holds_files = snapshot_ms.is_some();
+        record
+    }
+
+    #[test]
+    fn each_step_of_a_job_makes_its_record_further() {
+        let mut delivered = record(2, Some(DepotOccasion::Ended), Some(3));
+        delivered.holds_files = false;
+        let steps = [
+            JobRecord::default(),
+            record(1, None, None),
+            record(1, None, Some(5)),
+            record(1, None, Some(6)),
+            record(1, Some(DepotOccasion::Saved), Some(7)),
+            record(2, None, Some(7)),
+            // The second node's clock is behind.
+            record(2, Some(DepotOccasion::Ended), Some(3)),
+            delivered,
+        ];
+        for (number, pair) in steps.windows(2).enumerate() {
+            assert!(RecordProgress::of(&pair[0]) < RecordProgress::of(&pair[1]), "step {number}");
+        }
+    }
+}

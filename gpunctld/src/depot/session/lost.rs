@@ -1,0 +1,57 @@
+//! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its copy.
+
+use gpun_core::Digest;
+use gpun_depot::error::DepotError;
+use gpun_proto::pb::{DepotCopyState, depot_ask::Ask};
+
+use super::{Session, missing};
+use crate::log::propose::clock_now;
+
+impl Session<'_> {
+    /// Fails with `Unavailable` while this controller may not serve the depot. Questions about the copy are always
+    /// answered.
+    pub(super) fn check_open(&self, ask: &Ask) -> Result<(), DepotError> {
+        if matches!(ask, Ask::CopyState(_) | Ask::HandOver(_)) { Ok(()) } else { self.depot.check_open() }
+    }
+
+    /// Returns the refusal of a file that the depot lacks. A starting job's node is told to wait if the porter can send
+    /// the file again.
+    pub(super) fn explain_missing(&self, name: Digest) -> DepotError {
+        let Ok(job) = self.running_sealed(&self.depot.cluster.state()) else { return missing() };
+        if job.run.as_ref().is_some_and(|run| run.launched.is_some()) {
+            return missing();
+        }
+        match self.depot.jobs.with_job(&job, |files| Ok(files.request_lost(&job, name))) {
+            Ok(true) => {
+                self.depot.jobs.notify(job.owner.uid);
+                DepotError::Unavailable("files of the job are being sent to the depot again".to_owned())
+            }
+            Ok(false) => missing(),
+            Err(error) => error,
+        }
+    }
+
+    pub(super) fn copy_state(&self) -> DepotCopyState {
+        let mut shown = DepotCopyState {
+            keeper: self.depot.cluster.own_number(),
+            is_empty: self.depot.store.users().is_empty(),
+            ..DepotCopyState::default()
+        };
+        if let Some(copier) = &self.depot.copier {
+            copier.describe(&self.depot.cluster.state(), &mut shown);
+        }
+        // An S3 service's answer may name the site's key.
+        if self.caller.uid() != 0 && !shown.problem.is_empty() {
+            shown.problem = "root sees the reason".to_owned();
+        }
+        shown.now_ms = clock_now().0;
+        shown
+    }
+
+    /// Completes the copy before the controller with this number is removed, if that is this one.
+    pub(super) fn hand_over(&self, controller: u64) -> DepotCopyState {
+        let is_keeper = controller == self.depot.cluster.own_number();
+        let is_handed_over = is_keeper && self.depot.copier.as_ref().is_some_and(|copier| copier.hand_over());
+        DepotCopyState { is_handed_over, ..self.copy_state() }
+    }
+}
