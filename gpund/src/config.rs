@@ -155,11 +155,11 @@ pub struct MachineConfig {
     pub pids_max: u32,
     /// How many jobs may be starting at once. `None` means the number of CPUs plus two.
     pub launches_max: Option<usize>,
-    /// Days for which the layers of an image are kept on this machine after the last job that used them.
+    /// Days for which an image's layers and cached data are kept on this machine after the last job that used them.
     pub image_keep_days: u32,
-    /// The share of the disk's free space that one image may take when it is unpacked.
+    /// The share of the disk's free space that one unpacked image, or one data folder, may take.
     pub image_percent: u32,
-    /// The share of the disk that all unpacked images may take. Beyond it, the least recently used layers are removed.
+    /// The share of the disk that images and cached data may take. Beyond it, the least recently used are removed.
     pub image_cache_percent: u32,
     /// See [`Hooks::prolog`]. The file has a path, a pattern, or a list of them.
     #[serde(deserialize_with = "program_list")]

@@ -704,19 +704,20 @@ const MACHINE: &[Key] = &[
         "The program with which `scontrol reboot` reboots this machine, with its arguments separated by spaces. \
          Without it, no operator can reboot the machine.",
     ),
-    ("image_keep_days", "days", "30", "How long the layers of an image are kept after the last job that used them."),
+    ("image_keep_days", "days", "30", "How long images and cached data are kept after the last job that used them."),
     (
         "image_cache_percent",
         "number",
         "25",
-        "The percentage of this machine's disk that images may use. Beyond it, the least recently used layers are \
-         removed.",
+        "The percentage of this machine's disk that images and jobs' cached data may use. Beyond it, the least \
+         recently used are removed.",
     ),
     (
         "image_percent",
         "number",
         "50",
-        "The percentage of this machine's free disk space that one unpacked image may use. Unused layers count as free.",
+        "The percentage of this machine's free disk space that one unpacked image, or one data folder, may use. \
+         Unused layers and data count as free.",
     ),
     (
         "tmp_percent",
