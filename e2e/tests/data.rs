@@ -5,7 +5,7 @@
 
 use std::{fs, path::PathBuf};
 
-use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, small_image};
+use gpun_e2e::{Account, COUNT, Campus, Site, User, assert_counted, small_image};
 
 const TOML: &str = "[cluster]\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n";
 const ALICE: User = User::Guest(61001);
@@ -96,7 +96,9 @@ fn check_only_its_user_gets_the_data(home: &Site, lab: &Site) {
     lab.sh(ALICE, &format!("! ls {}", cache_of(lab).display()));
 }
 
+/// Checks the variables of the script, of a step from inside the job, of one from outside, and of an SSH connection.
 fn check_conda_is_activated_once(home: &Site) {
+    let alice = Account::new(home, "alice", 61001);
     let show = "python $FROM_PACKAGE; [ ${PATH%%:*} = $CONDA_PREFIX/bin ] && echo ${PATH##*:}";
     let shown = "tool of x\n/added\n";
     let script = format!("{show}; srun sh -c '{show}'; until [ -e stop ]; do sleep 0.05; done; rm stop");
@@ -104,21 +106,22 @@ fn check_conda_is_activated_once(home: &Site) {
     home.wait("the script and its step have run", || (home.read("p/of-conda") == shown.repeat(2)).then_some(()));
     let step = format!("cd p; srun -Q --overlap --jobid {job} sh -c");
     assert_eq!(home.sh(ALICE, &format!("{step} '{show}'")), shown);
+    assert_eq!(alice.sh(&format!("gpun ssh {job} '{show}'")), shown);
     home.sh(ALICE, &format!("{step} ': > stop'"));
     assert_eq!(home.wait_over(job), "COMPLETED");
 }
 
 fn check_cap_spares_what_runs(home: &Site, lab: &Site) {
-    lab.sh(User::Root, "echo 'disk = \"20M\"' | gpun policy edit -");
+    lab.sh(User::Root, "echo 'caps = { disk = \"20M\" }' | gpun policy edit -");
     home.sh(ALICE, "for set in a b c; do mkdir $set; head -c 12M /dev/urandom > $set/$set; done");
     let script = "echo begun; until [ -e stop ]; do sleep 0.05; done; rm stop; wc -c < ../a/a";
     let running = submit(home, ALICE, "--data=../a -o of-a", script);
     home.wait("the first job runs", || (home.read("p/of-a") == "begun\n").then_some(()));
 
     // Data that can never fit is refused, and data that does not fit now waits.
-    let too_much = "cd p; sbatch --test-only --workspace=sync --container-image=../e.tar -w m2 --data=../b --data=../c";
-    home.wait("the cap is known", || {
-        home.shell(ALICE, &format!("{too_much} --wrap true")).output().ok().filter(|ran| !ran.status.success())
+    let sbatch = "sbatch --test-only --workspace=sync --container-image=../e.tar -x m1 --data=../b --data=../c";
+    home.wait("too much data is refused", || {
+        home.sh(ALICE, &format!("cd p; {sbatch} --wrap true 2>&1; true")).contains("at most 20 MiB").then_some(())
     });
     let waiting = submit(home, ALICE, "--data=../b -o of-b", "wc -c < ../b/b");
     home.wait("the second job is told why it waits", || {
@@ -133,6 +136,12 @@ fn check_cap_spares_what_runs(home: &Site, lab: &Site) {
 
     assert_eq!(output_of(home, "--data=../b", "wc -c < ../b/b"), "12582912\n");
     assert_eq!([cached_folders_with(lab, "a"), cached_folders_with(lab, "b")], [0, 1]);
+}
+
+fn wait_until_counting_on(lab: &Site, home: &Site, job: u32) {
+    let running_there = format!("{} RUNNING", lab.name);
+    home.wait(&running_there, || (home.field(job, "%N %T")? == running_there).then_some(()));
+    home.wait_more_lines("p/out", 20);
 }
 
 #[test]
@@ -150,17 +159,12 @@ fn a_job_moves_with_its_data_and_environment_open() {
     fs::write(home.work().join("p/holder"), holder).unwrap();
     let script = "echo start >> starts; exec $VIRTUAL_ENV/bin/busybox sh holder";
     let job = submit(home, ALICE, "--env=.venv --data=../sets/feat --data=../hub:scratch", script);
-    let wait_until_counting_on = |lab: &Site| {
-        let running_there = format!("{} RUNNING", lab.name);
-        home.wait(&running_there, || (home.field(job, "%N %T")? == running_there).then_some(()));
-        home.wait_more_lines("p/out", 20);
-    };
-    wait_until_counting_on(first);
+    wait_until_counting_on(first, home, job);
     second.gpun("resume");
     let said = first.gpun("drain --now");
     assert!(!said.contains("starts again"), "{said}");
     first.power_off();
-    wait_until_counting_on(second);
+    wait_until_counting_on(second, home, job);
 
     home.sh(ALICE, &format!("cd p; srun -Q --overlap --jobid {job} sh -c ': > stop'"));
     assert_eq!(home.wait_over(job), "COMPLETED", "{}", home.read("p/out"));

@@ -128,8 +128,8 @@ impl<'a> StagingArea<'a> {
     }
 
     /// Stages a sealed job's root file system and returns its staged path, because that job's runtime cannot enter the
-    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder. So
-    /// are the data folders, because a checkpoint copies none of the open files that are staged there.
+    /// node's folders. The folders that belong to a checkpoint are staged too, in the [`user_sources_folder`] folder.
+    /// So are the data folders, because a checkpoint copies none of the open files that are staged there.
     pub fn stage_sealed(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
         for folder in [staging_folder(self.spec), Section::User.folder(self.spec), Section::Node.folder(self.spec)] {
             self.sys.own(&folder, 0o711, (0, 0)).map_err(on_node("cannot open", &folder))?;

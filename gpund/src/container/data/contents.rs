@@ -331,7 +331,7 @@ impl<'a> Download<'a> {
         if is_whole(&hasher, content) { Ok(()) } else { Err(damaged(content.name)) }
     }
 
-    /// Flushes verified contents to the disk, and then gives them their names.
+    /// Flushes verified contents to the disk, and then renames them.
     fn publish(&self, contents: &[Content]) -> io::Result<()> {
         if contents.len() > FLUSHED_SINGLY_MAX {
             sync_file_system(self.user.path())?;

@@ -94,6 +94,20 @@ mod tests {
         }
     }
 
+    /// Runs the prolog for the environment at `prefix`, with this value of the mark. Returns its lines, sorted.
+    fn printed_by_prolog(prefix: &Path, mark: &str) -> Vec<String> {
+        let prolog = prefix.join(ACTIVATION_SCRIPT);
+        fs::write(&prolog, ACTIVATION_TEXT).unwrap();
+        let mut command = Command::new("/bin/sh");
+        command.arg(&prolog).env_clear().env("CONDA_PREFIX", prefix).env(ACTIVATED_VARIABLE, mark);
+        command.envs([("PATH", "/usr/bin:/bin"), ("OLD", "1"), ("KEPT", "k"), ("LINES_OF", "a\nexport B=1")]);
+        let ran = command.output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        let mut lines: Vec<String> = String::from_utf8_lossy(&ran.stdout).lines().map(str::to_owned).collect();
+        lines.sort();
+        lines
+    }
+
     #[test]
     fn the_prolog_prints_what_condas_scripts_change_and_does_so_once() {
         let prefix = tempfile::tempdir().unwrap();
@@ -101,20 +115,8 @@ mod tests {
         fs::create_dir_all(&scripts).unwrap();
         fs::write(scripts.join("a.sh"), "set -u; echo export NOISE=1; export NEW='a b=c'; unset OLD; false").unwrap();
         fs::write(scripts.join("b.sh"), "export KEPT=$KEPT:$NEW").unwrap();
-        let prolog = prefix.path().join(ACTIVATION_SCRIPT);
-        fs::write(&prolog, ACTIVATION_TEXT).unwrap();
-        let printed_with = |mark: &str| {
-            let mut command = Command::new("/bin/sh");
-            command.arg(&prolog).env_clear().env("CONDA_PREFIX", prefix.path()).env(ACTIVATED_VARIABLE, mark);
-            command.envs([("PATH", "/usr/bin:/bin"), ("OLD", "1"), ("KEPT", "k"), ("LINES_OF", "a\nexport B=1")]);
-            let ran = command.output().unwrap();
-            assert!(ran.status.success(), "{ran:?}");
-            let mut lines: Vec<String> = String::from_utf8_lossy(&ran.stdout).lines().map(str::to_owned).collect();
-            lines.sort();
-            lines
-        };
         let changes = ["export GPUN_ACTIVATED=1", "export KEPT=k:a b=c", "export NEW=a b=c", "unset OLD"];
-        assert_eq!(printed_with(""), changes);
-        assert_eq!(printed_with("1"), [""; 0]);
+        assert_eq!(printed_by_prolog(prefix.path(), ""), changes);
+        assert_eq!(printed_by_prolog(prefix.path(), "1"), [""; 0]);
     }
 }

@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 
 use gpun_depot::client::Depot;
 
-pub(crate) use self::contents::{Content, HeldContents};
+pub(crate) use self::contents::Content;
 pub(crate) use self::mounts::CHANGES_FOLDER;
 pub(super) use self::room::record_used_bytes;
 pub(crate) use self::trees::hold_for_job;
@@ -45,7 +45,7 @@ use crate::launch::spec::LaunchSpec;
 /// Opens a connection to the depot on which the job's files may be fetched.
 type OpenDepot<'a> = dyn Fn() -> io::Result<Depot> + 'a;
 
-/// One user's part of the node's cache.
+/// The part of the node's cache that belongs to one user.
 #[derive(Clone, Debug)]
 pub(crate) struct Cache {
     /// The store of images.

@@ -18,7 +18,7 @@ pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The most that is reserved below the cap before a file needs it.
 const STEP_BYTES: u64 = 16 << 20;
 
-/// What the files are for, which decides how strict the limits are.
+/// The purpose of the files decides how strict the limits are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The files stay while their job runs. They are refused if the data in use would exceed the cap.

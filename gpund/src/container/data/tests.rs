@@ -17,7 +17,7 @@ use gpun_proto::pb::{DepotAnswer, DepotAsk, FileEntry, FileList, depot_ask::Ask,
 use gpun_proto::step::frame;
 use parking_lot::Mutex;
 
-use super::contents::LARGE_BYTES;
+use super::contents::{HeldContents, LARGE_BYTES};
 use super::{Cache, Content, measure, trees};
 use crate::container::image::collect;
 use crate::sys::layer::hold;
@@ -118,6 +118,15 @@ impl World {
         Ok((cache.tree_folder(list).join(trees::ROOT), held))
     }
 
+    fn fetch(&self, cache: &Cache, contents: &[Content]) -> io::Result<HeldContents> {
+        cache.fetch(contents, &|| self.open_depot())
+    }
+
+    /// Runs a collector that keeps things for 30 days, and returns the names of the trees that it removes.
+    fn collect_after(&self, days: u32) -> Vec<String> {
+        collect::collect(&self.store(), SystemTime::now() + days * DAY, 30 * DAY).unwrap().layers
+    }
+
     /// Returns the requests since the last call.
     fn requests(&self) -> Vec<(Digest, usize)> {
         std::mem::take(&mut self.served.lock().requests)
@@ -185,7 +194,8 @@ fn jobs_that_start_together_share_one_download() {
     let lists = ["x", "y"].map(|own| world.put_list([shared.clone(), vec![world.file(own, own.as_bytes())]].concat()));
     std::thread::scope(|scope| {
         for list in lists.repeat(4) {
-            let (world, cache) = (&world, &cache);
+            let world = &world;
+            let cache = &cache;
             scope.spawn(move || world.start_job(cache, list).unwrap());
         }
     });
@@ -226,25 +236,23 @@ fn an_interrupted_fetch_continues_and_trusts_nothing_that_it_finds() {
     let large_bytes: Vec<u8> = b"0123456".repeat(LARGE_BYTES as usize / 7 + 1);
     let large = world.put(&large_bytes);
     let contents = [whole, torn, cut, large];
-    let fetch = || cache.fetch(&contents, &|| world.open_depot());
 
     world.served.lock().cut = Some((cut.name, 2));
-    assert!(client::is_passing(&fetch().unwrap_err()));
+    assert!(client::is_passing(&world.fetch(&cache, &contents).unwrap_err()));
     // A power cut leaves files of the right length with other bytes.
     fs::write(cache.user().incoming(torn.name), [0; 5]).unwrap();
     fs::write(cache.user().incoming(large.name), vec![0; large_bytes.len() - 1]).unwrap();
     world.requests();
 
-    world.served.lock().cut = None;
-    drop(cache.fetch(&contents[..3], &|| world.open_depot()).unwrap());
+    drop(world.fetch(&cache, &contents[..3]).unwrap());
     assert_eq!(world.requests(), [(torn.name, 0), (cut.name, 0)]);
-    drop(fetch().unwrap());
+    drop(world.fetch(&cache, &contents).unwrap());
     assert_eq!(world.requests(), [(large.name, large_bytes.len() - 1), (large.name, 0)]);
 
     fs::remove_file(cache.user().file(large.name)).unwrap();
     world.served.lock().cut = Some((large.name, MIB));
-    assert!(client::is_passing(&fetch().unwrap_err()));
-    let held = fetch().unwrap();
+    assert!(client::is_passing(&world.fetch(&cache, &contents).unwrap_err()));
+    let held = world.fetch(&cache, &contents).unwrap();
     assert_eq!(world.requests(), [(large.name, 0), (large.name, MIB)]);
     assert!(fs::read(held.path(large.name)).unwrap() == large_bytes);
     assert_eq!(fs::read(held.path(torn.name)).unwrap(), b"torn!");
@@ -254,7 +262,7 @@ fn an_interrupted_fetch_continues_and_trusts_nothing_that_it_finds() {
 fn the_cap_holds_and_spares_what_runs() {
     let world = World::new();
     let cap = 5 * MIB / 2;
-    let (alice, bob) = (world.cache(7, Some(cap)), world.cache(8, Some(cap)));
+    let [alice, bob] = [7, 8].map(|uid| world.cache(uid, Some(cap)));
     let [first, second, third] = [1, 2, 3].map(|byte| world.put_list(vec![world.file("a", &vec![byte; MIB])]));
     let (first_root, first_job) = world.start_job(&alice, first).unwrap();
     let (second_root, _second_job) = world.start_job(&alice, second).unwrap();
@@ -302,15 +310,14 @@ fn the_collector_removes_what_is_old_and_leaves_what_a_tree_needs() {
     let old = world.put_list(vec![shared.clone(), world.file("b", b"only in the old one")]);
     let (old_root, old_job) = world.start_job(&cache, old).unwrap();
     let (new_root, new_job) = world.start_job(&cache, world.put_list(vec![touched])).unwrap();
-    let collect_after = |days: u32| collect::collect(&world.store(), SystemTime::now() + days * DAY, 30 * DAY).unwrap();
 
     drop(old_job);
-    assert_eq!(collect_after(29).layers, [""; 0]);
-    assert_eq!(collect_after(31).layers.len(), 1);
+    assert_eq!(world.collect_after(29), [""; 0]);
+    assert_eq!(world.collect_after(31).len(), 1);
     assert!(!old_root.exists());
     assert_eq!(inode(&cache.user().file(name_of(&shared))), inode(&new_root.join("a")));
 
     drop(new_job);
-    collect_after(31);
+    world.collect_after(31);
     assert_eq!(measure(&world.store()), 0);
 }

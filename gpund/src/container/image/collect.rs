@@ -97,7 +97,7 @@ fn last_used(layers: &Path, name: &str) -> io::Result<SystemTime> {
 enum Removable {
     Layer(String),
     Tree(String),
-    /// One user's contents to which no tree links.
+    /// The contents of one user to which no tree links.
     LooseContents(UserFolder),
 }
 

@@ -49,7 +49,7 @@ impl DiskShare {
         }
     }
 
-    /// Removes one unused layer, data folder or leftover. Returns false if there is none.
+    /// Removes one layer, data folder or leftover that is not in use. Returns false if nothing can be removed.
     fn free_some(&mut self, before: DiskUsage) -> io::Result<bool> {
         if !collect::remove_least_needed(&self.store)? {
             return Ok(false);

@@ -102,7 +102,7 @@ impl Supervisor<'_> {
     pub(super) fn on_unpack_exit(&mut self, child: &ReapedChild) {
         let error = match child.code_signal() {
             (0, 0) if !self.is_killed => {
-                // The child's hold on the layers has ended, and the fetch of the workspace may make room in the store.
+                // This check holds the layers. The child no longer does, and the fetch of the workspace may make room.
                 if let Root::Image(image) = &self.spec.root {
                     image::is_unpacked(self.sys, &self.dir, &self.spec, image);
                 }
