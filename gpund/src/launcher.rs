@@ -139,7 +139,7 @@ impl NodeSettings {
             direct_start: machine.direct_start.unwrap_or(false),
             writable: machine.shared_folders(),
             folders: machine.folders(cluster_dir),
-            devices: device::shared_paths(&machine.devices),
+            devices: device::shared_paths(&machine.devices, machine.folders(cluster_dir).scope),
             pids_max: machine.pids_max,
             machine_pids: probe::machine_pids(),
             cpus: inventory.cpus,

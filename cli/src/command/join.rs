@@ -97,6 +97,7 @@ const SHARED_MACHINE_NOTE: &str = "
 What this opens to the cluster:
   As far as their user and group ids allow, guests can read and write files here (`other_folders`, `hidden` and
   `read_only` in gpund.toml restrict that). A guest whose user id has another name here is refused.
+  With `other_folders` they also have /dev/fuse, /dev/net/tun and /dev/infiniband, as far as the files' modes allow.
   Guests can reach this machine's network, including its services on 127.0.0.1.
   Jobs that the cluster's root submits run as root here, and can read every file.
 ";

@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::launch::error::PrepareError;
 use crate::launch::gpus::{GpuKind, GpuUnit};
+use crate::launch::node_folders::FolderScope;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::device::{Device, LINKS, USUAL};
@@ -19,8 +20,8 @@ use crate::sys::text::RawText;
 /// The devices that CUDA opens besides the GPUs. None of them grants access to a GPU by itself.
 const NVIDIA_CONTROL: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 
-/// The shared devices of every machine: for FUSE, for the network of a rootless container, and for RDMA.
-const ALWAYS_SHARED: [&str; 3] = ["/dev/fuse", "/dev/net/tun", "/dev/infiniband"];
+/// The shared devices that need not be named: for FUSE, for the network of a rootless container, and for RDMA.
+const USUALLY_SHARED: [&str; 3] = ["/dev/fuse", "/dev/net/tun", "/dev/infiniband"];
 
 // The bits of one class of users in a file's mode.
 const READ_AND_WRITE: u32 = 0o6;
@@ -36,12 +37,13 @@ fn name_in_dev(path: &Path) -> Option<&str> {
     path.strip_prefix("/dev").ok()?.iter().next()?.to_str()
 }
 
-/// Returns the files and folders of all shared devices, given the `further` ones of `gpund.toml`.
-pub(crate) fn shared_paths(further: &[PathBuf]) -> Vec<PathBuf> {
+/// Returns the files and folders of all shared devices, given the `further` ones of `gpund.toml`. An owner who
+/// does not show the machine's other folders shares only the devices that are named there.
+pub(crate) fn shared_paths(further: &[PathBuf], scope: FolderScope) -> Vec<PathBuf> {
     let mut provided = vec!["pts", "shm"];
     provided.extend(USUAL.map(|(name, _, _)| name));
     provided.extend(LINKS.map(|(name, _)| name));
-    let mut paths = ALWAYS_SHARED.map(PathBuf::from).to_vec();
+    let mut paths = if scope == FolderScope::All { USUALLY_SHARED.map(PathBuf::from).to_vec() } else { Vec::new() };
     for path in further {
         if may_be_shared(path) && name_in_dev(path).is_some_and(|name| !provided.contains(&name)) {
             paths.push(path.clone());
@@ -300,8 +302,18 @@ mod tests {
     #[test]
     fn further_devices_are_below_dev_and_not_the_containers_own() {
         let named = ["/dev/kvm", "/dev/dri/", "/dev", "dev/x", "/etc/x", "/dev/../etc", "/dev/null", "/dev/shm/x"];
-        let paths = shared_paths(&named.map(PathBuf::from));
-        assert_eq!(paths[ALWAYS_SHARED.len()..], ["/dev/kvm", "/dev/dri"].map(PathBuf::from));
+        let paths = shared_paths(&named.map(PathBuf::from), FolderScope::All);
+        assert_eq!(paths[USUALLY_SHARED.len()..], ["/dev/kvm", "/dev/dri"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_machine_that_shows_no_other_folders_shares_only_the_devices_that_its_owner_names() {
+        let named = [PathBuf::from("/dev/infiniband")];
+        for scope in [FolderScope::Unchosen, FolderScope::Listed] {
+            assert!(shared_paths(&[], scope).is_empty(), "{scope:?}");
+            assert_eq!(shared_paths(&named, scope), named, "{scope:?}");
+        }
+        assert_eq!(shared_paths(&[], FolderScope::All), USUALLY_SHARED.map(PathBuf::from));
     }
 
     #[test]
