@@ -189,6 +189,7 @@ const ALLOCATION_OPTIONS: &[&str] = &[
     "dependency",
     "extra-node-info",
     "gpus-per-socket",
+    "hint",
     "hold",
     "licenses",
     "mincpus",
@@ -469,7 +470,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("gres-flags", None, Value("flags"), &[], Harmless("it does not change which CPUs or GPUs are given"), of_job!(layout::gres_flags), "how generic resources are bound"),
     common!(help, Some('h'), job.show),
     row("het-group", None, Value("list"), &[], Done, components, "components of a heterogeneous job to run in"),
-    row("hint", None, Value("type"), &["SLURM_HINT"], Harmless("tasks run on any CPU of their job"), ignore, "what the tasks need most: compute_bound, memory_bound, multithread, nomultithread"),
+    row("hint", None, Value("type"), &["SLURM_HINT"], Done, of_job!(layout::hint), "what the job needs most: compute_bound, memory_bound, multithread, nomultithread"),
     row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
     row("immediate", Some('I'), Optional("seconds"), &["SLURM_IMMEDIATE"], Done, immediate, "give up if the step cannot start within this many seconds (default 1)"),
     row("input", Some('i'), Value("file|task|none"), &["SLURM_STDINMODE"], Done, of_job!(set::input), "file for standard input; or the number of the task that reads ours; or none"),
@@ -748,6 +749,13 @@ mod tests {
         let line = parsed(&["-c", "2", "-K", "--exclusive", "x"], &[("SLURM_CPUS_PER_TASK", "8")]).unwrap();
         let o = &line.options;
         assert_eq!((o.cpus_per_task, o.exact, o.kill_on_bad_exit), (Some(2), true, true));
+    }
+
+    #[test]
+    fn a_hint_shapes_the_allocation() {
+        let line = parsed(&["--hint=nomultithread", "x"], &[]).unwrap();
+        assert_eq!(line.options.job.spec.layout.threads_per_core, Some(1));
+        assert!(parsed(&["--hint=fast", "x"], &[]).is_err());
     }
 
     #[test]
