@@ -178,7 +178,7 @@ pub enum StayDown {
     /// A node stays down if an operator has set it down.
     #[n(0)]
     Marked,
-    /// A node that was given up for its silence stays down too.
+    /// A node that was given up for its silence stays down too, unless its machine is lent.
     #[n(1)]
     All,
 }

@@ -116,6 +116,7 @@ pub const SITES: u16 = 26;
 
 /// A sealed job has data folders, an environment and an interval for its workspace, which its partition may set too.
 /// Nodes say whether they can run such jobs and fetch their data ahead, and the state remembers which data they have.
+/// A lent machine that was only silent returns whatever `stay_down` says.
 pub const PROJECTS: u16 = 27;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -7,6 +7,7 @@ use gpun_core::{
     authz::{Call, Caller, Subject, Viewer, authorize},
     command::{Act, Identity, JobChange, NodeChange, PartitionChange},
     depot::{DataAccess, DataFolder, Workspace},
+    machine::Role,
     node::Liveness,
     partition::{MemoryLimit, Partition, PartitionState},
     reservation::Reservation,
@@ -93,6 +94,20 @@ fn a_job_that_needs_more_cpus_of_a_node_than_its_partition_gives_is_refused() {
         let result = world.try_submit(&ALICE, JobSpec { partitions: strings(&["two"]), ..spec });
         assert_eq!(result.err(), (!is_accepted).then_some(Refusal::NodeConfigUnavailable));
     }
+}
+
+#[test]
+fn a_lent_machine_that_was_switched_off_returns_unless_an_operator_has_set_it_down() {
+    let mut world = World::new();
+    world.configure(Settings { stay_down: Some(StayDown::All), ..settings() }, Vec::new());
+    world.act(&ROOT, Act::Admit { name: "lab".into(), role: Role::Provider, key: digest(5) }).unwrap();
+    world.register("lab", cpus(4));
+    world.lose_node("lab");
+    world.register("lab", cpus(4));
+    assert!(world.node("lab").takes_jobs());
+    world.set_down("lab");
+    world.register("lab", cpus(4));
+    assert!(!world.node("lab").takes_jobs());
 }
 
 #[test]

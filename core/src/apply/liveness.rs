@@ -45,7 +45,7 @@ impl Applier<'_> {
         self.state.count_lab(inventory.lab.clone(), 1);
         let inventory_before = self.state.node(id).map(|node| node.inventory.clone());
         let mut is_lent_again = false;
-        let stay_down = self.state.settings.stay_down;
+        let stay_down = self.stay_down_rule(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
             let node = node.make_mut();
             is_lent_again = node.inventory.taken_back.is_some() && inventory.taken_back.is_none();
@@ -74,6 +74,16 @@ impl Applier<'_> {
             self.call_jobs_home(id);
         }
         Ok(id)
+    }
+
+    /// Returns the rule by which a node stays down. A lent machine falls silent whenever its owner switches it off, so
+    /// only an operator's mark keeps it down.
+    fn stay_down_rule(&self, id: NodeId) -> Option<StayDown> {
+        let is_lent = self.state.node(id).is_some_and(|node| self.state.machines.is_lent(&node.name));
+        match self.state.settings.stay_down {
+            Some(StayDown::All) if is_lent && self.version >= version::PROJECTS => Some(StayDown::Marked),
+            rule => rule,
+        }
     }
 
     /// Drains a node that now offers a running job's CPU under another number, because a second job could get it.
