@@ -72,6 +72,12 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
     let warned = cluster.sh(GUEST, "PYTHONPATH=/srv/secret/bin srun true 2>&1");
     assert!(warned.contains("cannot see /srv/secret/bin (PYTHONPATH)"), "{warned}");
 
+    // A task without its work folder starts in /tmp, and fails only if it leaves something there.
+    let displaced = "srun -D /no/such pwd; echo $?; srun -D /no/such touch result; echo $?";
+    let out = output_of(&cluster, ":", displaced);
+    assert!(out.contains("\n0\n") && out.ends_with("\n1\n"), "{out}");
+    assert!(out.contains("the task fails because its work folder was missing") && out.contains("/tmp/result"), "{out}");
+
     // A prolog has staged input for the job, which is held so that its id is known.
     let job = cluster.sbatch(GUEST, &["--hold", "-o", "staged", "--wrap", "true"]);
     cluster.sh(User::Root, &format!("mkdir -p /srv/local/{job}/input && scontrol release {job}"));

@@ -1,14 +1,21 @@
-//! Notices the files that a script leaves in the job's own `/tmp` because its work folder was missing.
+//! Notices the files that a script or a task leaves in the job's own `/tmp` because its work folder was missing.
 //!
-//! Slurm starts such a script in `/tmp` too, but there the files stay on the node. Here they end with the job, so it
-//! must not count as completed.
+//! Slurm starts such a program in `/tmp` too, but there the files stay on the node. Here they end with the job, so the
+//! program must not count as completed.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
+use std::os::unix::{ffi::OsStrExt, fs::OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use gpun_init::{KEPT_TMP_FILE, RUN_DIR};
+use gpun_init::{KEPT_TMP_FILE, RUN_DIR, Task};
+
+use crate::child::report_error;
+
+/// The wait status of a process that has exited with code 1.
+const FAILED_STATUS: i32 = 1 << 8;
 
 /// The folder that stands in for a missing work folder, and ends with the job.
 pub struct DoomedFolder {
@@ -19,7 +26,10 @@ pub struct DoomedFolder {
 impl DoomedFolder {
     /// Returns the current folder if it lies in the job's own `/tmp`.
     pub fn current() -> Option<Self> {
-        let path = std::env::current_dir().ok()?;
+        Self::at(std::env::current_dir().ok()?)
+    }
+
+    fn at(path: PathBuf) -> Option<Self> {
         // A folder of the node may be mounted below `/tmp`.
         if !path.starts_with("/tmp") || is_tmp_kept() || mount_id(&path)? != mount_id(Path::new("/tmp"))? {
             return None;
@@ -27,15 +37,48 @@ impl DoomedFolder {
         Some(Self { files_at_start: visible_files(&path), path })
     }
 
-    /// Returns a message for the user if the script has left something in the folder.
-    pub fn describe_loss(&self) -> Option<String> {
+    /// Returns a message for the user if something is left in the folder. `who` is "job" or "task".
+    pub fn describe_loss(&self, who: &str) -> Option<String> {
         let files = visible_files(&self.path);
         let lost = files.difference(&self.files_at_start).next()?;
         Some(format!(
-            "the job fails because its work folder was missing: what it wrote instead, such as {}, is removed with \
+            "the {who} fails because its work folder was missing: what it wrote instead, such as {}, is removed with \
              the job's /tmp; make the folder, or name another with --chdir",
             lost.display()
         ))
+    }
+}
+
+/// A step's task that starts in the job's own `/tmp`, because its work folder is missing.
+pub struct DisplacedTask {
+    folder: DoomedFolder,
+    task: Task,
+    /// The task's pipe for errors or its terminal, held because the step stops reading once there is no writer.
+    stderr: Option<File>,
+}
+
+impl DisplacedTask {
+    /// Returns `None` if the task, which is about to start, will be able to enter its work folder or keep its files.
+    pub fn find(task: &Task) -> Option<Self> {
+        // A path that leads into the folder needs the same rights as entering it.
+        if fs::metadata(Path::new(OsStr::from_bytes(&task.work_dir)).join(".")).is_ok() {
+            return None;
+        }
+        let folder = DoomedFolder::at("/tmp".into())?;
+        let stream = OsStr::from_bytes(if task.terminal.is_empty() { &task.stderr } else { &task.terminal });
+        // Process 1 must not block on a pipe that nobody reads.
+        let stderr = File::options().write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(stream).ok();
+        Some(Self { folder, task: task.clone(), stderr })
+    }
+
+    /// Returns the wait status to report for a task that has ended with `status`, and tells the user if it differs.
+    pub fn judge(self, status: i32) -> i32 {
+        if status != 0 {
+            return status;
+        }
+        let Some(loss) = self.folder.describe_loss("task") else { return status };
+        report_error(self.stderr.as_ref().map_or(libc::STDERR_FILENO, AsRawFd::as_raw_fd), &self.task, &loss);
+        FAILED_STATUS
     }
 }
 

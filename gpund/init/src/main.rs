@@ -71,7 +71,7 @@ fn run() -> Result<ScriptExit, String> {
     let mut supervisor = Supervisor::new(script, streams.stderr);
     let (mut code, signal) = raw::split_status(supervisor.wait_for_script());
     if (code, signal) == (0, 0)
-        && let Some(loss) = doomed_folder.as_ref().and_then(DoomedFolder::describe_loss)
+        && let Some(loss) = doomed_folder.as_ref().and_then(|folder| folder.describe_loss("job"))
     {
         report_error(streams.stderr, &task, &loss);
         code = 1;

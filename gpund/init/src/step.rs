@@ -18,6 +18,7 @@ use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
 
 use crate::child::{self, ExecArguments, c_string, exit_code, report_error};
 use crate::hooks::{self, StepEpilog};
+use crate::lost_files::{self, DisplacedTask};
 use crate::raw::{self, ResourceUsage};
 
 /// The running tasks of all steps.
@@ -36,6 +37,7 @@ struct RunningTask {
     /// The master side of the task's terminal. It is held because CRIU saves a terminal only if both sides are in the
     /// job.
     _terminal: Option<OwnedFd>,
+    displaced: Option<DisplacedTask>,
     epilog: Option<StepEpilog>,
 }
 
@@ -51,6 +53,7 @@ impl StepTasks {
         } else {
             raw::fetch_descriptor(&format!("{RUN_DIR}/steps/{number}.tty")).ok()
         };
+        let displaced = DisplacedTask::find(&task);
         match raw::fork(|| exec_task(&task, number, &status_socket)) {
             Ok(pid) => {
                 send_report(&status_socket, &format!("start {number} {pid}"));
@@ -60,6 +63,7 @@ impl StepTasks {
                     status_socket,
                     is_terminated: false,
                     _terminal: terminal,
+                    displaced,
                     epilog: StepEpilog::prepare(task),
                 });
             }
@@ -100,6 +104,7 @@ impl StepTasks {
     pub fn report_exit(&mut self, pid: i32, status: i32, usage: ResourceUsage) {
         let Some(index) = self.running.iter().position(|task| task.pid == pid) else { return };
         let task = &mut self.running[index];
+        let status = task.displaced.take().map_or(status, |displaced| displaced.judge(status));
         let end = match &mut task.epilog {
             Some(epilog) => epilog.on_exit(&mut task.pid, status, usage),
             None => Some((status, usage)),
@@ -129,7 +134,7 @@ fn exec_task(task: &Task, number: u32, status_socket: &CStr) -> i32 {
     }
     if let Some(problem) = child::enter_work_dir(&task.work_dir) {
         report_error(STDERR_FILENO, task, &problem);
-        if !crate::lost_files::is_tmp_kept() {
+        if !lost_files::is_tmp_kept() {
             report_error(STDERR_FILENO, task, "files in /tmp are removed when the job ends");
         }
     }
