@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
-    machine::slurmconf,
+    cluster::CONFIG_FILE,
+    machine::{imported_keys, slurmconf},
     out::{Out, complain},
 };
 
@@ -26,6 +27,9 @@ pub use crate::former::command::import::*;
 ///
 /// Prints the result, or writes it with -o. Each line that cannot be carried over is reported on standard error, with
 /// what to do instead.
+///
+/// Prolog, Epilog and the like are settings of each node's gpund.toml. If -o writes a gpunion.toml with nodes, they go
+/// into the gpund.toml beside it. Other nodes get them with `gpun join --import`.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun import /etc/slurm/slurm.conf", "look at the result"),
@@ -59,21 +63,51 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if let Some(list) = args.nodes.as_deref() {
         slurmconf::keep_nodes(&mut imported, if list == "none" { "" } else { list })?;
     }
-    let toml = imported.to_toml(&conf.to_string_lossy());
+    let machine_toml = imported_keys::to_text(&imported.machine);
+    let reminder = machine_reminder(&machine_toml);
+    let mut toml = imported.to_toml(&conf.to_string_lossy());
+    if !reminder.is_empty() {
+        toml.push('\n');
+        toml.extend(reminder.iter().map(|line| format!("# {line}\n")));
+    }
     if let Some(file) = &args.output {
-        write_new(Path::new(file), &toml)?;
+        write_files(Path::new(file), &toml, &imported)?;
     }
     if args.json {
-        out.line(&json!({ "toml": toml, "notes": notes_json(&imported) }).to_string());
+        out.line(&json!({ "toml": toml, "machine_toml": machine_toml, "notes": notes_json(&imported) }).to_string());
         return Ok(0);
     }
     if args.output.is_none() {
         out.text(&toml);
     }
-    for line in report.lines() {
+    for line in report.lines().chain(reminder.iter().map(String::as_str)) {
         complain(line);
     }
     Ok(0)
+}
+
+/// Returns the lines that tell the operator of the settings that a `gpunion.toml` cannot hold, if there are any.
+fn machine_reminder(machine_toml: &str) -> Vec<String> {
+    if machine_toml.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec![
+        "These settings hold only on a node whose own gpund.toml has them. Join each node with".to_owned(),
+        "`gpun join --import SLURM.CONF`, or put them at the top of its gpund.toml:".to_owned(),
+    ];
+    lines.extend(machine_toml.lines().map(|line| format!("  {line}")));
+    lines
+}
+
+/// Writes `toml` to a new `file`. If `gpun up` would start nodes from it, their settings go into the same folder.
+fn write_files(file: &Path, toml: &str, imported: &Imported) -> anyhow::Result<()> {
+    write_new(file, toml)?;
+    match file.parent() {
+        Some(dir) if file.ends_with(CONFIG_FILE) && !imported.nodes.is_empty() => {
+            imported_keys::write("gpun import", dir, &imported.machine)
+        }
+        _ => Ok(()),
+    }
 }
 
 fn notes_json(imported: &Imported) -> Vec<Value> {
@@ -132,5 +166,26 @@ mod tests {
         let output = dir.path().join("gpunion.toml");
         write_new(&output, "x").unwrap();
         assert!(write_new(&output, "y").unwrap_err().to_string().contains("already exists"));
+    }
+
+    #[test]
+    fn the_sites_programs_are_written_for_this_machines_nodes_and_named_for_the_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let conf = dir.path().join("slurm.conf");
+        fs::write(&conf, "TaskProlog=/etc/tp\nNodeName=n1 CPUs=2\nPartitionName=p Nodes=ALL\n").unwrap();
+        let line = "task_prolog = \"/etc/tp\"\n";
+        // The file and the nodes that are kept → whether a gpund.toml is written.
+        let rows = [("a/gpunion.toml", "n1", true), ("b/gpunion.toml", "", false), ("c/draft.toml", "n1", false)];
+        for (name, nodes, is_written) in rows {
+            let mut imported = slurmconf::import(&conf, None).unwrap();
+            slurmconf::keep_nodes(&mut imported, nodes).unwrap();
+            let file = dir.path().join(name);
+            write_files(&file, "", &imported).unwrap();
+            let written = fs::read_to_string(file.with_file_name("gpund.toml")).ok();
+            assert_eq!(written.as_deref(), is_written.then_some(line), "{name}");
+            assert_eq!(imported_keys::to_text(&imported.machine), line);
+        }
+        assert_eq!(machine_reminder(line).last().unwrap().trim(), line.trim());
+        assert!(machine_reminder("").is_empty());
     }
 }

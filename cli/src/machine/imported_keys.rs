@@ -27,6 +27,12 @@ pub(crate) fn write(command: &str, dir: &Path, keys: &[ImportedKey]) -> anyhow::
     Ok(())
 }
 
+/// Returns the keys as lines of `gpund.toml`.
+pub(crate) fn to_text(keys: &[ImportedKey]) -> String {
+    let lines: Vec<String> = keys.iter().map(|(key, value)| format!("{key} = {}\n", to_toml(value))).collect();
+    lines.concat()
+}
+
 fn to_toml(value: &Value) -> toml::Value {
     match value {
         Value::Text(text) => text.as_str().into(),
