@@ -30,8 +30,8 @@ const LOCAL_FILE_SYSTEMS: [&str; 25] = [
     "vfat", "xfs", "zfs",
 ];
 
-/// At most this many links are followed in one path of the skeleton.
-const LINKS_MAX: usize = 16;
+/// At most this many links are followed in one path.
+pub(super) const LINKS_MAX: usize = 16;
 
 /// A bind mount in the container.
 #[derive(Clone, Debug, PartialEq, Eq)]

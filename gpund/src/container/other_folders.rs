@@ -47,7 +47,7 @@ const CONTAINER_FOLDERS: [&str; 6] = [
 const REMOVABLE_FOLDERS: [&str; 2] = ["/media", "/mnt"];
 
 /// How long a file server may take to answer before a job starts without its folder.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node's other folders, as one user sees them.
 #[derive(Debug, Default)]

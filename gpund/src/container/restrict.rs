@@ -2,12 +2,19 @@
 //!
 //! A bind of a folder within a restricted one is removed or made read-only. A bind of a folder above it is followed by
 //! a further bind that covers it.
+//!
+//! A hidden folder whose server does not answer cannot be covered. Usually the job does not get that file system
+//! anyway. If it would, the start fails for now.
 
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::time::{Duration, Instant};
 
 use gpun_proto::mountinfo;
 
-use super::hostroot::{Bind, read_mountinfo};
+use super::hostroot::{Bind, LINKS_MAX, mount_points, read_mountinfo, without_dots};
+use super::other_folders::ANSWER_TIMEOUT;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -21,6 +28,8 @@ pub(super) struct Restrictions<'a> {
     spec: &'a LaunchSpec,
     pub hidden: Vec<PathBuf>,
     pub read_only: Vec<PathBuf>,
+    /// The hidden folders whose servers do not answer, each with the mount point of its file system.
+    unanswered: Vec<(PathBuf, PathBuf)>,
 }
 
 /// Returns true for a bind that covers a hidden folder.
@@ -44,6 +53,63 @@ fn resolve(sys: &dyn Sys, spec: &LaunchSpec, folders: &[PathBuf]) -> Vec<PathBuf
         resolved.push(real.unwrap_or_else(|_| folder.clone()));
     }
     resolved
+}
+
+/// Splits `folders` into those whose file systems answer within `timeout`, and the others. The latter are returned with
+/// the links resolved that lead to their file systems. A thread that hangs is left behind.
+fn split_by_answer(folders: &[PathBuf], timeout: Duration) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    let deadline = Instant::now() + timeout;
+    let mut probes = Vec::new();
+    for folder in folders {
+        let (progress, reports) = mpsc::channel();
+        let path = folder.clone();
+        // Without its thread, a folder counts as one that answers.
+        let _ = std::thread::Builder::new().spawn(move || follow_links(path, &progress));
+        probes.push((folder, reports));
+    }
+    let mut answered = Vec::new();
+    let mut unanswered = Vec::new();
+    for (folder, reports) in probes {
+        match last_report(&reports, deadline) {
+            ProbeEnd::Answered => answered.push(folder.clone()),
+            ProbeEnd::Hangs(path) => unanswered.push(path.unwrap_or_else(|| folder.clone())),
+        }
+    }
+    (answered, unanswered)
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ProbeEnd {
+    Answered,
+    /// The probe has got as far as this path, if it has followed a link.
+    Hangs(Option<PathBuf>),
+}
+
+fn last_report(reports: &mpsc::Receiver<PathBuf>, deadline: Instant) -> ProbeEnd {
+    let mut last = None;
+    loop {
+        match reports.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(path) => last = Some(path),
+            Err(RecvTimeoutError::Disconnected) => return ProbeEnd::Answered,
+            Err(RecvTimeoutError::Timeout) => return ProbeEnd::Hangs(last),
+        }
+    }
+}
+
+/// Replaces the links in `path` from the top down, reports each new path, and finally looks into the folder.
+fn follow_links(mut path: PathBuf, progress: &Sender<PathBuf>) {
+    for _ in 0..LINKS_MAX {
+        let Some(next) = replace_first_link(&path) else { break };
+        path = next;
+        let _ = progress.send(path.clone());
+    }
+    let _ = fs::metadata(path.join("."));
+}
+
+fn replace_first_link(path: &Path) -> Option<PathBuf> {
+    let entries: Vec<&Path> = path.ancestors().collect();
+    let (link, destination) = entries.into_iter().rev().find_map(|entry| Some((entry, fs::read_link(entry).ok()?)))?;
+    Some(without_dots(&link.parent()?.join(destination).join(path.strip_prefix(link).ok()?)))
 }
 
 /// Returns the further paths at which the mounts in `table` show all of `folder`, such as `/export/home` for `/home`.
@@ -73,14 +139,36 @@ fn holder_of(mounts: &[(PathBuf, mountinfo::Mount<'_>)], path: &Path) -> Option<
 impl<'a> Restrictions<'a> {
     /// Resolves the launch's folders. A sealed job has none, because it sees only what the owner offers.
     pub fn of(sys: &'a dyn Sys, dir: &'a JobDir, spec: &'a LaunchSpec) -> Self {
-        let mut hidden = resolve(sys, spec, &spec.folders.hidden);
-        if !hidden.is_empty() {
-            // A launch fails later if the table cannot be read.
-            let table = read_mountinfo(sys).unwrap_or_default();
-            let names: Vec<PathBuf> = hidden.iter().flat_map(|folder| other_names(&table, folder)).collect();
-            hidden.extend(names.into_iter().filter(|name| !name.starts_with(spec.node_dir())));
+        let named: &[PathBuf] = if spec.sealed.is_some() { &[] } else { &spec.folders.hidden };
+        let (answered, unanswered) = split_by_answer(named, ANSWER_TIMEOUT);
+        Self::with_hidden(sys, dir, spec, resolve(sys, spec, &answered), &unanswered)
+    }
+
+    fn with_hidden(
+        sys: &'a dyn Sys,
+        dir: &'a JobDir,
+        spec: &'a LaunchSpec,
+        answered: Vec<PathBuf>,
+        unanswered: &[PathBuf],
+    ) -> Self {
+        let read_only = resolve(sys, spec, &spec.folders.read_only);
+        let mut restrictions = Self { sys, dir, spec, hidden: answered, read_only, unanswered: Vec::new() };
+        if restrictions.hidden.is_empty() && unanswered.is_empty() {
+            return restrictions;
         }
-        Self { sys, dir, spec, hidden, read_only: resolve(sys, spec, &spec.folders.read_only) }
+        // A launch fails later if the table cannot be read.
+        let table = read_mountinfo(sys).unwrap_or_default();
+        let names: Vec<PathBuf> = restrictions.hidden.iter().flat_map(|folder| other_names(&table, folder)).collect();
+        restrictions.hidden.extend(names.into_iter().filter(|name| !name.starts_with(spec.node_dir())));
+        let points = mount_points(&table);
+        for folder in unanswered {
+            for name in std::iter::once(folder.clone()).chain(other_names(&table, folder)) {
+                let holder = name.ancestors().find(|above| points.iter().any(|point| point == above));
+                restrictions.unanswered.push((name.clone(), holder.unwrap_or(Path::new("/")).to_owned()));
+                restrictions.hidden.push(name);
+            }
+        }
+        restrictions
     }
 
     /// Returns the hidden folder that contains `path`, if any.
@@ -127,6 +215,14 @@ impl<'a> Restrictions<'a> {
         binds.retain(|bind| !self.is_subject(bind) || !bind.source.starts_with(folder));
         let appearances = self.appearances(folder, binds);
         if appearances.is_empty() {
+            return Ok(());
+        }
+        if let Some((_, holder)) = self.unanswered.iter().find(|(name, _)| name == folder) {
+            let mut showing = binds.iter().filter(|bind| self.is_subject(bind) && folder.starts_with(&bind.source));
+            if showing.any(|bind| bind.recursive || bind.source.starts_with(holder)) {
+                let why = format!("the file server of {} does not answer", holder.display());
+                return Err(PrepareError::shortage(format!("cannot hide a folder from the job: {why}")));
+            }
             return Ok(());
         }
         // A folder that the user cannot reach needs no cover.
@@ -189,6 +285,34 @@ mod tests {
         ];
         for (folder, expected) in rows {
             assert_eq!(other_names(table, Path::new(folder)), expected.iter().map(Path::new).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_hidden_folder_is_followed_through_links_as_far_as_servers_answer() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink("nfs/lab", top.join("link")).unwrap();
+        let hidden = [top.join("link/secret")];
+        assert_eq!(split_by_answer(&hidden, Duration::from_secs(600)), (hidden.to_vec(), Vec::new()));
+        // The sender stays, as that of a thread that hangs does.
+        let (progress, reports) = mpsc::channel();
+        follow_links(top.join("link/secret"), &progress);
+        assert_eq!(last_report(&reports, Instant::now()), ProbeEnd::Hangs(Some(top.join("nfs/lab/secret"))));
+    }
+
+    #[test]
+    fn a_hidden_folder_of_a_silent_server_stops_only_a_job_that_would_see_it() {
+        let table = "1 0 8:1 / / rw - ext4 x rw\n2 1 0:9 / /srv/nfs rw - nfs4 x rw\n";
+        let sys = RecordingSys::with(&[(mountinfo::PATH, table), ("/srv/nfs/secret/x", "")]);
+        let spec = spec();
+        let dir = JobDir::new("/node/jobs/7");
+        let restrictions = Restrictions::with_hidden(&sys, &dir, &spec, Vec::new(), &["/srv/nfs/secret".into()]);
+        // The bind's source and whether it is recursive → whether the job starts.
+        for (source, recursive, starts) in [("/srv", false, true), ("/srv", true, false), ("/srv/nfs", false, false)] {
+            let mut binds = vec![Bind { recursive, ..Bind::plain(Path::new(source), Path::new(source), false) }];
+            assert_eq!(restrictions.apply(&mut binds).is_ok(), starts, "{source} {recursive}");
+            assert_eq!(binds.len(), 1);
         }
     }
 
