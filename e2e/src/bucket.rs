@@ -61,8 +61,18 @@ impl Bucket {
 
     /// Returns the lines of `gpund.toml` that make this bucket the vault.
     pub fn toml(&self) -> String {
+        format!("vault = \"s3://checkpoints/of/gpunion\"\n[vault_options]\n{}", self.options())
+    }
+
+    /// Writes the bucket's options to `options_file`, and returns the lines of `[depot]` that make it the depot's copy.
+    pub fn depot_toml(&self, options_file: &Path) -> String {
+        std::fs::write(options_file, self.options()).expect("the file of options can be written");
+        format!("copy = \"s3://checkpoints/depot\"\ncopy_options_file = \"{}\"\n", options_file.display())
+    }
+
+    fn options(&self) -> String {
         format!(
-            "vault = \"s3://checkpoints/of/gpunion\"\n[vault_options]\nendpoint = \"http://{}\"\nallow_http = \"true\"\n\
+            "endpoint = \"http://{}\"\nallow_http = \"true\"\n\
              access_key_id = \"{KEY}\"\nsecret_access_key = \"{SECRET}\"\n",
             self.address
         )

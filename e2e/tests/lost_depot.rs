@@ -1,1 +1,229 @@
+//! Tests a depot that is lost under jobs of every kind, with and without a copy, and one that moves between
+//! controllers.
+//!
+//! Each job has a name, which is also that of its workspace. Its output is the file `out` there.
 
+use std::{fs, time::SystemTime};
+
+use gpun_e2e::{Bucket, Campus, Site, User, small_image};
+use serde_json::Value;
+
+const ALICE: User = User::Guest(61001);
+
+/// Results above 100 KiB wait in the depot for a pull.
+const TOML: &str =
+    "[cluster]\nnode_down_s = 10\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n[depot]\nresults_gib = 0.0001\n";
+
+/// Prints a random word, waits for the file `stop`, and writes the word from its memory into `result`.
+const REMEMBER: &str = "word=$(cat /proc/sys/kernel/random/uuid); echo $word\n\
+                        until [ -e stop ]; do sleep 0.05; done; echo $word > result; echo done";
+
+fn submit(site: &Site, name: &str, options: &str, script: &str) -> u32 {
+    fs::write(site.work().join("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
+    let sbatch = format!("sbatch --parsable --workspace=sync --container-image=../e.tar -o out {options} ../script");
+    site.sh(ALICE, &format!("mkdir {name}; cd {name}; {sbatch}")).trim().parse().unwrap()
+}
+
+/// Starts [`REMEMBER`] on `node`, and returns the job's id and its word.
+fn start_remembering(home: &Site, name: &str, node: &Site) -> (u32, String) {
+    let job = submit(home, name, &format!("-w {}", node.name), REMEMBER);
+    let word = home.wait("the job runs", || home.read_if(&format!("{name}/out")).filter(|out| out.ends_with('\n')));
+    (job, word)
+}
+
+/// Lets a job that runs [`REMEMBER`] end, and returns its result.
+fn finish_remembering(home: &Site, name: &str, job: u32) -> String {
+    let stop = format!("srun -Q --overlap --jobid {job} --chdir $PWD/{name} sh -c ': > stop'");
+    home.wait("the job has stopped", || {
+        // The step fails while the job is starting, and may be ended with the job.
+        let _ = home.shell(ALICE, &stop).output();
+        home.read_if(&format!("{name}/result"))
+    });
+    assert_eq!(home.wait_over(job), "COMPLETED");
+    home.read(&format!("{name}/result"))
+}
+
+/// Submits a held job that prints the file of a data folder of its own, which holds `old`.
+fn submit_with_data(home: &Site, name: &str) -> u32 {
+    let folder = home.work().join(format!("{name}-data")).to_string_lossy().into_owned();
+    home.sh(ALICE, &format!("mkdir {folder}; echo old {name} > {folder}/file"));
+    submit(home, name, &format!("-H -w {} --data={folder}", home.name), &format!("cat {folder}/file"))
+}
+
+fn release_and_read(home: &Site, name: &str, job: u32) -> String {
+    home.sh(ALICE, &format!("scontrol release {job}"));
+    assert_eq!(home.wait_over(job), "COMPLETED", "{}", home.sh(ALICE, &format!("gpun why {job}")));
+    home.read(&format!("{name}/out"))
+}
+
+/// Runs a job whose results are then only in the depot.
+fn leave_results_in_depot(home: &Site, name: &str) -> u32 {
+    let job = submit(home, name, &format!("-w {}", home.name), "dd if=/dev/urandom of=large bs=1024 count=200");
+    assert_eq!(home.wait_over(job), "COMPLETED");
+    assert_eq!(home.read_if(&format!("{name}/large")), None);
+    job
+}
+
+fn assert_pulled(home: &Site, name: &str, job: u32) {
+    home.wait("the pull succeeds", || {
+        (home.run(ALICE, "gpun", &["workspace", "pull", &job.to_string()]).code == 0).then_some(())
+    });
+    assert_eq!(fs::metadata(home.work().join(name).join("large")).unwrap().len(), 200 << 10);
+}
+
+/// Returns what `gpun status` says of the depot. That is null while the depot does not answer.
+fn depot_status(site: &Site) -> Value {
+    let status: Value =
+        serde_json::from_str(&site.run(User::Root, "gpun", &["status", "--json"]).out).unwrap_or_default();
+    status["depot"].clone()
+}
+
+fn wait_until_copied(site: &Site) {
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    site.wait("the copy is complete", || depot_status(site)["complete_ms"].as_u64().filter(|ms| *ms > now_ms));
+}
+
+/// The jobs under which the depot is lost. Those that run [`REMEMBER`] come with their words.
+struct Jobs {
+    running: (u32, String),
+    ended: (u32, String),
+    saved: (u32, String),
+    waiting: u32,
+    /// A waiting job whose data folder has changed since its submission.
+    changed: u32,
+}
+
+impl Jobs {
+    fn start(home: &Site, lab: &Site) -> Self {
+        lab.join(home, "--apart");
+        small_image(home);
+        let jobs = Self {
+            running: start_remembering(home, "running", home),
+            ended: start_remembering(home, "ended", home),
+            saved: start_remembering(home, "saved", lab),
+            waiting: submit_with_data(home, "waiting"),
+            changed: submit_with_data(home, "changed"),
+        };
+        home.sh(ALICE, "echo new contents > changed-data/file");
+        lab.gpun("drain --now");
+        home.wait_state(jobs.saved.0, "PENDING");
+        jobs
+    }
+
+    /// Restarts the controller with an empty depot. One job ends meanwhile, so only its node has its results.
+    fn lose_depot(&self, home: &Site) {
+        home.kill("ctl.pid");
+        let node = home.dir().join("nodes").join(&home.name);
+        let attempt = format!("{}.1", self.ended.0);
+        fs::write(node.join("jobs").join(&attempt).join("workspace/stop"), "").unwrap();
+        home.wait("the job has ended", || node.join("outbox").join(&attempt).exists().then_some(()));
+        fs::remove_dir_all(home.dir().join("depot")).unwrap();
+        home.gpun("up");
+    }
+
+    /// Checks the jobs that need no copy.
+    fn assert_nothing_is_lost_that_exists_elsewhere(&self, home: &Site) {
+        assert_eq!(home.wait_over(self.ended.0), "COMPLETED");
+        assert_eq!(home.read("ended/result"), self.ended.1);
+        assert_eq!(finish_remembering(home, "running", self.running.0), self.running.1);
+        for (name, word) in [("ended", &self.ended.1), ("running", &self.running.1)] {
+            let out = home.read(&format!("{name}/out"));
+            assert!(out.starts_with(&format!("{word}done\n")), "{name}: {out}");
+        }
+        assert_eq!(release_and_read(home, "waiting", self.waiting), "old waiting\n");
+    }
+}
+
+#[test]
+fn without_a_copy_a_lost_depot_costs_only_the_checkpoints_of_jobs_that_wait() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    home.begin(&TOML.replace("node_down_s = 10\n", ""));
+    let jobs = Jobs::start(home, lab);
+    jobs.lose_depot(home);
+    jobs.assert_nothing_is_lost_that_exists_elsewhere(home);
+
+    let changed = jobs.changed;
+    home.sh(ALICE, &format!("scontrol release {changed}"));
+    home.wait("the job is held", || {
+        let is_explained = home.sh(ALICE, &format!("gpun why {changed}")).contains("has changed since the submission");
+        (is_explained && home.state(changed) == "PENDING").then_some(())
+    });
+    assert_eq!(release_and_read(home, "changed", changed), "new contents\n");
+
+    lab.gpun("resume");
+    assert_ne!(finish_remembering(home, "saved", jobs.saved.0), jobs.saved.1, "it starts again");
+}
+
+#[test]
+fn with_a_copy_in_a_bucket_a_lost_depot_costs_nothing() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    let mut bucket = home.machine.within(|| Bucket::serve(&home.work().join("s3")));
+    let copy = bucket.depot_toml(&home.dir().join("copy.toml"));
+    home.begin(&(TOML.replace("node_down_s = 10\n", "") + &copy));
+    let jobs = Jobs::start(home, lab);
+
+    // A copy that cannot be reached holds up no job, and catches up.
+    wait_until_copied(home);
+    bucket.stop();
+    let kept = leave_results_in_depot(home, "kept");
+    home.machine.within(|| bucket.start());
+    wait_until_copied(home);
+    assert!(home.gpun("status").contains("Depot: on controller 1; its copy in s3://checkpoints/depot is "));
+
+    jobs.lose_depot(home);
+    jobs.assert_nothing_is_lost_that_exists_elsewhere(home);
+    assert_eq!(release_and_read(home, "changed", jobs.changed), "old changed\n");
+    assert_pulled(home, "kept", kept);
+    lab.gpun("resume");
+    assert_eq!(finish_remembering(home, "saved", jobs.saved.0), jobs.saved.1, "it continues from its checkpoint");
+
+    let said = home.gpun(&format!("controller backup {}", home.work().join("backup").display()));
+    assert!(said.contains("It holds none of the depot's files; its copy in s3://"), "{said}");
+}
+
+/// Waits until a controller other than `former` keeps the depot, and returns its number.
+fn wait_for_other_keeper(site: &Site, former: u64) -> u64 {
+    site.wait("the depot has moved", || depot_status(site)["controller"].as_u64().filter(|keeper| *keeper != former))
+}
+
+#[test]
+fn another_controller_takes_the_depot_over_and_gives_it_back() {
+    let copy = tempfile::tempdir().unwrap();
+    let campus = Campus::up(&format!("{TOML}copy = \"{}\"\n", copy.path().display()));
+    let [first, .., login] = &campus.0;
+    campus.wait_whole(3);
+    small_image(login);
+    let before = leave_results_in_depot(login, "before");
+    wait_until_copied(login);
+    assert_eq!(depot_status(login)["controller"], 1);
+
+    // The keeper is cut off, but keeps running.
+    campus.split(&[first]);
+    let keeper = wait_for_other_keeper(login, 1);
+    assert_pulled(login, "before", before);
+    campus.split(&[]);
+    campus.wait_whole(3);
+    assert_eq!(wait_for_other_keeper(first, 1), keeper);
+
+    // The new keeper's folder is lost while it runs.
+    let lost = leave_results_in_depot(login, "lost");
+    wait_until_copied(login);
+    let site = campus.0.iter().find(|site| site.number() == keeper).unwrap();
+    fs::rename(site.dir().join("depot"), site.work().join("lost-depot")).unwrap();
+    assert_pulled(login, "lost", lost);
+
+    // The keeper is removed on purpose, and the depot returns to the first controller with its outdated files.
+    let (running, word) = start_remembering(login, "running", login);
+    let last = leave_results_in_depot(login, "last");
+    first.gpun(&format!("controller remove {keeper}"));
+    assert_eq!(wait_for_other_keeper(login, keeper), 1);
+    let listed = login.wait("the depot serves", || {
+        let ran = login.run(ALICE, "gpun", &["workspace", "list"]);
+        (ran.code == 0).then_some(ran.out)
+    });
+    assert!(listed.contains("/last") && !listed.contains("/before"), "{listed}");
+    assert_pulled(login, "last", last);
+    assert_eq!(finish_remembering(login, "running", running), word);
+}

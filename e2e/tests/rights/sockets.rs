@@ -55,6 +55,8 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         (Call::UseOwnFiles, Ask::Job(pb::DepotJob { job_id: 9999, attempt: 0 })),
         (Call::MoveJobFiles, Ask::Job(pb::DepotJob { job_id: 9999, attempt: 1 })),
         (Call::MoveJobFiles, Ask::SpareRoom(0)),
+        (Call::UseOwnFiles, Ask::CopyState(pb::DepotNothing {})),
+        (Call::ManageCluster, Ask::HandOver(9999)),
     ];
     for (call, ask) in rows {
         let request = format!("depot {ask:?}");

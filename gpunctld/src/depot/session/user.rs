@@ -149,6 +149,7 @@ impl Session<'_> {
             let current = Some((self.depot.cluster.version(), file_changes, started.elapsed().as_secs()));
             if last_checked != current {
                 last_checked = current;
+                self.depot.check_open()?;
                 if let Some(result) = check(self, &self.depot.cluster.state())? {
                     return Ok(Some(result));
                 }

@@ -5,8 +5,10 @@
 
 mod access;
 mod cases;
+mod copy;
 mod holds;
 mod kill;
 mod operations;
+mod outliving;
 mod rules;
 mod world;
