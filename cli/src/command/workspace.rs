@@ -68,7 +68,7 @@ enum Verb {
     ///
     /// A file that the job has changed too, or has open for writing, stays as the job has it, and the exit status is 1.
     Push {
-        /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks that run
+        /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks
         job: String,
     },
     /// List your ended jobs with files that have not come home, or the files of one job

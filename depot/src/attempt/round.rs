@@ -27,7 +27,7 @@ use crate::{
 /// How many bytes are read at each end of a file to tell text from other data.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// Files by the paths that [`JobFile::shown_path`] gives them.
+/// Files, each under its [`JobFile::shown_path`].
 pub(super) type Versions = HashMap<Vec<u8>, FileEntry>;
 
 /// How a busy file compares with a version that it had before.

@@ -70,7 +70,7 @@ enum Refusal {
     Failed(#[from] io::Error),
 }
 
-/// Gives this thread the job's rights to files, and none of root's, until it is dropped.
+/// While it exists, this thread has the job's rights to files, and none of root's.
 struct JobRights(Uid, Gid);
 
 impl JobRights {
@@ -359,6 +359,10 @@ mod tests {
         (geteuid().as_raw(), getegid().as_raw())
     }
 
+    fn own_process() -> Vec<i32> {
+        vec![std::process::id() as i32]
+    }
+
     /// Returns the refused paths.
     fn push(workspace: &Path, owner: (u32, u32), lists: [&str; 2], processes: &JobProcesses<'_>) -> String {
         let [mut before, mut after] = lists.map(list);
@@ -416,19 +420,18 @@ mod tests {
     fn a_file_that_the_job_has_open_or_writes_meanwhile_stays() {
         let workspace = folder("open=old raced=old");
         let _open = File::options().append(true).open(workspace.path().join("open")).unwrap();
-        let own_process = || vec![std::process::id() as i32];
         assert_eq!(push(workspace.path(), own_ids(), ["open=old", "open=new"], &own_process), "open");
 
         // The processes are listed for the third time when the files have been exchanged.
         let raced = File::options().append(true).open(workspace.path().join("raced")).unwrap();
         let listings = Cell::new(0);
-        let write_late = || {
+        let refused = push(workspace.path(), own_ids(), ["raced=old", "raced=new"], &|| {
             if listings.replace(listings.get() + 1) == 2 {
                 (&raced).write_all(b"+job").unwrap();
             }
             Vec::new()
-        };
-        assert_eq!(push(workspace.path(), own_ids(), ["raced=old", "raced=new"], &write_late), "raced");
+        });
+        assert_eq!(refused, "raced");
         assert_eq!(shown(workspace.path()), "open=old raced=old+job");
     }
 

@@ -121,8 +121,9 @@ pub fn take_push(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let Some(slot) = spec.slot() else { return Ok(()) };
     let cgroups = Cgroups::detect(&Linux)?;
-    let processes = || cgroups.processes(&Linux, &spec.cgroup());
-    Ok(attempt_in(dir)?.take_push(slot.user(), &processes, &|| handover::is_under_way(dir))?)
+    let group = spec.cgroup();
+    Ok(attempt_in(dir)?
+        .take_push(slot.user(), &|| cgroups.processes(&Linux, &group), &|| handover::is_under_way(dir))?)
 }
 
 /// Sends one round of a parcel, and removes the parcel if nothing is left. Waits at most `patience` for the depot.

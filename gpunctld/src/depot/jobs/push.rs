@@ -85,7 +85,9 @@ fn waiting_for(what: String) -> DepotPushState {
 fn report_of(written: u64, deleted: u64, mut refused: Vec<DepotUnsentFile>) -> DepotPushReport {
     let refused_files = refused.len() as u64;
     refused.truncate(NAMED_MAX);
-    refused.iter_mut().for_each(bound_file);
+    for file in &mut refused {
+        bound_file(file);
+    }
     DepotPushReport { written, deleted, refused_files, refused }
 }
 
@@ -292,7 +294,7 @@ impl JobFiles {
         )))
     }
 
-    /// Hands the offered push to the job's node. The order is empty if there is none.
+    /// Hands the offered push to the job's node. Without one, the order is empty.
     pub fn take_push(&mut self) -> DepotPushOrder {
         if self.is_push_offered()
             && let Some(request) = &mut self.activity.push

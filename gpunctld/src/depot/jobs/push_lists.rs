@@ -47,7 +47,7 @@ pub(super) fn to_list(entries: EntriesByPath) -> FileList {
     FileList { entries: entries.into_values().collect() }
 }
 
-/// Gives `paths` in a list the entries that `versions` has for them, or removes them if it has none. The list stays
+/// Sets `paths` in a list to their entries in `versions`, or removes them if that has none. The list stays
 /// valid: a folder that still has contents is kept, and nothing is put below a file.
 pub(super) fn set_paths(entries: &mut EntriesByPath, paths: &Paths, versions: &EntriesByPath) {
     // The contents of a folder are removed before it, and added after it.
@@ -96,7 +96,8 @@ pub(super) fn misaligned(
 
 #[cfg(test)]
 mod tests {
-    use super::{super::refresh::tests::entries, *};
+    use super::*;
+    use crate::depot::jobs::refresh::tests::entries;
 
     fn paths(row: &str) -> Paths {
         row.split_whitespace().map(|word| word.as_bytes().to_vec()).collect()

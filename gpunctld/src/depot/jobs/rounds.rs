@@ -62,7 +62,7 @@ impl JobFiles {
         }
     }
 
-    /// Gives up the files that the latest round has replaced. Returns false if there are none.
+    /// Removes the files that the latest round has replaced. Returns false if the depot has none.
     pub fn drop_previous_round(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
         let Some(previous) = self.record.previous_round.take() else { return Ok(false) };
         let list: Digest = name(&previous.list)?;

@@ -391,7 +391,9 @@ fn bounded(snapshot: &DepotSnapshot) -> DepotSnapshot {
 
 fn bound_unsent(unsent: &mut DepotUnsent) {
     unsent.first.truncate(NAMED_MAX);
-    unsent.first.iter_mut().for_each(bound_file);
+    for file in &mut unsent.first {
+        bound_file(file);
+    }
 }
 
 pub(super) fn bound_file(file: &mut DepotUnsentFile) {
