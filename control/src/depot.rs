@@ -6,7 +6,7 @@
 
 use gpun_core::{TimeMs, depot::DepotKeeper};
 
-/// What a controller whose depot has a copy knows of the cluster.
+/// The cluster as it is known to a controller whose depot has a copy.
 #[derive(Debug, Clone, Copy)]
 pub struct KeeperFacts<'a> {
     pub own: u64,

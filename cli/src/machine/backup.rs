@@ -39,7 +39,7 @@ const RESTORED_NUMBER_STEP: u64 = 100;
 /// The name of the controller's state folder in the cluster's folder.
 const STATE_FOLDER: &str = "state";
 
-/// What neither a node, a user's folder nor a registry can send to the depot again.
+/// Neither a node, a user's folder nor a registry can send these files to the depot again.
 const ONLY_IN_DEPOT: &str = "the checkpoints of sealed jobs that wait, and results that have not come home";
 
 /// The contents of an archive, without its checksums.

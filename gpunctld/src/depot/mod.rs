@@ -1,6 +1,6 @@
 //! The depot stores images from registries, workspaces, and the output, files and checkpoints of sealed jobs.
 //!
-//! One controller keeps it, whichever leads ([`gpun_control::depot`]). Its files are not in the log, but may have a
+//! [`gpun_control::depot`] decides which controller keeps the depot. Its files are not in the log, but may have a
 //! [`copy`]. It reads the replicated state, and tells the leader what it has ([`DepotEvent`]). It uses blocking I/O,
 //! and each connection has a thread.
 //!
@@ -96,7 +96,7 @@ trait ClusterLink: Send + Sync {
     /// Returns the number of this controller.
     fn own_number(&self) -> u64;
 
-    /// Claims the depot when that is due, and gives `copier` its leases, for ever. Tests do that by themselves.
+    /// Claims the depot when that is due, and renews the lease of `copier`, for ever. Tests do that by themselves.
     fn hold_office(&self, _copier: &Copier) {}
 
     /// Returns how long a porter waits for a task before it is told that the cluster has no work for it.

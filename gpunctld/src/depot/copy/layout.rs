@@ -7,7 +7,7 @@
 //! | `users/UID/returned/NAME` | see [`crate::depot::chains`] | only by growing |
 //! | `users/UID/jobs/JOB/note` | a job's record | after all that it names is there |
 //! | `users/UID/jobs/JOB/files/NAME`, `vault/KIND/NAME` | its contents and checkpoints | never |
-//! | `users/UID/jobs/JOB/output-…` | output that is neither at home nor on a node; no file has this path | with the record |
+//! | `users/UID/jobs/JOB/output-…` | output that only the depot has, in its streams | with the record |
 
 use std::{io, path::Path};
 

@@ -1,4 +1,4 @@
-//! The mark, a small file that lies both in the copy and in the depot's folder.
+//! The mark, a small file that is stored both in the copy and in the depot's folder.
 //!
 //! Each write to the copy renews both. They are therefore equal only in the folder from which the copy was last
 //! written: not in an empty one, in a former keeper's, or in one that was put back from a snapshot of its disk.
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;
 
-/// The mark lies among the users' folders, so that it is lost together with them.
+/// The mark is stored among the users' folders, so that it is lost together with them.
 pub const MARK_KEY: &str = "users/mark";
 
 /// The default is the mark of a folder that has never been compared with the copy.
@@ -49,8 +49,10 @@ impl Mark {
     pub fn read_remote(remote: &Remote) -> io::Result<Option<Self>> {
         // A power cut may leave a file of a folder empty.
         let Some(bytes) = remote.read(MARK_KEY)?.filter(|bytes| !bytes.is_empty()) else { return Ok(None) };
-        let damaged = |error| io::Error::other(format!("its {MARK_KEY} is damaged; remove that file: {error}"));
-        serde_json::from_slice(&bytes).map(Some).map_err(damaged)
+        match serde_json::from_slice(&bytes) {
+            Ok(mark) => Ok(Some(mark)),
+            Err(error) => Err(io::Error::other(format!("its {MARK_KEY} is damaged; remove that file: {error}"))),
+        }
     }
 
     pub fn write_remote(&self, remote: &Remote) -> io::Result<()> {

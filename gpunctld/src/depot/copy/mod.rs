@@ -155,7 +155,10 @@ impl Copier {
         shown.location.clone_from(&self.location);
         shown.complete_ms = standing.complete.map(|complete| complete.0);
         shown.is_recalling = standing.is_recalling;
-        shown.problem = standing.problem.clone().filter(|_| !standing.is_recalling).unwrap_or_default();
+        // During a recall the last problem is one that has passed.
+        if !standing.is_recalling {
+            shown.problem = standing.problem.clone().unwrap_or_default();
+        }
         if state.depot_keeper().is_none() && state.entry_version() < version::PROJECTS {
             shown.problem = "it begins when all controllers run this version".to_owned();
         }
@@ -165,7 +168,7 @@ impl Copier {
     pub fn hand_over(&self) -> bool {
         let mut standing = self.standing.lock();
         let now = clock_now();
-        let Some(complete) = standing.complete.filter(|_| standing.problem.is_none()) else { return false };
+        let (Some(complete), None) = (standing.complete, &standing.problem) else { return false };
         let since = match standing.pause {
             Some(pause) if Instant::now() < pause.until => pause.since,
             _ if now.0.saturating_sub(complete.0) < PAUSE_BELOW_LAG_MS => now,

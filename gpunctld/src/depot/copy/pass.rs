@@ -1,4 +1,4 @@
-//! One pass over a user's files, which copies what is new: first the files, then the records that name them.
+//! A pass copies what is new among one user's files: first the files, then the records that name them.
 //!
 //! Only folders whose time has changed are listed, so a pass without news costs a few `stat` calls for each job and no
 //! request to the copy.
@@ -27,7 +27,7 @@ use crate::depot::{
 /// seconds.
 const TIME_RESOLUTION: Duration = Duration::from_millis(1100);
 
-/// What is remembered of a user from one pass to the next.
+/// The facts about a user that are kept from one pass to the next.
 pub struct UserMemory {
     pub(super) uid: u32,
     /// The folders and records that are in the copy, with the times that they had.

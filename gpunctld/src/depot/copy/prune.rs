@@ -1,6 +1,6 @@
 //! Removes from the copy what the depot has removed.
 //!
-//! An object is removed only by the second pruning that finds it unneeded. A whole pass lies between the two, so no
+//! An object is removed only by the second pruning that finds it unneeded. A whole pass runs between the two, so no
 //! record in the copy names it. The delay also lets the session notice a folder that is just being lost.
 
 use std::{collections::HashSet, io};
@@ -28,7 +28,7 @@ impl CopySession<'_> {
             if let CopiedObject::Record(job) = object
                 && JobContext::new(&state, job, &self.depot.settings).job.is_some()
             {
-                tracing::warn!(job = %job.id, "the depot has lost a job's record; fetching what it lacks from the copy");
+                tracing::warn!(job = %job.id, "the depot has lost a job's record; reading the copy again");
                 return self.end_for_recall();
             }
             let hash = blake3::hash(key.as_bytes());

@@ -73,7 +73,7 @@ impl BlobStore {
         });
     }
 
-    /// Gives a job its record from the copy if that is further than its own. This happens once in a recall.
+    /// Replaces a job's record with the copy's if that one is further. This happens once in a recall.
     pub fn recall_record(&self, job: JobKey, files: &mut JobFiles) {
         self.recall_job_files(job, &files.folder);
         self.recall.with_run(|run| {
@@ -94,7 +94,7 @@ enum JobStage {
     Done,
 }
 
-/// One recall, with what the copy had at its beginning.
+/// A recall knows the files and jobs that the copy had at its beginning.
 pub struct RecallRun {
     remote: Arc<Remote>,
     /// The depot's folder.
@@ -128,29 +128,34 @@ impl RecallRun {
         Ok(run)
     }
 
-    /// Fetches all that no request has fetched yet, the jobs first. It stops when `check` fails.
-    pub fn finish(&self, depot: &Depot, check: &(dyn Fn() -> io::Result<()> + Sync)) -> io::Result<()> {
-        let check =
-            || self.failure.lock().clone().map_or(Ok(()), |why| Err(io::Error::other(why))).and_then(|()| check());
+    /// Fetches all that no request has fetched yet, the jobs first. It stops when `check_office` fails.
+    pub fn finish(&self, depot: &Depot, check_office: &(dyn Fn() -> io::Result<()> + Sync)) -> io::Result<()> {
         for job in self.jobs.keys() {
-            check()?;
+            self.check(check_office)?;
             // Taking a job's lock fetches its files and its record.
             depot.jobs.with(*job, |_| Ok(()))?;
         }
         in_parallel(self.remote.list("users"), |listed| {
             let (key, size) = listed?;
             if matches!(CopiedObject::parse(&key), Some(CopiedObject::Sent(..))) {
-                check()?;
+                self.check(check_office)?;
                 self.fetch(&depot.store, &key, size)?;
             }
             Ok(())
         })?;
-        check()?;
+        self.check(check_office)?;
         depot.store.flush_all()?;
         for uid in depot.store.users() {
             depot.store.quota.count(uid, &depot.store.user(uid));
         }
         Ok(())
+    }
+
+    fn check(&self, check_office: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        if let Some(why) = self.failure.lock().clone() {
+            return Err(io::Error::other(why));
+        }
+        check_office()
     }
 
     /// Fetches an object that is a file of the depot, unless the folder has it. This does not flush it.

@@ -89,12 +89,12 @@ impl Remote {
         })
     }
 
-    /// Returns the size of an object, or `None` if there is none.
+    /// Returns the size of an object, or `None` if it is missing.
     pub fn size(&self, key: &str) -> io::Result<Option<u64>> {
         Ok(if_found(self.wait(self.store.head(&ObjectPath::from(key))))?.map(|object| object.size))
     }
 
-    /// Reads a small object, or returns `None` if there is none.
+    /// Reads a small object, or returns `None` if it is missing.
     pub fn read(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(found) = if_found(self.wait(self.store.get(&ObjectPath::from(key))))? else { return Ok(None) };
         if found.meta.size > READ_WHOLE_MAX_BYTES {

@@ -161,7 +161,7 @@ impl<'a> CopySession<'a> {
     fn report(&self, listed: TimeMs, mark_problem: Option<&String>) {
         let progress = self.progress.lock();
         // `None` is the least, so the result is unknown until each user has had a pass.
-        let complete = progress.values().map(|user| user.complete).min().unwrap_or(Some(listed));
+        let complete = progress.values().map(|user| user.complete).chain([Some(listed)]).min().flatten();
         if complete.is_some() {
             self.copier.standing.lock().complete = complete;
         }

@@ -23,7 +23,7 @@ pub struct RecordForCopy {
 
 /// The end of a stream, which only the depot has.
 pub struct UndeliveredOutput {
-    /// Its name in the copy, which follows from the record.
+    /// The name of the copy's object follows from the record.
     pub name: String,
     pub stream: PathBuf,
     pub offset: u64,
@@ -101,7 +101,7 @@ impl JobFiles {
         let may_have_output = has_last_snapshot(&record);
         let mut new_streams = Vec::new();
         for (number, stream) in record.streams.iter_mut().take(JOB_STREAMS).enumerate() {
-            // A hole stands for what is at home, so that the node continues behind it.
+            // A hole replaces what is at home, so that the node continues behind it.
             let mut new = self.store.begin(0)?;
             new.file.set_len(stream.delivered)?;
             new.file.seek(SeekFrom::End(0))?;
