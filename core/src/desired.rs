@@ -9,7 +9,6 @@ use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     accounting::PreemptMode,
     checkpoint::CheckpointOptions,
-    interval::WorkspaceInterval,
     job::{EndOrder, ExitStatus, Job, JobState, Owner, SignalOrder},
     node::Node,
     prefetch::ImageFetch,
@@ -77,9 +76,6 @@ pub struct DesiredJob {
     /// Whether a spent budget ordered `end`.
     #[cbor(n(17), default, skip_if = "is_false")]
     pub is_over_budget: bool,
-    /// Set if the node sends the workspace of a sealed job to the depot while the job runs. It may change meanwhile.
-    #[n(18)]
-    pub workspace_every: Option<WorkspaceInterval>,
 }
 
 /// A step that the job's owner may start on a node.
@@ -214,7 +210,6 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         suspended: job.state == JobState::Suspended,
         steps: desired_steps(state, job.id, node.id),
         checkpoint: state.checkpoints_on(job, node),
-        workspace_every: state.workspace_interval_on(job, node),
         saves: job.saves,
         gpus: run.gpus_on(node),
         leaves_s,

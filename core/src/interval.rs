@@ -4,8 +4,6 @@
 //! interval of √(2·C·M) (J. W. Young, *A first order approximation to the optimum checkpoint interval*, 1974). `C` is
 //! the duration of the job's last checkpoint. `M` is estimated from the node's recent departures.
 
-use minicbor::{Decode, Encode};
-
 use crate::{
     State, TimeLimit, TimeMs, checkpoint::CheckpointOptions, job::Job, node::Node, run::Run, savable::Unsavable,
 };
@@ -28,14 +26,11 @@ const DEPARTURES_MAX: usize = 16;
 const SAME_DEPARTURE_S: u64 = 600;
 
 /// The periodic copies of a running job's workspace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-#[cbor(map)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WorkspaceInterval {
     /// The time between two copies. It is never 0.
-    #[n(0)]
     pub every_s: u64,
     /// Whether each copy is also delivered to the job's working folder. Otherwise files come home at the job's end.
-    #[n(1)]
     pub comes_home: bool,
 }
 

@@ -45,7 +45,7 @@ fn a_running_job_exchanges_files_with_home_and_resumes_from_its_last_whole_check
     let listed = sh(&cluster, &format!("gpun workspace list {job}"));
     assert!(listed.contains("its files are sent home every 1 s; that last succeeded"), "{listed}");
 
-    // The pushed file belongs to the job, and makes it go on. The file that the job has changed stays the job's.
+    // The pushed file belongs to the job, and lets it continue. The file that the job has changed stays the job's.
     sh(&cluster, &format!("echo mine > both; srun -Q --overlap --jobid {job} sh -c 'echo job > both'; : > go"));
     let pushed = sh(&cluster, &format!("! gpun workspace push {job}"));
     assert!(pushed.contains("pushed 1 file") && pushed.contains("\"both\" was not pushed"), "{pushed}");

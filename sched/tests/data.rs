@@ -201,7 +201,8 @@ fn a_job_that_nothing_else_saves_on_a_lent_machine_sends_its_workspace() {
         spec.workspace.as_mut().unwrap().every_s = every_s;
         cluster.submit(spec);
         let n1 = cluster.run_plan().placements[0].allocs[0].node;
-        let interval = desired(&cluster.state, n1).jobs[0].workspace_every;
+        let job = cluster.state.jobs().next().unwrap();
+        let interval = cluster.state.workspace_interval_on(job, cluster.state.node(n1).unwrap());
         assert_eq!(interval.map(|interval| (interval.every_s, interval.comes_home)), expected, "row {row}");
     }
 }

@@ -170,7 +170,6 @@ mod tests {
             leaves_s: None,
             is_preempted: false,
             is_over_budget: false,
-            workspace_every: None,
             idle_s: None,
             relays_departure: false,
             departs_after_s: None,

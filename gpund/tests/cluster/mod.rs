@@ -479,7 +479,6 @@ impl Cluster {
             returns: false,
             is_preempted: false,
             is_over_budget: false,
-            workspace_every: None,
             leaves_s: None,
             idle_s: None,
             relays_departure: false,

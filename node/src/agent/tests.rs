@@ -22,7 +22,6 @@ fn job(key: Key) -> DesiredJob {
         returns: false,
         is_preempted: false,
         is_over_budget: false,
-        workspace_every: None,
         leaves_s: None,
         idle_s: None,
         relays_departure: false,

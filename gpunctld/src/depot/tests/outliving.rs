@@ -1,6 +1,6 @@
 //! Follows the files of a job that keeps running: its periodic snapshots, and the changes that its user pushes.
 //!
-//! The test's own process stands for the job, so a file that the test holds open is one that the job is writing.
+//! The test's own process acts as the job, so a file that the test holds open is one that the job is writing.
 
 use std::{
     fs::{self, File},

@@ -35,7 +35,6 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         returns: false,
         is_preempted: false,
         is_over_budget: false,
-        workspace_every: None,
         leaves_s: None,
         idle_s: None,
         relays_departure: false,
