@@ -153,7 +153,7 @@ const CLUSTER: &[Key] = &[
         "always, silent or never",
         "always",
         "Whether a node that is down takes jobs when it connects again. silent: not if an operator has set it down. \
-         never: only after `scontrol update nodename=NAME state=resume`, also if it is a lent machine that was \
+         never: only after `scontrol update nodename=NAME state=resume`, except a lent machine that was only \
          switched off.",
     ),
     (
@@ -592,7 +592,8 @@ const MACHINE: &[Key] = &[
         "true; false on a machine that has joined",
         "A job without an image sees the machine's other folders as its user does. The system's folders stay \
          read-only, and /run, /tmp and /var/tmp are the job's own. With false it sees only the system's folders, those \
-         in `writable` and `read_only`, and its home, work and output folders. `gpun join` writes true.",
+         in `writable` and `read_only`, and its home, work and output folders, and it has only the shared devices that \
+         `devices` names. `gpun join` writes true.",
     ),
     ("hidden", "list of paths", "none", "Folders that are empty in every job, and that no job can mount."),
     ("read_only", "list of paths", "none", "Folders that jobs without an image see, and that no job can write."),
@@ -616,9 +617,9 @@ const MACHINE: &[Key] = &[
         "list of paths",
         "none",
         "Further device files below /dev, or folders of them, that jobs get without asking, such as /dev/kvm. \
-         /dev/fuse, /dev/net/tun and the files in /dev/infiniband need not be listed. A job gets such a device only if \
-         its user may read and write it on the machine, and if it is not the file of a generic resource. Sealed jobs \
-         get none.",
+         With `other_folders = true`, /dev/fuse, /dev/net/tun and /dev/infiniband need not be listed. A job gets such \
+         a device only if its user may read and write it on the machine, and if it is not the file of a generic \
+         resource. Sealed jobs get none.",
     ),
     (
         "pids_max",
