@@ -1,13 +1,13 @@
 //! Finds the folders of local disks in which a job makes, renames or removes entries, or changes their attributes.
 //!
 //! fanotify reports such changes only for whole file systems, so the events of all processes arrive here. Each names a
-//! pid, but a process such as `mkdir` has ended before anyone can look it up. The kernel, however, gives the pid as the
-//! reader's pid namespace sees it, and 0 for a process outside. So the events are read from within the job's namespace.
+//! pid, but a process such as `mkdir` has ended before anyone can look it up. The kernel, however, reports the pid as
+//! the reader's pid namespace sees it, and 0 for a process outside. So the events are read from within the job's.
 //!
 //! The events have no names, which lets the kernel merge those of one process in one folder. They are read only when
 //! many wait or a dump asks, so a short job on a quiet machine reads none.
 //!
-//! What an automounter mounts later cannot be marked in time. For a job that has an automounter's folder, all local
+//! An automounter's later mounts cannot be marked in time. For a job that has an automounter's folder, all local
 //! file systems are therefore marked at the start, and for written files too. That covers the usual bind of a local
 //! folder. Any other disk, and a file system without file handles, is *unfollowed*.
 
@@ -30,7 +30,7 @@ use crate::sys::raw;
 /// The events are read when this many wait. A longer queue makes the kernel's merging slow.
 const BATCH_EVENTS: usize = 1024;
 
-/// The watch gives up when this many events wait, which take about 100 MB of the kernel's memory.
+/// At most this many events may wait. They take about 100 MB of the kernel's memory.
 const QUEUED_EVENTS_MAX: usize = 1 << 20;
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -187,7 +187,7 @@ impl EntryWatch {
         let mut handles = BTreeSet::new();
         let queued = raw::count_queued_events(&self.group)?;
         if queued > QUEUED_EVENTS_MAX {
-            return Err(io::Error::other("too many events wait"));
+            return Err(io::ErrorKind::OutOfMemory.into());
         }
         let mut buffer = vec![0; BUFFER_BYTES];
         // Events that arrive meanwhile are not waited for, because others may never stop making them.
@@ -347,29 +347,29 @@ mod tests {
         const CHANGES: &str = "mkdir d/made/x; mv d/renamed/f d/renamed/g; rm d/removed/f; ln -s f d/linked/l; \
                                chmod 600 d/mode/f; rm -r d/tree/sub; mkdir d/private/x d/covered/x unseen/x; \
                                chmod 600 unseen/f; cat d/read/f; : > d/stream/out; echo; read -r line";
-        let folder = tempfile::tempdir_in("/var/tmp").unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+        let top = folder.path();
         let names = "made renamed removed linked mode tree/sub private covered read stream others ../unseen";
-        fs::create_dir(at("d")).unwrap();
+        fs::create_dir(top.join("d")).unwrap();
         for name in names.split(' ') {
-            fs::create_dir_all(at("d").join(name)).unwrap();
-            fs::write(at("d").join(name).join("f"), "").unwrap();
+            fs::create_dir_all(top.join("d").join(name)).unwrap();
+            fs::write(top.join("d").join(name).join("f"), "").unwrap();
         }
-        let data = Disk { covered: vec!["/data/covered".into()], ..disk(at("d"), "/data") };
-        let local = vec![data, disk(at("unseen/f"), "/single")];
-        let mounts = WatchedMounts { local, automounters: Vec::new(), private: vec![at("d/private")] };
+        let data = Disk { covered: vec!["/data/covered".into()], ..disk(top.join("d"), "/data") };
+        let local = vec![data, disk(top.join("unseen/f"), "/single")];
+        let mounts = WatchedMounts { local, automounters: Vec::new(), private: vec![top.join("d/private")] };
         let watch = EntryWatch::begin(mounts, 7001).unwrap();
-        assert!(watch.unfollowed().is_empty(), "the file system of /var/tmp has no file handles");
+        assert!(watch.unfollowed().is_empty(), "tmpfs has file handles");
 
         let mut job = Command::new("unshare")
             .args(["--pid", "--fork", "sh", "-c", CHANGES])
-            .current_dir(folder.path())
+            .current_dir(top)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         BufReader::new(job.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
-        fs::create_dir(at("d/others/x")).unwrap();
+        fs::create_dir(top.join("d/others/x")).unwrap();
         let namespace = File::open(format!("/proc/{}/ns/pid_for_children", job.id())).unwrap();
         let changes = watch.take_changes(&namespace);
         job.wait().unwrap();

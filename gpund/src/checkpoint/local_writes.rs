@@ -86,6 +86,26 @@ impl Finding {
     }
 }
 
+/// The node on which a job is about to continue.
+struct NewNode<'a> {
+    /// The job's binds of this node's local disks.
+    local: &'a [&'a Mount],
+    view: &'a ContainerView,
+    is_same_machine: bool,
+    is_same_node: bool,
+    /// The job has not run since its checkpoint.
+    is_latest: bool,
+}
+
+impl NewNode<'_> {
+    /// Returns whether the job may continue with what has been found at `path`.
+    fn accepts(&self, path: &Path, finding: Finding) -> bool {
+        // On machines that were installed from one disk image, different folders have the same identity.
+        let is_other_disk = is_in_one_of(self.local, self.view, path) && !self.is_same_machine && !self.is_same_node;
+        !is_other_disk && finding.is_acceptable(self.is_same_machine, self.is_latest)
+    }
+}
+
 /// Returns whether the mount that holds `path` is one of `binds`.
 fn is_in_one_of(binds: &[&Mount], view: &ContainerView, path: &Path) -> bool {
     let holder = view.node_binds().filter(|bind| path.starts_with(&bind.destination)).last();
@@ -152,17 +172,18 @@ impl LocalWrites {
         if spec.sealed.is_some() {
             return Ok(None);
         }
-        let is_same_machine = self.boot == boot_id();
         let node = &spec.node_name;
         let local = local_binds(dir, view)?;
-        let is_acceptable = |path: &Path, finding: Finding| {
-            // On machines that were installed from one disk image, different folders have the same identity.
-            let is_other_disk = is_in_one_of(&local, view, path) && !is_same_machine && self.node != *node;
-            !is_other_disk && finding.is_acceptable(is_same_machine, spec.moves.is_latest)
+        let here = NewNode {
+            local: &local,
+            view,
+            is_same_machine: self.boot == boot_id(),
+            is_same_node: self.node == *node,
+            is_latest: spec.moves.is_latest,
         };
         for written in &self.folders {
             let file = written.file.as_path();
-            if !is_acceptable(file, written.find(view)) {
+            if !here.accepts(file, written.find(view)) {
                 return Err(refusal("written", &written.file, node));
             }
             if is_in_one_of(&local, view, file) {
@@ -170,7 +191,7 @@ impl LocalWrites {
             }
         }
         for changed in &self.changed {
-            if !is_acceptable(changed.path.as_path(), changed.find(view)) {
+            if !here.accepts(changed.path.as_path(), changed.find(view)) {
                 return Err(refusal("changed", &changed.path, node));
             }
             PathList::Changed.append(dir, changed.path.as_path())?;
@@ -178,7 +199,7 @@ impl LocalWrites {
         self.check_doubt(dir, node, view)?;
         let mut lost = Vec::new();
         for disk in &self.unfollowed {
-            if is_acceptable(disk.path.as_path(), disk.find(view)) {
+            if here.accepts(disk.path.as_path(), disk.find(view)) {
                 PathList::Unfollowed.append(dir, disk.path.as_path())?;
             } else {
                 lost.push(printable(&disk.path));

@@ -57,7 +57,7 @@ const WHY_STEP: &str = "a step with its own image has mounted one";
 /// The lists in a job's bundle. Their paths are those in the container, and a NUL byte ends each.
 #[derive(Clone, Copy)]
 pub(super) enum PathList {
-    /// One written file for each folder.
+    /// Lists one written file for each folder.
     Written,
     /// The folders in which the job has changed entries, and the changed files that are mounted by themselves.
     Changed,
@@ -304,7 +304,7 @@ pub(super) fn needs_watch(local: &[&Mount], view: &ContainerView) -> bool {
     !local.is_empty() || view.node_binds().any(Mount::is_recursive)
 }
 
-/// Returns whether `path` is the file of a standard stream, which a job may go on writing on another disk.
+/// Returns whether `path` is the file of a standard stream, which a job may continue to write on another disk.
 pub(super) fn is_stream(spec: &LaunchSpec, path: &Path) -> bool {
     [&spec.stdio.stdin, &spec.stdio.stdout, &spec.stdio.stderr].iter().any(|stream| stream.as_path() == path)
 }

@@ -19,7 +19,7 @@ const READER_STACK_BYTES: usize = 64 << 10;
 fn in_own_thread<T: Send>(action: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, action)?;
-        thread.join().map_err(|_| io::Error::other("a thread has panicked"))?
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
