@@ -15,6 +15,7 @@ use gpun_core::Digest;
 use gpun_depot::attempt::ContentHold;
 use gpun_depot::client::{Depot, NAMES_MAX, is_passing, names, patiently};
 use gpun_depot::error::DepotError;
+use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::walk::open_plain;
 use gpun_depot::{file_count, unpack};
 use nix::unistd::{Whence, lseek};
@@ -28,9 +29,6 @@ use crate::launch::spec::LaunchSpec;
 
 /// How long the depot may be unreachable. It is short, because a machine's owner is waiting.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Each file counts for at least this many bytes of a quota.
-const BLOCK_BYTES: u64 = 4096;
 
 /// Returns the files that a checkpoint of the trees `trees` in `base` can name, once the depot has their contents. No
 /// process may be able to change those trees. Fails only if the depot is unreachable.
