@@ -12,7 +12,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_proto::{
-    pb::{DepotAnswer, DepotAsk, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
+    pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
 use prost::Message;
@@ -201,7 +201,17 @@ impl Depot {
     /// # Errors
     /// After an error, as when the file has become shorter, the caller must open a new connection.
     pub fn put(&mut self, size: u64, contents: impl Read) -> io::Result<()> {
-        self.write_request(Ask::Put(DepotSize { size }), &[])?;
+        self.write_file(Ask::Put(DepotSize { size }), size, contents)
+    }
+
+    /// Like [`Depot::put`], for the rest of a data folder's file, whose name is known.
+    pub(crate) fn put_content(&mut self, content: DepotContent, rest: impl Read) -> io::Result<()> {
+        let length = content.size - content.offset;
+        self.write_file(Ask::PutContent(content), length, rest)
+    }
+
+    fn write_file(&mut self, ask: Ask, size: u64, contents: impl Read) -> io::Result<()> {
+        self.write_request(ask, &[])?;
         if io::copy(&mut contents.take(size), &mut self.writer)? < size {
             return Err(io::Error::new(ErrorKind::UnexpectedEof, "it changed while it was being sent"));
         }

@@ -25,7 +25,7 @@ use nix::{
 use crate::{
     error::{if_present, with_path},
     list::{self, PATH_MAX},
-    walk::open_plain,
+    walk::{check_plain, open_plain},
 };
 
 /// A file that was changed less than this many seconds ago may change again without getting a new time.
@@ -39,6 +39,14 @@ pub(crate) struct OpenFolder(File);
 pub(crate) struct ScannedEntry {
     pub(crate) entry: FileEntry,
     changed_s: i64,
+}
+
+/// What one folder holds, sorted by name.
+#[derive(Default)]
+pub(crate) struct FolderContents {
+    pub(crate) entries: Vec<ScannedEntry>,
+    /// The paths of pipes, sockets and devices.
+    pub(crate) special: Vec<Vec<u8>>,
 }
 
 impl OpenFolder {
@@ -76,6 +84,13 @@ impl OpenFolder {
 
     /// Opens a plain file for reading.
     pub(crate) fn open_file(&self, path: &[u8]) -> io::Result<File> {
+        let how = OpenHow::new()
+            .flags(OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+        if let Ok(file) = openat2(&self.0, list::as_path(path), how) {
+            return check_plain(file.into());
+        }
+        // The slower way takes paths of any length, and tells a missing file from one that cannot be opened.
         let (parent, name) = list::split_path(path);
         let folder = self.find_subfolder(parent)?.ok_or(ErrorKind::NotFound)?;
         open_plain(&folder.path_of(name))
@@ -88,16 +103,26 @@ impl OpenFolder {
 
     /// Lists the folder at `path`, sorted by name. Pipes, sockets, devices and whatever vanishes meanwhile are left out.
     pub(crate) fn scan(&self, path: &[u8]) -> io::Result<Vec<ScannedEntry>> {
-        let Some(folder) = self.find_subfolder(path)? else { return Ok(Vec::new()) };
-        let Some(items) = if_present(fs::read_dir(folder.path_of(b"")))? else { return Ok(Vec::new()) };
-        let mut found = Vec::new();
+        Ok(self.scan_all(path)?.entries)
+    }
+
+    /// Like [`OpenFolder::scan`], and also names the pipes, sockets and devices.
+    pub(crate) fn scan_all(&self, path: &[u8]) -> io::Result<FolderContents> {
+        let mut found = FolderContents::default();
+        let Some(folder) = self.find_subfolder(path)? else { return Ok(found) };
+        let Some(items) = if_present(fs::read_dir(folder.path_of(b"")))? else { return Ok(found) };
         for item in items {
             let item = item?;
             let Some(metadata) = if_present(item.metadata())? else { continue };
-            let entry_path = list::join_path(path, item.file_name().as_bytes());
-            found.extend(if_present(ScannedEntry::new(entry_path, &item.path(), &metadata))?.flatten());
+            let name = item.file_name();
+            match if_present(ScannedEntry::new(list::join_path(path, name.as_bytes()), &item.path(), &metadata))? {
+                Some(Some(scanned)) => found.entries.push(scanned),
+                Some(None) => found.special.push(list::join_path(path, name.as_bytes())),
+                None => {}
+            }
         }
-        found.sort_by(|one, other| one.entry.path.cmp(&other.entry.path));
+        found.entries.sort_by(|one, other| one.entry.path.cmp(&other.entry.path));
+        found.special.sort();
         Ok(found)
     }
 

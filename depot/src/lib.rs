@@ -9,6 +9,7 @@
 //! | [`list`] | lists of files, and what makes one valid |
 //! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
 //! | [`send`] | sends a user's folder to the depot |
+//! | [`data`] | sends a job's data folders, within the user's quota |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
 //! | [`porter`], [`merge`] | a job's output and files arrive in its user's folder |
 //! | `bucket` | opens an S3 bucket, for the vault and the depot's copy |
@@ -17,6 +18,7 @@ pub mod attempt;
 #[cfg(feature = "bucket")]
 pub mod bucket;
 pub mod client;
+pub mod data;
 pub mod error;
 mod folder;
 mod former;

@@ -31,6 +31,14 @@ pub const PATH_MAX: usize = 3072;
 /// The longest name in a folder, in bytes.
 pub const NAME_MAX: usize = 255;
 
+/// Each file counts for at least this many bytes of a quota, because even a tiny one takes a block of the disk.
+pub const BLOCK_BYTES: u64 = 4096;
+
+/// Returns what a plain file takes of a quota.
+pub(crate) fn charged_size(file: &FileEntry) -> u64 {
+    file.size.max(BLOCK_BYTES)
+}
+
 pub fn path(entry: &FileEntry) -> &Path {
     as_path(&entry.path)
 }

@@ -3,6 +3,8 @@
 //! | path | outcome |
 //! | --- | --- |
 //! | `.git`, `.ssh`, gpunion's own folders | stays |
+//! | a data folder of the job | is sent empty, for the data to be mounted on |
+//! | a link to the job's data, or a folder on the way to one or to a data folder | is sent |
 //! | returned by a job that this one waited for, unless it is a `.env` file | is sent |
 //! | matched by a `.gpunignore` | as that line says |
 //! | matched by git's rules | as that line says |
@@ -10,13 +12,13 @@
 //! | any other | is sent |
 
 use std::{
-    collections::HashSet,
-    fmt,
+    collections::{HashSet, VecDeque},
+    fmt, fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
-use gpun_proto::pb::{FileEntry, FileList};
+use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 use crate::{
     error::with_path,
@@ -26,6 +28,9 @@ use crate::{
     walk::{IGNORE_FILE, is_protected},
 };
 
+/// An ignored folder may be huge, so at most this many of its entries are searched for a link to the job's data.
+const SEARCHED_ENTRIES_MAX: usize = 1000;
+
 /// A user's folder, divided into what is sent and what stays. The contents of files are not read yet.
 #[derive(Debug, Default)]
 pub struct OutgoingFiles {
@@ -34,6 +39,8 @@ pub struct OutgoingFiles {
     pub left_behind: Vec<(PathBuf, StayReason)>,
     /// The outermost paths that git ignores and a `.gpunignore` sends.
     pub sent_despite_git: Vec<PathBuf>,
+    /// The Python and conda environments among the paths that stay, except for the job's data folders.
+    pub environments: Vec<PathBuf>,
 }
 
 /// Why a path is not sent.
@@ -50,6 +57,10 @@ pub enum StayReason {
     Environment,
     /// `__pycache__`, or the output of an earlier job.
     Generated,
+    /// A data folder of the job, which travels by itself.
+    Data,
+    /// A socket, a pipe or a device.
+    Special,
 }
 
 impl fmt::Display for StayReason {
@@ -60,6 +71,8 @@ impl fmt::Display for StayReason {
             Self::Secrets => formatter.write_str("it may hold secrets"),
             Self::Environment => formatter.write_str("it is a Python or conda environment"),
             Self::Generated => formatter.write_str("it is a cache, or a job's output"),
+            Self::Data => formatter.write_str("it is sent as data"),
+            Self::Special => formatter.write_str("it is a socket, a pipe or a device"),
         }
     }
 }
@@ -70,7 +83,7 @@ struct PendingFolder {
     path: Vec<u8>,
     own_rules: IgnoreRules,
     git_rules: IgnoreRules,
-    /// Set if the folder is entered only for the inherited paths in it.
+    /// Set if the folder is entered only for the inherited paths in it, or for the job's data.
     stays: Option<StayReason>,
 }
 
@@ -78,6 +91,8 @@ struct OutgoingScan<'a> {
     root: PathBuf,
     top: OpenFolder,
     inherited: HashSet<&'a [u8]>,
+    /// The job's data folders, by their paths without links.
+    data: Vec<PathBuf>,
     now_s: i64,
     found: OutgoingFiles,
     pending: Vec<PendingFolder>,
@@ -88,10 +103,16 @@ struct OutgoingScan<'a> {
 /// Those files are sent even if they are ignored, because the next job of a chain needs them and git often ignores
 /// results.
 pub fn scan(root: &Path, inherited: &FileList) -> io::Result<OutgoingFiles> {
+    scan_with_data(root, inherited, &[])
+}
+
+/// Like [`scan`], for a job with these data folders. One that does not exist here is passed over.
+pub fn scan_with_data(root: &Path, inherited: &FileList, data: &[PathBuf]) -> io::Result<OutgoingFiles> {
     let root = root.canonicalize().map_err(with_path(root))?;
     let mut scan = OutgoingScan {
         top: OpenFolder::open(&root)?,
         inherited: inherited.entries.iter().map(|entry| entry.path.as_slice()).collect(),
+        data: data.iter().filter_map(|folder| folder.canonicalize().ok()).collect(),
         now_s: unix_time_s(),
         found: OutgoingFiles::default(),
         pending: vec![PendingFolder { git_rules: IgnoreRules::of_git_above(&root)?, ..PendingFolder::default() }],
@@ -110,10 +131,19 @@ impl OutgoingScan<'_> {
         folder.own_rules = folder.own_rules.with_file(&location, &location.join(IGNORE_FILE))?;
         folder.git_rules = folder.git_rules.with_git_files_of(&location)?;
         for scanned in entries {
+            if self.is_data_folder(&scanned) {
+                self.found.left_behind.push((shown_path(&scanned), StayReason::Data));
+                add_entry(&mut self.found.list, scanned.entry)?;
+                continue;
+            }
             let stays = self.why_stays(&folder, &scanned);
             if let Some(reason) = &stays
                 && !self.is_inherited(&scanned)
+                && !self.is_way_to_data(&scanned, reason)
             {
+                if scanned.is_folder() && self.top.is_environment(&scanned.entry.path) {
+                    self.found.environments.push(list::path(&scanned.entry).to_owned());
+                }
                 self.found.left_behind.push((shown_path(&scanned), reason.clone()));
                 continue;
             }
@@ -133,6 +163,52 @@ impl OutgoingScan<'_> {
     fn is_inherited(&self, scanned: &ScannedEntry) -> bool {
         let name = scanned.name();
         self.inherited.contains(scanned.entry.path.as_slice()) && !is_protected(name) && !is_secrets_file(name)
+    }
+
+    fn is_data_folder(&self, scanned: &ScannedEntry) -> bool {
+        let is_candidate = scanned.is_folder() && !is_protected(scanned.name());
+        is_candidate && self.data.contains(&self.root.join(list::path(&scanned.entry)))
+    }
+
+    /// True if the job would not find its data without a path that is to stay for this reason.
+    fn is_way_to_data(&self, scanned: &ScannedEntry, reason: &StayReason) -> bool {
+        if self.data.is_empty() || *reason == StayReason::Protected {
+            return false;
+        }
+        let location = self.root.join(list::path(&scanned.entry));
+        match scanned.entry.kind() {
+            Kind::File => false,
+            Kind::Link => self.leads_to_data(&location),
+            Kind::Folder if self.data.iter().any(|folder| folder.starts_with(&location)) => true,
+            // The links of an environment that stays are of no use without it.
+            Kind::Folder => !self.top.is_environment(&scanned.entry.path) && self.holds_link_to_data(location),
+        }
+    }
+
+    /// True if a link leads into a data folder, or to a folder above one.
+    fn leads_to_data(&self, link: &Path) -> bool {
+        let Ok(target) = link.canonicalize() else { return false };
+        self.data.iter().any(|folder| target.starts_with(folder) || folder.starts_with(&target))
+    }
+
+    /// Searches a folder, the upper levels first.
+    fn holds_link_to_data(&self, folder: PathBuf) -> bool {
+        let mut pending = VecDeque::from([folder]);
+        let mut searched = 0;
+        while let Some(folder) = pending.pop_front() {
+            for item in fs::read_dir(folder).into_iter().flatten().flatten() {
+                searched += 1;
+                if searched > SEARCHED_ENTRIES_MAX {
+                    return false;
+                }
+                match item.file_type() {
+                    Ok(kind) if kind.is_symlink() && self.leads_to_data(&item.path()) => return true,
+                    Ok(kind) if kind.is_dir() => pending.push_back(item.path()),
+                    _ => {}
+                }
+            }
+        }
+        false
     }
 
     fn why_stays(&mut self, folder: &PendingFolder, scanned: &ScannedEntry) -> Option<StayReason> {
@@ -177,14 +253,14 @@ impl OutgoingScan<'_> {
 }
 
 /// True for `.env` and its variants such as `.env.local`, but not for the templates that projects commit.
-fn is_secrets_file(name: &[u8]) -> bool {
+pub(crate) fn is_secrets_file(name: &[u8]) -> bool {
     match name.strip_prefix(b".env.") {
         Some(variant) => !matches!(variant, b"example" | b"sample" | b"template" | b"dist"),
         None => name == b".env",
     }
 }
 
-fn shown_path(scanned: &ScannedEntry) -> PathBuf {
+pub(crate) fn shown_path(scanned: &ScannedEntry) -> PathBuf {
     let path = list::path(&scanned.entry);
     if scanned.is_folder() { path.join("") } else { path.to_owned() }
 }
@@ -205,8 +281,6 @@ pub(crate) fn add_entry(list: &mut FileList, entry: FileEntry) -> io::Result<()>
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::{list::tests::list, walk::tests::folder};
 
@@ -262,6 +336,28 @@ mod tests {
             ["data: `data` in .gitignore", "v/: it is a Python or conda environment", "out/a.pt: `*.pt` in .gitignore"];
         assert_eq!(lines, right);
         assert_eq!(found.sent_despite_git, [Path::new("out/")]);
+    }
+
+    #[test]
+    fn the_way_to_a_jobs_data_is_sent_and_the_data_is_not() {
+        // The files in the workspace `w`, the data folder, what is sent, and the environments that stay.
+        let rows = [
+            ("w/.gitignore=* w/l>../s/d w/m>../s/other", "s/d", "l", ""),
+            ("w/.gitignore=* w/l>../s/d/f w/up>../s", "s/d", "l up", ""),
+            ("w/.gitignore=* w/i/ w/i/j/ w/i/j/l>../../../s/d w/i/x=1 w/k/ w/k/x=1", "s/d", "i i/j i/j/l", ""),
+            ("w/.git/ w/.git/l>../../s/d", "s/d", "", ""),
+            ("w/d/ w/d/x=1 w/a=1", "w/d", "a d", ""),
+            ("w/.gitignore=* w/i/ w/i/d/ w/i/d/x=1 w/i/x=1", "w/i/d", "i i/d", ""),
+            ("w/v/ w/v/pyvenv.cfg=1", "w/v", "v", ""),
+            ("w/.gitignore=* w/v/ w/v/pyvenv.cfg=1 w/v/python>../../s/d/f", "s/d", "", "v"),
+            ("w/a=1 w/v/ w/v/conda-meta/", "missing", "a", "v"),
+        ];
+        for (entries, data, right, environments) in rows {
+            let temp = folder(&format!("w/ s/ s/d/ s/d/f=1 s/other/ {entries}"));
+            let found = scan_with_data(&temp.path().join("w"), &list(""), &[temp.path().join(data)]).unwrap();
+            assert_eq!(sent(&found), right, "{entries}");
+            assert_eq!(found.environments, environments.split_whitespace().map(PathBuf::from).collect::<Vec<_>>());
+        }
     }
 
     #[test]

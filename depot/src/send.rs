@@ -54,6 +54,19 @@ pub(crate) fn send_for_user(
     }
 }
 
+/// Returns at most how much of the quota [`for_user`] would take for the files of a folder.
+pub(crate) fn unsent_bytes(depot: &mut Depot, root: &Path, found: &FileList) -> io::Result<u64> {
+    let before = latest_list(depot, root.as_os_str().as_bytes())?;
+    let before = list::by_path(&before);
+    let mut bytes = 0_u64;
+    for entry in list::files(found) {
+        if before.get(entry.path.as_slice()).is_none_or(|old| !is_unchanged(old, entry)) {
+            bytes = bytes.saturating_add(list::charged_size(entry));
+        }
+    }
+    Ok(bytes)
+}
+
 fn latest_list(depot: &mut Depot, folder: &[u8]) -> io::Result<FileList> {
     let Some(name) = client::names(&depot.ask(Ask::Latest(folder.to_vec()))?.names).next() else {
         return Ok(FileList::default());

@@ -2,8 +2,11 @@
 //!
 //! A user's sent files are copies of files at home. They stay while a job needs them or `sbatch` may reuse them. A
 //! job's own folder may hold the only copy of its files. It stays for [`KEPT_FOR`] if so, however full the quota is.
+//!
+//! Data folders cost the most to send again. They give way last, and the longest unused first.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashSet},
     fs,
     io::{self, ErrorKind},
@@ -11,41 +14,58 @@ use std::{
 };
 
 use gpun_core::{Digest, State, job::Job};
-use gpun_depot::{KEPT_FOR, client::name, error::DepotError, list};
+use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError, list};
 use gpun_proto::file::ignore_not_found;
 
 use super::{
     Depot, chains,
+    data::DataRecord,
     jobs::{JobFiles, JobKey},
     store::{UNUSED, YOUNG, age, entries, name_of, read_list},
 };
+use crate::log::propose::clock_now;
 
 /// File times lag behind the clock by a few milliseconds.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
+/// For this long after its upload, a data folder does not give way unless its job has been submitted.
+const SUBMISSION_WAIT: Duration = Duration::from_secs(300);
+
 /// How thoroughly a sweep removes a user's sent files.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum SweepDepth {
     Routine,
-    /// The user's quota is full, so the files that only spare the next `sbatch` some sending are removed too. Those
-    /// written after this moment may belong to a list that is being sent.
-    MakingRoom(Instant),
+    /// The user's quota is full, so the files that only spare the next `sbatch` some sending are removed too.
+    MakingRoom,
 }
 
-impl SweepDepth {
+/// The rules of one sweep of a user's files.
+#[derive(Clone, Copy)]
+struct Sweep {
+    depth: SweepDepth,
+    /// When the user's oldest running upload began, or else the sweep.
+    uploads_since: Instant,
+}
+
+impl Sweep {
+    /// Returns the age up to which a file may belong to an upload that still runs.
+    fn upload_age(self) -> Duration {
+        self.uploads_since.elapsed() + CLOCK_MARGIN
+    }
+
     /// Returns the age up to which a file is kept although no list names it.
     fn keeps_unnamed_for(self) -> Duration {
-        match self {
-            Self::Routine => YOUNG,
-            Self::MakingRoom(since) => YOUNG.min(since.elapsed() + CLOCK_MARGIN),
+        match self.depth {
+            SweepDepth::Routine => YOUNG.max(self.upload_age()),
+            SweepDepth::MakingRoom => self.upload_age(),
         }
     }
 
     /// Returns the age up to which the last list of a folder is kept for the next `sbatch`.
     fn keeps_latest_for(self) -> Duration {
-        match self {
-            Self::Routine => UNUSED,
-            Self::MakingRoom(_) => self.keeps_unnamed_for(),
+        match self.depth {
+            SweepDepth::Routine => UNUSED,
+            SweepDepth::MakingRoom => self.upload_age(),
         }
     }
 }
@@ -58,7 +78,7 @@ impl Depot {
             sealed.entry(job.owner.uid).or_default().push(job);
         }
         for uid in self.store.users() {
-            self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), SweepDepth::Routine)?;
+            self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), self.new_sweep(uid, SweepDepth::Routine))?;
         }
         for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
             ignore_not_found(fs::remove_file(path))?;
@@ -67,22 +87,66 @@ impl Depot {
         Ok(())
     }
 
+    fn new_sweep(&self, uid: u32, depth: SweepDepth) -> Sweep {
+        let oldest = self.uploads.lock().iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
+        Sweep { depth, uploads_since: oldest.unwrap_or_else(Instant::now) }
+    }
+
     /// Returns how many bytes a user may still store. If that is less than `wanted`, what can be spared is removed
     /// first. The caller must not hold a job's lock, because the sweep takes those of all of the user's jobs.
     pub(super) fn quota_room(&self, uid: u32, wanted: u64) -> Result<u64, DepotError> {
+        self.quota_room_beside(uid, wanted, 0)
+    }
+
+    /// Like [`Depot::quota_room`], for a caller that also wants `reserved` bytes to stay free. Data that was used
+    /// lately does not give way to those, or each job with large data would drive it out by its own end.
+    pub(super) fn quota_room_beside(&self, uid: u32, wanted: u64, reserved: u64) -> Result<u64, DepotError> {
         let quota = &self.store.quota;
         if quota.used(uid).is_none() {
             quota.count(uid, &self.store.user(uid));
         }
-        if quota.used(uid).unwrap_or(0).saturating_add(wanted) > quota.limit && quota.begin_recount(uid) {
+        let with_reserve = wanted.saturating_add(reserved);
+        if !quota.has_room(uid, with_reserve) && quota.begin_recount(uid) {
             let state = self.cluster.state();
             let of_user = state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed());
             let jobs: Vec<&Job> = of_user.map(|job| &**job).collect();
-            let oldest_upload =
-                self.uploads.lock().iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
-            self.sweep_user(uid, &jobs, SweepDepth::MakingRoom(oldest_upload.unwrap_or_else(Instant::now)))?;
+            let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
+            self.sweep_user(uid, &jobs, sweep)?;
+            for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
+                // Folders may share their contents, so only a sweep shows what is gained. Doubling bounds the sweeps.
+                let mut count = 1;
+                while bytes <= quota.limit
+                    && !quota.has_room(uid, bytes)
+                    && self.forget_spare_data(uid, &jobs, sweep, unused_min, count)?
+                {
+                    self.sweep_user(uid, &jobs, sweep)?;
+                    count *= 2;
+                }
+            }
         }
         Ok(quota.limit.saturating_sub(quota.used(uid).unwrap_or(0)))
+    }
+
+    /// Removes the records of up to `count` data folders that may give way, the longest unused first. Returns false if
+    /// there are none.
+    fn forget_spare_data(
+        &self,
+        uid: u32,
+        jobs: &[&Job],
+        sweep: Sweep,
+        unused_min: Duration,
+        count: usize,
+    ) -> io::Result<bool> {
+        let lock = self.store.user_lock(uid);
+        let _held = lock.lock();
+        let mut spare = DataRecord::all(&self.store, uid);
+        spare.retain(|record| record.unused_for() >= unused_min && may_give_way(record, jobs, sweep));
+        spare.sort_by_cached_key(|record| Reverse(record.unused_for()));
+        let has_any = !spare.is_empty();
+        for record in spare.into_iter().take(count) {
+            record.remove()?;
+        }
+        Ok(has_any)
     }
 
     /// Counts bytes against a user's quota. The caller must not hold a job's lock.
@@ -92,11 +156,13 @@ impl Depot {
     }
 
     /// Removes a user's unneeded files and counts the rest. `jobs` must be all of the user's sealed jobs in the state.
-    fn sweep_user(&self, uid: u32, jobs: &[&Job], depth: SweepDepth) -> Result<(), DepotError> {
+    fn sweep_user(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
+        let lock = self.store.user_lock(uid);
+        let _held = lock.lock();
         let folder = self.store.user(uid);
         let mut lists = self.sweep_jobs(uid, jobs)?;
         for latest in entries(&folder.join("latest")) {
-            if age(&latest) > depth.keeps_latest_for() {
+            if age(&latest) > sweep.keeps_latest_for() {
                 ignore_not_found(fs::remove_file(latest))?;
             } else if let Ok(bytes) = fs::read(latest) {
                 lists.extend(name(&bytes));
@@ -109,15 +175,53 @@ impl Depot {
                 lists.extend(name_of(&pin));
             }
         }
-        let named = self.contents_of(uid, lists)?;
-        for file in entries(&folder.join("files")) {
-            if name_of(&file).is_none_or(|name| !named.contains(&name)) && age(&file) > depth.keeps_unnamed_for() {
+        let unfinished = self.sweep_data(uid, jobs, sweep, &mut lists)?;
+        let mut named = self.contents_of(uid, lists)?;
+        named.extend(unfinished);
+        for file in entries(&folder.join("files")).chain(entries(&folder.join("partial"))) {
+            if name_of(&file).is_none_or(|name| !named.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
                 ignore_not_found(fs::remove_file(file))?;
             }
         }
         chains::remove_unused(&self.store, uid)?;
         self.store.quota.count(uid, &folder);
         Ok(())
+    }
+
+    /// Removes the records of data folders that are long unused, and adds the data lists that stay to `lists`. Returns
+    /// the contents of the uploads that have not reached their end.
+    fn sweep_data(
+        &self,
+        uid: u32,
+        jobs: &[&Job],
+        sweep: Sweep,
+        lists: &mut BTreeSet<Digest>,
+    ) -> io::Result<Vec<Digest>> {
+        let mut needed = BTreeSet::new();
+        for job in jobs {
+            let of_job = job.spec.data_folders().iter().map(|folder| folder.list);
+            if may_read_data(job) {
+                needed.extend(of_job);
+            } else if sweep.depth == SweepDepth::Routine {
+                // An ended job may be requeued.
+                lists.extend(of_job);
+            }
+        }
+        let mut unfinished = Vec::new();
+        for record in DataRecord::all(&self.store, uid) {
+            match record.list() {
+                Some(list) if needed.contains(&list) => record.mark_used()?,
+                _ if record.unused_for() > UNUSED => record.remove()?,
+                Some(list) => {
+                    lists.insert(list);
+                }
+                // A running upload has made young what it needs. Its hashes also name the folder's former contents.
+                None if sweep.depth == SweepDepth::MakingRoom && record.sent_ago() <= sweep.upload_age() => {}
+                None => unfinished.extend(hashes::contents(&record.hashes())),
+            }
+        }
+        lists.extend(needed);
+        Ok(unfinished)
     }
 
     /// Removes the folders of a user's jobs that hold nothing of use, and returns the user's lists that jobs still
@@ -159,6 +263,28 @@ impl Depot {
         }
         Ok(named)
     }
+}
+
+fn may_read_data(job: &Job) -> bool {
+    !job.state.is_final() || job.holds_resources()
+}
+
+/// Returns true if no job needs a data folder, and none is about to be submitted with it.
+fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> bool {
+    let sent_ago = record.sent_ago();
+    if sent_ago <= sweep.upload_age() {
+        return false;
+    }
+    let Some(list) = record.list() else { return true };
+    let sent_ms = clock_now().0.saturating_sub((sent_ago + CLOCK_MARGIN).as_millis() as u64);
+    let mut was_submitted = false;
+    for job in jobs.iter().filter(|job| job.spec.data_folders().iter().any(|folder| folder.list == list)) {
+        if may_read_data(job) {
+            return false;
+        }
+        was_submitted |= job.submitted.0 >= sent_ms;
+    }
+    was_submitted || sent_ago > SUBMISSION_WAIT
 }
 
 /// Removes the folder of a job that is not in the state, unless it must be kept. Returns the user's list that the job

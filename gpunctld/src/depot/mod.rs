@@ -21,6 +21,7 @@
 //! | [`images`], [`registry`] | images, and where they come from |
 //! | [`jobs`] | what a job has written, and how much of it is at home |
 //! | [`chains`] | what a job inherits from those that it waited for |
+//! | [`data`] | users' data folders, and uploads that have broken off |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
 //! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
 //! | [`traffic`] | how many bytes its connections have carried |
@@ -29,6 +30,7 @@
 mod chains;
 mod collector;
 mod copy;
+mod data;
 mod images;
 mod jobs;
 mod quota;

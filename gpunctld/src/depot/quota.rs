@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::{error::DepotError, size};
 use parking_lot::Mutex;
 
@@ -18,9 +19,6 @@ use super::store::entries;
 
 /// The shortest time between two counts of a user's folder.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Each file counts for at least this many bytes, because even a tiny one takes a block of the disk.
-pub const BLOCK_BYTES: u64 = 4096;
 
 /// The limit that each user has, and each user's running sum.
 pub struct Quota {
@@ -43,6 +41,10 @@ impl Quota {
     /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
     pub fn used(&self, uid: u32) -> Option<u64> {
         self.usage.lock().get(&uid).map(|usage| usage.bytes)
+    }
+
+    pub fn has_room(&self, uid: u32, bytes: u64) -> bool {
+        self.used(uid).unwrap_or(0).saturating_add(bytes) <= self.limit
     }
 
     /// Replaces a user's sum with the size of the user's folder.

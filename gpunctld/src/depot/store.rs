@@ -5,6 +5,7 @@
 //! | `users/UID/files/NAME` | what a user has sent: files and their lists |
 //! | `users/UID/latest/KEY` | the name of the last list of a folder |
 //! | `users/UID/pins/NAME` | marks a list that was sent for a job which has not started yet |
+//! | `users/UID/data/`, `users/UID/partial/` | see [`super::data`] |
 //! | `users/UID/returned/` | see [`super::chains`] |
 //! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
 //! | `users/mark` | see [`super::copy`] |
@@ -12,17 +13,23 @@
 //! | `new/` | files that are being written |
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use gpun_core::Digest;
-use gpun_depot::{client::BUFFER, list};
+use gpun_depot::{
+    client::{BUFFER, name},
+    error::DepotError,
+    list,
+};
 use gpun_proto::{file::ignore_not_found, pb::FileList};
+use parking_lot::Mutex;
 
 use super::{copy::Recall, quota::Quota};
 
@@ -34,7 +41,7 @@ pub const YOUNG: Duration = Duration::from_secs(3600);
 pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
 
 /// Up to this many files are flushed one by one, and more with their whole disk.
-const FLUSHED_SINGLY_MAX: usize = 16;
+pub const FLUSHED_SINGLY_MAX: usize = 16;
 
 /// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
@@ -43,6 +50,7 @@ pub struct BlobStore {
     keep_free: u64,
     pub quota: Quota,
     pub recall: Recall,
+    user_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
 }
 
 /// A file that is being written. It is removed unless it is [kept](NewFile::keep).
@@ -103,10 +111,29 @@ pub fn read_list(path: &Path) -> io::Result<FileList> {
     list::decode(&bytes)
 }
 
+/// Copies exactly `bytes` of a stream, and adds them to a hash.
+pub fn copy_and_hash(
+    from: &mut impl Read,
+    to: &mut impl Write,
+    bytes: u64,
+    hasher: &mut blake3::Hasher,
+) -> io::Result<()> {
+    let mut buffer = vec![0; bytes.min(BUFFER as u64) as usize];
+    let mut left = bytes;
+    while left > 0 {
+        let piece = &mut buffer[..left.min(BUFFER as u64) as usize];
+        from.read_exact(piece)?;
+        hasher.update(piece);
+        to.write_all(piece)?;
+        left -= piece.len() as u64;
+    }
+    Ok(())
+}
+
 impl BlobStore {
     /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
     pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
-        Self { root, keep_free, quota: Quota::new(user_max), recall: Recall::default() }
+        Self { root, keep_free, quota: Quota::new(user_max), recall: Recall::default(), user_locks: Mutex::default() }
     }
 
     pub fn images(&self) -> PathBuf {
@@ -132,6 +159,25 @@ impl BlobStore {
         let path = self.user(uid).join(format!("files/{name}"));
         self.recall_file(uid, name, &path);
         path
+    }
+
+    /// Returns the lock that a sweep of a user's files holds. It comes before the locks of jobs, and whoever holds it
+    /// must not charge the quota, which may sweep.
+    pub fn user_lock(&self, uid: u32) -> Arc<Mutex<()>> {
+        self.user_locks.lock().entry(uid).or_default().clone()
+    }
+
+    /// Checks that a user's files have each content of a list, with the size that the list claims.
+    pub fn check_contents(&self, uid: u32, list: &FileList) -> Result<(), DepotError> {
+        for entry in list::files(list) {
+            let Ok(metadata) = fs::metadata(self.file(uid, name(&entry.content)?)) else {
+                return Err(DepotError::Missing(format!("the depot does not have {:?}", list::path(entry))));
+            };
+            if metadata.len() != entry.size {
+                return Err(DepotError::Invalid("a file list has a wrong size".to_owned()));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the file that holds the name of the last list of a user's folder.
@@ -191,15 +237,7 @@ impl BlobStore {
     pub fn receive(&self, from: &mut impl Read, bytes: u64) -> io::Result<(NewFile, Digest)> {
         let mut new = self.create()?;
         let mut hasher = blake3::Hasher::new();
-        let mut buffer = vec![0; bytes.min(BUFFER as u64) as usize];
-        let mut left = bytes;
-        while left > 0 {
-            let piece = &mut buffer[..left.min(BUFFER as u64) as usize];
-            from.read_exact(piece)?;
-            hasher.update(piece);
-            new.file.write_all(piece)?;
-            left -= piece.len() as u64;
-        }
+        copy_and_hash(from, &mut new.file, bytes, &mut hasher)?;
         Ok((new, Digest(hasher.finalize().into())))
     }
 

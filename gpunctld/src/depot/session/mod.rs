@@ -2,7 +2,7 @@
 //!
 //! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts
 //! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
-//! [`user`], nodes' in [`node`], and those about checkpoints in [`vault`].
+//! [`user`], nodes' in [`node`], those about data folders in [`data`], and those about checkpoints in [`vault`].
 //!
 //! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
 //! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
@@ -10,6 +10,7 @@
 //!
 //! Uploads are pipelined. `Put` has no answer, and the next `Settle` flushes the files and answers for all of them.
 
+mod data;
 mod lost;
 mod node;
 mod push;
@@ -126,6 +127,8 @@ struct Session<'a> {
     unsettled: Result<Vec<StoredFile>, DepotError>,
     /// The user's files that the node may fetch, once they have been looked up.
     sent_contents: Option<HashSet<Digest>>,
+    /// The contents of the job's data folders, once they have been looked up.
+    data_contents: Option<HashSet<Digest>>,
     /// The blobs of a registry's image that the node may fetch.
     image_blobs: HashSet<Digest>,
     /// The jobs whose tasks this porter has.
@@ -161,6 +164,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         scope: SessionScope::User,
         unsettled: Ok(Vec::new()),
         sent_contents: None,
+        data_contents: None,
         image_blobs: HashSet::new(),
         claimed: Vec::new(),
         upload: None,
@@ -209,6 +213,7 @@ impl Session<'_> {
         match (self.permit(&ask), ask) {
             (permit, Ask::Put(file)) => self.put(file.size, permit.map(|()| Upload::File)),
             (permit, Ask::PutList(list)) => self.put(list.size, permit.map(|()| Upload::List)),
+            (permit, Ask::PutContent(content)) => self.put_content(&content, permit),
             (Err(denial), Ask::Object(object)) if object.act() == ObjectAct::Put => {
                 self.skip(object.size)?;
                 self.reply(Err(denial))
@@ -235,6 +240,11 @@ impl Session<'_> {
             Ask::Settle(_) => Reply::with_names(self.settle()?),
             Ask::Enter(enter) if matches!(self.scope, SessionScope::User) => self.enter_users_list(&enter)?.into(),
             Ask::Enter(enter) => self.enter_results(name(&enter.list)?)?.into(),
+            Ask::OpenData(folder) => self.open_data(&folder)?,
+            Ask::AddHashes(folder) => self.add_hashes(&folder)?.into(),
+            Ask::Lacks(contents) => Reply::with_message(&self.lacks(&contents)?),
+            Ask::MakeRoom(wanted) => Reply::with_message(&self.make_room(wanted)?),
+            Ask::EnterData(folder) => self.enter_data(&folder)?.into(),
             Ask::Job(job) if job.attempt == 0 => self.open_own_job(job.job_id)?.into(),
             Ask::Job(job) => self.open_running(job)?.into(),
             Ask::Due(due) if due.pull > 0 => self.pull_in_version_20(due.pull)?.into(),
@@ -263,7 +273,7 @@ impl Session<'_> {
             Ask::CopyState(_) => Reply::with_message(&self.copy_state()),
             Ask::HandOver(controller) => Reply::with_message(&self.hand_over(controller)),
             Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
-            Ask::Put(_) | Ask::PutList(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
+            Ask::Put(_) | Ask::PutList(_) | Ask::PutContent(_) | Ask::Get(_) | Ask::GetFrom(_) | Ask::Object(_) => {
                 return Err(DepotError::UnknownRequest);
             }
         })
@@ -285,6 +295,7 @@ impl Session<'_> {
             });
         }
         self.sent_contents = None;
+        self.data_contents = None;
         self.image_blobs.clear();
     }
 

@@ -69,8 +69,8 @@ impl Session<'_> {
     }
 
     /// Returns the job of the connection, if that names no attempt and the caller's machine has been ordered to fetch
-    /// the job's image ahead. The machine may then read the image and nothing else, until the job ends or starts
-    /// elsewhere.
+    /// the job's image ahead. The machine may then read the image and the data and nothing else, until the job ends or
+    /// starts elsewhere.
     fn fetched_ahead(&self, state: &State) -> Option<Shared<Job>> {
         let SessionScope::Running(about) = self.scope else { return None };
         if about.attempt != ATTEMPT_AHEAD.0 {
@@ -96,7 +96,7 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the path of a part of the image that is fetched ahead for `job`.
+    /// Returns the path of a part of the image or data that is fetched ahead for `job`.
     fn locate_ahead(&mut self, job: &Job, name: Digest) -> Result<PathBuf, DepotError> {
         if self.image_blobs.contains(&name) {
             return Ok(self.depot.images.blob_path(name));
@@ -110,7 +110,7 @@ impl Session<'_> {
         if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) {
             return Ok(store.file(job.owner.uid, name));
         }
-        Err(denied("the file is no part of the job's image"))
+        self.data_file(job, name).ok_or_else(|| denied("the file is no part of the job's image or data"))
     }
 
     /// Returns the files of an image that the job's user has sent, and its list.
@@ -192,7 +192,7 @@ impl Session<'_> {
     }
 
     /// Returns the path of contents that the connection's job may read: a blob of its image, a file that was sent for
-    /// it, or else a file in its own folder. The last may not exist.
+    /// it, a file of its data, or else a file in its own folder. The last two may not exist.
     pub(super) fn locate_for_node(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
         let state = self.depot.cluster.state();
         if let Some(job) = self.fetched_ahead(&state) {
@@ -214,7 +214,11 @@ impl Session<'_> {
         if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && of_user.exists() {
             return Ok(of_user);
         }
-        Ok(JobKey::of(&job).folder(store).join(format!("files/{name}")))
+        let own = JobKey::of(&job).folder(store).join(format!("files/{name}"));
+        if own.exists() {
+            return Ok(own);
+        }
+        Ok(self.data_file(&job, name).unwrap_or(own))
     }
 
     /// Returns the user's files that belong to a job: its workspace and `sent_image`, each with its list.
@@ -392,7 +396,7 @@ impl Session<'_> {
     /// Returns the room of a user. If `wanted` bytes do not fit beside the reserve, unneeded files are removed first.
     fn free_room(&self, uid: u32, wanted: u64) -> Result<FreeRoom, DepotError> {
         let reserved = self.depot.store.quota.limit / RESERVE_DIVISOR;
-        let in_quota = self.depot.quota_room(uid, wanted.saturating_add(reserved))?;
+        let in_quota = self.depot.quota_room_beside(uid, wanted, reserved)?;
         let on_disk = self.depot.store.disk_room()?;
         Ok(FreeRoom {
             total: in_quota.min(on_disk),

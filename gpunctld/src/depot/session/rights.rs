@@ -20,6 +20,12 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
         Ask::Job(job) if job.attempt == 0 => Call::UseOwnFiles,
         Ask::Login(_)
         | Ask::Latest(_)
+        | Ask::OpenData(_)
+        | Ask::AddHashes(_)
+        | Ask::Lacks(_)
+        | Ask::MakeRoom(_)
+        | Ask::PutContent(_)
+        | Ask::EnterData(_)
         | Ask::Due(_)
         | Ask::Claim(_)
         | Ask::Merged(_)

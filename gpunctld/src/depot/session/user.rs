@@ -10,7 +10,6 @@ use gpun_depot::{
     KEPT_DAYS,
     client::name,
     error::DepotError,
-    list,
     name::{Name, registry},
 };
 use gpun_proto::{
@@ -22,7 +21,7 @@ use gpun_proto::{
 };
 use prost::Message;
 
-use super::{POLL_INTERVAL, Session, SessionScope, denied, missing};
+use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
     chains, images,
     jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
@@ -50,6 +49,8 @@ impl Session<'_> {
             default_image: settings.default_image.clone(),
             bytes_max: settings::bytes(settings.workspace_gib),
             files_max: settings.workspace_files,
+            user_bytes_max: self.depot.store.quota.limit,
+            env_image: settings.env_image.clone().unwrap_or_default(),
         };
         DepotAnswer { terms: Some(terms), ..DepotAnswer::default() }
     }
@@ -93,11 +94,7 @@ impl Session<'_> {
         // The pin comes before the check, so that no later sweep removes a file that has passed it.
         let pin = store.pin(uid, list_name);
         in_folder(&pin, || file::replace_unsynced(&pin, b"", 0o600))?;
-        for entry in list::files(&read_list(&store.file(uid, list_name))?) {
-            if fs::metadata(store.file(uid, name(&entry.content)?)).map_err(|_| missing())?.len() != entry.size {
-                return Err(DepotError::Invalid("a file list has a wrong size".to_owned()));
-            }
-        }
+        store.check_contents(uid, &read_list(&store.file(uid, list_name))?)?;
         let latest = store.latest(uid, &enter.folder);
         Ok(in_folder(&latest, || file::replace_unsynced(&latest, &enter.list, 0o600))?)
     }

@@ -1,0 +1,184 @@
+//! Lists a data folder. No ignore file applies to it, and only these paths stay behind:
+//!
+//! - `.git`, `.ssh` and gpunion's own folders;
+//! - files in which well-known programs keep tokens and passwords;
+//! - sockets, pipes and devices;
+//! - the package cache and the other environments of a conda installation.
+
+use std::{
+    io::{self, ErrorKind, Read},
+    path::Path,
+};
+
+use gpun_proto::pb::FileList;
+
+use super::{DataScan, limits};
+use crate::{
+    error::with_path,
+    folder::{OpenFolder, ScannedEntry},
+    list,
+    outgoing::{StayReason, is_secrets_file, shown_path},
+    walk::is_protected,
+};
+
+/// The ends of the paths of files that hold tokens or passwords.
+const TOKEN_FILES: [&str; 9] = [
+    "huggingface/token",
+    ".huggingface/token",
+    "stored_tokens",
+    "kaggle.json",
+    ".netrc",
+    ".git-credentials",
+    ".pypirc",
+    ".aws/credentials",
+    ".docker/config.json",
+];
+
+/// Lists a data folder with one `stat` of each file. Refuses `home`, a folder above it, and what lies in a `.ssh`.
+pub fn scan(root: &Path, home: Option<&Path>) -> io::Result<DataScan> {
+    let root = root.canonicalize().map_err(with_path(root))?;
+    check_root(&root, home)?;
+    let top = OpenFolder::open(&root)?;
+    let is_conda = top.metadata_of(b"conda-meta").map_err(with_path(&root))?.is_some();
+    let mut found = DataScan { root, list: FileList::default(), left_behind: Vec::new() };
+    let mut list_bytes = 0;
+    let mut pending = vec![Vec::new()];
+    while let Some(folder) = pending.pop() {
+        let location = found.root.join(list::as_path(&folder));
+        let contents = top.scan_all(&folder).map_err(|error| unreadable(&location, &error))?;
+        for path in contents.special {
+            found.left_behind.push((list::as_path(&path).to_owned(), StayReason::Special));
+        }
+        for scanned in contents.entries {
+            if let Some(reason) = why_stays(&top, &location, &scanned) {
+                found.left_behind.push((shown_path(&scanned), reason));
+                continue;
+            }
+            if scanned.is_folder() {
+                match why_stays_in_conda(&scanned.entry.path) {
+                    // The folder is listed empty, because another data folder may be mounted on it.
+                    Some(reason) if is_conda => found.left_behind.push((shown_path(&scanned), reason)),
+                    _ => pending.push(scanned.entry.path.clone()),
+                }
+            }
+            check_length(&found.root, &scanned)?;
+            list_bytes += limits::listed_bytes(&scanned.entry);
+            if found.list.entries.len() >= list::ENTRIES_MAX || list_bytes > list::BYTES_MAX {
+                return Err(limits::too_many_files(&found.root, &found.list));
+            }
+            found.list.entries.push(scanned.entry);
+        }
+    }
+    Ok(found)
+}
+
+fn check_root(root: &Path, home: Option<&Path>) -> io::Result<()> {
+    let home = home.map(|home| home.canonicalize().unwrap_or_else(|_| home.to_owned()));
+    let problem = if home.is_some_and(|home| home.starts_with(root)) {
+        "is or contains your home folder: name only the folders that the job reads"
+    } else if root.iter().any(|name| name.eq_ignore_ascii_case(".ssh")) {
+        "holds SSH keys, which are never sent"
+    } else if !root.is_dir() {
+        "is not a folder: name the folder that holds it"
+    } else {
+        return Ok(());
+    };
+    Err(io::Error::new(ErrorKind::InvalidInput, format!("{} {problem}", root.display())))
+}
+
+fn check_length(root: &Path, scanned: &ScannedEntry) -> io::Result<()> {
+    if scanned.entry.path.len().max(scanned.entry.content.len()) <= list::PATH_MAX {
+        return Ok(());
+    }
+    let start: String = String::from_utf8_lossy(&scanned.entry.path).chars().take(80).collect();
+    let problem = format!("{}/{start}…: a path or link may have at most {} bytes", root.display(), list::PATH_MAX);
+    Err(io::Error::new(ErrorKind::InvalidInput, problem))
+}
+
+/// Returns the error for a part of a data folder that cannot be read. Without it the job would lack data unnoticed.
+pub(super) fn unreadable(path: &Path, error: &io::Error) -> io::Error {
+    let advice = "a data folder is sent whole, so make it readable or name a folder without it";
+    io::Error::other(format!("cannot read {}: {error}; {advice}", path.display()))
+}
+
+/// Decides about an entry of the folder at `location`.
+fn why_stays(top: &OpenFolder, location: &Path, scanned: &ScannedEntry) -> Option<StayReason> {
+    let name = scanned.name();
+    if is_protected(name) {
+        return Some(StayReason::Protected);
+    }
+    if scanned.is_folder() {
+        return None;
+    }
+    let is_token_file = TOKEN_FILES.iter().any(|end| match end.split_once('/') {
+        Some((folder, file)) => name == file.as_bytes() && location.ends_with(folder),
+        None => name == end.as_bytes(),
+    });
+    // `HF_HOME` may be a folder of any name.
+    let is_moved_token = name == b"token" && begins_like_a_token(top, &scanned.entry.path);
+    (is_token_file || is_moved_token || is_secrets_file(name)).then_some(StayReason::Secrets)
+}
+
+fn begins_like_a_token(top: &OpenFolder, path: &[u8]) -> bool {
+    let mut start = [0; 3];
+    top.open_file(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"hf_"
+}
+
+/// Decides about a folder of a conda installation, which its own programs do not need in order to run.
+fn why_stays_in_conda(folder: &[u8]) -> Option<StayReason> {
+    if folder == b"pkgs" {
+        Some(StayReason::Generated)
+    } else if list::split_path(folder).0 == b"envs" {
+        Some(StayReason::Environment)
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+    use crate::walk::tests::folder;
+
+    #[test]
+    fn a_data_folder_is_listed_whole_except_for_secrets() {
+        // The files, what is sent, and what stays.
+        let rows = [
+            (".gitignore=a .gpunignore=a a=1 l>/etc __pycache__/", ".gitignore .gpunignore __pycache__ a l", ""),
+            (".git/ .git/config=1 .ssh/ .env=1 .netrc=1", "", ".env .git/ .netrc .ssh/"),
+            ("huggingface/ huggingface/token=1 stored_tokens=1", "huggingface", "stored_tokens huggingface/token"),
+            ("token=hf_abc d/ d/token=word", "d d/token", "token"),
+            ("pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "envs pkgs pkgs/a envs/e envs/e/a", ""),
+            ("conda-meta/ pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "conda-meta envs pkgs envs/e", "pkgs/ envs/e/"),
+        ];
+        for (entries, sent, stays) in rows {
+            let found = scan(folder(entries).path(), None).unwrap();
+            let paths: Vec<_> = found.list.entries.iter().map(|entry| list::path(entry).to_string_lossy()).collect();
+            let left: Vec<_> = found.left_behind.iter().map(|(path, _)| path.to_string_lossy()).collect();
+            assert_eq!([paths.join(" "), left.join(" ")], [sent, stays], "{entries}");
+        }
+    }
+
+    #[test]
+    fn a_socket_stays_behind_and_is_named() {
+        let temp = folder("");
+        let _listener = UnixListener::bind(temp.path().join("s")).unwrap();
+        let found = scan(temp.path(), None).unwrap();
+        assert!(found.list.entries.is_empty());
+        assert_eq!(found.left_behind, [(Path::new("s").to_owned(), StayReason::Special)]);
+    }
+
+    #[test]
+    fn the_home_and_ssh_keys_are_refused() {
+        let temp = folder("h/ h/.ssh/ h/.ssh/d/ h/d/ h/f=1 keys>h/.ssh");
+        let home = temp.path().join("h");
+        scan(&home.join("d"), Some(&home)).unwrap();
+        let rows = [("h", "home"), ("", "home"), ("keys/d", "SSH keys"), ("h/f", "not a folder"), ("x", "No such")];
+        for (path, words) in rows {
+            let problem = scan(&temp.path().join(path), Some(&home)).unwrap_err().to_string();
+            assert!(problem.contains(words), "{path}: {problem}");
+        }
+    }
+}
