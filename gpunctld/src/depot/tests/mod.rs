@@ -6,6 +6,7 @@
 mod access;
 mod cases;
 mod copy;
+mod data;
 mod holds;
 mod kill;
 mod operations;

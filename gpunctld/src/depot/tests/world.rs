@@ -230,7 +230,8 @@ impl World {
             is_sent: true,
             is_there: true,
         }));
-        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1, ..Workspace::default() }));
+        let named = spec.workspace.take().unwrap_or_default();
+        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1, ..*named }));
         let submit = Submit {
             request: RequestId(u128::from(self.version()).to_be_bytes()),
             owner: Owner { uid: 0, user: "root".into(), ..Owner::default() },
