@@ -19,7 +19,8 @@ const PROJECT: &str = "mkdir -p p/.venv/bin sets/feat hub conda/{bin,conda-meta,
     echo \"home = $PWD/conda/bin\" > p/.venv/pyvenv.cfg; cp /bin/busybox p/.venv/bin/busybox; cp /bin/busybox conda/bin/
     printf '#!/bin/sh\\necho tool of $1\\n' > conda/bin/python; chmod 755 conda/bin/python
     ln -s $PWD/conda/bin/python p/.venv/bin/python; touch conda/conda-meta/history
-    echo 'export FROM_PACKAGE=x$FROM_PACKAGE; export PATH=$PATH:/added' > conda/etc/conda/activate.d/package.sh";
+    echo '{\"env_vars\": {\"DECLARED\": \"x\"}}' > conda/conda-meta/state
+    echo 'export FROM_PACKAGE=$DECLARED$FROM_PACKAGE; export PATH=$PATH:/added' > conda/etc/conda/activate.d/package.sh";
 
 fn start_campus(labs: usize) -> Campus {
     let campus = Campus::empty();

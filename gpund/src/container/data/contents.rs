@@ -21,7 +21,7 @@ use gpun_depot::error::DepotError;
 use gpun_depot::list;
 use gpun_proto::pb::{DepotPosition, FileList, depot_ask::Ask};
 
-use super::room::{Purpose, Room, in_blocks};
+use super::room::{Purpose, Room, STEP_BYTES, in_blocks};
 use super::user_folder::{Hold, UserFolder};
 use super::{Cache, OpenDepot};
 use crate::container::image::{collect, sync_file_system};
@@ -288,10 +288,9 @@ impl<'a> Download<'a> {
         let offset = hasher.update_reader(&file)?.count();
         if offset > 0
             && offset < content.size
-            && let Some(rest) = origin.rest(content.name, offset)?
+            && let Some(mut rest) = origin.rest(content.name, offset)?
         {
-            self.room.take(content.size - offset)?;
-            append(&file, &mut hasher, rest.take(content.size - offset))?;
+            self.complete(content, &file, &mut hasher, &mut *rest)?;
         }
         Ok(is_whole(&hasher, content))
     }
@@ -324,11 +323,25 @@ impl<'a> Download<'a> {
     }
 
     fn write(&mut self, content: Content, bytes: &mut dyn Read) -> io::Result<()> {
-        self.room.take(content.size)?;
         let file = File::create(self.user.incoming(content.name))?;
         let mut hasher = Hasher::new();
-        append(&file, &mut hasher, bytes.take(content.size))?;
+        self.complete(content, &file, &mut hasher, bytes)?;
         if is_whole(&hasher, content) { Ok(()) } else { Err(damaged(content.name)) }
+    }
+
+    /// Appends the part of a content that `hasher` has not seen, as far as `rest` has it.
+    fn complete(&mut self, content: Content, file: &File, hasher: &mut Hasher, rest: &mut dyn Read) -> io::Result<()> {
+        self.room.take_on_disk(content.size - hasher.count())?;
+        while hasher.count() < content.size {
+            let step = STEP_BYTES.min(content.size - hasher.count());
+            let end = hasher.count() + step;
+            self.room.take_below_cap(step)?;
+            append(file, hasher, Read::take(&mut *rest, step))?;
+            if hasher.count() < end {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Flushes verified contents to the disk, and then renames them.

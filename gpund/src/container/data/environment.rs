@@ -9,6 +9,7 @@ use std::path::Path;
 
 use gpun_init::ACTIVATED_VARIABLE;
 
+use super::{Cache, conda_variables, trees};
 use crate::container::image_files::ImageFiles;
 use crate::launch::folder::JobDir;
 use crate::launch::project::{ACTIVATION_SCRIPT, Environment};
@@ -23,9 +24,22 @@ const PROFILE_FILE: &str = "/etc/profile.d/zz-gpun-environment.sh";
 
 /// Sets the variables of the job's environment, if it has one, in `env`. That must have a `PATH`.
 pub(in crate::container) fn activate(spec: &LaunchSpec, env: &mut Vec<RawText>) {
-    if let Some(environment) = spec.environment() {
-        set_variables(environment, env);
+    let Some(environment) = spec.environment() else { return };
+    if let Environment::Conda(prefix) = environment
+        && let Some(folder) = spec.data_folders().iter().find(|folder| folder.path == Path::new(prefix))
+    {
+        let root = Cache::of_job(spec).tree_folder(folder.list()).join(trees::ROOT);
+        for (name, value) in conda_variables::read(&root) {
+            remove_variable(env, &name);
+            env.push(format!("{name}={value}").into());
+        }
     }
+    set_variables(environment, env);
+}
+
+fn remove_variable(env: &mut Vec<RawText>, name: &str) {
+    let start = format!("{name}=");
+    env.retain(|entry| !entry.0.starts_with(start.as_bytes()));
 }
 
 /// Returns the variable that names the environment's folder, and that folder.
@@ -46,8 +60,9 @@ fn set_variables(environment: &Environment, env: &mut Vec<RawText>) {
         path.extend_from_slice(folder);
     }
     // With `PYTHONHOME`, Python would look for its library outside the environment.
-    let replaced = ["PATH", variable, "PYTHONHOME", ACTIVATED_VARIABLE];
-    env.retain(|entry| !replaced.iter().any(|name| entry.0.starts_with(format!("{name}=").as_bytes())));
+    for name in ["PATH", variable, "PYTHONHOME", ACTIVATED_VARIABLE] {
+        remove_variable(env, name);
+    }
     env.push(RawText(path));
     env.push(format!("{variable}={prefix}").into());
 }

@@ -17,6 +17,7 @@
 //! | `trees/UID-LIST/bytes` | the space that the tree takes besides its contents |
 //! | `used` | at least the space that the store takes, so that few fetches have to measure it |
 
+mod conda_variables;
 mod contents;
 pub(super) mod environment;
 pub(super) mod mounts;

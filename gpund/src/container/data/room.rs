@@ -16,7 +16,7 @@ use crate::sys::tree::DiskUsage;
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
 /// The most that is reserved below the cap before a file needs it.
-const STEP_BYTES: u64 = 16 << 20;
+pub(super) const STEP_BYTES: u64 = 16 << 20;
 
 /// The purpose of the files decides how strict the limits are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +60,13 @@ impl<'a> Room<'a> {
     /// Takes the room for one file or folder of this size. Fails with a [`Shortage`] at the cap, and as a full disk
     /// does at the end of the disk's share.
     pub fn take(&mut self, bytes: u64) -> io::Result<()> {
+        self.take_below_cap(bytes)?;
+        self.take_on_disk(bytes)
+    }
+
+    /// Does the first half of [`Self::take`]. Another fetch that measures the store does not see room that is taken and
+    /// not written yet, so a large file takes it in steps.
+    pub fn take_below_cap(&mut self, bytes: u64) -> io::Result<()> {
         let on_disk = in_blocks(bytes);
         if let Some(cap) = self.cache.cap {
             if self.reserved_bytes < on_disk {
@@ -68,6 +75,11 @@ impl<'a> Room<'a> {
             self.reserved_bytes -= on_disk;
         }
         self.forgo(bytes);
+        Ok(())
+    }
+
+    /// Does the second half of [`Self::take`].
+    pub fn take_on_disk(&mut self, bytes: u64) -> io::Result<()> {
         self.disk.entry()?;
         self.disk.bytes(bytes)
     }

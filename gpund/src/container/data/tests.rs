@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -278,6 +278,52 @@ fn the_cap_holds_and_spares_what_runs() {
     let _third_job = world.start_job(&bob, third).unwrap();
     assert!(!first_root.exists() && second_root.join("a").exists());
     assert!((2 * MIB..cap).contains(&(measure(&world.store()) as usize)));
+}
+
+#[test]
+fn a_tree_that_a_killed_job_has_left_unfinished_is_not_in_use() {
+    let world = World::new();
+    let cache = world.cache(7, Some(3 * MIB / 2));
+    let [first, second] = [1, 2].map(|byte| world.put_list(vec![world.file("a", &vec![byte; MIB])]));
+    world.start_job(&cache, first).unwrap();
+    let unfinished = cache.tree_folder(first).with_file_name(format!(".7-{first}.new"));
+    fs::rename(cache.tree_folder(first), &unfinished).unwrap();
+
+    world.start_job(&cache, second).unwrap();
+    assert!(!unfinished.exists());
+}
+
+/// A reader without bytes, which calls a function when it is read.
+struct Pause<F>(F);
+
+impl<F: FnMut()> Read for Pause<F> {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        (self.0)();
+        Ok(0)
+    }
+}
+
+/// A source of one content of 40 MiB of zeros, which calls a function before the first byte.
+struct LateZeros<F>(F);
+
+impl<F: FnMut()> Source for LateZeros<F> {
+    fn get(&mut self, _: &[Digest], each: &mut Each<'_>) -> io::Result<()> {
+        each(0, 40 * MIB as u64, &mut Pause(&mut self.0).chain(io::repeat(0)))
+    }
+}
+
+#[test]
+fn two_large_fetches_at_once_do_not_count_on_the_same_room() {
+    let world = World::new();
+    let cap = 50 * MIB;
+    let [alice, bob] = [7, 8].map(|uid| world.cache(uid, Some(cap)));
+    let zeros = world.put(&vec![0; 40 * MIB]);
+    let list = world.put_list(vec![world.file("a", &vec![1; 30 * MIB])]);
+    let mut bobs_job = None;
+    let mut source = LateZeros(|| bobs_job = Some(world.start_job(&bob, list).unwrap()));
+    drop(alice.fetch_from(&[zeros], &mut source).unwrap());
+    assert!(bobs_job.is_some_and(|(root, _held)| root.join("a").exists()));
+    assert!(measure(&world.store()) <= cap as u64);
 }
 
 /// A source whose every content is two MiB of zeros.

@@ -151,6 +151,8 @@ pub fn shrink(store: &Path, max_bytes: u64) -> io::Result<()> {
 
 /// Does the work of [`shrink`] for a caller that holds [`lock_store`]. Returns what is left.
 pub(in crate::container) fn remove_until(store: &Path, max_bytes: u64) -> io::Result<StoreUsage> {
+    // An unfinished tree keeps its contents from being loose, so they would count as being in use.
+    remove_unfinished(&data::trees_folder(store))?;
     let layers = store.join("layers");
     let unlimited = tree::DiskUsage { bytes: u64::MAX, files: u64::MAX };
     let mut sizes = HashMap::new();
@@ -185,16 +187,10 @@ pub(in crate::container) fn remove_until(store: &Path, max_bytes: u64) -> io::Re
 /// that is not in use. Returns false if there is neither.
 pub(super) fn remove_least_needed(store: &Path) -> io::Result<bool> {
     let layers = store.join("layers");
-    let at_any_age = Expiry { now: SystemTime::now(), keep: Duration::ZERO };
-    // Another process may be removing the same things, so after an error the next one is tried.
-    for folder in [&layers, &data::trees_folder(store)] {
-        for name in sorted_names(folder)? {
-            let is_unfinished = name.ends_with(".new") || name.ends_with(".old");
-            if is_unfinished && remove_if_leftover(folder, &name, at_any_age).is_ok() && !folder.join(&name).exists() {
-                return Ok(true);
-            }
-        }
+    if remove_unfinished(&data::trees_folder(store))? || remove_unfinished(&layers)? {
+        return Ok(true);
     }
+    // Another process may be removing the same things, so after an error the next one is tried.
     for removable in removables(store)? {
         let is_removed = match removable {
             Removable::Layer(name) => remove_if_unused(&layers, &name).unwrap_or(false),
@@ -206,6 +202,20 @@ pub(super) fn remove_least_needed(store: &Path) -> io::Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// Removes the layers or trees in `folder` whose making or removal was interrupted. Returns true if there were any.
+fn remove_unfinished(folder: &Path) -> io::Result<bool> {
+    let at_any_age = Expiry { now: SystemTime::now(), keep: Duration::ZERO };
+    let mut has_removed = false;
+    for name in sorted_names(folder)? {
+        let is_unfinished = name.ends_with(".new") || name.ends_with(".old");
+        // An error is ignored, because another process may be removing the same folder.
+        if is_unfinished && remove_if_leftover(folder, &name, at_any_age).is_ok() && !folder.join(&name).exists() {
+            has_removed = true;
+        }
+    }
+    Ok(has_removed)
 }
 
 /// Removes the tree of a data folder with the contents that it leaves loose, and returns the space that they took.
