@@ -34,7 +34,7 @@ const TOKEN_FILES: [&str; 9] = [
     ".docker/config.json",
 ];
 
-/// Lists a data folder with one `stat` of each file. Refuses `home`, a folder above it, and what lies in a `.ssh`.
+/// Lists a data folder with one `stat` of each file. Refuses `home`, any folder above it, and any in a `.ssh`.
 pub fn scan(root: &Path, home: Option<&Path>) -> io::Result<DataScan> {
     let root = root.canonicalize().map_err(with_path(root))?;
     check_root(&root, home)?;
@@ -98,7 +98,7 @@ fn check_length(root: &Path, scanned: &ScannedEntry) -> io::Result<()> {
 /// Returns the error for a part of a data folder that cannot be read. Without it the job would lack data unnoticed.
 pub(super) fn unreadable(path: &Path, error: &io::Error) -> io::Error {
     let advice = "a data folder is sent whole, so make it readable or name a folder without it";
-    io::Error::other(format!("cannot read {}: {error}; {advice}", path.display()))
+    io::Error::new(ErrorKind::InvalidInput, format!("cannot read {}: {error}; {advice}", path.display()))
 }
 
 /// Decides about an entry of the folder at `location`.

@@ -73,7 +73,6 @@ type ShowProgress<'a> = dyn FnMut(DataProgress<'_>) + 'a;
 /// Sends the data folders of a submission, and returns the name of each one's list. If the depot cannot make room for
 /// the whole submission, no content is sent.
 ///
-/// # Errors
 /// After an error the caller must open a new connection. Another call continues where this one has stopped.
 pub fn send(
     depot: &mut Depot,
@@ -86,7 +85,8 @@ pub fn send(
         sent => sent,
     };
     match sent {
-        Err(DepotError::UnknownRequest) => Err(io::Error::other(
+        Err(DepotError::UnknownRequest) => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
             "the depot is of an earlier version, and takes no data folders: ask the operators to upgrade gpunion",
         )),
         sent => Ok(sent?),

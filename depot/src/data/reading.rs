@@ -32,7 +32,7 @@ pub(super) struct WantedFile {
     pub(super) name: Option<Digest>,
 }
 
-/// Where the name of a file's contents comes from.
+/// The source of the name of a file's contents, which decides whether a later upload may rely on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NameOrigin {
     /// The depot's record of an earlier reading.
@@ -162,11 +162,12 @@ impl<'a> FolderReader<'a> {
     }
 
     fn changed(&self, entry: &FileEntry) -> io::Error {
-        io::Error::other(format!(
+        let problem = format!(
             "{} changed while its folder was being sent: submit again when nothing writes to it; the upload then \
              continues",
             self.location(entry).display()
-        ))
+        );
+        io::Error::new(ErrorKind::ResourceBusy, problem)
     }
 
     fn location(&self, entry: &FileEntry) -> PathBuf {
