@@ -60,7 +60,7 @@ fn parse_features(value: &str) -> Option<Vec<String>> {
     names.iter().all(|name| name.chars().all(is_feature_char)).then_some(names)
 }
 
-pub(super) fn hint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+pub(crate) fn hint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     let layout = &mut submission.spec.layout;
     match given.value {
         "nomultithread" | "compute_bound" => layout.threads_per_core = Some(1),

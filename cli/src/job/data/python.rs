@@ -1,7 +1,7 @@
 //! Finds the environment that `--env` names, and reads what it needs from outside of its folder.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
