@@ -24,8 +24,12 @@ impl State {
         if !matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout) {
             return None;
         }
+        let nodes = self.nodes_asked_for(spec);
         if spec.is_sealed() {
-            return why_project_fits_nowhere(spec, &self.nodes_asked_for(spec));
+            return why_project_fits_nowhere(spec, &nodes);
+        }
+        if !nodes.iter().any(|node| node.inventory.apart) {
+            return None;
         }
         let mut spec = spec.clone();
         fill_in_defaults(self, &mut spec);

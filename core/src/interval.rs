@@ -39,19 +39,23 @@ pub struct WorkspaceInterval {
 enum Exposure {
     /// The machine is not lent, or the job gets periodic checkpoints, which include its files.
     Covered,
-    /// The job would lose all that it has written.
-    Uncovered,
+    /// The job would lose all that it has written. `checkpoint_s` is the interval of checkpoints that the job or its
+    /// partition names in vain, or 0.
+    Uncovered { checkpoint_s: u64 },
 }
 
 /// Returns the periodic copies of a sealed job's workspace, given the interval that the job or its partition names.
 ///
-/// A copy does not pause the job and sends only what has changed, so the default is the shortest interval of
-/// checkpoints. Nobody has asked for those copies, so they change nothing in the working folder.
+/// By default the copies stand in for checkpoints, at their interval. A copy does not pause the job, so a computed
+/// interval is the shortest. Nobody has asked for those copies, so they change nothing in the working folder.
 fn workspace_interval(named_s: Option<u64>, exposure: Exposure) -> Option<WorkspaceInterval> {
     match (named_s, exposure) {
         (Some(0), _) | (None, Exposure::Covered) => None,
         (Some(every_s), _) => Some(WorkspaceInterval { every_s, comes_home: true }),
-        (None, Exposure::Uncovered) => Some(WorkspaceInterval { every_s: INTERVAL_MIN_S, comes_home: false }),
+        (None, Exposure::Uncovered { checkpoint_s }) => {
+            let every_s = if checkpoint_s > 0 { checkpoint_s } else { INTERVAL_MIN_S };
+            Some(WorkspaceInterval { every_s, comes_home: false })
+        }
     }
 }
 
@@ -94,12 +98,15 @@ impl State {
         if !node.inventory.runs_projects {
             return None;
         }
-        let named_s = workspace.every_s.or_else(|| self.partition(&run.partition)?.workspace_every_s);
-        let options = self.checkpoints_on(job, node);
-        // The interval of a job whose last checkpoint failed is only that of the next try.
-        let is_saved = options.every_s > 0 && !options.by_itself && job.unsaved.is_none();
-        let exposure = if self.is_lent(node) && !is_saved { Exposure::Uncovered } else { Exposure::Covered };
-        workspace_interval(named_s, exposure)
+        let partition = self.partition(&run.partition);
+        let named_s = workspace.every_s.or_else(|| partition?.workspace_every_s);
+        // A job that cannot be saved may have an interval all the same, at which its node tries.
+        let is_saved = self.checkpoints_on(job, node).every_s > 0 && self.why_unsavable(job, &node.inventory).is_none();
+        if is_saved || !self.is_lent(node) {
+            return workspace_interval(named_s, Exposure::Covered);
+        }
+        let checkpoint_s = job.spec.checkpoint.or_else(|| partition?.checkpoint).map_or(0, |wanted| wanted.every_s);
+        workspace_interval(named_s, Exposure::Uncovered { checkpoint_s })
     }
 
     fn is_lent(&self, node: &Node) -> bool {
@@ -161,12 +168,14 @@ mod tests {
 
     #[test]
     fn a_workspace_is_copied_if_that_is_named_or_nothing_else_saves_it() {
+        let uncovered = Exposure::Uncovered { checkpoint_s: 0 };
         let rows = [
             (None, Exposure::Covered, None),
-            (None, Exposure::Uncovered, Some((INTERVAL_MIN_S, false))),
-            (Some(0), Exposure::Uncovered, None),
+            (None, uncovered, Some((INTERVAL_MIN_S, false))),
+            (None, Exposure::Uncovered { checkpoint_s: 90 }, Some((90, false))),
+            (Some(0), uncovered, None),
             (Some(60), Exposure::Covered, Some((60, true))),
-            (Some(60), Exposure::Uncovered, Some((60, true))),
+            (Some(60), uncovered, Some((60, true))),
         ];
         for (named_s, exposure, expected) in rows {
             let interval = workspace_interval(named_s, exposure).map(|found| (found.every_s, found.comes_home));

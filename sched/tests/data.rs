@@ -8,7 +8,7 @@ use gpun_core::{
     depot::{DataAccess, DataFolder, PinnedImage, Workspace},
     desired::desired,
     interval::INTERVAL_MIN_S,
-    job::Owner,
+    job::{Job, Owner},
     node::Inventory,
     partition::Partition,
     prefetch::ATTEMPT_AHEAD,
@@ -204,5 +204,22 @@ fn a_job_that_nothing_else_saves_on_a_lent_machine_sends_its_workspace() {
         let job = cluster.state.jobs().next().unwrap();
         let interval = cluster.state.workspace_interval_on(job, cluster.state.node(n1).unwrap());
         assert_eq!(interval.map(|interval| (interval.every_s, interval.comes_home)), expected, "row {row}");
+    }
+}
+
+#[test]
+fn a_job_that_cannot_be_saved_sends_its_workspace_at_the_interval_of_its_checkpoints() {
+    let lent = Inventory { lab: Some("vision".into()), ..node() };
+    let mut cluster = Cluster::new(vec![("n1", lent)], vec![Partition::all_nodes("batch")]);
+    let checkpoint = Some(CheckpointOptions { every_s: 600, ..CheckpointOptions::default() });
+    cluster.submit(with_data(JobSpec { checkpoint, ..gpu_job() }, &[]));
+    let n1 = cluster.run_plan().placements[0].allocs[0].node;
+    let node = cluster.state.node(n1).unwrap();
+    let job = Job::clone(cluster.state.jobs().next().unwrap());
+    assert_eq!(cluster.state.workspace_interval_on(&job, node), None);
+    let failed = Job { unsaved: Some("it uses NCCL".into()), ..job.clone() };
+    let on_unsavable_gpu = Job { gpu_unsavable: true, ..job };
+    for job in [failed, on_unsavable_gpu] {
+        assert_eq!(cluster.state.workspace_interval_on(&job, node).map(|interval| interval.every_s), Some(600));
     }
 }

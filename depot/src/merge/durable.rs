@@ -61,14 +61,19 @@ pub(super) fn move_file(from: &Path, to: &Path, temporary: &Path) -> io::Result<
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
         renamed => return renamed,
     }
+    copy_durably(from, to, temporary)?;
+    fs::remove_file(from)
+}
+
+/// Copies a file or link by way of `temporary`, which must be beside `to`. The copy is on disk afterwards.
+pub(super) fn copy_durably(from: &Path, to: &Path, temporary: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(temporary))?;
     if let Err(error) = copy_file(from, temporary) {
         let _ = fs::remove_file(temporary);
         return Err(error);
     }
     fs::rename(temporary, to)?;
-    File::open(to.parent().unwrap_or(to))?.sync_all()?;
-    fs::remove_file(from)
+    File::open(to.parent().unwrap_or(to))?.sync_all()
 }
 
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {

@@ -20,7 +20,7 @@ use super::{
     decision::{HomeState, JobChange, MergeAction, arriving_mode, decide},
     diversions::aside_name,
     durable::move_file,
-    kept,
+    kept::{self, Original},
     staging::{BegunAppend, JournalRecord, staging_name},
 };
 use crate::{
@@ -107,7 +107,7 @@ impl Merger<'_> {
                 fs::remove_file(&slot.path)?;
                 self.pending.add_folder_of(&slot.path)
             }
-            MergeAction::Remove => self.keep_copy(&slot),
+            MergeAction::Remove => self.keep_copy(&slot, Original::Leaves),
             MergeAction::RefuseDeletion => {
                 self.note(&old.path, "was kept: the job deleted it, but it was changed here in the meantime")
             }
@@ -123,8 +123,19 @@ impl Merger<'_> {
         }
     }
 
-    /// Moves what is in a slot into the folder of kept copies.
-    fn keep_copy(&mut self, slot: &HomeSlot) -> io::Result<()> {
+    /// Returns true if an action of a periodic delivery makes a file of the user's an interim version without moving it
+    /// away. It needs a copy now, because the delivery that replaces it keeps none.
+    fn takes_over_in_place(&self, job_path: &[u8], action: MergeAction) -> bool {
+        match action {
+            _ if self.order.interim.is_none() => false,
+            MergeAction::Append { .. } => !self.is_interim(job_path),
+            MergeAction::SetModeAndTime | MergeAction::KeepOnce => true,
+            _ => false,
+        }
+    }
+
+    /// Puts what is in a slot into the folder of kept copies.
+    fn keep_copy(&mut self, slot: &HomeSlot, original: Original) -> io::Result<()> {
         let folder = match &self.kept_folder {
             Some(folder) => folder.clone(),
             None => {
@@ -134,7 +145,7 @@ impl Merger<'_> {
                 self.kept_folder.insert(folder).clone()
             }
         };
-        kept::keep(&slot.path, &folder, list::as_path(&slot.relative), &mut self.pending)?;
+        kept::keep(&slot.path, original, &folder, list::as_path(&slot.relative), &mut self.pending)?;
         self.pending.add_folder_of(&slot.path)
     }
 
@@ -170,7 +181,11 @@ impl Merger<'_> {
         {
             return self.append(entry, &staged, &slot, append);
         }
-        match self.action_for(&entry.path, &slot, Some(&staged)) {
+        let action = self.action_for(&entry.path, &slot, Some(&staged));
+        if self.takes_over_in_place(&entry.path, action) {
+            self.keep_copy(&slot, Original::Stays)?;
+        }
+        match action {
             MergeAction::Create => {
                 if self.was_deleted_at_home(entry, &slot) {
                     self.note(
@@ -239,8 +254,9 @@ impl Merger<'_> {
 
     /// Puts the staged version into a slot, and keeps a copy of what was there.
     fn put(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot) -> io::Result<()> {
-        if slot.existing.is_some() && !is_contained(&slot.path, staged) {
-            self.keep_copy(slot)?;
+        // An interim version does not preserve the file with which it begins, because it gets no copy itself.
+        if slot.existing.is_some() && (self.order.interim.is_some() || !is_contained(&slot.path, staged)) {
+            self.keep_copy(slot, Original::Leaves)?;
         }
         self.move_into(entry, staged, slot)
     }

@@ -16,7 +16,7 @@ use std::{
 
 use super::{
     MergeOrder,
-    durable::{PendingFlush, move_file},
+    durable::{PendingFlush, copy_durably, move_file},
     staging::{self, STAGING_PREFIX},
 };
 use crate::{KEPT_FOR, error::with_path};
@@ -77,11 +77,28 @@ fn free_path(path: &Path) -> PathBuf {
     free
 }
 
-/// Moves a file or link into a merge's folder, under its path in the workspace.
-pub(super) fn keep(file: &Path, folder: &Path, relative: &Path, pending: &mut PendingFlush) -> io::Result<()> {
+/// Whether a file that is kept also stays in the workspace.
+#[derive(Clone, Copy)]
+pub(super) enum Original {
+    Leaves,
+    Stays,
+}
+
+/// Moves or copies a file or link into a merge's folder, under its path in the workspace.
+pub(super) fn keep(
+    file: &Path,
+    original: Original,
+    folder: &Path,
+    relative: &Path,
+    pending: &mut PendingFlush,
+) -> io::Result<()> {
     let copy = free_path(&folder.join(relative));
     create_private_folders(copy.parent().ok_or(ErrorKind::InvalidInput)?)?;
-    move_file(file, &copy, &copy.with_file_name(staging::staging_name(0)))?;
+    let temporary = copy.with_file_name(staging::staging_name(0));
+    match original {
+        Original::Leaves => move_file(file, &copy, &temporary)?,
+        Original::Stays => copy_durably(file, &copy, &temporary)?,
+    }
     for changed in copy.ancestors().take(relative.iter().count()) {
         pending.add_folder_of(changed)?;
     }

@@ -72,8 +72,9 @@ pub(crate) struct MergeOrder<'a> {
     /// The list that was last delivered, or else the one that was sent.
     pub(crate) before: &'a FileList,
     pub(crate) after: &'a FileList,
-    /// Versions in `before` that are replaced or deleted without a copy, as they would be in a shared folder.
-    pub(crate) interim: &'a FileList,
+    /// Versions in `before` that are replaced or deleted without a copy, as they would be in a shared folder. It is
+    /// `None` unless the delivery is a periodic one.
+    pub(crate) interim: Option<&'a FileList>,
     /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at home.
     pub(crate) copied_ms: Option<u64>,
     pub(crate) diversions: &'a [DepotDiversion],
@@ -189,7 +190,7 @@ impl<'a> Merger<'a> {
             sent: list::by_path(order.sent),
             before,
             after: list::by_path(order.after),
-            interim: list::by_path(order.interim),
+            interim: order.interim.map(list::by_path).unwrap_or_default(),
             changed,
             staging: stage(order, &to_fetch, source)?,
             diversions: Diversions::new(order.diversions),
@@ -376,7 +377,7 @@ impl Home {
             sent: before,
             before,
             after,
-            interim: &FileList::default(),
+            interim: None,
             copied_ms: None,
             diversions: &[],
             may_append: false,

@@ -148,7 +148,7 @@ impl Project {
             sent: lists[0],
             before: lists[1],
             after: lists[2],
-            interim: &FileList::default(),
+            interim: None,
             copied_ms: Some(match self.changed {
                 Changed::BeforeTheCopy => i64::MAX as u64,
                 Changed::AfterTheCopy => 1,

@@ -200,7 +200,7 @@ impl Porter {
                 sent: &sent,
                 before: &before,
                 after: &after,
-                interim: &interim,
+                interim: delivery.is_periodic.then_some(&interim),
                 copied_ms: Some(delivery.copied_ms),
                 diversions: &delivery.diversions,
                 may_append: true,

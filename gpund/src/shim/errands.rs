@@ -19,6 +19,10 @@ use crate::sys::raw;
 /// A periodic snapshot that has failed is tried again after at most this time.
 const ROUND_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// If the last periodic snapshot is older than this, a pull gets another first. The job would start again from that,
+/// and not from the pull's half-written files.
+const ROUND_BEFORE_PULL_MAX: Duration = Duration::from_secs(60);
+
 /// Returns true if a sender was killed, as happens when its lists of files exceed its cgroup's memory.
 pub(crate) fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(libc::SIGKILL)
@@ -39,7 +43,8 @@ fn due_errand(requests: DepotRequests, last: LastRound, is_being_saved: bool) ->
         return Some(ShimMode::Push);
     }
     if requests.wants_files {
-        return Some(ShimMode::Return);
+        let needs_round = requests.every.is_some() && last.age > ROUND_BEFORE_PULL_MAX && !is_being_saved;
+        return Some(if needs_round { ShimMode::Round } else { ShimMode::Return });
     }
     let every = requests.every?;
     let pause = if last.has_failed { every.min(ROUND_RETRY_INTERVAL) } else { every };
@@ -117,7 +122,9 @@ mod tests {
             (timed, 59, true, false, None),
             (timed, 60, true, false, Some(ShimMode::Round)),
             (timed, 300, false, true, None),
-            (pulled, 300, false, false, Some(ShimMode::Return)),
+            (pulled, 61, false, false, Some(ShimMode::Round)),
+            (pulled, 0, true, false, Some(ShimMode::Return)),
+            (DepotRequests { every: None, ..pulled }, 300, false, false, Some(ShimMode::Return)),
             (pushed, 300, false, false, Some(ShimMode::Push)),
             (pushed, 300, false, true, Some(ShimMode::Return)),
         ];

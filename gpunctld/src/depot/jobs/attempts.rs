@@ -9,7 +9,7 @@ use gpun_core::{Digest, job::Job};
 use gpun_depot::{client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
-    pb::{DepotAnswer, DepotCopy, DepotStart},
+    pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotStart},
 };
 
 use super::{
@@ -65,6 +65,8 @@ impl JobFiles {
         if !has_latest_state {
             self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
             self.archive_snapshot()?;
+            // The versions at home are newer than the job's, so those that it replaces get a copy.
+            self.record.interim.clear();
         }
         if starts_from_files {
             self.record.notes.extend(self.restart_line(job.attempt.0));
@@ -149,7 +151,7 @@ impl JobFiles {
             let mut lists = self.lists();
             let delivered = lists.get(self.record.delivered_list())?;
             let left = only_in(&lists.targets(&self.record)?.complete, &[&delivered]);
-            earlier.push(EarlierFiles { attempt: self.record.attempt, list: self.store_list(&left)? });
+            earlier.push(EarlierFiles { attempt: self.record.attempt, list: self.store_list(&left)?, is_round: false });
         }
         let old = std::mem::take(&mut self.record);
         self.record = JobRecord::default();
@@ -176,8 +178,8 @@ impl JobFiles {
         self.record.copied_ms = self.record.copied_ms.max(copied_ms);
     }
 
-    /// Keeps the latest snapshot as [`EarlierFiles`], because the job does not continue from it. That is needed only
-    /// for an attempt's last snapshot: the files of any other are at home, in the checkpoint, or still on the node.
+    /// Keeps the latest snapshot as [`EarlierFiles`], because the job does not continue from it. The files of a
+    /// checkpoint's snapshot need no such copy.
     fn archive_snapshot(&mut self) -> Result<(), DepotError> {
         let Some(snapshot) = self.record.snapshot.clone() else { return Ok(()) };
         if is_last(self.record.snapshot_occasion()) {
@@ -186,6 +188,8 @@ impl JobFiles {
             add_earlier(&mut lists, &mut record, self.record.snapshot_attempt, &snapshot)?;
             lists.store_derived()?;
             self.record = record;
+        } else if self.record.round_ms > 0 && self.record.snapshot_occasion() != DepotOccasion::Checkpoint {
+            self.archive_round()?;
         }
         Ok(())
     }

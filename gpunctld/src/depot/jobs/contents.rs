@@ -24,7 +24,7 @@ use super::{
     JobContext, JobFiles,
     record::JobRecord,
     status::WithheldSummary,
-    target::{JobLists, TargetRules, Targets, targets},
+    target::{EarlierRun, JobLists, TargetRules, Targets, targets},
 };
 use crate::depot::{
     quota::{BLOCK_BYTES, bytes_below},
@@ -112,13 +112,15 @@ impl ListReader<'_> {
             delivered,
             home: Arc::default(),
             earlier: Vec::new(),
+            interim: self.get(&record.interim)?,
             previous_round: self.get(record.offered_previous_round())?,
         };
         if let Some(snapshot) = &record.snapshot {
             self.put_snapshot(&mut lists, snapshot)?;
         }
         for earlier in &record.earlier {
-            lists.earlier.push((earlier.attempt, self.get(&earlier.list)?));
+            let run = EarlierRun { attempt: earlier.attempt, is_round: earlier.is_round };
+            lists.earlier.push((run, self.get(&earlier.list)?));
         }
         Ok(lists)
     }

@@ -213,6 +213,7 @@ impl JobFiles {
                 diversions: self.record.diversions.clone(),
                 is_merged: delivery.is_merged,
                 interim: if delivery.is_periodic { self.record.interim.clone() } else { Vec::new() },
+                is_periodic: delivery.is_periodic,
             }),
             ClientVersion::Version20 => What::Files(DepotFiles { before, after }),
         };

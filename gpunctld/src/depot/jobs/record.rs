@@ -177,6 +177,9 @@ pub struct EarlierFiles {
     /// A list of only those files that were nowhere else.
     #[prost(bytes = "vec", tag = "2")]
     pub list: Vec<u8>,
+    /// The files are from a periodic snapshot. The attempt may also have files that its node has sent after its end.
+    #[prost(bool, tag = "60")]
+    pub is_round: bool,
 }
 
 /// A merge into the user's folder that has been handed out and is not finished.

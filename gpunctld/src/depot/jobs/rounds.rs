@@ -6,8 +6,10 @@
 //!
 //! The files that the latest round has replaced are kept too, while there is room. If the job starts again and cannot
 //! use the latest files, because the round fell between two that belong together, its user can pull those.
+//!
+//! A pull takes half-written files too. So the node sends a round before it, and the job would start again from that.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use gpun_core::{Digest, interval::WorkspaceInterval};
 use gpun_depot::{client::name, error::DepotError};
@@ -15,12 +17,15 @@ use gpun_proto::pb::{DepotAdmission, DepotOccasion, DepotSnapshot};
 
 use super::{
     DepositTicket, JobContext, JobFiles,
-    contents::{Garbage, ListReader},
+    contents::{Garbage, ListReader, target_rules},
     record::{EarlierFiles, JobRecord, snapshot_of_results},
     status::first_and_more,
-    target::{only_in, with_older_entries},
+    target::{only_in, targets, with_older_entries},
     unix_ms,
 };
+
+/// A round that is older when a pull's snapshot begins was not sent for it. Nodes allow half of this time.
+const ROUND_BEFORE_PULL_MAX: Duration = Duration::from_secs(120);
 
 impl JobContext<'_> {
     /// Returns the interval of the job's rounds, if it runs and has any.
@@ -85,6 +90,24 @@ impl JobFiles {
         Ok(())
     }
 
+    /// Keeps those files of the latest round that are not at home, because the job goes back to an older checkpoint.
+    pub(super) fn archive_round(&mut self) -> Result<(), DepotError> {
+        let attempt = self.record.snapshot_attempt;
+        let mut record = self.record.clone();
+        record.previous_round = None;
+        let mut lists = self.lists().job_lists(&record)?;
+        lists.earlier.clear();
+        let all = targets(&lists, target_rules(&record)).complete;
+        let left = only_in(&all, &[&lists.base, &lists.delivered]);
+        record.earlier.retain(|earlier| !earlier.is_round || earlier.attempt != attempt);
+        if !left.entries.is_empty() {
+            record.earlier.push(EarlierFiles { attempt, list: self.store_list(&left)?, is_round: true });
+            record.holds_files = true;
+        }
+        self.record = record;
+        Ok(())
+    }
+
     /// Returns the line for an attempt that starts from a round of an earlier one.
     pub(super) fn restart_line(&self, attempt: u32) -> Option<String> {
         if !self.record.is_from_round() {
@@ -141,7 +164,7 @@ pub(super) fn add_round(
     let replaced = only_in(&*lists.get(&older.workspace)?, &[&latest, &base]);
     record.previous_round = None;
     if record.snapshot.is_some() && !replaced.entries.is_empty() {
-        record.previous_round = Some(EarlierFiles { attempt, list: lists.add_derived(replaced) });
+        record.previous_round = Some(EarlierFiles { attempt, list: lists.add_derived(replaced), is_round: true });
     }
     record.round_ms = unix_ms();
     if !has_unsent {
@@ -151,6 +174,14 @@ pub(super) fn add_round(
 }
 
 impl JobRecord {
+    /// Returns the latest snapshot if `ticket` is a pull's, and a whole round has come just before it.
+    pub(super) fn round_before_pull(&self, ticket: DepositTicket) -> Option<&DepotSnapshot> {
+        let age = Duration::from_millis(unix_ms().saturating_sub(self.whole_round_ms));
+        let is_recent = age < ticket.opened.elapsed() + ROUND_BEFORE_PULL_MAX;
+        let is_pull = ticket.occasion == DepotOccasion::Requested && ticket.attempt == self.snapshot_attempt;
+        self.snapshot.as_ref().filter(|_| is_pull && is_recent)
+    }
+
     pub(super) fn is_from_round(&self) -> bool {
         self.snapshot.is_some() && self.snapshot_occasion() == DepotOccasion::Periodic
     }

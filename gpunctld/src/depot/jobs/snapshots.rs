@@ -300,6 +300,12 @@ fn record_with(
     }
     if ticket.occasion == DepotOccasion::Periodic {
         add_round(lists, &mut record, ticket.attempt, &mut snapshot)?;
+    } else if let Some(round) = record.round_before_pull(ticket) {
+        snapshot.restart.clone_from(&round.restart);
+        // One list of the job's home serves both a restart and `pull --all`.
+        if !record.wants_all {
+            snapshot.home.clone_from(&round.home);
+        }
     } else if is_partial && !context.has_ended() {
         // A restart takes the older version of a file whose latest had no room.
         let mut older = FileList::clone(&*lists.get(record.restart_list())?);
@@ -337,9 +343,9 @@ pub(super) fn add_earlier(
     reader.put_snapshot(&mut lists, snapshot)?;
     let all = targets(&lists, target_rules(record)).complete;
     let left = only_in(&all, &[&lists.base, &lists.delivered, &latest]);
-    record.earlier.retain(|earlier| earlier.attempt != attempt);
+    record.earlier.retain(|earlier| earlier.is_round || earlier.attempt != attempt);
     if !left.entries.is_empty() {
-        record.earlier.push(EarlierFiles { attempt, list: reader.add_derived(left) });
+        record.earlier.push(EarlierFiles { attempt, list: reader.add_derived(left), is_round: false });
         record.holds_files = true;
     }
     Ok(())

@@ -129,11 +129,14 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
             "it is from the copy before the one with which the job started again (`pull --all` puts it into \
              job-{label}.previous-round)"
         ),
-        WithheldReason::Earlier(attempt) => {
-            format!(
-                "it is from attempt {attempt}, an earlier run of the job (`pull --all` puts it into \
-                 job-{label}.attempt-{attempt})"
-            )
+        WithheldReason::Earlier(run) => {
+            let origin = if run.is_round {
+                "which sent it after the checkpoint that the job went back to"
+            } else {
+                "an earlier run of the job"
+            };
+            let folder = run.folder_name();
+            format!("it is from attempt {}, {origin} (`pull --all` puts it into job-{label}.{folder})", run.attempt)
         }
     }
 }

@@ -29,10 +29,27 @@ pub struct JobLists {
     pub results: Arc<FileList>,
     pub workspace: Arc<FileList>,
     pub home: Arc<FileList>,
-    /// The files of attempts that the job did not continue from, each with its attempt's number.
-    pub earlier: Vec<(u32, Arc<FileList>)>,
+    /// The files of attempts that the job did not continue from, each with its origin.
+    pub earlier: Vec<(EarlierRun, Arc<FileList>)>,
+    /// The versions in `delivered` that periodic deliveries have brought.
+    pub interim: Arc<FileList>,
     /// The versions before those from which the job has started again.
     pub previous_round: Arc<FileList>,
+}
+
+/// The origin of files that a job did not continue from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EarlierRun {
+    pub attempt: u32,
+    /// See [`super::record::EarlierFiles::is_round`].
+    pub is_round: bool,
+}
+
+impl EarlierRun {
+    /// Returns the name of the files' folder at home, after `job-7.`.
+    pub fn folder_name(self) -> String {
+        format!("attempt-{}{}", self.attempt, if self.is_round { "-round" } else { "" })
+    }
 }
 
 /// The facts besides a job's lists that decide its targets.
@@ -56,7 +73,7 @@ pub enum WithheldReason {
     LongPath,
     InHome,
     /// The job did not continue from this attempt.
-    Earlier(u32),
+    Earlier(EarlierRun),
     PreviousRound,
 }
 
@@ -101,13 +118,20 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     complete.add_home(&lists.home);
     let has_withheld = complete.withheld.iter().any(|file| !is_setting(&file.path));
     let is_incomplete = rules.has_unsent || has_withheld || !complete.unsafe_links.is_empty();
-    for (attempt, files) in &lists.earlier {
-        complete.add_earlier(&format!("attempt-{attempt}"), WithheldReason::Earlier(*attempt), files, &automatic);
+    for (run, files) in &lists.earlier {
+        complete.add_earlier(&run.folder_name(), WithheldReason::Earlier(*run), files, &automatic);
     }
     complete.add_earlier("previous-round", WithheldReason::PreviousRound, &lists.previous_round, &automatic);
 
     let mut postponed = Vec::new();
+    let interim = list::by_path(&lists.interim);
     for old in &lists.delivered.entries {
+        // A file that only a round has brought leaves when the job deletes it, or a program's old checkpoints would
+        // pile up at home and in the quota.
+        let is_interim = interim.get(old.path.as_slice()).is_some_and(|one| list::has_same_contents(one, old));
+        if is_interim && old.kind() != Kind::Folder && !rules.has_unsent {
+            continue;
+        }
         let is_of_lost_attempt = rules.has_gone_back && !base.contains_key(old.path.as_slice());
         let stays = (is_incomplete || is_of_lost_attempt) && automatic.insert(old.clone());
         if stays && !is_of_lost_attempt && old.kind() != Kind::Folder {
@@ -340,6 +364,7 @@ mod tests {
                 workspace: list(&format!("{results} {rest}")),
                 home: list(home),
                 earlier: Vec::new(),
+                interim: list(""),
                 previous_round: list(""),
             };
             let found = targets(&lists, rules);
@@ -356,7 +381,8 @@ mod tests {
             workspace: results.clone(),
             results,
             home: list("best.pt"),
-            earlier: vec![(1, list("c/ c/last.pt same"))],
+            earlier: vec![(EarlierRun { attempt: 1, is_round: false }, list("c/ c/last.pt same"))],
+            interim: list(""),
             previous_round: list(""),
         };
         let found = files(&targets(&lists, whole_job()).complete);

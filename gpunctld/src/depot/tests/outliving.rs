@@ -147,6 +147,73 @@ fn a_job_that_loses_its_machine_starts_from_the_last_whole_files() {
 }
 
 #[test]
+fn a_file_of_the_user_has_a_copy_before_it_becomes_the_jobs() {
+    let (_temp, world) = lent_world(Some(60));
+    write(&world.workspace(), "list.txt", "mine\n");
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    let workspace = &attempt.files.workspace;
+    write(&world.workspace(), "same", "mine");
+    write(workspace, "same", "mine");
+    write(workspace, "list.txt", "mine\njob\n");
+    round(&world, &attempt);
+
+    // The deletion is not put off for the file that stays in the job's home.
+    write(workspace, "list.txt", "other\n");
+    fs::remove_file(workspace.join("same")).unwrap();
+    write(&attempt.files.home, "withheld", "1");
+    round(&world, &attempt);
+    assert_eq!(files(&world.workspace()), "list.txt=other\n");
+    let copies: Vec<String> = entries(&kept_folder(&world)).map(|folder| files(&folder)).collect();
+    assert_eq!(copies, ["list.txt=mine\n same=mine"]);
+}
+
+#[test]
+fn a_pull_does_not_make_a_half_written_file_the_one_to_start_from() {
+    let (_temp, world) = lent_world(None);
+    world.submit(JobSpec { time_limit: Some(TimeLimit::Seconds(600)), ..JobSpec::default() });
+    let lost = world.start();
+    write(&lost.files.workspace, "last", "whole");
+    round(&world, &lost);
+    let _unfinished = begin_writing(&lost, "last", "wh");
+    world.with_depot(|| world.pull(&lost, PullScope::Results)).unwrap();
+    assert_eq!(files(&world.workspace()), "last=wh");
+    world.end(&lost, EndKind::Lost);
+    world.with_depot(|| lost.deposit(DepotOccasion::Rescued)).unwrap();
+    assert_eq!(files(&world.start().files.workspace), "last=whole");
+}
+
+#[test]
+fn the_files_of_a_round_outlast_a_return_to_an_older_checkpoint() {
+    for every_s in [None, Some(60)] {
+        let (_temp, world) = lent_world(every_s);
+        let job = world.submit(JobSpec { time_limit: Some(TimeLimit::Seconds(600)), ..JobSpec::default() });
+        let lost = world.start();
+        write(&lost.files.workspace, "last", "9");
+        round(&world, &lost);
+        world.end(&lost, EndKind::Lost);
+        world.with_depot(|| lost.deposit(DepotOccasion::Rescued)).unwrap();
+
+        world.place();
+        let next = world.attempt(job, 2);
+        world.with_depot(|| next.resume(vec![0, 0])).unwrap();
+        world.report_launch(&next);
+        write(&next.files.workspace, "last", "1");
+        round(&world, &next);
+        finish(&world, &next);
+        assert_eq!(files(&world.workspace()), "last=1");
+        let folder = if every_s.is_some() {
+            kept_folder(&world).join("job-1")
+        } else {
+            assert!(world.output().contains("the checkpoint that the job went back to"), "{}", world.output());
+            world.with_depot(|| world.pull(&next, PullScope::All)).unwrap();
+            world.workspace().join("job-1.attempt-1-round")
+        };
+        assert_eq!(files(&folder), "last=9");
+    }
+}
+
+#[test]
 fn a_round_without_room_keeps_the_earlier_version_and_leaves_the_reserve_to_the_results() {
     let (_temp, world) = lent_world(Some(60));
     world.set_quota(4 << 20);
