@@ -179,7 +179,7 @@ impl JobRecord {
         let age = Duration::from_millis(unix_ms().saturating_sub(self.whole_round_ms));
         let is_recent = age < ticket.opened.elapsed() + ROUND_BEFORE_PULL_MAX;
         let is_pull = ticket.occasion == DepotOccasion::Requested && ticket.attempt == self.snapshot_attempt;
-        self.snapshot.as_ref().filter(|_| is_pull && is_recent)
+        if is_pull && is_recent { self.snapshot.as_ref() } else { None }
     }
 
     pub(super) fn is_from_round(&self) -> bool {

@@ -302,7 +302,7 @@ fn record_with(
         add_round(lists, &mut record, ticket.attempt, &mut snapshot)?;
     } else if let Some(round) = record.round_before_pull(ticket) {
         snapshot.restart.clone_from(&round.restart);
-        // One list of the job's home serves both a restart and `pull --all`.
+        // The snapshot has one list of the job's home, which `pull --all` needs as it is now.
         if !record.wants_all {
             snapshot.home.clone_from(&round.home);
         }
