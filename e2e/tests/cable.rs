@@ -38,10 +38,10 @@ struct Project {
 }
 
 impl Project {
-    fn new() -> Self {
+    fn new(more_toml: &str) -> Self {
         let metrics_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let toml =
-            format!("[cluster]\ndef_mem_per_cpu = 100\n[controller]\nmetrics_address = \"127.0.0.1:{metrics_port}\"\n");
+        let metrics = format!("[controller]\nmetrics_address = \"127.0.0.1:{metrics_port}\"\n");
+        let toml = format!("[cluster]\ndef_mem_per_cpu = 100\n{metrics}{more_toml}");
         let cluster = Cluster::up(&["--nodes", "1", "--cpus", "8", "--mem", "1000"], &toml);
         cluster.sh(ALICE, "mkdir p data");
         Self { image: small_image(&cluster), cluster, metrics_port }
@@ -124,7 +124,7 @@ fn random_file(path: &str, bytes: u64) -> String {
 
 #[test]
 fn only_new_bytes_travel_between_a_node_and_the_depot() {
-    let project = Project::new();
+    let project = Project::new("");
     project.write_inputs("large", 6 * MB);
     project.write_inputs("small", MB);
     project.run_tasks(1);
@@ -168,4 +168,22 @@ fn check_lost_content(project: &Project, job: u32) {
     let remove = format!("find {}/users/*/jobs/*/files -size 777777c -print -delete", depot.display());
     assert_eq!(project.cluster.sh(User::Root, &remove).lines().count(), 1);
     assert_eq!(project.restore(job), earlier_sum);
+}
+
+#[test]
+fn a_drain_gives_up_the_older_checkpoint_if_the_quota_is_full() {
+    let project = Project::new("[depot]\nuser_gib = 0.02\n");
+    project.write_inputs("large", 2);
+    project.write_inputs("small", 1);
+    let job = project.submit("-o ../out", "while sleep 1; do :; done");
+    for _ in 0..2 {
+        project.in_job(job, &random_file("state", 6 * MB));
+        project.sh(&format!("gpun checkpoint --wait {job}"));
+    }
+
+    // The new version fits beside one of the two that the checkpoints name, but not beside both.
+    let sum = project.in_job(job, &format!("{}; {SUM_OF_ALL}", random_file("state", 10 * MB)));
+    project.drain(job);
+    assert_eq!(project.restore(job), sum);
+    project.sh(&format!("scancel {job}"));
 }

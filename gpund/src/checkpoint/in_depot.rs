@@ -41,14 +41,22 @@ pub(super) fn prune(dir: &JobDir, spec: &LaunchSpec) {
     }
 }
 
+/// Removes the older of the job's two checkpoints from the depot. Returns false if it has no two there.
+pub(super) fn give_up_older(dir: &JobDir, spec: &LaunchSpec, vault: &Vault) -> io::Result<bool> {
+    if !uses_depot(spec) || newest_manifests(dir, spec, 2).len() < 2 {
+        return Ok(false);
+    }
+    vault.keep_only(&newest_manifests(dir, spec, 1))?;
+    Ok(true)
+}
+
 /// Makes room for a periodic checkpoint, if need be by giving up the older of the job's two.
 pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u64) -> Result<(), DepotError> {
     if !uses_depot(spec) {
         return Ok(());
     }
     let mut room = spare_room(spec, bytes)?;
-    if room < bytes && newest_manifests(dir, spec, 2).len() == 2 {
-        vault.keep_only(&newest_manifests(dir, spec, 1))?;
+    if room < bytes && give_up_older(dir, spec, vault)? {
         room = spare_room(spec, bytes)?;
     }
     if room < bytes {

@@ -9,7 +9,6 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use gpun_core::Digest;
 use gpun_depot::attempt::ContentHold;
@@ -21,14 +20,14 @@ use gpun_depot::{file_count, unpack};
 use nix::unistd::{Whence, lseek};
 
 use super::cached_files::{JobContents, PacedReader};
-use super::vault::{NamedFiles, NamedTargets, open_created};
+use super::vault::{NamedFiles, NamedTargets, RETRY_TIMEOUT, open_created};
 use super::{in_depot, room};
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
 
-/// How long the depot may be unreachable. It is short, because a machine's owner is waiting.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// After this many broken connections the files go into chunks, of which a break costs only one.
+const CONNECTIONS_MAX: usize = 5;
 
 /// Returns the files that a checkpoint of the trees `trees` in `base` can name, once the depot has their contents. No
 /// process may be able to change those trees. Fails only if the depot is unreachable.
@@ -37,6 +36,11 @@ pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str])
         return Ok(NamedFiles::new());
     }
     let mut files = NamedFiles::new();
+    // The depot is asked first, so that no file is read in vain. One of an earlier version refuses the request.
+    let held = try_connected(|| spec.open_depot(), |depot| ContentHold::of([]).check(depot))?;
+    if held.is_none_or(|held| held.has_earlier_nodes) {
+        return Ok(files);
+    }
     for path in running_attempt(dir, spec, base).snapshot_paths().unwrap_or_default() {
         if let Ok(Some(content)) = hash_file(&path) {
             files.insert(path, content);
@@ -46,13 +50,32 @@ pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str])
         return Ok(files);
     }
     let upload = NamedUpload { spec, base, trees, files: &files };
-    match patiently(RETRY_TIMEOUT, || Ok(upload.send_lacking()?)) {
-        Ok(Some(lacking)) => files.retain(|_, (content, _)| !lacking.contains(content)),
-        Err(error) if is_passing(&error) => return Err(error),
-        // A depot of an earlier version knows no holds, for example.
-        Ok(None) | Err(_) => files.clear(),
+    match try_connected(|| spec.open_depot(), |depot| upload.send_lacking(depot))? {
+        Some(lacking) => files.retain(|_, (content, _)| !lacking.contains(content)),
+        None => files.clear(),
     }
     Ok(files)
+}
+
+/// Runs `act` on a connection to the depot, and on a new one if that breaks. Returns `None` if it does not succeed.
+///
+/// Fails if the depot stays unreachable. That wait begins anew at each break, however long `act` has run.
+fn try_connected<C, T>(
+    connect: impl Fn() -> io::Result<C>,
+    mut act: impl FnMut(&mut C) -> Result<T, DepotError>,
+) -> io::Result<Option<T>> {
+    for _ in 0..CONNECTIONS_MAX {
+        let mut connection = match patiently(RETRY_TIMEOUT, &connect) {
+            Ok(connection) => connection,
+            Err(error) if is_passing(&error) => return Err(error),
+            Err(_) => break,
+        };
+        match act(&mut connection) {
+            Err(DepotError::Unavailable(_)) => {}
+            done => return Ok(done.ok()),
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the name and size of a file's contents. Returns `None` if it is empty or has holes, which chunks keep.
@@ -79,17 +102,11 @@ struct NamedUpload<'a> {
 }
 
 impl NamedUpload<'_> {
-    /// Has the depot hold the contents, sends those that it lacks if they fit, and returns what it still lacks. Returns
-    /// `None` if nothing may be named.
-    fn send_lacking(&self) -> Result<Option<HashSet<Digest>>, DepotError> {
-        let mut depot = self.spec.open_depot()?;
+    /// Has the depot hold the contents, sends those that it lacks if they fit, and returns what it still lacks.
+    fn send_lacking(&self, depot: &mut Depot) -> Result<HashSet<Digest>, DepotError> {
         // The hold comes first, because the depot removes contents that nothing names.
         let hold = ContentHold::of(self.files.values().copied());
-        let held = hold.store(&mut depot)?;
-        if held.has_earlier_nodes {
-            return Ok(None);
-        }
-        let lacking: HashSet<Digest> = names(&held.lacking).collect();
+        let lacking: HashSet<Digest> = names(&hold.store(depot)?.lacking).collect();
         let mut by_content: HashMap<Digest, (&Path, u64)> = HashMap::new();
         for (path, (content, size)) in self.files {
             if lacking.contains(content) {
@@ -98,14 +115,14 @@ impl NamedUpload<'_> {
         }
         let to_send: Vec<(&Path, u64)> = by_content.into_values().collect();
         if to_send.is_empty() || !self.has_room_for(&to_send)? {
-            return Ok(Some(lacking));
+            return Ok(lacking);
         }
-        match self.put(&mut depot, &to_send) {
+        match self.put(depot, &to_send) {
             // Another job of the user has taken the room.
             Ok(()) | Err(DepotError::NoRoom(_)) => {}
             Err(error) => return Err(error),
         }
-        Ok(Some(names(&hold.check(&mut depot)?.lacking).collect()))
+        Ok(names(&hold.check(depot)?.lacking).collect())
     }
 
     /// Returns true if these files leave room for the rest of the checkpoint. If not, they may still fit as chunks,
@@ -144,4 +161,41 @@ pub(super) fn receive(spec: &LaunchSpec, targets: &NamedTargets<'_>) -> Result<(
         incoming.write_to(&open_created(targets.paths[index])?)
     })?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use super::*;
+
+    #[test]
+    fn a_broken_connection_or_a_refusal_does_not_fail_the_checkpoint() {
+        // How many connections break, whether the depot then refuses, and the try that succeeds.
+        let rows = [(0, false, Some(1)), (2, false, Some(3)), (CONNECTIONS_MAX, false, None), (0, true, None)];
+        for (breaks, refuses, expected) in rows {
+            let mut tries = 0;
+            let act = |_: &mut u8| {
+                tries += 1;
+                if tries <= breaks {
+                    return Err(DepotError::Unavailable("it broke".to_owned()));
+                }
+                if refuses { Err(DepotError::UnknownRequest) } else { Ok(tries) }
+            };
+            assert_eq!(try_connected(|| Ok(0_u8), act).unwrap(), expected, "{breaks} {refuses}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_named_by_its_bytes_unless_it_has_holes() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("state");
+        for text in ["one", "two"] {
+            fs::write(&path, text).unwrap();
+            File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            assert_eq!(hash_file(&path).unwrap(), Some((Digest(blake3::hash(text.as_bytes()).into()), 3)));
+        }
+        File::options().write(true).open(&path).unwrap().set_len(64 << 20).unwrap();
+        assert_eq!(hash_file(&path).unwrap(), None);
+    }
 }

@@ -29,9 +29,17 @@ const COPY_MESSAGE_BYTES_MAX: u64 = 4096;
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let copy = copy_folder(dir);
     let base = if has_own_files(dir) { copy.as_path() } else { dir.path() };
-    let stored = store(dir, base, at_ms);
+    let spec = dir.read_launch()?;
+    let mut stored = store(dir, base, at_ms);
+    // Each earlier checkpoint may keep its own version of a large file, and this one is worth more than the older.
+    if stored.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::QuotaExceeded)
+        && base.join(IMAGES_FOLDER).is_dir()
+        && Vault::open(&spec.means.vault).and_then(|vault| in_depot::give_up_older(dir, &spec, &vault)).unwrap_or(false)
+    {
+        stored = store(dir, base, at_ms);
+    }
     // The depot is pruned after a failure too: the chunks of the failed try would take the room of the job's files.
-    in_depot::prune(dir, &dir.read_launch()?);
+    in_depot::prune(dir, &spec);
     stored
 }
 

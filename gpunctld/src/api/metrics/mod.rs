@@ -352,9 +352,9 @@ fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
 /// Writes the traffic of this controller's depot. It does not grow while another controller keeps the depot.
 fn write_depot(page: &mut MetricsPage) {
     for (peers, traffic) in [("nodes", &WITH_NODES), ("users", &WITH_USERS)] {
-        let help = format!("Bytes that the depot has sent to {peers}");
+        let help = format!("Bytes that the depot has sent to {peers}, while the leader keeps it");
         page.counter(&format!("gpunion_depot_to_{peers}_bytes_total"), &help, traffic.sent_bytes());
-        let help = format!("Bytes that the depot has received from {peers}");
+        let help = format!("Bytes that the depot has received from {peers}, while the leader keeps it");
         page.counter(&format!("gpunion_depot_from_{peers}_bytes_total"), &help, traffic.received_bytes());
     }
 }

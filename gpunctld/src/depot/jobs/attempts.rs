@@ -146,6 +146,7 @@ impl JobFiles {
 
     /// Makes a new copy of the workspace the job's base. Files of earlier runs that are not at home stay for a pull.
     pub(super) fn take_copy(&mut self, list: Digest) -> Result<(), DepotError> {
+        self.adopt_held()?;
         let mut earlier = Vec::new();
         if self.record.holds_files {
             let mut lists = self.lists();

@@ -4,7 +4,8 @@
 //! of those contents. It deletes the hold with the last checkpoint that has it.
 //!
 //! A hold comes from a lent machine, and grants nothing. It only keeps contents in the job's own folder from being
-//! removed. Those that were sent from home stay anyway until the job has ended.
+//! removed. Those that were sent from home stay while the job's base names them, and move into its folder when the
+//! base is replaced.
 
 use std::{
     collections::HashSet,
@@ -18,9 +19,9 @@ use gpun_depot::{
     attempt::{ContentHold, HOLDS},
     error::DepotError,
 };
+use gpun_proto::file::ignore_not_found;
 
 use super::{JobContext, JobFiles, contents::Garbage};
-use crate::depot::store::entries;
 
 /// Reads a hold. Returns `None` if the depot does not have it.
 fn read_hold(path: &Path) -> io::Result<Option<ContentHold>> {
@@ -41,6 +42,10 @@ impl JobFiles {
     /// Returns the contents of a hold that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
     pub fn lacking_in_hold(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
+        // With the empty hold, a node asks whether it may name contents at all.
+        if name == ContentHold::of([]).name() {
+            return Ok(Vec::new());
+        }
         let stored = read_hold(&self.holds_folder().join(name.to_string()))?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(hold) = stored.filter(|hold| hold.name() == name) else {
@@ -59,16 +64,32 @@ impl JobFiles {
 
     /// Takes the contents that a checkpoint names out of `unneeded`.
     pub(super) fn spare_held(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
-        for path in entries(&self.holds_folder()) {
+        // A folder that cannot be read must not count as empty.
+        let holds = match fs::read_dir(self.holds_folder()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            listed => listed?,
+        };
+        for entry in holds {
             if unneeded.is_empty() {
                 break;
             }
-            let Some(hold) = read_hold(&path)? else { continue };
+            let Some(hold) = read_hold(&entry?.path())? else { continue };
             for (content, _) in hold.contents() {
                 unneeded.remove(&content);
             }
         }
         Ok(())
+    }
+
+    /// Gives the job its own links to those contents of its base that a checkpoint names, before the base is replaced.
+    pub(super) fn adopt_held(&self) -> io::Result<()> {
+        let sent = self.sent_contents();
+        let mut unheld = sent.clone();
+        self.spare_held(&mut unheld)?;
+        for content in sent.difference(&unheld) {
+            self.adopt(*content)?;
+        }
+        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))
     }
 
     /// Removes the contents that only a deleted hold has kept.

@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use gpun_core::{Digest, State, job::Job, node::Liveness};
+use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
@@ -105,9 +105,7 @@ impl Session<'_> {
 
 /// Returns true if a job may continue on a node whose version refuses a checkpoint that names contents.
 fn may_go_to_earlier_node(state: &State, job: &Job) -> bool {
-    // Such a node gets no job with data folders.
+    // Such a node gets no job with data folders. One that is switched off counts, because it may return at any time.
     job.spec.data_folders().is_empty()
-        && state
-            .nodes()
-            .any(|node| node.liveness == Liveness::Up && node.inventory.seals && !node.inventory.runs_projects)
+        && state.nodes().any(|node| node.inventory.seals && !node.inventory.runs_projects)
 }

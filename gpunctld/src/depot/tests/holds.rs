@@ -1,6 +1,12 @@
 //! Tests how the depot keeps the contents that checkpoints name.
 
-use gpun_core::{Command, Digest, node::Inventory, spec::JobSpec};
+use gpun_core::{
+    Command, Digest,
+    command::{Act as JobAct, EndKind, JobRef},
+    depot::DepotEvent,
+    node::Inventory,
+    spec::JobSpec,
+};
 use gpun_depot::{
     attempt::{ContentHold, HOLDS, SealedAttempt},
     client::{Depot as Client, Source, names},
@@ -80,6 +86,28 @@ fn held_contents_outlast_their_snapshot_and_go_with_the_hold() {
 }
 
 #[test]
+fn held_contents_outlast_a_new_copy_of_the_workspace() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "input", "as submitted");
+    let job = world.submit(JobSpec::default());
+    world.place();
+    let first = world.attempt(job, 1);
+    let hold = ContentHold::of([content("as submitted")]);
+    as_node(&world, &first, |client| hold.store(client).unwrap());
+
+    // A job that the depot holds at its start gets a new copy when it is released.
+    world.tell(&DepotEvent::Held(job, "its image is missing".to_owned())).unwrap();
+    world.end(&first, EndKind::Ordered);
+    write(&world.workspace(), "input", "changed at home");
+    world.act(JobAct::Release(JobRef { job, tasks: None, component: None }));
+    world.with_depot(|| world.run_porter()).unwrap();
+    as_node(&world, &world.start(), |client| {
+        assert!(hold.check(client).unwrap().lacking.is_empty());
+        assert!(can_fetch(client, "changed at home") && can_fetch(client, "as submitted"));
+    });
+}
+
+#[test]
 fn a_node_is_told_while_another_would_refuse_a_checkpoint_with_names() {
     let (_temp, world) = World::create();
     world.submit(JobSpec::default());
@@ -88,7 +116,7 @@ fn a_node_is_told_while_another_would_refuse_a_checkpoint_with_names() {
         let inventory =
             Inventory { runs_projects, ..Inventory::clone(&world.state().node_named("lab").unwrap().inventory) };
         world.apply(Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(inventory) });
-        let held = as_node(&world, &attempt, |client| ContentHold::of([]).store(client).unwrap());
+        let held = as_node(&world, &attempt, |client| ContentHold::of([]).check(client).unwrap());
         assert_eq!(held.has_earlier_nodes, !runs_projects);
     }
 }

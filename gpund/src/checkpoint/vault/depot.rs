@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::error::depot_cause;
 
 /// How long a request is repeated while the depot is unreachable. It is short, because a machine's owner is waiting.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client for the objects of one job in the depot. Its clones share a pool of connections.
 #[derive(Clone, Debug)]

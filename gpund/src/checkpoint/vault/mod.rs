@@ -58,6 +58,7 @@ use self::place::VaultBackend;
 use self::secret::SecretName;
 use self::tree::{CHUNK_BYTES, ChunkSource, EntryKind};
 
+pub(crate) use self::depot::RETRY_TIMEOUT;
 pub(crate) use self::error::is_unreachable;
 pub(crate) use self::list::NamedTargets;
 pub(crate) use self::tree::{NamedFiles, open_created};
