@@ -175,14 +175,17 @@ mod tests {
         let rows = [(0, false, Some(1)), (2, false, Some(3)), (CONNECTIONS_MAX, false, None), (0, true, None)];
         for (breaks, refuses, expected) in rows {
             let mut tries = 0;
-            let act = |_: &mut u8| {
-                tries += 1;
-                if tries <= breaks {
-                    return Err(DepotError::Unavailable("it broke".to_owned()));
-                }
-                if refuses { Err(DepotError::UnknownRequest) } else { Ok(tries) }
-            };
-            assert_eq!(try_connected(|| Ok(0_u8), act).unwrap(), expected, "{breaks} {refuses}");
+            let outcome = try_connected(
+                || Ok(0_u8),
+                |_| {
+                    tries += 1;
+                    if tries <= breaks {
+                        return Err(DepotError::Unavailable("it broke".to_owned()));
+                    }
+                    if refuses { Err(DepotError::UnknownRequest) } else { Ok(tries) }
+                },
+            );
+            assert_eq!(outcome.unwrap(), expected, "{breaks} {refuses}");
         }
     }
 

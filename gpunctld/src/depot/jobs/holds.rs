@@ -81,7 +81,7 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Gives the job its own links to those contents of its base that a checkpoint names, before the base is replaced.
+    /// Links the base's contents that a checkpoint names into the job's folder. Call it before the base is replaced.
     pub(super) fn adopt_held(&self) -> io::Result<()> {
         let sent = self.sent_contents();
         let mut unheld = sent.clone();
