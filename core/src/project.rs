@@ -15,6 +15,9 @@ use crate::{
 /// The most data folders of a job, including those of its environment.
 pub const FOLDERS_MAX: usize = 64;
 
+/// The home of a job that can have no other.
+pub const SPARE_HOME: &str = "/var/tmp/home";
+
 /// The most lists that are remembered for a node.
 const CACHED_MAX: usize = 64;
 

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashSet},
     ffi::OsStr,
-    io,
+    io::{self, BufRead, Read},
     os::unix::ffi::OsStrExt,
     path::{Component, Path},
     time::{Duration, SystemTime},
@@ -33,6 +33,9 @@ pub const NAME_MAX: usize = 255;
 
 /// Each file counts for at least this many bytes of a quota, because even a tiny one takes a block of the disk.
 pub const BLOCK_BYTES: u64 = 4096;
+
+/// Protobuf's tag for `entries`, the only field of a list.
+const ENTRY_TAG: u8 = 0x0a;
 
 /// Returns what a plain file takes of a quota.
 pub(crate) fn charged_size(file: &FileEntry) -> u64 {
@@ -154,8 +157,7 @@ pub fn decode(mut bytes: &[u8]) -> io::Result<FileList> {
     let mut list = FileList::default();
     // Two bytes encode an entry that takes fifty times as much memory, so entries are counted while they are decoded.
     while !bytes.is_empty() {
-        // This byte is protobuf's tag for `entries`, the only field of a list.
-        bytes = bytes.strip_prefix(b"\x0a").ok_or_else(damaged)?;
+        bytes = bytes.strip_prefix(&[ENTRY_TAG]).ok_or_else(damaged)?;
         if list.entries.len() >= ENTRIES_MAX {
             return Err(damaged());
         }
@@ -163,6 +165,41 @@ pub fn decode(mut bytes: &[u8]) -> io::Result<FileList> {
     }
     check(&list)?;
     Ok(list)
+}
+
+/// Calls `visit` with the name of each plain file's contents in an encoded list, which is never in memory as a whole.
+/// The paths of the entries are not checked.
+pub fn visit_contents(encoded: impl BufRead, mut visit: impl FnMut(Digest)) -> io::Result<()> {
+    let mut rest = encoded.take(BYTES_MAX);
+    let mut bytes = Vec::new();
+    while let Some(tag) = rest.by_ref().bytes().next() {
+        if tag? != ENTRY_TAG {
+            return Err(damaged());
+        }
+        let length = read_length(&mut rest)?;
+        bytes.clear();
+        if rest.by_ref().take(length as u64).read_to_end(&mut bytes)? < length {
+            return Err(damaged());
+        }
+        let entry = FileEntry::decode(bytes.as_slice()).map_err(|_| damaged())?;
+        if entry.kind() == Kind::File {
+            visit(name(&entry.content).map_err(|_| damaged())?);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the length that precedes an entry. Four groups of seven bits hold any length up to [`BYTES_MAX`].
+fn read_length(from: &mut impl BufRead) -> io::Result<usize> {
+    let mut length = 0;
+    for (group, byte) in from.bytes().take(4).enumerate() {
+        let byte = byte?;
+        length |= usize::from(byte & 0x7f) << (7 * group);
+        if byte < 0x80 {
+            return Ok(length);
+        }
+    }
+    Err(damaged())
 }
 
 fn damaged() -> io::Error {
@@ -273,6 +310,19 @@ pub(crate) mod tests {
         }
         decode(b"\x0a\x05a").unwrap_err();
         decode(b"text").unwrap_err();
+    }
+
+    #[test]
+    fn the_contents_of_a_list_are_read_entry_by_entry() {
+        let files = list(&format!("a=1 d/ l>a {}=2", "n".repeat(200)));
+        let encoded = files.encode_to_vec();
+        let mut names = Vec::new();
+        visit_contents(encoded.as_slice(), |name| names.push(name)).unwrap();
+        assert_eq!(names, contents(&files).collect::<Vec<_>>());
+        let wrong: [&[u8]; 4] = [&encoded[..encoded.len() - 1], b"text", b"\x0a", b"\x0a\xff\xff\xff\xff\x01"];
+        for bytes in wrong {
+            assert_eq!(visit_contents(bytes, |_| {}).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
     }
 
     #[test]

@@ -116,8 +116,8 @@ pub fn check_size(root: &Path, list: &FileList, terms: &DepotTerms) -> io::Resul
         return Ok(());
     };
     let problem = format!(
-        "the workspace {} has {excess} can be sent. List what the job does not need in .gitignore, and let the job \
-         fetch large data itself. {IGNORE_FILE} works too, but also holds back what the job writes there. The largest \
+        "the workspace {} has {excess} can be sent. List what the job does not need in .gitignore, and name large \
+         data with --data=FOLDER. {IGNORE_FILE} works too, but also holds back what the job writes there. The largest \
          files:{}",
         root.display(),
         largest(list)

@@ -47,6 +47,7 @@ fn sbatch_names_the_options_with_which_a_projects_script_runs_unchanged() {
         ("sbatch --exclude=m1 train.sh".to_owned(), "add --workspace=sync"),
         ("srun --exclude=m1 true".to_owned(), "`gpun session start --workspace=sync` for a shell"),
         ("salloc --exclude=m1 true".to_owned(), "`gpun session start --workspace=sync` for a shell"),
+        ("gpun session start --exclude=m1".to_owned(), "gpun session: only machines without your home"),
         ("sbatch --data=data train.sh".to_owned(), "--data needs --workspace=sync"),
         ("sbatch --workspace=shared --env train.sh".to_owned(), "--env needs --workspace=sync"),
         (

@@ -114,6 +114,11 @@ struct BatchJob {
 }
 
 impl BatchJob {
+    /// Returns the name of the command that submits this job.
+    fn program(&self) -> &'static str {
+        if self.submission.spec.session { request::SESSION_PROGRAM } else { COMMAND.program }
+    }
+
     /// Returns an error of sbatch in the words of the command that submits this job.
     fn error_text(&self, text: &str) -> String {
         if self.submission.spec.session { reword_for_session(text) } else { text.to_owned() }
@@ -121,6 +126,7 @@ impl BatchJob {
 
     /// Pins the job's images, uploads a sealed job's workspace, and fills in the rest of the request.
     fn complete_request(&mut self) -> anyhow::Result<()> {
+        let program = self.program();
         let Self { submission, components, request, variables, login_variables } = self;
         let own_uid = nix::unistd::Uid::current().as_raw();
         let job_uid = request.user.unwrap_or(own_uid);
@@ -129,13 +135,12 @@ impl BatchJob {
             if job_uid != own_uid {
                 bail!("--workspace=sync copies your own files, so it cannot be used with --uid");
             }
-            let program = if submission.spec.session { "gpun session" } else { COMMAND.program };
             seal::seal(program, submission, &request.script)?;
         }
         for spec in std::iter::once(&mut submission.spec).chain(components.iter_mut()) {
-            depot::pin(COMMAND.program, spec)?;
+            depot::pin(program, spec)?;
             if !submission.quiet {
-                depot::warn_of_missing_image(COMMAND.program, spec);
+                depot::warn_of_missing_image(program, spec);
             }
             // A job whose image is still being downloaded would get no estimate of its start.
             if submission.test_only
@@ -397,7 +402,7 @@ fn submit(job: &mut BatchJob) -> Result<u32, u8> {
     }
     check_submission(job.specs(), &job.request.script, &job.request.environment)
         .map_err(|refusal| report_refusal(job, &refusal))?;
-    match request::submit(COMMAND.program, job.submission.clusters.as_deref(), &job.request, &cluster::dir()) {
+    match request::submit(job.program(), job.submission.clusters.as_deref(), &job.request, &cluster::dir()) {
         Ok(Reply::Estimate(estimate)) => {
             complain(&request::would_start(COMMAND.program, &estimate));
             Err(0)

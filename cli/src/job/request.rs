@@ -235,6 +235,9 @@ pub(crate) enum Reply {
     Refused(Refusal),
 }
 
+/// The name under which a session's submission reports. Its errors do not have Slurm's `error:`.
+pub(crate) const SESSION_PROGRAM: &str = "gpun session";
+
 /// Calls [`send`], prints the messages of the site's filter, and decodes the reply.
 pub(crate) fn submit(
     program: &str,
@@ -244,7 +247,8 @@ pub(crate) fn submit(
 ) -> Result<Reply, Failure> {
     let (_, reply) = send(program, clusters, request, dir)?;
     let is_refused = matches!(reply.result, Some(submit_reply::Result::Refusal(_)));
-    let prefix = if is_refused { format!("{program}: error") } else { program.to_owned() };
+    let prefix =
+        if is_refused && program != SESSION_PROGRAM { format!("{program}: error") } else { program.to_owned() };
     match controller::report_filter(&prefix, reply.filter) {
         Ok(()) => {}
         Err(error) if request.test_only => {

@@ -1,8 +1,8 @@
 //! The hashes of a data folder's files, which the depot keeps so that no upload reads a file twice.
 //!
 //! They are a sequence of records, to which an upload appends as it reads. A record is the name of a file's contents,
-//! followed by a key that changes whenever the file does. The key comes last, so a record that a power cut has torn
-//! matches no file.
+//! followed by a key that changes whenever the file does. The key is masked with the name, so a record that a
+//! power cut has torn matches no file.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,11 +16,18 @@ const NAME_BYTES: usize = 32;
 
 pub const RECORD_BYTES: usize = 48;
 
+type Key = [u8; RECORD_BYTES - NAME_BYTES];
+
 /// Returns the key of a scanned file. A stamp alone is not unique where a file system's times are whole seconds.
-fn key_of(file: &FileEntry) -> [u8; RECORD_BYTES - NAME_BYTES] {
+fn key_of(file: &FileEntry) -> Key {
     let mut key = [0; RECORD_BYTES - NAME_BYTES];
     key.copy_from_slice(&blake3::hash(&file.encode_to_vec()).as_bytes()[..RECORD_BYTES - NAME_BYTES]);
     key
+}
+
+/// Masks a key with a name, or removes that mask.
+fn toggle_mask(key: &[u8], name: Digest) -> Key {
+    std::array::from_fn(|index| key[index] ^ name.0[index] ^ name.0[index + key.len()])
 }
 
 fn records(hashes: &[u8]) -> &[[u8; RECORD_BYTES]] {
@@ -35,14 +42,14 @@ fn name_in(record: &[u8; RECORD_BYTES]) -> Digest {
 
 pub(super) fn append(hashes: &mut Vec<u8>, file: &FileEntry, name: Digest) {
     hashes.extend_from_slice(&name.0);
-    hashes.extend_from_slice(&key_of(file));
+    hashes.extend_from_slice(&toggle_mask(&key_of(file), name));
 }
 
 /// Returns, for each entry of a scan, the name of its contents if a record has it.
 pub(super) fn look_up(hashes: &[u8], scanned: &FileList) -> Vec<Option<Digest>> {
-    let by_key: HashMap<&[u8], &[u8; RECORD_BYTES]> =
-        records(hashes).iter().map(|record| (&record[NAME_BYTES..], record)).collect();
-    scanned.entries.iter().map(|entry| by_key.get(key_of(entry).as_slice()).copied().map(name_in)).collect()
+    let by_key: HashMap<Key, &[u8; RECORD_BYTES]> =
+        records(hashes).iter().map(|record| (toggle_mask(&record[NAME_BYTES..], name_in(record)), record)).collect();
+    scanned.entries.iter().map(|entry| by_key.get(&key_of(entry)).copied().map(name_in)).collect()
 }
 
 /// Returns the names of the contents in all records.
@@ -81,6 +88,9 @@ mod tests {
         let scanned = FileList { entries };
         assert_eq!(look_up(&hashes, &scanned), [Some(Digest([1; 32])), None, None, None]);
         assert_eq!(look_up(&hashes[..RECORD_BYTES - 1], &scanned), [None; 4]);
+        // A power cut has lost the page in which the record begins.
+        hashes[..8].fill(0);
+        assert_eq!(look_up(&hashes, &scanned), [None; 4]);
     }
 
     #[test]

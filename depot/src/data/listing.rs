@@ -1,7 +1,7 @@
 //! Lists a data folder. No ignore file applies to it, and only these paths stay behind:
 //!
 //! - `.git`, `.ssh` and gpunion's own folders;
-//! - files in which well-known programs keep tokens and passwords;
+//! - files in which well-known programs keep keys, tokens and passwords;
 //! - sockets, pipes and devices;
 //! - the package cache and the other environments of a conda installation.
 
@@ -21,8 +21,12 @@ use crate::{
     walk::is_protected,
 };
 
-/// The ends of the paths of files that hold tokens or passwords.
-const TOKEN_FILES: [&str; 9] = [
+/// The ends of the paths of files that hold keys, tokens or passwords.
+const TOKEN_FILES: &[&str] = &[
+    "id_dsa",
+    "id_ecdsa",
+    "id_ed25519",
+    "id_rsa",
     "huggingface/token",
     ".huggingface/token",
     "stored_tokens",
@@ -32,12 +36,24 @@ const TOKEN_FILES: [&str; 9] = [
     ".pypirc",
     ".aws/credentials",
     ".docker/config.json",
+    "containers/auth.json",
+    "enroot/.credentials",
+    ".kube/config",
+    "gh/hosts.yml",
+    "rclone.conf",
+    ".s3cfg",
+    ".pgpass",
 ];
 
-/// Lists a data folder with one `stat` of each file. Refuses `home`, any folder above it, and any in a `.ssh`.
-pub fn scan(root: &Path, home: Option<&Path>) -> io::Result<DataScan> {
-    let root = root.canonicalize().map_err(with_path(root))?;
-    check_root(&root, home)?;
+/// The ends of the paths of folders that hold little else than keys or tokens.
+const TOKEN_FOLDERS: [&str; 3] = [".gnupg", ".azure", ".config/gcloud"];
+
+/// Lists a data folder with one `stat` of each file. See [`why_refused`] for `home`.
+pub fn scan(path: &Path, home: Option<&Path>) -> io::Result<DataScan> {
+    let root = path.canonicalize().map_err(with_path(path))?;
+    if let Some(problem) = why_refused(path, &root, home.as_slice()) {
+        return Err(io::Error::new(ErrorKind::InvalidInput, format!("{} {problem}", path.display())));
+    }
     let top = OpenFolder::open(&root)?;
     let is_conda = top.metadata_of(b"conda-meta").map_err(with_path(&root))?.is_some();
     let mut found = DataScan { root, list: FileList::default(), left_behind: Vec::new() };
@@ -72,18 +88,23 @@ pub fn scan(root: &Path, home: Option<&Path>) -> io::Result<DataScan> {
     Ok(found)
 }
 
-fn check_root(root: &Path, home: Option<&Path>) -> io::Result<()> {
-    let home = home.map(|home| home.canonicalize().unwrap_or_else(|_| home.to_owned()));
-    let problem = if home.is_some_and(|home| home.starts_with(root)) {
-        "is or contains your home folder: name only the folders that the job reads"
-    } else if root.iter().any(|name| name.eq_ignore_ascii_case(".ssh")) {
-        "holds SSH keys, which are never sent"
-    } else if !root.is_dir() {
-        "is not a folder: name the folder that holds it"
+/// Returns the end of a sentence that says why `path`, whose path without links is `real`, is never sent as data.
+pub fn why_refused(path: &Path, real: &Path, homes: &[&Path]) -> Option<&'static str> {
+    if !real.is_dir() {
+        Some("is not a folder: name the folder that it is in")
+    } else if homes.iter().any(|home| home.canonicalize().is_ok_and(|home| home.starts_with(real))) {
+        Some("is or contains your home, with your keys: name the folders in it that the job needs")
+    } else if path.iter().chain(real).any(|name| name.eq_ignore_ascii_case(".ssh"))
+        || path.ancestors().chain(real.ancestors()).any(is_token_folder)
+    {
+        Some("may hold keys, so it is never sent")
     } else {
-        return Ok(());
-    };
-    Err(io::Error::new(ErrorKind::InvalidInput, format!("{} {problem}", root.display())))
+        None
+    }
+}
+
+fn is_token_folder(path: &Path) -> bool {
+    TOKEN_FOLDERS.iter().any(|end| path.ends_with(end))
 }
 
 fn check_length(root: &Path, scanned: &ScannedEntry) -> io::Result<()> {
@@ -108,7 +129,7 @@ fn why_stays(top: &OpenFolder, location: &Path, scanned: &ScannedEntry) -> Optio
         return Some(StayReason::Protected);
     }
     if scanned.is_folder() {
-        return None;
+        return is_token_folder(&location.join(list::as_path(name))).then_some(StayReason::Secrets);
     }
     let is_token_file = TOKEN_FILES.iter().any(|end| match end.split_once('/') {
         Some((folder, file)) => name == file.as_bytes() && location.ends_with(folder),
@@ -149,6 +170,7 @@ mod tests {
             (".gitignore=a .gpunignore=a a=1 l>/etc __pycache__/", ".gitignore .gpunignore __pycache__ a l", ""),
             (".git/ .git/config=1 .ssh/ .env=1 .netrc=1", "", ".env .git/ .netrc .ssh/"),
             ("huggingface/ huggingface/token=1 stored_tokens=1", "huggingface", "stored_tokens huggingface/token"),
+            (".gnupg/ .gnupg/k=1 ssh/ ssh/id_rsa=1 ssh/id_rsa.pub=1", "ssh ssh/id_rsa.pub", ".gnupg/ ssh/id_rsa"),
             ("token=hf_abc d/ d/token=word", "d d/token", "token"),
             ("pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "envs pkgs pkgs/a envs/e envs/e/a", ""),
             ("conda-meta/ pkgs/ pkgs/a=1 envs/ envs/e/ envs/e/a=1", "conda-meta envs pkgs envs/e", "pkgs/ envs/e/"),
@@ -175,7 +197,7 @@ mod tests {
         let temp = folder("h/ h/.ssh/ h/.ssh/d/ h/d/ h/f=1 keys>h/.ssh");
         let home = temp.path().join("h");
         scan(&home.join("d"), Some(&home)).unwrap();
-        let rows = [("h", "home"), ("", "home"), ("keys/d", "SSH keys"), ("h/f", "not a folder"), ("x", "No such")];
+        let rows = [("h", "home"), ("", "home"), ("keys/d", "hold keys"), ("h/f", "not a folder"), ("x", "No such")];
         for (path, words) in rows {
             let problem = scan(&temp.path().join(path), Some(&home)).unwrap_err().to_string();
             assert!(problem.contains(words), "{path}: {problem}");

@@ -25,7 +25,10 @@ use gpun_core::Digest;
 use gpun_proto::pb::{DepotNeeds, FileList, depot_ask::Ask};
 
 use self::upload::{FolderUpload, Shortcut};
-pub use self::{limits::check_limits, listing::scan};
+pub use self::{
+    limits::check_limits,
+    listing::{scan, why_refused},
+};
 use crate::{client::Depot, error::DepotError, outgoing::StayReason, send::unsent_bytes};
 
 /// The depot keeps the beginning of a file of at least this size when an upload breaks. A smaller file is held in

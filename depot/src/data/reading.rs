@@ -3,7 +3,7 @@
 
 use std::{
     fs::File,
-    io::{self, ErrorKind, Read},
+    io::{self, ErrorKind, Read, Seek},
     path::PathBuf,
     sync::{
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -54,6 +54,20 @@ pub(super) struct HashedFile {
 
 pub(super) type Batch = io::Result<Vec<HashedFile>>;
 
+/// Returns how many of the files with these sizes it takes to reach `bytes`, or else the number of all.
+pub(super) fn batch_length(sizes: impl Iterator<Item = u64>, bytes: u64) -> usize {
+    let mut sum = 0_u64;
+    let mut length = 0;
+    for size in sizes {
+        length += 1;
+        sum = sum.saturating_add(size);
+        if sum >= bytes {
+            break;
+        }
+    }
+    length
+}
+
 /// The files of a scan on disk, shared by the thread that reads and the one that sends.
 pub(super) struct FolderReader<'a> {
     scan: &'a DataScan,
@@ -79,7 +93,8 @@ impl<'a> FolderReader<'a> {
     pub(super) fn run(&self, wanted: &[WantedFile], batches: &SyncSender<Batch>) {
         let mut rest = wanted;
         while !rest.is_empty() {
-            let (files, later) = rest.split_at(self.batch_length(rest));
+            let sizes = rest.iter().take(BATCH_FILES).map(|file| self.scan.list.entries[file.index].size);
+            let (files, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
             rest = later;
             let batch: Batch = files.iter().map(|file| self.hash(*file)).collect();
             let has_failed = batch.is_err();
@@ -87,16 +102,6 @@ impl<'a> FolderReader<'a> {
                 return;
             }
         }
-    }
-
-    fn batch_length(&self, files: &[WantedFile]) -> usize {
-        let mut bytes = 0;
-        let mut length = 0;
-        while length < files.len().min(BATCH_FILES) && bytes < BATCH_BYTES {
-            bytes += self.scan.list.entries[files[length].index].size;
-            length += 1;
-        }
-        length
     }
 
     fn hash(&self, wanted: WantedFile) -> io::Result<HashedFile> {
@@ -110,7 +115,7 @@ impl<'a> FolderReader<'a> {
         }
         let begun_s = unix_time_s();
         let mut file = self.open(entry)?;
-        let read = self.read(&mut file, entry.size);
+        let read = self.read(&mut file, entry.size, &self.read_bytes);
         // A file that has become shorter fails both, and this error says more.
         let after = self.check_unchanged(&file, entry)?;
         let (name, bytes) = read.map_err(|error| unreadable(&self.location(entry), &error))?;
@@ -119,13 +124,24 @@ impl<'a> FolderReader<'a> {
         } else if after.is_settled(begun_s) && after.entry.stamp == entry.stamp {
             NameOrigin::SettledFile
         } else {
+            self.confirm(&mut file, entry, name)?;
             NameOrigin::FreshFile
         };
         Ok(HashedFile { index: wanted.index, name, origin, bytes })
     }
 
+    /// Reads a file again, and fails unless it still has the contents with this name. A write during the first reading
+    /// may have kept the file's size and time, and would have left a mix of two versions.
+    fn confirm(&self, file: &mut File, entry: &FileEntry, name: Digest) -> io::Result<()> {
+        file.rewind()?;
+        match self.read(file, entry.size, &AtomicU64::new(0)) {
+            Ok((again, _)) if again == name => Ok(()),
+            _ => Err(self.changed(entry)),
+        }
+    }
+
     /// Returns the name of a file's first `size` bytes, and those bytes unless they are many.
-    fn read(&self, file: &mut File, size: u64) -> io::Result<(Digest, Option<Vec<u8>>)> {
+    fn read(&self, file: &mut File, size: u64, read_bytes: &AtomicU64) -> io::Result<(Digest, Option<Vec<u8>>)> {
         let is_large = size >= LARGE_FILE_BYTES;
         let buffer_bytes = if is_large { BUFFER as u64 } else { size };
         let mut buffer = vec![0; buffer_bytes as usize];
@@ -139,7 +155,7 @@ impl<'a> FolderReader<'a> {
             let piece = &mut buffer[..length as usize];
             file.read_exact(piece)?;
             hasher.update(piece);
-            self.read_bytes.fetch_add(length, Ordering::Relaxed);
+            read_bytes.fetch_add(length, Ordering::Relaxed);
             left -= length;
         }
         Ok((Digest(hasher.finalize().into()), if is_large { None } else { Some(buffer) }))
@@ -181,6 +197,23 @@ mod tests {
 
     use super::*;
     use crate::{data::scan, walk::tests::folder};
+
+    #[test]
+    fn a_write_that_keeps_size_and_time_is_found_by_a_second_reading() {
+        let temp = folder("a=old");
+        let scanned = scan(temp.path(), None).unwrap();
+        let entry = &scanned.list.entries[0];
+        let reader = FolderReader::new(&scanned).unwrap();
+        let first = reader.hash(WantedFile { index: 0, name: None }).unwrap();
+
+        fs::write(temp.path().join("a"), "new").unwrap();
+        let mut file = reader.open(entry).unwrap();
+        file.set_modified(list::modified(entry)).unwrap();
+        assert_eq!(reader.confirm(&mut file, entry, first.name).unwrap_err().kind(), ErrorKind::ResourceBusy);
+        let second = reader.hash(WantedFile { index: 0, name: Some(first.name) }).unwrap();
+        assert_eq!(second.bytes.unwrap(), b"new");
+        assert_ne!(second.name, first.name);
+    }
 
     #[test]
     fn a_file_that_is_not_as_it_was_scanned_is_named() {

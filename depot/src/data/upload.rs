@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::{
     DataProgress, DataScan, DataStage, ShowProgress, hashes, limits,
-    reading::{Batch, FolderReader, HashedFile, NameOrigin, WantedFile},
+    reading::{Batch, FolderReader, HashedFile, NameOrigin, WantedFile, batch_length},
 };
 use crate::{
     client::{self, Depot, NAMES_MAX},
@@ -30,6 +30,9 @@ use crate::{
 
 /// How often the progress of reading is shown while there is nothing to send.
 const READING_INTERVAL: Duration = Duration::from_millis(250);
+
+/// About how many bytes of contents one request asks for. After its start, the depot reads them before it answers.
+const ASKED_BYTES: u64 = 1 << 30;
 
 /// Says whether the depot's word that it has a folder's list is believed, without a check of each content.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -129,7 +132,11 @@ impl<'a> FolderUpload<'a> {
                 _ => {}
             }
         }
-        for batch in known.chunks(NAMES_MAX) {
+        let mut rest = known.as_slice();
+        while !rest.is_empty() {
+            let sizes = rest.iter().take(NAMES_MAX).map(|&(index, _)| self.entry(index).size);
+            let (batch, later) = rest.split_at(batch_length(sizes, ASKED_BYTES));
+            rest = later;
             let contents: Vec<_> = batch.iter().map(|&(index, name)| (name, self.entry(index).size)).collect();
             for (position, offset) in find_lacking(depot, &contents)? {
                 let (index, name) = batch[position];

@@ -10,18 +10,19 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     fs,
     io::{self, ErrorKind},
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use gpun_core::{Digest, State, job::Job};
-use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError, list};
+use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError};
 use gpun_proto::file::ignore_not_found;
 
 use super::{
     Depot, chains,
     data::DataRecord,
     jobs::{JobFiles, JobKey},
-    store::{UNUSED, YOUNG, age, entries, name_of, read_list},
+    store::{UNUSED, YOUNG, age, entries, name_of, visit_list},
 };
 use crate::log::propose::clock_now;
 
@@ -175,11 +176,12 @@ impl Depot {
                 lists.extend(name_of(&pin));
             }
         }
-        let unfinished = self.sweep_data(uid, jobs, sweep, &mut lists)?;
-        let mut named = self.contents_of(uid, lists)?;
-        named.extend(unfinished);
-        for file in entries(&folder.join("files")).chain(entries(&folder.join("partial"))) {
-            if name_of(&file).is_none_or(|name| !named.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
+        // A user's lists may name any number of contents that do not exist, so only the stored ones are held in memory.
+        let mut unnamed: HashSet<Digest> = sent_files(&folder).filter_map(|file| name_of(&file)).collect();
+        self.sweep_data(uid, jobs, sweep, &mut lists, &mut unnamed)?;
+        self.spare_lists(uid, lists, &mut unnamed)?;
+        for file in sent_files(&folder) {
+            if name_of(&file).is_none_or(|name| unnamed.contains(&name)) && age(&file) > sweep.keeps_unnamed_for() {
                 ignore_not_found(fs::remove_file(file))?;
             }
         }
@@ -188,15 +190,16 @@ impl Depot {
         Ok(())
     }
 
-    /// Removes the records of data folders that are long unused, and adds the data lists that stay to `lists`. Returns
-    /// the contents of the uploads that have not reached their end.
+    /// Removes the records of data folders that are long unused, and adds the data lists that stay to `lists`. Takes
+    /// the contents of the uploads that have not reached their end out of `unnamed`.
     fn sweep_data(
         &self,
         uid: u32,
         jobs: &[&Job],
         sweep: Sweep,
         lists: &mut BTreeSet<Digest>,
-    ) -> io::Result<Vec<Digest>> {
+        unnamed: &mut HashSet<Digest>,
+    ) -> io::Result<()> {
         let mut needed = BTreeSet::new();
         for job in jobs {
             let of_job = job.spec.data_folders().iter().map(|folder| folder.list);
@@ -207,7 +210,6 @@ impl Depot {
                 lists.extend(of_job);
             }
         }
-        let mut unfinished = Vec::new();
         for record in DataRecord::all(&self.store, uid) {
             match record.list() {
                 Some(list) if needed.contains(&list) => record.mark_used()?,
@@ -217,11 +219,15 @@ impl Depot {
                 }
                 // A running upload has made young what it needs. Its hashes also name the folder's former contents.
                 None if sweep.depth == SweepDepth::MakingRoom && record.sent_ago() <= sweep.upload_age() => {}
-                None => unfinished.extend(hashes::contents(&record.hashes())),
+                None => {
+                    for name in hashes::contents(&record.hashes()) {
+                        unnamed.remove(&name);
+                    }
+                }
             }
         }
         lists.extend(needed);
-        Ok(unfinished)
+        Ok(())
     }
 
     /// Removes the folders of a user's jobs that hold nothing of use, and returns the user's lists that jobs still
@@ -249,20 +255,27 @@ impl Depot {
         Ok(lists)
     }
 
-    /// Returns the names of these lists, and of all contents in them.
-    fn contents_of(&self, uid: u32, lists: BTreeSet<Digest>) -> io::Result<HashSet<Digest>> {
-        let mut named = HashSet::new();
+    /// Takes these lists, and all contents in them, out of `unnamed`.
+    fn spare_lists(&self, uid: u32, lists: BTreeSet<Digest>, unnamed: &mut HashSet<Digest>) -> io::Result<()> {
         for name in lists {
-            named.insert(name);
-            match read_list(&self.store.file(uid, name)) {
-                Ok(list) => named.extend(list::contents(&list)),
+            unnamed.remove(&name);
+            let visited = visit_list(&self.store.file(uid, name), |content| {
+                unnamed.remove(&content);
+            });
+            match visited {
+                Ok(()) => {}
                 // A submission may name a list that was never sent, or a file that is not a list.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(named)
+        Ok(())
     }
+}
+
+/// Returns the paths of the whole and the partial files in a user's folder.
+fn sent_files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    entries(&folder.join("files")).chain(entries(&folder.join("partial")))
 }
 
 fn may_read_data(job: &Job) -> bool {

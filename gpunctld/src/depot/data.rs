@@ -158,9 +158,8 @@ impl BlobStore {
     }
 
     /// Looks for a content among a user's files. What is found becomes young, so the collector spares it during the
-    /// upload.
+    /// upload. [`BlobStore::remove_if_damaged`] must come first, since it believes a young file.
     pub fn claim_content(&self, uid: u32, name: Digest, size: u64) -> io::Result<Presence> {
-        // A file that was not flushed before a power cut may be shorter than its name says.
         if let Ok(file) = File::open(self.file(uid, name))
             && file.metadata()?.len() == size
         {

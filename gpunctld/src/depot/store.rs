@@ -15,7 +15,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File},
-    io::{self, ErrorKind, Read, Write},
+    io::{self, BufReader, ErrorKind, Read, Write},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -50,6 +50,8 @@ pub struct BlobStore {
     keep_free: u64,
     pub quota: Quota,
     pub recall: Recall,
+    /// A file with an earlier time may have been through a power cut.
+    opened: SystemTime,
     user_locks: Mutex<BTreeMap<u32, Arc<Mutex<()>>>>,
 }
 
@@ -111,6 +113,11 @@ pub fn read_list(path: &Path) -> io::Result<FileList> {
     list::decode(&bytes)
 }
 
+/// Calls `visit` with the name of each content in a stored list. Unlike [`read_list`], this takes little memory.
+pub fn visit_list(path: &Path, visit: impl FnMut(Digest)) -> io::Result<()> {
+    list::visit_contents(BufReader::new(File::open(path)?), visit)
+}
+
 /// Copies exactly `bytes` of a stream, and adds them to a hash.
 pub fn copy_and_hash(
     from: &mut impl Read,
@@ -133,7 +140,14 @@ pub fn copy_and_hash(
 impl BlobStore {
     /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
     pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
-        Self { root, keep_free, quota: Quota::new(user_max), recall: Recall::default(), user_locks: Mutex::default() }
+        Self {
+            root,
+            keep_free,
+            quota: Quota::new(user_max),
+            recall: Recall::default(),
+            opened: SystemTime::now(),
+            user_locks: Mutex::default(),
+        }
     }
 
     pub fn images(&self) -> PathBuf {
@@ -159,6 +173,27 @@ impl BlobStore {
         let path = self.user(uid).join(format!("files/{name}"));
         self.recall_file(uid, name, &path);
         path
+    }
+
+    /// Removes a user's file if its bytes do not match its name, so that it is sent again.
+    ///
+    /// A file gets its name before it is flushed, and after a power cut some file systems show its length without its
+    /// bytes. A file is read for this at most once after the depot's start, because it then gets a new time.
+    pub fn remove_if_damaged(&self, uid: u32, name: Digest) -> io::Result<()> {
+        let path = self.file(uid, name);
+        let Ok(metadata) = fs::metadata(&path) else { return Ok(()) };
+        if (self.opened..=SystemTime::now()).contains(&metadata.modified()?) {
+            return Ok(());
+        }
+        let Ok(mut file) = File::open(&path) else { return Ok(()) };
+        let length = file.metadata()?.len();
+        let mut hasher = blake3::Hasher::new();
+        copy_and_hash(&mut file, &mut io::sink(), length, &mut hasher)?;
+        if hasher.finalize() == name.0 {
+            return file.set_modified(SystemTime::now());
+        }
+        tracing::warn!(uid, %name, "a file in the depot is damaged; removing it so that it is sent again");
+        ignore_not_found(fs::remove_file(path))
     }
 
     /// Returns the lock that a sweep of a user's files holds. It comes before the locks of jobs, and whoever holds it

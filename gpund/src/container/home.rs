@@ -20,8 +20,7 @@ use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
 use crate::sys::{as_user, raw};
 
-/// The home of a job that can have no other.
-pub(super) const SPARE_HOME: &str = "/var/tmp/home";
+pub(super) use gpun_core::project::SPARE_HOME;
 
 const HOME_PREFIX: &[u8] = b"HOME=";
 

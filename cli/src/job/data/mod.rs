@@ -24,7 +24,7 @@ use gpun_proto::{
     core::{
         Digest,
         depot::{DataAccess, DataFolder, ProgramEnvironment},
-        project::check_folder_paths,
+        project::{SPARE_HOME, check_folder_paths},
     },
     pb::FileList,
 };
@@ -35,9 +35,6 @@ use self::{
     python::{Environment, Python, SELF_CONTAINED_ADVICE},
 };
 use crate::people::People;
-
-/// The home of a job whose user has no account, as its node provides it.
-const SPARE_HOME: &str = "/var/tmp/home";
 
 /// The variables that name caches. Libraries take locks and add files there, so a read-only cache makes them fail.
 const CACHE_VARIABLES: [&str; 5] = ["HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE", "TORCH_HOME", "XDG_CACHE_HOME"];
@@ -94,20 +91,16 @@ impl Submitter {
     /// Returns the real path of a folder, or the reason why it cannot be a data folder.
     fn check_data_folder(&self, path: &Path) -> Result<PathBuf, String> {
         let real = path.canonicalize().map_err(|error| format!("cannot be read: {error}"))?;
-        let homes = [&self.home, &self.job_home];
-        let problem = if !real.is_dir() {
-            "is not a folder: name the folder that it is in"
-        } else if paths::is_system_folder(&real) {
-            "is a folder of the system, which the job takes from its image: see --container-image"
-        } else if homes.iter().any(|home| home.canonicalize().is_ok_and(|home| home.starts_with(&real))) {
-            "is or contains your home, with your keys: name the folders in it that the job needs"
-        } else if self.workspace.starts_with(&real) {
-            "is or contains the workspace: name the folders in it that the job needs"
-        } else if path.iter().chain(&real).any(|name| name.eq_ignore_ascii_case(".ssh")) {
-            "may hold keys, so it is never sent"
-        } else {
-            return Ok(real);
-        };
+        let problem =
+            if let Some(problem) = data::why_refused(path, &real, &[self.home.as_path(), self.job_home.as_path()]) {
+                problem
+            } else if paths::is_system_folder(&real) {
+                "is a folder of the system, which the job takes from its image: see --container-image"
+            } else if self.workspace.starts_with(&real) {
+                "is or contains the workspace: name the folders in it that the job needs"
+            } else {
+                return Ok(real);
+            };
         Err(problem.to_owned())
     }
 

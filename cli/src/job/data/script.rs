@@ -12,6 +12,7 @@ const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
 pub(super) enum SetupCommand {
     CondaActivate,
     ModuleLoad,
+    UvRun,
 }
 
 /// Splits a script into the words of its commands, without comments, quotes and the targets of redirections.
@@ -35,6 +36,7 @@ pub(super) fn setup_commands(script: &str) -> BTreeSet<SetupCommand> {
         match (program.as_str(), verb.as_str()) {
             ("conda" | "mamba" | "micromamba" | "source", "activate") => found.insert(SetupCommand::CondaActivate),
             ("module", "load" | "add") | ("ml", _) => found.insert(SetupCommand::ModuleLoad),
+            ("uv", "run") => found.insert(SetupCommand::UvRun),
             _ => false,
         };
     }

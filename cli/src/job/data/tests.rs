@@ -195,6 +195,8 @@ fn what_stays_behind_is_named_with_the_option_that_brings_it() {
             "add --data=~/pkg",
         ),
         (format!("{editable} e/site-packages/all.pth=@/h"), "--env=../../e", "", "submit from that folder"),
+        ("h/d/.git/annex/objects/".to_owned(), "~/d", "", "add --data=~/d/.git/annex/objects"),
+        (UV_PROJECT.to_owned(), "--env", "uv run train.py", "has no uv"),
         (UV_PROJECT.to_owned(), "--env", "conda activate x", "--env makes it unnecessary"),
         ("h/d/a=1".to_owned(), "", "cd ~/; train $HOME/d/a ~/missing ~/w /usr/bin/env /tmp", "add --data=~/d"),
     ];

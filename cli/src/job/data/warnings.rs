@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gpun_depot::{
+    data::DataScan,
     list,
     outgoing::{OutgoingFiles, StayReason},
 };
@@ -45,7 +46,9 @@ impl Project {
                 };
                 lines.push(format!("{}{more} is a link to what is not sent{}", self.shown(&link), self.advice(&link)));
             }
-            for (path, _) in scan.left_behind.iter().filter(|(_, reason)| *reason == StayReason::Secrets) {
+            lines.extend(self.link_into_git(scan));
+            let secrets = scan.left_behind.iter().filter(|(_, reason)| *reason == StayReason::Secrets);
+            for (path, _) in secrets.take(WARNINGS_MAX) {
                 let secret = self.shown(&scan.root.join(path));
                 lines
                     .push(format!("{secret} is not sent, because it may hold a token; --export=NAME sends a variable"));
@@ -53,6 +56,15 @@ impl Project {
         }
         lines.extend(self.editable_sources.iter().filter_map(|source| self.missing_source(source)).take(WARNINGS_MAX));
         lines
+    }
+
+    /// Warns of a data folder of git-annex, whose files are links into `.git`.
+    fn link_into_git(&self, scan: &DataScan) -> Option<String> {
+        let objects = scan.root.join(".git/annex/objects");
+        if !objects.is_dir() || self.scans.iter().any(|other| other.root == objects) {
+            return None;
+        }
+        Some(format!("{} has links into .git, which is not sent{}", self.shown(&scan.root), self.advice(&objects)))
     }
 
     fn missing_source(&self, source: &Path) -> Option<String> {
@@ -97,6 +109,12 @@ impl Project {
                     "`conda activate` will fail in the job; --env makes it unnecessary, so append `|| true`"
                 }
                 SetupCommand::CondaActivate => "`conda activate` will fail in the job: use --env=NAME instead",
+                SetupCommand::UvRun
+                    if self.environment.as_ref().is_some_and(|own| own.path.join("bin/uv").exists()) =>
+                {
+                    continue;
+                }
+                SetupCommand::UvRun => "`uv run` will fail in the job, which has no uv: with --env, leave it out",
                 SetupCommand::ModuleLoad => {
                     "`module load` will fail in the job: take those programs from --env or --container-image"
                 }

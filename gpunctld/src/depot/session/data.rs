@@ -18,7 +18,7 @@ use gpun_proto::pb::{DepotAnswer, DepotContent, DepotContents, DepotFolder, Depo
 use super::{Reply, Session};
 use crate::depot::{
     data::{DataRecord, Presence},
-    store::{FLUSHED_SINGLY_MAX, read_list},
+    store::{BlobStore, FLUSHED_SINGLY_MAX, read_list, visit_list},
 };
 
 /// By how many bytes records may exceed a user's quota. An upload hashes its files to learn which data may give way,
@@ -86,6 +86,10 @@ impl Session<'_> {
         let uid = self.caller.uid();
         self.begin_upload(uid);
         let store = &self.depot.store;
+        // This may read for minutes, so it is done without the lock.
+        for name in names(&contents.names) {
+            store.remove_if_damaged(uid, name)?;
+        }
         let lock = store.user_lock(uid);
         let _held = lock.lock();
         let mut lacking = DepotLacking::default();
@@ -169,15 +173,28 @@ impl Session<'_> {
         if job.spec.data_folders().iter().any(|folder| folder.list == name) {
             // The list may have been lost, and be read now after it was sent again.
             self.data_contents = None;
-            return Some(store.file(uid, name));
+        } else if !self.data_contents.get_or_insert_with(|| contents_of_data(store, job)).contains(&name) {
+            return None;
         }
-        let contents = self.data_contents.get_or_insert_with(|| {
-            let mut contents = HashSet::new();
-            for folder in job.spec.distinct_data_folders() {
-                contents.extend(list::contents(&read_list(&store.file(uid, folder.list)).unwrap_or_default()));
-            }
-            contents
-        });
-        contents.contains(&name).then(|| store.file(uid, name))
+        if let Err(error) = store.remove_if_damaged(uid, name) {
+            tracing::warn!(uid, %name, %error, "cannot check a file in the depot");
+        }
+        Some(store.file(uid, name))
     }
+}
+
+/// Returns the names of the contents in a job's data folders. Its user wrote the lists, so no more names are kept than
+/// a quota has room for.
+fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
+    let most = list::ENTRIES_MAX.max((store.quota.limit / BLOCK_BYTES) as usize);
+    let mut contents = HashSet::new();
+    for folder in job.spec.distinct_data_folders() {
+        // The contents of a lost list count as missing, and the porter is asked for them.
+        let _ = visit_list(&store.file(job.owner.uid, folder.list), |name| {
+            if contents.len() < most {
+                contents.insert(name);
+            }
+        });
+    }
+    contents
 }

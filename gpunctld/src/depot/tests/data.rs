@@ -160,6 +160,27 @@ fn an_unchanged_folder_is_not_read_again_and_a_lost_file_is_sent_again() {
 }
 
 #[test]
+fn a_file_that_a_power_cut_has_left_with_its_length_alone_is_sent_again() {
+    let (_temp, world) = world_with_data();
+    write(&world.folder, "d/file", "bytes");
+    let file = stored(&world, "bytes");
+    let cut_power = || {
+        write(&world.folder, file.to_str().unwrap(), [0_u8; 5]);
+        make_older(&file, Duration::from_secs(1));
+    };
+    cut_power();
+    let list = send(&world, "d").unwrap().list;
+    assert_eq!(fs::read(&file).unwrap(), b"bytes");
+
+    // A node finds such a file missing, as it does a lost one.
+    let job = world.submit(spec_with(&[list]));
+    let attempt = world.start();
+    cut_power();
+    assert!(!can_fetch(&world, "lab", job, attempt.number, name_of("bytes")));
+    assert!(!file.exists());
+}
+
+#[test]
 fn an_interrupted_upload_continues_within_a_file() {
     let large: Vec<u8> = (0..LARGE_FILE_BYTES).map(|position| (position % 251) as u8).collect();
     let half = large.len() / 2;
