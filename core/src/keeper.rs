@@ -40,9 +40,12 @@ impl State {
 mod tests {
     use super::*;
 
+    fn keeper(previous_term: u64, term: u64) -> DepotKeeper {
+        DepotKeeper { controller: 1, term, previous_term, cluster: 7 }
+    }
+
     #[test]
     fn only_a_record_that_knows_the_current_one_replaces_it() {
-        let keeper = |previous_term, term| DepotKeeper { controller: 1, term, previous_term, cluster: 7 };
         let rows = [
             (None, keeper(0, 5), true),
             (None, keeper(3, 5), false),

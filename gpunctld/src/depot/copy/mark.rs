@@ -79,9 +79,12 @@ impl Mark {
 mod tests {
     use super::*;
 
+    fn keeper(cluster: u64, term: u64) -> DepotKeeper {
+        DepotKeeper { controller: 1, term, previous_term: 0, cluster }
+    }
+
     #[test]
     fn a_copy_is_refused_to_another_cluster_and_to_a_former_keeper() {
-        let keeper = |cluster, term| DepotKeeper { controller: 1, term, previous_term: 0, cluster };
         let mark = Mark::new(keeper(7, 50));
         let rows = [(7, 50, None), (7, 60, None), (7, 40, Some("a later keeper")), (8, 60, Some("another cluster"))];
         for (cluster, term, words) in rows {

@@ -8,6 +8,7 @@
 //! | [`office`] | claims the depot through the log, and renews the lease under which it is served |
 //! | [`mark`] | whose the copy is, and whether the depot's folder has all that the copy has |
 //! | [`recall`] | fetches what the folder lacks, first that which a request needs |
+//! | [`reader`] | fetches single files that a running depot has lost |
 //! | [`session`], [`pass`], [`prune`] | write to the copy, and later remove from it |
 //! | [`remote`] | the transfers |
 //!
@@ -19,6 +20,7 @@ mod mark;
 pub mod office;
 mod pass;
 mod prune;
+mod reader;
 mod recall;
 mod remote;
 mod session;
@@ -28,7 +30,7 @@ use std::{
     path::PathBuf,
     sync::Arc,
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use gpun_core::{State, TimeMs, depot::DepotKeeper, version};
@@ -41,6 +43,7 @@ pub use self::pass::UserMemory;
 pub use self::recall::Recall;
 use self::{
     mark::{MARK_KEY, Mark},
+    reader::CopyAccess,
     recall::RecallRun,
     remote::Remote,
     session::CopySession,
@@ -69,6 +72,14 @@ struct Lease {
     /// See [`DepotKeeper::term`].
     term: u64,
     until: Instant,
+    /// The lease also ends by the wall clock, because an [`Instant`] does not advance in a suspended machine.
+    until_by_wall_clock: SystemTime,
+}
+
+impl Lease {
+    fn is_valid(&self) -> bool {
+        Instant::now() < self.until && SystemTime::now() < self.until_by_wall_clock
+    }
 }
 
 /// A time in which the depot serves nobody, so that its copy becomes complete.
@@ -112,12 +123,14 @@ impl Copier {
 
     /// Lets this controller serve the depot until that time, unless the term ends before.
     pub fn grant_lease(&self, term: u64, until: Instant) {
-        self.standing.lock().lease = Some(Lease { term, until });
+        let left = until.saturating_duration_since(Instant::now());
+        let Some(until_by_wall_clock) = SystemTime::now().checked_add(left) else { return };
+        self.standing.lock().lease = Some(Lease { term, until, until_by_wall_clock });
     }
 
     /// Returns the state's record of the keeper, if this controller has a lease for it.
     fn office(&self, state: &State) -> Option<DepotKeeper> {
-        let lease = self.standing.lock().lease.filter(|lease| Instant::now() < lease.until)?;
+        let lease = self.standing.lock().lease.filter(Lease::is_valid)?;
         state.depot_keeper().filter(|keeper| keeper.term == lease.term)
     }
 
@@ -191,6 +204,10 @@ impl Copier {
 
     /// Keeps the copy up to date whenever this controller keeps the depot. This never returns.
     pub fn run(&self, depot: &Depot) {
+        // A controller that does not keep the depot would otherwise notice a bad file only when it takes over.
+        if let Some(file) = &self.options_file {
+            remote::warn_about_options(file);
+        }
         loop {
             let Some(keeper) = self.office(&depot.cluster.state()) else {
                 thread::sleep(POLL_INTERVAL);
@@ -256,11 +273,19 @@ impl Copier {
         keeper: DepotKeeper,
         local: Mark,
     ) -> io::Result<(Arc<Remote>, Mark, Option<Arc<RecallRun>>)> {
+        let access = &depot.store.recall.access;
+        *access.lock() = CopyAccess::Unreachable;
         let remote = Arc::new(Remote::open(&self.location, self.options_file.as_deref(), &self.root)?);
         let found = Mark::read_remote(&remote)?;
-        if let Some(found) = found {
-            found.check_claim(keeper)?;
+        if let Some(found) = found
+            && let Err(refusal) = found.check_claim(keeper)
+        {
+            *access.lock() = CopyAccess::Absent;
+            return Err(refusal);
         }
+        *access.lock() = CopyAccess::Open { remote: remote.clone(), root: self.root.clone() };
+        // Reading the mark may have outlasted the lease.
+        self.check_office(&depot.cluster.state(), keeper)?;
         let mark = Mark::new(keeper);
         mark.write_remote(&remote)?;
         if found == Some(local) {

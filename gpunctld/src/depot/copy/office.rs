@@ -7,7 +7,7 @@ use std::{
 
 use gpun_control::depot::{KeeperFacts, keeper_among};
 use gpun_core::depot::DepotEvent;
-use gpun_proto::{pb, peers, quick::BlockingClient};
+use gpun_proto::{pb, peers};
 
 use super::{Copier, POLL_INTERVAL};
 use crate::{
@@ -81,16 +81,23 @@ fn renew_lease(link: &RaftLink, copier: &Copier, facts: &KeeperFacts<'_>) -> Opt
     Some(asked)
 }
 
-/// Returns true if this controller is a member, and has applied all entries that were committed before the call.
+/// Returns true if this controller is a member that the leader hears, and has applied all entries that were committed
+/// before the call.
 fn catch_up_with_leader(link: &RaftLink) -> bool {
-    let ask = |client: &mut BlockingClient| {
+    let asked = peers::ask(&link.cluster_folder, std::slice::from_ref(&link.own.addr), |client| {
         client.set_timeout(Some(CONFIRM_TIMEOUT))?;
         // Unlike the members, the reservations are shown only by a leader that a majority has just confirmed.
         client.list_reservations(&pb::ListReservationsRequest::default())?;
-        client.show_members(&pb::ShowMembersRequest {})
-    };
-    let Ok(reply) = peers::ask(&link.cluster_folder, std::slice::from_ref(&link.own.addr), ask) else { return false };
+        let contact = client.show_contact(&pb::ShowContactRequest {})?;
+        Ok((client.show_members(&pb::ShowMembersRequest {})?, contact))
+    });
+    let Ok((reply, contact)) = asked else { return false };
     let Some(leader) = reply.members.iter().find(|member| member.leader) else { return false };
+    // The leader counts the keeper's silence on its own connections, which a firewall may cut while this one works.
+    let own = link.own.node_id;
+    if leader.id != own && !contact.controllers.get(&own).is_some_and(|controller| controller.answers) {
+        return false;
+    }
     let answered = Instant::now();
     while link.version() < leader.applied_index {
         if answered.elapsed() > CONFIRM_TIMEOUT {
@@ -98,5 +105,5 @@ fn catch_up_with_leader(link: &RaftLink) -> bool {
         }
         thread::sleep(POLL_INTERVAL);
     }
-    reply.members.iter().any(|member| member.id == link.own.node_id)
+    reply.members.iter().any(|member| member.id == own)
 }

@@ -19,7 +19,7 @@ use super::{
     session::CopySession,
 };
 use crate::depot::{
-    jobs::{JobKey, RECORD_FILE, RecordForCopy},
+    jobs::{JobKey, RECORD_FILE, RecordForCopy, has_attempt},
     store::entries,
 };
 
@@ -178,6 +178,12 @@ impl CopySession<'_> {
         }
         let folder = job.folder(&self.depot.store);
         let prefix = key_of(&self.copier.root, &folder)?;
+        let record_key = format!("{prefix}/{RECORD_FILE}");
+        // The depot begins an empty record in place of one that it has lost, and that must not replace the copy's.
+        if !record.has_attempt && self.remote.read(&record_key)?.is_some_and(|copied| has_attempt(&copied)) {
+            tracing::warn!(job = %job.id, "the depot has lost a job's record; reading the copy again");
+            self.end_for_recall()?;
+        }
         for output in &record.output {
             self.check()?;
             let key = format!("{prefix}/{}", output.name);
@@ -191,6 +197,6 @@ impl CopySession<'_> {
             }
         }
         self.check()?;
-        self.remote.write(&format!("{prefix}/{RECORD_FILE}"), record.bytes.clone())
+        self.remote.write(&record_key, record.bytes.clone())
     }
 }

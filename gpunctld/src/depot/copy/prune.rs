@@ -2,16 +2,77 @@
 //!
 //! An object is removed only by the second pruning that finds it unneeded. A whole pass runs between the two, so no
 //! record in the copy names it. The delay also lets the session notice a folder that is just being lost.
+//!
+//! A file may also be missing from the depot by accident. So the copy keeps each file that a job still needs.
 
-use std::{collections::HashSet, io};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    io,
+};
+
+use gpun_core::{Digest, State};
+use gpun_depot::list;
 
 use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session::CopySession};
-use crate::depot::jobs::JobContext;
+use crate::depot::{
+    Depot,
+    jobs::{JobContext, JobKey},
+    store::read_list,
+};
+
+/// Tells which of a user's objects a job still needs. Lists are read only when a question depends on them.
+struct JobNeeds<'a> {
+    depot: &'a Depot,
+    state: &'a State,
+    sent: Option<HashSet<Digest>>,
+    /// `None` for a job whose lists cannot be read. It may need any of its contents.
+    contents: BTreeMap<JobKey, Option<HashSet<Digest>>>,
+}
+
+impl JobNeeds<'_> {
+    fn include(&mut self, object: CopiedObject) -> bool {
+        let depot = self.depot;
+        let state = self.state;
+        if let CopiedObject::Sent(uid, name) = object {
+            return self.sent.get_or_insert_with(|| sent_for_jobs(depot, state, uid)).contains(&name);
+        }
+        let (CopiedObject::Contents(key, _) | CopiedObject::Checkpoint(key)) = object else { return false };
+        let context = JobContext::new(state, key, &depot.settings);
+        // Only a node knows which objects a checkpoint consists of, and no node removes those of a job that waits.
+        if context.job.is_some_and(|job| !job.state.is_final() && !job.holds_resources()) {
+            return true;
+        }
+        let CopiedObject::Contents(_, name) = object else { return false };
+        let named = self.contents.entry(key);
+        let named = named.or_insert_with(|| depot.jobs.with(key, |files| files.named_contents(context)).ok());
+        named.as_ref().is_none_or(|named| named.contains(&name))
+    }
+}
+
+/// Returns the lists and contents that a user has sent for jobs which have not ended.
+fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> HashSet<Digest> {
+    let mut lists = BTreeSet::new();
+    for job in state.jobs().filter(|job| job.owner.uid == uid && !job.state.is_final()) {
+        lists.extend(job.spec.workspace.as_ref().and_then(|workspace| workspace.list));
+        lists.extend(job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest));
+        lists.extend(job.spec.data_folders().iter().map(|folder| folder.list));
+    }
+    let mut sent = HashSet::new();
+    for name in lists {
+        sent.insert(name);
+        let path = depot.store.file(uid, name);
+        if depot.store.has_or_recalls(&path) {
+            sent.extend(list::contents(&read_list(&path).unwrap_or_default()));
+        }
+    }
+    sent
+}
 
 impl CopySession<'_> {
     /// Prunes a user's objects. A complete pass must have come just before.
     pub fn prune_user(&self, memory: &mut UserMemory) -> io::Result<()> {
         let state = self.depot.cluster.state();
+        let mut needs = JobNeeds { depot: self.depot, state: &state, sent: None, contents: BTreeMap::new() };
         let mut unneeded = HashSet::new();
         let mut removable = Vec::new();
         for listed in self.remote.list(&format!("users/{}", memory.uid)) {
@@ -21,7 +82,7 @@ impl CopySession<'_> {
                 CopiedObject::Output(job) => job.folder(&self.depot.store),
                 _ => self.copier.root.join(&key),
             };
-            if path.try_exists()? {
+            if path.try_exists()? || needs.include(object) {
                 continue;
             }
             // The depot never removes the record of a job that the state has.

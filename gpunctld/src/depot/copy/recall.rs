@@ -11,6 +11,7 @@ use std::{
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Instant,
 };
 
 use gpun_core::Digest;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::{
     layout::{CopiedObject, key_of},
+    reader::CopyAccess,
     remote::{Remote, if_found, in_parallel},
 };
 use crate::depot::{
@@ -26,18 +28,24 @@ use crate::depot::{
     store::BlobStore,
 };
 
-/// The recall that is under way in a store, if there is one.
+/// A store's means to fetch from the copy.
 #[derive(Default)]
-pub struct Recall(Mutex<Option<Arc<RecallRun>>>);
+pub struct Recall {
+    /// The recall that is under way, if there is one.
+    run: Mutex<Option<Arc<RecallRun>>>,
+    pub(super) access: Mutex<CopyAccess>,
+    /// When a single file last could not be [read](super::reader).
+    pub(super) read_failed: Mutex<Option<Instant>>,
+}
 
 impl Recall {
     pub(super) fn set(&self, run: Option<Arc<RecallRun>>) {
-        *self.0.lock() = run;
+        *self.run.lock() = run;
     }
 
     /// Calls `fetch` unless the recall has failed. A failure ends the recall, and the request continues without.
     fn with_run(&self, fetch: impl FnOnce(&RecallRun) -> io::Result<()>) {
-        let Some(run) = self.0.lock().clone() else { return };
+        let Some(run) = self.run.lock().clone() else { return };
         if run.failure.lock().is_some() {
             return;
         }
@@ -158,25 +166,8 @@ impl RecallRun {
         check_office()
     }
 
-    /// Fetches an object that is a file of the depot, unless the folder has it. This does not flush it.
     fn fetch(&self, store: &BlobStore, key: &str, size: u64) -> io::Result<()> {
-        let expected = match CopiedObject::parse(key) {
-            Some(CopiedObject::Sent(_, name) | CopiedObject::Contents(_, name)) => Some(name),
-            Some(CopiedObject::Returned | CopiedObject::Checkpoint(_)) => None,
-            Some(CopiedObject::Record(_) | CopiedObject::Output(_)) | None => return Ok(()),
-        };
-        let path = self.root.join(key);
-        // A shorter file is an earlier version, or a power cut has torn it.
-        if fs::metadata(&path).is_ok_and(|metadata| metadata.len() >= size) {
-            return Ok(());
-        }
-        let mut new = store.begin(size)?;
-        let Some(hash) = if_found(self.remote.download(key, size, &mut new.file))? else { return Ok(()) };
-        if expected.is_some_and(|name| hash != name.0) {
-            tracing::warn!(key, "a file in the depot's copy is damaged; continuing without it");
-            return Ok(());
-        }
-        new.keep(&path)
+        fetch(store, &self.remote, &self.root, key, size)
     }
 
     fn fetch_record(&self, store: &BlobStore, files: &mut JobFiles) -> io::Result<()> {
@@ -192,4 +183,25 @@ impl RecallRun {
             self.remote.download(&key, size, stream).map(drop)
         })
     }
+}
+
+/// Fetches an object that is a file of the depot, unless the folder has it. This does not flush it.
+pub(super) fn fetch(store: &BlobStore, remote: &Remote, root: &Path, key: &str, size: u64) -> io::Result<()> {
+    let expected = match CopiedObject::parse(key) {
+        Some(CopiedObject::Sent(_, name) | CopiedObject::Contents(_, name)) => Some(name),
+        Some(CopiedObject::Returned | CopiedObject::Checkpoint(_)) => None,
+        Some(CopiedObject::Record(_) | CopiedObject::Output(_)) | None => return Ok(()),
+    };
+    let path = root.join(key);
+    // A shorter file is an earlier version, or a power cut has torn it.
+    if fs::metadata(&path).is_ok_and(|metadata| metadata.len() >= size) {
+        return Ok(());
+    }
+    let mut new = store.begin(size)?;
+    let Some(hash) = if_found(remote.download(key, size, &mut new.file))? else { return Ok(()) };
+    if expected.is_some_and(|name| hash != name.0) {
+        tracing::warn!(key, "a file in the depot's copy is damaged; continuing without it");
+        return Ok(());
+    }
+    new.keep(&path)
 }

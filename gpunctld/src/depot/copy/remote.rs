@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Read, Write},
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     thread,
@@ -170,10 +170,22 @@ impl Remote {
 }
 
 fn read_options(file: &Path) -> io::Result<BTreeMap<String, String>> {
-    let failed = |why: &str| io::Error::other(format!("cannot read {}: {why}", file.display()));
-    let text = fs::read_to_string(file).map_err(|error| failed(&error.to_string()))?;
+    let text = fs::read_to_string(file).map_err(|error| unreadable(file, &error.to_string()))?;
     // The parser's own message quotes the line, which may hold the secret.
-    toml::from_str(&text).map_err(|_| failed("each line must have the form KEY = \"TEXT\""))
+    toml::from_str(&text).map_err(|_| unreadable(file, "each line must have the form KEY = \"TEXT\""))
+}
+
+fn unreadable(file: &Path, why: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, format!("cannot read {}: {why}", file.display()))
+}
+
+/// Logs a warning if the file with the bucket's keys is unusable, or open to all users.
+pub fn warn_about_options(file: &Path) {
+    if let Err(error) = read_options(file) {
+        tracing::warn!(%error, "this controller cannot use the depot's copy; repair `copy_options_file`");
+    } else if fs::metadata(file).is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0) {
+        tracing::warn!(file = %file.display(), "the keys of the depot's copy are open to all users; set mode 600");
+    }
 }
 
 fn open_folder(folder: &Path, depot: &Path) -> io::Result<Arc<dyn ObjectStore>> {
@@ -214,22 +226,28 @@ pub fn in_parallel<T>(
     let threads = items.size_hint().1.unwrap_or(usize::MAX).min(TRANSFERS_AT_ONCE);
     let items = Mutex::new(items.fuse());
     let outcome = Mutex::new(Ok(()));
-    let work = || {
-        while outcome.lock().is_ok() {
-            let Some(item) = items.lock().next() else { return };
-            if let Err(error) = act(item) {
-                *outcome.lock() = Err(error);
-            }
-        }
-    };
     thread::scope(|scope| {
         for _ in 1..threads {
+            let builder = thread::Builder::new().name("depot-copy".to_owned());
             // Without further threads, this one does all the work.
-            let _ = thread::Builder::new().name("depot-copy".to_owned()).spawn_scoped(scope, work);
+            let _ = builder.spawn_scoped(scope, || work_off(&items, &act, &outcome));
         }
-        work();
+        work_off(&items, &act, &outcome);
     });
     outcome.into_inner()
+}
+
+fn work_off<T>(
+    items: &Mutex<impl Iterator<Item = T>>,
+    act: &impl Fn(T) -> io::Result<()>,
+    outcome: &Mutex<io::Result<()>>,
+) {
+    while outcome.lock().is_ok() {
+        let Some(item) = items.lock().next() else { return };
+        if let Err(error) = act(item) {
+            *outcome.lock() = Err(error);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -76,6 +76,8 @@ impl ListReader<'_> {
         // Of the user's own files, a node may name only the list that it was given.
         let path =
             if list_name == self.files.record.base { self.files.locate(name) } else { self.files.own_path(name) };
+        // A list that the copy cannot give now counts as lost, and is asked for again later.
+        let _ = self.files.store.recall_lost(&path);
         let list = match read_list(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(DepotError::Missing("the depot has lost a list of the job's files".to_owned()));
@@ -233,10 +235,26 @@ impl JobFiles {
         self.folder.join(format!("files/{name}"))
     }
 
-    /// Returns the path of contents in the job's folder, or else among its user's files.
+    /// Returns the path of contents in the job's folder, or else among its user's files. Contents that are in neither
+    /// are read from the depot's copy.
     pub fn locate(&self, name: Digest) -> PathBuf {
         let own = self.own_path(name);
-        if own.exists() { own } else { self.store.file(self.key.uid, name) }
+        if own.exists() {
+            return own;
+        }
+        let of_user = self.store.file(self.key.uid, name);
+        if !of_user.exists() && self.store.has_or_recalls(&own) {
+            return own;
+        }
+        let _ = self.store.recall_lost(&of_user);
+        of_user
+    }
+
+    /// Returns the lists that the record refers to, and the contents that it needs.
+    pub fn named_contents(&self, context: JobContext<'_>) -> Result<HashSet<Digest>, DepotError> {
+        let needed = self.lists().needed_contents(&self.record, context.has_ended())?;
+        let lists = lists_of(&self.record).into_iter().filter_map(|list| name(list).ok());
+        Ok(needed.into_iter().map(|(content, _)| content).chain(lists).collect())
     }
 
     /// Returns the list whose contents, which are among the user's files, the job still needs.

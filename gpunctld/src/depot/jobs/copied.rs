@@ -18,6 +18,7 @@ pub const OUTPUT_PREFIX: &str = "output-";
 
 pub struct RecordForCopy {
     pub bytes: Vec<u8>,
+    pub has_attempt: bool,
     pub output: Vec<UndeliveredOutput>,
 }
 
@@ -60,6 +61,11 @@ fn has_last_snapshot(record: &JobRecord) -> bool {
     record.find_attempt(record.attempt).is_some_and(|attempt| attempt.ended_as.is_some())
 }
 
+/// Returns true if an attempt has begun according to a record from the copy.
+pub fn has_attempt(copied: &[u8]) -> bool {
+    JobRecord::decode(copied).is_ok_and(|record| record.attempt > 0)
+}
+
 fn output_name(attempt: u32, number: usize, offset: u64) -> String {
     format!("{OUTPUT_PREFIX}{attempt}-{number}-{offset}")
 }
@@ -75,7 +81,7 @@ impl JobFiles {
                 output.push(UndeliveredOutput { name, stream: self.stream_path(number), offset, bytes, number });
             }
         }
-        RecordForCopy { bytes: self.record.encode_to_vec(), output }
+        RecordForCopy { bytes: self.record.encode_to_vec(), has_attempt: self.record.attempt > 0, output }
     }
 
     /// Returns true if a part of `output` has been replaced by a hole since it was found.
@@ -118,7 +124,12 @@ impl JobFiles {
         if record.snapshot.is_some() || !record.earlier.is_empty() {
             self.store.flush_all()?;
         }
+        record.recalled_attempt = attempt;
+        let may_repeat = attempt > 0 && !record.is_released && record.home.as_ref().is_some_and(|home| home.appends);
         self.record = record;
+        if may_repeat {
+            self.add_note("the depot was restored from its copy, so a part of the output may appear twice");
+        }
         self.save()
     }
 }

@@ -329,7 +329,7 @@ impl JobFiles {
         {
             why.clone()
         } else if let Some(node) = self.awaited_node(context) {
-            format!("they are still on {node}")
+            self.why_awaited(context, &node)
         } else if let Some(attempt) = self.record.attempt_with_unsent_results()
             && attempt.is_open()
         {
@@ -371,7 +371,7 @@ impl JobFiles {
         self.plan()?;
         let workspace = context.job.and_then(|job| job.spec.workspace.as_ref());
         Ok(match self.awaited_node(context) {
-            Some(node) => format!("they are still on {node}"),
+            Some(node) => self.why_awaited(context, &node),
             None => format!("{} has not fetched them", workspace.map_or("", |workspace| &workspace.porter)),
         })
     }

@@ -46,7 +46,9 @@ impl JobFiles {
         if name == ContentHold::of([]).name() {
             return Ok(Vec::new());
         }
-        let stored = read_hold(&self.holds_folder().join(name.to_string()))?;
+        let hold_path = self.holds_folder().join(name.to_string());
+        let _ = self.store.recall_lost(&hold_path);
+        let stored = read_hold(&hold_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(hold) = stored.filter(|hold| hold.name() == name) else {
             return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
@@ -55,6 +57,10 @@ impl JobFiles {
         let mut lacking = Vec::new();
         for (content, size) in hold.contents() {
             let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
+            // One lacking content makes the hold useless, so the depot's copy is not asked for any after it.
+            if lacking.is_empty() {
+                let _ = self.store.recall_lost(&path);
+            }
             if !fs::metadata(path).is_ok_and(|metadata| metadata.len() == size) {
                 lacking.push(content);
             }

@@ -1,5 +1,8 @@
 //! Has the porter send again what a starting job needs and the depot has lost: a data folder, or a part of its image
 //! or workspace. A depot that was filled from a copy which lagged may have a list without all of its contents.
+//!
+//! The messages about lost results are here too. A node removes its files once the depot has confirmed them, and a
+//! depot that has lost that fact cannot tell whether the node still has them.
 
 use std::io::ErrorKind;
 
@@ -14,7 +17,30 @@ use gpun_proto::pb::{DepotCopy, DepotDone};
 use super::{JobContext, JobFiles};
 use crate::depot::store::read_list;
 
+fn copy_of(list: Digest) -> DepotCopy {
+    DepotCopy { expected: list.0.to_vec(), ..DepotCopy::default() }
+}
+
 impl JobFiles {
+    /// Returns why an ended job's files are not at home while it waits for the last snapshot of `node`.
+    pub(super) fn why_awaited(&self, context: JobContext<'_>, node: &str) -> String {
+        let is_recalled = self.record.attempt > 0 && self.record.recalled_attempt == self.record.attempt;
+        if is_recalled || self.node_of_unrecorded_attempt(context).is_some() {
+            format!("they were lost with the depot, unless {node} still has them")
+        } else {
+            format!("they are still on {node}")
+        }
+    }
+
+    /// Returns the last line of a job whose files a lost depot may have had.
+    pub(super) fn lost_files_line(&self, node: &str) -> String {
+        format!(
+            "the depot has lost the job's last files, and {node} has not sent them again. If it had sent them before, \
+             they are gone: run the job again, or `gpun workspace discard {}` to stop waiting",
+            self.label()
+        )
+    }
+
     /// Asks the porter for the folder to which the missing file `wanted` belongs. Returns false if it belongs to none.
     pub fn request_lost(&mut self, job: &Job, wanted: Digest) -> bool {
         let Some(copy) = self.copy_with(job, wanted) else { return false };
@@ -27,7 +53,6 @@ impl JobFiles {
         if self.record.base == wanted.0 {
             return None;
         }
-        let copy_of = |list: Digest| DepotCopy { expected: list.0.to_vec(), ..DepotCopy::default() };
         let mut copies: Vec<DepotCopy> = Vec::new();
         for folder in job.spec.data_folders() {
             copies.push(DepotCopy { data_folder: folder.path.clone(), ..copy_of(folder.list) });

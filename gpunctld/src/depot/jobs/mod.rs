@@ -49,7 +49,7 @@ use prost::Message;
 
 pub use self::{
     attempts::AttemptStart,
-    copied::{OUTPUT_PREFIX, RecordForCopy},
+    copied::{OUTPUT_PREFIX, RecordForCopy, has_attempt},
     delivery::{Claimant, ClientVersion, Work},
     output::is_stream,
     snapshots::{Admission, DepositTicket, WantedRoom},

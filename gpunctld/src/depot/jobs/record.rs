@@ -94,6 +94,9 @@ pub struct JobRecord {
     /// A snapshot has come since `delivered` was last checked against `pushes`.
     #[prost(bool, tag = "65")]
     pub is_unaligned: bool,
+    /// The latest attempt when the record came from the depot's copy, or 0. The copy may have lacked its last snapshot.
+    #[prost(uint32, tag = "70")]
+    pub recalled_attempt: u32,
 }
 
 /// The facts about a job that a delivery needs after the state has forgotten it.

@@ -161,7 +161,7 @@ impl JobFiles {
             lines.extend(self.attempt_lines(context, attempt));
         }
         if let Some(node) = self.node_of_unrecorded_attempt(context) {
-            lines.push(format!("the depot has lost the job's files, and {node} has not sent them again"));
+            lines.push(self.lost_files_line(node));
         }
         if let Some(snapshot) = &record.snapshot
             && context.has_ended()
@@ -221,6 +221,9 @@ impl JobFiles {
             )];
         }
         if attempt.owes_snapshot && !is_running {
+            if attempt.number == self.record.attempt && attempt.number == self.record.recalled_attempt {
+                return vec![self.lost_files_line(node)];
+            }
             let then = match self.awaited_node(context) {
                 Some(_) if attempt.number == self.record.attempt => "they then come home automatically".to_owned(),
                 _ => format!("`gpun workspace pull --all {label}` then fetches them"),

@@ -189,8 +189,10 @@ fn contents_of_data(store: &BlobStore, job: &Job) -> HashSet<Digest> {
     let most = list::ENTRIES_MAX.max((store.quota.limit / BLOCK_BYTES) as usize);
     let mut contents = HashSet::new();
     for folder in job.spec.distinct_data_folders() {
-        // The contents of a lost list count as missing, and the porter is asked for them.
-        let _ = visit_list(&store.file(job.owner.uid, folder.list), |name| {
+        let path = store.file(job.owner.uid, folder.list);
+        // The contents of a list that the copy lacks too count as missing, and the porter is asked for them.
+        let _ = store.recall_lost(&path);
+        let _ = visit_list(&path, |name| {
             if contents.len() < most {
                 contents.insert(name);
             }

@@ -1,5 +1,7 @@
 //! Handles the requests that concern a depot which may be lost: for files that it lacks, and about its copy.
 
+use std::path::Path;
+
 use gpun_core::Digest;
 use gpun_depot::error::DepotError;
 use gpun_proto::pb::{DepotCopyState, depot_ask::Ask};
@@ -29,6 +31,14 @@ impl Session<'_> {
             Ok(false) => missing(),
             Err(error) => error,
         }
+    }
+
+    /// Reads a lost object of a checkpoint from the copy, for a job that is being restored. While the copy cannot be
+    /// read the node is told to wait, or the job would start again from its beginning.
+    pub(super) fn recall_object(&self, path: &Path) -> Result<(), DepotError> {
+        let job = self.running_sealed(&self.depot.cluster.state())?;
+        let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
+        if has_launched { Ok(()) } else { self.depot.store.recall_lost(path) }
     }
 
     pub(super) fn copy_state(&self) -> DepotCopyState {

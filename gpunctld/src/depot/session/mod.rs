@@ -417,7 +417,12 @@ impl Session<'_> {
     }
 
     fn open_file(&mut self, name: Digest) -> Result<File, DepotError> {
-        File::open(self.locate(name)?).map_err(|_| self.explain_missing(name))
+        let path = self.locate(name)?;
+        // `sbatch` sends again what the depot lacks, so it need not wait for the copy.
+        if !matches!(self.scope, SessionScope::User) {
+            let _ = self.depot.store.recall_lost(&path);
+        }
+        File::open(path).map_err(|_| self.explain_missing(name))
     }
 
     /// Sends a file from its current position to its end.

@@ -163,7 +163,7 @@ impl Session<'_> {
 
     /// Checks that the depot has an image file that the user has sent. If not, it asks the porter for it.
     fn await_sent_image(&self, job: &Job, image: Digest) -> Result<(), DepotError> {
-        if self.depot.store.file(job.owner.uid, image).exists() {
+        if self.depot.store.has_or_recalls(&self.depot.store.file(job.owner.uid, image)) {
             return Ok(());
         }
         self.depot.jobs.with_job(job, |files| {
@@ -211,7 +211,7 @@ impl Session<'_> {
             self.sent_contents = Some(self.contents_sent_for(&job, sent_image)?);
         }
         let of_user = store.file(job.owner.uid, name);
-        if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && of_user.exists() {
+        if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && store.has_or_recalls(&of_user) {
             return Ok(of_user);
         }
         let own = JobKey::of(&job).folder(store).join(format!("files/{name}"));
@@ -471,7 +471,8 @@ impl Session<'_> {
         self.with_job(&state, key, |files, context| files.deposit(context, ticket, snapshot))?;
         self.set_scope(SessionScope::User);
         self.depot.jobs.notify(key.uid);
-        Ok(())
+        // The node removes its files upon this answer, and the depot may have moved while they were being flushed.
+        self.depot.check_open()
     }
 }
 

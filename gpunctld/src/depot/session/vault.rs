@@ -59,7 +59,9 @@ impl Session<'_> {
     }
 
     fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
-        File::open(self.object_path(object)?).map_err(|_| missing())
+        let path = self.object_path(object)?;
+        self.recall_object(&path)?;
+        File::open(path).map_err(|_| missing())
     }
 
     fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
@@ -70,7 +72,9 @@ impl Session<'_> {
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
         // Only the checks are needed here, because the whole disk is flushed.
         self.kind_folder(object)?;
-        Ok(self.depot.store.flush_all()?)
+        self.depot.store.flush_all()?;
+        // The depot may have moved meanwhile, and must then not confirm the checkpoint.
+        self.depot.check_open()
     }
 
     fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {

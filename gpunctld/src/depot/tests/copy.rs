@@ -2,6 +2,7 @@
 
 use std::{
     fs, io,
+    path::PathBuf,
     process::Command,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use std::{
 use gpun_core::{
     Digest, JobId,
     command::{Act, EndKind},
-    depot::{DepotEvent, DepotKeeper},
+    depot::{DepotEvent, DepotKeeper, Undelivered},
     spec::JobSpec,
 };
 use gpun_depot::{
@@ -17,7 +18,7 @@ use gpun_depot::{
     client::{Depot as Client, Source},
     error::DepotError,
 };
-use gpun_proto::pb::DepotOccasion;
+use gpun_proto::pb::{DepotObject, DepotOccasion, depot_ask::Ask, depot_object::Act as ObjectAct};
 
 use super::world::{World, write};
 use crate::depot::{
@@ -54,6 +55,23 @@ fn synchronise(world: &World, prunings: usize) {
         Ok(())
     })
     .unwrap();
+}
+
+/// Runs `act` while a depot serves that has read its copy, or has tried to.
+fn with_copied_depot<T>(world: &World, act: impl FnOnce() -> T) -> T {
+    as_keeper(world, |depot, copier| {
+        let _session = copier.open(depot, FIRST_KEEPER);
+        world.while_serving(depot, None, act)
+    })
+}
+
+fn job_folder(world: &World, job: JobId) -> PathBuf {
+    JobKey::of(&world.job(job)).folder(&world.open_depot().store)
+}
+
+/// Fetches a file as the node of a job's first attempt.
+fn fetch(world: &World, job: JobId, name: Digest) -> Result<(), DepotError> {
+    Ok(Client::for_job(&world.socket(), job.0, 1)?.get(&[name], &mut |_, _, _| Ok(()))?)
 }
 
 /// Ends a job, and leaves its result and its output only in the depot.
@@ -125,10 +143,9 @@ fn what_a_copy_that_lags_lacks_comes_from_the_node_and_the_porter() {
     // The depot has the waiting job's list, but not the file that it names.
     world.place();
     world.with_depot(|| {
-        let fetch = || Client::for_job(&world.socket(), waiting.0, 1)?.get(&[raw], &mut |_, _, _| Ok(()));
-        assert!(matches!(fetch().map_err(DepotError::from), Err(DepotError::Unavailable(_))));
+        assert!(matches!(fetch(&world, waiting, raw), Err(DepotError::Unavailable(_))));
         world.run_porter().unwrap();
-        fetch().unwrap();
+        fetch(&world, waiting, raw).unwrap();
     });
 
     write(&attempt.files.workspace, "result", "learned");
@@ -143,18 +160,96 @@ fn a_removed_file_leaves_the_copy_at_the_second_pruning() {
     let (_temp, world) = World::create();
     let job = world.submit(JobSpec::default());
     world.start();
-    let folder = JobKey::of(&world.job(job)).folder(&world.open_depot().store);
+    let folder = job_folder(&world, job);
     let key = folder.strip_prefix(world.path("depot")).unwrap();
-    let in_copy = |name: &str| world.path("copy").join(key).join("vault/chunks").join(name).exists();
+    let in_copy = ["kept", "removed"].map(|name| world.path("copy").join(key).join("vault/chunks").join(name));
     for name in ["kept", "removed"] {
         write(&folder, &format!("vault/chunks/{name}"), name);
     }
     synchronise(&world, 0);
     fs::remove_file(folder.join("vault/chunks/removed")).unwrap();
     synchronise(&world, 1);
-    assert_eq!(["kept", "removed"].map(in_copy), [true, true]);
+    assert_eq!(in_copy.each_ref().map(|path| path.exists()), [true, true]);
     synchronise(&world, 2);
-    assert_eq!(["kept", "removed"].map(in_copy), [true, false]);
+    assert_eq!(in_copy.each_ref().map(|path| path.exists()), [true, false]);
+}
+
+#[test]
+fn results_that_a_running_depot_loses_stay_in_the_copy_and_are_read_there() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    end_in_depot(&world, &world.start());
+    synchronise(&world, 0);
+    fs::remove_dir_all(job_folder(&world, job).join("files")).unwrap();
+    synchronise(&world, 2);
+    with_copied_depot(&world, || world.run_porter()).unwrap();
+    assert_comes_home(&world, job);
+}
+
+#[test]
+fn a_waiting_job_gets_lost_files_from_the_copy_and_waits_while_that_is_unreadable() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "raw", "data");
+    let raw = Digest(blake3::hash(b"data").into());
+    let job = world.submit(JobSpec::default());
+    let folder = job_folder(&world, job);
+    write(&folder, &format!("vault/chunks/{raw}"), "memory");
+    synchronise(&world, 0);
+    fs::remove_dir_all(folder.join("vault")).unwrap();
+    fs::remove_file(world.path(&format!("depot/users/0/files/{raw}"))).unwrap();
+    synchronise(&world, 2);
+    world.place();
+
+    let mut object = DepotObject { kind: "chunks".to_owned(), name: raw.0.to_vec(), ..DepotObject::default() };
+    object.set_act(ObjectAct::Get);
+    let mark = fs::read(world.path("copy/users/mark")).unwrap();
+    write(&world.path("copy"), "users/mark", "damaged");
+    with_copied_depot(&world, || {
+        let answer = Client::for_job(&world.socket(), job.0, 1).unwrap().ask(Ask::Object(object.clone()));
+        assert!(matches!(answer.map_err(DepotError::from), Err(DepotError::Unavailable(_))));
+    });
+
+    write(&world.path("copy"), "users/mark", mark);
+    with_copied_depot(&world, || {
+        fetch(&world, job, raw).unwrap();
+        let answer = Client::for_job(&world.socket(), job.0, 1).unwrap().ask(Ask::Object(object));
+        assert_eq!(answer.unwrap().size, 6);
+    });
+}
+
+#[test]
+fn an_empty_record_in_place_of_a_lost_one_does_not_replace_the_copys() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    end_in_depot(&world, &world.start());
+    synchronise(&world, 0);
+    write(&job_folder(&world, job), "note", "");
+    as_keeper(&world, |depot, copier| {
+        let session = copier.open(depot, FIRST_KEEPER).unwrap();
+        assert!(session.copy_user(&mut UserMemory::new(0)).is_err());
+    });
+    synchronise(&world, 0);
+    assert_comes_home(&world, job);
+}
+
+#[test]
+fn results_that_only_the_lost_depot_had_are_reported_as_lost() {
+    for has_copy in [false, true] {
+        let (_temp, world) = World::create();
+        let job = world.submit(JobSpec::default());
+        let attempt = world.start();
+        synchronise(&world, 0);
+        end_in_depot(&world, &attempt);
+        fs::remove_dir_all(world.path("depot")).unwrap();
+        if has_copy {
+            synchronise(&world, 0);
+        }
+        world.open_depot().tell_leader(&world.state());
+        world.with_depot(|| world.run_porter()).unwrap();
+        let undelivered = world.job(job).undelivered;
+        let is_told = matches!(&undelivered, Some(Undelivered::Kept(why)) if why.contains("lost with the depot"));
+        assert!(is_told, "{undelivered:?}");
+    }
 }
 
 #[test]

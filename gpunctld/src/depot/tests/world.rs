@@ -179,7 +179,11 @@ impl World {
 
     /// Runs `act` while a new depot serves callers of the machine `lent`, or of the home machine if that is `None`.
     pub fn with_depot_for<T>(&self, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
-        let depot = self.open_depot();
+        self.while_serving(&self.open_depot(), lent, act)
+    }
+
+    /// Like [`World::with_depot_for`], with a depot that the caller has opened.
+    pub fn while_serving<T>(&self, depot: &Depot, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
         let listener = self.listen();
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -188,7 +192,6 @@ impl World {
                     if is_over.load(Ordering::SeqCst) {
                         break;
                     }
-                    let depot = &depot;
                     scope.spawn(move || serve(depot, &stream.unwrap(), lent));
                 }
             });
