@@ -11,13 +11,12 @@ use std::{
 };
 
 use gpun_core::{Digest, State};
-use gpun_depot::list;
 
 use super::{layout::CopiedObject, pass::UserMemory, remote::in_parallel, session::CopySession};
 use crate::depot::{
     Depot,
     jobs::{JobContext, JobKey},
-    store::read_list,
+    store::visit_list,
 };
 
 /// Tells which of a user's objects a job still needs. Lists are read only when a question depends on them.
@@ -62,7 +61,10 @@ fn sent_for_jobs(depot: &Depot, state: &State, uid: u32) -> HashSet<Digest> {
         sent.insert(name);
         let path = depot.store.file(uid, name);
         if depot.store.has_or_recalls(&path) {
-            sent.extend(list::contents(&read_list(&path).unwrap_or_default()));
+            // A submission may name a file that is not a list.
+            let _ = visit_list(&path, |content| {
+                sent.insert(content);
+            });
         }
     }
     sent
