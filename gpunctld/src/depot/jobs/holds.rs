@@ -4,7 +4,8 @@
 //! of those contents. It deletes the hold with the last checkpoint that has it.
 //!
 //! A hold comes from a lent machine, and grants nothing. It only keeps contents in the job's own folder from being
-//! removed. Those that were sent from home stay anyway until the job has ended.
+//! removed. Those that were sent from home stay while the job's base names them, and move into its folder when the
+//! base is replaced.
 
 use std::{
     collections::HashSet,
@@ -18,9 +19,9 @@ use gpun_depot::{
     attempt::{ContentHold, HOLDS},
     error::DepotError,
 };
+use gpun_proto::file::ignore_not_found;
 
 use super::{JobContext, JobFiles, contents::Garbage};
-use crate::depot::store::entries;
 
 /// Reads a hold. Returns `None` if the depot does not have it.
 fn read_hold(path: &Path) -> io::Result<Option<ContentHold>> {
@@ -41,7 +42,13 @@ impl JobFiles {
     /// Returns the contents of a hold that the job's node cannot fetch. The user's other files count as lacking, so the
     /// answer says nothing about them.
     pub fn lacking_in_hold(&self, name: Digest) -> Result<Vec<Digest>, DepotError> {
-        let stored = read_hold(&self.holds_folder().join(name.to_string()))?;
+        // With the empty hold, a node asks whether it may name contents at all.
+        if name == ContentHold::of([]).name() {
+            return Ok(Vec::new());
+        }
+        let hold_path = self.holds_folder().join(name.to_string());
+        let _ = self.store.recall_lost(&hold_path);
+        let stored = read_hold(&hold_path)?;
         // The node that restores a checkpoint computes the name, and another node has chosen the bytes under it.
         let Some(hold) = stored.filter(|hold| hold.name() == name) else {
             return Err(DepotError::Missing("the depot has lost the names of the checkpoint's files".to_owned()));
@@ -50,6 +57,10 @@ impl JobFiles {
         let mut lacking = Vec::new();
         for (content, size) in hold.contents() {
             let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
+            // One lacking content makes the hold useless, so the depot's copy is not asked for any after it.
+            if lacking.is_empty() {
+                let _ = self.store.recall_lost(&path);
+            }
             if !fs::metadata(path).is_ok_and(|metadata| metadata.len() == size) {
                 lacking.push(content);
             }
@@ -59,16 +70,32 @@ impl JobFiles {
 
     /// Takes the contents that a checkpoint names out of `unneeded`.
     pub(super) fn spare_held(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
-        for path in entries(&self.holds_folder()) {
+        // A folder that cannot be read must not count as empty.
+        let holds = match fs::read_dir(self.holds_folder()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            listed => listed?,
+        };
+        for entry in holds {
             if unneeded.is_empty() {
                 break;
             }
-            let Some(hold) = read_hold(&path)? else { continue };
+            let Some(hold) = read_hold(&entry?.path())? else { continue };
             for (content, _) in hold.contents() {
                 unneeded.remove(&content);
             }
         }
         Ok(())
+    }
+
+    /// Links the base's contents that a checkpoint names into the job's folder. Call it before the base is replaced.
+    pub(super) fn adopt_held(&self) -> io::Result<()> {
+        let sent = self.sent_contents();
+        let mut unheld = sent.clone();
+        self.spare_held(&mut unheld)?;
+        for content in sent.difference(&unheld) {
+            self.adopt(*content)?;
+        }
+        ignore_not_found(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))
     }
 
     /// Removes the contents that only a deleted hold has kept.

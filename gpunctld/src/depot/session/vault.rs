@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use gpun_core::{Digest, State, job::Job, node::Liveness};
+use gpun_core::{Digest, State, job::Job};
 use gpun_depot::{attempt::HOLDS, client::name, error::DepotError};
 use gpun_proto::{
     file::ignore_not_found,
@@ -59,7 +59,9 @@ impl Session<'_> {
     }
 
     fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
-        File::open(self.object_path(object)?).map_err(|_| missing())
+        let path = self.object_path(object)?;
+        self.recall_object(&path)?;
+        File::open(path).map_err(|_| missing())
     }
 
     fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
@@ -70,7 +72,9 @@ impl Session<'_> {
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
         // Only the checks are needed here, because the whole disk is flushed.
         self.kind_folder(object)?;
-        Ok(self.depot.store.flush_all()?)
+        self.depot.store.flush_all()?;
+        // The depot may have moved meanwhile, and must then not confirm the checkpoint.
+        self.depot.check_open()
     }
 
     fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {
@@ -105,9 +109,7 @@ impl Session<'_> {
 
 /// Returns true if a job may continue on a node whose version refuses a checkpoint that names contents.
 fn may_go_to_earlier_node(state: &State, job: &Job) -> bool {
-    // Such a node gets no job with data folders.
+    // Such a node gets no job with data folders. One that is switched off counts, because it may return at any time.
     job.spec.data_folders().is_empty()
-        && state
-            .nodes()
-            .any(|node| node.liveness == Liveness::Up && node.inventory.seals && !node.inventory.runs_projects)
+        && state.nodes().any(|node| node.inventory.seals && !node.inventory.runs_projects)
 }
