@@ -17,7 +17,8 @@ fn with_optional_value(flags: &[&Flag]) -> String {
 fn a_value_is_optional_only_where_it_is_in_slurm() {
     assert_eq!(
         with_optional_value(&sbatch::COMMAND.flags()),
-        "exclusive get-user-env nice no-kill oom-kill-step propagate resv-ports"
+        // `--env` is gpunion's own option.
+        "env exclusive get-user-env nice no-kill oom-kill-step propagate resv-ports"
     );
     assert_eq!(
         with_optional_value(&salloc::COMMAND.flags()),

@@ -1,6 +1,6 @@
 //! Tests that only new bytes travel between a node and the depot. The depot's metrics count them.
 
-use std::net::TcpListener;
+use std::{fs, net::TcpListener};
 
 use gpun_e2e::{Cluster, User, http, small_image};
 
@@ -44,7 +44,11 @@ impl Project {
         let toml = format!("[cluster]\ndef_mem_per_cpu = 100\n{metrics}{more_toml}");
         let cluster = Cluster::up(&["--nodes", "1", "--cpus", "8", "--mem", "1000"], &toml);
         cluster.sh(ALICE, "mkdir p data");
-        Self { image: small_image(&cluster), cluster, metrics_port }
+        let image = small_image(&cluster);
+        // A file that has just changed is listed without a stamp, so the image would have another name the next time.
+        let age = || fs::metadata(&image).unwrap().modified().unwrap().elapsed().unwrap_or_default();
+        cluster.wait("the image is no longer new", || (age().as_secs() >= 3).then_some(()));
+        Self { cluster, image, metrics_port }
     }
 
     /// Runs a shell line as alice in her workspace, and returns its output.
@@ -172,17 +176,17 @@ fn check_lost_content(project: &Project, job: u32) {
 
 #[test]
 fn a_drain_gives_up_the_older_checkpoint_if_the_quota_is_full() {
-    let project = Project::new("[depot]\nuser_gib = 0.02\n");
+    let project = Project::new("[depot]\nuser_gib = 0.024\n");
     project.write_inputs("large", 2);
     project.write_inputs("small", 1);
     let job = project.submit("-o ../out", "while sleep 1; do :; done");
     for _ in 0..2 {
-        project.in_job(job, &random_file("state", 6 * MB));
+        project.in_job(job, &random_file("state", 5 * MB));
         project.sh(&format!("gpun checkpoint --wait {job}"));
     }
 
     // The new version fits beside one of the two that the checkpoints name, but not beside both.
-    let sum = project.in_job(job, &format!("{}; {SUM_OF_ALL}", random_file("state", 10 * MB)));
+    let sum = project.in_job(job, &format!("{}; {SUM_OF_ALL}", random_file("state", 12 * MB)));
     project.drain(job);
     assert_eq!(project.restore(job), sum);
     project.sh(&format!("scancel {job}"));

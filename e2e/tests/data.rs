@@ -117,7 +117,7 @@ fn check_cap_spares_what_runs(home: &Site, lab: &Site) {
     home.sh(ALICE, "for set in a b c; do mkdir $set; head -c 12M /dev/urandom > $set/$set; done");
     let script = "echo begun; until [ -e stop ]; do sleep 0.05; done; rm stop; wc -c < ../a/a";
     let running = submit(home, ALICE, "--data=../a -o of-a", script);
-    home.wait("the first job runs", || (home.read("p/of-a") == "begun\n").then_some(()));
+    assert_eq!(home.wait("the first job runs", || home.read_if("p/of-a").filter(|out| !out.is_empty())), "begun\n");
 
     // Data that can never fit is refused, and data that does not fit now waits.
     let sbatch = "sbatch --test-only --workspace=sync --container-image=../e.tar -x m1 --data=../b --data=../c";

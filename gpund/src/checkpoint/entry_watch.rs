@@ -87,6 +87,8 @@ struct FileHandle {
 pub(super) struct EntryWatch {
     group: Fanotify,
     mounts: WatchedMounts,
+    /// The id of the file system that each local disk's source had at the start, by the disk's mount point.
+    first_file_systems: BTreeMap<PathBuf, u64>,
     /// The ids of the marked file systems.
     marked: BTreeSet<u64>,
     /// The mount table, which is only polled for changes.
@@ -107,6 +109,7 @@ impl EntryWatch {
         let mut watch = Self {
             group: raw::new_fanotify_group(flags | InitFlags::from_bits_retain(reports), uid)?,
             mounts,
+            first_file_systems: BTreeMap::new(),
             marked: BTreeSet::new(),
             table: File::open(mountinfo::PATH)?,
             automounted: Vec::new(),
@@ -115,6 +118,8 @@ impl EntryWatch {
         for disk in &watch.mounts.local {
             if mark(&watch.group, &disk.source, ENTRY_EVENTS).is_err() {
                 watch.unfollowed.insert(disk.point.clone());
+            } else {
+                watch.first_file_systems.insert(disk.point.clone(), statvfs(&disk.source)?.filesystem_id());
             }
         }
         if !watch.mounts.automounters.is_empty() {
@@ -178,9 +183,28 @@ impl EntryWatch {
         }
         let mut changes = Vec::new();
         for handle in &handles {
-            changes.extend(locate(handle, &private, &disks)?);
+            if is_in_any(handle, &private)? {
+                continue;
+            }
+            match locate(handle, &disks)? {
+                Some(change) => changes.push(change),
+                None => changes.extend(self.blame_replaced_disk(handle, &disks)),
+            }
         }
         Ok(changes)
+    }
+
+    /// Takes a change for one of a whole disk, if that disk is on the handle's file system and has been unmounted or
+    /// covered on the node. The job still has it then, but no handle can be looked up in it.
+    fn blame_replaced_disk(&self, handle: &FileHandle, disks: &[(&Disk, OpenSource)]) -> Option<ChangedEntry> {
+        for (point, &file_system) in &self.first_file_systems {
+            let is_in_place =
+                disks.iter().any(|(disk, source)| disk.point == *point && source.file_system == file_system);
+            if file_system == handle.file_system && !is_in_place {
+                return Some(ChangedEntry { mount_point: point.clone(), path: point.clone() });
+            }
+        }
+        None
     }
 
     fn read_handles(&self, namespace: &File) -> io::Result<BTreeSet<FileHandle>> {
@@ -260,17 +284,17 @@ fn collect_handles(mut events: &[u8], handles: &mut BTreeSet<FileHandle>) -> Opt
     Some(())
 }
 
-/// Returns where the job sees the folder with this handle, unless that is private, removed or on none of its `disks`.
-fn locate(
-    handle: &FileHandle,
-    private: &[OpenSource],
-    disks: &[(&Disk, OpenSource)],
-) -> io::Result<Option<ChangedEntry>> {
-    for folder in private {
+fn is_in_any(handle: &FileHandle, folders: &[OpenSource]) -> io::Result<bool> {
+    for folder in folders {
         if folder.find(handle)?.is_some() {
-            return Ok(None);
+            return Ok(true);
         }
     }
+    Ok(false)
+}
+
+/// Returns where the job sees the folder with this handle, unless that is removed or on none of its `disks`.
+fn locate(handle: &FileHandle, disks: &[(&Disk, OpenSource)]) -> io::Result<Option<ChangedEntry>> {
     for (disk, source) in disks {
         let Some(below) = source.find(handle)? else { continue };
         let path: PathBuf = disk.point.iter().chain(&below).collect();

@@ -14,7 +14,7 @@ use gpun_depot::{
 };
 use gpun_proto::pb::{DepotObject, DepotOccasion, depot_ask::Ask, depot_object::Act};
 
-use super::world::{World, write};
+use super::world::{World, own_ids, write};
 use crate::depot::ClusterLink;
 
 /// Returns the name and size of a file with this text.
@@ -92,12 +92,14 @@ fn held_contents_outlast_a_new_copy_of_the_workspace() {
     let job = world.submit(JobSpec::default());
     world.place();
     let first = world.attempt(job, 1);
+    world.with_depot(|| first.start(own_ids())).unwrap();
     let hold = ContentHold::of([content("as submitted")]);
     as_node(&world, &first, |client| hold.store(client).unwrap());
 
     // A job that the depot holds at its start gets a new copy when it is released.
     world.tell(&DepotEvent::Held(job, "its image is missing".to_owned())).unwrap();
     world.end(&first, EndKind::Ordered);
+    world.with_depot(|| first.deposit(DepotOccasion::NotStarted)).unwrap();
     write(&world.workspace(), "input", "changed at home");
     world.act(JobAct::Release(JobRef { job, tasks: None, component: None }));
     world.with_depot(|| world.run_porter()).unwrap();
