@@ -13,20 +13,20 @@ fn with_optional_value(flags: &[&Flag]) -> String {
     optional.map(|flag| flag.long).collect::<Vec<_>>().join(" ")
 }
 
+/// `--env` is gpunion's own option.
 #[test]
 fn a_value_is_optional_only_where_it_is_in_slurm() {
     assert_eq!(
         with_optional_value(&sbatch::COMMAND.flags()),
-        // `--env` is gpunion's own option.
         "env exclusive get-user-env nice no-kill oom-kill-step propagate resv-ports"
     );
     assert_eq!(
         with_optional_value(&salloc::COMMAND.flags()),
-        "exclusive immediate kill-command nice no-kill oom-kill-step resv-ports x11"
+        "env exclusive immediate kill-command nice no-kill oom-kill-step resv-ports x11"
     );
     assert_eq!(
         with_optional_value(&srun::COMMAND.flags()),
-        "bcast compress exclusive immediate kill-on-bad-exit nice no-kill oom-kill-step overlap propagate pty \
+        "bcast compress env exclusive immediate kill-on-bad-exit nice no-kill oom-kill-step overlap propagate pty \
          resv-ports send-libs x11"
     );
 }

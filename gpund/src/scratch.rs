@@ -16,7 +16,7 @@ use gpun_core::MemoryMib;
 use gpun_node::shimlink::{Event, ShimCommand};
 
 use crate::checkpoint::room;
-use crate::launch::folder::{CHECKPOINT, JobDir};
+use crate::launch::folder::{CHECKPOINT, DOORS, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
@@ -295,10 +295,12 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
     Ok(survey)
 }
 
-/// Returns true for the folders below a job's folder that hold its dump, or the layers of its image or of a step's.
+/// Returns true for the folders below a job's folder that hold its dump, the node's commands, or the layers of
+/// its image or of a step's.
 fn is_written_by_node(folder: &Path) -> bool {
     let is_of_step = folder.starts_with(own_container::FOLDER) && folder.iter().count() == 3;
     folder == Path::new(CHECKPOINT)
+        || folder == Path::new(DOORS)
         || folder == Path::new(OWNED_LAYERS)
         || (is_of_step && folder.ends_with(OWNED_LAYERS))
 }
@@ -429,6 +431,7 @@ mod tests {
             ("layers/changed", false),
             ("containers/step_0/layers", false),
             ("checkpoint/img", false),
+            ("doors/lib", false),
             ("upper/layers", true),
             ("tmp/a/layers", true),
             ("containers/step_0/upper/layers", true),

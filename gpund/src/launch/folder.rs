@@ -232,7 +232,7 @@ impl JobDir {
 
     /// Returns the folder with commands and sockets that a sealed job gets in place of the cluster's folder.
     pub(crate) fn socket_dir(&self) -> PathBuf {
-        self.path.join("doors")
+        self.path.join(DOORS)
     }
 
     /// Returns the file whose text process 1 writes to the job's standard error: at its start, and when it is ordered
@@ -265,6 +265,9 @@ impl JobDir {
 
 /// The name of [`JobDir::checkpoint`].
 pub(crate) const CHECKPOINT: &str = "checkpoint";
+
+/// The subfolder with the sockets, and for a sealed job the commands, that the node gives to the job.
+pub(crate) const DOORS: &str = "doors";
 
 /// The name of [`JobDir::notice`].
 pub(crate) const NOTICE: &str = "notice";

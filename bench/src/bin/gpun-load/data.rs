@@ -65,7 +65,7 @@ struct Round {
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    const INSTALL: &str = "the bench needs: apt-get install rsync busybox-static";
+    const INSTALL: &str = "the bench needs: apt-get install rsync squashfs-tools busybox-static";
     output(Command::new("rsync").arg("--version")).context(INSTALL)?;
     let shell = fs::read("/bin/busybox").context(INSTALL)?;
     let tenth = Options { files: options.files / 10, environment_files: options.environment_files / 10, ..*options };
@@ -148,7 +148,7 @@ fn temporary_folder() -> Result<TempDir> {
     Ok(tempfile::Builder::new().prefix("gpun-data").tempdir_in("/var/tmp")?)
 }
 
-/// A folder with `data`, `env`, `image` and the working folder `work`.
+/// A folder with `data`, `env`, `image.sqsh` and the working folder `work`.
 struct Project {
     folder: TempDir,
 }
@@ -165,6 +165,7 @@ impl Project {
         fs::write(project.path("env/conda-meta/history"), "")?;
         fs::write(project.path("image/bin/sh"), shell)?;
         fs::set_permissions(project.path("image/bin/sh"), Permissions::from_mode(0o755))?;
+        output(Command::new("mksquashfs").arg(project.path("image")).arg(project.path("image.sqsh")))?;
         chown(project.path("work"), Some(USER), Some(USER))?;
         Ok(project)
     }
@@ -210,7 +211,7 @@ impl<'a> Site<'a> {
         let mut sbatch = Command::new(self.cluster.dir().join("bin/sbatch"));
         sbatch.current_dir(self.project.path("work")).uid(USER).gid(USER).env_remove("HOME");
         sbatch.env("GPUN_DIR", self.cluster.dir()).args(options);
-        sbatch.args(["--workspace=sync", "--container-image=../image", "--mem=500M", "--output=%j.out"]);
+        sbatch.args(["--workspace=sync", "--container-image=../image.sqsh", "--mem=500M", "--output=%j.out"]);
         // The time at which the output comes home is later than the start, so the job leaves a file with its own time.
         sbatch.args(["--wrap", ": > started-$SLURM_JOB_ID"]);
 
