@@ -1,7 +1,7 @@
 """A student's project, for `cargo xtask survive`. It needs data behind a link, weights in `~/.cache` and a token.
 
 `project.py prepare` writes the data and the weights. As in train.py, the only copy of the weights between two steps is in the
-memory of the double of a GPU.
+memory of the double of a GPU. At home there is no GPU.
 """
 
 import os
@@ -50,6 +50,10 @@ def prepare() -> None:
     torch.save(make_model().state_dict(), PRETRAINED)
 
 
+def name_of(gpu_memory: GpuMemory | None) -> str:
+    return gpu_memory.gpu_uuid() if gpu_memory else "CPU"
+
+
 def train(pause_s: float) -> None:
     """Train, and sleep for `pause_s` after each step until the job has moved."""
     torch.manual_seed(zlib.crc32(os.environ["HF_TOKEN"].encode()))
@@ -59,18 +63,18 @@ def train(pause_s: float) -> None:
         model.load_state_dict(torch.load(PRETRAINED))
         loader = torch.utils.data.DataLoader(Samples(), batch_size=BATCH_SIZE, shuffle=True, num_workers=2)
         optimizer = torch.optim.Adam(model.parameters())
-        gpu_memory = GpuMemory(model)
-        first_gpu = gpu_memory.gpu_uuid()
+        gpu_memory = GpuMemory(model) if "CUDA_VISIBLE_DEVICES" in os.environ else None
+        first_gpu = name_of(gpu_memory)
         for epoch in range(1, EPOCHS + 1):
             for inputs, targets in loader:
                 optimizer.zero_grad()
                 torch.nn.functional.mse_loss(model(inputs), targets).backward()
                 optimizer.step()
-                gpu_memory.store_weights()
-                if gpu_memory.gpu_uuid() == first_gpu:
-                    time.sleep(pause_s)
-                gpu_memory.load_weights()
-            print("epoch", epoch, "on", gpu_memory.gpu_uuid(), flush=True)
+                if gpu_memory:
+                    gpu_memory.store_weights()
+                    time.sleep(pause_s if name_of(gpu_memory) == first_gpu else 0)
+                    gpu_memory.load_weights()
+            print("epoch", epoch, "on", name_of(gpu_memory), flush=True)
     CHECKPOINTS.mkdir(exist_ok=True)
     torch.save(model.state_dict(), LAST_CHECKPOINT)
 

@@ -91,11 +91,6 @@ impl GpuCluster {
         lab.with_context(|| format!("job {job_id} runs on no lab's machine: squeue printed {node:?}"))
     }
 
-    /// Returns the folder with a driver's libraries, for a program that runs outside the cluster.
-    pub fn driver_libraries(&self) -> PathBuf {
-        driver_root(&self.world, LAB_NAMES[0]).join("usr/lib")
-    }
-
     /// Fails if the doubles have noticed a wrong use of the driver.
     pub fn check_driver_calls(&self) -> Result<()> {
         let violations = fs::read_to_string(self.world.join("violations")).unwrap_or_default();

@@ -129,8 +129,7 @@ impl Student<'_> {
     fn run_project(&self) -> Result<()> {
         let weights = self.project().join("checkpoints/last.pt");
         println!("==> at home");
-        let mut script = self.command(&self.project(), "sh");
-        context::read(script.args(["train.sh", NO_PAUSE]).env("LD_LIBRARY_PATH", self.cluster.driver_libraries()))?;
+        context::read(self.command(&self.project(), "sh").args(["train.sh", NO_PAUSE]))?;
         let expected = take_file(&weights)?;
 
         println!("==> on a lab's machine");
