@@ -36,14 +36,17 @@ fn install_cluster(n1: &Machine, n2: &Machine, packages: &Packages) -> Result<()
     Ok(())
 }
 
-/// Checks that a sealed job continues on the other system, in both directions, and loses no line.
+/// Checks that a sealed job continues on the other system, in both directions, and loses no line. It has a file of a
+/// data folder open, and one of a scratch folder.
 fn check_moves(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run(IMAGE_SCRIPT)?;
     // While n1 is drained, the job can only start on n2.
     n1.run(
         "gpun drain; useradd bob; install -d -o bob /var/tmp/bobs; cd /var/tmp/bobs\n\
-         runuser -u bob -- sbatch --workspace=sync --container-image=/opt/sh.tar --mem=200 -o out --wrap \\\n\
-         'echo began on $SLURMD_NODENAME; until [ -e /tmp/stop ]; do echo $((i += 1)); sleep 0.5; done'",
+         mkdir ../set ../hub; echo data > ../set/file; echo old > ../hub/file\n\
+         runuser -u bob -- sbatch --workspace=sync --container-image=/opt/sh.tar --mem=200 -o out \\\n\
+         --data=../set --data=../hub:scratch --wrap 'exec 3< ../set/file 4>> ../hub/file; echo began on $SLURMD_NODENAME\n\
+         until [ -e /tmp/stop ]; do echo $((i += 1)); sleep 0.5; done; echo new >&4; cat - ../hub/file <&3 > result'",
     )?;
     wait_until_counting_on(n1, n2)?;
     n2.run("pgrep -f '^/usr/lib/gpunion/pasta '")?;
@@ -58,6 +61,8 @@ fn check_moves(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.wait_until("test -z \"$(squeue -h)\"")?;
     let printed = n1.run("cd /var/tmp/bobs; head -n 1 out; grep -v : out | awk 'NR > 1 && $0 != NR - 1'")?;
     ensure!(printed == "began on n2\n", "the job should have begun once, on n2, and lost no line");
+    let result = n1.run("cat /var/tmp/bobs/result /var/tmp/hub/file")?;
+    ensure!(result == "data\nold\nnew\nold\n", "the job should have kept its files open, and changed none at home");
     Ok(())
 }
 
