@@ -46,8 +46,8 @@ impl Project {
         cluster.sh(ALICE, "mkdir p data");
         let image = small_image(&cluster);
         // A file that has just changed is listed without a stamp, so the image would have another name the next time.
-        let age = || fs::metadata(&image).unwrap().modified().unwrap().elapsed().unwrap_or_default();
-        cluster.wait("the image is no longer new", || (age().as_secs() >= 3).then_some(()));
+        let written = fs::metadata(&image).unwrap().modified().unwrap();
+        cluster.wait("the image is no longer new", || written.elapsed().ok().filter(|age| age.as_secs() >= 3));
         Self { cluster, image, metrics_port }
     }
 

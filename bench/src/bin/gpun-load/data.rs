@@ -44,7 +44,7 @@ pub struct Options {
     environment_files: usize,
 }
 
-/// What was measured of one submission.
+/// The figures of one submission.
 struct JobFigures {
     /// The seconds from the submission to the first command of the task that starts last.
     start_s: f64,
@@ -85,25 +85,35 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+impl Round {
+    /// Returns the label and the value of each row of the table.
+    fn rows(&self) -> Vec<(&'static str, f64)> {
+        let second_delay_s = self.second.start_s - self.without_data.start_s;
+        let tasks_delay_s = self.tasks.start_s - self.tasks_without_data.start_s;
+        vec![
+            ("`rsync -a` and `sync`, s", self.rsync_s),
+            ("the first `sbatch`, s", self.send_s),
+            ("the ratio of the two", self.send_s / self.rsync_s),
+            ("the first job starts after, s", self.first.start_s),
+            ("a second job starts later than one without data by, s", second_delay_s),
+            ("its bytes, % of the first job's", 100.0 * self.second.bytes / self.first.bytes),
+            ("eight tasks start later than eight without data by, s", tasks_delay_s),
+            ("their bytes, % of the first job's", 100.0 * self.tasks.bytes / self.first.bytes),
+            ("the peak memory of the largest process, MB", self.peak_mb),
+        ]
+    }
+}
+
 fn print_table(small: &[Round], large: &[Round]) {
-    let print_row = |name: &str, figure: fn(&Round) -> f64| {
-        let median_of = |rounds: &[Round]| median(&rounds.iter().map(figure).collect::<Vec<_>>());
-        println!("| {name} | {:.2} | {:.2} |", median_of(small), median_of(large));
-    };
     println!("| | a tenth of the files | all |\n| --- | --- | --- |");
-    print_row("`rsync -a` and `sync`, s", |round| round.rsync_s);
-    print_row("the first `sbatch`, s", |round| round.send_s);
-    print_row("the ratio of the two", |round| round.send_s / round.rsync_s);
-    print_row("the first job starts after, s", |round| round.first.start_s);
-    print_row("a second job starts later than one without data by, s", |round| {
-        round.second.start_s - round.without_data.start_s
-    });
-    print_row("its bytes, % of the first job's", |round| 100.0 * round.second.bytes / round.first.bytes);
-    print_row("eight tasks start later than eight without data by, s", |round| {
-        round.tasks.start_s - round.tasks_without_data.start_s
-    });
-    print_row("their bytes, % of the first job's", |round| 100.0 * round.tasks.bytes / round.first.bytes);
-    print_row("the peak memory of the largest process, MB", |round| round.peak_mb);
+    for (row, (label, _)) in large[0].rows().into_iter().enumerate() {
+        println!("| {label} | {:.2} | {:.2} |", median_of_row(small, row), median_of_row(large, row));
+    }
+}
+
+fn median_of_row(rounds: &[Round], row: usize) -> f64 {
+    let values: Vec<f64> = rounds.iter().map(|round| round.rows()[row].1).collect();
+    median(&values)
 }
 
 fn measure_rounds(options: &Options, shell: &[u8]) -> Result<Vec<Round>> {

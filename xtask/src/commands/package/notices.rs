@@ -12,7 +12,7 @@ use crate::metadata::Dependency;
 /// The beginnings of the names of files with notices, in upper case.
 const NOTICE_NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 
-/// Returns the text of the notices. A notice that several crates share stands once, under all their names.
+/// Returns the text of the notices. A notice that several crates share appears once, under all their names.
 pub(super) fn collect(dependencies: &[Dependency]) -> Result<String> {
     let mut text =
         "gpunion's programs are built and tested with these crates. Their notices follow the list.\n\n".to_owned();

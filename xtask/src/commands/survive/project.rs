@@ -1,7 +1,7 @@
 //! Runs two projects with their scripts unchanged, at home and on a lab's machine, in a conda environment with PyTorch.
 //!
-//! One is `examples/digits`. The other has data behind a link, weights in `~/.cache` and a token, uses the double of a
-//! GPU, and is also drained. The weights of all runs of a project must be equal. The image has no PyTorch.
+//! The first project has data behind a link, weights in `~/.cache` and a token, uses the double of a GPU, and is also
+//! drained. The second is `examples/digits`. All runs of a project must give equal weights. The image has no PyTorch.
 
 use std::fs;
 use std::os::unix::fs::symlink;
