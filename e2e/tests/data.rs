@@ -70,6 +70,8 @@ fn cached_data_is_private_unchangeable_and_kept_within_the_owners_cap() {
     check_cap_spares_what_runs(home, lab);
 
     lab.wait("the owner sees the cache's size", || lab.gpun("status").contains("cache of guests' data").then_some(()));
+    lab.sh(User::Root, "echo 'caps = { disk = \"1M\" }' | gpun policy edit -");
+    lab.wait("a lower cap frees the idle machine's cache", || (cached_folders_with(lab, "b") == 0).then_some(()));
     lab.gpun("leave");
     assert!(!cache_of(lab).exists());
 }
@@ -82,7 +84,10 @@ fn check_no_job_changes_the_cache(home: &Site) {
         done
         echo changed > ../hub/model; rm ../hub/stale; echo lock > ../hub/lock; cat ../hub/*; touch ../sets/beside";
     for _ in 0..2 {
-        assert_eq!(output_of(home, options, script), "first\nsecond\nweights\nold\n61001 1000\nlock\nchanged\n");
+        let output = output_of(home, options, script);
+        let (own, last_line) = output.split_once("gpun: job ").unwrap_or((output.as_str(), ""));
+        assert_eq!(own, "first\nsecond\nweights\nold\n61001 1000\nlock\nchanged\n");
+        assert!(last_line.contains(r#"/hub" was dropped: "lock", "model";"#), "{output}");
     }
     assert_eq!(home.sh(ALICE, "cat hub/*"), "weights\nold\n");
 }

@@ -423,28 +423,38 @@ impl MachineConfig {
                 missing.push(format!("{key}: {} does not exist", folder.display()));
             }
         }
-        // Few machines have all the default folders, so those are not reported.
-        let default_folders = Self::default().writable;
-        for folder in &self.writable {
-            if !default_folders.contains(folder) && !folder.exists() {
-                missing.push(format!("writable: {} does not exist", folder.display()));
-            }
-        }
-        let lists = [
-            ("hidden", self.hidden.as_slice()),
-            ("read_only", self.read_only.as_slice()),
-            ("scratch", self.scratch.as_slice()),
-        ];
-        for (key, folders) in lists {
-            for folder in folders.iter().filter(|folder| !folder.exists()) {
-                missing.push(format!("{key}: {} does not exist", folder.display()));
-            }
-        }
+        missing.extend(self.missing_folders(crate::container::answering_folders));
         for device in &self.devices {
             if !crate::container::device::may_be_shared(device) {
                 missing.push(format!("devices: {} is ignored, because it is not a path below /dev", device.display()));
             } else if !device.exists() {
                 missing.push(format!("devices: {} does not exist", device.display()));
+            }
+        }
+        missing
+    }
+
+    /// Does the part of [`Self::missing`] for folders. Only those that `answering` returns are looked at.
+    fn missing_folders(&self, answering: fn(&[PathBuf]) -> Vec<PathBuf>) -> Vec<String> {
+        // Few machines have all the default folders, so those are not reported.
+        let default_folders = Self::default().writable;
+        let writable: Vec<PathBuf> =
+            self.writable.iter().filter(|folder| !default_folders.contains(folder)).cloned().collect();
+        let lists = [
+            ("writable", writable.as_slice()),
+            ("hidden", self.hidden.as_slice()),
+            ("read_only", self.read_only.as_slice()),
+            ("scratch", self.scratch.as_slice()),
+        ];
+        let answered = answering(&lists.map(|(_, folders)| folders).concat());
+        let mut missing = Vec::new();
+        for (key, folders) in lists {
+            for folder in folders {
+                if !answered.contains(folder) {
+                    missing.push(format!("{key}: the file server of {} does not answer", folder.display()));
+                } else if !folder.exists() {
+                    missing.push(format!("{key}: {} does not exist", folder.display()));
+                }
             }
         }
         missing
@@ -556,6 +566,13 @@ mod tests {
 
     fn missing(text: &str) -> Vec<String> {
         MachineConfig::parse(text).unwrap().missing()
+    }
+
+    #[test]
+    fn a_folder_whose_server_hangs_is_named_and_not_looked_at() {
+        let machine = MachineConfig::parse("hidden = [\"/no/a\", \"/no/b\"]").unwrap();
+        let right = ["hidden: the file server of /no/a does not answer", "hidden: /no/b does not exist"];
+        assert_eq!(machine.missing_folders(|folders| folders[1..].to_vec()), right);
     }
 
     #[test]

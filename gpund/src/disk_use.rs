@@ -21,8 +21,8 @@ struct Measurement {
 
 #[derive(Default)]
 pub(crate) struct DiskUse {
-    /// The last result, if there is one.
-    pub(crate) bytes: Option<u64>,
+    /// The result of the measurement before the latest, if there is one.
+    bytes: Option<u64>,
     /// The latest measurement, which is empty while its thread is at work.
     latest: Option<Arc<OnceLock<Measurement>>>,
 }
@@ -39,6 +39,17 @@ pub(crate) fn of_cache(share: &Path) -> Option<u64> {
 }
 
 impl DiskUse {
+    /// Returns the last result, if there is one.
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        self.latest.as_ref().and_then(|latest| latest.get()).map_or(self.bytes, |measurement| measurement.bytes)
+    }
+
+    /// Makes the next measurement due at once.
+    pub(crate) fn expire(&mut self) {
+        self.bytes = self.bytes();
+        self.latest = None;
+    }
+
     /// Takes the result of a measurement, and starts the next one of `folder` if that is due.
     pub(crate) fn update(&mut self, folder: &Path, measure: fn(&Path) -> Option<u64>) {
         if let Some(latest) = &self.latest {

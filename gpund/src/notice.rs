@@ -27,7 +27,12 @@ fn line_at(text: &str, now: &jiff::ZonedDateTime) -> String {
 ///
 /// The file is opened as the job's user, so that a link cannot lead to anything that the user may not write. It must be
 /// an existing regular file.
+///
+/// A sealed job gets nothing here. Its paths are not this machine's, and its supervisor writes why it has ended.
 pub fn append(spec: &LaunchSpec, text: &str) -> io::Result<()> {
+    if spec.sealed.is_some() {
+        return Ok(());
+    }
     let user = &spec.identity;
     as_user(user.uid, user.gid, &user.groups, || {
         let mut options = OpenOptions::new();

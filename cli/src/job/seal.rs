@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{anyhow, bail};
 use gpun_compat::{
-    submit::submission::Submission,
+    submit::submission::{Export, Submission},
     text::{mount::Mount, printable::printable},
 };
 use gpun_depot::{
@@ -26,7 +26,7 @@ use gpun_proto::{
 };
 
 use super::{
-    data::{Project, Submitter},
+    data::{Project, Submitter, warnings_about_ignored_folders},
     depot::{self, with_depot},
     request,
     sending::{Amount, SendingLine},
@@ -56,7 +56,7 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
     let terms = with_depot(Depot::terms)?;
     walk::check_size(&folder, &scanned.list, &terms)?;
     if !submission.quiet {
-        report(program, &submission.spec, &project, &scanned, &script);
+        report(program, submission, &project, &scanned, &script);
     }
     export_cache_variables(&project, submission);
 
@@ -148,9 +148,15 @@ fn export_cache_variables(project: &Project, submission: &mut Submission) {
 }
 
 /// Prints what the job will lack. What it may not miss is only shown on a terminal.
-fn report(program: &str, spec: &JobSpec, project: &Project, workspace: &OutgoingFiles, script: &str) {
+fn report(program: &str, submission: &Submission, project: &Project, workspace: &OutgoingFiles, script: &str) {
+    let spec = &submission.spec;
     report_surprising_files(program, workspace);
     let mut warnings = project.warnings(workspace);
+    warnings.extend(warnings_about_options(submission, |name| std::env::var_os(name).is_some()));
+    // A job with a dependency gets the folders that the jobs before it return.
+    if spec.dependency.is_none() {
+        warnings.extend(warnings_about_ignored_folders(workspace, script));
+    }
     let mut hints = Vec::new();
     // An image that the user has chosen may bring the programs.
     if spec.container_image.is_some() {
@@ -162,11 +168,41 @@ fn report(program: &str, spec: &JobSpec, project: &Project, workspace: &Outgoing
         hints.extend(project.hints_about_paths(script));
     }
     for text in warnings {
-        complain(&format!("{program}: warning: {}", printable(&text)));
+        complain(&format!("{program}: warning: {}", printable(&with_place_of_option(text, &spec.args))));
     }
     for text in hints {
-        hint(&printable(&text));
+        hint(&printable(&with_place_of_option(text, &spec.args)));
     }
+}
+
+/// Returns a line for each option that may not do what its user means. `is_set` is asked for the caller's variables.
+fn warnings_about_options(submission: &Submission, is_set: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Export::Only(names, _) = &submission.export
+        && submission.export_file.is_none()
+        && submission.user_env_s.is_none()
+    {
+        for name in names.iter().filter(|name| !is_set(name)) {
+            lines.push(format!("--export names {name}, but no such variable is exported here"));
+        }
+    }
+    if let Some(every_s) = submission.project.every_s
+        && submission.project.every_lacks_unit
+    {
+        lines.push(format!("--workspace-every={every_s} means seconds: write {every_s}s, or {every_s}m for minutes"));
+    }
+    lines
+}
+
+/// Extends a line that advises an option which the user has typed after the script's name.
+fn with_place_of_option(line: String, script_args: &[String]) -> String {
+    for option in ["--data", "--env"] {
+        let is_typed = script_args.iter().any(|arg| arg.split('=').next() == Some(option));
+        if is_typed && line.contains(&format!("add {option}=")) {
+            return format!("{line}; the {option} after the script's name is the script's, so put this one before it");
+        }
+    }
+    line
 }
 
 /// Tells a user at a terminal which files the job will lack, and which it gets although git ignores them.
@@ -183,7 +219,8 @@ fn report_surprising_files(program: &str, files: &OutgoingFiles) {
         }
     }
     if !not_sent.is_empty() {
-        complain(&format!("{program}: not sent: {} (`gpun workspace show` shows why)", list_first_paths(&not_sent)));
+        let paths = list_first_paths(&not_sent);
+        complain(&format!("{program}: not sent, so absent in the job: {paths} (`gpun workspace show` shows why)"));
     }
     let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
     if !despite_git.is_empty() {
@@ -242,4 +279,32 @@ fn check_path_in_workspace(option: &str, path: &Path, folder: &Path) -> anyhow::
         path.display(),
         folder.display()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_compat::submit::project::ProjectOptions;
+
+    use super::*;
+
+    #[test]
+    fn an_unset_variable_and_an_interval_without_a_unit_are_named() {
+        let mut submission = Submission::default();
+        submission.export = Export::parse("HF_TOKEN,HF_TOKN,A=1");
+        submission.project = ProjectOptions { every_s: Some(10), every_lacks_unit: true, ..ProjectOptions::default() };
+        let right = [
+            "--export names HF_TOKN, but no such variable is exported here",
+            "--workspace-every=10 means seconds: write 10s, or 10m for minutes",
+        ];
+        assert_eq!(warnings_about_options(&submission, |name| name == "HF_TOKEN"), right);
+        assert!(warnings_about_options(&Submission::default(), |_| false).is_empty());
+    }
+
+    #[test]
+    fn advice_says_where_an_option_belongs_that_follows_the_script() {
+        for (arg, is_extended) in [("--data=data", true), ("--data", true), ("--dataset=a", false), ("--env", false)] {
+            let line = with_place_of_option("add --data=data".to_owned(), &[arg.to_owned()]);
+            assert_eq!(line.contains("after the script's name"), is_extended, "{arg}");
+        }
+    }
 }

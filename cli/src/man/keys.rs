@@ -371,7 +371,7 @@ const DEPOT: &[Key] = &[
          password_file = \"PATH\" } }. Users get only public images through it, and the repositories in its optional \
          list shared, in which a name may end with *.",
     ),
-    ("default_image", "name", "ubuntu:24.04", "The image of sealed jobs that name none."),
+    ("default_image", "name or path", "ubuntu:24.04", "The image of sealed jobs that name none."),
     (
         "env_image",
         "name or path",

@@ -22,6 +22,8 @@ pub struct ProjectOptions {
     pub environment: Option<EnvironmentRequest>,
     /// The value of `--workspace-every`. 0 means never.
     pub every_s: Option<u64>,
+    /// The value of `--workspace-every` is a bare number, which would mean minutes to `--time`.
+    pub every_lacks_unit: bool,
 }
 
 /// The value of one `--data` option.
@@ -82,6 +84,7 @@ pub(super) fn workspace_every(submission: &mut Submission, given: &GivenOption<'
     let parsed = text::workspace_every::parse(given.value);
     submission.project.every_s =
         Some(parsed.map_err(|error| ValueError::Plain(format!("--workspace-every: {error}")))?);
+    submission.project.every_lacks_unit = given.value.ends_with(|last: char| last.is_ascii_digit());
     Ok(())
 }
 
@@ -122,6 +125,14 @@ mod tests {
         let project = resolve("job.sh", "#GPUN --env=.venv --workspace-every=never").unwrap().project;
         assert_eq!(project.environment, Some(EnvironmentRequest::Named(".venv".to_owned())));
         assert_eq!(project.every_s, Some(0));
+    }
+
+    #[test]
+    fn an_interval_without_a_unit_is_noted() {
+        for (value, lacks_unit) in [("10", true), ("10s", false), ("never", false)] {
+            let submission = resolve(&format!("--workspace-every={value}"), "#GPUN --workspace-every=5").unwrap();
+            assert_eq!(submission.project.every_lacks_unit, lacks_unit, "{value}");
+        }
     }
 
     #[test]

@@ -35,6 +35,9 @@ use crate::{client::Depot, error::DepotError, outgoing::StayReason, send::unsent
 /// memory between hashing and sending.
 pub const LARGE_FILE_BYTES: u64 = 4 << 20;
 
+/// The variables that name caches. Libraries take locks and add files there, so a read-only cache makes them fail.
+pub const CACHE_VARIABLES: [&str; 5] = ["HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE", "TORCH_HOME", "XDG_CACHE_HOME"];
+
 /// A data folder whose files are listed and not read yet.
 #[derive(Debug)]
 pub struct DataScan {

@@ -101,12 +101,11 @@ impl Settings {
         if sizes.into_iter().any(|gib| bytes(gib) == 0) {
             return Err("sizes in [depot] must be above 0".to_owned());
         }
-        if let Err(why) = Name::parse(&self.default_image) {
-            return Err(format!("depot.default_image: {why}"));
-        }
-        // Like `--container-image`, this may name a file or folder on the submitting machine.
-        if let Some(Err(why)) = self.env_image.as_deref().filter(|image| !image.starts_with('/')).map(Name::parse) {
-            return Err(format!("depot.env_image: {why}"));
+        for (key, image) in [("default_image", Some(&self.default_image)), ("env_image", self.env_image.as_ref())] {
+            // Like `--container-image`, these may name a file or folder on the submitting machine.
+            if let Some(image) = image.filter(|image| !image.starts_with('/')) {
+                Name::parse(image).map_err(|why| format!("depot.{key}: {why}; a file needs an absolute path"))?;
+            }
         }
         self.check_copy()?;
         for (registry, mirror) in &self.mirrors {
@@ -211,6 +210,12 @@ mod tests {
         let login = settings.login_for(&settings.endpoint_of("docker.io").unwrap()).unwrap();
         let repositories = ["lab/a/b", "one/tool", "one/tool2", "lab2/a"];
         assert_eq!(repositories.map(|repository| login.shares(repository)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn the_default_image_may_be_a_file() {
+        assert_eq!(parse("default_image = '/srv/base.tar'").unwrap().default_image, "/srv/base.tar");
+        assert!(parse("default_image = './base.tar'").unwrap_err().contains("a file needs an absolute path"));
     }
 
     #[test]

@@ -57,6 +57,7 @@ use bundle::BundleParts;
 use hostroot::Bind;
 use pin::StagingArea;
 use restrict::Restrictions;
+pub(crate) use restrict::answering_folders;
 use rootfs::PreparedRoot;
 
 #[doc(hidden)]

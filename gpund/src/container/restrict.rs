@@ -55,6 +55,11 @@ fn resolve(sys: &dyn Sys, spec: &LaunchSpec, folders: &[PathBuf]) -> Vec<PathBuf
     resolved
 }
 
+/// Returns those of `folders` that can be looked at without hanging.
+pub(crate) fn answering_folders(folders: &[PathBuf]) -> Vec<PathBuf> {
+    split_by_answer(folders, ANSWER_TIMEOUT).0
+}
+
 /// Splits `folders` into those whose file systems answer within `timeout`, and the others. The latter are returned with
 /// the links resolved that lead to their file systems. A thread that hangs is left behind.
 fn split_by_answer(folders: &[PathBuf], timeout: Duration) -> (Vec<PathBuf>, Vec<PathBuf>) {

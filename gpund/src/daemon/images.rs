@@ -67,14 +67,13 @@ impl Daemon {
     }
 
     fn fetch_command(&self, fetch: &ImageFetch) -> io::Result<std::process::Command> {
-        let owners_cap = self.offer.borrow().0.disk.map(|mib| mib.0.saturating_mul(1 << 20));
         let order = AheadOrder {
             share: self.site.share(),
             name: format!("of job {}", fetch.job),
             image: DepotImage { digest: fetch.digest.0, is_sent: fetch.is_sent },
             uid: fetch.uid,
             image_percent: Some(self.site.image_percent),
-            image_cache: self.site.image_cache.into_iter().chain(owners_cap).min(),
+            image_cache: self.site.image_cache.into_iter().chain(self.owners_disk_cap()).min(),
             lists: fetch.lists.iter().map(|list| list.0).collect(),
         };
         let mut command = std::process::Command::new(&self.shim);

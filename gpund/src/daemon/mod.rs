@@ -14,10 +14,12 @@
 //! | `images` | images that are fetched before their jobs are placed |
 //! | `owner` | requests of the machine's owner |
 //! | `policy` | the owner's standing policy |
+//! | `cache_cap` | the owner's cap on images and data that are here already |
 //! | `sessions` | jobs in which people work |
 //! | `upkeep` | the owner's programs that check and reboot the machine |
 //! | `cleanup` | leftovers of attempts that are over |
 
+mod cache_cap;
 mod cleanup;
 mod controller;
 mod former_guests;
@@ -119,6 +121,7 @@ pub struct Daemon {
     former_guests: FormerGuests,
     disk_use: DiskUse,
     cache_use: DiskUse,
+    cache_cap: cache_cap::CacheCap,
     upkeep: upkeep::Upkeep,
 }
 
@@ -166,6 +169,7 @@ impl Daemon {
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
             cache_use: DiskUse::default(),
+            cache_cap: cache_cap::CacheCap::default(),
             upkeep: upkeep::Upkeep::default(),
         };
         daemon.node.ledger.processor = processor::features();

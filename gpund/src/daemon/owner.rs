@@ -112,8 +112,8 @@ impl Daemon {
             is_registering: self.is_registering(),
             former_guests: self.former_guests.to_vec(),
             gpu_uuids: self.site.gpus.nvidia_uuids(),
-            disk_bytes: self.disk_use.bytes,
-            cache_bytes: self.cache_use.bytes.unwrap_or(0),
+            disk_bytes: self.disk_use.bytes(),
+            cache_bytes: self.cache_use.bytes().unwrap_or(0),
             ..OwnerAnswer::default()
         };
         if let Some(order) = &self.eviction_order {

@@ -27,13 +27,14 @@ impl Daemon {
         let limits = HelperLimits::new(cpus, self.lender.memory_cap(), &self.lender.memory_of_each_guest());
         publish(&self.helper_limits, limits);
 
+        let cap_wait = self.enforce_cache_cap();
         if self.lender.has_policy() {
             self.disk_use.update(&self.site.node_dir, disk_use::of_folder);
         }
         if self.lender.has_policy() || self.site.apart {
             self.cache_use.update(&self.site.share(), disk_use::of_cache);
         }
-        wait
+        wait.into_iter().chain(cap_wait).min()
     }
 
     /// Keeps the machine awake while it has guests. Returns when to call this again.

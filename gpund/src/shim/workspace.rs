@@ -1,8 +1,9 @@
 //! Moves a sealed job's files and output between its node and the depot. Each public function runs in a process of its
 //! own.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -16,6 +17,7 @@ use gpun_proto::pb::DepotOccasion;
 use super::errands::Errands;
 pub(crate) use super::errands::was_killed;
 use crate::checkpoint::{self, JobContents, handover};
+use crate::container::data;
 use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
@@ -31,6 +33,9 @@ pub(crate) const SENT_PART: u8 = 75;
 const SENT_NOTHING: u8 = 76;
 
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the end of a job that has not started waits for the depot to take its output.
+const EARLY_OUTPUT_WAIT: Duration = Duration::from_secs(5);
 
 /// A parcel that takes longer to send is flushed to the node's disk meanwhile.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
@@ -174,9 +179,33 @@ fn while_flushing<T>(parcel: &Parcel, send: impl FnOnce() -> T) -> T {
 
 /// Appends an error message from the node to the job's standard error, once no process of the job is left.
 pub(super) fn append_error(dir: &JobDir, spec: &LaunchSpec, text: &str) {
+    append_line(dir, spec, &format!("{}: error: {text}", spec.signature()));
+}
+
+/// Ends a job's standard error with the names of the files that it has written in vain.
+pub(super) fn append_dropped_files(dir: &JobDir, spec: &LaunchSpec) {
+    for text in data::describe_dropped_files(dir, spec) {
+        append_line(dir, spec, &format!("gpun: job {}: {text}", spec.job_id));
+    }
+}
+
+fn append_line(dir: &JobDir, spec: &LaunchSpec, line: &str) {
     let stderr_name = spec.stdio.stderr.as_path().file_name();
     if let Some(stream) = dir.streams().iter().find(|stream| stream.file_name() == stderr_name) {
-        let line = format!("{}: error: {text}\n", spec.signature());
-        let _ = File::options().append(true).open(stream).and_then(|mut file| file.write_all(line.as_bytes()));
+        // A job that was ended before it started may have neither the file nor its folder.
+        let _ = stream.parent().map(fs::create_dir_all);
+        let opened = File::options().append(true).create(true).mode(0o600).open(stream);
+        let _ = opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
+}
+
+/// Sends the output of an attempt that has not started, because its parcel has none. The depot takes that only before
+/// the attempt's end is reported. A thread that hangs is left behind.
+pub(super) fn send_early_output(attempt: SealedAttempt) -> io::Result<()> {
+    let (sender, outcome) = mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        let _ = sender.send(attempt.open_output().and_then(|mut uploader| uploader.send()).map_err(io::Error::from));
+    })?;
+    outcome.recv_timeout(EARLY_OUTPUT_WAIT).map_err(io::Error::other)??;
+    Ok(())
 }

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{anyhow, bail};
 use gpun_compat::submit::project::ProjectOptions;
 use gpun_depot::{
-    data::{self, DataScan},
+    data::{self, CACHE_VARIABLES, DataScan},
     list,
 };
 use gpun_proto::{
@@ -30,14 +30,12 @@ use gpun_proto::{
 };
 use nix::unistd::Uid;
 
+pub(super) use self::warnings::warnings_about_ignored_folders;
 use self::{
     paths::JobPaths,
     python::{Environment, Python, SELF_CONTAINED_ADVICE},
 };
 use crate::people::People;
-
-/// The variables that name caches. Libraries take locks and add files there, so a read-only cache makes them fail.
-const CACHE_VARIABLES: [&str; 5] = ["HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE", "TORCH_HOME", "XDG_CACHE_HOME"];
 
 /// The variables that say which environment is active.
 const ACTIVATION_VARIABLES: [&str; 3] = ["CONDA_DEFAULT_ENV", "CONDA_PREFIX", "VIRTUAL_ENV"];
@@ -153,7 +151,8 @@ impl Project {
         let mut access = BTreeMap::new();
         for (option, path, wanted) in requested {
             let checked = submitter.check_data_folder(&path);
-            let real = checked.map_err(|problem| anyhow!("{option} {} {problem}", path.display()))?;
+            let real =
+                checked.map_err(|problem| anyhow!("{option} {} {problem}{}", path.display(), syntax_advice(&path)))?;
             let usual = if submitter.is_in_cache(&path, &real) { DataAccess::Scratch } else { DataAccess::ReadOnly };
             access.insert(real, wanted.unwrap_or(usual));
             used_paths.push(path);
@@ -268,6 +267,20 @@ impl Project {
             }
         }
         variables
+    }
+}
+
+/// Returns the end of a refusal, if a folder that does not exist looks like a list or has an unknown mode.
+fn syntax_advice(path: &Path) -> &'static str {
+    let text = path.to_string_lossy();
+    if path.exists() {
+        ""
+    } else if text.contains(',') {
+        "; repeat --data for each folder"
+    } else if text.contains(':') {
+        "; only :ro and :scratch may follow a folder, and results belong in the workspace"
+    } else {
+        ""
     }
 }
 

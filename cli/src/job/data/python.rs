@@ -120,8 +120,14 @@ fn find_named(name: &str, submitter: &Submitter) -> anyhow::Result<PathBuf> {
     if path.exists() {
         return Ok(path);
     }
-    let advice = if name.contains('=') { "--export sets variables" } else { "name an environment's folder" };
-    Err(anyhow!("--env: {} does not exist: {advice}", path.display()))
+    let advice = if name.contains('=') {
+        ": --export sets variables"
+    } else if name.contains('/') {
+        ": name an environment's folder"
+    } else {
+        ", and ~/.conda/environments.txt has no conda environment of that name: see `conda env list`"
+    };
+    Err(anyhow!("--env: {} does not exist{advice}", path.display()))
 }
 
 fn find_python(venv: &Path) -> anyhow::Result<Python> {

@@ -2,7 +2,7 @@
 //!
 //! The script is not parsed, only split into words. The caller checks each path against the disk.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 /// The ways in which a script begins a path in the home.
 const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
@@ -56,8 +56,25 @@ pub(super) fn outside_paths(script: &str) -> BTreeSet<String> {
             _ => named.extend(paths),
         }
     }
-    named.retain(|path| !made.iter().any(|folder| std::path::Path::new(path).starts_with(folder)));
+    named.retain(|path| !made.iter().any(|folder| Path::new(path).starts_with(folder)));
     named
+}
+
+/// Returns true if a script names a path in this folder of the workspace, and does not make the folder.
+pub(super) fn expects_folder(script: &str, folder: &Path) -> bool {
+    let mut mkdirs = commands(script).into_iter().filter(|words| words.first().is_some_and(|first| first == "mkdir"));
+    if mkdirs.any(|words| words.iter().any(|word| is_inside(word, folder))) {
+        return false;
+    }
+    // `commands` leaves out the targets of redirections, which count here.
+    let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut words =
+        lines.flat_map(|line| line.split(|sign: char| sign.is_whitespace() || "=<>;|&()\"'".contains(sign)));
+    words.any(|word| word.contains('/') && is_inside(word, folder))
+}
+
+fn is_inside(word: &str, folder: &Path) -> bool {
+    Path::new(word.trim_start_matches("./")).starts_with(folder)
 }
 
 fn outside_path(word: &str) -> Option<String> {

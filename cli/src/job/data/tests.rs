@@ -148,6 +148,9 @@ fn what_cannot_be_sent_is_refused_with_its_reason() {
         ("/etc", "folder of the system"),
         ("file", "is not a folder"),
         ("missing", "No such file"),
+        ("plain:rw", "only :ro and :scratch"),
+        ("plain,~/.cache/huggingface", "repeat --data"),
+        ("--env=mll", "no conda environment of that name"),
         ("--env", "no environment is active"),
         ("--env=A=1", "--export"),
         ("--env=plain", "is not a conda, uv or venv environment"),
@@ -176,7 +179,8 @@ fn a_venv_on_the_systems_python_needs_the_image_that_has_it() {
 fn what_stays_behind_is_named_with_the_option_that_brings_it() {
     let editable = "e/conda-meta/ h/w/src/ h/lib/ h/pkg/ e/site-packages/own.pth=@/h/w/src";
     let rows = [
-        ("h/d/ h/w/data>../d".to_owned(), "", "", "add --data=data"),
+        ("h/d/ h/w/data>../d".to_owned(), "", "", "add --data=data (that is read-only: results belong in"),
+        ("h/it's/a=1 h/w/a>../it's/a".to_owned(), "", "", r"add --data='~/it'\''s'"),
         ("h/d/ h/w/data>../d h/w/.gitignore=data".to_owned(), "", "", "add --data=data"),
         ("h/d/a=1 h/w/a>../d/a".to_owned(), "", "", "add --data=~/d"),
         ("h/d/ h/more/ h/d/l>../more".to_owned(), "~/d", "", "add --data=~/d/l"),
@@ -207,5 +211,22 @@ fn what_stays_behind_is_named_with_the_option_that_brings_it() {
         lines.extend(project.warnings_about_programs(&workspace, script));
         lines.extend(project.hints_about_paths(script));
         assert!(matches!(&lines[..], [line] if line.contains(right)), "{entries}: {lines:?}");
+    }
+}
+
+#[test]
+fn an_ignored_folder_is_named_if_the_script_uses_it_without_making_it() {
+    let tree = Tree::new("h/w/.gitignore=* h/w/results/ h/w/v/pyvenv.cfg=1");
+    let (_, workspace) = prepare(tree.submitter(&[]), "", "").unwrap();
+    let rows = [
+        ("echo 1 > results/a", true),
+        ("train --out=./results", true),
+        ("mkdir -p results/run; echo 1 > results/a", false),
+        ("make results results2/a; v/bin/python\n# results/a", false),
+    ];
+    for (script, is_named) in rows {
+        let lines = warnings_about_ignored_folders(&workspace, script);
+        assert_eq!(lines.len(), usize::from(is_named), "{script}: {lines:?}");
+        assert!(lines.iter().all(|line| line.contains("`mkdir -p results`")), "{lines:?}");
     }
 }

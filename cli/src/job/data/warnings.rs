@@ -31,7 +31,7 @@ impl Project {
                 lines.push(format!(
                     "{} is a link that points outside the workspace: the job will not find its target{}",
                     path.display(),
-                    self.advice(&link)
+                    self.advice_for_link(&link)
                 ));
             }
         }
@@ -86,8 +86,9 @@ impl Project {
             if !matches!(reason, StayReason::Rule { .. }) || !link.is_symlink() || !link.is_dir() {
                 return None;
             }
-            (!self.paths.holds(&link))
-                .then(|| format!("neither the link {} nor its target is sent{}", path.display(), self.advice(&link)))
+            (!self.paths.holds(&link)).then(|| {
+                format!("neither the link {} nor its target is sent{}", path.display(), self.advice_for_link(&link))
+            })
         })
     }
 
@@ -100,7 +101,8 @@ impl Project {
             if let Some(path) =
                 candidates.find(|path| path.canonicalize().is_ok_and(|real| !self.paths.touches_data(&real)))
             {
-                lines.push(format!("the environment {0} is not sent: add --env={0} to run in it", self.shown(&path)));
+                let shown = self.shown(&path);
+                lines.push(format!("the environment {shown} is not sent: add --env={} to run in it", quoted(&shown)));
             }
         }
         for command in script::setup_commands(script) {
@@ -154,7 +156,16 @@ impl Project {
             return String::new();
         }
         let is_environment = self.environment.is_none() && python::kind_of(&folder).is_some();
-        format!("; add --{}={}", if is_environment { "env" } else { "data" }, self.shown(&folder))
+        format!("; add --{}={}", if is_environment { "env" } else { "data" }, quoted(&self.shown(&folder)))
+    }
+
+    /// Like [`Self::advice`], for a link in the workspace. Such a link often leads to the place for results.
+    fn advice_for_link(&self, link: &Path) -> String {
+        let advice = self.advice(link);
+        if advice.starts_with("; add --data") {
+            return format!("{advice} (that is read-only: results belong in the workspace)");
+        }
+        advice
     }
 
     /// Returns a path as the user would type it.
@@ -167,4 +178,32 @@ impl Project {
             _ => path.display().to_string(),
         }
     }
+}
+
+/// Returns a line for each ignored folder that the script uses without making it.
+pub(in crate::job) fn warnings_about_ignored_folders(workspace: &OutgoingFiles, script: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (path, reason) in &workspace.left_behind {
+        if let Some(folder) = path.to_str().and_then(|path| path.strip_suffix('/'))
+            && lines.len() < WARNINGS_MAX
+            && matches!(reason, StayReason::Rule { .. })
+            && !workspace.environments.contains(path)
+            && script::expects_folder(script, path)
+        {
+            let word = quoted(folder);
+            lines.push(format!(
+                "the job will not have the folder {folder} ({reason}): to write there, put `mkdir -p {word}` in the \
+                 script; to read it, add --data={word}"
+            ));
+        }
+    }
+    lines
+}
+
+/// Quotes a path for a shell if it needs that. A `~` may be quoted too, because the options expand it themselves.
+fn quoted(path: &str) -> String {
+    if path.chars().all(|sign| sign.is_alphanumeric() || "/._-~+,:@%=".contains(sign)) {
+        return path.to_owned();
+    }
+    format!("'{}'", path.replace('\'', r"'\''"))
 }

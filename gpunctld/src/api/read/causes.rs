@@ -35,7 +35,27 @@ pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
     causes.extend(drained_by_owner(state, job));
     causes.extend(uid_conflicts(state, job));
     causes.extend(checkpoint_gpus(state, job));
+    if why.is_some_and(|why| why.verdict.reason == Reason::BadConstraints) {
+        if let Some(cause) = departed_nodes(state, job.id, &job.spec.node_list) {
+            causes.insert(0, cause);
+        } else if causes.is_empty() {
+            let what = "its partition's nodes do not fit its request; change it with `scontrol update`, or cancel it";
+            causes.push(text_cause(what.to_owned()));
+        }
+    }
     causes
+}
+
+/// Names those of the nodes that a job asks for which the cluster no longer has.
+fn departed_nodes(state: &State, job: JobId, named: &[String]) -> Option<Cause> {
+    let departed = hostlist::compress(named.iter().filter(|name| state.node_named(name).is_none()));
+    if departed.is_empty() {
+        return None;
+    }
+    Some(text_cause(format!(
+        "it asks for {departed}, which the cluster no longer has; `scontrol update job={job} ReqNodeList=` lets it run \
+         elsewhere"
+    )))
 }
 
 fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
@@ -457,5 +477,19 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Memory => "memory".to_owned(),
         Shortage::Gres(name) => format!("gres/{name}"),
         Shortage::Kept => "kept for jobs before it".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_that_asks_for_a_departed_node_is_told_how_to_run_elsewhere() {
+        let state = State::default();
+        assert!(departed_nodes(&state, JobId(39), &[]).is_none());
+        let cause = departed_nodes(&state, JobId(39), &["lab1".to_owned()]);
+        let advice = "lab1, which the cluster no longer has; `scontrol update job=39 ReqNodeList=`";
+        assert!(matches!(cause, Some(Cause::Limit { what }) if what.contains(advice)));
     }
 }

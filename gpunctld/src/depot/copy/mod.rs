@@ -291,10 +291,14 @@ impl Copier {
         if found == Some(local) {
             return Ok((remote, mark, None));
         }
+        if found.is_none() && local != Mark::default() {
+            tracing::warn!(copy = %self.location, "the depot's copy has vanished, and is made again");
+        }
         let recall = Arc::new(RecallRun::begin(&depot.store, remote.clone(), self.root.clone())?);
         depot.store.recall.set(Some(recall.clone()));
         let mut standing = self.standing.lock();
-        standing.is_recalling = true;
+        // A copy without a mark is new or was lost, so it is shown as incomplete, and not as the depot's source.
+        standing.is_recalling = found.is_some();
         standing.complete = None;
         Ok((remote, mark, Some(recall)))
     }

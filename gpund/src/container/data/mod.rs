@@ -19,6 +19,7 @@
 
 mod conda_variables;
 mod contents;
+mod dropped;
 pub(super) mod environment;
 pub(super) mod mounts;
 mod room;
@@ -35,6 +36,7 @@ use std::path::{Path, PathBuf};
 use gpun_depot::client::Depot;
 
 pub(crate) use self::contents::Content;
+pub(crate) use self::dropped::describe_dropped_files;
 pub(crate) use self::mounts::CHANGES_FOLDER;
 pub(super) use self::room::record_used_bytes;
 pub(crate) use self::trees::hold_for_job;

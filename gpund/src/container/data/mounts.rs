@@ -26,6 +26,11 @@ fn overlays_folder(dir: &JobDir) -> PathBuf {
     dir.path().join(OWNED_LAYERS).join("data")
 }
 
+/// Returns the folder with the job's changes to the scratch folder of this index.
+pub(super) fn changes_folder(dir: &JobDir, index: usize) -> PathBuf {
+    dir.path().join(CHANGES_FOLDER).join(index.to_string())
+}
+
 fn mount_point(dir: &JobDir, index: usize) -> PathBuf {
     overlays_folder(dir).join(index.to_string()).join("merged")
 }
@@ -42,11 +47,7 @@ pub(in crate::container) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec
     for (index, folder) in spec.data_folders().iter().enumerate() {
         check_target(&folder.path).map_err(|why| refused(&folder.path, why))?;
         let target = mount_point(dir, index);
-        let upper = if folder.is_scratch {
-            dir.path().join(CHANGES_FOLDER).join(index.to_string())
-        } else {
-            target.with_file_name("upper")
-        };
+        let upper = if folder.is_scratch { changes_folder(dir, index) } else { target.with_file_name("upper") };
         let overlay = Overlay {
             layers: cache.tree_folder(folder.list()),
             lower: vec![trees::ROOT.to_owned()],

@@ -141,12 +141,18 @@ pub(in crate::container) fn lock_store(store: &Path) -> io::Result<File> {
 
 /// Removes unused layers and data, the least recently used first, until the store takes at most `max_bytes`.
 pub fn shrink(store: &Path, max_bytes: u64) -> io::Result<()> {
+    shrink_and_measure(store, max_bytes).map(drop)
+}
+
+/// Like [`shrink`], and returns the space that the store still takes.
+pub(crate) fn shrink_and_measure(store: &Path, max_bytes: u64) -> io::Result<u64> {
     if !store.exists() {
-        return Ok(());
+        return Ok(0);
     }
     let _lock = lock_store(store)?;
-    data::record_used_bytes(store, remove_until(store, max_bytes)?.total_bytes());
-    Ok(())
+    let left_bytes = remove_until(store, max_bytes)?.total_bytes();
+    data::record_used_bytes(store, left_bytes);
+    Ok(left_bytes)
 }
 
 /// Does the work of [`shrink`] for a caller that holds [`lock_store`]. Returns what is left.

@@ -99,7 +99,7 @@ impl Supervisor<'_> {
         }
         // The job may have ended by itself just before it was killed for its fault.
         if record.signal == SIGKILL && self.fault.is_some() {
-            record.reason = self.fault.take();
+            record.reason.clone_from(&self.fault);
         }
         record
     }

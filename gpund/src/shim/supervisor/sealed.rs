@@ -119,7 +119,8 @@ impl Supervisor<'_> {
         for pid in [self.sidecars.pasta.take(), self.sidecars.uploader.take()].into_iter().flatten() {
             let _ = self.sys.kill(pid, libc::SIGKILL);
         }
-        let is_announced = running_attempt(&self.dir, &self.spec, self.dir.path()).files.ticket().is_some();
+        let attempt = running_attempt(&self.dir, &self.spec, self.dir.path());
+        let is_announced = attempt.files.ticket().is_some();
         let occasion = self.occasion(record);
         if self.spec.sealed.is_none() || (occasion == DepotOccasion::NotStarted && !is_announced) {
             return;
@@ -131,6 +132,14 @@ impl Supervisor<'_> {
             && !is_short
         {
             workspace::append_error(&self.dir, &self.spec, reason);
+        }
+        if occasion == DepotOccasion::Ended {
+            workspace::append_dropped_files(&self.dir, &self.spec);
+        } else if occasion == DepotOccasion::NotStarted
+            && self.fault.is_some()
+            && let Err(error) = workspace::send_early_output(attempt)
+        {
+            log(&format!("cannot tell the job's user why it was ended: {error}"));
         }
         // A job whose results are missing must not count as completed. A checkpoint has its own copy of them,
         // and a job that met a shortage has none.
