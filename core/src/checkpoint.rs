@@ -59,6 +59,10 @@ pub struct Checkpoint {
     /// The time that it took to store the checkpoint in the vault.
     #[n(11)]
     pub took_ms: Option<u64>,
+    /// The job has since saved its own work, and the depot has those files. If the job loses its node, it starts again
+    /// from them. See [`crate::State::relies_on_own_files`].
+    #[cbor(n(12), default, skip_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
 }
 
 impl Checkpoint {

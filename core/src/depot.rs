@@ -106,6 +106,9 @@ pub enum DepotEvent {
     /// it is released.
     #[n(7)]
     FolderLost(#[n(0)] JobId, #[n(1)] DataFolder, #[n(2)] String),
+    /// A running job has saved its own work since the checkpoint with this manifest, and the depot has those files.
+    #[n(8)]
+    CheckpointOutdated(#[n(0)] JobId, #[n(1)] Digest),
 }
 
 impl JobSpec {

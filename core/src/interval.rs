@@ -100,13 +100,24 @@ impl State {
         }
         let partition = self.partition(&run.partition);
         let named_s = workspace.every_s.or_else(|| partition?.workspace_every_s);
-        // A job that cannot be saved may have an interval all the same, at which its node tries.
-        let is_saved = self.checkpoints_on(job, node).every_s > 0 && self.why_unsavable(job, &node.inventory).is_none();
-        if is_saved || !self.is_lent(node) {
+        if self.is_saved_periodically(job, node) || !self.is_lent(node) {
             return workspace_interval(named_s, Exposure::Covered);
         }
         let checkpoint_s = job.spec.checkpoint.or_else(|| partition?.checkpoint).map_or(0, |wanted| wanted.every_s);
         workspace_interval(named_s, Exposure::Uncovered { checkpoint_s })
+    }
+
+    /// Returns true if the files that a job saves on `node` are worth more than a checkpoint from before them.
+    ///
+    /// Without periodic checkpoints, the last one may be days old. With them, going back costs one interval, whereas
+    /// starting again costs a program that does not read its files everything. A session's work is in its memory.
+    pub fn relies_on_own_files(&self, job: &Job, node: &Node) -> bool {
+        job.may_requeue() && !job.spec.session && !self.is_saved_periodically(job, node)
+    }
+
+    fn is_saved_periodically(&self, job: &Job, node: &Node) -> bool {
+        // A job that cannot be saved may have an interval all the same, at which its node tries.
+        self.checkpoints_on(job, node).every_s > 0 && self.why_unsavable(job, &node.inventory).is_none()
     }
 
     fn is_lent(&self, node: &Node) -> bool {

@@ -89,7 +89,9 @@ impl Command {
             Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
                 change.workspace_every_s.is_some()
             }
-            Self::Act { act: Act::Depot(DepotEvent::Keeper(_) | DepotEvent::FolderLost(..)), .. } => true,
+            Self::Act { act: Act::Depot(news), .. } => {
+                matches!(news, DepotEvent::Keeper(_) | DepotEvent::FolderLost(..) | DepotEvent::CheckpointOutdated(..))
+            }
             _ => false,
         };
         if needs_projects { Err(Refusal::Upgrading) } else { Ok(()) }

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | was taken when the attempt ended | `Continues` | none |
 //! | is older | `GoesBack` | the run time since the checkpoint |
-//! | does not exist | `StartsAgain` | the whole run time, but see [`Loss`] |
+//! | does not exist, or is outdated by the job's own files | `StartsAgain` | the whole run time, but see [`Loss`] |
 
 use minicbor::{Decode, Encode};
 
@@ -47,8 +47,8 @@ pub enum Loss {
     /// [`Move::lost_s`] is an upper bound.
     #[n(1)]
     AtMost,
-    /// The job has turned checkpoints off or asks for a warning, so it probably saves its own work. No figure is
-    /// reported.
+    /// The job has turned checkpoints off, asks for a warning or has outdated its checkpoint, so it probably saves its
+    /// own work. No figure is reported.
     #[n(2)]
     Unknown,
 }
@@ -158,7 +158,8 @@ impl State {
     pub(crate) fn loss_of(&self, job: &Job) -> Loss {
         let of_partition = job.run.as_ref().and_then(|run| self.partition(&run.partition)?.checkpoint);
         let saves_itself = job.spec.checkpoint.or(of_partition).is_some_and(|wanted| wanted.by_itself);
-        if saves_itself || job.spec.warn.is_some() { Loss::Unknown } else { Loss::AtMost }
+        let has_newer_files = job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_outdated);
+        if saves_itself || has_newer_files || job.spec.warn.is_some() { Loss::Unknown } else { Loss::AtMost }
     }
 }
 
@@ -175,9 +176,12 @@ impl Job {
 
     /// Records why an attempt ends. `ran` is the job as it was during that attempt.
     ///
-    /// `self` must already have the checkpoints that the job keeps.
+    /// `self` must already have the checkpoints that the job keeps. One that is outdated is dropped here.
     pub(crate) fn note_move(&mut self, ran: &Self, left: ProgressAtExit, (why, detail): (&str, &str), now: TimeMs) {
         let Some(run) = &ran.run else { return };
+        if self.may_requeue() {
+            self.checkpoint.take_if(|checkpoint| checkpoint.is_outdated);
+        }
         let was_restored = run.resumed_s.is_some();
         // A run that started from the beginning inherits nothing from the move before it.
         let previous = match self.moved.take() {

@@ -334,6 +334,7 @@ fn entries() -> Vec<Entry> {
         processor: list(&["avx"]),
         gpus: Some(SavedGpus { model, count: 1, memory: None }),
         took_ms: None,
+        is_outdated: false,
     };
     let saved = match ended(EndKind::Released, 0, 9) {
         JobEvent::Ended(ended) => JobEvent::Ended(PartEndReport { checkpoint: Some(checkpoint), ..ended }),

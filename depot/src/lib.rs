@@ -47,7 +47,7 @@ pub fn size(bytes: u64) -> String {
             return format!("{:.1} {unit}", bytes as f64 / f64::from(1 << shift));
         }
     }
-    format!("{bytes} bytes")
+    if bytes == 1 { "1 byte".to_owned() } else { format!("{bytes} bytes") }
 }
 
 /// Formats a number of files for people: `1 file`, `3 files`.

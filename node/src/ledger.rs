@@ -452,6 +452,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         kept: Vec::new(),
         before: None,
         took_ms: None,
+        is_outdated: false,
         processor: processor.to_vec(),
         gpus: gpus.as_deref().map(|(chip, count)| SavedGpus {
             model: chip.into(),

@@ -216,6 +216,15 @@ fn print_push_report(job: &DepotJobStatus, report: &DepotPushReport, out: &mut O
     if report.refused_files > lines.len() as u64 {
         lines.push(format!("in total, {} were not pushed", file_count(report.refused_files)));
     }
+    if report.refused_files > 0 {
+        lines.push(format!(
+            "to replace a file of the job, push yours under another name, and run `srun --jobid={} --overlap mv NAME \
+             FILE`",
+            job.job_id
+        ));
+    } else if report.written == 0 && report.deleted == 0 {
+        lines.push("data folders are not pushed, nor are the files that `gpun workspace show` leaves out".to_owned());
+    }
     print_indented(&lines, out);
 }
 

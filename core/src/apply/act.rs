@@ -325,7 +325,9 @@ impl Applier<'_> {
     fn restore(&mut self, id: JobId, back: u32) -> Result<(), Refusal> {
         let now = self.now;
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
-        let saved = checkpoint_to_restore(job, back)?.clone();
+        let mut saved = checkpoint_to_restore(job, back)?.clone();
+        // The user has chosen the checkpoint, so it is used although the depot has newer files.
+        saved.is_outdated = false;
         self.change_job(id, |job| {
             job.checkpoint = Some(saved);
             job.update_course();

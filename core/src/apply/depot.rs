@@ -37,6 +37,9 @@ impl Applier<'_> {
                 replace_folder(job, folder);
                 hold_at_start(job, why, now);
             }),
+            DepotEvent::CheckpointOutdated(id, manifest) => {
+                self.change_job_if(*id, |job| has_run_past(job, *manifest), outdate_checkpoint)
+            }
             DepotEvent::Keeper(keeper) => {
                 if keeper.follows(self.state.meta.depot_keeper) {
                     self.state.meta.depot_keeper = Some(*keeper);
@@ -88,6 +91,12 @@ impl Applier<'_> {
     }
 }
 
+fn outdate_checkpoint(job: &mut Job) {
+    if let Some(checkpoint) = &mut job.checkpoint {
+        checkpoint.is_outdated = true;
+    }
+}
+
 fn hold_at_start(job: &mut Job, why: &str, now: TimeMs) {
     job.reason_text = Some(shorten(why));
     job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
@@ -110,6 +119,12 @@ fn shorten(why: &str) -> String {
 /// Returns whether a job is placed, but its script has not started.
 fn is_starting(job: &Job) -> bool {
     job.holds_resources() && job.end_order.is_none() && job.run.as_ref().is_some_and(|run| run.launched.is_none())
+}
+
+/// Returns whether a job runs, and its last checkpoint has this manifest.
+fn has_run_past(job: &Job, manifest: Digest) -> bool {
+    let is_last = job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.manifest == manifest);
+    is_last && job.holds_resources() && job.end_order.is_none()
 }
 
 /// Returns whether a job has ended and its results are still in the depot.

@@ -344,6 +344,7 @@ mod tests {
             processor: Vec::new(),
             gpus: None,
             took_ms: None,
+            is_outdated: false,
         };
         let rows = [
             (version::RESTORED_MAIL, true, Some(MailEvent::Time50)),

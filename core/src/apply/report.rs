@@ -328,7 +328,9 @@ impl Job {
         // A checkpoint that ends a run has no measured duration, and the next interval is computed from one.
         let took_ms = new.took_ms.or(self.checkpoint.as_ref().and_then(|old| old.took_ms));
         let before = self.checkpoint.take().map(|old| Box::new(Checkpoint { before: None, ..old }));
-        self.checkpoint = Some(Checkpoint { node: Some(node), ran_s, failed: 0, before, took_ms, ..new.clone() });
+        let node = Some(node);
+        self.checkpoint =
+            Some(Checkpoint { node, ran_s, failed: 0, before, took_ms, is_outdated: false, ..new.clone() });
     }
 
     /// Stores the checkpoint of a part that was sent away, or discounts a checkpoint that could not be restored.

@@ -376,6 +376,7 @@ pub fn small_checkpoint() -> Checkpoint {
         processor: Vec::new(),
         gpus: None,
         took_ms: None,
+        is_outdated: false,
     }
 }
 

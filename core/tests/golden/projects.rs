@@ -24,6 +24,7 @@ pub fn commands(act: &dyn Fn(Act) -> Command, submit: &dyn Fn(u8, JobSpec) -> Co
     vec![
         act(Act::Depot(DepotEvent::Keeper(keeper))),
         act(Act::Depot(DepotEvent::FolderLost(JobId(1013), folder, "it has changed".into()))),
+        act(Act::Depot(DepotEvent::CheckpointOutdated(JobId(1013), Digest([3; 32])))),
         Command::Configure { settings: Box::<Settings>::default(), partitions: vec![partition] },
         act(Act::UpdatePartition { name: "projects".into(), change }),
         Command::RegisterNode { name: "n10".into(), inventory: Box::new(inventory) },

@@ -72,6 +72,7 @@ pub fn commands(
         processor: Vec::new(),
         gpus: None,
         took_ms: Some(700),
+        is_outdated: false,
     };
     vec![
         Command::Configure { settings: Box::new(settings), partitions: vec![low] },

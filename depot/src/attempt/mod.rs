@@ -26,8 +26,11 @@ use gpun_proto::{
 };
 use prost::Message;
 
-pub use self::hold::{ContentHold, HOLDS};
 pub(crate) use self::scan::list_results;
+pub use self::{
+    hold::{ContentHold, HOLDS},
+    round::is_log_name,
+};
 use self::{
     scan::{FileFate, JobFolder, JobScan, ScanOrder},
     snapshot::SnapshotUpload,

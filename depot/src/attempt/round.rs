@@ -53,6 +53,11 @@ fn is_growing_log(has_log_name: bool, deposited: Succession, seen: Succession) -
     }
 }
 
+/// True if a file's name is that of a log.
+pub fn is_log_name(name: &[u8]) -> bool {
+    is_event_log(name) || has_one_record_per_line(name)
+}
+
 /// True for the event files of TensorBoard, which are logs although they are not text.
 fn is_event_log(name: &[u8]) -> bool {
     String::from_utf8_lossy(name).contains(".tfevents.")
@@ -154,7 +159,7 @@ impl RoundReader<'_> {
         if opened.metadata()?.len() < size || !(is_event_log(name) || is_text(opened, size)?) {
             return Ok(Reading::HeldBack);
         }
-        let has_log_name = is_event_log(name) || has_one_record_per_line(name);
+        let has_log_name = is_log_name(name);
         file.entry.content = content_name(opened, size)?;
         let versions = match &mut self.deposited {
             Some(versions) => versions,

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, Metadata},
-    io::{self, Read},
+    io::{self, BufRead, BufReader, Read},
     os::unix::{
         ffi::OsStrExt,
         fs::{FileExt, MetadataExt},
@@ -128,9 +128,25 @@ impl TextPair {
             _ if starts_with(&self.home, given)? => true,
             // An earlier delivery has appended behind somebody else's lines.
             Some(sent) if sent.kind() == Kind::File && sent.size > 0 => starts_with(&self.home, sent)?,
-            _ => (sent.is_some() || order.is_array_task()) && has_one_record_per_line(name),
+            _ if (sent.is_some() || order.is_array_task()) && has_one_record_per_line(name) => true,
+            _ => self.home_has_lines_up_to(given.size)?,
         };
         Ok(home_has_only_grown.then_some(given.size))
+    }
+
+    /// True if the file at home has all lines in the first `length` bytes of the job's, in their order.
+    fn home_has_lines_up_to(&self, length: u64) -> io::Result<bool> {
+        let mut home = BufReader::new(ReaderAt(&self.home, 0));
+        let mut job = BufReader::new(ReaderAt(&self.job, 0).take(length));
+        loop {
+            let wanted = next_line(&mut job)?;
+            if wanted.is_empty() {
+                return Ok(true);
+            }
+            if !read_past_line(&mut home, &wanted)? {
+                return Ok(false);
+            }
+        }
     }
 
     fn offset_of_new_lines(&self, name: &[u8]) -> io::Result<Option<u64>> {
@@ -145,6 +161,30 @@ impl TextPair {
             && may_be_header(first_line)
             && sample(&self.home, 0)?.starts_with(first_line);
         Ok(Some(if repeats_header { first_line.len() as u64 } else { 0 }))
+    }
+}
+
+/// Returns the next line with its line feed, or a piece of a long one. It is empty at the end of the text.
+fn next_line(text: &mut dyn BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    Read::take(text, SAMPLE_BYTES).read_until(b'\n', &mut line)?;
+    Ok(line)
+}
+
+/// Reads until a line has passed, and returns false if the text lacks it. A delivery may end within a line, so
+/// somebody else's lines may stand between its two parts.
+fn read_past_line(text: &mut dyn BufRead, wanted: &[u8]) -> io::Result<bool> {
+    let mut longest_start = 0;
+    loop {
+        let line = next_line(text)?;
+        if line.is_empty() {
+            return Ok(false);
+        }
+        let is_second_part = wanted.ends_with(&line) && longest_start + line.len() >= wanted.len();
+        if line.starts_with(wanted) || is_second_part {
+            return Ok(true);
+        }
+        longest_start = longest_start.max(line.iter().zip(wanted).take_while(|(one, other)| one == other).count());
     }
 }
 

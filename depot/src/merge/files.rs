@@ -157,7 +157,8 @@ impl Merger<'_> {
                 continue;
             }
             let given = self.before.get(entry.path.as_slice());
-            let step = if given.is_some_and(|given| list::has_same_contents(given, entry)) {
+            let has_same_contents = given.is_some_and(|given| list::has_same_contents(given, entry));
+            let step = if has_same_contents && !self.missing.contains_key(&index) {
                 self.merge_attributes(entry)
             } else {
                 self.merge_contents(index, entry, begun_appends.get(&(index as u64)).copied())
@@ -187,7 +188,7 @@ impl Merger<'_> {
         }
         match action {
             MergeAction::Create => {
-                if self.was_deleted_at_home(entry, &slot) {
+                if !self.missing.contains_key(&index) && self.was_deleted_at_home(entry, &slot) {
                     self.note(
                         &entry.path,
                         "was deleted here in the meantime, but is back because the job wrote to it",

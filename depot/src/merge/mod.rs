@@ -58,6 +58,9 @@ use crate::{KEPT_DAYS, client::Source, error::with_path, file_count, folder::Ope
 /// How many paths the error of a merge names.
 const FAILURES_NAMED_MAX: usize = 5;
 
+/// The words with which the note on kept copies begins.
+const KEPT_NOTE_START: &str = "the files that it replaced or deleted are kept for";
+
 /// The inputs of a merge.
 pub(crate) struct MergeOrder<'a> {
     pub(crate) workspace: &'a Path,
@@ -73,8 +76,10 @@ pub(crate) struct MergeOrder<'a> {
     pub(crate) before: &'a FileList,
     pub(crate) after: &'a FileList,
     /// Versions in `before` that are replaced or deleted without a copy, as they would be in a shared folder. It is
-    /// `None` unless the delivery is a periodic one.
+    /// `None` unless the job runs, and its files come home at an interval.
     pub(crate) interim: Option<&'a FileList>,
+    /// Files that both lists have in the same version, and that are fetched again if they are missing at home.
+    pub(crate) restorable: &'a FileList,
     /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at home.
     pub(crate) copied_ms: Option<u64>,
     pub(crate) diversions: &'a [DepotDiversion],
@@ -88,6 +93,8 @@ pub(crate) struct MergeReport {
     /// Lines for the user, on all that differs from a run in the folder itself.
     pub(crate) notes: Vec<String>,
     pub(crate) diversions: Vec<DepotDiversion>,
+    /// The sizes of the files that have come again.
+    pub(crate) restored_sizes: Vec<u64>,
 }
 
 impl MergeOrder<'_> {
@@ -110,11 +117,12 @@ pub(crate) fn is_own_folder(name: &[u8]) -> bool {
 
 /// Merges two checked lists. After an error, another call with the same order continues.
 pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Result<MergeReport> {
-    let root = OpenFolder::open(order.workspace)?;
+    let root = open_workspace(order.workspace)?;
     // A pull and the porter may merge tasks of one array at once. Where the file system has no such locks, both proceed.
     let lock = File::open(order.workspace).map_err(with_path(order.workspace))?;
     let _ = lock.lock();
     let mut merger = Merger::begin(order, root, source)?;
+    merger.note_missing()?;
     merger.delete_removed();
     merger.set_folders_aside()?;
     merger.note_unsent_leftovers()?;
@@ -123,6 +131,27 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     let report = merger.finish()?;
     kept::remove_expired(order);
     Ok(report)
+}
+
+/// Opens the user's folder. A missing one is not made again, because it may only be renamed or not mounted.
+fn open_workspace(path: &Path) -> io::Result<OpenFolder> {
+    match OpenFolder::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let text = format!("the folder {path:?} is missing; move it back, or create it again");
+            Err(io::Error::new(error.kind(), text))
+        }
+        opened => opened,
+    }
+}
+
+/// True if nothing is at a path at home. A path that cannot be examined does not count.
+fn is_missing(root: &OpenFolder, home_path: &[u8]) -> bool {
+    let (parent, name) = list::split_path(home_path);
+    match root.find_subfolder(parent) {
+        Ok(Some(folder)) => matches!(folder.metadata_of(name), Ok(None)),
+        Ok(None) => true,
+        Err(_) => false,
+    }
 }
 
 /// Removes what a merge needed in order to continue.
@@ -150,8 +179,10 @@ struct Merger<'a> {
     before: BTreeMap<&'a [u8], &'a FileEntry>,
     after: BTreeMap<&'a [u8], &'a FileEntry>,
     interim: BTreeMap<&'a [u8], &'a FileEntry>,
-    /// The entries of `after` that differ from `before` and may come home, by their index.
+    /// The entries of `after` that differ from `before` or are `missing`, and may come home, by their index.
     changed: BTreeMap<usize, &'a FileEntry>,
+    /// The restorable entries that are not at home, by their index.
+    missing: BTreeMap<usize, &'a FileEntry>,
     staging: Staging,
     diversions: Diversions,
     notes: Vec<String>,
@@ -166,12 +197,17 @@ impl<'a> Merger<'a> {
     fn begin(order: &'a MergeOrder<'a>, root: OpenFolder, source: &mut dyn Source) -> io::Result<Self> {
         let before = list::by_path(order.before);
         let mut changed = BTreeMap::new();
+        let restorable = list::by_path(order.restorable);
+        let diversions = Diversions::new(order.diversions);
+        let mut missing = BTreeMap::new();
         let mut to_fetch = BTreeMap::new();
         let mut notes = Vec::new();
         for (index, entry) in order.after.entries.iter().enumerate() {
             let old = before.get(entry.path.as_slice()).copied();
             let has_new_contents = old.is_none_or(|old| !list::has_same_contents(old, entry));
-            if !has_new_contents && old.is_some_and(|old| has_same_attributes(old, entry)) {
+            let is_restorable = entry.kind() != Kind::Folder && restorable.contains_key(entry.path.as_slice());
+            let comes_again = is_restorable && is_missing(&root, &diversions.home_path(&entry.path));
+            if !has_new_contents && !comes_again && old.is_some_and(|old| has_same_attributes(old, entry)) {
                 continue;
             }
             if !list::is_safe_at_home(entry, order.workspace) {
@@ -179,7 +215,10 @@ impl<'a> Merger<'a> {
                 continue;
             }
             changed.insert(index, entry);
-            if has_new_contents && entry.kind() != Kind::Folder {
+            if comes_again {
+                missing.insert(index, entry);
+            }
+            if comes_again || (has_new_contents && entry.kind() != Kind::Folder) {
                 to_fetch.insert(index, entry);
             }
         }
@@ -192,8 +231,9 @@ impl<'a> Merger<'a> {
             after: list::by_path(order.after),
             interim: order.interim.map(list::by_path).unwrap_or_default(),
             changed,
+            missing,
             staging: stage(order, &to_fetch, source)?,
-            diversions: Diversions::new(order.diversions),
+            diversions,
             notes,
             noted: BTreeSet::new(),
             kept_folder: None,
@@ -232,6 +272,15 @@ impl<'a> Merger<'a> {
         self.journal(JournalRecord { note: Some(note), ..JournalRecord::default() })
     }
 
+    fn note_missing(&mut self) -> io::Result<()> {
+        let Some(first) = self.missing.values().next().copied() else { return Ok(()) };
+        let text = match self.missing.len() - 1 {
+            0 => "was missing here, and is back because the job has written it".to_owned(),
+            more => format!("and {more} more were missing here, and are back because the job has written them"),
+        };
+        self.note(&first.path, &text)
+    }
+
     fn continue_after(&mut self, entry: &'a FileEntry, step: io::Result<()>) {
         if let Err(error) = step {
             self.failures.push((list::path(entry), error));
@@ -249,12 +298,19 @@ impl<'a> Merger<'a> {
         if let Some(note) = kept_note {
             self.notes.insert(0, note);
         }
-        Ok(MergeReport { notes: self.notes, diversions: self.diversions.to_vec() })
+        let restored_sizes = self.missing.values().map(|entry| entry.size).collect();
+        Ok(MergeReport { notes: self.notes, diversions: self.diversions.to_vec(), restored_sizes })
     }
 }
 
 fn kept_note(folder: &Path) -> String {
-    format!("the files that it replaced or deleted are kept for {KEPT_DAYS} days in {folder:?}")
+    format!("{KEPT_NOTE_START} {KEPT_DAYS} days in {folder:?}")
+}
+
+/// Returns one note that names the folders of both, if both are about kept copies.
+pub fn join_kept_notes(earlier: &str, later: &str) -> Option<String> {
+    let (_, folder) = later.strip_prefix(KEPT_NOTE_START)?.split_once(" in ")?;
+    earlier.starts_with(KEPT_NOTE_START).then(|| format!("{earlier}, {folder}"))
 }
 
 /// Returns the error of a merge that has done all but these steps. It has the kind of the first failure.
@@ -378,6 +434,7 @@ impl Home {
             before,
             after,
             interim: None,
+            restorable: &FileList::default(),
             copied_ms: None,
             diversions: &[],
             may_append: false,

@@ -149,6 +149,7 @@ impl Project {
             before: lists[1],
             after: lists[2],
             interim: None,
+            restorable: &FileList::default(),
             copied_ms: Some(match self.changed {
                 Changed::BeforeTheCopy => i64::MAX as u64,
                 Changed::AfterTheCopy => 1,
@@ -265,6 +266,23 @@ fn a_later_delivery_continues_where_the_first_has_put_things() {
     project.deliver_rows(sent, first, "a=two r=h|1|2| version_0/ version_0/m=two");
     let right = "a=mine a.job-9_1=two r=h|x|1|2| version_0/ version_0.job-9_1/ version_0.job-9_1/m=two";
     assert_eq!(shown(&project.path("w")), right);
+}
+
+#[test]
+fn a_log_keeps_growing_behind_lines_that_were_added_at_home() {
+    // As it was last delivered, at home, the job's → afterwards.
+    let rows = [
+        ("l.csv=1|2|", "l.csv=1|note|2|", "l.csv=1|2|3|", "l.csv=1|note|2|3|"),
+        ("l=1|2|", "l=1|a|2|b|", "l=1|2|3|", "l=1|a|2|b|3|"),
+        ("l=1|23|4", "l=1|2note|3|4", "l=1|23|45|", "l=1|2note|3|45|"),
+        ("l.csv=1|2|", "l.csv=1|note|", "l.csv=1|2|3|", "l.csv=1|note| l.csv.job-7=1|2|3|"),
+        ("l.csv=1|2|", "l.csv=2|1|", "l.csv=1|2|3|", "l.csv=2|1| l.csv.job-7=1|2|3|"),
+    ];
+    for (delivered, mine, theirs, right) in rows {
+        let mut project = Project::new("7", Changed::AfterTheCopy, mine);
+        project.deliver_rows("", delivered, theirs);
+        assert_eq!(shown(&project.path("w")), right);
+    }
 }
 
 #[test]

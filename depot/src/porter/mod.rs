@@ -187,10 +187,8 @@ impl Porter {
             let sent = list::fetch(&mut source, name(&delivery.sent)?)?;
             let before = list::fetch(&mut source, name(&delivery.before)?)?;
             let after = list::fetch(&mut source, name(&delivery.after)?)?;
-            let mut interim = FileList::default();
-            if !delivery.interim.is_empty() {
-                interim = list::fetch(&mut source, name(&delivery.interim)?)?;
-            }
+            let interim = fetch_if_named(&mut source, &delivery.interim)?;
+            let restorable = fetch_if_named(&mut source, &delivery.restorable)?;
             let order = MergeOrder {
                 workspace,
                 state_folder: self.state_folder.as_deref(),
@@ -201,11 +199,15 @@ impl Porter {
                 before: &before,
                 after: &after,
                 interim: delivery.is_periodic.then_some(&interim),
+                restorable: &restorable,
                 copied_ms: Some(delivery.copied_ms),
                 diversions: &delivery.diversions,
                 may_append: true,
             };
             let report = merge::merge(&order, &mut source)?;
+            for restored_size in report.restored_sizes {
+                self.count_arrival(restored_size);
+            }
             let mut diversions = report.diversions;
             let has_more_diversions = truncate_diversions(&mut diversions);
             let notes = self.count_arrivals(&before, &after, report.notes);
@@ -233,11 +235,15 @@ impl Porter {
         Ok(DepotDone { notes: self.count_arrivals(&before, &after, notes), ..DepotDone::default() })
     }
 
+    fn count_arrival(&mut self, bytes: u64) {
+        self.report.files += 1;
+        self.report.bytes = self.report.bytes.saturating_add(bytes);
+    }
+
     /// Adds a delivery to the report of a pull, and returns the notes that are passed on to the depot.
     fn count_arrivals(&mut self, before: &FileList, after: &FileList, mut notes: Vec<String>) -> Vec<String> {
         for entry in list::with_new_contents(before, after).into_iter().filter(|entry| entry.kind() != Kind::Folder) {
-            self.report.files += 1;
-            self.report.bytes = self.report.bytes.saturating_add(entry.size);
+            self.count_arrival(entry.size);
         }
         self.report.notes.extend(notes.iter().cloned());
         if notes.len() > NOTES_MAX {
@@ -275,6 +281,14 @@ impl Porter {
         };
         Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), ..DepotDone::default() })
     }
+}
+
+/// Fetches a list. An empty name means an empty list.
+fn fetch_if_named(source: &mut Depot, list_name: &[u8]) -> Result<FileList, DepotError> {
+    if list_name.is_empty() {
+        return Ok(FileList::default());
+    }
+    Ok(list::fetch(source, name(list_name)?)?)
 }
 
 /// Lists a workspace with what the job's predecessors have returned. Those files do not count against the site's limits.

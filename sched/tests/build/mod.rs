@@ -214,6 +214,7 @@ impl Cluster {
             processor: strings(processor),
             gpus: None,
             took_ms: None,
+            is_outdated: false,
         };
         self.end_as(job, EndKind::Released, Some(checkpoint));
     }

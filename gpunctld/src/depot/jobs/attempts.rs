@@ -78,6 +78,7 @@ impl JobFiles {
         self.activity.awaits_earlier = None;
         self.record.attempt = job.attempt.0;
         self.record.needs_pull = None;
+        self.record.has_saved_itself = false;
         self.record.is_discarded = false;
         self.record.has_discarded_files = false;
         if has_launched {

@@ -1,7 +1,7 @@
 //! Reads a job's lists, works out which contents the depot must keep for it, and removes the others.
 //!
 //! While the job may run again, all of its latest snapshot is needed. Once it has ended, only the part that is not at
-//! home is.
+//! home is. Files that came home before the end count as at home only when a delivery after it has found them there.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -24,7 +24,7 @@ use super::{
     JobContext, JobFiles,
     record::JobRecord,
     status::WithheldSummary,
-    target::{EarlierRun, JobLists, TargetRules, Targets, targets},
+    target::{EarlierRun, JobLists, TargetRules, Targets, only_in, targets},
 };
 use crate::depot::{
     quota::{BLOCK_BYTES, bytes_below},
@@ -139,6 +139,16 @@ impl ListReader<'_> {
         Ok(targets(&self.job_lists(record)?, target_rules(record)))
     }
 
+    /// Returns the files that the job has written, that have come home, and that `target` has in the same version.
+    pub fn delivered_results(&mut self, record: &JobRecord, target: &FileList) -> Result<FileList, DepotError> {
+        let delivered = self.get(record.delivered_list())?;
+        let mut results = only_in(&delivered, &[&*self.get(&record.base)?, &only_in(&delivered, &[target])]);
+        for push in &record.pushes {
+            results = only_in(&results, &[&*self.get(&push.after)?]);
+        }
+        Ok(results)
+    }
+
     /// Returns the contents that a record needs, with the sizes that its lists claim for them.
     pub fn needed_contents(
         &mut self,
@@ -162,6 +172,10 @@ impl ListReader<'_> {
             let target = self.get(&delivery.target)?;
             add_contents(&mut needed, list::with_new_contents(&delivered, &target));
             add_contents(&mut needed, list::with_new_contents(&target, &complete));
+            add_contents(&mut needed, &self.get(&delivery.restorable)?.entries);
+        }
+        if has_ended && record.has_early_deliveries {
+            add_contents(&mut needed, &self.delivered_results(record, &complete)?.entries);
         }
         if !has_ended {
             add_contents(&mut needed, &complete.entries);
@@ -198,7 +212,9 @@ fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
     lists.extend(record.previous_round.iter().map(|previous| previous.list.as_slice()));
     lists.extend(record.pushes.iter().flat_map(|push| [push.before.as_slice(), push.after.as_slice()]));
     lists.push(&record.interim);
-    lists.extend(record.delivery.iter().map(|delivery| delivery.target.as_slice()));
+    if let Some(delivery) = &record.delivery {
+        lists.extend([&delivery.target, &delivery.restorable].map(Vec::as_slice));
+    }
     lists
 }
 
@@ -328,7 +344,7 @@ impl JobFiles {
         let in_depot = not_at_home(&delivered, &targets.complete);
         Ok(DeliveryPlan {
             inputs,
-            is_at_home: is_same_folder(&delivered, target),
+            is_at_home: is_same_folder(&delivered, target) && !record.is_restoring(),
             new_bytes: total_size(&not_at_home(&delivered, target)),
             depot_files: in_depot.len() as u64,
             depot_bytes: total_size(&in_depot),

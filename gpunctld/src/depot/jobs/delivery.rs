@@ -17,10 +17,16 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_depot::{client::name, error::DepotError, file_count, merge::Diversions, size};
+use gpun_depot::{
+    client::name,
+    error::DepotError,
+    file_count,
+    merge::{Diversions, join_kept_notes},
+    size,
+};
 use gpun_proto::pb::{
-    DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask,
-    depot_task::What,
+    DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
+    depot_task::What, file_entry::Kind,
 };
 
 use super::{
@@ -214,6 +220,7 @@ impl JobFiles {
                 is_merged: delivery.is_merged,
                 interim: if delivery.is_periodic { self.record.interim.clone() } else { Vec::new() },
                 is_periodic: delivery.is_periodic,
+                restorable: delivery.restorable.clone(),
             }),
             ClientVersion::Version20 => What::Files(DepotFiles { before, after }),
         };
@@ -237,7 +244,10 @@ impl JobFiles {
     fn begin_delivery(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<(), DepotError> {
         self.align_with_pushes()?;
         let plan = self.plan()?;
-        if plan.is_at_home {
+        let has_ended = context.has_ended();
+        let is_asked = claimant.is_pull && std::mem::take(&mut self.activity.wants_restore);
+        let restores = self.record.has_early_deliveries && (has_ended || is_asked);
+        if plan.is_at_home && !restores {
             return Ok(());
         }
         let limit = settings::bytes(context.settings.results_gib);
@@ -247,11 +257,33 @@ impl JobFiles {
             self.record.needs_pull = Some(why);
         } else {
             let targets = self.lists().targets(&self.record)?;
-            let target = self.store_list(if self.record.wants_all { &targets.complete } else { &targets.automatic })?;
-            let is_periodic = !claimant.is_pull && !context.has_ended();
-            self.record.delivery = Some(DeliveryRecord { target, is_merged: false, is_periodic });
+            let target = if self.record.wants_all { &targets.complete } else { &targets.automatic };
+            let restorable = if restores { self.store_restorable(target)? } else { Vec::new() };
+            // `pull --all` also brings files of earlier attempts, which no round would bring again.
+            let is_like_round = !self.record.wants_all && context.brings_rounds_home();
+            let is_periodic = !has_ended && (!claimant.is_pull || is_like_round);
+            let target = self.store_list(target)?;
+            self.record.delivery = Some(DeliveryRecord { target, is_merged: false, is_periodic, restorable });
+            self.record.has_early_deliveries = !has_ended;
+            self.record.holds_files |= self.record.is_restoring();
         }
         Ok(self.save()?)
+    }
+
+    /// Stores the list for [`DeliveryRecord::restorable`], and returns its name.
+    fn store_restorable(&self, target: &FileList) -> Result<Vec<u8>, DepotError> {
+        let mut results = self.lists().delivered_results(&self.record, target)?;
+        // A file that the depot has lost would make the whole delivery fail.
+        results.entries.retain(|entry| {
+            entry.kind() != Kind::File || name(&entry.content).is_ok_and(|content| self.locate(content).exists())
+        });
+        if results.entries.is_empty() { Ok(Vec::new()) } else { self.store_list(&results) }
+    }
+
+    /// Returns why the job's files do not get home at present.
+    pub(super) fn delivery_problem(&self) -> Option<&str> {
+        let failure = self.activity.files_problem.as_ref().map(|problem| problem.text.as_str());
+        self.record.needs_pull.as_deref().or(failure)
     }
 
     /// Returns the node of a run that the state knows and the record does not, because the depot has lost its files.
@@ -393,6 +425,12 @@ impl JobFiles {
     pub(super) fn add_note(&mut self, note: &str) {
         // Notes name paths that another lab has written, and end up on the user's terminal.
         let note: String = note.chars().filter(|character| !character.is_control()).take(NOTE_MAX_CHARS).collect();
+        for untold in self.record.notes.iter_mut().skip(self.record.notes_told as usize) {
+            if let Some(joined) = join_kept_notes(untold, &note).filter(|joined| joined.len() <= NOTE_MAX_CHARS) {
+                *untold = joined;
+                return;
+            }
+        }
         if self.record.notes.len() < NOTES_MAX && !self.record.notes.contains(&note) {
             self.record.notes.push(note);
         }
@@ -419,7 +457,8 @@ impl JobFiles {
         }
         self.record.diversions = merged.diversions;
         self.record.delivered.clone_from(&merged.after);
-        self.record.delivery = Some(DeliveryRecord { target: merged.after, is_merged: true, is_periodic });
+        self.record.delivery =
+            Some(DeliveryRecord { target: merged.after, is_merged: true, is_periodic, restorable: Vec::new() });
         self.record.needs_pull = None;
         self.activity.files_problem = None;
         self.activity.last_progress = Some(Instant::now());
@@ -554,8 +593,9 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Asks the job's node for a new snapshot.
+    /// Asks the job's node for a new snapshot, for a pull.
     pub fn request_snapshot(&mut self, context: JobContext<'_>) {
+        self.activity.wants_restore = true;
         if self.node_with_files(context).is_some() {
             self.activity.requested.get_or_insert_with(Instant::now);
         }
@@ -601,6 +641,7 @@ impl JobFiles {
         self.record.earlier.clear();
         self.record.previous_round = None;
         self.record.delivery = None;
+        self.record.has_early_deliveries = false;
         self.record.needs_pull = None;
         for attempt in &mut self.record.attempts {
             attempt.close();

@@ -142,6 +142,8 @@ struct JobActivity {
     open_uploads: u32,
     /// The time since which the job's user has been waiting for a new snapshot.
     requested: Option<Instant>,
+    /// A pull has begun, and its delivery has yet to look for files that are missing at home.
+    wants_restore: bool,
     /// The time since which the next attempt has been waiting for the files of the one before.
     awaits_earlier: Option<Instant>,
     /// A workspace, image or data folder that the depot no longer has. A node waits until the porter has sent it again.

@@ -170,9 +170,11 @@ impl JobFiles {
             return Ok(waiting_for("another push into the job".to_owned()));
         }
         if self.record.delivery.is_some() {
-            if self.record.needs_pull.is_some() {
+            if let Some(problem) = self.delivery_problem() {
                 let pull = format!("`gpun workspace pull {}`", self.label());
-                return Err(DepotError::Denied(format!("some of its files are only half at home; run {pull} first")));
+                return Err(DepotError::Denied(format!(
+                    "its files cannot be brought home: {problem}; then run {pull}, and push again"
+                )));
             }
             return Ok(waiting_for("a delivery of the job's files".to_owned()));
         }

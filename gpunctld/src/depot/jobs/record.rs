@@ -94,6 +94,12 @@ pub struct JobRecord {
     /// A snapshot has come since `delivered` was last checked against `pushes`.
     #[prost(bool, tag = "65")]
     pub is_unaligned: bool,
+    /// Files have come home before the job's end, and may be gone by then. The depot keeps them for the last delivery.
+    #[prost(bool, tag = "66")]
+    pub has_early_deliveries: bool,
+    /// A round of this attempt has brought more than logs since the job's last checkpoint.
+    #[prost(bool, tag = "67")]
+    pub has_saved_itself: bool,
     /// The latest attempt when the record came from the depot's copy, or 0. The copy may have lacked its last snapshot.
     #[prost(uint32, tag = "70")]
     pub recalled_attempt: u32,
@@ -194,9 +200,12 @@ pub struct DeliveryRecord {
     /// The files are on disk at home, and the porter has still to remove its journal.
     #[prost(bool, tag = "2")]
     pub is_merged: bool,
-    /// The job runs, and its interval has caused the delivery.
+    /// The job runs, and its files come home at an interval, so the next delivery replaces these without a copy.
     #[prost(bool, tag = "60")]
     pub is_periodic: bool,
+    /// The list of the files that come again if they are missing at home. The name is empty if there are none.
+    #[prost(bytes = "vec", tag = "61")]
+    pub restorable: Vec<u8>,
 }
 
 /// Changes at home that were offered to the running job. The lists are those of a [`gpun_proto::pb::DepotPushOrder`].
@@ -240,6 +249,11 @@ impl JobRecord {
     /// Returns the list that was last at home.
     pub fn delivered_list(&self) -> &[u8] {
         if self.delivered.is_empty() { &self.base } else { &self.delivered }
+    }
+
+    /// Returns true while a delivery has yet to find out whether files of earlier ones are missing at home.
+    pub fn is_restoring(&self) -> bool {
+        self.delivery.as_ref().is_some_and(|delivery| !delivery.restorable.is_empty())
     }
 
     /// Returns the list from which the job would start.

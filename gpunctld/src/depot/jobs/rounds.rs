@@ -8,16 +8,19 @@
 //! use the latest files, because the round fell between two that belong together, its user can pull those.
 //!
 //! A pull takes half-written files too. So the node sends a round before it, and the job would start again from that.
+//!
+//! A round that brings more than logs suggests that the program saves itself. The leader is told, so that a job without
+//! periodic checkpoints starts again from its files, and does not go back to the checkpoint of an old move.
 
 use std::time::{Duration, Instant};
 
-use gpun_core::{Digest, interval::WorkspaceInterval};
-use gpun_depot::{client::name, error::DepotError};
-use gpun_proto::pb::{DepotAdmission, DepotOccasion, DepotSnapshot};
+use gpun_core::{Digest, depot::DepotEvent, interval::WorkspaceInterval};
+use gpun_depot::{attempt::is_log_name, client::name, error::DepotError, list};
+use gpun_proto::pb::{DepotAdmission, DepotOccasion, DepotSnapshot, FileEntry, FileList};
 
 use super::{
     DepositTicket, JobContext, JobFiles,
-    contents::{Garbage, ListReader, target_rules},
+    contents::{Garbage, ListReader, not_at_home, target_rules},
     record::{EarlierFiles, JobRecord, snapshot_of_results},
     status::first_and_more,
     target::{only_in, targets, with_older_entries},
@@ -34,9 +37,22 @@ impl JobContext<'_> {
         let node = self.state.node(job.run.as_ref()?.script_node()?)?;
         self.state.workspace_interval_on(job, node)
     }
+
+    pub(super) fn brings_rounds_home(&self) -> bool {
+        self.interval().is_some_and(|interval| interval.comes_home)
+    }
 }
 
 impl JobFiles {
+    /// Returns the news for the leader if the job had better start from its latest round than from its checkpoint.
+    pub fn outdated_checkpoint(&self, context: JobContext<'_>) -> Option<DepotEvent> {
+        let job = context.job.filter(|job| job.holds_resources() && job.attempt.0 == self.record.attempt)?;
+        let checkpoint = job.checkpoint.as_ref().filter(|checkpoint| !checkpoint.is_outdated)?;
+        let node = context.state.node(job.run.as_ref()?.script_node()?)?;
+        let is_outdated = self.record.has_saved_itself && context.state.relies_on_own_files(job, node);
+        is_outdated.then_some(DepotEvent::CheckpointOutdated(job.id, checkpoint.manifest))
+    }
+
     /// Tells a node that begins a round what the depot has from the rounds before.
     pub fn describe_latest(&self, attempt: u32, admission: &mut DepotAdmission) {
         admission.restart = self.record.restart_list().to_vec();
@@ -77,7 +93,7 @@ impl JobFiles {
 
     /// Returns true if the latest snapshot is a round's, and the job's user wants those at home.
     pub(super) fn is_round_due_at_home(&self, context: JobContext<'_>) -> bool {
-        self.record.is_from_round() && context.interval().is_some_and(|interval| interval.comes_home)
+        self.record.is_from_round() && context.brings_rounds_home()
     }
 
     /// Notes which files at home are versions that rounds have brought. The next round replaces those without keeping a
@@ -122,7 +138,8 @@ impl JobFiles {
     pub(super) fn round_lines(&self, context: JobContext<'_>) -> Vec<String> {
         let Some(interval) = context.interval() else { return Vec::new() };
         let every = span_text(interval.every_s);
-        let destination = if interval.comes_home { "home" } else { "to the depot" };
+        let destination =
+            if interval.comes_home && self.delivery_problem().is_none() { "home" } else { "to the depot" };
         let last = match self.record.whole_round_ms {
             0 => "that has not succeeded yet".to_owned(),
             whole_ms => format!("that last succeeded {} ago", age_text(whole_ms)),
@@ -159,6 +176,11 @@ pub(super) fn add_round(
             *list_name = lists.add_derived(completed);
         }
     }
+    let in_workspace = saved_files(&*lists.get(&older.restart)?, &*lists.get(&snapshot.restart)?);
+    let in_home = saved_files(&*lists.get(&older.home)?, &*lists.get(&snapshot.home)?);
+    // Nearly every program writes settings into hidden paths of its home.
+    record.has_saved_itself |= !in_workspace.is_empty() || in_home.iter().any(|file| !file.path.starts_with(b"."));
+
     let latest = lists.get(&snapshot.workspace)?;
     let base = lists.get(&record.base)?;
     let replaced = only_in(&*lists.get(&older.workspace)?, &[&latest, &base]);
@@ -171,6 +193,19 @@ pub(super) fn add_round(
         record.whole_round_ms = record.round_ms;
     }
     Ok(())
+}
+
+/// Returns the new and changed files that may hold a program's state: all but logs that have grown.
+fn saved_files(older: &FileList, latest: &FileList) -> Vec<FileEntry> {
+    let before = list::by_path(older);
+    let mut saved = Vec::new();
+    for file in not_at_home(older, latest) {
+        let has_grown = before.get(file.path.as_slice()).is_none_or(|old| old.size < file.size);
+        if !(has_grown && is_log_name(list::split_path(&file.path).1)) {
+            saved.push(file.clone());
+        }
+    }
+    saved
 }
 
 impl JobRecord {

@@ -244,7 +244,10 @@ impl JobFiles {
         }
         if !had_deposited && record.is_latest_state(ticket.attempt, ticket.occasion) {
             record.needs_pull = None;
-            self.activity.files_problem = None;
+            // A delivery that keeps failing must stay visible while rounds succeed.
+            if ticket.occasion != DepotOccasion::Periodic {
+                self.activity.files_problem = None;
+            }
             if ticket.occasion == DepotOccasion::EndedUnsynced {
                 let node = self.node_of(ticket.attempt).unwrap_or_default();
                 record.needs_pull = Some(format!("{node} restarted before they were safe on its disk, so check them"));
@@ -318,6 +321,9 @@ fn record_with(
     }
     if is_last(ticket.occasion) {
         record.previous_round.take_if(|previous| previous.attempt == ticket.attempt);
+    }
+    if ticket.occasion == DepotOccasion::Checkpoint {
+        record.has_saved_itself = false;
     }
     record.is_unaligned = !record.pushes.is_empty();
     record.snapshot = Some(snapshot);

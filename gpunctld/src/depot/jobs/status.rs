@@ -300,6 +300,9 @@ impl JobFiles {
     pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
         let plan = self.plan()?;
         let mut lines = self.round_lines(context);
+        if let Some(problem) = self.delivery_problem().filter(|_| self.record.needs_pull.is_none()) {
+            lines.push(format!("its files cannot be brought home at present: {problem}"));
+        }
         lines.extend(self.status_lines(context)?);
         let record = &self.record;
         let mut status = DepotJobStatus {

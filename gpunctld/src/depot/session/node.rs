@@ -461,6 +461,17 @@ impl Session<'_> {
             Ok(())
         })?;
         self.set_scope(SessionScope::User);
+        self.report_outdated_checkpoint(key)
+    }
+
+    /// Tells the leader if a job's files are worth more than its checkpoint. After a failure, the next round does that.
+    fn report_outdated_checkpoint(&self, key: JobKey) -> Result<(), DepotError> {
+        let state = self.depot.cluster.state();
+        if let Some(news) = self.with_job(&state, key, |files, context| Ok(files.outdated_checkpoint(context)))?
+            && let Err(error) = self.depot.cluster.tell(&news)
+        {
+            tracing::debug!(%error, "cannot tell the leader that a checkpoint is outdated");
+        }
         Ok(())
     }
 
@@ -471,6 +482,9 @@ impl Session<'_> {
         self.with_job(&state, key, |files, context| files.deposit(context, ticket, snapshot))?;
         self.set_scope(SessionScope::User);
         self.depot.jobs.notify(key.uid);
+        if ticket.occasion == DepotOccasion::Periodic {
+            self.report_outdated_checkpoint(key)?;
+        }
         // The node removes its files upon this answer, and the depot may have moved while they were being flushed.
         self.depot.check_open()
     }

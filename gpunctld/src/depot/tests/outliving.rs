@@ -13,7 +13,13 @@ use std::{
 };
 
 use gpun_core::{
-    Command, JobId, MemoryMib, TimeLimit, command::EndKind, node::Inventory, partition::Partition, settings::Settings,
+    Command, Digest, JobId, MemoryMib, TimeLimit, TimeMs,
+    checkpoint::Checkpoint,
+    command::{EndKind, JobEvent},
+    moves::Course,
+    node::Inventory,
+    partition::Partition,
+    settings::Settings,
     spec::JobSpec,
 };
 use gpun_depot::{
@@ -213,6 +219,121 @@ fn the_files_of_a_round_outlast_a_return_to_an_older_checkpoint() {
     }
 }
 
+fn checkpoint() -> Checkpoint {
+    Checkpoint {
+        manifest: Digest([7; 32]),
+        at: TimeMs(5),
+        ran_s: 0,
+        bytes: 1,
+        node: None,
+        failed: 0,
+        steps: Vec::new(),
+        kept: Vec::new(),
+        before: None,
+        processor: Vec::new(),
+        gpus: None,
+        took_ms: None,
+        is_outdated: false,
+    }
+}
+
+#[test]
+fn a_job_that_saves_itself_does_not_go_back_to_an_old_checkpoint() {
+    // The partition's interval, whether the job may be requeued, and what it writes after its only checkpoint.
+    let rows = [
+        (None, true, "last.npy", Course::StartsAgain),
+        (Some(60), true, "last.npy", Course::StartsAgain),
+        (None, true, "train.log", Course::GoesBack),
+        (None, false, "last.npy", Course::GoesBack),
+    ];
+    for (every_s, may_requeue, name, course) in rows {
+        let (_temp, world) = lent_world(every_s);
+        let time_limit = Some(TimeLimit::Seconds(600));
+        let job = world.submit(JobSpec { time_limit, requeue: Some(may_requeue), ..JobSpec::default() });
+        let lost = world.start();
+        world.report(&lost, JobEvent::Saved(checkpoint()));
+        write(&lost.files.workspace, name, "106");
+        round(&world, &lost);
+        assert!(world.job(job).checkpoint.is_some(), "`gpun restore` can still choose it");
+        world.end(&lost, EndKind::Lost);
+
+        let moved = world.job(job).moved.unwrap();
+        assert_eq!(moved.course, course, "{every_s:?} {may_requeue} {name}");
+        if course == Course::StartsAgain {
+            assert_eq!(moved.outcome(""), "starts again");
+            world.with_depot(|| lost.deposit(DepotOccasion::Rescued)).unwrap();
+            assert_eq!(files(&world.start().files.workspace), "last.npy=106");
+        }
+    }
+}
+
+#[test]
+fn results_that_are_missing_at_home_come_again_with_a_pull_and_at_the_end() {
+    let (_temp, world) = lent_world(Some(60));
+    let home = world.workspace();
+    write(&home, "sent", "mine");
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "e1", "1");
+    write(&attempt.files.workspace, "ck/e2", "2");
+    round(&world, &attempt);
+
+    // A file that the job has only been sent stays deleted.
+    for name in ["e1", "sent"] {
+        fs::remove_file(home.join(name)).unwrap();
+    }
+    let report = world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
+    assert_eq!((report.files, files(&home).as_str()), (1, "e1=1"));
+
+    fs::remove_dir_all(home.join("ck")).unwrap();
+    finish(&world, &attempt);
+    assert_eq!([files(&home), files(&home.join("ck"))], ["e1=1", "e2=2"]);
+    assert!(world.output().contains("\"ck/e2\" was missing here"), "{}", world.output());
+}
+
+#[test]
+fn a_renamed_folder_is_reported_and_costs_no_result() {
+    let (_temp, world) = lent_world(Some(60));
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "e1", "1");
+    round(&world, &attempt);
+    fs::rename(world.workspace(), world.path("home/renamed")).unwrap();
+    write(&attempt.files.workspace, "e2", "2");
+    round(&world, &attempt);
+    let said = status(&world, job);
+    assert!(said.contains("is missing; move it back") && !said.contains("sent home"), "{said}");
+    let refusal = push(&world, &attempt, false).unwrap_err().to_string();
+    assert!(refusal.contains("is missing; move it back"), "{refusal}");
+
+    fs::create_dir(world.workspace()).unwrap();
+    finish(&world, &attempt);
+    assert_eq!(files(&world.workspace()), "e1=1 e2=2");
+}
+
+#[test]
+fn a_pull_between_rounds_keeps_no_copy_and_one_last_line_names_all_copies() {
+    let (_temp, world) = lent_world(Some(60));
+    write(&world.workspace(), "config", "mine");
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    let workspace = &attempt.files.workspace;
+    write(workspace, "config", "job");
+    write(workspace, "last", "1");
+    round(&world, &attempt);
+    write(workspace, "last", "2");
+    world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
+    write(workspace, "last", "3");
+    round(&world, &attempt);
+    write(workspace, "last", "4");
+    finish(&world, &attempt);
+
+    let copies = ["job-1", "job-1.2", "job-1.3"].map(|name| files(&kept_folder(&world).join(name)));
+    assert_eq!(copies, ["config=mine", "last=3", ""]);
+    let output = world.output();
+    assert!(output.matches("are kept for").count() == 1 && output.contains("job-1.2"), "{output}");
+}
+
 #[test]
 fn a_round_without_room_keeps_the_earlier_version_and_leaves_the_reserve_to_the_results() {
     let (_temp, world) = lent_world(Some(60));
@@ -317,7 +438,7 @@ fn pushed_files_reach_the_job_and_do_not_come_back() {
     write(workspace, "result", "job");
     round(&world, &attempt);
 
-    // The user also tidies away the result, which the job keeps.
+    // The user also tidies away the result, which the job keeps and returns at its end.
     write(workspace, "both", "job");
     for (name, text) in [("both", "mine"), ("code", "1"), ("list.txt", "0\n1\n"), ("new", "1")] {
         write(&home, name, text);
@@ -334,7 +455,7 @@ fn pushed_files_reach_the_job_and_do_not_come_back() {
     write(&home, "code", "2");
     write(workspace, "new", "job");
     finish(&world, &attempt);
-    assert_eq!(files(&home), "both.job-1=job both=mine code=2 list.txt=0\n1\n new=job");
+    assert_eq!(files(&home), "both.job-1=job both=mine code=2 list.txt=0\n1\n new=job result=job");
     let refusal = push(&world, &attempt, false).unwrap_err().to_string();
     assert!(refusal.contains("it has ended"), "{refusal}");
 }

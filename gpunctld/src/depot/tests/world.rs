@@ -305,7 +305,7 @@ impl World {
         SealedAttempt { socket: self.socket(), job_id: id.0, number, uid: 0, files }
     }
 
-    fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
+    pub fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
         let job = self.job(JobId(attempt.job_id));
         let node = job.run.as_ref().unwrap().allocs[0].node;
         self.apply(Command::Report { node, reports: vec![JobReport { job: job.id, attempt: job.attempt, event }] });
