@@ -294,15 +294,19 @@ fn is_in_any(handle: &FileHandle, folders: &[OpenSource]) -> io::Result<bool> {
 }
 
 /// Returns where the job sees the folder with this handle, unless that is removed or on none of its `disks`.
+///
+/// A file server sees a home both on its exported disk and in a bind such as `/home`, and the event does not say which
+/// the job has used. The mount that is nearest to the folder is chosen, because the other nodes know that name too.
 fn locate(handle: &FileHandle, disks: &[(&Disk, OpenSource)]) -> io::Result<Option<ChangedEntry>> {
+    let mut places = Vec::new();
     for (disk, source) in disks {
         let Some(below) = source.find(handle)? else { continue };
         let path: PathBuf = disk.point.iter().chain(&below).collect();
         if !disk.covered.iter().any(|point| path.starts_with(point)) {
-            return Ok(Some(ChangedEntry { mount_point: disk.point.clone(), path }));
+            places.push((below.iter().count(), ChangedEntry { mount_point: disk.point.clone(), path }));
         }
     }
-    Ok(None)
+    Ok(places.into_iter().min_by_key(|(depth, _)| *depth).map(|(_, place)| place))
 }
 
 /// A folder or a regular file in which handles are looked up.
@@ -370,17 +374,17 @@ mod tests {
     fn a_job_is_charged_with_its_own_changes_and_not_with_those_of_others() {
         const CHANGES: &str = "mkdir d/made/x; mv d/renamed/f d/renamed/g; rm d/removed/f; ln -s f d/linked/l; \
                                chmod 600 d/mode/f; rm -r d/tree/sub; mkdir d/private/x d/covered/x unseen/x; \
-                               chmod 600 unseen/f; cat d/read/f; : > d/stream/out; echo; read -r line";
+                               chmod 600 unseen/f; cat d/read/f; : > d/stream/out; rm d/ana/f; echo; read -r line";
         let folder = tempfile::tempdir_in("/dev/shm").unwrap();
         let top = folder.path();
-        let names = "made renamed removed linked mode tree/sub private covered read stream others ../unseen";
+        let names = "made renamed removed linked mode tree/sub private covered read stream others ana ../unseen";
         fs::create_dir(top.join("d")).unwrap();
         for name in names.split(' ') {
             fs::create_dir_all(top.join("d").join(name)).unwrap();
             fs::write(top.join("d").join(name).join("f"), "").unwrap();
         }
         let data = Disk { covered: vec!["/data/covered".into()], ..disk(top.join("d"), "/data") };
-        let local = vec![data, disk(top.join("unseen/f"), "/single")];
+        let local = vec![data, disk(top.join("unseen/f"), "/single"), disk(top.join("d/ana"), "/home/ana")];
         let mounts = WatchedMounts { local, automounters: Vec::new(), private: vec![top.join("d/private")] };
         let watch = EntryWatch::begin(mounts, 7001).unwrap();
         assert!(watch.unfollowed().is_empty(), "tmpfs has file handles");
@@ -399,7 +403,7 @@ mod tests {
         job.wait().unwrap();
 
         let changed: BTreeSet<PathBuf> = changes.unwrap().into_iter().map(|change| change.path).collect();
-        let expected = "/data/made /data/renamed /data/removed /data/linked /data/mode /data/tree /single";
+        let expected = "/data/made /data/renamed /data/removed /data/linked /data/mode /data/tree /single /home/ana";
         assert_eq!(changed, expected.split(' ').map(PathBuf::from).collect());
     }
 }
