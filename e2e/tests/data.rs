@@ -74,6 +74,8 @@ fn cached_data_is_private_unchangeable_and_kept_within_the_owners_cap() {
     lab.wait("a lower cap frees the idle machine's cache", || (cached_folders_with(lab, "b") == 0).then_some(()));
     lab.gpun("leave");
     assert!(!cache_of(lab).exists());
+    // The test's end takes every machine down, which needs its folder.
+    fs::create_dir(lab.dir()).unwrap();
 }
 
 fn check_no_job_changes_the_cache(home: &Site) {
