@@ -15,6 +15,7 @@ gpun_newline='
 gpun_before=$gpun_newline$(env)$gpun_newline
 for gpun_script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
     if [ -f "$gpun_script" ]; then
+        # shellcheck source=/dev/null
         . "$gpun_script" > /dev/null
     fi
 done
