@@ -126,6 +126,9 @@ pub const TRAINING: u16 = 28;
 /// The history notes the failure of a sealed job whose missing files have not come home after its record was written.
 pub(crate) const LATE_FAILURES: u16 = TRAINING;
 
+/// Submissions, placements and steps follow Slurm's rules in more cases.
+pub const SLURM_RULES: u16 = 29;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;
