@@ -215,6 +215,10 @@ impl SealedAttempt {
     pub fn deposit(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
         // Two rounds at once would each make the depot remove what the other has sent.
         let _lock = self.files.lock()?;
+        self.deposit_under_lock(occasion)
+    }
+
+    fn deposit_under_lock(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
         let mut depot = Depot::connect(&self.socket)?;
         let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
         ticket.set_occasion(occasion);

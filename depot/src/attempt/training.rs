@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path};
 
-use gpun_proto::pb::file_entry::Kind;
+use gpun_proto::pb::{DepotOccasion, file_entry::Kind};
 
 use super::{
     AttemptFiles, SealedAttempt,
@@ -17,6 +17,9 @@ const ROUNDS_MAX: u32 = 3;
 
 /// In [`AttemptFiles::notes`], only for a job with `--checkpoint=training`: the shown path of its state folder.
 const TRAINING_FILE: &str = "training";
+
+/// In [`AttemptFiles::notes`]: the number of saves that the attempt has begun to send.
+const SAVE_COUNT_FILE: &str = "training-saves";
 
 /// A training's state folder, at a place that snapshots cover.
 #[derive(Debug, Clone)]
@@ -72,10 +75,28 @@ impl SealedAttempt {
         }
     }
 
+    /// Returns the number of a training's saves that this attempt has begun to send.
+    pub fn training_save_count(&self) -> u64 {
+        let note = fs::read_to_string(self.files.notes.join(SAVE_COUNT_FILE)).unwrap_or_default();
+        note.parse().unwrap_or(0)
+    }
+
+    /// Sends the files that were copied for a checkpoint of memory, unless they would replace a newer save of the job's
+    /// training. `save_count` is what [`Self::training_save_count`] returned before the copy was made.
+    pub fn deposit_checkpoint_files(&self, save_count: u64) -> Result<(), DepotError> {
+        let _lock = self.files.lock()?;
+        if self.training_save_count() == save_count {
+            self.deposit_under_lock(DepotOccasion::Checkpoint)?;
+        }
+        Ok(())
+    }
+
     /// Sends a periodic snapshot, and succeeds only if the job can start again from all that `folder` holds.
     ///
     /// The text of an error says why the save does not count.
     pub fn deposit_training(&self, folder: &TrainingFolder, processes: &JobProcesses<'_>) -> Result<(), DepotError> {
+        let save_count = self.training_save_count() + 1;
+        self.files.write_note(SAVE_COUNT_FILE, save_count.to_string().as_bytes())?;
         for _ in 0..ROUNDS_MAX {
             let RoundEnd::Sent { upload, .. } = self.run_round(processes, UnchangedFiles::Send)? else {
                 return Err(DepotError::Denied("the job has left its node before the save was sent".to_owned()));

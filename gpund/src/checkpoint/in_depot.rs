@@ -8,7 +8,7 @@ use std::path::Path;
 
 use gpun_depot::error::DepotError;
 use gpun_depot::size;
-use gpun_proto::pb::{DepotNeeds, DepotOccasion, depot_ask::Ask};
+use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
 
 use super::save::{last_saved, manifest_of, periodic_checkpoints};
 use super::vault::Vault;
@@ -78,11 +78,18 @@ pub(super) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     }
 }
 
+/// Returns the number of saves that the job's training has begun to send to the depot.
+pub(super) fn training_save_count(dir: &JobDir, spec: &LaunchSpec) -> u64 {
+    running_attempt(dir, spec, dir.path()).training_save_count()
+}
+
 /// Sends the files of a periodic checkpoint as plain files too, because the depot cannot read a checkpoint. They are
 /// delivered to the user if the machine is lost and the job does not continue.
-pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path, log: fn(&str)) {
+///
+/// `save_count` is the result of [`training_save_count`] from before the dump.
+pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path, save_count: u64, log: fn(&str)) {
     if uses_depot(spec)
-        && let Err(error) = running_attempt(dir, spec, copy).deposit(DepotOccasion::Checkpoint)
+        && let Err(error) = running_attempt(dir, spec, copy).deposit_checkpoint_files(save_count)
     {
         log(&format!("cannot send the files of the checkpoint: {error}"));
     }

@@ -72,6 +72,7 @@ fn take_periodic_checkpoint(
     let spec = dir.read_launch()?;
     let at_ms = Linux.now_ms();
     let copy = copy_folder(dir);
+    let save_count = in_depot::training_save_count(dir, &spec);
     let cgroups = Cgroups::detect(&Linux)?;
     let within = timing::periodic_time(&spec, cgroups.anonymous_bytes(&Linux, &spec.cgroup()), within);
 
@@ -99,7 +100,7 @@ fn take_periodic_checkpoint(
     let stored = store(dir, &copy, at_ms);
     in_depot::prune(dir, &spec);
     stored?;
-    in_depot::deposit_files(dir, &spec, &copy, log);
+    in_depot::deposit_files(dir, &spec, &copy, save_count, log);
     sys::tree::remove(&dir.checkpoint())
 }
 

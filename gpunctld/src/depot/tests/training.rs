@@ -180,6 +180,27 @@ fn a_save_in_the_depot_outdates_no_checkpoint_by_itself() {
 }
 
 #[test]
+fn the_files_of_a_checkpoint_replace_no_newer_save() {
+    for (saves_meanwhile, expected) in [(true, "20"), (false, "15")] {
+        let (_temp, world) = lent_world(None);
+        submit(&world);
+        let lost = start(&world);
+        save(&lost, 10, 1);
+        deposit(&world, &lost, STATE).unwrap();
+        let save_count = lost.training_save_count();
+        if saves_meanwhile {
+            save(&lost, 20, 1);
+            deposit(&world, &lost, STATE).unwrap();
+        }
+        // The workspace now plays the checkpoint's copy.
+        save(&lost, 15, 1);
+        world.with_depot(|| lost.deposit_checkpoint_files(save_count)).unwrap();
+        lose_machine(&world, &lost);
+        assert_eq!(saves(&start(&world).files.workspace), [expected]);
+    }
+}
+
+#[test]
 fn the_state_of_a_job_that_did_not_complete_serves_a_requeue_and_a_pull() {
     let (_temp, world) = lent_world(None);
     let job = submit(&world);
