@@ -4,6 +4,7 @@
 //! variable, the current build plays the old version too.
 
 use std::fs;
+use std::io::Write;
 use std::path::PathBuf;
 
 use gpun_e2e::{COUNT, Cluster, User, assert_counted, program, small_image};
@@ -34,6 +35,11 @@ fn soak_the_depot_and_checkpoints_of_the_last_release_open_whole() {
         Some(folder) => PathBuf::from(folder).join("gpun"),
         None => program("gpun"),
     };
+    // The last release gives a sealed job a home only if its user has an account.
+    for (file, line) in [("/etc/passwd", "alice:x:61001:61001::/home/alice:/bin/sh"), ("/etc/group", "alice:x:61001:")]
+    {
+        writeln!(fs::File::options().append(true).open(file).unwrap(), "{line}").unwrap();
+    }
     let cluster = Cluster::empty();
     fs::write(cluster.dir().join("gpunion.toml"), TOML).unwrap();
     // `gpun up` puts its own version of the commands on the PATH of `Cluster::sh`.
