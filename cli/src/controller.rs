@@ -275,7 +275,7 @@ pub fn show_cluster(client: &mut BlockingClient) -> Result<ClusterView, CallErro
     fetch_cluster(client, false)
 }
 
-/// Returns the cluster's settings and the extent of its history.
+/// Returns the cluster's settings, the extent of its history and the names of its generic resources.
 pub fn show_cluster_and_history(client: &mut BlockingClient) -> Result<ClusterView, CallError> {
     fetch_cluster(client, true)
 }

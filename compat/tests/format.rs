@@ -21,7 +21,7 @@ use gpun_core::{
     run::Run,
     settings::Settings,
     spec::{GresRequest, JobSpec, MemoryRequest},
-    view::{ClusterView, HistoryView, JobView, NodeView, PartitionView},
+    view::{ClusterView, HistoryView, JobView, NodeView, PartitionView, PriorityView},
 };
 
 use crate::common::{format_context_at, idle_node, idle_node_view, job_view, option_context, strings};
@@ -158,6 +158,25 @@ fn sample_queue() -> Vec<JobView> {
 fn run_squeue(args: &[&str], views: &[JobView], context: &FormatContext<'_>) -> CommandOutput {
     let options = squeue::options::parse(&strings(args), &|_| None, &option_context(0)).unwrap();
     squeue::report::report(views, &options, Caller { uid: ALICE.uid, users: &[BOB.uid] }, context)
+}
+
+#[test]
+fn a_pending_job_has_a_line_for_each_partition_on_request() {
+    let job = sample_job(7, ALICE, |job, _| job.priority = 900);
+    let pending = JobView { partitions: strings(&["long", "debug"]), ..view(job, &[], Reason::Priority) };
+    let in_long = PriorityView { job: JobId(7), partition: "long".into(), priority: 100, ..PriorityView::default() };
+    let rows: [(&[&str], &str); 3] = [
+        (&["-h", "-o%P %Q"], "long,debug 900\n"),
+        (&["-hP", "-o%P %Q"], "debug 900\nlong 100\n"),
+        (&["-hP", "-plong", "-o%P %Q"], "long 100\n"),
+    ];
+    for (args, expected) in rows {
+        let options = squeue::options::parse(&strings(args), &|_| None, &option_context(0)).unwrap();
+        let mut listing = squeue::report::Listing::new(&options, Caller { uid: ALICE.uid, users: &[] });
+        listing.set_priorities(vec![in_long.clone()]);
+        listing.add(&pending, &format_context());
+        assert_eq!(listing.finish(&format_context()).stdout, expected, "{args:?}");
+    }
 }
 
 #[test]
@@ -463,6 +482,10 @@ fn arrays_and_ended_jobs_in_blocks() {
         "{waiting}"
     );
     assert!(waiting.contains("StdOut=/tmp/slurm-70540_4294967294.out\n"), "{waiting}");
+
+    let named = job::show_tasks(&views[1], &[2].into_iter().collect(), Detail::default(), &format_context());
+    assert!(named.starts_with("JobId=70540 ArrayJobId=70540 ArrayTaskId=2 ArrayTaskThrottle=1 "), "{named}");
+    assert!(named.contains("StdOut=/tmp/slurm-70540_2.out\n"), "{named}");
 
     let task = show_job(&views[2]);
     assert!(task.starts_with("JobId=70542 ArrayJobId=70540 ArrayTaskId=0 ArrayTaskThrottle=1 JobName=arr\n"), "{task}");
@@ -810,10 +833,18 @@ fn the_configuration_has_what_scripts_read() {
         "\nMaxArraySize            = 1000001\n",
         "\nProctrackType           = proctrack/cgroup\n",
         "\nGresTypes               = gpu\n",
+        "\nAccountingStorageEnforce = none\n",
+        "\nAccountingStorageTRES   = cpu,mem,node,billing,fs/disk,vmem,pages,gres/gpu\n",
+        "\nAccountingStorageType   = accounting_storage/slurmdbd\n",
+        "\nLicenses                = (null)\n",
+        "\nSLURM_VERSION           = 24.11.5\n",
+        "\nGPUNION_VERSION         = 0.1.0\n",
         "\n\nSlurmctld(primary) at vm is UP\n",
     ] {
         assert!(text.contains(line), "{line} in {text}");
     }
+    let keys: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
+    assert_eq!(keys.iter().collect::<BTreeSet<_>>().len(), keys.len(), "each key stands once: {text}");
 }
 
 /// Checks no time itself, only that the listing is complete. Quadratic work would show as a very slow test.

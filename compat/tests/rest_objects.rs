@@ -206,7 +206,7 @@ fn licences_and_the_configuration() {
 
     let view = ClusterView {
         settings: Settings { cluster_name: "ref".into(), kill_wait_s: 45, ..Settings::default() },
-        version: "24.11.5".into(),
+        version: "0.1.0".into(),
         host: "head".into(),
         started: at(0),
         next_job: 7,
@@ -221,6 +221,9 @@ fn licences_and_the_configuration() {
         "ClusterName": "ref", "KillWait": 45, "JobRequeue": true, "JobFileAppend": false, "GresTypes": ["gpu", "nic"],
         "RequeueExit": [], "PreemptType": "", "PreemptMode": ["DISABLED"], "Licenses": ["matlab:4"],
         "SelectTypeParameters": ["CR_CPU_MEMORY"], "controllers/0/machine": "head",
+        "AccountingStorageEnforce": [], "AccountingStorageTRES/8": "gres/nic", "EnforcePartLimits": ["NO"],
+        "KillOnBadExit": false, "PrivateData": [], "ReturnToService": "2", "OverTimeLimit": 0, "MpiDefault": "",
+        "JobSubmitPlugins": [], "TopologyPlugin": "topology/default", "SlurmUser": "root",
     });
     assert_fields(&conf["slurm_conf"], &expected);
     assert!(conf["slurm_conf"]["PriorityWeightFairshare"].is_u64());

@@ -103,6 +103,16 @@ fn share_view(depth: u32, account: &str, user: Option<&str>) -> ShareView {
 }
 
 #[test]
+fn the_list_of_users_names_no_account_that_a_user_was_not_given() {
+    let alice = ShareView { uid: Some(7001), ..share_view(1, "root", Some("alice")) };
+    let views = [share_view(0, "root", None), alice];
+    for (line, expected) in [("-U -nP -o account,user", ""), ("-nP -o account,user", "root|\n root|alice\n")] {
+        let options = sshare::options::parse(&words(line), &context()).unwrap();
+        assert_eq!(sshare::report::text(&options, &views, &accounting()).unwrap(), expected, "{line}");
+    }
+}
+
+#[test]
 fn shares() {
     let lab = ShareView { shares: None, lent_s: 60, ..share_view(1, "lab", None) };
     let views =

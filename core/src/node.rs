@@ -65,6 +65,7 @@ pub struct Inventory {
     /// The scheduling weight. Nodes with a lower weight are used first.
     #[cbor(n(9), default)]
     pub weight: u32,
+    /// The name or address under which users reach the machine. It is `host_name`, unless it was configured.
     #[cbor(n(10), default)]
     pub address: String,
     #[cbor(n(11), default)]

@@ -153,6 +153,11 @@ pub struct ClusterView {
     pub entry_version: u16,
 }
 
+impl ClusterView {
+    /// The key in [`Self::more`] of the names of the nodes' generic resources, which are separated by commas.
+    pub const GRES_TYPES: &str = "GresTypes";
+}
+
 /// The extent of the history of ended jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HistoryView {

@@ -102,15 +102,18 @@ fn parsl_runs_apps() {
     cluster.wait_clean();
 }
 
+/// Snakemake checks a named account against `sacctmgr` and `sshare`. This cluster has no accounts, so any name will do.
 #[test]
 fn snakemake_runs_rules() {
     let short_polling = ["--seconds-between-status-checks", "1", "--slurm-init-seconds-before-status-checks", "1"];
-    let executor = ["--executor", "slurm", "--slurm-no-account", "--jobs", "4"];
-    let mut args = vec!["--latency-wait", "10", "--default-resources", "slurm_partition=debug"];
+    let executor = ["--executor", "slurm", "--jobs", "4"];
+    let mut args = vec!["--latency-wait", "10", "--default-resources", "slurm_partition=debug", "slurm_account=lab"];
     args.extend(short_polling);
     args.extend(executor);
     let (cluster, _) = run_client("snakemake", &args);
     assert_eq!(cluster.read("snake/sum.txt"), "4+9+16\n");
+    let accounts = cluster.run(User::Root, "sacct", &["-a", "-X", "-nP", "-o", "account"]).out;
+    assert_eq!(accounts, "lab\n".repeat(3));
     cluster.wait_clean();
 }
 

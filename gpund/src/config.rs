@@ -61,6 +61,9 @@ pub struct Args {
     /// Scheduling weight: nodes with a lower one are used first
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
+    /// Show this name or address for the machine in sinfo and scontrol, in place of its host name
+    #[arg(long, value_name = "HOST", value_parser = address)]
+    pub address: Option<String>,
     /// Do not look for GPUs: another node of this machine has them
     #[arg(long)]
     pub no_gpus: bool,
@@ -85,6 +88,16 @@ fn node_name(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     } else {
         Err("a node's name must consist of at most 64 letters, digits, '-', '_' and '.'".to_owned())
+    }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    // Scripts pass the address to programs such as ssh, which must not take it for an option.
+    let has_valid_characters = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b));
+    if has_valid_characters && !text.is_empty() && !text.starts_with('-') && text.len() <= 253 {
+        Ok(text.to_owned())
+    } else {
+        Err("a node's address must be a host name or an IP address".to_owned())
     }
 }
 

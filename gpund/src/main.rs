@@ -255,6 +255,9 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     // Nodes of earlier versions leave this unset, and get no jobs whose image is in the depot.
     inventory.has_depot = true;
     inventory.apart = machine.apart;
+    if let Some(address) = &args.address {
+        inventory.address.clone_from(address);
+    }
     inventory.boot = machine.reboot_marker();
 
     lift_hard_limits();

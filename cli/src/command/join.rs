@@ -241,6 +241,10 @@ fn describe_node<'a>(args: &Options, template: NodeTemplate, name: &'a str) -> a
 fn import_node<'a>(conf: &Path, name: &'a str) -> anyhow::Result<NewNode<'a>> {
     let mut imported = slurmconf::import(conf, None)?;
     slurmconf::keep_nodes(&mut imported, name)?;
+    for (_, node) in &mut imported.nodes {
+        // An import keeps only `localhost`, which would lead users of the cluster's other machines astray.
+        node.address = None;
+    }
     for gres in imported.nodes.iter().flat_map(|(_, node)| &node.gres) {
         if let Some((_, files)) = split_files(gres) {
             nodefile::devices(files).context("gres.conf does not match this machine")?;

@@ -130,6 +130,10 @@ fn print_jobs(
     let cluster = if has_default_columns { None } else { Some(controller::show_cluster(client)?) };
     let caller = Caller { uid: nix::unistd::Uid::effective().as_raw(), users: &[] };
     let mut listing = Listing::new(options, caller);
+    if options.by_partition {
+        let (priorities, _weights) = controller::list_priorities(client)?;
+        listing.set_priorities(priorities);
+    }
     let mut display = None;
     let mut values = Vec::new();
     let mut job_count = 0;

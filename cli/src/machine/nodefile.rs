@@ -193,10 +193,11 @@ fn daemon_args(table: &Table) -> anyhow::Result<Vec<String>> {
             "tmp_disk" => ("tmp-disk", size_values(key, value)?),
             "gres" => ("gres", text_values(key, value)?),
             "driver_root" => ("driver-root", text_values(key, value)?),
+            "address" => ("address", vec![value.as_str().context("`address` must be a string")?.to_owned()]),
             "features" => ("feature", text_values(key, value)?),
             _ => bail!(
                 "unknown key `{key}`: a node has name, cpus, sockets, cores, threads, mem, tmp_disk, gres, \
-                 driver_root, features and weight"
+                 driver_root, features, weight and address"
             ),
         };
         for value in values {

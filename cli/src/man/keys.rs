@@ -526,6 +526,13 @@ const NODE: &[Key] = &[
     ),
     ("features", "string or list of strings", "none", "What jobs may ask for with `--constraint`."),
     ("weight", "number", "1", "Among the nodes that fit, those with the lowest weight are used first."),
+    (
+        "address",
+        "text",
+        "the host name",
+        "The name or address under which users reach the machine. sinfo and scontrol show it as NodeHostName and \
+         NodeAddr, for scripts that connect to nodes. The daemons do not use it.",
+    ),
 ];
 
 const MACHINE: &[Key] = &[

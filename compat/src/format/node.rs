@@ -1,9 +1,16 @@
-//! A node's generic resources as text.
+//! A node's address and generic resources as text.
 
 use gpun_core::{IndexSet, index_set, node::GresInventory, view::NodeView};
 
 use super::job::NULL;
 use crate::text::{array, gres::Gres};
+
+/// Returns the name or address under which users reach a node's machine, or the node's name if it has reported none.
+pub(crate) fn address(view: &NodeView) -> &str {
+    let inventory = &view.node.inventory;
+    let known = [&inventory.address, &inventory.host_name].into_iter().find(|name| !name.is_empty());
+    known.unwrap_or(&view.node.name)
+}
 
 /// Formats a node's generic resources, such as `gpu:a100:4,fpga:1`.
 pub fn gres(list: &[GresInventory]) -> String {

@@ -209,7 +209,7 @@ impl NewUsers {
     fn parse(world: &AccountingContext, words: &[Word]) -> Result<Self, EarlyExit> {
         let mut new = Self::default();
         for word in words {
-            if word.gives_names() {
+            if word.gives_names() || word.is("users", 1) {
                 new.names.extend(word.names());
             } else if word.is("accounts", 2) {
                 new.accounts.extend(word.names());
@@ -396,7 +396,7 @@ fn add_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposa
     for word in words {
         if word.is("accounts", 2) {
             accounts.extend(word.names());
-        } else if word.gives_names() {
+        } else if word.gives_names() || word.is("users", 1) {
             names.extend(word.names());
         } else {
             return Err(unknown_option(word));
@@ -428,6 +428,27 @@ fn add_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Proposa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_spellings_propose_the_same() {
+        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        let propose = |world: &AccountingContext, line: &str| {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            add(world, &words).unwrap()
+        };
+        for line in ["account lab", "user ann account=lab"] {
+            for change in &propose(&world, line).changes {
+                world.book.change(change).unwrap();
+            }
+        }
+        for (line, usual) in [
+            ("user user=bob account=lab", "user bob account=lab"),
+            ("coordinator users=ann account=lab", "coordinator name=ann account=lab"),
+            ("qos half UsageFactor=.5", "qos half UsageFactor=0.5"),
+        ] {
+            assert_eq!(propose(&world, line), propose(&world, usual), "{line}");
+        }
+    }
 
     #[test]
     fn the_first_qos_may_preempt_normal() {

@@ -151,7 +151,11 @@ fn parse_seconds(word: &Word) -> Result<u32, String> {
 
 /// Parses a decimal number into millionths. Digits after the sixth decimal place are dropped.
 fn parse_millionths(word: &Word) -> Result<u64, String> {
-    let (whole, fraction) = word.value.split_once('.').unwrap_or((&word.value, ""));
+    let (whole, fraction) = match word.value.split_once('.') {
+        Some(("", fraction)) if !fraction.is_empty() => ("0", fraction),
+        Some(parts) => parts,
+        None => (word.value.as_str(), ""),
+    };
     let fraction: String = fraction.chars().chain("000000".chars()).take(6).collect();
     let (Ok(whole), Ok(fraction)) = (whole.parse::<u64>(), fraction.parse::<u64>()) else {
         return Err(bad_value(word));

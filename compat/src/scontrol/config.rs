@@ -1,19 +1,92 @@
-//! `scontrol show config`: the settings that scripts ask for, under Slurm's names.
+//! `scontrol show config`: the cluster's settings under Slurm's names.
 //!
-//! gpunion has no plugins. Settings such as `SelectType` name the plugin of Slurm that is closest to what it does.
+//! gpunion has no plugins. Settings such as `SelectType` name the plugin of Slurm that is closest to what it does. A
+//! key is left out if no value would be true: those of Slurm's own daemons, and those such as `Prolog` that each node
+//! has for itself.
 
 use gpun_core::{
     IndexSet,
     cpus::CpuUnit,
     preempt::PreemptType,
-    settings::{PartitionCheck, Settings, StayDown},
+    settings::{Enforce, PartitionCheck, Settings, StayDown},
     view::ClusterView,
 };
 
 use crate::{
-    format::FormatContext,
+    SLURM_SPOKEN,
+    format::{
+        FormatContext,
+        job::{NULL, or_null},
+    },
     text::{array, preempt, time, weights},
 };
+
+/// The settings that have the same value on every cluster.
+const FIXED: &[(&str, &str)] = &[
+    ("AccountingStorageType", "accounting_storage/slurmdbd"),
+    ("AccountingStoreFlags", "job_comment,job_env,job_extra,job_script"),
+    ("AcctGatherEnergyType", NULL),
+    ("AcctGatherFilesystemType", NULL),
+    ("AcctGatherInterconnectType", NULL),
+    ("AcctGatherProfileType", NULL),
+    ("AllowSpecResourcesUsage", "no"),
+    ("AuthAltTypes", "auth/jwt"),
+    ("BcastExclude", NULL),
+    ("BcastParameters", NULL),
+    ("BurstBufferType", NULL),
+    ("CliFilterPlugins", NULL),
+    ("CompleteWait", "0 sec"),
+    ("CpuFreqDef", "Unknown"),
+    ("DependencyParameters", NULL),
+    ("DisableRootJobs", "no"),
+    ("EpilogSlurmctld", NULL),
+    ("FairShareDampeningFactor", "1"),
+    ("FederationParameters", NULL),
+    ("GpuFreqDef", NULL),
+    ("JobAcctGatherType", "jobacct_gather/cgroup"),
+    ("JobCompType", NULL),
+    ("LaunchParameters", NULL),
+    ("MaxMemPerNode", "UNLIMITED"),
+    ("MCSParameters", NULL),
+    ("MCSPlugin", NULL),
+    ("MpiParams", NULL),
+    ("NodeFeaturesPlugins", NULL),
+    ("OverTimeLimit", "0 min"),
+    ("PlugStackConfig", NULL),
+    ("PreemptParameters", NULL),
+    ("PriorityParameters", NULL),
+    ("PrioritySiteFactorParameters", NULL),
+    ("PrioritySiteFactorPlugin", NULL),
+    ("PriorityType", "priority/multifactor"),
+    ("ProctrackType", "proctrack/cgroup"),
+    ("PrologFlags", "Alloc,Contain"),
+    ("PrologSlurmctld", NULL),
+    ("PropagatePrioProcess", "0"),
+    ("ResumeFailProgram", NULL),
+    ("ResumeProgram", NULL),
+    ("ResvEpilog", NULL),
+    ("ResvOverRun", "0 min"),
+    ("ResvProlog", NULL),
+    ("SchedulerParameters", NULL),
+    ("SchedulerType", "sched/backfill"),
+    ("SelectType", "select/cons_tres"),
+    ("SLURM_VERSION", SLURM_SPOKEN),
+    ("SlurmctldPrimaryOffProg", NULL),
+    ("SlurmctldPrimaryOnProg", NULL),
+    ("SlurmdUser", "root(0)"),
+    ("SlurmUser", "root(0)"),
+    ("SrunEpilog", NULL),
+    ("SrunProlog", NULL),
+    ("SuspendProgram", NULL),
+    ("SuspendTime", "INFINITE"),
+    ("SwitchParameters", NULL),
+    ("SwitchType", NULL),
+    ("TaskPlugin", "task/cgroup"),
+    ("TopologyParam", NULL),
+    ("TrackWCKey", "no"),
+    ("UsePam", "no"),
+    ("VSizeFactor", "0 percent"),
+];
 
 /// Returns the output of `scontrol show config`.
 pub fn show(view: &ClusterView, shown: &FormatContext<'_>) -> String {
@@ -62,11 +135,13 @@ pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &FormatContext<'_>) -> Vec<
         ("ClusterName", settings.cluster_name.clone()),
         memory,
         ("FirstJobId", settings.first_job_id.to_string()),
+        ("GPUNION_VERSION", view.version.clone()),
         ("JobDefaults", super::partition::job_defaults(settings.for_gpus)),
         ("JobFileAppend", u8::from(settings.append_output).to_string()),
         ("JobRequeue", u8::from(!settings.no_requeue).to_string()),
         ("KillWait", seconds(settings.kill_wait_s)),
         ("MaxArraySize", settings.max_array_size.to_string()),
+        ("MaxBatchRequeue", settings.launch_faults_max.to_string()),
         ("MaxJobCount", settings.max_job_count.to_string()),
         ("MaxJobId", settings.max_job_id.to_string()),
         ("MinJobAge", seconds(settings.min_job_age_s)),
@@ -78,7 +153,6 @@ pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &FormatContext<'_>) -> Vec<
         ("PriorityFavorSmall", if priority.favor_small { "yes" } else { "no" }.to_owned()),
         ("PriorityFlags", weights::show_flags(&priority.flags)),
         ("PriorityMaxAge", time::long(priority.max_age_s)),
-        ("PriorityType", "priority/multifactor".to_owned()),
         ("PriorityUsageResetPeriod", weights::show_reset_period(priority.usage_reset).to_owned()),
         ("PriorityWeightAge", priority.age.to_string()),
         ("PriorityWeightAssoc", priority.association.to_string()),
@@ -88,22 +162,48 @@ pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &FormatContext<'_>) -> Vec<
         ("PriorityWeightPartition", priority.partition.to_string()),
         ("PriorityWeightQOS", priority.qos.to_string()),
         ("PriorityWeightTRES", if priority.has_tres() { weights::show_tres(&priority) } else { "(null)".to_owned() }),
-        ("ProctrackType", "proctrack/cgroup".to_owned()),
         ("RequeueExit", exit_codes(&settings.requeue_exit)),
         ("RequeueExitHold", exit_codes(&settings.requeue_exit_hold)),
-        ("SchedulerType", "sched/backfill".to_owned()),
-        ("SelectType", "select/cons_tres".to_owned()),
         ("SelectTypeParameters", consumable_resources(settings)),
         ("SlurmctldHost[0]", view.host.clone()),
         ("SlurmdTimeout", seconds(settings.node_down_s)),
-        ("SLURM_VERSION", view.version.clone()),
-        ("TaskPlugin", "task/cgroup".to_owned()),
         ("TopologyPlugin", if settings.switches.is_empty() { "topology/default" } else { "topology/tree" }.to_owned()),
     ];
     rows.extend(policy_rows(settings));
-    rows.extend(view.more.iter().map(|(name, value)| (name.as_str(), value.clone())));
+    rows.extend(accounting_rows(view));
+    rows.extend(FIXED.iter().map(|(name, value)| (*name, (*value).to_owned())));
+    rows.extend(view.more.iter().map(|(name, value)| (name.as_str(), or_null(Some(value)))));
     rows.sort_by_key(|(name, _)| name.to_ascii_lowercase());
     rows
+}
+
+/// Returns the words for the rules of accounting that are enforced.
+fn enforced_rules(enforce: &Enforce) -> Vec<&'static str> {
+    let rules = [
+        (enforce.associations, "associations"),
+        (enforce.limits, "limits"),
+        (enforce.qos, "qos"),
+        (enforce.safe, "safe"),
+    ];
+    rules.into_iter().filter_map(|(is_on, word)| is_on.then_some(word)).collect()
+}
+
+/// Returns the settings that say what is counted, and where.
+fn accounting_rows(view: &ClusterView) -> Vec<(&'static str, String)> {
+    let enforced = enforced_rules(&view.settings.enforce);
+    let mut resources = "cpu,mem,node,billing,fs/disk,vmem,pages".to_owned();
+    if let Some((_, names)) = view.more.iter().find(|(key, _)| key == ClusterView::GRES_TYPES) {
+        for name in names.split_terminator(',') {
+            resources.push_str(&format!(",gres/{name}"));
+        }
+    }
+    let licenses: Vec<String> = view.licenses.iter().map(|pool| format!("{}:{}", pool.name, pool.total)).collect();
+    vec![
+        ("AccountingStorageEnforce", if enforced.is_empty() { "none".to_owned() } else { enforced.join(",") }),
+        ("AccountingStorageHost", view.host.clone()),
+        ("AccountingStorageTRES", resources),
+        ("Licenses", or_null(Some(&licenses.join(",")))),
+    ]
 }
 
 /// Returns the settings that say which jobs are accepted, what users see, and how steps and nodes behave.

@@ -1,6 +1,7 @@
 //! `scontrol show job`: a block of lines, or one line with `-o`.
 
 use gpun_core::{
+    IndexSet,
     depot::{DataAccess, EnvironmentKind, Workspace},
     job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc},
     view::JobView,
@@ -31,7 +32,17 @@ pub struct Detail {
 
 /// Formats a job as a block that ends with a blank line, or as one line.
 pub fn show(view: &JobView, detail: Detail, shown: &FormatContext<'_>) -> String {
-    let row = JobRow::new(view);
+    show_row(JobRow::new(view), detail, shown)
+}
+
+/// Formats a record as [`show`] does. If it holds the pending tasks of an array, formats each of `tasks` among them.
+pub fn show_tasks(view: &JobView, tasks: &IndexSet, detail: Detail, shown: &FormatContext<'_>) -> String {
+    let Some(ArrayRole::Waiting { tasks: pending }) = &view.job.array else { return show(view, detail, shown) };
+    let wanted = pending.common(tasks);
+    wanted.iter().map(|task| show_row(JobRow { view, task: Some(task) }, detail, shown)).collect()
+}
+
+fn show_row(row: JobRow<'_>, detail: Detail, shown: &FormatContext<'_>) -> String {
     let mut lines = vec![id_line(&row, shown)];
     lines.extend(row.het_set().map(|set| format!("HetJobIdSet={set}")));
     lines.extend(identity_lines(&row, detail));

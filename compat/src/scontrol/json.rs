@@ -13,7 +13,7 @@ use crate::{
     format::{
         FormatContext,
         json::{comma_list, count, infinite, limit, null_to_empty, number, time},
-        node::{gres, gres_used},
+        node::{address, gres, gres_used},
     },
     names::node_state,
     text::{hostlist, weights},
@@ -30,8 +30,7 @@ pub fn node(view: &NodeView, planned: &BTreeSet<String>, shown: &FormatContext<'
     let inv = &node.inventory;
     let mark = node_state::mark(view);
     json!({
-        "name": node.name, "address": node::or_node_name(&inv.address, view),
-        "hostname": node::or_node_name(&inv.host_name, view), "port": 0,
+        "name": node.name, "address": address(view), "hostname": address(view), "port": 0,
         "architecture": inv.arch, "operating_system": inv.os, "version": inv.version, "cluster_name": "",
         "state": state_flags(view, planned),
         "next_state_after_reboot": [node_state::after_reboot(view).unwrap_or("INVALID")],

@@ -9,7 +9,7 @@ use crate::{
     format::{
         FormatContext, block,
         job::or_null,
-        node::{gres, gres_used},
+        node::{address, gres, gres_used},
     },
     names::node_state,
     text::{printable::printable, tres::Tres},
@@ -49,11 +49,8 @@ fn inventory_lines(view: &NodeView, detail: Detail) -> Vec<String> {
         lines.push(format!("GresUsed={}", gres_used(view)));
     }
     let version = if inventory.version.is_empty() { " ".to_owned() } else { format!(" Version={}", inventory.version) };
-    lines.push(format!(
-        "NodeAddr={} NodeHostName={} Port=0{version}",
-        or_node_name(&inventory.address, view),
-        or_node_name(&inventory.host_name, view)
-    ));
+    let address = address(view);
+    lines.push(format!("NodeAddr={address} NodeHostName={address} Port=0{version}"));
     if !inventory.os.is_empty() {
         lines.push(format!("OS={} ", inventory.os));
     }
@@ -110,11 +107,6 @@ fn remark_lines(view: &NodeView, shown: &FormatContext<'_>) -> Vec<String> {
         lines.push(format!("ReservationName={name}"));
     }
     lines
-}
-
-/// Returns `value`, or the node's name if `value` is empty.
-pub(super) fn or_node_name<'a>(value: &'a str, view: &'a NodeView) -> &'a str {
-    if value.is_empty() { &view.node.name } else { value }
 }
 
 pub(super) fn configured_tres(view: &NodeView) -> Tres {

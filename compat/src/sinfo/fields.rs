@@ -12,7 +12,7 @@ use gpun_core::{
 use crate::{
     format::{
         FormatContext,
-        node::{gres, gres_used},
+        node::{address, gres, gres_used},
     },
     names::node_state::{self, State},
     text::{hostlist, time::Limit},
@@ -167,10 +167,10 @@ pub static FIELDS: &[Field] = &[
     field('g', "Groups", "GROUPS", Partition, |_, _| "all".to_owned()),
     field('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", Partition, |group, _| max_cpus_per_node(group)),
     field('m', "Memory", "MEMORY", Range, |g, _| g.least(|n| n.node.inventory.memory.0)),
-    field('o', "NodeAddr", "NODE_ADDR", Node, |g, _| g.first(|n| n.node.inventory.address.clone())),
+    field('o', "NodeAddr", "NODE_ADDR", Node, |g, _| g.first(|n| address(n).to_owned())),
     field('A', "NodeAI", "NODES(A/I)", Sum, |g, _| g.node_counts().allocated_and_idle()),
     field('F', "NodeAIOT", "NODES(A/I/O/T)", Sum, |g, _| g.node_counts().with_total()),
-    field('n', "NodeHost", "HOSTNAMES", Node, |g, _| g.first(host_name)),
+    field('n', "NodeHost", "HOSTNAMES", Node, |g, _| g.first(|n| address(n).to_owned())),
     field('N', "NodeList", "NODELIST", Sum, |g, _| hostlist::compress(g.nodes.iter().map(|n| &n.node.name))),
     field('D', "Nodes", "NODES", Sum, |g, _| g.nodes.len().to_string()),
     field('h', "OverSubscribe", "OVERSUBSCRIBE", Partition, |_, _| "NO".to_owned()),
@@ -225,11 +225,6 @@ fn load(hundredths: Option<u64>) -> String {
 
 fn features(node: &NodeView) -> String {
     crate::format::job::or_null(Some(&node.node.inventory.features.join(",")))
-}
-
-fn host_name(node: &NodeView) -> String {
-    let host = &node.node.inventory.host_name;
-    if host.is_empty() { node.node.name.clone() } else { host.clone() }
 }
 
 fn version(node: &NodeView) -> String {

@@ -286,6 +286,9 @@ fn write_node(out: &mut String, node: &Node) {
     write_list(out, "gres", &node.gres);
     write_list(out, "features", &node.features);
     write_number(out, "weight", node.weight);
+    if let Some(address) = &node.address {
+        write_key(out, "address", &toml_value(&Value::Text(address.clone())));
+    }
 }
 
 fn write_number(out: &mut String, key: &str, number: Option<impl Into<u64>>) {
@@ -355,7 +358,7 @@ PriorityWeightAge=1000
 NodeName=DEFAULT CPUs=8 Boards=1 SocketsPerBoard=2 CoresPerSocket=4 ThreadsPerCore=1 RealMemory=16000 TmpDisk=10000 State=UNKNOWN
 NodeName=n1 NodeHostname=localhost Gres=gpu:a100:4 Feature=a100,gpu,ib Weight=20
 NodeName=n2 NodeHostname=localhost Gres=gpu:a100:4 Feature=a100,gpu,ib Weight=20
-NodeName=n[3-4] Gres=gpu:v100:2 Feature=v100,gpu Weight=15
+NodeName=n[3-4] NodeHostname=gpu[3-4] Gres=gpu:v100:2 Feature=v100,gpu Weight=15
 NodeName=n7 Feature=cpu Weight=10
 NodeSet=fast Feature=gpu
 PartitionName=DEFAULT State=UP MaxTime=1:00:00
@@ -431,6 +434,7 @@ tmp_disk = 10000
 gres = ["gpu:a100:4:/dev/g[0-3]"]
 features = ["a100", "gpu", "ib"]
 weight = 20
+address = "localhost"
 
 [[node]]
 name = "n3"

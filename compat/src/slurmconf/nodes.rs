@@ -26,6 +26,7 @@ pub struct Node {
     pub gres: Vec<String>,
     pub features: Vec<String>,
     pub weight: Option<u32>,
+    pub address: Option<String>,
 }
 
 /// Slurm's keys of a node that are converted, each with the name under which it is stored.
@@ -102,7 +103,10 @@ pub fn nodes(lines: &[Line], gres: &[Line], notes: &mut Vec<ImportNote>) -> Vec<
 
 /// Returns the name under which [`records`] stores a node's setting, or the note for one that is not converted.
 fn target_of(setting: &Setting<'_>) -> Result<&'static str, ImportNote> {
-    if let Some(target) = look_up(CARRIED, setting) {
+    // The nodes of `[[node]]` start on the machine that has the file, so no other host name need be true of them.
+    if setting.is("NodeHostname") && setting.says(&["localhost"]) {
+        Ok("address")
+    } else if let Some(target) = look_up(CARRIED, setting) {
         Ok(target)
     } else if let Some(reason) = look_up(NOT_NEEDED, setting) {
         Err(setting.note(ImportOutcome::NotNeeded, *reason))
@@ -134,6 +138,10 @@ fn convert_node(record: &Record<'_>, notes: &mut Vec<ImportNote>) -> Node {
     if let Some(features) = record.settings.get("features") {
         notes.push(features.note(ImportOutcome::Carried, "node.features"));
         node.features = features.list().map(str::to_owned).collect();
+    }
+    if let Some(host) = record.settings.get("address") {
+        notes.push(host.note(ImportOutcome::Carried, "node.address"));
+        node.address = Some(host.value.to_owned());
     }
     node
 }

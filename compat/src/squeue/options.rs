@@ -22,6 +22,8 @@ pub struct Options {
     pub all: bool,
     /// Whether each task of an array gets its own line.
     pub array: bool,
+    /// Whether a pending job gets a line for each of its partitions, with its priority there.
+    pub by_partition: bool,
     /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
     /// The format of `-o`. At most one of `format` and `long_format` is set.
@@ -151,7 +153,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("notme", None, Nothing, &[], Done, |o, _| { o.not_me = true; Ok(()) }, "only jobs of others"),
     row("only-job-state", None, Nothing, &[], Done, |o, _| { o.only_job_state = true; Ok(()) }, "only ids and states"),
     row("partition", Some('p'), Value("names"), &["SQUEUE_PARTITION"], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs of these partitions"),
-    row("priority", Some('P'), Nothing, &["SQUEUE_PRIORITY"], Harmless("a job has one priority in all its partitions"), |_, _| Ok(()), "one line for each partition of a job"),
+    row("priority", Some('P'), Nothing, &["SQUEUE_PRIORITY"], Done, |o, _| { o.by_partition = true; Ok(()) }, "one line for each partition of a pending job"),
     row("qos", Some('q'), Value("names"), &["SQUEUE_QOS"], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of these qualities of service"),
     row("reservation", Some('R'), Value("name"), &[], Done, |o, g| { o.reservation = Some(g.value.to_owned()); Ok(()) }, "only jobs of this reservation"),
     row("sibling", None, Nothing, &["SQUEUE_SIBLING"], Harmless(NO_FEDERATION), |_, _| Ok(()), "jobs on other clusters too"),

@@ -4,9 +4,12 @@
 //! a sort key of plain bytes. Such [`Lines`] can be made in pieces by one listing and handed to another, which sorts
 //! them without knowing the jobs. For the default format, the controller makes the lines and `squeue` only sorts them.
 
+use std::collections::BTreeMap;
+
 use gpun_core::{
+    JobId,
     job::{ArrayRole, Job, JobState},
-    view::JobView,
+    view::{JobView, PriorityView},
 };
 
 use super::{
@@ -154,6 +157,8 @@ pub struct Listing<'a> {
     lines: Lines,
     /// Lines that other listings have made.
     received: Vec<Lines>,
+    /// The priority of each pending job in each of its partitions, for `--priority`.
+    priorities: BTreeMap<(JobId, String), u32>,
 }
 
 /// Formatted lines with their sort keys, not yet sorted.
@@ -208,12 +213,45 @@ impl<'a> Listing<'a> {
         let sort_fields = sort_fields(options.sort.as_deref().unwrap_or(default_sort));
         let mut letters = sort_fields.iter().map(|field| field.letter);
         let unsortable = letters.find(|letter| matches!(letter, 'o' | 'E') || by_letter(*letter).is_none());
-        let template = template(options);
-        Self { options, caller, template, sort_fields, unsortable, lines: Lines::default(), received: Vec::new() }
+        Self {
+            options,
+            caller,
+            template: template(options),
+            sort_fields,
+            unsortable,
+            lines: Lines::default(),
+            received: Vec::new(),
+            priorities: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the priorities that `--priority` shows. A job that has none among them shows its highest in every line.
+    pub fn set_priorities(&mut self, views: Vec<PriorityView>) {
+        self.priorities = views.into_iter().map(|view| ((view.job, view.partition), view.priority)).collect();
     }
 
     /// Adds the lines of a record, if it passes the filters.
     pub fn add(&mut self, view: &JobView, shown: &FormatContext<'_>) {
+        if self.options.by_partition && view.job.state == JobState::Pending && view.partitions.len() > 1 {
+            for partition in &view.partitions {
+                let narrowed = self.in_partition(view, partition);
+                self.add_lines(&narrowed, shown);
+            }
+        } else {
+            self.add_lines(view, shown);
+        }
+    }
+
+    /// Returns a pending job as it competes in one of its partitions.
+    fn in_partition(&self, view: &JobView, partition: &str) -> JobView {
+        let mut narrowed = JobView { partitions: vec![partition.to_owned()], ..view.clone() };
+        if let Some(priority) = self.priorities.get(&(view.job.id, partition.to_owned())) {
+            narrowed.job.make_mut().priority = *priority;
+        }
+        narrowed
+    }
+
+    fn add_lines(&mut self, view: &JobView, shown: &FormatContext<'_>) {
         if self.unsortable.is_some() || !matches(view, self.options, self.caller) {
             return;
         }

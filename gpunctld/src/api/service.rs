@@ -201,12 +201,13 @@ impl Service {
     }
 
     /// Returns the cluster's settings and facts about this controller.
-    pub async fn cluster(&self, caller: &Caller, with_history: bool) -> Result<ClusterView, Error> {
+    pub async fn cluster(&self, caller: &Caller, with_details: bool) -> Result<ClusterView, Error> {
         let state = self.fresh_view().await?;
         let mut view = views::cluster_view(&state, &self.about, clock_now());
         cluster::redact_settings(&state, caller, &mut view);
-        // Measuring the history reads the disk, so it is done only on request.
-        if with_history {
+        // The details need a look at the disk and at every node, so they are added only on request.
+        if with_details {
+            view.more.push((ClusterView::GRES_TYPES.to_owned(), views::gres_names(&state).join(",")));
             view.history = retention::history_size(&self.store).map_err(Error::internal)?;
         }
         Ok(view)

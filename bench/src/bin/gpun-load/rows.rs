@@ -172,7 +172,8 @@ impl Options {
         // sinfo lists a node once for each of its partitions.
         let nodes: std::collections::BTreeSet<&str> = nodes.lines().collect();
         let (_name, size) = nodes.first().and_then(|line| line.split_once(' ')).context("the cluster has no nodes")?;
-        let version = config_value(&config, "SLURM_VERSION").unwrap_or("?");
+        let version = config_value(&config, "GPUNION_VERSION").or_else(|| config_value(&config, "SLURM_VERSION"));
+        let version = version.unwrap_or("?");
         let min_job_age = config_value(&config, "MinJobAge").unwrap_or("300");
         println!("{version} {min_job_age} {} {size}", nodes.len());
         Ok(())

@@ -147,7 +147,10 @@ fn show_job(options: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     }
     display.with(false, |shown| {
         for view in &views {
-            out.text(&job::show(view, detail(options), shown));
+            out.text(&match wanted.as_ref().and_then(|job| job.tasks.as_ref()) {
+                Some(tasks) => job::show_tasks(view, tasks, detail(options), shown),
+                None => job::show(view, detail(options), shown),
+            });
         }
     });
     0
@@ -315,7 +318,7 @@ fn show_limits_and_usage(options: &Options, words: &[String], out: &mut Out) -> 
 }
 
 fn show_config(out: &mut Out) -> u8 {
-    match controller::connect().and_then(|mut client| controller::show_cluster(&mut client)) {
+    match controller::connect().and_then(|mut client| controller::show_cluster_and_history(&mut client)) {
         Ok(cluster) => {
             let display = Display::new(&cluster, cluster.now.0, &crate::zone::local());
             out.text(&display.with(false, |shown| config::show(&cluster, shown)));

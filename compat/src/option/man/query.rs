@@ -30,6 +30,7 @@ pub const SQUEUE: Texts = &[
     ("notme", "Default: everyone's."),
     ("only-job-state", "The shortest question for the controller, for scripts that watch jobs."),
     ("partition", "With commas between. Default: all that are not hidden."),
+    ("priority", "Each line has the job's priority in that partition. Default: one line, with the highest."),
     ("qos", "With commas between. Default: all."),
     ("reservation", "Default: all."),
     ("sort", "Letters of `--format` without `%`, the first one first; `+` before one is the usual order. Default: `P,t,-p`, and `S` with `--start`."),

@@ -235,12 +235,15 @@ fn why_job(state: &State, plan: &Plan, viewer: Viewer<'_>, job: &Shared<Job>) ->
     }
 }
 
+/// Returns the names of the generic resources that nodes have, sorted.
+pub fn gres_names(state: &State) -> Vec<String> {
+    let all = state.nodes().flat_map(|node| &node.inventory.gres);
+    let names: BTreeSet<&String> = all.map(|gres| &gres.name).collect();
+    names.into_iter().cloned().collect()
+}
+
 /// Returns the accounts for one caller, whose user name is `caller`.
 pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
-    let mut gres: Vec<String> =
-        state.nodes().flat_map(|node| &node.inventory.gres).map(|gres| gres.name.clone()).collect();
-    gres.sort();
-    gres.dedup();
     let book = state.book();
     let active = book
         .associations_all()
@@ -249,7 +252,7 @@ pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
     let mut view = BookView {
         is_operator: is_operator(state, who),
         caller,
-        gres,
+        gres: gres_names(state),
         active: active.collect(),
         usage: state.usage_reports(clock_now()),
         ..book.view(&state.settings().cluster_name)

@@ -48,7 +48,7 @@ impl Handler<'_> {
     }
 
     pub(super) async fn conf(&self) -> RestResult {
-        let cluster = self.service.cluster(&self.request.caller, false).await?;
+        let cluster = self.service.cluster(&self.request.caller, true).await?;
         self.build_answer(move |shown| objects::conf(&cluster, shown).into()).await
     }
 
