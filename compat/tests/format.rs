@@ -313,10 +313,7 @@ fn squeue_names() {
         ("cpus-per-task", "CPUS_PER_TASK~1~1~1~2~"),
         ("Deadline", "DEADLINE~N/A~N/A~N/A~N/A~"),
         ("DerivedEC", "DERIVED_EC~0:0~0:0~0:0~0:0~"),
-        (
-            "EligibleTime",
-            "ELIGIBLE_TIME~2026-12-01T05:35:39~2026-12-01T05:35:39~2026-12-01T05:35:39~2026-12-01T06:35:39~",
-        ),
+        ("EligibleTime", "ELIGIBLE_TIME~2026-12-01T05:35:39~N/A~2026-12-01T05:35:39~2026-12-01T06:35:39~"),
         ("exit_code", "EXIT_CODE~0:0~0:0~0:0~0:0~"),
         ("JobArrayId", "JOBID~70539~70540_0~70540_[1-3%1]~70541~"),
         ("MaxCPUs", "MAX_CPUS~2~1~1~8~"),
@@ -628,6 +625,33 @@ fn run_sinfo(args: &[&str]) -> CommandOutput {
         &options,
         &format_context(),
     )
+}
+
+#[test]
+fn the_default_partition_keeps_its_star_in_a_narrow_column() {
+    assert_eq!(run_sinfo(&["-h", "-pdebug", "-o", "%.5P|%7P|%3R"]).stdout, "debu*|debug* |deb\n");
+}
+
+#[test]
+fn a_nodes_address_replaces_its_host_name() {
+    let mut node = sample_node(1, None, &[], 1);
+    node.node.inventory.address = "n1.example.org".to_owned();
+    let block = node::show(&node, &BTreeSet::new(), Detail::default(), &format_context());
+    assert!(block.contains("NodeAddr=n1.example.org NodeHostName=n1.example.org "), "{block}");
+}
+
+#[test]
+fn times_and_codes_that_a_job_does_not_have_yet() {
+    let deferred = view(sample_job(1, ALICE, |job, _| job.eligible = Some(at(3600))), &[], Reason::None);
+    let throttled = view(sample_job(2, ALICE, |_, _| ()), &[], Reason::ArrayTaskLimit);
+    let failed_script = view(sample_job(3, ALICE, |job, _| job.exit.code = 3), &[], Reason::None);
+    for (view, field, expected) in [
+        (deferred, "accruetime:", "N/A\n"),
+        (throttled, "eligibletime:", "N/A\n"),
+        (failed_script, "derivedec:", "0:0\n"),
+    ] {
+        assert_eq!(run_squeue(&["-h", "-O", field], &[view], &format_context()).stdout, expected, "{field}");
+    }
 }
 
 #[test]

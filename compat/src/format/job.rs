@@ -6,7 +6,7 @@
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,
     depot::Undelivered,
-    job::{ArrayRole, Hold, JobState},
+    job::{ArrayRole, ExitStatus, Hold, JobState, Reason},
     run::Run,
     spec::{GresRequest, MemoryRequest},
     view::JobView,
@@ -263,6 +263,27 @@ impl<'a> JobRow<'a> {
         self.job().eligible.or(self.deferred_begin())
     }
 
+    /// Returns the eligible time as the queue shows it: unknown while the limit of its array holds the job back.
+    pub(crate) fn eligible_in_queue(&self) -> Option<TimeMs> {
+        if self.view.reason == Reason::ArrayTaskLimit { None } else { self.eligible() }
+    }
+
+    /// Returns when the job began to gain priority by its age, or `None` if it has not.
+    pub(crate) fn accrue_time(&self, shown: &FormatContext<'_>) -> Option<TimeMs> {
+        let job = self.job();
+        if job.state == JobState::Pending {
+            job.eligible.filter(|eligible| job.hold == Hold::None && *eligible <= shown.now())
+        } else {
+            // A job that has started has an accrue time even if it was held afterwards.
+            job.eligible.or(job.run.as_ref().map(|run| run.placed))
+        }
+    }
+
+    /// Returns the highest exit status of the job's steps. The batch script does not count.
+    pub(crate) fn derived_exit(&self) -> ExitStatus {
+        self.job().run.as_ref().map_or_else(ExitStatus::default, |run| run.derived_exit)
+    }
+
     /// Says why files of an ended sealed job are not at home. The job's state does not show that.
     pub fn missing_files(&self) -> Option<String> {
         match &self.job().undelivered {
@@ -482,6 +503,12 @@ pub fn qos(row: &JobRow<'_>) -> String {
 pub fn features(row: &JobRow<'_>) -> String {
     let spec = &row.view.job.spec;
     or_null(Some(&spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"))))
+}
+
+/// Returns the highest exit status of the job's steps as `code:signal`.
+pub(crate) fn derived_exit_code(row: &JobRow<'_>) -> String {
+    let exit = row.derived_exit();
+    format!("{}:{}", exit.code, exit.signal)
 }
 
 /// Returns the exit status as `code:signal`.

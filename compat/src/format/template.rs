@@ -77,10 +77,15 @@ impl Template {
 
     /// Appends one line and its newline to `out`. `value` is called with the index of each column's field.
     pub fn line(&self, out: &mut String, value: impl Fn(usize) -> String) {
+        self.line_by_width(out, |index, _width| value(index));
+    }
+
+    /// Appends a line as [`Self::line`] does. `value` also gets the column's width, to shorten a text in its own way.
+    pub(crate) fn line_by_width(&self, out: &mut String, value: impl Fn(usize, Option<usize>) -> String) {
         out.push_str(&self.prefix);
         for column in &self.columns {
             match &column.source {
-                Source::Field(index) => push_aligned(out, &printable(&value(*index)), column),
+                Source::Field(index) => push_aligned(out, &printable(&value(*index, column.width)), column),
                 Source::Literal(text) => out.push_str(text),
             }
             out.push_str(&column.suffix);

@@ -42,7 +42,7 @@ pub const SQUEUE: FieldDescriptions = &[
     ("Deadline", "when it has to have ended"),
     ("DelayBoot", "always 0:00"),
     ("Dependency", "what is left to wait for of other jobs"),
-    ("DerivedEC", "exit status"),
+    ("DerivedEC", "highest exit status of its steps"),
     ("EligibleTime", "when it could first have started"),
     ("EndTime", "when it ended, or will at the latest"),
     ("ExcNodes", "nodes that it does not want"),

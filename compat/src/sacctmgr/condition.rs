@@ -134,7 +134,7 @@ fn parse_values(word: &Word) -> Result<Vec<String>, EarlyExit> {
 pub(super) fn parse_qos_names(words: &[Word]) -> Result<Vec<String>, EarlyExit> {
     let mut names = Vec::new();
     for word in words {
-        if !word.gives_names() {
+        if !word.gives_names() && !word.is("qoslevel", 1) {
             return Err(unknown_condition(word));
         }
         names.extend(parse_values(word)?);

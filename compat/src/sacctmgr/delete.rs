@@ -2,7 +2,7 @@
 
 use gpun_core::{
     Shared,
-    accounting::{Association, Book, Change, change::AssociationKey},
+    accounting::{AdminLevel, Association, Book, Change, User, change::AssociationKey},
 };
 
 use super::{
@@ -75,7 +75,17 @@ fn check_idle<'a>(
 
 const DEFAULT_ACCOUNT_ERROR: &str = " Error with request: You can not remove the default account of a user\n";
 
-/// Deletes the selected accounts with all their descendants, unless one of them is a user's default account.
+/// Returns whether nothing but the name is left of a user once the accounts `removed` are deleted.
+fn has_nothing_else(book: &Book, user: &User, removed: &[&str]) -> bool {
+    let is_removed = |account: &String| removed.contains(&account.as_str());
+    book.associations_of(&user.name).all(|association| is_removed(&association.account))
+        && user.coordinates.iter().all(is_removed)
+        && user.admin == AdminLevel::None
+        && user.default_wckey.is_none()
+}
+
+/// Deletes the selected accounts with all their descendants, unless a user would have to choose another default
+/// account.
 fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
     let condition = Condition::parse(world, Entity::Account, words)?;
     if !condition.restricts_accounts() {
@@ -91,10 +101,16 @@ fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal
     }
     let removed: Vec<&str> = selected.iter().flat_map(|name| book.below(name)).collect();
     let mut defaults = String::new();
+    let mut changes = Vec::new();
     for user in book.users() {
-        if let Some(account) = user.default_account.as_deref()
-            && removed.contains(&account)
-        {
+        let Some(account) = user.default_account.as_deref().filter(|account| removed.contains(account)) else {
+            continue;
+        };
+        if has_nothing_else(book, user, &removed) {
+            // The user stays without a default account. No change clears one, so the record is made anew.
+            changes.push(Change::RemoveUser { name: user.name.clone() });
+            changes.push(Change::AddUser { name: user.name.clone(), uid: user.uid });
+        } else {
             defaults.push_str(&refused_line(&world.cluster, account, &user.name));
         }
     }
@@ -105,7 +121,6 @@ fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal
         )));
     }
     check_idle(world, removed.iter().flat_map(|name| book.associations_in(name)))?;
-    let mut changes = Vec::new();
     for name in &selected {
         // Removing an account removes its descendants, so those need no change of their own.
         let has_selected_ancestor = selected.iter().any(|other| other != name && book.below(other).contains(name));
@@ -226,4 +241,44 @@ fn delete_coordinators(world: &AccountingContext, words: &[Word]) -> Result<Prop
         changes,
         trouble: " Error with request: ",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sacctmgr::add::add;
+
+    fn words(line: &str) -> Vec<String> {
+        line.split(' ').map(str::to_owned).collect()
+    }
+
+    fn commit(world: &mut AccountingContext, proposal: &Proposal) {
+        for change in &proposal.changes {
+            world.book.change(change).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_a_user_with_another_account_keeps_the_default_one_from_being_deleted() {
+        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        for line in ["account lab,other", "user ann account=lab", "user bob account=other,lab defaultaccount=other"] {
+            let proposal = add(&world, &words(line)).unwrap();
+            commit(&mut world, &proposal);
+        }
+        assert!(delete(&world, &words("account other")).unwrap_err().err.contains("U = bob"));
+
+        let proposal = delete(&world, &words("account lab")).unwrap();
+        commit(&mut world, &proposal);
+        assert!(world.book.account("lab").is_none());
+        assert_eq!(world.book.user("ann").unwrap().default_account, None);
+    }
+
+    #[test]
+    fn a_qos_may_be_named_with_its_key() {
+        let mut world = AccountingContext::default();
+        let proposal = add(&world, &words("qos low,high")).unwrap();
+        commit(&mut world, &proposal);
+        let proposal = delete(&world, &words("qos where qos=low")).unwrap();
+        assert_eq!(proposal.changes, [Change::RemoveQos { name: "low".to_owned() }]);
+    }
 }

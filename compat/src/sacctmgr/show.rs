@@ -477,6 +477,7 @@ fn show_qos(world: &AccountingContext, query: &ShowQuery, look: TableOptions) ->
     let chosen = choose_columns(columns::QOS, query, columns::QOS_ALL)?;
     let rows = world.book.all_qos().filter(|qos| {
         passes_filter(&query.names, &qos.name)
+            && passes_filter(&query.qos, &qos.name)
             && passes_filter(&query.ids, &qos.id.to_string())
             && passes_filter(&query.descriptions, &qos.description.to_lowercase())
     });

@@ -3,14 +3,14 @@
 use gpun_core::{
     IndexSet,
     depot::{DataAccess, EnvironmentKind, Workspace},
-    job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc},
+    job::{ArrayRole, GresAlloc, Hold, Job, JobState, NodeAlloc},
     view::JobView,
 };
 
 use crate::{
     format::{
         FormatContext, block,
-        job::{JobRow, NULL, exit_code, features, or_null, or_star, qos},
+        job::{JobRow, NULL, derived_exit_code, exit_code, features, or_null, or_star, qos},
     },
     names::{job_state, reason},
     submit::mail,
@@ -104,8 +104,7 @@ fn identity_lines(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
         ),
     ];
     if detail.details {
-        let exit = job.run.as_ref().map_or_else(ExitStatus::default, |run| run.derived_exit);
-        out.push(format!("DerivedExitCode={}:{}", exit.code, exit.signal));
+        out.push(format!("DerivedExitCode={}", derived_exit_code(row)));
     }
     out
 }
@@ -113,12 +112,7 @@ fn identity_lines(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
 fn time_lines(row: &JobRow<'_>, shown: &FormatContext<'_>) -> Vec<String> {
     let job = &row.view.job;
     let is_pending = job.state == JobState::Pending;
-    let accrue = if is_pending {
-        job.eligible.filter(|eligible| job.hold == Hold::None && *eligible <= shown.now())
-    } else {
-        // A job that has started has an accrue time even if it was held afterwards.
-        job.eligible.or(job.run.as_ref().map(|run| run.placed))
-    };
+    let eligible = shown.time_or(row.eligible_in_queue(), "Unknown");
     let mut out = vec![
         format!(
             "RunTime={} TimeLimit={} TimeMin={}",
@@ -126,8 +120,8 @@ fn time_lines(row: &JobRow<'_>, shown: &FormatContext<'_>) -> Vec<String> {
             Limit::from(job.time_limit).long(),
             job.spec.time_min.map_or_else(|| "N/A".to_owned(), |value| Limit::from(value).long())
         ),
-        format!("SubmitTime={} EligibleTime={}", shown.time(job.submitted), shown.time_or(row.eligible(), "Unknown")),
-        format!("AccrueTime={}", shown.time_or(accrue, "Unknown")),
+        format!("SubmitTime={} EligibleTime={eligible}", shown.time(job.submitted)),
+        format!("AccrueTime={}", shown.time_or(row.accrue_time(shown), "Unknown")),
         format!(
             "StartTime={} EndTime={} Deadline={}",
             shown.time_or(row.start(), "Unknown"),

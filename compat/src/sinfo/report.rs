@@ -95,9 +95,22 @@ pub fn report(cluster: Cluster<'_>, options: &Options, shown: &FormatContext<'_>
     let default_sort = if options.by_node || options.reasons { "N" } else { "#P,-t" };
     sort(&mut lines, &sort_fields(options.sort.as_deref().unwrap_or(default_sort)), shown);
     for line in &lines {
-        template.line(&mut out.stdout, |i| FIELDS.get(i).map_or_else(String::new, |f| (f.value)(&line.group, shown)));
+        template.line_by_width(&mut out.stdout, |index, width| {
+            FIELDS.get(index).map_or_else(String::new, |field| cell(field, &line.group, width, shown))
+        });
     }
     out
+}
+
+/// Returns a field's text. The default partition keeps its `*` in a column that is too narrow for the name.
+fn cell(field: &Field, group: &Group<'_>, width: Option<usize>, shown: &FormatContext<'_>) -> String {
+    let partition = &group.partition.partition;
+    match width {
+        Some(width) if field.letter == Some('P') && partition.is_default => {
+            partition.name.chars().take(width.saturating_sub(1)).chain(['*']).collect()
+        }
+        _ => (field.value)(group, shown),
+    }
 }
 
 /// Returns whether the options select a partition.

@@ -5,7 +5,7 @@ use gpun_core::TimeMs;
 use crate::{
     format::{
         FormatContext, SortKey,
-        job::{JobRow, NULL, exit_code, features, or_null, or_star, qos},
+        job::{JobRow, NULL, derived_exit_code, exit_code, features, or_null, or_star, qos},
     },
     names::{job_state, reason},
     text::{
@@ -78,7 +78,7 @@ fn max_nodes(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     field('a', "Account", "ACCOUNT", |r, _| or_null(r.view.job.spec.account.as_deref())),
-    named("AccrueTime", "ACCRUE_TIME", |r, s| s.time_or(r.view.job.eligible, "N/A")),
+    named("AccrueTime", "ACCRUE_TIME", |r, s| s.time_or(r.accrue_time(s), "N/A")),
     fixed!("admin_comment", "ADMIN_COMMENT", NULL),
     named("AllocNodes", "ALLOC_NODES", |r, _| or_null(r.view.job.spec.submit_host.as_deref())),
     named("AllocSID", "ALLOC_SID", |r, _| r.view.job.spec.submit_sid.unwrap_or(0).to_string()),
@@ -105,8 +105,8 @@ pub static FIELDS: &[Field] = &[
     named("Deadline", "DEADLINE", |r, s| s.time_or(r.view.job.spec.deadline, "N/A")),
     fixed!("DelayBoot", "DELAY_BOOT", "0:00"),
     field('E', "Dependency", "DEPENDENCY", |r, _| r.dependency()),
-    named("DerivedEC", "DERIVED_EC", |r, _| exit_code(r)),
-    named("EligibleTime", "ELIGIBLE_TIME", |r, s| s.time_or(r.eligible(), "N/A")),
+    named("DerivedEC", "DERIVED_EC", |r, _| derived_exit_code(r)),
+    named("EligibleTime", "ELIGIBLE_TIME", |r, s| s.time_or(r.eligible_in_queue(), "N/A")),
     field('e', "EndTime", "END_TIME", |r, s| s.time_or(r.end(), "N/A")),
     field('x', "ExcNodes", "EXC_NODES", |r, _| hostlist::compress(&r.view.job.spec.exclude)),
     named("exit_code", "EXIT_CODE", |r, _| exit_code(r)),

@@ -59,7 +59,7 @@ pub fn job(view: &JobView, shown: &FormatContext<'_>) -> Value {
         "cpu_frequency_governor": number(None),
         "cron": "", "current_working_directory": spec.work_dir,
         "deadline": time(spec.deadline), "delay_boot": number(Some(0)), "dependency": null_to_empty(row.dependency()),
-        "derived_exit_code": exit_value(job.exit), "exit_code": exit_value(job.exit),
+        "derived_exit_code": exit_value(row.derived_exit()), "exit_code": exit_value(job.exit),
         "eligible_time": time(row.eligible()), "end_time": time(row.end()),
         "excluded_nodes": hostlist::compress(&spec.exclude), "extra": spec.extra.clone().unwrap_or_default(),
         "failed_node": "", "features": null_to_empty(features(&row)),

@@ -92,7 +92,8 @@ fn show_steps(options: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     if let Some(name) = name
         && running.is_empty()
     {
-        return fail(&format!("Job step {name} not found"));
+        out.line(&printable_lines(&format!("Job step {name} not found")));
+        return 1;
     }
     let now_ms = slurm::now_ms();
     let display = Display::plain(now_ms, &crate::zone::local());
