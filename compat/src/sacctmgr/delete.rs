@@ -167,14 +167,25 @@ fn delete_users(world: &AccountingContext, words: &[Word]) -> Result<Proposal, E
     })
 }
 
-/// Deletes associations of users, unless a user would lose the last one with their default account.
+/// Returns the users who have no association besides those at `places`.
+fn users_left_without(book: &Book, places: &[AssociationKey]) -> Vec<String> {
+    let mut users: Vec<String> = places.iter().filter_map(|place| place.user.clone()).collect();
+    users.sort();
+    users.dedup();
+    users.retain(|user| !book.associations_of(user).any(|own| keeps_account(book, user, &own.account, places)));
+    users
+}
+
+/// Deletes associations of users, and the users who are left with none. A user who stays must keep the default account.
 fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -> Result<Proposal, EarlyExit> {
     if places.is_empty() {
         return Err(nothing_deleted());
     }
     let book = &world.book;
+    let leaving = users_left_without(book, &places);
+    let stays = |place: &&AssociationKey| !place.user.as_ref().is_some_and(|user| leaving.contains(user));
     let mut defaults = String::new();
-    for place in &places {
+    for place in places.iter().filter(stays) {
         let Some(user) = place.user.as_deref().and_then(|name| book.user(name)) else { continue };
         let is_default = user.default_account.as_ref() == Some(&place.account);
         if is_default && !keeps_account(book, &user.name, &place.account, &places) {
@@ -189,11 +200,16 @@ fn delete_associations(world: &AccountingContext, places: Vec<AssociationKey>) -
     }
     check_idle(world, places.iter().filter_map(|place| book.at(place)))?;
     let lines: String = places.iter().map(|place| place_line(&world.cluster, place)).collect();
-    Ok(Proposal {
-        text: format!(" Deleting user associations...\n{lines}"),
-        changes: places.into_iter().map(|place| Change::RemoveAssociation { place }).collect(),
-        trouble: " Error with request: ",
-    })
+    let mut text = format!(" Deleting user associations...\n{lines}");
+    if !leaving.is_empty() {
+        text.push_str(&format!(" Deleting users (No Associations)...\n{}", name_lines(&leaving)));
+    }
+    let mut changes = Vec::new();
+    for place in places.iter().filter(stays) {
+        changes.push(Change::RemoveAssociation { place: place.clone() });
+    }
+    changes.extend(leaving.into_iter().map(|name| Change::RemoveUser { name }));
+    Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
 
 fn delete_qos(world: &AccountingContext, words: &[Word]) -> Result<Proposal, EarlyExit> {
@@ -266,6 +282,9 @@ mod tests {
             commit(&mut world, &proposal);
         }
         assert!(delete(&world, &words("account other")).unwrap_err().err.contains("U = bob"));
+        assert!(delete(&world, &words("user bob account=other")).unwrap_err().err.contains("U = bob"));
+        let last = delete(&world, &words("user ann account=lab")).unwrap();
+        assert_eq!(last.changes, [Change::RemoveUser { name: "ann".to_owned() }]);
 
         let proposal = delete(&world, &words("account lab")).unwrap();
         commit(&mut world, &proposal);
