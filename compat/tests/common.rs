@@ -52,6 +52,7 @@ pub fn job_view(job: Job, nodes: Vec<String>) -> JobView {
         last_evaluated: None,
         memory_per_node: MemoryMib(200),
         default_memory: Default::default(),
+        nodes_needed: None,
     }
 }
 

@@ -84,6 +84,8 @@ mod stored {
             last_evaluated,
             memory_per_node,
             default_memory,
+            // A job in the history is not pending.
+            nodes_needed: _,
         } = view.clone();
         JobRecord {
             job,
@@ -121,6 +123,7 @@ mod stored {
             last_evaluated,
             memory_per_node,
             default_memory,
+            nodes_needed: None,
         })
     }
 }
@@ -201,6 +204,12 @@ pub struct StepRecord {
     /// The step's own time limit, in seconds.
     #[n(14)]
     pub limit_s: Option<u64>,
+    /// The usage task by task, on those nodes that have reported it.
+    #[n(20)]
+    pub task_usage: Option<Box<crate::task_usage::TaskUsage>>,
+    /// See [`crate::step::StepSpec::layout`].
+    #[n(21)]
+    pub layout: Option<crate::step::Distribution>,
 }
 
 /// Identifies a step within an attempt.
@@ -438,6 +447,7 @@ pub fn view(state: &State, job: &Job) -> JobView {
         last_evaluated: None,
         memory_per_node: state.memory_per_node(job),
         default_memory: state.default_memory(job),
+        nodes_needed: None,
         // The history is served to other users too, so it must not keep the keys of checkpoints.
         job: shown(&crate::Shared::new(Job { priority, ..job.clone() })),
     }

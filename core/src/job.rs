@@ -523,6 +523,12 @@ pub struct Job {
     /// Set once a node has seen PyTorch in a job without `--checkpoint=training`.
     #[cbor(n(60), default, skip_if = "std::ops::Not::not")]
     pub runs_pytorch: bool,
+    /// Whether [`JobSpec::qos`] was filled in because the job asked for none.
+    #[cbor(n(70), default, skip_if = "std::ops::Not::not")]
+    pub has_default_qos: bool,
+    /// Whether the job has waited because its array ran as many tasks as it may.
+    #[cbor(n(71), default, skip_if = "std::ops::Not::not")]
+    pub was_throttled: bool,
 }
 
 /// The time that a run has spent suspended.
@@ -685,6 +691,11 @@ impl Job {
         self.spec.client.is_none() && self.spec.requeue.unwrap_or(true)
     }
 
+    /// Returns the shortest time limit with which the job may start.
+    pub fn shortest_limit(&self) -> TimeLimit {
+        self.time_limit.min(self.spec.time_min.unwrap_or(TimeLimit::Infinite))
+    }
+
     /// Returns the time after which the job misses its deadline.
     ///
     /// For a pending job, this is the latest start that lets it end in time. Returns `None` if the job has no deadline
@@ -697,9 +708,7 @@ impl Job {
         if self.state != JobState::Pending {
             return if self.end_order.is_none() { Some(deadline) } else { None };
         }
-        // A job that accepts a shorter limit can start later.
-        let shortest_limit = self.time_limit.min(self.spec.time_min.unwrap_or(TimeLimit::Infinite));
-        let needed_ms = shortest_limit.seconds().unwrap_or(0).saturating_mul(1000);
+        let needed_ms = self.shortest_limit().seconds().unwrap_or(0).saturating_mul(1000);
         Some(TimeMs(deadline.0.saturating_sub(needed_ms)))
     }
 

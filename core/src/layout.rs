@@ -66,7 +66,7 @@ pub const GPU: &str = "gpu";
 pub type Counted<'a> = (&'a str, Option<&'a str>, u32);
 
 /// Returns the requests with each count multiplied by `factor`.
-fn multiplied<'a>(requests: &'a [GresRequest], factor: u32) -> impl Iterator<Item = Counted<'a>> {
+pub(crate) fn multiplied<'a>(requests: &'a [GresRequest], factor: u32) -> impl Iterator<Item = Counted<'a>> {
     requests
         .iter()
         .map(move |request| (request.name.as_str(), request.kind.as_deref(), request.count.saturating_mul(factor)))

@@ -20,6 +20,7 @@
 //! | --- | --- |
 //! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
 //! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
+//! | [`demand`], [`capacity`], [`natural`] | what a request takes of one node and of several, and the order of nodes |
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
@@ -51,6 +52,7 @@ pub mod advice;
 pub mod apply;
 pub mod authz;
 pub mod bounds;
+pub mod capacity;
 mod change;
 pub mod check;
 pub mod checkpoint;
@@ -58,6 +60,7 @@ pub mod client;
 pub mod command;
 pub mod cpus;
 pub mod cuda;
+pub mod demand;
 pub mod dependency;
 pub mod depot;
 pub mod desired;
@@ -76,11 +79,13 @@ pub mod layout;
 pub mod lending;
 pub mod logins;
 pub mod long;
+mod lots;
 mod lower;
 pub mod machine;
 pub mod mail;
 pub mod mirror;
 pub mod moves;
+pub mod natural;
 pub mod need;
 pub mod node;
 pub mod outcome;
@@ -104,6 +109,7 @@ pub mod spec;
 pub mod state;
 pub mod stats;
 pub mod step;
+pub mod task_usage;
 #[doc(hidden)]
 pub mod testing;
 pub mod topology;

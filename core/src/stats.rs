@@ -56,6 +56,9 @@ pub struct Cycles {
     /// The number of jobs that were pending at the last plan.
     #[n(5)]
     pub queue: u64,
+    /// The number of placements that the state has refused.
+    #[cbor(n(6), default)]
+    pub refused: u64,
 }
 
 /// Statistics of the calls of one kind, or of one user.

@@ -77,6 +77,25 @@ pub fn subtrees(switches: &[Switch]) -> Result<Vec<Subtree>, TopologyError> {
     pairs.map(|(tree, switch)| tree.ok_or_else(|| TopologyError::Loop(switch.name.clone()))).collect()
 }
 
+/// Returns the names of the nodes below each switch that has none above it. No job spans two such networks. A node that
+/// several leaves name belongs to the first.
+pub(crate) fn networks(switches: &[Switch]) -> Vec<BTreeSet<&str>> {
+    let mut seen = BTreeSet::new();
+    let mut nodes_by_leaf: Vec<Vec<&str>> = Vec::new();
+    for switch in switches {
+        nodes_by_leaf.push(switch.nodes.iter().map(String::as_str).filter(|name| seen.insert(*name)).collect());
+    }
+    let below_another: BTreeSet<&String> = switches.iter().flat_map(|switch| &switch.switches).collect();
+    let mut networks = Vec::new();
+    // The configuration was checked when it was read.
+    for (switch, tree) in switches.iter().zip(subtrees(switches).unwrap_or_default()) {
+        if !below_another.contains(&switch.name) {
+            networks.push(tree.leaves.iter().flat_map(|leaf| &nodes_by_leaf[*leaf]).copied().collect());
+        }
+    }
+    networks
+}
+
 /// Returns the names of the switches above a node, from the highest to its leaf. Of several that name the node or a
 /// switch, the first counts.
 pub fn switches_above(switches: &[Switch], node: &str) -> Vec<String> {

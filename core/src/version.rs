@@ -127,6 +127,16 @@ pub const TRAINING: u16 = 28;
 pub(crate) const LATE_FAILURES: u16 = TRAINING;
 
 /// Submissions, placements and steps follow Slurm's rules in more cases.
+///
+/// Nodes report the usage of scripts and steps task by task, and a step records its layout. A job notes whether it asked
+/// for its quality of service, and whether its array's limit has held it back.
+///
+/// A request is refused unless idle nodes could run it, and so is a deadline or a shortest limit that cannot be met. A
+/// job with a deadline and no limit gets the time until then, and a shortest limit lets a job into a partition with a
+/// lower maximum. A group's limit on nodes counts each node once.
+///
+/// A step with CPUs for each task and no number of tasks fills its nodes, and in a job with whole nodes a step inherits
+/// only the generic resources that the job requested. A job of `srun` fails if its step is killed.
 pub const SLURM_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

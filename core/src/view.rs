@@ -42,6 +42,9 @@ pub struct JobView {
     /// The request that applies if the job asks for no memory.
     #[cbor(n(8), default)]
     pub default_memory: crate::spec::MemoryRequest,
+    /// The fewest nodes that a pending job's tasks need, if that is more than it asks for.
+    #[n(20)]
+    pub nodes_needed: Option<u32>,
 }
 
 /// A node as clients see it. The `_taken` fields replace [`Node::taken`], which is not encoded.

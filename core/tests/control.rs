@@ -19,7 +19,7 @@ fn world_with_gpus() -> World {
     let mut world = World::new();
     let gres = vec![GresInventory { name: "gpu".into(), kind: None, count: 2, files: Vec::new() }];
     let features = vec!["fast".to_owned(), "ib".to_owned()];
-    world.register("n1", Inventory { gres, features, ..cpus(4) });
+    world.register("n1", Inventory { gres, features, tmp_disk: MemoryMib(9), ..cpus(4) });
     world
 }
 

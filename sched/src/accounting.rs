@@ -2,13 +2,14 @@
 //!
 //! A job can get more than it has asked for: whole nodes, whole cores, all of a node's memory, or GPUs of a type
 //! that has a limit of its own. The picker knows no limits and would choose the same nodes in every plan, so other
-//! choices are tried here: the nodes of each model alone, all nodes but those of one picked model, and fewer nodes.
+//! choices are tried here: the nodes of each model alone, all nodes but those of one picked model, and fewer nodes. A
+//! limit on nodes counts each node once, so for that limit the nodes that the job's groups are on come first.
 
 use std::collections::BTreeMap;
 
 use gpun_core::{
     MemoryMib, TimeLimit,
-    accounting::ExceededLimit,
+    accounting::{ExceededLimit, TresClass},
     command::Placement,
     job::{GresAlloc, Job, NodeAlloc},
 };
@@ -37,7 +38,8 @@ impl<'a> Planner<'a> {
         let view = self.view_of(part);
         let until = self.table.horizon(end_with(job, limit.unwrap_or(job.time_limit), self.now));
         let window = TimeWindow::new(self.now, until);
-        let choices = self.other_choices(view, &picked.nodes);
+        let mut choices = self.places_of_groups(job, view);
+        choices.extend(self.other_choices(view, &picked.nodes));
         self.work.spend(self.views[view].slots.len() as u64);
         for set in feature_sets_of(job) {
             let shape = self.shape_of(job, part, set);
@@ -80,6 +82,21 @@ impl<'a> Planner<'a> {
             fit = Fit { shape, nodes };
         }
         Some(fit)
+    }
+
+    /// Returns the places of the nodes that each of the job's groups is on, if it has exceeded a limit on nodes.
+    fn places_of_groups(&self, job: &Job, view: usize) -> Vec<Vec<usize>> {
+        let mut choices = Vec::new();
+        if !self.exceeded_limit.is_some_and(|(_, limit)| limit.tres == Some(TresClass::Node)) {
+            return choices;
+        }
+        for nodes in self.state.nodes_of_groups(job, &self.tally) {
+            let slots = nodes.into_iter().filter_map(|node| self.table.slot_of(node));
+            let mut places: Vec<usize> = slots.filter_map(|slot| self.views[view].place_of(slot)).collect();
+            places.sort_unstable();
+            choices.push(places);
+        }
+        choices
     }
 
     /// Returns the sets of a view's places to try, in order. Nodes are of one model if they have equal resources.

@@ -26,6 +26,7 @@ use std::{collections::BTreeMap, ops::Range};
 use gpun_core::{
     NodeId, TimeMs,
     accounting::QosFlag,
+    demand::NodeRole,
     job::{Job, Reason},
 };
 
@@ -34,7 +35,7 @@ use crate::{
     limits::WorkBudget,
     pick::{NodeTasks, pick_in},
     planner::Planner,
-    request::{NodeRole, ResourceRequest, feature_sets_of},
+    request::{ResourceRequest, feature_sets_of},
     reserved::NodeRestrictions,
     shape::{FitObstacle, JobShape},
     table::NodeTable,

@@ -67,7 +67,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the shape of a job without preferences. `set` is one of its [`crate::request::feature_sets_of`].
-    pub(crate) fn shape_of(&mut self, job: &'a Job, part: usize, set: Option<&'a [String]>) -> usize {
+    pub(crate) fn shape_of(&mut self, job: &'a Job, part: usize, set: Option<&'a [Vec<String>]>) -> usize {
         self.shape_with(job, part, Preference::default(), set)
     }
 
@@ -76,20 +76,19 @@ impl<'a> Planner<'a> {
         job: &'a Job,
         part: usize,
         preference: Preference<'a>,
-        set: Option<&'a [String]>,
+        set: Option<&'a [Vec<String>]>,
     ) -> usize {
         let view = self.view_of(part);
         let mut request = self.request_of(job, part);
         if preference.restores {
-            request.need = request.need.with_checkpoint_of(job);
+            request.demand.need = request.demand.need.with_checkpoint_of(job);
         }
         request.prefer = preference.features;
-        request.need.gpus.memory_max = preference.gpu_memory_max;
-        request.need.ground.only_apart = preference.only_apart;
+        request.demand.need.gpus.memory_max = preference.gpu_memory_max;
+        request.demand.need.ground.only_apart = preference.only_apart;
         // All of the job's nodes must have the same set, so this one replaces the alternatives.
-        if let Some(features) = set {
-            request.need.features = features;
-            request.need.feature_sets = &[];
+        if let Some(set) = set {
+            request.demand.need.feature_sets = set;
         }
         self.shape_avoiding_failures(job, view, request).unwrap_or_else(|| self.shape_for(view, request))
     }

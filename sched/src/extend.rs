@@ -8,22 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     JobId, State, TimeLimit, TimeMs,
+    demand::NodeRole,
     job::{Job, Reason},
     session::Obstacle,
 };
 
 use crate::{
-    Plan, PlanLimits,
-    limits::WorkBudget,
-    pick::pick_in,
-    plan_after,
-    request::{NodeRole, ResourceRequest},
-    reserved::NodeRestrictions,
-    shape::JobShape,
-    standing,
-    table::NodeTable,
-    timeline::TimeWindow,
-    view::PartitionView,
+    Plan, PlanLimits, limits::WorkBudget, pick::pick_in, plan_after, request::ResourceRequest,
+    reserved::NodeRestrictions, shape::JobShape, standing, table::NodeTable, timeline::TimeWindow, view::PartitionView,
 };
 
 /// The most plans with a longer limit that are made for one request.
@@ -166,7 +158,8 @@ impl<'a> HeldNodes<'a> {
         for partition in state.partitions_of(job) {
             let request = ResourceRequest::new(state, job, partition, table.now).restricted(access, barred);
             // A request that was tried before did not fit, because the first rival ends the search.
-            if standing::of_partition(job, partition).is_some() || !self.tried.insert((&partition.name, request)) {
+            if standing::of_partition(state, job, partition).is_some() || !self.tried.insert((&partition.name, request))
+            {
                 continue;
             }
             let view = self.views.entry(&partition.name);

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use gpun_core::demand::NodeRoom;
+
 use crate::partition_cpus::PartitionCpus;
 
 /// The free CPUs and memory of a node.
@@ -36,6 +38,10 @@ pub(crate) struct FreeResources<'a> {
 }
 
 impl FreeResources<'_> {
+    pub fn room(&self) -> NodeRoom<'_> {
+        NodeRoom { cpus: self.level.cpus, memory_mib: self.level.memory, gres: &self.gres }
+    }
+
     /// Subtracts a job's share. Saturates at zero.
     pub fn take(&mut self, share: &NodeShare) {
         self.level.cpus = self.level.cpus.saturating_sub(share.cpus);

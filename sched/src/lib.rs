@@ -34,7 +34,7 @@
 //! | `table`, `level`, `view`, `timeline` | free resources now and in the future |
 //! | `partition_cpus` | a partition's limit on the CPUs of one node |
 //! | `pick`, `switches` | the choice of nodes, and of those that are close in the network |
-//! | `lots`, `cpus` | the choice of generic resources and of CPUs on a node |
+//! | `cpus` | the choice of CPUs on a node |
 //! | `extend` | [`extension`]: how much more time a running job can get |
 //! | `why` | [`why()`]: everything that a job waits for |
 
@@ -48,8 +48,6 @@ mod fair;
 mod het;
 mod level;
 mod limits;
-mod lots;
-mod natural;
 mod partition_cpus;
 mod pick;
 mod plan;

@@ -3,17 +3,22 @@
 //! Nodes are tried in the order of the view: by weight, then by name. A job that may run on one node gets the first on
 //! which it fits, unless that is a heavier node and several lighter ones could do. Otherwise the required nodes are
 //! taken, and candidates are collected until some of them suffice. Heavier nodes are added only if all lighter ones
-//! together are not enough. Every test of a node is charged to the job's budget, and fails once that is exhausted.
+//! together are not enough, or if the job asks for a range of nodes, of which it gets as many as are free. Every
+//! test of a node is charged to the job's budget, and fails once that is exhausted.
 //!
 //! If the cluster describes its switches, `switches.rs` then looks for nodes that are closer to each other.
 
 use std::cmp::Reverse;
 
-use gpun_core::TimeMs;
+use gpun_core::{
+    TimeMs,
+    capacity::{Capacity, choose_covering},
+    demand::{NodeRole, greatest_where},
+};
 
 use crate::{
     limits::WorkBudget,
-    request::{MinFree, NodeRole},
+    request::MinFree,
     shape::JobShape,
     switches::{RoomNeeded, SwitchTrees},
     table::NodeTable,
@@ -225,7 +230,7 @@ impl NodePicker<'_, '_> {
             from = place + 1;
         }
         let request = &self.shape.request;
-        let takes_all_it_can = request.spread || (request.tasks.is_none() && request.gres_total.is_empty());
+        let takes_all_it_can = request.spread || request.nodes_wanted > request.nodes_min;
         let nodes_min = request.nodes_min as usize;
         let weight_max = first.iter().map(|node| self.weight(node.slot)).max()?;
         let light = candidates.partition_point(|(_, node)| self.weight(node.slot) <= weight_max);
@@ -273,7 +278,7 @@ impl NodePicker<'_, '_> {
         let mut others = Vec::new();
         let mut from = 0;
         let mut weight = None;
-        let choosing_reads_all = request.spread || !request.gres_total.is_empty();
+        let choosing_reads_all = request.spread || !request.demand.gres_total.is_empty();
         loop {
             if choosing_reads_all {
                 self.work.spend(others.len() as u64);
@@ -305,19 +310,33 @@ impl NodePicker<'_, '_> {
     /// Chooses among the candidates so far. Returns `None` if they do not suffice, or if a better choice may follow.
     fn choose(&self, required: &[NodeTasks], others: &[NodeTasks], remaining: Remaining) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        if request.spread {
-            return if remaining == Remaining::Nothing { self.choose_widest(required, others) } else { None };
+        if !request.spread {
+            return self.choose_fewest(required, others, remaining);
         }
-        if !request.gres_total.is_empty() {
-            return self.choose_for_gres_total(required, others);
-        }
-        let must_settle = remaining != Remaining::Any;
-        let count = required.len() + others.len();
-        let wanted = (request.nodes_wanted as usize).max(required.len());
-        let accepts_fewer = must_settle && request.tasks.is_none();
-        if count < request.nodes_min as usize || (count < wanted && !accepts_fewer) {
+        if remaining != Remaining::Nothing {
             return None;
         }
+        // The first nodes may be too small, and the job then does without spreading.
+        self.choose_widest(required, others).or_else(|| self.choose_fewest(required, others, remaining))
+    }
+
+    /// Chooses as many nodes as the job wants, or more if those do not hold it.
+    fn choose_fewest(
+        &self,
+        required: &[NodeTasks],
+        others: &[NodeTasks],
+        remaining: Remaining,
+    ) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        let count = required.len() + others.len();
+        let wanted = (request.nodes_wanted as usize).max(required.len());
+        if count < request.nodes_min as usize || (count < wanted && remaining != Remaining::Nothing) {
+            return None;
+        }
+        if !request.demand.gres_total.is_empty() {
+            return self.choose_for_gres_total(required, others, remaining);
+        }
+        let must_settle = remaining != Remaining::Any;
         let earliest = &others[..others.len().min(wanted - required.len())];
         if (must_settle || count == wanted) && self.hold_all_tasks(required, earliest) {
             return Some([required, earliest].concat());
@@ -346,18 +365,40 @@ impl NodePicker<'_, '_> {
 
     /// Chooses nodes for a job that asks for generic resources in total, such as `--gpus`: all candidates, or the ones
     /// with the most free resources if that would be too many nodes.
-    fn choose_for_gres_total(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+    fn choose_for_gres_total(
+        &self,
+        required: &[NodeTasks],
+        others: &[NodeTasks],
+        remaining: Remaining,
+    ) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        if required.len() + others.len() < request.nodes_wanted as usize {
-            return None;
-        }
         let others_max = (request.nodes_max as usize).saturating_sub(required.len());
         if others.len() <= others_max {
             return self.join_if_sufficient(required, others);
         }
         let mut richest = others.to_vec();
         richest.sort_by_cached_key(|node| Reverse(self.table.free_in(node.slot, self.window).gres_sum()));
-        self.join_if_sufficient(required, &richest[..others_max])
+        let chosen = self.join_if_sufficient(required, &richest[..others_max]);
+        if chosen.is_some() || remaining != Remaining::Nothing {
+            return chosen;
+        }
+        self.choose_by_capacity(required, others, others_max)
+    }
+
+    /// Chooses `count` of `others` by the rule with which the job was admitted. It costs more than counting free
+    /// devices, but allows for their types, and for the CPUs and the memory that come with them.
+    fn choose_by_capacity(&self, required: &[NodeTasks], others: &[NodeTasks], count: usize) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        let capacity_of = |node: &NodeTasks| self.table.capacity_of(request, *node, self.window);
+        let needed = Capacity {
+            tasks: request.tasks.map_or(0, u64::from),
+            gres: request.demand.gres_total.first()?.count.into(),
+        };
+        let missing = needed.minus(Capacity::sum(required.iter().map(capacity_of)));
+        let capacities: Vec<Capacity> = others.iter().map(capacity_of).collect();
+        let indexes = choose_covering(&capacities, count, missing)?;
+        let chosen: Vec<NodeTasks> = indexes.into_iter().map(|index| others[index]).collect();
+        self.join_if_sufficient(required, &chosen)
     }
 
     fn join_if_sufficient(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
@@ -372,11 +413,11 @@ impl NodePicker<'_, '_> {
     /// Returns true if these nodes together have the generic resources that the job asks for in total.
     fn has_gres_total(&self, chosen: &[NodeTasks]) -> bool {
         let request = &self.shape.request;
-        if request.gres_total.is_empty() {
+        if request.demand.gres_total.is_empty() {
             return true;
         }
         let counts_by_node = self.table.distribute_gres_total(request, chosen, self.window);
-        for (kind, wanted) in request.gres_total.iter().enumerate() {
+        for (kind, wanted) in request.demand.gres_total.iter().enumerate() {
             let assigned: u64 = counts_by_node.iter().map(|counts| u64::from(counts[kind])).sum();
             if assigned < u64::from(wanted.count) {
                 return false;
@@ -385,8 +426,20 @@ impl NodePicker<'_, '_> {
         true
     }
 
-    /// Picks the first run of neighbours in the view that suffices and contains the required nodes.
+    /// Picks neighbours in the view, as many of those that the job wants as possible.
     fn pick_contiguous(&mut self, required: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        let mut longest = None;
+        greatest_where(request.nodes_min, request.nodes_wanted, |count| {
+            let Some(run) = self.pick_run(required, count) else { return false };
+            longest = Some(run);
+            true
+        })?;
+        longest
+    }
+
+    /// Picks the first run of at least `count` neighbours that suffices and contains the required nodes.
+    fn pick_run(&mut self, required: &[NodeTasks], count: u32) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
         let mut run: Vec<NodeTasks> = Vec::new();
         let mut from = 0;
@@ -401,7 +454,7 @@ impl NodePicker<'_, '_> {
             }
             self.work.spend(run.len() as u64);
             let has_required = required.iter().all(|needed| run.iter().any(|node| node.slot == needed.slot));
-            if run.len() >= request.nodes_wanted.max(1) as usize && has_required && self.hold_all_tasks(&[], &run) {
+            if run.len() >= count as usize && has_required && self.hold_all_tasks(&[], &run) {
                 let chosen = self.distribute_tasks(run.clone());
                 if self.has_gres_total(&chosen) {
                     return Some(chosen);
@@ -412,12 +465,16 @@ impl NodePicker<'_, '_> {
     }
 
     /// Turns the tasks that fit on each node into the tasks that it gets. As in Slurm's block distribution, each node
-    /// gets one task, and then the nodes are filled in the order of their names.
+    /// gets one task, and then the nodes are filled in the order of their names. Overcommitted tasks would all fit on
+    /// the first node, so they are spread evenly.
     fn distribute_tasks(&self, mut chosen: Vec<NodeTasks>) -> Vec<NodeTasks> {
         chosen.sort_by_key(|node| self.table.slots[node.slot as usize].rank);
         let Some(tasks) = self.shape.request.tasks else { return chosen };
         let mut first_tasks_left = tasks;
         let mut extra_tasks_left = tasks.saturating_sub(chosen.len() as u32);
+        if self.shape.request.demand.need.overcommit {
+            cap_evenly(&mut chosen, tasks);
+        }
         for node in &mut chosen {
             let first = first_tasks_left.min(1);
             first_tasks_left -= first;
@@ -426,5 +483,14 @@ impl NodePicker<'_, '_> {
             node.tasks = first + extra;
         }
         chosen
+    }
+}
+
+/// Lowers the tasks that fit on each node to the smallest common limit with which the nodes still hold `tasks`.
+fn cap_evenly(nodes: &mut [NodeTasks], tasks: u32) {
+    let held_with = |limit: u32| nodes.iter().map(|node| u64::from(node.tasks.min(limit))).sum::<u64>();
+    let too_small = greatest_where(0, tasks, |limit| held_with(limit) < u64::from(tasks)).unwrap_or(0);
+    for node in nodes {
+        node.tasks = node.tasks.min(too_small.saturating_add(1));
     }
 }

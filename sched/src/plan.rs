@@ -1,9 +1,9 @@
 //! The result of planning.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use gpun_core::{
-    Command, JobId, NodeId, State, TimeMs,
+    Command, JobId, NodeId, Refusal, State, TimeMs,
     command::{Placement, Preempt},
     job::{Job, JobState, Reason},
 };
@@ -43,6 +43,8 @@ pub struct Plan {
     pub tests: u64,
     /// How many times a waiting job was considered.
     pub looked_at: u64,
+    /// The CPUs of each partition's largest node. [`Plan::nodes_needed`] fills this in at its first use.
+    pub node_cpus_max: OnceLock<BTreeMap<String, u32>>,
 }
 
 /// The planner's explanation for a job that it did not start.
@@ -66,6 +68,8 @@ pub struct Verdict {
     pub behind: Option<JobId>,
     /// The job fits on `planned_nodes`, and starts when they have fetched its image.
     pub awaits_image: bool,
+    /// Why the state refused the placement that the plan had for the job.
+    pub refusal: Option<Refusal>,
 }
 
 impl Verdict {
@@ -87,6 +91,22 @@ impl Plan {
         self.placements.drain(..).map(Command::Place).chain(together).chain(preemptions).chain(fetches).collect()
     }
 
+    /// Records that the state has refused a job's placement, so that the job has a reason to show.
+    pub fn note_refusal(&mut self, job: JobId, refusal: Refusal) {
+        self.verdicts.entry(job).or_insert_with(|| Verdict::of(Reason::Resources)).refusal = Some(refusal);
+    }
+
+    /// Returns the fewest nodes that a pending job's tasks need, if that is more than the job asks for.
+    pub fn nodes_needed(&self, state: &State, job: &Job) -> Option<u32> {
+        if job.state != JobState::Pending || job.spec.ntasks.is_none_or(|tasks| tasks <= 1) {
+            return None;
+        }
+        let cpus_max = self.node_cpus_max.get_or_init(|| node_cpus_max(state));
+        let cpus = state.partitions_of(job).filter_map(|partition| cpus_max.get(&partition.name)).max()?;
+        let needed = job.spec.nodes_needed(*cpus);
+        if needed > job.spec.nodes_min() { Some(needed) } else { None }
+    }
+
     /// Returns the verdict of a pending job, whether or not the plan considered it. Returns `None` for other jobs.
     pub fn verdict(&self, state: &State, job: &Job) -> Option<Verdict> {
         if job.state != JobState::Pending {
@@ -104,4 +124,13 @@ impl Plan {
             _ => Verdict::default(),
         })
     }
+}
+
+fn node_cpus_max(state: &State) -> BTreeMap<String, u32> {
+    let mut by_partition = BTreeMap::new();
+    for partition in state.partitions() {
+        let cpus = state.nodes_of(partition).map(|node| node.inventory.cpus).max().unwrap_or(0);
+        by_partition.insert(partition.name.clone(), cpus.min(partition.max_cpus_per_node.unwrap_or(u32::MAX)));
+    }
+    by_partition
 }

@@ -369,7 +369,7 @@ impl<'a> Planner<'a> {
 
     /// Returns true if the partition's state and limits allow the job.
     pub(crate) fn may_run_in(&self, job: &Job, part: usize) -> bool {
-        standing::of_partition(job, self.parts[part].partition).is_none()
+        standing::of_partition(self.state, job, self.parts[part].partition).is_none()
     }
 
     /// Returns true if an earlier job waits for resources in this partition.

@@ -4,6 +4,7 @@ use gpun_core::{
     State, TimeMs,
     job::{Hold, Job, Reason},
     partition::{Partition, PartitionState},
+    version,
 };
 
 use crate::Verdict;
@@ -24,7 +25,7 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
     }
     let mut first = None;
     for partition in state.partitions_of(job) {
-        match of_partition(job, partition) {
+        match of_partition(state, job, partition) {
             None => return of_job_itself(state, job, now),
             Some(reason) => first = first.or(Some(reason)),
         }
@@ -34,9 +35,7 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
 
 /// Returns the reasons of [`of_job`] that are checked after the partition: the deadline and the limits.
 pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
-    if let Some(deadline) = job.spec.deadline
-        && job.time_limit.end_after(now).is_some_and(|end| end > deadline)
-    {
+    if job.deadline_due().is_some_and(|due| due < now) {
         return Some(Verdict::of(Reason::DeadLine));
     }
     if let Some(policy) = state.policy_at(job, None, now) {
@@ -49,7 +48,7 @@ pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Ver
 }
 
 /// Returns why a job cannot start in a partition whatever is free.
-pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
+pub(crate) fn of_partition(state: &State, job: &Job, partition: &Partition) -> Option<Reason> {
     match partition.state {
         PartitionState::Up | PartitionState::Drain => {}
         PartitionState::Down => return Some(Reason::PartitionDown),
@@ -65,5 +64,6 @@ pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
     if !partition.takes_qos(job.spec.qos.as_deref()) {
         return Some(Reason::QosNotAllowed);
     }
-    partition.exceeded_limit(&job.spec, job.time_limit)
+    let may_be_shortened = state.entry_version() >= version::SLURM_RULES;
+    partition.exceeded_limit(&job.spec, if may_be_shortened { job.shortest_limit() } else { job.time_limit })
 }

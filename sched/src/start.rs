@@ -7,7 +7,7 @@ use crate::{
     pick::{NodeTasks, pick_now},
     planner::Planner,
     request::feature_sets_of,
-    timeline::{TimeWindow, end_with},
+    timeline::{TimeWindow, end_with, saved_run_s},
 };
 
 /// The nodes that were picked for a shape.
@@ -46,8 +46,9 @@ impl<'a> Planner<'a> {
         parts: &[usize],
         limit: Option<TimeLimit>,
     ) -> bool {
-        let until = end_with(job, limit.unwrap_or(job.time_limit), self.now);
         for &part in parts {
+            let limit = self.shortened_limit(job, part, limit);
+            let until = end_with(job, limit.unwrap_or(job.time_limit), self.now);
             // The plan's budget stops only backfill. A job that overtakes nobody is always tried.
             let is_backfill = self.parts[part].searches_behind_jobs > 0;
             if self.parts[part].closed || (is_backfill && self.work.done() > self.limits.tests_max) {
@@ -65,6 +66,18 @@ impl<'a> Planner<'a> {
             return true;
         }
         false
+    }
+
+    /// Returns the limit with which a job that has `--time-min` keeps to `wanted`, to its deadline and to the
+    /// partition's maximum. `None` means the job's own.
+    fn shortened_limit(&self, job: &Job, part: usize, wanted: Option<TimeLimit>) -> Option<TimeLimit> {
+        let time_min = job.spec.time_min?;
+        let mut limit = wanted.unwrap_or(job.time_limit).min(self.parts[part].partition.max_time);
+        if let Some(deadline) = job.spec.deadline {
+            let seconds = deadline.since_s(self.now).saturating_add(saved_run_s(job));
+            limit = limit.min(TimeLimit::Seconds(seconds / 60 * 60).max(time_min));
+        }
+        if limit < job.time_limit { Some(limit) } else { None }
     }
 
     /// Picks the node from which a job was evicted, unless the job names its nodes.

@@ -15,9 +15,12 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use gpun_core::topology::{Subtree, subtrees};
+use gpun_core::{
+    demand::greatest_where,
+    topology::{Subtree, subtrees},
+};
 
-use crate::{pick::NodeTasks, request::greatest_where, table::NodeTable};
+use crate::{pick::NodeTasks, table::NodeTable};
 
 /// The switches, with the leaf of each node.
 #[derive(Debug)]

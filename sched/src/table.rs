@@ -8,18 +8,20 @@ use std::{
 
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, State, TimeMs,
+    capacity::Capacity,
+    demand::{NodeRole, greatest_where},
     index_set::Range,
     job::{GresAlloc, NodeAlloc},
     layout::GPU,
+    natural,
     node::{Liveness, Node},
 };
 
 use crate::{
     cpus,
     level::{FreeLevel, FreeResources, FreeTable, NodeShare},
-    natural,
     pick::NodeTasks,
-    request::{NodeRole, ResourceRequest, greatest_where},
+    request::ResourceRequest,
     shape::JobShape,
     switches::SwitchTrees,
     timeline::{BackfillHold, ExpectedRelease, NEVER, TimeWindow, Timeline, all_resources},
@@ -217,19 +219,19 @@ impl<'a> NodeTable<'a> {
         picked: &[NodeTasks],
         window: TimeWindow<'_>,
     ) -> Vec<NodeShare> {
+        let demand = &request.demand;
         let mut shares = Vec::with_capacity(picked.len());
         for (&NodeTasks { slot, tasks }, of_total) in
             picked.iter().zip(self.distribute_gres_total(request, picked, window))
         {
-            let node = self.node(slot);
-            let gpus = request.gpus_of(tasks, &of_total);
-            let cpus = request.cpus_for(node, tasks, gpus);
-            let gres = if request.has_gres() {
-                self.choose_gres(slot, cpus, window, |free| request.gres_split(node, free, tasks, &of_total))
+            let node = &self.node(slot).inventory;
+            let cpus = demand.cpus_for(node, tasks, demand.gpus_asked(tasks, &of_total));
+            let gres = if demand.has_gres() {
+                self.choose_gres(slot, cpus, window, |free| demand.gres_split(node, free, tasks, &of_total))
             } else {
                 Vec::new()
             };
-            let memory = request.memory_for(node, cpus, gpus);
+            let memory = demand.memory_for(node, cpus, node.gpus_among(&gres));
             shares.push(NodeShare { cpus, jobs: 1, memory, gres, counts_for: request.partition_cpus });
         }
         shares
@@ -263,13 +265,14 @@ impl<'a> NodeTable<'a> {
         picked: &[NodeTasks],
         window: TimeWindow<'_>,
     ) -> Vec<Vec<u32>> {
-        let mut counts: Vec<Vec<u32>> = picked.iter().map(|_| request.of_total_least(NodeRole::OneOfSeveral)).collect();
-        if request.gres_total.is_empty() {
+        let mut counts: Vec<Vec<u32>> =
+            picked.iter().map(|_| request.demand.of_total_least(NodeRole::OneOfSeveral)).collect();
+        if request.demand.gres_total.is_empty() {
             return counts;
         }
         let mut lightest_first: Vec<usize> = (0..picked.len()).collect();
         lightest_first.sort_by_key(|&index| picked[index].slot);
-        for (kind, wanted) in request.gres_total.iter().enumerate() {
+        for (kind, wanted) in request.demand.gres_total.iter().enumerate() {
             let assigned = counts.iter().fold(0, |sum: u32, on_node| sum.saturating_add(on_node[kind]));
             let mut missing = wanted.count.saturating_sub(assigned);
             for &index in &lightest_first {
@@ -281,7 +284,7 @@ impl<'a> NodeTable<'a> {
                 // Bisection works because more devices never need fewer CPUs or less memory.
                 let extra = greatest_where(1, missing.min(u32::MAX - current), |extra| {
                     trial[kind] = current + extra;
-                    request.has_room(self.node(slot), &free, tasks, &trial)
+                    request.demand.has_room(&self.node(slot).inventory, free.room(), tasks, &trial)
                 });
                 let extra = extra.unwrap_or(0);
                 counts[index][kind] += extra;
@@ -289,6 +292,14 @@ impl<'a> NodeTable<'a> {
             }
         }
         counts
+    }
+
+    /// Returns what a candidate can hold of a request throughout a window.
+    pub fn capacity_of(&self, request: &ResourceRequest<'_>, node: NodeTasks, window: TimeWindow<'_>) -> Capacity {
+        let mut free = self.free_in(node.slot, window);
+        self.keep_within_partition(request, node.slot, window, &mut free);
+        let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room());
+        Capacity { tasks: node.tasks.into(), gres: gres.into() }
     }
 
     fn taken_on(&mut self, slot: u32) -> &mut TakenIndexes<'a> {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     JobId, MemoryMib, NodeId, State, TimeMs,
     cuda::CudaVersion,
+    demand::{NodeDemand, NodeRole},
     job::{Job, Reason},
     need::{MachineRequirements, MemoryNeed, NodeRequirements},
     node::{Inventory, Node},
@@ -15,7 +16,7 @@ use crate::{
     Plan, Verdict,
     level::FreeResources,
     queue::{JobQueue, QueueEntry},
-    request::{NodeRole, ResourceRequest},
+    request::ResourceRequest,
     reserved::NodeRestrictions,
     shape::JobShape,
     standing,
@@ -113,7 +114,7 @@ pub fn why(state: &State, plan: &Plan, id: JobId) -> Option<Why> {
     let job = state.job(id)?;
     let verdict = plan.verdict(state, job)?;
     let mut why = Why { verdict, evaluated: plan.made_at, ..Why::default() };
-    let open = state.partitions_of(job).find(|partition| standing::of_partition(job, partition).is_none());
+    let open = state.partitions_of(job).find(|partition| standing::of_partition(state, job, partition).is_none());
     let Some(partition) = open.or_else(|| state.partitions_of(job).next()) else { return Some(why) };
     why.partition = Some(partition.name.clone());
     why.count_ahead(state, plan, job, partition);
@@ -210,9 +211,10 @@ impl Why {
         let node = table.node(slot);
         let free = table.free.of(slot);
         let has_most = free.level.memory > self.memory.map_or(0, |(_, free_mib, _)| free_mib);
-        let without_memory = ResourceRequest { memory: MemoryNeed::PerNode(1), ..*request };
+        let demand = NodeDemand { memory: MemoryNeed::PerNode(1), ..request.demand };
+        let without_memory = ResourceRequest { demand, ..*request };
         if has_most && without_memory.tasks_on(node, &free, NodeRole::OneOfSeveral) > 0 {
-            self.memory = Some((node.id, free.level.memory, request.memory_least(node)));
+            self.memory = Some((node.id, free.level.memory, request.demand.memory_least(&node.inventory, free.room())));
         }
     }
 }
@@ -264,10 +266,10 @@ fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Opt
 fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
     let request = &shape.request;
     let inventory = &node.inventory;
-    if let Some(feature) = request.need.features.iter().find(|feature| !inventory.has_feature(feature)) {
+    if let Some(feature) = request.demand.need.features.iter().find(|feature| !inventory.has_feature(feature)) {
         return Some(Shortage::Feature(feature.clone()));
     }
-    let sets = request.need.feature_sets;
+    let sets = request.demand.need.feature_sets;
     if !sets.is_empty() && !sets.iter().any(|set| set.iter().all(|feature| inventory.has_feature(feature))) {
         let sets: Vec<String> = sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
@@ -280,27 +282,32 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
         return Some(Shortage::OtherUser);
     }
     // A missing home is the cause only on a node that could run the job if it were sealed.
-    let lacks_home = inventory.apart && !request.need.ground.is_sealed;
-    let ground = MachineRequirements { is_sealed: true, ..request.need.ground };
-    let sealed = ResourceRequest { need: NodeRequirements { ground, ..request.need }, ..*request };
+    let lacks_home = inventory.apart && !request.demand.need.ground.is_sealed;
+    let ground = MachineRequirements { is_sealed: true, ..request.demand.need.ground };
+    let demand = NodeDemand { need: NodeRequirements { ground, ..request.demand.need }, ..request.demand };
+    let sealed = ResourceRequest { demand, ..*request };
     let request = if lacks_home { &sealed } else { request };
-    if !request.need.ground.admits(inventory) {
+    if !request.demand.need.ground.admits(inventory) {
         let is_only_apart = lacks_home && !inventory.seals;
-        return Some(if is_only_apart { Shortage::Apart } else { ground_shortage(request.need.ground, inventory) });
+        return Some(if is_only_apart {
+            Shortage::Apart
+        } else {
+            ground_shortage(request.demand.need.ground, inventory)
+        });
     }
-    if let Some(name) = request.need.lacking(inventory) {
+    if let Some(name) = request.demand.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));
     }
-    if request.need.gpus.saved.is_some() && !request.need.gpus.admits(inventory) {
+    if request.demand.need.gpus.saved.is_some() && !request.demand.need.gpus.admits(inventory) {
         return Some(Shortage::SavedGpus);
     }
-    if let Some(cuda) = request.need.gpus.cuda
+    if let Some(cuda) = request.demand.need.gpus.cuda
         && !inventory.gpus.is_empty()
-        && !inventory.gpus.iter().any(|gpu| request.need.gpus.runs_image_on(gpu))
+        && !inventory.gpus.iter().any(|gpu| request.demand.need.gpus.runs_image_on(gpu))
     {
         return Some(Shortage::Cuda(cuda));
     }
-    if let Some(used) = request.need.gpus.memory_used
+    if let Some(used) = request.demand.need.gpus.memory_used
         && !inventory.gpus.is_empty()
         && inventory.gpus.iter().all(|gpu| gpu.memory.is_some_and(|memory| memory < used))
     {
@@ -356,20 +363,20 @@ fn resource_shortage(node: &Node, request: &ResourceRequest<'_>, free: &FreeReso
     if request.tasks_on(node, free, NodeRole::OneOfSeveral) > 0 {
         return None;
     }
-    if request.exclusive && (free.level.jobs > 0 || free.level.cpus < node.inventory.cpus) {
+    if request.demand.exclusive && (free.level.jobs > 0 || free.level.cpus < node.inventory.cpus) {
         return Some(Shortage::Shared);
     }
     let tasks = request.tasks_least();
-    let of_total = request.of_total_least(NodeRole::OneOfSeveral);
-    let gpus = request.gpus_of(tasks, &of_total);
-    if free.level.cpus < request.cpus_for(node, tasks, gpus) {
+    let of_total = request.demand.of_total_least(NodeRole::OneOfSeveral);
+    let gpus = request.demand.gpus_asked(tasks, &of_total);
+    if free.level.cpus < request.demand.cpus_for(&node.inventory, tasks, gpus) {
         return Some(Shortage::Cpus);
     }
-    if free.level.memory < request.memory_least(node) {
+    if free.level.memory < request.demand.memory_least(&node.inventory, free.room()) {
         return Some(Shortage::Memory);
     }
     let lots = node.inventory.lots();
-    for (name, kind, count) in request.gres_of(tasks, &of_total) {
+    for (name, kind, count) in request.demand.gres_of(tasks, &of_total) {
         let matching = lots.iter().zip(free.gres.iter()).filter(|(lot, _)| lot.is(name, kind));
         let available: u64 = matching.map(|(_, count)| u64::from(*count)).sum();
         if available < u64::from(count) {
@@ -377,6 +384,6 @@ fn resource_shortage(node: &Node, request: &ResourceRequest<'_>, free: &FreeReso
         }
     }
     // Enough devices are free, but not ones that suit the job.
-    let (name, _, _) = request.gres_of(tasks, &of_total).next()?;
+    let (name, _, _) = request.demand.gres_of(tasks, &of_total).next()?;
     Some(Shortage::Gres(name.to_owned()))
 }

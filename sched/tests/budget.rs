@@ -228,6 +228,22 @@ fn billing_in_a_limit_counts_cpus_until_the_site_sets_weights() {
 }
 
 #[test]
+fn a_node_counts_once_against_a_groups_limit() {
+    let mut cluster = site(Mode::Stopping);
+    limit_account(&mut cluster, "lab", edit(Rule::GrpTres, Some(Tres::Node), 1));
+    let first = cluster.submit(on_nodes(task_job(3, 60), &["n2"]));
+    let same_plan = cluster.submit(task_job(3, 60));
+    let plan = cluster.run_plan();
+    assert_eq!(cluster.starts(&plan), [format!("{first}=n2:3"), format!("{same_plan}=n2:3")]);
+
+    let later = cluster.submit(task_job(2, 60));
+    let too_many = cluster.submit(task_job(2, 60));
+    let plan = cluster.run_plan();
+    assert_eq!(cluster.starts(&plan), [format!("{later}=n2:2")]);
+    assert!(matches!(cluster.verdict(too_many).reason, Reason::Policy(ExceededLimit { rule: Rule::GrpTres, .. })));
+}
+
+#[test]
 fn a_job_takes_other_nodes_if_the_first_choice_exceeds_a_limit() {
     let a100 = Tres::Gres { name: "gpu".into(), kind: Some("a100".into()) };
     let flexible = JobSpec { nodes_min: Some(1), nodes_max: Some(3), ntasks: None, ..node_job(1, 1, 60) };

@@ -11,6 +11,7 @@ mod extend;
 mod fit;
 mod het;
 mod hostile;
+mod idle;
 mod layout;
 mod order;
 mod preempt;

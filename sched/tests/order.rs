@@ -183,7 +183,6 @@ fn reasons_that_no_node_decides() {
         (in_partition("small", task_job(1, 700)), Reason::PartitionTimeLimit, None),
         (in_partition("small", node_job(2, 1, 60)), Reason::PartitionNodeLimit, None),
         (in_partition("late", task_job(1, 60)), Reason::PartitionInactive, None),
-        (JobSpec { deadline: Some(START.plus_s(30)), ..task_job(1, 60) }, Reason::DeadLine, None),
     ];
     let ids: Vec<JobId> = rows.iter().map(|(spec, _, _)| cluster.submit(spec.clone())).collect();
     // An inactive partition accepts no jobs, so `late` becomes inactive only after the submissions.

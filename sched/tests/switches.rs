@@ -1,7 +1,7 @@
 //! Tests that a job on several nodes gets the fewest switches.
 
 use crate::build::*;
-use gpun_core::{job::Reason, node::Inventory, spec::JobSpec, topology::Switch};
+use gpun_core::{Outcome, Refusal, node::Inventory, spec::JobSpec, topology::Switch};
 
 /// Four leaves below two switches, and one above those.
 const TREE: &str = "a=n1,n5,n9 b=n2,n6 c=n3,n7,n10,n11 d=n4,n8 left:a,b right:c,d top:left,right";
@@ -74,10 +74,10 @@ fn a_job_does_not_span_separate_networks() {
     assert_eq!(nodes_for(&mut cluster_with(4, APART, &["n3"]), range), "n2 n4");
 
     let mut cluster = cluster_with(4, APART, &["n3", "n4"]);
-    let [waiting, too_wide] = [2, 3].map(|nodes| cluster.submit(on_count(nodes)));
+    let waiting = cluster.submit(on_count(2));
     assert!(cluster.plan().placements.is_empty());
     assert_eq!(cluster.verdict(waiting).start_estimate, Some(START.plus_s(100)));
-    assert_eq!(cluster.verdict(too_wide).reason, Reason::BadConstraints);
+    assert_eq!(cluster.try_submit(on_count(3)), Outcome::Refused(Refusal::NodeConfigUnavailable));
 
     let mut cluster = cluster_with(4, APART, &[]);
     let specs = [on_count(2), on_count(3), on_nodes(on_count(2), &["n1", "n2"])];

@@ -241,6 +241,7 @@ impl MockController {
             last_evaluated: Some(NOW),
             memory_per_node: MemoryMib(200),
             default_memory: Default::default(),
+            nodes_needed: None,
         }
     }
 

@@ -132,6 +132,11 @@ impl<'a> JobRow<'a> {
         }
     }
 
+    /// Returns [`Self::node_count`], or for a pending job the nodes that its tasks need if those are more.
+    pub fn expected_node_count(&self) -> u32 {
+        self.view.nodes_needed.unwrap_or_else(|| self.node_count())
+    }
+
     /// Returns the number of allocated tasks, or the requested number before the job starts.
     pub fn task_count(&self) -> u64 {
         match self.started_run() {

@@ -135,6 +135,9 @@ pub fn of(view: &JobView) -> String {
         return text(Reason::RequeuedHeld);
     }
     match view.reason {
+        // The job's user may release these holds, but has not set them.
+        Reason::HeldUser if view.job.is_held_after_faults() => "JobHoldMaxRequeue".to_owned(),
+        Reason::HeldUser if view.job.is_held_for_gpus() => text(Reason::RequeuedHeld),
         // These two names are gpunion's own. A job that waits for the depot cannot start, whatever its place in the
         // queue.
         Reason::None | Reason::Priority | Reason::Resources if view.job.awaited_image().is_some() => {

@@ -4,9 +4,13 @@
 //! record for the batch script, so its line is derived from the job.
 
 use gpun_core::{
-    JobId, TimeMs,
+    JobId, MemoryMib, TimeMs,
+    gpu::GpuUsage,
     history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ExitStatus, Job, JobState, Reason, Usage},
+    run::Run,
+    step::Distribution,
+    task_usage::TaskUsage,
     view::JobView,
 };
 
@@ -213,19 +217,77 @@ impl<'a> SacctLine<'a> {
         job_state::base(state).long
     }
 
-    /// Returns the measured usage. A job's is that of its batch script and all its steps together.
+    /// Returns the measured usage. A job's is that of its batch script and all its steps together, on all its nodes.
     pub fn usage(&self) -> Usage {
-        let batch = self.record.view.job.run.as_ref().map(|run| run.usage).unwrap_or_default();
-        match self.part {
-            LinePart::Batch => batch,
+        let run = self.record.view.job.run.as_ref();
+        let whole = match self.part {
+            LinePart::Job => return self.job_usage(),
+            LinePart::Batch => run.map(|run| run.usage).unwrap_or_default(),
             LinePart::Step(step) => step.usage,
-            LinePart::Job => self.record.steps.iter().fold(batch, |sum, step| Usage {
-                max_rss_kib: sum.max_rss_kib.max(step.usage.max_rss_kib),
-                user_ms: sum.user_ms.saturating_add(step.usage.user_ms),
-                system_ms: sum.system_ms.saturating_add(step.usage.system_ms),
-                gpu: sum.gpu,
-            }),
+        };
+        let Some(by_task) = self.task_usage() else { return whole };
+        Usage {
+            max_rss_kib: by_task.resident_bytes.max.amount / 1024,
+            user_ms: by_task.cpu_ms.total.saturating_sub(by_task.system_ms),
+            system_ms: by_task.system_ms,
+            gpu: whole.gpu,
         }
+    }
+
+    fn job_usage(&self) -> Usage {
+        let run = self.record.view.job.run.as_ref();
+        let nodes = run.into_iter().flat_map(Run::usage_by_node).fold(Usage::default(), add_usage);
+        let steps = self.record.steps.iter().map(|step| step.usage).fold(Usage::default(), add_usage);
+        // A node's figure includes its steps. Theirs are needed while the job runs, and if a node was lost.
+        let cpu_ms = |usage: Usage| usage.user_ms.saturating_add(usage.system_ms);
+        let busier = if cpu_ms(steps) > cpu_ms(nodes) { steps } else { nodes };
+        Usage { max_rss_kib: nodes.max_rss_kib.max(steps.max_rss_kib), gpu: nodes.gpu, ..busier }
+    }
+
+    /// Returns the usage task by task, if all tasks of the line were measured that way.
+    pub(crate) fn task_usage(&self) -> Option<&'a TaskUsage> {
+        let usage = match self.part {
+            LinePart::Job => return None,
+            LinePart::Batch => self.record.view.job.run.as_ref()?.script_usage.as_deref()?,
+            LinePart::Step(step) => step.task_usage.as_deref()?,
+        };
+        (Some(usage.tasks) == self.tasks()).then_some(usage)
+    }
+
+    /// Returns the order in which a step's ranks were assigned to its nodes.
+    pub(super) fn layout(&self) -> &'static str {
+        let LinePart::Step(step) = self.part else { return "Unknown" };
+        match step.layout {
+            None => "Unknown",
+            Some(Distribution::Plane(_)) => "Plane",
+            Some(Distribution::Block) if step.tasks as usize > step.nodes.len() => "Block",
+            // With one task on each node both orders are the same, and Slurm's default has this name.
+            Some(Distribution::Block | Distribution::Cyclic) => "Cyclic",
+        }
+    }
+
+    /// Returns the quality of service that the job asked for, or nothing if it got the default.
+    pub(super) fn requested_qos(&self) -> &'a str {
+        let job = &self.record.view.job;
+        if job.has_default_qos { "" } else { job.spec.qos.as_deref().unwrap_or_default() }
+    }
+
+    /// Returns the field `Reason`: what a job that has started waited for last, other than resources or its turn.
+    pub(super) fn last_wait(&self) -> String {
+        let job = &self.record.view.job;
+        let became_eligible_later = job.eligible.is_some_and(|eligible| eligible > job.submitted);
+        let wait = if !self.row.has_run() {
+            Reason::None
+        } else if job.was_throttled {
+            Reason::ArrayTaskLimit
+        } else if became_eligible_later && job.eligible == job.spec.begin {
+            Reason::BeginTime
+        } else if became_eligible_later && job.restarts == 0 && job.spec.dependency.is_some() {
+            Reason::Dependency
+        } else {
+            Reason::None
+        };
+        reason::text(wait)
     }
 
     /// Returns the usage of a step that has ended and ran long enough to be sampled. A job's line has no samples.
@@ -285,6 +347,20 @@ impl<'a> SacctLine<'a> {
             LinePart::Batch => Some(1),
             LinePart::Step(step) => Some(step.tasks),
         }
+    }
+}
+
+/// Adds up the usage of two nodes or steps. The peak of memory is the greater one, and GPUs are summed.
+fn add_usage(sum: Usage, more: Usage) -> Usage {
+    let add_gpus = |one: GpuUsage, other: GpuUsage| GpuUsage {
+        percent: one.percent.zip(other.percent).map(|(one, other)| one.saturating_add(other)),
+        memory: MemoryMib(one.memory.0.saturating_add(other.memory.0)),
+    };
+    Usage {
+        max_rss_kib: sum.max_rss_kib.max(more.max_rss_kib),
+        user_ms: sum.user_ms.saturating_add(more.user_ms),
+        system_ms: sum.system_ms.saturating_add(more.system_ms),
+        gpu: sum.gpu.into_iter().chain(more.gpu).reduce(add_gpus),
     }
 }
 
@@ -447,7 +523,7 @@ pub fn blob_header(job: &str, is_environment: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::{MemoryMib, Shared};
+    use gpun_core::Shared;
     use jiff::tz::TimeZone;
 
     use super::*;
@@ -466,6 +542,7 @@ mod tests {
             last_evaluated: None,
             memory_per_node: MemoryMib(1),
             default_memory: Default::default(),
+            nodes_needed: None,
         };
         AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
     }

@@ -191,11 +191,11 @@ fn node_range(row: &JobRow<'_>) -> String {
     if job.state != JobState::Pending {
         return row.node_count().to_string();
     }
-    let min = spec.nodes_min();
+    let min = row.expected_node_count();
     match spec.nodes_max {
         Some(max) => format!("{min}-{max}"),
         // Until the scheduler evaluates a job, Slurm shows the range that follows from its single task.
-        None if is_never_evaluated(job) && min == 1 => "1-1".to_owned(),
+        None if is_never_evaluated(job) && spec.nodes_min() == 1 => format!("{min}-{min}"),
         None => min.to_string(),
     }
 }

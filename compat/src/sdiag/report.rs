@@ -260,7 +260,7 @@ mod tests {
             jobs: JobCounts { submitted: 5, started: 4, completed: 2, cancelled: 1, failed: 0 },
             pending: 1,
             running: 2,
-            cycles: Cycles { count: 30, last_us: 15, max_us: 25, sum_us: 468, looked_at: 60, queue: 1 },
+            cycles: Cycles { count: 30, last_us: 15, max_us: 25, sum_us: 468, looked_at: 60, queue: 1, refused: 0 },
             by_name: vec![("ListNodes".into(), calls(4, 1478)), ("Why".into(), calls(9, 90))],
             by_user: vec![(0, calls(13, 1568))],
             under_way: 1,

@@ -70,7 +70,7 @@ fn batch_host(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
 fn max_nodes(row: &JobRow<'_>, _: &FormatContext<'_>) -> String {
     match row.view.job.spec.nodes_max {
         Some(max) if !row.has_run() => max.to_string(),
-        _ => row.node_count().to_string(),
+        _ => row.expected_node_count().to_string(),
     }
 }
 
@@ -137,7 +137,7 @@ pub static FIELDS: &[Field] = &[
     named("NTPerSocket", "NTASKS_PER_SOCKET", |r, _| or_na(r.view.job.spec.layout.ntasks_per_socket.map(|n| n.to_string()))),
     fixed!("NTPerBoard", "NTASKS_PER_BOARD", "0"),
     field('C', "NumCPUs", "CPUS", |r, _| r.cpu_count().to_string()),
-    field('D', "NumNodes", "NODES", |r, _| r.node_count().to_string()),
+    field('D', "NumNodes", "NODES", |r, _| r.expected_node_count().to_string()),
     named("NumTasks", "TASKS", |r, _| r.task_count().to_string()),
     fixed!("Origin", "ORIGIN", "NA"),
     fixed!("OriginRaw", "ORIGIN_RAW", "NA"),
@@ -236,7 +236,7 @@ pub fn key(letter: char, row: &JobRow<'_>, shown: &FormatContext<'_>) -> Option<
         'K' => SortKey::Number(row.id_key().1),
         'C' => SortKey::unsigned(row.cpu_count()),
         'c' => SortKey::unsigned(row.min_cpus()),
-        'D' => SortKey::unsigned(u64::from(row.node_count())),
+        'D' => SortKey::unsigned(u64::from(row.expected_node_count())),
         'd' => SortKey::unsigned(job.spec.tmp_disk.map_or(0, |size| size.0)),
         'e' => time_key(row.end()),
         'G' => SortKey::unsigned(u64::from(job.owner.gid)),

@@ -84,7 +84,7 @@ pub fn job(view: &JobView, shown: &FormatContext<'_>) -> Value {
         "minimum_cpus_per_node": number(Some(row.min_cpus())),
         "minimum_tmp_disk_per_node": number(Some(spec.tmp_disk.unwrap_or_default().0)),
         "name": spec.name, "network": "", "nice": spec.nice,
-        "node_count": number(Some(u64::from(row.node_count()))), "nodes": row.node_list(),
+        "node_count": number(Some(u64::from(row.expected_node_count()))), "nodes": row.node_list(),
         "partition": row.partition(), "power": {"flags": []},
         "pre_sus_time": number(Some(job.suspension.map_or(0, |record| record.ran_s))),
         "preempt_time": time(job.preempted.map(|record| record.since)), "preemptable_time": time(row.start()),

@@ -21,6 +21,7 @@ pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
         .or_else(|| missing_gpu_memory(spec, nodes))
         .or_else(|| missing_cpus_per_node(spec, nodes))
         .or_else(|| missing_memory(spec, nodes))
+        .or_else(|| missing_tmp_disk(spec, nodes))
         .or_else(|| missing_nodes(spec, nodes))
         .or_else(|| missing_total_cpus(spec, nodes))
 }
@@ -147,6 +148,12 @@ fn missing_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
 fn memory_needed_mib(spec: &JobSpec, node: &Node) -> u64 {
     let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
     MemoryNeed::least(spec, &node.inventory, cpus).0
+}
+
+fn missing_tmp_disk(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let requested = spec.tmp_disk?.0;
+    let largest = nodes.iter().map(|node| node.inventory.tmp_disk.0).max()?;
+    (requested > largest).then(|| format!("no node has {requested}M of temporary disk space; the most is {largest}M"))
 }
 
 fn missing_nodes(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {

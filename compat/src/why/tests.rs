@@ -28,6 +28,7 @@ fn answer(job: Job) -> WhyView {
         last_evaluated: None,
         memory_per_node: MemoryMib(1),
         default_memory: MemoryRequest::Default,
+        nodes_needed: None,
     })
 }
 

@@ -341,7 +341,10 @@ impl State {
     }
 
     fn usage_report(&self, group: &UsageGroup, now: TimeMs) -> UsageReport {
-        let GroupUsage { jobs, submitted, tres } = self.used(group).cloned().unwrap_or_default();
+        let GroupUsage { jobs, submitted, mut tres, nodes } = self.used(group).cloned().unwrap_or_default();
+        if let Some(count) = tres.get_mut(&Tres::Node) {
+            *count = nodes.len() as u64;
+        }
         let mut measures: BTreeSet<&Measure> = BTreeSet::new();
         measures.extend(self.ledgers.get(group).into_iter().flat_map(|ledger| ledger.0.keys()));
         measures.extend(self.derived.draws.get(group).into_iter().flat_map(|draw| draw.measures()));

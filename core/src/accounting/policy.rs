@@ -19,7 +19,7 @@ use super::{
     usage::{Charge, GroupUsage, UsageGroup, least_tres, placed_tres, tres_of_run},
 };
 use crate::{
-    QosId, Refusal, State, TimeLimit, TimeMs,
+    NodeId, QosId, Refusal, State, TimeLimit, TimeMs,
     command::Placement,
     job::{Job, Owner},
     priority::ONE,
@@ -99,7 +99,7 @@ impl JobStart {
         Self {
             charges: state.charges(charge, state.partitions_used_by(job)),
             draw: state.draw_of_start(job, tres.clone(), job.time_limit),
-            usage: GroupUsage { jobs: 1, submitted: 0, tres },
+            usage: GroupUsage::of_run(tres, &[]),
             nodes: u64::from(job.spec.nodes_min()),
             time_limit: job.time_limit,
         }
@@ -115,7 +115,7 @@ impl JobStart {
         Self {
             charges: state.charges(charge, partition.into_iter()),
             draw: state.draw_of_start(job, tres.clone(), time_limit),
-            usage: GroupUsage { jobs: 1, submitted: 0, tres },
+            usage: GroupUsage::of_run(tres, &placement.allocs),
             nodes: placement.allocs.len() as u64,
             time_limit,
         }
@@ -165,8 +165,26 @@ impl UsageIncrease<'_> {
 
     /// Returns whether the increase includes a resource and takes a group over its limit of that resource.
     fn exceeds_tres(&self, holder: &UsageGroup, tres: &Tres, limit: u64) -> bool {
+        if *tres == Tres::Node && self.state.entry_version() >= version::SLURM_RULES {
+            return self.nodes_after(holder) > limit;
+        }
         // A group may be over a limit that was lowered. That must not stop jobs which take none of the resource.
         self.added.tres(tres) > 0 && self.exceeds(holder, Some(limit), |used| used.tres(tres))
+    }
+
+    /// Returns the fewest distinct nodes that a group would be on after the increase.
+    fn nodes_after(&self, holder: &UsageGroup) -> u64 {
+        let in_state = self.state.used(holder);
+        let in_plan = self.tally.and_then(|tally| tally.held.get(holder));
+        let mut new_nodes: BTreeSet<&NodeId> = self.added.nodes.keys().collect();
+        new_nodes.extend(in_plan.into_iter().flat_map(|planned| planned.nodes.keys()));
+        new_nodes.retain(|node| !in_state.is_some_and(|used| used.nodes.contains_key(*node)));
+        let known = in_state.map_or(0, |used| used.nodes.len()) + new_nodes.len();
+        // A job that the plan has counted without placing it, as it does a preemptor, may take further nodes.
+        let unplaced =
+            in_plan.map_or(0, |planned| planned.tres(&Tres::Node).saturating_sub(planned.nodes.values().sum()));
+        // A job without nodes yet may get those that the group is on already.
+        (known as u64).saturating_add(unplaced).max(self.added.tres(&Tres::Node))
     }
 }
 
@@ -465,7 +483,7 @@ impl State {
         if !limits.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
             return None;
         }
-        let added = GroupUsage { jobs: 1, submitted: 0, tres: least_tres(self, spec) };
+        let added = GroupUsage::of_run(least_tres(self, spec), &[]);
         let size = JobSize::new(&added.tres, spec.nodes_min().into(), spec.time_limit);
         if let Some(policy) = limits.exceeded_job_size(&size) {
             return Some(policy);
@@ -605,6 +623,21 @@ impl State {
     /// Returns whether jobs are checked against limits, so that [`State::policy_of_placement`] may find one.
     pub fn enforces_limits_on(&self, job: &Job) -> bool {
         self.enforced_charge(job).is_some()
+    }
+
+    /// Returns, for each of a job's groups that has running jobs, the nodes that they are on. There the job adds
+    /// nothing to that group's limit on nodes.
+    pub fn nodes_of_groups(&self, job: &Job, tally: &PlannedUsage) -> BTreeSet<BTreeSet<NodeId>> {
+        let mut sets = BTreeSet::new();
+        let Some(charge) = self.enforced_charge(job) else { return sets };
+        for holder in self.holders(job, charge) {
+            let usages = self.used(&holder).into_iter().chain(tally.held.get(&holder));
+            let nodes: BTreeSet<NodeId> = usages.flat_map(|used| used.nodes.keys().copied()).collect();
+            if !nodes.is_empty() {
+                sets.insert(nodes);
+            }
+        }
+        sets
     }
 
     /// Returns the first limit that a job would exceed with the resources of a placement.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use imbl::OrdMap;
 use minicbor::{Decode, Encode};
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     meter::{Draw, GroupDraw},
 };
 use crate::{
-    MemoryMib, Shared, State,
+    MemoryMib, NodeId, Shared, State,
     id::{AssocId, QosId},
     job::{ArrayRole, Job, JobState, NodeAlloc},
     layout::GPU,
@@ -59,9 +60,16 @@ pub struct GroupUsage {
     pub submitted: u64,
     /// The resources of the running jobs. No entry is zero.
     pub tres: BTreeMap<Tres, u64>,
+    /// The number of running jobs on each node. No entry is zero. `tres` counts a node once for each of them.
+    pub nodes: OrdMap<NodeId, u64>,
 }
 
 impl GroupUsage {
+    /// Returns the usage of one running job. `allocs` is empty if its nodes are not known yet.
+    pub(super) fn of_run(tres: BTreeMap<Tres, u64>, allocs: &[NodeAlloc]) -> Self {
+        Self { jobs: 1, submitted: 0, tres, nodes: allocs.iter().map(|alloc| (alloc.node, 1_u64)).collect() }
+    }
+
     /// Returns the amount of one resource.
     pub fn tres(&self, tres: &Tres) -> u64 {
         self.tres.get(tres).copied().unwrap_or(0)
@@ -72,6 +80,9 @@ impl GroupUsage {
         self.submitted += other.submitted;
         for (tres, count) in &other.tres {
             *self.tres.entry(tres.clone()).or_insert(0) += count;
+        }
+        for (node, jobs) in &other.nodes {
+            *self.nodes.entry(*node).or_insert(0) += jobs;
         }
     }
 
@@ -85,6 +96,14 @@ impl GroupUsage {
             }
         }
         self.tres.retain(|_, count| *count > 0);
+        for (node, jobs) in &other.nodes {
+            let left = self.nodes.get(node).map_or(0, |held| held.saturating_sub(*jobs));
+            if left == 0 {
+                self.nodes.remove(node);
+            } else {
+                self.nodes.insert(*node, left);
+            }
+        }
     }
 }
 
@@ -361,11 +380,12 @@ impl State {
         if job.state.is_final() {
             return;
         }
-        let mut of_job = GroupUsage { submitted: count_of(job), ..GroupUsage::default() };
+        let mut of_job = GroupUsage::default();
         if job.state != JobState::Pending {
-            of_job.jobs = 1;
-            of_job.tres = tres_of_run(job);
+            let allocs = job.run.as_ref().map(|run| run.allocs.as_slice()).unwrap_or_default();
+            of_job = GroupUsage::of_run(tres_of_run(job), allocs);
         }
+        of_job.submitted = count_of(job);
         let draw = job.draw();
         for holder in self.holders(job, charge) {
             if let Some(draw) = &draw {
@@ -399,6 +419,7 @@ impl State {
             if let Some(used) = trial.derived.used.get_mut(&holder) {
                 let used = used.make_mut();
                 used.jobs = 0;
+                used.nodes.clear();
                 used.tres.retain(|tres, _| !resources.contains_key(tres));
             }
             trial.derived.draws.remove(&holder);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{depend::admit_dependency, depot::admit_sealing, license::admit_licenses};
+use super::{depend::admit_dependency, depot::admit_sealing, idle_fit::fits_when_idle, license::admit_licenses};
 use crate::{
     Refusal, State, TimeLimit,
     accounting::policy::ResolvedCharge,
@@ -15,6 +15,7 @@ use crate::{
     partition::Partition,
     settings::PartitionCheck,
     spec::{GresRequest, JobSpec},
+    version,
 };
 
 impl State {
@@ -26,7 +27,29 @@ impl State {
         if let Some(dependency) = &spec.dependency {
             admit_dependency(self, None, dependency)?;
         }
-        self.admit_request(owner, spec, spec.array.as_ref().map_or(1, |array| array.tasks.len()))
+        let limit = self.admit_request(owner, spec, spec.array.as_ref().map_or(1, |array| array.tasks.len()))?;
+        if self.entry_version() >= version::SLURM_RULES {
+            self.admit_times(spec, limit)?;
+        }
+        Ok(limit)
+    }
+
+    /// Refuses a `--time-min` that no limit could satisfy, and a deadline that the job would miss even if it started
+    /// as early as it may.
+    fn admit_times(&self, spec: &JobSpec, limit: TimeLimit) -> Result<(), Refusal> {
+        if let Some(time_min) = spec.time_min {
+            let is_allowed = self.requested_partitions(spec).any(|partition| time_min <= partition.max_time);
+            if time_min > limit || !is_allowed {
+                return Err(Refusal::TimeMin);
+            }
+        }
+        let Some(deadline) = spec.deadline else { return Ok(()) };
+        let start = spec.begin.map_or(self.now(), |begin| begin.max(self.now()));
+        // Clients state deadlines in whole seconds.
+        match spec.time_min.unwrap_or(limit).end_after(start) {
+            Some(end) if end.as_s() <= deadline.as_s() => Ok(()),
+            _ => Err(Refusal::TimeLimit),
+        }
     }
 
     /// Decides whether a user may ask for `spec`, in a submission or by a later change, and returns its time limit.
@@ -221,8 +244,19 @@ fn admit_to_partition(
 }
 
 /// Refuses a request that no set of the partition's nodes could run, even if all were free. A partition whose nodes
-/// have not registered yet refuses nothing.
+/// have not registered yet refuses nothing, and a held job need not fit yet.
 fn admit_to_nodes(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
+    admit_amounts(state, spec, partition)?;
+    let must_fit =
+        state.entry_version() >= version::SLURM_RULES && !spec.hold && state.nodes_of(partition).next().is_some();
+    if must_fit && !fits_when_idle(state, spec, partition) {
+        return Err(Refusal::NodeConfigUnavailable);
+    }
+    Ok(())
+}
+
+/// Refuses a request for more of one resource than the partition's nodes have, with a refusal that names the resource.
+fn admit_amounts(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
     let fit = PartitionFit { state, spec, partition, excluded: spec.exclude.iter().map(String::as_str).collect() };
     if fit.first_nodes_suffice() {
         return Ok(());

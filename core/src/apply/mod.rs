@@ -29,6 +29,7 @@ mod depot;
 mod dirty;
 mod het;
 mod home;
+mod idle_fit;
 mod license;
 mod lifecycle;
 mod liveness;

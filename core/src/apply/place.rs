@@ -7,6 +7,7 @@ use super::Applier;
 use crate::{
     JobId, NodeId, Refusal, State, TimeMs,
     command::Placement,
+    demand::NodeDemand,
     depot::Undelivered,
     job::{ArrayRole, ExitStatus, Hold, Job, JobState, NodeAlloc, Reason},
     layout::GPU,
@@ -75,9 +76,20 @@ impl Applier<'_> {
         let now = self.now;
         let version = self.version;
         self.change_job(id, |job| job.begin_run(placement, bill, now, version));
+        self.note_throttled_tasks(id);
         self.begin_training(id);
         self.resume_steps(id);
         Ok(())
+    }
+
+    /// Marks the waiting tasks of an array if the task `started` has taken the last place that its limit allows.
+    fn note_throttled_tasks(&mut self, started: JobId) {
+        let Some(array) = self.state.job(started).and_then(|job| job.array_id()) else { return };
+        let Some(waiting) = self.state.job(array) else { return };
+        let is_unmarked = waiting.state == JobState::Pending && !waiting.was_throttled;
+        if self.version >= version::SLURM_RULES && is_unmarked && !self.state.array_may_start(waiting) {
+            self.change_job_unindexed(array, |job| job.was_throttled = true);
+        }
     }
 
     /// Moves a task of a waiting array into its own record, and returns that record's id. The last task keeps the
@@ -177,7 +189,10 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
     if placement.time_limit.is_some_and(|limit| limit < time_min || limit > job.time_limit) {
         return stale("the time limit changed");
     }
-    if !matches_request(state, job, partition, &placement.allocs) {
+    // Under earlier versions, `--time-min` does not let a job into a partition with a shorter maximum.
+    let shortened = placement.time_limit.filter(|_| state.entry_version() >= version::SLURM_RULES);
+    let is_too_long = shortened.unwrap_or(job.time_limit) > partition.max_time;
+    if is_too_long || !matches_request(state, job, partition, &placement.allocs) {
         return stale("the request changed");
     }
     for (index, alloc) in placement.allocs.iter().enumerate() {
@@ -244,7 +259,6 @@ fn matches_request(state: &State, job: &Job, partition: &Partition, allocs: &[No
     node_count >= spec.nodes_min()
         && spec.nodes_max.is_none_or(|max| node_count <= max)
         && partition.max_nodes.is_none_or(|max| node_count <= max)
-        && job.time_limit <= partition.max_time
         && spec.ntasks.is_none_or(|wanted| u64::from(wanted.max(1)) == tasks)
         && has_total_gres(spec, allocs)
         && share_feature_set(state, spec, allocs)
@@ -283,12 +297,13 @@ fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, allo
     let spec = &job.spec;
     let cpus = alloc.cpus.len();
     let gpus = gres_count(alloc, GPU, None) as u32;
-    let need = state.needs_to_start(job);
+    let demand = NodeDemand::new(spec, state.needs_to_start(job), partition, state.settings());
+    let need = &demand.need;
     let used_gpus = node.inventory.gpus_used(&alloc.gres);
     let shares_cpus = spec.overcommit && cpus == 0;
     let cpus_needed = need.cpus_on(&node.inventory, alloc.tasks, gpus);
     // The surplus of cores or sockets that differ in size brings no memory with it.
-    let has_surplus = node.inventory.cpu_surplus_max(need.cpu_unit) > 0 && !(spec.exclusive || partition.exclusive);
+    let has_surplus = node.inventory.cpu_surplus_max(need.cpu_unit) > 0 && !demand.exclusive;
     let cpus_counted = if has_surplus { cpus_needed } else { cpus as u32 };
     (shares_cpus || cpus >= u64::from(cpus_needed))
         && partition
@@ -299,8 +314,8 @@ fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, allo
             .zip(&node.inventory.gpus)
             .all(|(index, gpu)| !used_gpus.contains(index) || need.gpus.fits_now(Some(gpu)))
         && alloc.tasks <= spec.layout.tasks_max(&node.inventory)
-        && (!(spec.exclusive || partition.exclusive) || cpus == u64::from(node.inventory.cpus))
-        && alloc.memory == state.memory_on(job, partition, node, cpus_counted, gpus)
+        && (!demand.exclusive || cpus == u64::from(node.inventory.cpus))
+        && alloc.memory.0 == demand.memory_for(&node.inventory, cpus_counted, gpus)
         && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
         && spec.gres_of_node(alloc.tasks).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))

@@ -27,6 +27,9 @@ use crate::{
 /// code would restart without a pause.
 const REQUEUE_DELAY_S: u64 = 120;
 
+/// The first words of the [`Job::reason_text`] of a job that [`FaultLimit::Holds`] has held.
+const HOLD_TEXT_START: &str = "held after";
+
 /// How many runs of a job may be lost to faults of their nodes, and what becomes of the job then.
 #[derive(Clone, Copy)]
 pub(super) enum FaultLimit {
@@ -321,6 +324,11 @@ impl Job {
         let Some(run) = &mut self.run else { return };
         let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
         run.apply_event(node, PartEvent::Ended(end, ended.ran_ms), now);
+        if run.script_node() == Some(node)
+            && let Some(usage) = &ended.script_usage
+        {
+            run.script_usage = Some(Box::new(usage.on_node(0)));
+        }
         if self.has_batch_script_on(node) {
             self.exit = ended.exit;
         }
@@ -496,7 +504,12 @@ impl Job {
             }
             let count = self.launch_faults;
             let last = self.reason_text.take().map(|text| format!("; the last time: {text}")).unwrap_or_default();
-            self.reason_text = Some(format!("held after {count} node failures without a new checkpoint{last}"));
+            self.reason_text = Some(format!("{HOLD_TEXT_START} {count} node failures without a new checkpoint{last}"));
         }
+    }
+
+    /// Returns true if the controller has held the job because too many of its runs were lost. Its user may release it.
+    pub fn is_held_after_faults(&self) -> bool {
+        self.hold == Hold::User && self.reason_text.as_ref().is_some_and(|text| text.starts_with(HOLD_TEXT_START))
     }
 }

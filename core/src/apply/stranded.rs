@@ -134,6 +134,11 @@ impl Job {
         }
     }
 
+    /// Returns true if the controller has held the job because no node offers the GPUs of its checkpoint.
+    pub fn is_held_for_gpus(&self) -> bool {
+        self.hold == Hold::User && self.reason_text.as_deref() == Some(NOT_OFFERED)
+    }
+
     /// Drops a checkpoint whose GPUs no node offers, so that the job starts from its beginning.
     pub(super) fn discard_gpu_checkpoint(&mut self) {
         self.discard_checkpoint(NOT_OFFERED);

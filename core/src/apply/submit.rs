@@ -21,6 +21,7 @@ struct AdmittedComponent {
     time_limit: TimeLimit,
     dependency: Option<Dependency>,
     charge: Option<Charge>,
+    has_default_qos: bool,
     footprint: Footprint,
 }
 
@@ -98,7 +99,7 @@ impl Applier<'_> {
 
     /// Creates the record of a waiting job.
     fn create_job(&mut self, id: JobId, admitted: AdmittedComponent, het: Option<HetRole>, submit: &Submit) {
-        let AdmittedComponent { spec, time_limit, dependency, charge, footprint } = admitted;
+        let AdmittedComponent { spec, time_limit, dependency, charge, has_default_qos, footprint } = admitted;
         let hold = match (spec.hold, spec.priority) {
             (true, _) => Hold::User,
             (false, Some(0)) => Hold::Admin,
@@ -154,6 +155,8 @@ impl Applier<'_> {
             shortage: None,
             training: None,
             runs_pytorch: false,
+            has_default_qos,
+            was_throttled: false,
             preempted: None,
             priority_is_most: false,
             sleep: None,
@@ -203,13 +206,14 @@ impl Applier<'_> {
             None => None,
         };
         let mut spec = std::mem::take(spec);
+        let has_default_qos = self.version >= version::SLURM_RULES && spec.qos.is_none();
         let mut charge = None;
         if let Some(charged) = self.state.charged(owner, &spec)? {
             spec.account = charged.account;
             spec.qos = charged.qos;
             charge = Some(charged.charge);
         }
-        Ok(AdmittedComponent { spec, time_limit, dependency, charge, footprint: Footprint::default() })
+        Ok(AdmittedComponent { spec, time_limit, dependency, charge, has_default_qos, footprint: Footprint::default() })
     }
 
     /// Sets the footprint of each component, and refuses the submission if it exceeds its owner's limit of bytes.
@@ -251,6 +255,11 @@ pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
         None => state.default_partition(),
     };
     let Some(partition) = partition else { return };
+    // A job without any time limit gets the time until its deadline.
+    let has_no_limit = spec.time_limit.or(partition.default_time).is_none();
+    if spec.deadline.is_some() && has_no_limit && state.entry_version() >= version::SLURM_RULES {
+        spec.time_min.get_or_insert(TimeLimit::Seconds(60).min(partition.max_time));
+    }
     if spec.gpus_of_job() == 0 {
         return;
     }

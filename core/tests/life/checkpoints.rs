@@ -59,6 +59,7 @@ fn a_new_checkpoint_resets_the_count_of_crashes_and_the_limit_keeps_it() {
         assert_eq!(record.checkpoint.is_some(), state == JobState::Pending, "{runs}");
         if hold == Hold::User {
             assert_eq!(record.reason_text.as_deref(), Some("held after 3 node failures without a new checkpoint"));
+            assert!(record.is_held_after_faults());
             world.act(&ALICE, Act::Release(one(job))).expect("the job can be released");
             let record = world.job(job);
             assert!(record.is_ready() && record.checkpoint.is_some() && record.reason_text.is_none(), "{runs}");

@@ -8,6 +8,7 @@ pub mod launch;
 mod launch_queue;
 pub mod mail;
 mod pending;
+mod placements;
 mod planner;
 mod reports;
 pub mod retention;

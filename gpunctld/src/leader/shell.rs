@@ -34,6 +34,7 @@ use super::{
     launch,
     mail::{self, Mail},
     pending::PendingRequests,
+    placements,
     planner::{PlanProgress, PlannerThread, make_plan},
     reports::{self, ReportBatch},
     start_faults::{self, StartWatch},
@@ -309,7 +310,15 @@ impl Shell {
             tracing::error!(%error, "cannot start a plan");
         }
         let progress = self.plan_progress.clone();
-        tokio::spawn(propose_plan(number, plan_receiver, progress, self.proposer.clone(), self.events.clone()));
+        let volatile = self.volatile.clone();
+        tokio::spawn(propose_plan(
+            number,
+            plan_receiver,
+            progress,
+            volatile,
+            self.proposer.clone(),
+            self.events.clone(),
+        ));
     }
 
     /// Publishes a plan whose placements the log has answered, and tells the leader.
@@ -629,6 +638,7 @@ async fn propose_plan(
     number: u64,
     plan: oneshot::Receiver<Plan>,
     progress: Arc<PlanProgress>,
+    volatile: Arc<VolatileState>,
     proposer: Proposer,
     events: mpsc::Sender<LoopEvent>,
 ) {
@@ -639,24 +649,9 @@ async fn propose_plan(
         return;
     };
     let _ = events.send(LoopEvent::Leader(ControlEvent::PlanMade { number })).await;
-    propose_placements(&proposer, plan.take_commands()).await;
+    let refused = placements::propose(&proposer, plan.take_commands()).await;
+    placements::record_refusals(&volatile, &mut plan, refused);
     let _ = events.send(LoopEvent::Planned { number, plan }).await;
-}
-
-/// Proposes all commands at once, so that they can share log entries, and waits for their outcomes.
-async fn propose_placements(proposer: &Proposer, commands: Vec<Command>) {
-    let mut proposals = Vec::with_capacity(commands.len());
-    for command in commands {
-        let proposer = proposer.clone();
-        proposals.push(tokio::spawn(async move { proposer.propose(command).await }));
-    }
-    for proposal in proposals {
-        match proposal.await {
-            Ok(Ok(Outcome::Refused(refusal))) => tracing::debug!(%refusal, "a placement came too late"),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot record a placement"),
-            _ => {}
-        }
-    }
 }
 
 #[cfg(test)]

@@ -60,6 +60,10 @@ impl Stats {
         cycles.queue = queue_len as u64;
     }
 
+    pub fn count_refused_placements(&self, count: usize) {
+        self.lock().cycles.refused += count as u64;
+    }
+
     /// Counts an answered call to the gRPC method at `path`.
     fn count_call(&self, path: &str, uid: u32, duration: Duration) {
         let method = path.rsplit('/').next().unwrap_or_default();

@@ -341,6 +341,7 @@ fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
     page.gauge("slurm_schedule_cycle_cnt", "Plans that were made", cycles.count);
     page.gauge("slurm_sched_mean_depth_cycle", "Jobs considered by a plan", mean_depth);
     page.gauge("slurm_schedule_queue_len", "Jobs that were pending at the last plan", cycles.queue);
+    page.counter("gpunion_placements_refused_total", "Planned starts that the state has refused", cycles.refused);
     page.gauge("slurm_server_thread_cnt", "Calls that are being answered", stats.under_way);
     page.counter("slurm_sdiag_jobs_submitted", "Jobs that were accepted", stats.jobs.submitted);
     page.counter("slurm_sdiag_jobs_started", "Jobs that were started", stats.jobs.started);

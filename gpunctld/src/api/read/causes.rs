@@ -72,6 +72,10 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         let what = if job.spec.data_folders().is_empty() { "image is" } else { "image and data are" };
         return vec![text_cause(format!("its {what} being fetched on {names}; it keeps its turn, and is not billed"))];
     }
+    if let Some(refusal) = &why.verdict.refusal {
+        let what = format!("its planned start was refused ({refusal}); if that lasts, please report it");
+        return vec![text_cause(what)];
+    }
     let mut causes: Vec<Cause> = blocking_jobs(state, &why.verdict).into_iter().collect();
     if why.verdict.costly {
         let what = "scheduling it, or its user's other jobs, takes too long; it will be tried again within a minute";

@@ -56,6 +56,7 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
         last_evaluated: verdict.map(|_| plan.made_at),
         memory_per_node: state.memory_per_node(job),
         default_memory: state.default_memory(job),
+        nodes_needed: plan.nodes_needed(state, job),
         partitions,
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 /// Compares names with runs of digits taken as numbers. Names that differ only in leading zeros are ordered as text.
-pub(crate) fn compare(a: &str, b: &str) -> Ordering {
+pub fn compare(a: &str, b: &str) -> Ordering {
     let mut x = a.as_bytes();
     let mut y = b.as_bytes();
     loop {

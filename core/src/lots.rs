@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_core::{
+use crate::{
     MemoryMib,
     gpu::{GpuNeed, GresLot, SHARD},
     layout::{Counted, GPU},

@@ -1,0 +1,115 @@
+//! The number of nodes that a job may have, and whether some of a set of nodes can hold it together.
+
+use std::cmp::Reverse;
+
+use crate::{partition::Partition, spec::JobSpec};
+
+/// What nodes can hold of a job, or what the job needs of them together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Capacity {
+    pub tasks: u64,
+    /// Devices of the first entry of [`JobSpec::gres_total`].
+    pub gres: u64,
+}
+
+impl Capacity {
+    /// Returns what `nodes` can hold together.
+    pub fn sum(nodes: impl IntoIterator<Item = Self>) -> Self {
+        nodes.into_iter().fold(Self::default(), Self::plus)
+    }
+
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self { tasks: self.tasks.saturating_add(other.tasks), gres: self.gres.saturating_add(other.gres) }
+    }
+
+    /// Returns what is still needed after `other`.
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
+        Self { tasks: self.tasks.saturating_sub(other.tasks), gres: self.gres.saturating_sub(other.gres) }
+    }
+
+    pub fn covers(self, needed: Self) -> bool {
+        self.tasks >= needed.tasks && self.gres >= needed.gres
+    }
+}
+
+/// Returns the indexes of `count` nodes, or of all if there are fewer, that together cover `needed`.
+///
+/// The choice is exact if only tasks or only devices are scarce. If both are, two choices are tried: the nodes with the
+/// most devices, as few of them as will do, and the nodes with the most tasks.
+pub fn choose_covering(nodes: &[Capacity], count: usize, needed: Capacity) -> Option<Vec<usize>> {
+    let count = count.min(nodes.len());
+    // A surplus is of no use, so it must not rank a node above one that has enough of both.
+    let tasks_of = |index: usize| nodes[index].tasks.min(needed.tasks);
+    let gres_of = |index: usize| nodes[index].gres.min(needed.gres);
+    let mut by_gres: Vec<usize> = (0..nodes.len()).collect();
+    by_gres.sort_by_key(|&index| Reverse((gres_of(index), tasks_of(index))));
+
+    // Each further node is sure to bring one device.
+    let mut rich_count = 0;
+    let mut rich_gres = 0;
+    while rich_count < count && rich_gres + ((count - rich_count) as u64) < needed.gres {
+        rich_gres += gres_of(by_gres[rich_count]);
+        rich_count += 1;
+    }
+    for kept in [rich_count, 0] {
+        let mut chosen = by_gres.clone();
+        chosen[kept..].sort_by_key(|&index| Reverse((tasks_of(index), gres_of(index))));
+        chosen.truncate(count);
+        if Capacity::sum(chosen.iter().map(|&index| nodes[index])).covers(needed) {
+            return Some(chosen);
+        }
+    }
+    None
+}
+
+impl JobSpec {
+    /// Returns the fewest and the most nodes that both the request and the partition allow. The first number exceeds
+    /// the second if they contradict each other.
+    pub fn node_bounds(&self, partition: &Partition) -> (u32, u32) {
+        let fewest = self.nodes_min().max(partition.min_nodes.unwrap_or(1));
+        let most = self.nodes_max.unwrap_or(u32::MAX).min(partition.max_nodes.unwrap_or(u32::MAX));
+        (fewest, most)
+    }
+
+    /// Returns the fewest nodes that the job's tasks need if no node has more than `cpus` CPUs.
+    pub fn nodes_needed(&self, cpus: u32) -> u32 {
+        let Some(tasks) = self.ntasks else { return self.nodes_min() };
+        if self.overcommit || cpus == 0 {
+            return self.nodes_min();
+        }
+        let per_node = (cpus / self.cpus_per_task()).min(self.ntasks_per_node.unwrap_or(u32::MAX)).max(1);
+        tasks.div_ceil(per_node).min(self.nodes_max.unwrap_or(u32::MAX)).max(self.nodes_min())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_chosen_nodes_cover_tasks_and_devices() {
+        let nodes = [(8, 1), (1, 4), (4, 2), (8, 1)].map(|(tasks, gres)| Capacity { tasks, gres });
+        let rows = [
+            (2, 16, 0, Some(vec![0, 3])),
+            (2, 17, 0, None),
+            (2, 1, 6, Some(vec![1, 2])),
+            (2, 9, 5, Some(vec![1, 0])),
+            (1, 4, 2, Some(vec![2])),
+            (2, 9, 6, None),
+        ];
+        for (count, tasks, gres, expected) in rows {
+            assert_eq!(choose_covering(&nodes, count, Capacity { tasks, gres }), expected, "{count} {tasks} {gres}");
+        }
+    }
+
+    #[test]
+    fn tasks_need_as_many_nodes_as_slurm_shows() {
+        let rows = [(20, 1, 3), (20, 2, 5), (10, 3, 5), (5, 5, 5), (8, 1, 1)];
+        for (tasks, cpus_per_task, nodes) in rows {
+            let spec = JobSpec { ntasks: Some(tasks), cpus_per_task: Some(cpus_per_task), ..JobSpec::default() };
+            assert_eq!(spec.nodes_needed(8), nodes, "-n{tasks} -c{cpus_per_task}");
+        }
+    }
+}

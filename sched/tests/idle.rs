@@ -1,0 +1,360 @@
+//! Tests that on an idle cluster a job is refused, starts, or waits for a reason that Slurm gives too.
+
+use gpun_core::{
+    Command, IndexSet, MemoryMib, Outcome, Refusal, TimeLimit,
+    command::{Act, NodeChange},
+    cpus::CpuUnit,
+    gpu::Gpu,
+    job::{JobState, Reason},
+    layout::Layout,
+    node::Inventory,
+    partition::Partition,
+    spec::{GresRequest, JobSpec, MemoryRequest},
+};
+use proptest::prelude::*;
+
+use crate::{
+    build::*,
+    property::{NODES, names, optional, rarely_true},
+};
+
+fn minutes(count: u64) -> TimeLimit {
+    TimeLimit::Seconds(count * 60)
+}
+
+fn gpus(count: u32) -> Vec<GresRequest> {
+    vec![gres_request("gpu", None, count)]
+}
+
+/// Returns nodes of 8 CPUs, 1000 MiB of memory and 100 MiB of disk. n1 has four GPUs, n2 and n3 have two, and n4 has
+/// none. The partition `short` allows an hour on one node.
+fn unlike_nodes() -> Cluster {
+    let node = |kind: &str, count: u32, weight: u32| Inventory {
+        memory: MemoryMib(1000),
+        tmp_disk: MemoryMib(100),
+        features: strings(&[kind]),
+        weight,
+        ..gpu_node(8, &[(kind, count)])
+    };
+    let nodes = vec![
+        ("n1", node("a100", 4, 3)),
+        ("n2", node("v100", 2, 2)),
+        ("n3", node("v100", 2, 2)),
+        ("n4", node("cpu", 0, 1)),
+    ];
+    let short = Partition { max_time: minutes(60), max_nodes: Some(1), ..partition("short", &[]) };
+    Cluster::new(nodes, vec![Partition::all_nodes("batch"), short])
+}
+
+/// Submits a job and plans it. Returns its allocation as `node:tasks/gpus/MiB` for each node.
+fn allocation_of(spec: JobSpec) -> Result<String, Refusal> {
+    let mut cluster = unlike_nodes();
+    if let Outcome::Refused(refusal) = cluster.try_submit(spec) {
+        return Err(refusal);
+    }
+    let plan = cluster.run_plan();
+    let mut nodes = Vec::new();
+    for alloc in plan.placements.iter().flat_map(|placement| &placement.allocs) {
+        nodes.push(format!("{}:{}/{}/{}", cluster.node_name(alloc.node), alloc.tasks, alloc.gpus(), alloc.memory.0));
+    }
+    Ok(nodes.join(" "))
+}
+
+#[test]
+fn requests_get_what_slurm_gives_them() {
+    let any = JobSpec::default;
+    let per_gpu = |mib| MemoryRequest::PerGpu(MemoryMib(mib));
+    let whole_a100 = || JobSpec { exclusive: true, ..with_gpus(any(), Some("a100"), 1) };
+    let range = |most, spec| JobSpec { nodes_min: Some(1), nodes_max: Some(most), ..spec };
+    let rows = [
+        ("--exclusive --mem-per-gpu", JobSpec { memory: per_gpu(100), ..whole_a100() }, "n1:1/4/400"),
+        ("--gpus=5 -w n1", JobSpec { gres_total: gpus(5), ..on_nodes(any(), &["n1"]) }, "n1:1/3/1 n2:1/2/1"),
+        ("-n12 -w n1", on_nodes(task_job(12, 60), &["n1"]), "n1:8/0/8 n4:4/0/4"),
+        ("-N1-3 -n3", range(3, task_job(3, 60)), "n2:1/0/1 n3:1/0/1 n4:1/0/1"),
+        (
+            "-N1-64 -n40 -O",
+            range(64, JobSpec { overcommit: true, ..task_job(40, 60) }),
+            "n1:10/0/1 n2:10/0/1 n3:10/0/1 n4:10/0/1",
+        ),
+        ("-N1-8 --gpus=2", range(8, JobSpec { gres_total: gpus(2), ..any() }), "n2:1/1/1 n3:1/1/1"),
+        ("-N1-8 --gpus=6", range(8, JobSpec { gres_total: gpus(6), ..any() }), "n1:1/2/1 n2:1/2/1 n3:1/2/1"),
+        (
+            "-N1-8 --contiguous -x n4",
+            range(8, JobSpec { contiguous: true, exclude: strings(&["n4"]), ..any() }),
+            "n1:1/0/1 n2:1/0/1 n3:1/0/1",
+        ),
+        ("--tmp", JobSpec { tmp_disk: Some(MemoryMib(100)), ..any() }, "n4:1/0/1"),
+    ];
+    for (case, spec, expected) in rows {
+        assert_eq!(allocation_of(spec).as_deref(), Ok(expected), "{case}");
+    }
+
+    let one_node = |spec| with_node_count(1, spec);
+    let refused = [
+        ("memory for all GPUs", JobSpec { memory: per_gpu(300), ..whole_a100() }),
+        ("CPUs for all GPUs", JobSpec { cpus_per_gpu: Some(4), ..whole_a100() }),
+        ("--tmp", JobSpec { tmp_disk: Some(MemoryMib(101)), ..any() }),
+        ("--gpus=5 -N1", one_node(JobSpec { gres_total: gpus(5), ..any() })),
+        ("-N1 -n5 --gpus-per-task=1", one_node(JobSpec { gres_per_task: gpus(1), ..task_job(5, 60) })),
+        (
+            "-N1 -n8 --mem-per-cpu",
+            one_node(JobSpec { memory: MemoryRequest::PerCpu(MemoryMib(126)), ..task_job(8, 60) }),
+        ),
+        ("-n5 -c5", JobSpec { cpus_per_task: Some(5), ..task_job(5, 60) }),
+        ("-w with a GPU", with_gpus(on_nodes(any(), &["n4"]), None, 1)),
+        ("-w with a feature", JobSpec { features: strings(&["a100"]), ..on_nodes(any(), &["n4"]) }),
+        ("-w and -x", JobSpec { exclude: strings(&["n1"]), ..on_nodes(any(), &["n1"]) }),
+        ("--contiguous", with_node_count(3, JobSpec { contiguous: true, exclude: strings(&["n2"]), ..any() })),
+        ("more tasks than the partition's nodes hold", in_partition("short", task_job(12, 60))),
+    ];
+    for (case, spec) in refused {
+        assert_eq!(allocation_of(spec.clone()), Err(Refusal::NodeConfigUnavailable), "{case}");
+        assert_eq!(allocation_of(JobSpec { hold: true, ..spec }).as_deref(), Ok(""), "{case}, held");
+    }
+}
+
+#[test]
+fn limits_fit_deadlines_and_partitions() {
+    // Columns, in minutes: --time, --time-min, --begin, --deadline; the partition; the limit of the run.
+    let rows = [
+        (Some(120), Some(20), None, Some(59), "batch", Ok(59)),
+        (Some(25), Some(20), None, Some(59), "batch", Ok(25)),
+        (None, None, None, Some(30), "batch", Ok(30)),
+        (None, None, None, Some(90), "short", Ok(60)),
+        (Some(120), Some(20), None, None, "short", Ok(60)),
+        (Some(120), None, None, Some(60), "batch", Err(Refusal::TimeLimit)),
+        (Some(120), Some(40), None, Some(30), "batch", Err(Refusal::TimeLimit)),
+        (Some(10), None, Some(25), Some(30), "batch", Err(Refusal::TimeLimit)),
+        (Some(10), Some(20), None, None, "batch", Err(Refusal::TimeMin)),
+        (Some(120), Some(90), None, None, "short", Err(Refusal::TimeMin)),
+    ];
+    for (row, (limit, time_min, begin, deadline, partition, expected)) in rows.into_iter().enumerate() {
+        let after = |count: u64| START.plus_s(count * 60);
+        let spec = JobSpec {
+            time_limit: limit.map(minutes),
+            time_min: time_min.map(minutes),
+            begin: begin.map(after),
+            deadline: deadline.map(after),
+            ..JobSpec::default()
+        };
+        let mut cluster = unlike_nodes();
+        let found = match cluster.try_submit(in_partition(partition, spec)) {
+            Outcome::Submitted { job } => {
+                assert_eq!(placed_jobs(&cluster.run_plan()), [job], "row {row}");
+                Ok(cluster.job(job).time_limit)
+            }
+            Outcome::Refused(refusal) => Err(refusal),
+            other => panic!("unexpected outcome of a submission: {other:?}"),
+        };
+        assert_eq!(found, expected.map(minutes), "row {row}");
+    }
+}
+
+#[test]
+fn a_job_that_is_too_late_for_its_deadline_does_not_start() {
+    let mut cluster = unlike_nodes();
+    let job = cluster.submit(JobSpec { deadline: Some(START.plus_s(70)), ..task_job(1, 60) });
+    cluster.now = START.plus_s(11);
+    assert!(cluster.plan().placements.is_empty());
+    assert_eq!(cluster.verdict(job).reason, Reason::DeadLine);
+}
+
+#[test]
+fn a_job_for_a_machine_that_is_away_is_accepted_and_waits() {
+    let node = gpu_node(4, &[("a100", 2)]);
+    let mut cluster = Cluster::with_nodes(vec![("n1", node.clone()), ("n2", cpu_node(4))]);
+    cluster.register_node("n1", taken_back(node.clone(), IndexSet::from_iter([0]), None));
+    cluster.update_node("n2", NodeChange::Down { reason: "off".into() });
+    let for_gpus = cluster.submit(with_gpus(task_job(1, 60), None, 2));
+    let for_node = cluster.submit(on_nodes(task_job(1, 60), &["n2"]));
+    assert_eq!(cluster.verdict(for_gpus).reason, Reason::Resources);
+    assert_eq!(cluster.verdict(for_node).reason, Reason::ReqNodeNotAvail);
+
+    cluster.register_node("n1", node);
+    assert_eq!(placed_jobs(&cluster.run_plan()), [for_gpus]);
+}
+
+#[test]
+fn a_waiting_job_shows_the_nodes_that_its_tasks_need() {
+    let mut cluster = unlike_nodes();
+    for (tasks, expected) in [(8, None), (20, Some(3))] {
+        let job = cluster.submit(JobSpec { hold: true, ..task_job(tasks, 60) });
+        assert_eq!(cluster.plan().nodes_needed(&cluster.state, cluster.job(job)), expected);
+    }
+}
+
+prop_compose! {
+    /// Generates a node with GPUs of the kinds `a` and `b`. Only discovered GPUs have a known memory.
+    fn inventory()(
+        (sockets, cores_per_socket, threads_per_core) in (1..3_u32, 1..4_u32, 1..3_u32),
+        (memory, tmp_disk, weight) in (4..40_u64, 0..10_u64, 0..3_u32),
+        (a_count, b_count, is_discovered) in (0..4_u32, 0..3_u32, any::<bool>()),
+        features in prop::sample::subsequence(FEATURES, 0..=FEATURES.len()),
+    ) -> Inventory {
+        let mut node = Inventory {
+            sockets,
+            cores_per_socket,
+            threads_per_core,
+            memory: MemoryMib(memory),
+            tmp_disk: MemoryMib(tmp_disk),
+            weight,
+            features: strings(&features),
+            ..gpu_node(sockets * cores_per_socket * threads_per_core, &[("a", a_count), ("b", b_count)])
+        };
+        if is_discovered {
+            for position in 0..a_count + b_count {
+                let memory = MemoryMib(if position < a_count { 20_480 } else { 10_240 });
+                node.gpus.push(Gpu { memory: Some(memory), ..Gpu::default() });
+            }
+        }
+        node
+    }
+}
+
+const FEATURES: &[&str] = &["x", "y", "z"];
+
+prop_compose! {
+    /// Generates a cluster whose only partition has random limits and defaults.
+    fn cluster()(
+        inventories in prop::collection::vec(inventory(), NODES.len()),
+        (min_nodes, max_nodes, max_cpus_per_node) in (optional(1..3_u32), optional(2..5_u32), optional(2..9_u32)),
+        (max_time, default_time) in (optional(30..90_u64), optional(1..30_u64)),
+        (def_mem_per_cpu, exclusive, whole_cores) in (optional(1..6_u64), rarely_true(), any::<bool>()),
+    ) -> Cluster {
+        let partition = Partition {
+            min_nodes,
+            max_nodes,
+            max_cpus_per_node,
+            max_time: max_time.map_or(TimeLimit::Infinite, minutes),
+            default_time: default_time.map(minutes),
+            def_mem_per_cpu: def_mem_per_cpu.map(MemoryMib),
+            exclusive,
+            ..Partition::all_nodes("batch")
+        };
+        let mut cluster = Cluster::new(NODES.iter().copied().zip(inventories).collect(), vec![partition]);
+        if whole_cores {
+            cluster.configure(|settings| settings.cpu_unit = CpuUnit::Core);
+        }
+        cluster
+    }
+}
+
+fn memory_request() -> impl Strategy<Value = MemoryRequest> {
+    prop_oneof![
+        3 => Just(MemoryRequest::Default),
+        1 => (0..30_u64).prop_map(|mib| MemoryRequest::PerNode(MemoryMib(mib))),
+        1 => (0..8_u64).prop_map(|mib| MemoryRequest::PerCpu(MemoryMib(mib))),
+        2 => (1..12_u64).prop_map(|mib| MemoryRequest::PerGpu(MemoryMib(mib))),
+    ]
+}
+
+prop_compose! {
+    /// Generates a request for no GPUs, or for some on each node, in total or for each task.
+    fn gpu_request()(
+        form in 0..5_u32,
+        kind in optional(prop_oneof![Just("a"), Just("b")]),
+        (few, many) in (1..3_u32, 1..8_u32),
+        (cpus_per_gpu, vram) in (optional(1..4_u32), optional(prop_oneof![Just(10_240_u64), Just(20_480)])),
+    ) -> JobSpec {
+        let base = JobSpec { cpus_per_gpu, vram: vram.map(MemoryMib), ..JobSpec::default() };
+        match form {
+            0 => JobSpec { gres: vec![gres_request("gpu", kind, few)], ..base },
+            1 => JobSpec { gres_total: vec![gres_request("gpu", kind, many)], ..base },
+            2 => JobSpec { gres_per_task: vec![gres_request("gpu", kind, few)], ..base },
+            _ => JobSpec::default(),
+        }
+    }
+}
+
+prop_compose! {
+    fn request()(
+        base in gpu_request(),
+        (nodes_min, node_range_len, ntasks_per_node, cpus_per_task) in
+            (optional(1..4_u32), optional(1..4_u32), optional(1..4_u32), optional(1..4_u32)),
+        ntasks in prop::option::of(1..14_u32),
+        (memory, tmp_disk, mincpus) in (memory_request(), optional(0..11_u64), optional(1..6_u32)),
+        (features, alternatives, features_same) in (names(FEATURES), names(FEATURES), any::<bool>()),
+        (node_list, exclude) in (names(NODES), names(NODES)),
+        (exclusive, contiguous, overcommit, spread) in
+            (prop::bool::weighted(0.25), rarely_true(), rarely_true(), rarely_true()),
+        (one_thread, one_per_socket) in (rarely_true(), rarely_true()),
+        (limit, time_min, deadline) in (prop::option::of(1..100_u64), optional(1..40_u64), optional(0..120_u64)),
+    ) -> JobSpec {
+        let layout = Layout {
+            threads_per_core: one_thread.then_some(1),
+            ntasks_per_socket: one_per_socket.then_some(1),
+            ..Layout::default()
+        };
+        JobSpec {
+            nodes_min,
+            nodes_max: node_range_len.map(|len| nodes_min.unwrap_or(1) + len - 1),
+            ntasks,
+            ntasks_per_node,
+            cpus_per_task,
+            memory,
+            tmp_disk: tmp_disk.map(MemoryMib),
+            mincpus,
+            features,
+            feature_sets: alternatives.into_iter().map(|feature| vec![feature]).collect(),
+            features_same,
+            node_list,
+            exclude,
+            exclusive,
+            contiguous,
+            overcommit,
+            spread,
+            layout,
+            time_limit: limit.map(minutes),
+            time_min: time_min.map(minutes),
+            deadline: deadline.map(|count| START.plus_s(count * 60)),
+            ..base
+        }
+    }
+}
+
+/// Checks one request on a cluster without running jobs, and leaves the cluster idle again.
+fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseError> {
+    let idle = cluster.state.clone();
+    let (job, was_refused) = match cluster.try_submit(spec.clone()) {
+        Outcome::Submitted { job } => (job, false),
+        // A held job is not compared with the nodes, which lets the planner try a request that was refused.
+        _ => match cluster.try_submit(JobSpec { hold: true, ..spec.clone() }) {
+            Outcome::Submitted { job } => {
+                cluster.act(Act::Release(job_ref(job)));
+                (job, true)
+            }
+            _ => return Ok(()),
+        },
+    };
+    let plan = cluster.plan();
+    for placement in &plan.placements {
+        let outcome = cluster.apply(Command::Place(placement.clone()));
+        prop_assert_eq!(outcome, Outcome::Done { count: 1 }, "{:?} for {:?}", placement, spec);
+    }
+    let record = cluster.job(job);
+    if record.state == JobState::Running {
+        let end = record.time_limit.end_after(cluster.now);
+        let is_on_time = spec.deadline.is_none_or(|deadline| end.is_some_and(|end| end <= deadline));
+        prop_assert!(is_on_time, "{:?} for {:?}", record.time_limit, spec);
+    } else if !was_refused {
+        let reason = plan.verdict(&cluster.state, record).map(|verdict| verdict.reason);
+        let is_slurms_too = matches!(reason, Some(Reason::PartitionTimeLimit | Reason::PartitionNodeLimit));
+        prop_assert!(is_slurms_too, "{:?} for {:?}", reason, spec);
+    }
+    cluster.state = idle;
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_job_is_refused_or_starts_or_waits_for_its_partition(
+        mut cluster in cluster(),
+        requests in prop::collection::vec(request(), 1..30),
+    ) {
+        for spec in requests {
+            check_on_idle(&mut cluster, spec)?;
+        }
+    }
+}
