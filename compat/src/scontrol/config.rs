@@ -69,6 +69,7 @@ const FIXED: &[(&str, &str)] = &[
     ("ResvProlog", NULL),
     ("SchedulerParameters", NULL),
     ("SchedulerType", "sched/backfill"),
+    ("ScronParameters", "enable"),
     ("SelectType", "select/cons_tres"),
     ("SLURM_VERSION", SLURM_SPOKEN),
     ("SlurmctldPrimaryOffProg", NULL),

@@ -97,9 +97,10 @@ fn identity_lines(row: &JobRow<'_>, detail: Detail) -> Vec<String> {
             row.dependency()
         ),
         format!(
-            "Requeue={} Restarts={} BatchFlag=1 Reboot=0 ExitCode={}",
+            "Requeue={} Restarts={} BatchFlag={} Reboot=0 ExitCode={}",
             u8::from(job.may_requeue()),
             row.restarts(),
+            u8::from(job.spec.client.is_none()),
             exit_code(row)
         ),
     ];

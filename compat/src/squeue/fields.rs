@@ -85,7 +85,7 @@ pub static FIELDS: &[Field] = &[
     field('F', "ArrayJobId", "ARRAY_JOB_ID", |r, _| r.view.job.array_id().unwrap_or(r.view.job.id).to_string()),
     field('K', "ArrayTaskId", "ARRAY_TASK_ID", |r, s| r.tasks_text(s).unwrap_or_else(|| "N/A".to_owned())),
     named("AssocId", "ASSOC_ID", |r, _| r.view.job.association().map_or(0, |id| id.0).to_string()),
-    fixed!("BatchFlag", "BATCH_FLAG", "1"),
+    named("BatchFlag", "BATCH_FLAG", |r, _| u8::from(r.view.job.spec.client.is_none()).to_string()),
     field('B', "BatchHost", "EXEC_HOST", batch_host),
     fixed!("BoardsPerNode", "BOARDS_PER_NODE", "0"),
     fixed!("BurstBuffer", "BURST_BUFFER", NULL),

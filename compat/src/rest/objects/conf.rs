@@ -113,6 +113,7 @@ const TYPED: [(Convert, &[&str]); 4] = [
             "RequeueExit",
             "RequeueExitHold",
             "SchedulerParameters",
+            "ScronParameters",
             "SelectTypeParameters",
             "TaskPlugin",
         ],
