@@ -41,6 +41,9 @@ class Door:
         self._report: dict[str, object] = {"protocol": PROTOCOL, "fit": fit, "rank": rank, "ranks": ranks}
 
     def request(self) -> Request:
+        # Most steps find no request, and a failed `open` takes several times as long as this test.
+        if not os.access(self._request_path, os.F_OK):
+            return NO_REQUEST
         try:
             with open(self._request_path, "rb", buffering=0) as file:
                 return parse_request(file.read(64))
@@ -61,5 +64,5 @@ class Door:
 
     def keep_report(self) -> None:
         """Writes the report again if it is missing, for example after a restore from memory."""
-        if not os.path.exists(f"{self._report_stem}.json"):
+        if not os.access(f"{self._report_stem}.json", os.F_OK):
             self.report()

@@ -8,19 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _identity, _job, _ranks, _store
+from . import _identity, _job, _program, _ranks, _store
 from ._door import Door, Request
-from ._messages import TrainingError, explain, say, say_once
+from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
 from ._store import Checkpoint, Store
 
 # After shorter steps the ranks read a ballot one step after they cast it, so that none waits for another.
 SHORT_STEP_MS = 2000
+# A ballot costs each rank up to a millisecond, so after short steps several ranks cast one only about this often.
+_BALLOT_INTERVAL_MS = 1000
+# Steps may become longer at any time, so their number between two ballots is limited too.
+STEPS_PER_BALLOT_MAX = 8
 _WAIT_POLL_S = 0.05
 
 Writer = Callable[[Path], None]
@@ -60,7 +65,21 @@ def begin(kind: str, describe: Callable[[], Mapping[str, object]], own_step: int
         decline(kind, explain(error))
         return None
     _live.append(fit)
+    if fit.rank == 0:
+        with guard("check the job's settings"):
+            _warn_of_settings()
     return fit
+
+
+def _warn_of_settings() -> None:
+    named = _job.variable("GPUN_TRAINING_STATE")
+    if _job.state_path() != os.path.abspath(named):
+        say_once(f"{named} does not outlive the job's run, so the training is saved in {_job.state_path()}")
+    for name in _program.arguments_that_may_change():
+        say_once(
+            f"{name} seems to hold a host name or the time; if it changes when the job starts again, the training"
+            " starts at step 0, so name a run by $SLURM_JOB_ID instead"
+        )
 
 
 class Fit:
@@ -80,6 +99,9 @@ class Fit:
         self._newest_number = 0
         self._answered = 0
         self._ballot_open = False
+        self._steps_per_ballot = 1
+        self._steps_since_ballot = 0
+        self._longest_ms_since_ballot = 0
         self._any_leaves = False
         # Whether this rank's own door has said `leave` since the fit last trained on after an answer.
         self._own_leave_seen = False
@@ -138,15 +160,18 @@ class Fit:
         if self.live:
             self._report_fresh_start(reason)
 
-    def boundary(self, step: int, write: Writer) -> None:
-        """Saves if any rank's node asks for it, and then waits while any says `leave`. `step` steps are complete."""
+    def boundary(self, step: int, write: Writer, *, may_be_uneven: bool = False) -> None:
+        """Saves if any rank's node asks for it, and then waits while any says `leave`. `step` steps are complete.
+
+        `may_be_uneven` says that another rank's data may have ended here. That rank then waits for a ballot, while
+        this one would wait for it in the program's next collective, so this boundary must have a ballot.
+        """
         if not self.live:
             return
         with self._guard():
             just_loaded = self._last_boundary is None and self.checkpoint is not None and self.checkpoint.step == step
             step_ms = self._note_step_time()
-            self._door.keep_report()
-            if self._is_asked(step_ms):
+            if self._is_asked(step_ms, may_be_uneven):
                 self._answer(step, "" if just_loaded else self._save(step, write, finished=False))
             self._last_boundary = time.monotonic()
 
@@ -227,7 +252,7 @@ class Fit:
     def _note_step_time(self) -> int:
         if self._last_boundary is None:
             return 0
-        step_ms = round((time.monotonic() - self._last_boundary) * 1000)
+        step_ms = max(1, round((time.monotonic() - self._last_boundary) * 1000))
         if step_ms > self._reported_step_ms * 1.5:
             self._reported_step_ms = step_ms
             self._door.report(step_ms=step_ms)
@@ -242,23 +267,33 @@ class Fit:
         request = self._read_request()
         return Ballot(new_request=request.number not in (0, self._answered), leave=request.leave)
 
-    def _is_asked(self, step_ms: int) -> bool:
+    def _is_asked(self, step_ms: int, may_be_uneven: bool) -> bool:
         """Returns, alike on all ranks, whether to save at this boundary."""
+        self._steps_since_ballot += 1
+        self._longest_ms_since_ballot = max(self._longest_ms_since_ballot, step_ms)
         if self._ballot_open and self._read_step_ballot():
             return True
-        self._ranks.cast(self._request_ballot()._replace(stepping=1, step_ms=step_ms))
+        if self._steps_since_ballot < self._steps_per_ballot and not may_be_uneven:
+            return False
+        self._door.keep_report()
+        self._ranks.cast(self._request_ballot()._replace(stepping=1, step_ms=self._longest_ms_since_ballot))
         self._ballot_open = True
+        self._steps_since_ballot = 0
+        self._longest_ms_since_ballot = 0
         return self._read_at_once and self._read_step_ballot()
 
     def _read_step_ballot(self) -> bool:
         result = self._result()
         self._read_at_once = self.size == 1 or result.step_ms >= SHORT_STEP_MS
+        if self.size > 1 and result.step_ms > 0:
+            self._steps_per_ballot = min(_BALLOT_INTERVAL_MS // result.step_ms, STEPS_PER_BALLOT_MAX)
         return bool(result.new_request)
 
     def _discard_ballot(self) -> None:
         # A request that this ballot carried is still new at the next one.
         if self._ballot_open:
-            self._result()
+            self._read_at_once |= bool(self._result().new_request)
+            self._steps_per_ballot = 1
 
     def _vote(self, ballot: Ballot) -> Ballot:
         self._ranks.cast(ballot)
@@ -288,7 +323,8 @@ class Fit:
                 "files": files,
             }
             self._ranks.first(lambda: self._store.commit(number, manifest))
-        except RanksError:
+        except RanksError as error:
+            self._answer_lost_save(error)
             raise
         except TrainingError as error:
             if self.rank == 0:
@@ -312,28 +348,42 @@ class Fit:
 
     def _answer(self, step: int, failure: str) -> None:
         # The number is read only now: a request that reached this node during the save is answered by that save.
-        self._answered = self._read_request().number
+        request = self._read_request()
+        self._answered = request.number
         if failure:
             self._own_leave_seen = False
             self._door.report(state="failed", request=self._answered, reason=failure)
             return
-        self._door.report(state="saved", request=self._answered, reason=None)
         try:
-            self._wait(step)
+            self._report_saved(step, request)
+            if self._any_leaves:
+                self._wait(step)
         except RanksError:
             self._wait_alone()
             raise
+        self._own_leave_seen = False
+
+    def _report_saved(self, step: int, request: Request) -> None:
+        """The node may kill this rank as soon as it has answered a `leave`, so all ranks learn of that first."""
+        try:
+            if self._vote(Ballot(leave=request.leave)).leave:
+                self._say(f"training is saved at step {step}, and waits for its job to be moved")
+                # A rank casts this second ballot only when it has the result of the first.
+                self._vote(Ballot(leave=1))
+        finally:
+            self._door.report(state="saved", request=request.number, reason=None)
+
+    def _answer_lost_save(self, error: RanksError) -> None:
+        """A node whose grace has ended kills its ranks also during a save. The others must not return then."""
+        self._answered = self._read_request().number
+        self._door.report(state="failed", request=self._answered, reason=explain(error))
+        self._wait_alone()
 
     def _wait(self, step: int) -> None:
-        waited = False
-        while self._vote(self._request_ballot()).leave:
-            if not waited:
-                self._say(f"training is saved at step {step}, and waits for its job to be moved")
-                waited = True
+        while self._any_leaves:
             self._pause()
-        self._own_leave_seen = False
-        if waited:
-            self._say(f"training continues at step {step}")
+            self._vote(self._request_ballot())
+        self._say(f"training continues at step {step}")
 
     def _wait_alone(self) -> None:
         """Keeps a rank from returning to the program after the node of another rank has ended that rank.

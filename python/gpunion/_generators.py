@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import random
 import sys
 from collections.abc import Iterator, Sequence
@@ -11,13 +12,37 @@ from typing import Any
 _GENERATOR_NAMES = ("generator", "synchronized_generator")
 _HOLDER_NAMES = ("sampler", "batch_sampler", "base_dataloader")
 _HOLDER_DEPTH = 4
+# NumPy's MT19937 has 624 words and a position, of four bytes each.
+_TWISTER_BYTES = 2500
 
 
-def capture(own: Sequence[Any] = ()) -> dict[str, Any]:
+class NumpyReader:
+    """Reads the state of NumPy's global generator only if it has changed, because `get_state` takes up to 0.2 ms."""
+
+    def __init__(self) -> None:
+        self._state: Any = None
+        # The generator's memory when it has `_state`, or `None` if that memory does not tell.
+        self._memory: bytes | None = None
+
+    def read(self, module: Any) -> Any:
+        # NumPy has `get_bit_generator` since version 1.24.
+        bits = module.get_bit_generator() if hasattr(module, "get_bit_generator") else None
+        if bits is None or type(bits) is not module.MT19937:
+            return module.get_state()
+        if ctypes.string_at(bits.ctypes.state_address, _TWISTER_BYTES) != self._memory:
+            self._state = module.get_state()
+            _, words, position, has_spare_normal, _ = self._state
+            # A spare normal number is handed out without a change of that memory.
+            self._memory = None if has_spare_normal else words.tobytes() + position.to_bytes(4, sys.byteorder)
+        return self._state
+
+
+def capture(own: Sequence[Any] = (), numpy_reader: NumpyReader | None = None) -> dict[str, Any]:
     """Returns the states of the global generators and of `own`. It imports no library and initialises no GPU."""
     states: dict[str, Any] = {"random": random.getstate(), "own": [get_state(generator) for generator in own]}
-    if "numpy.random" in sys.modules:
-        states["numpy"] = sys.modules["numpy.random"].get_state()
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is not None:
+        states["numpy"] = numpy_reader.read(numpy_random) if numpy_reader else numpy_random.get_state()
     torch = sys.modules.get("torch")
     if torch is not None:
         states["torch"] = torch.get_rng_state()

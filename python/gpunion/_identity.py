@@ -101,7 +101,9 @@ def _calling_code() -> Iterator[object]:
             yield linecache.getline(path, frame.f_lineno).strip()
             for name in _loop_variables(frame):
                 if not _program.is_place_name(name):
-                    yield name, frame.f_locals.get(name)
+                    value = frame.f_locals.get(name)
+                    # A digest leaves out the dates and host names in a text.
+                    yield name, _job.hash_text(_program.steady_value(name, value)) if isinstance(value, str) else value
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             return
         frame = frame.f_back

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Mapping
 
-from . import _hooks
+from . import _folders, _hooks
 
 _ATTEMPTS = "attempts"
 
@@ -34,9 +34,13 @@ def key() -> str:
     return hash_text(repr([variable(name) for name in ("GPUN_TRAINING_SEED", "SLURM_CLUSTER_NAME", "SLURM_JOB_ID")]))
 
 
+def state_path() -> str:
+    return _folders.choose(variable("GPUN_TRAINING_STATE"), variable("GPUN_TRAINING_DOOR"))
+
+
 def state_folder() -> str:
     """Creates the state folder if necessary, and returns its path."""
-    folder = variable("GPUN_TRAINING_STATE")
+    folder = state_path()
     os.makedirs(folder, mode=0o700, exist_ok=True)
     return folder
 
@@ -79,6 +83,14 @@ def settle(name: str, proposal: str) -> str:
         os.remove(os.path.join(own, proposal))
         os.rmdir(own)
     return os.listdir(folder)[0]
+
+
+def script() -> str:
+    """Returns the lines of the job's script that are no comments, or an empty string."""
+    path = os.path.join(os.path.dirname(variable("GPUN_TRAINING_DOOR")), "script")
+    with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+        return "".join(line for line in file if not line.lstrip().startswith("#"))
+    return ""
 
 
 def is_restarted() -> bool:

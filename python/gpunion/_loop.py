@@ -180,10 +180,13 @@ class Loop:
                 self._fit.boundary(self._step, write)
             batch = place.fetch(fetch_next)
             if batch is _END:
+                if current.ahead:
+                    # A rank whose stream is longer must learn of this end before this one waits for it in DDP's `Join`.
+                    self._fit.gather(None)
                 return
             if begins_step:
                 if current.ahead:
-                    self._fit.boundary(self._step, write)
+                    self._fit.boundary(self._step, write, may_be_uneven=True)
                 self._step += 1
             yield batch
             if self._watch is not None:

@@ -32,6 +32,7 @@ class Place:
         # The number of batches that this epoch has fetched.
         self.fetched = 0
         self._own = [*_generators.of_loader(loader), *generators]
+        self._numpy_reader = _generators.NumpyReader()
         self._epochs = 0
         self._start: dict[str, Any] | None = None
         self._before: dict[int, dict[str, Any]] = {}
@@ -50,7 +51,7 @@ class Place:
     def fetch(self, fetch_next: Callable[[], Any]) -> Any:
         """Returns `fetch_next()`, and notes the fetch."""
         with guard("note the place in the data"):
-            self._before[self.fetched] = _generators.capture(self._own)
+            self._before[self.fetched] = _generators.capture(self._own, self._numpy_reader)
         batch = fetch_next()
         with guard("note the place in the data"):
             self._batches[self.fetched] = [(leaf, _changes(leaf)) for leaf in _leaves(batch)]
@@ -96,6 +97,7 @@ class Place:
         self._start = saved["start"]
         self._before = dict(saved["before"])
         _generators.restore(saved["now"], self._own)
+        self._numpy_reader = _generators.NumpyReader()
         return iterator
 
     def _open(self, saved: dict[str, Any], make_iterator: Callable[[], Iterator[Any]]) -> Iterator[Any]:

@@ -31,6 +31,14 @@ _PLACE_NAME = re.compile(
     r"|(head|master|main)[-_]?node|(local|node|machine)[-_]rank|dist[-_]url|init[-_]method)($|[-_])",
     re.IGNORECASE,
 )
+# Names of variables that say where a program runs if their value is one of the job's hosts.
+_NODE_NAME = re.compile(r"(^|_)(master|head|main|chief|leader|coordinator|server|nodes?|nodename)($|_)", re.IGNORECASE)
+# Names of options, variables and settings that say only where a run writes, or what it is called there.
+_DESTINATION_NAME = re.compile(
+    r"(.*\.)?((o|out|output|logs?|logging|save|results?|tensorboard|wandb)([-_]?(dir|folder|file|path|prefix|name))?"
+    r"|(run|exp|experiment|work|default[-_]root)[-_.]?dir|(wandb[-_])?run[-_]?(name|id))",
+    re.IGNORECASE,
+)
 _TEMPORARY_NAME = re.compile(r"\btmp\.[A-Za-z0-9]{10}\b|(?<=/)tmp[a-z0-9_]{8}\b")
 _ADDRESS = re.compile(r"\btcp://\S+")
 _SECONDS = re.compile(r"(?<!\d)(\d{10})(?:\.?\d{3,9})?(?!\d)")
@@ -63,12 +71,19 @@ def steady_text(text: str, start: float, now: float) -> str:
         moment = time.mktime((year, month, day, hour, minute, second, 0, 0, -1))
         return "TIME" if start - _DATE_MARGIN_S <= moment <= now + _DATE_MARGIN_S else match[0]
 
-    text = _ADDRESS.sub("ADDRESS", _TEMPORARY_NAME.sub("TEMPORARY", text))
-    return _DATE.sub(steady_date, _SECONDS.sub(steady_seconds, text))
+    return _DATE.sub(steady_date, _SECONDS.sub(steady_seconds, _without_random_names(text)))
 
 
 def steady(text: str) -> str:
     return _stamps.replace(steady_text(text, _first_start(), time.time()), _placeholders())
+
+
+def steady_value(name: str, value: str) -> str:
+    """Is like `steady`, but host names and times stay unless the value says only where the run writes.
+
+    Nothing tells `--data $(hostname)` from a `--data n1` that happens to run on n1, and the latter chooses a training.
+    """
+    return steady(value) if _is_destination(name, value) else _without_random_names(value)
 
 
 def steady_arguments(arguments: Sequence[str]) -> list[str]:
@@ -112,11 +127,12 @@ def settings_files(arguments: Sequence[str]) -> list[str]:
 
 
 def steady_variables(environment: Mapping[str, str], hosts: Sequence[str]) -> dict[str, str]:
-    return {
-        name: value
-        for name, value in environment.items()
-        if not _PASSING_VARIABLE.fullmatch(name) and not is_place_name(name) and value.split(":")[0] not in hosts
-    }
+    kept = {}
+    for name, value in environment.items():
+        names_node = _NODE_NAME.search(name) and value.split(":")[0] in hosts
+        if not (_PASSING_VARIABLE.fullmatch(name) or is_place_name(name) or names_node):
+            kept[name] = value
+    return kept
 
 
 def command() -> list[str]:
@@ -136,18 +152,63 @@ def is_spawned() -> bool:
 @functools.lru_cache(maxsize=None)
 def describe() -> dict[str, str]:
     """Returns a digest of each property of the program, by a name for messages. The first result stays."""
-    arguments = [steady(argument) for argument in steady_arguments(_arguments())]
+    arguments = [steady_value(option, argument) for option, argument in _arguments_with_options()]
     parts = {
         "the job": _job.key(),
         COMMAND_LINE: repr(arguments),
-        "the working folder": steady(os.getcwd()),
+        "the working folder": _without_random_names(os.getcwd()),
         **{name: repr(group) for name, group in named_arguments(arguments).items()},
-        **{f"the file {steady(path)}": _settings(path) for path in settings_files(_arguments())},
+        **{f"the file {_without_random_names(path)}": _settings(path) for path in settings_files(_arguments())},
         **{f"${name}": _job.variable(name) for name in (*TASK_VARIABLES, *RANK_VARIABLES)},
     }
     for name, value in steady_variables(_hooks.first_environment or os.environ, _hosts()).items():
-        parts[f"${name}"] = steady(value)
+        parts[f"${name}"] = steady_value(name, value)
     return {name: _job.hash_text(text) for name, text in parts.items()}
+
+
+def arguments_that_may_change() -> list[str]:
+    """Returns the names of the arguments that count, although they hold a host name or a time of this job."""
+    doubtful = set()
+    for option, argument in _arguments_with_options():
+        stamps = _stamps_in(argument)
+        if stamps and not _is_in_script(stamps) and not _is_destination(option, argument):
+            doubtful.add(argument)
+    return [name for name, group in named_arguments(steady_arguments(_arguments())).items() if doubtful & set(group)]
+
+
+def _without_random_names(text: str) -> str:
+    return _ADDRESS.sub("ADDRESS", _TEMPORARY_NAME.sub("TEMPORARY", text))
+
+
+def _is_destination(name: str, value: str) -> bool:
+    return _DESTINATION_NAME.fullmatch(name.strip("-+\"' \t{")) is not None and not _is_in_script(_stamps_in(value))
+
+
+def _stamps_in(text: str) -> list[str]:
+    """Returns the job's host names and times in a text."""
+    now = time.time()
+    dates = [match[0] for pattern in (_SECONDS, _DATE) for match in pattern.finditer(text)]
+    own_dates = [date for date in dates if steady_text(date, _first_start(), now) != date]
+    return [*own_dates, *_stamps.find(text, _host_positions(), _job.attempt_start(), now)]
+
+
+def _is_in_script(stamps: Sequence[str]) -> bool:
+    """Returns whether the job's script spells out one of these, which then does not come from the node or the clock."""
+    return any(_stamps.has_word(_job.script(), stamp) for stamp in stamps)
+
+
+def _arguments_with_options() -> list[tuple[str, str]]:
+    """Returns each argument that counts, behind the name of the option whose value it holds, or an empty string."""
+    arguments = steady_arguments(_arguments())
+    pairs = []
+    for previous, argument in zip(["", *arguments], arguments):
+        if "=" in argument:
+            pairs.append((argument.partition("=")[0], argument))
+        elif _is_option(previous) and "=" not in previous and not _is_option(argument):
+            pairs.append((previous, argument))
+        else:
+            pairs.append(("", argument))
+    return pairs
 
 
 @functools.lru_cache(maxsize=None)
@@ -165,15 +226,17 @@ def _arguments() -> list[str]:
 
 @functools.lru_cache(maxsize=None)
 def _placeholders() -> dict[str, str]:
-    """Returns what stands for the host names and times of day on the command line.
+    """Returns what stands for the host names and times of day in the options that say where the run writes.
 
     An argument may equal one of these by chance. It is therefore read in all attempts as it was read at first.
     """
     now = time.time()
-    arguments = [steady_text(argument, _first_start(), now) for argument in steady_arguments(_arguments())]
+    pairs = _arguments_with_options()
+    arguments = [steady_text(argument, _first_start(), now) for _, argument in pairs]
+    destinations = [each for each, pair in zip(arguments, pairs) if _is_destination(*pair)]
     hosts = _host_positions()
     start = _job.attempt_start()
-    found = {each: _stamps.find(each, hosts, start, now) for each in arguments if not _is_input_file(each)}
+    found = {each: _stamps.find(each, hosts, start, now) for each in destinations if not _is_input_file(each)}
     if any(found.values()):
         # Two commands of one attempt that differ only in such words may be different trainings.
         form = [_stamps.replace(each, found.get(each, {})) for each in arguments]
@@ -181,9 +244,9 @@ def _placeholders() -> dict[str, str]:
         own = _job.hash_text(repr(arguments))
         if _job.remember({name: own})[name] != own:
             found = {}
-    proposals = {f"argument {each}": " ".join(map("=".join, found.get(each, {}).items())) for each in arguments}
-    pairs = [pair.partition("=") for line in _job.remember(proposals).values() for pair in line.split()]
-    return {word: placeholder for word, _, placeholder in pairs}
+    proposals = {f"argument {each}": " ".join(map("=".join, found.get(each, {}).items())) for each in destinations}
+    notes = [note.partition("=") for line in _job.remember(proposals).values() for note in line.split()]
+    return {word: placeholder for word, _, placeholder in notes}
 
 
 def _is_input_file(argument: str) -> bool:
@@ -213,5 +276,6 @@ def _settings(path: str) -> str:
     with contextlib.suppress(OSError):
         if os.path.isfile(path) and os.path.getsize(path) <= _SETTINGS_BYTES_MAX:
             with open(path, encoding="utf-8", errors="replace") as file:
-                return steady(file.read())
+                entries = re.split(r"[,\n]", file.read())
+            return repr([steady_value(re.split(r"[:=]", entry)[0], entry) for entry in entries])
     return ""

@@ -23,7 +23,7 @@ def find(text: str, hosts: Mapping[str, int], start: float, now: float) -> dict[
 
     `hosts` has each name's position in the job's list of nodes. Two nodes get different placeholders.
     """
-    found = {name: f"HOST{place}" for name, place in hosts.items() if name in text and re.search(_word(name), text)}
+    found = {name: f"HOST{place}" for name, place in hosts.items() if has_word(text, name)}
     for match in _TIME_OF_DAY.finditer(text):
         hour, separator, minute, second, last_minute = match.groups()
         clock = time.localtime(now)
@@ -42,6 +42,10 @@ def replace(text: str, placeholders: Mapping[str, str]) -> str:
         pattern = rf"(?<!\d){re.escape(word)}(?!\d)" if placeholders[word] == "TIME" else _word(word)
         text = re.sub(pattern, placeholders[word], text)
     return text
+
+
+def has_word(text: str, word: str) -> bool:
+    return word in text and re.search(_word(word), text) is not None
 
 
 def _word(word: str) -> str:

@@ -73,7 +73,7 @@ class Store:
     """The folder of one fit. Only rank 0 calls the methods that change it."""
 
     def __init__(self, fit: str) -> None:
-        self.folder = Path(_job.variable("GPUN_TRAINING_STATE"), fit)
+        self.folder = Path(_job.state_path(), fit)
 
     def committed(self, number: int) -> Path:
         return self.folder / str(number)

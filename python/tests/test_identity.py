@@ -43,7 +43,10 @@ def test_only_the_attempts_own_hosts_and_times_are_replaced(text, steady):
     assert _stamps.replace(text, found) == (steady or text)
 
 
-@pytest.mark.parametrize("arguments", ["--name {host}", "--out=runs/{host}-{clock}", "--data n1", "--data n2"])
+@pytest.mark.parametrize(
+    "arguments",
+    ["--run_name {host}", "--out=runs/{host}-{clock}", "hydra.run.dir={clock}", "--data n1", "--data n2", "--out n1"],
+)
 def test_a_training_resumes_on_another_host_at_another_time(node, launch, monkeypatch, arguments):
     training = leaving_after(node, 5)
     for host, now in (("n1", START), ("n2", START + 4000)):
@@ -53,22 +56,59 @@ def test_a_training_resumes_on_another_host_at_another_time(node, launch, monkey
 
 
 def test_a_setting_that_repeats_the_host_name_does_not_count(launch):
-    digests = [launch(lambda host=host: _digest.digest(f"out/{host}"), f"--name {host}", host) for host in ("n1", "n2")]
+    digests = [launch(lambda host=host: _digest.digest(f"out/{host}"), f"-o {host}", host) for host in ("n1", "n2")]
     assert digests[0] == digests[1]
+
+
+STAMPS = [("n1", "n2"), ("233000", "003640"), ("2030-05-17", "2030-05-18"), (f"{START:.0f}", f"{START + 4000:.0f}")]
+
+
+@pytest.mark.parametrize("stamps", STAMPS, ids=str)
+@pytest.mark.parametrize(
+    "place", ["{}", "--data {}", "--held-out={}", "--out {}", "variable", "file", "folder", "loop"]
+)
+def test_a_command_whose_literal_is_the_host_or_the_time_loads_no_other_state(node, monkeypatch, place, stamps):
+    """The script skips its first command in the second attempt, and each literal matches its attempt by chance."""
+    training = leaving_after(node, 5)
+    if place.startswith("--out"):
+        (node.folder / "script").write_text(f"for part in {' '.join(stamps)}; do python t.py --out $part; done")
+
+    def program(parts):
+        for _part in parts:
+            training()
+
+    for stamp, host, now in zip(stamps, ("n1", "n2"), (START, START + 4000)):
+        arguments = ["t.py", "c.yaml", *place.format(stamp).split()]
+        monkeypatch.setattr(_program, "command", lambda arguments=arguments: arguments)
+        monkeypatch.setattr(time, "time", lambda now=now: now)
+        node.environment = {"SLURMD_NODENAME": host, "PART": stamp if place == "variable" else ""}
+        folder = node.folder / (stamp if place == "folder" else "work")
+        folder.mkdir(exist_ok=True)
+        monkeypatch.chdir(folder)
+        (folder / "c.yaml").write_text(f"part: {stamp if place == 'file' else ''}")
+        node.attempt(program, [stamp if place == "loop" else ""])
+    assert node.report()["resumed_step"] == 0
+
+
+def test_an_argument_that_may_lose_the_training_is_named_beforehand(node, launch, capsys):
+    (node.folder / "script").write_text("#SBATCH -w n1\npython t.py --name $(hostname) --out $(hostname)")
+    launch(Training(), "--name run-n1 --out n1 --size 2")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("gpunion: the option --name seems to hold a host name or the time")
 
 
 def test_two_commands_of_an_attempt_stay_apart(node, launch, monkeypatch):
     monkeypatch.setattr(time, "time", lambda: START)
-    first = launch(_program.describe, "--part 233000")
+    first = launch(_program.describe, "--out 233000")
     node.attempts = 0
-    assert launch(_program.describe, "--part 233001") != first
+    assert launch(_program.describe, "--out 233001") != first
 
 
 def test_input_files_that_are_named_after_hosts_stay_apart(node, launch):
     for host in ("n1", "n2"):
         (node.folder / f"{host}.csv").touch()
         os.utime(node.folder / f"{host}.csv", (0, 0))
-    assert launch(_program.describe, "n1.csv", "n1") != launch(_program.describe, "n2.csv", "n2")
+    assert launch(_program.describe, "-o n1.csv", "n1") != launch(_program.describe, "-o n2.csv", "n2")
 
 
 @pytest.mark.parametrize(

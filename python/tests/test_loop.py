@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import signal
+import time
 
 import pytest
 
@@ -199,6 +200,74 @@ def test_a_rank_that_has_lost_the_others_returns_only_if_its_own_leave_is_remove
     assert not list(remaining)
 
 
+@pytest.mark.parametrize("is_killed_during_the_save", [False, True])
+def test_a_leave_that_arrives_during_a_save_holds_the_other_ranks(node, monkeypatch, is_killed_during_the_save):
+    """Runs the drained rank until it answers, and then the other rank with the ballots that the first has cast."""
+    ballots = []
+
+    class Drained(_ranks.Ranks):
+        def cast(self, ballot):
+            super().cast(ballot)
+            if node.report()["state"] == "saved":
+                node.kill()
+            ballots.append(ballot)
+
+    class Other(_ranks.Ranks):
+        def result(self):
+            if not ballots:
+                raise _ranks.RanksError("the other ranks do not answer")
+            return ballots.pop(0)
+
+        def gather(self, value):
+            if is_killed_during_the_save and self._ballot.stepping and not ballots:
+                self.result()
+            return [value]
+
+    def arrive(_):
+        node.request("leave")
+        if is_killed_during_the_save:
+            node.kill()
+
+    with monkeypatch.context() as patches:
+        patches.setattr(_ranks, "join", Drained)
+        patches.setattr(os, "fsync", arrive)
+        node.attempt(Training({2: lambda: node.request("leave" if is_killed_during_the_save else "keep")}))
+    shutil.rmtree(node.state)
+    monkeypatch.setattr(_ranks, "join", Other)
+    other = Training()
+    assert node.attempt(other) is None
+    assert len(other.batches) == 2
+    assert node.last_report["state"] == ("failed" if is_killed_during_the_save else "saved")
+
+
+@pytest.mark.parametrize(
+    ("loader", "step_s", "voting_steps", "saved_step"),
+    [(Shuffled, 0.1, [0, 1, 9], 10), (Shuffled, 0.3, [0, 1, 4], 5), (Shuffled, 0.6, [0, 1, 2, 3], 4)]
+    + [(Shuffled, 2, [0, 1, 2, 3], 3), (Stream, 0.1, [0, 1, 2, 3, 4], 4)],
+)
+def test_ranks_skip_ballots_after_short_steps_unless_their_data_may_end(
+    node, monkeypatch, loader, step_s, voting_steps, saved_step
+):
+    training = leaving_after(node, 3, loader=loader)
+    voted = []
+
+    class Two(_ranks.Ranks):
+        size = 2
+
+        def cast(self, ballot):
+            super().cast(ballot)
+            if ballot.stepping:
+                voted.append(len(training.batches))
+
+        def gather(self, value):
+            return [value, value]
+
+    monkeypatch.setattr(_ranks, "join", Two)
+    monkeypatch.setattr(time, "monotonic", lambda: len(training.batches) * step_s)
+    node.attempt(training)
+    assert (voted, node.last_report["saved_step"]) == (voting_steps, saved_step)
+
+
 def test_samples_that_hang_do_not_hold_up_a_save(node, monkeypatch):
     class Hanging(list):
         def __getitem__(self, index):
@@ -273,6 +342,30 @@ def test_a_state_folder_that_cannot_be_made_declines(node):
     node.state.write_text("")
     assert node.attempt(leaving_after(node, 2)) == result
     assert node.report()["state"] == "declined"
+
+
+@pytest.mark.parametrize(
+    ("named", "used"),
+    [("tmp/s", "state"), ("image/s", "state"), ("link/s", "state"), ("tmp/w/../s", "state"), ("tmp/w/s", "tmp/w/s")],
+)
+def test_a_folder_that_is_removed_with_the_container_is_replaced_by_the_nodes(node, capsys, named, used):
+    entries = [f"={node.state}", f"+{node.state}", f"-{node.folder}/tmp", f"+{node.folder}/tmp/w"]
+    (node.folder / "training-folders").write_text("".join(f"{entry}\0" for entry in entries))
+    (node.folder / "link").symlink_to("tmp")
+    node.environment = {"GPUN_TRAINING_STATE": str(node.folder / named)}
+    training = leaving_after(node, 5)
+    node.attempt(training)
+    assert [path.parents[1] for path in node.folder.glob("**/loop-*/1")] == [node.folder / used]
+    assert (f"so the training is saved in {node.state}" in capsys.readouterr().err) == (used != named)
+    node.attempt(training)
+    assert node.report()["resumed_step"] == 5
+
+
+def test_without_a_folder_that_outlives_the_container_no_save_is_claimed(node):
+    (node.folder / "training-folders").write_text(f"={node.state}\0-{node.folder}\0")
+    assert node.attempt(leaving_after(node, 2)) is not None
+    assert node.report()["state"] == "declined"
+    assert "does not outlive the job's run" in node.report()["reason"]
 
 
 def test_a_door_that_cannot_be_written_does_not_end_the_training(node):

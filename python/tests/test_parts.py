@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gpunion import _digest, _gpus, _program, _ranks, _versions
+from gpunion import _digest, _generators, _gpus, _program, _ranks, _versions
 from gpunion._numbers import Numbers
 
 START = time.mktime((2030, 5, 17, 12, 0, 0, 0, 0, -1))
@@ -58,7 +58,7 @@ def test_options_lose_only_values_that_say_where():
 
 
 def test_variables_of_the_machine_are_left_out():
-    environment = {"LR": "1", "LORA_RANK": "8", "RANK": "0", "NCCL_DEBUG": "1", "head_node_ip": "x", "BOSS": "n1:80"}
+    environment = {"LR": "1", "LORA_RANK": "8", "RANK": "0", "NCCL_DEBUG": "1", "head_node_ip": "x", "SERVER": "n1:80"}
     assert _program.steady_variables(environment, ["n1"]) == {"LR": "1", "LORA_RANK": "8"}
 
 
@@ -142,3 +142,14 @@ def test_only_public_numbers_that_changed_are_carried():
     assert numbers.changed() == watched.changed()
     numbers.reset()
     assert vars(new) == vars(Model(workers=8))
+
+
+def test_numpys_generator_is_read_again_only_if_it_may_have_changed():
+    module = pytest.importorskip("numpy.random")
+    module.seed(1)
+    reader = _generators.NumpyReader()
+    assert reader.read(module) is reader.read(module)
+    for draw in [module.rand, module.randn, module.randn, lambda: module.rand(312), lambda: module.seed(2)]:
+        draw()
+        read, real = reader.read(module), module.get_state()
+        assert (read[1].tolist(), *read[2:]) == (real[1].tolist(), *real[2:])

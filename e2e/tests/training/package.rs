@@ -42,7 +42,9 @@ print("equal" if model["seen"] == undisturbed else "different")
 fn a_plain_loop_with_the_three_lines_resumes_as_if_it_had_not_been_drained() {
     let cluster = start_cluster(2);
     fs::write(cluster.work().join("loop.py"), LOOP).unwrap();
-    let job = TrainingJob::submit(&cluster, cluster.work(), "loop", &[TRAINING_ONLY], "python3 loop.py");
+    // The job's `/tmp` is removed with its container, so the package must save in the node's folder instead.
+    let script = "GPUN_TRAINING_STATE=/tmp/saves python3 loop.py";
+    let job = TrainingJob::submit(&cluster, cluster.work(), "loop", &[TRAINING_ONLY], script);
     job.wait_for_steps();
     let printed = drain(&cluster, &job.node(), "--now");
     let step = job.wait_for_restart(1);
@@ -51,6 +53,7 @@ fn a_plain_loop_with_the_three_lines_resumes_as_if_it_had_not_been_drained() {
     job.assert_no_step_lost_or_repeated();
     let output = job.read("out");
     assert!(output.contains(&format!("gpunion: training resumes at step {step}")), "{output}");
+    assert!(output.contains("gpunion: /tmp/saves does not outlive the job's run"), "{output}");
     assert_safe_eq!(output.lines().last(), Some("equal"), "{output}");
     cluster.wait_clean();
 }

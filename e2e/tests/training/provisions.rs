@@ -42,6 +42,7 @@ fn only_a_job_with_the_option_gets_the_package_the_door_and_the_variables() {
         let expected = [
             "file /.gpun/python",
             "file /.gpun/training",
+            "file /.gpun/training-folders",
             "variable GPUN_TRAINING_DOOR",
             "variable GPUN_TRAINING_SEED",
             "variable GPUN_TRAINING_STATE",

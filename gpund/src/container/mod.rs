@@ -158,6 +158,7 @@ fn prepare_root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<Prepar
     }
     spec.add_training_variables(&mut root.env);
     training_state::check(sys, dir, spec, &mut root)?;
+    training_state::write_folder_list(sys, dir, spec, &root)?;
     Ok(root)
 }
 
@@ -223,6 +224,11 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     ignore_not_found(sys.remove_file(&dir.running()))
 }
 
+/// The name under which a script runs. Scripts look for `slurmd` in `$0` to learn that they are a spooled copy.
+///
+/// It is a copy of [`JobDir::script`]. Earlier daemons write that name, and a checkpoint may hold no link in `/.gpun`.
+const RUNNING_SCRIPT: &str = "slurmd_script";
+
 /// Fills the folder that the job sees as `/.gpun`. The folder belongs to root, so the job cannot exchange the files in
 /// it. The job may write to `exit`.
 fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &PreparedRoot) -> Result<(), PrepareError> {
@@ -238,6 +244,9 @@ fn write_run_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, root: &Prepar
         other => other?,
     }
     sys.own(&dir.script(), 0o500, owner)?;
+    if !spec.hold {
+        sys.create(&run.join(RUNNING_SCRIPT), &sys.read(&dir.script())?, 0o500, Some(owner))?;
+    }
     // The file gets its full size now, so that a full disk cannot lose the exit record.
     sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner))?;
     let mut notice =
@@ -269,7 +278,7 @@ fn script_task(spec: &LaunchSpec, root: &PreparedRoot) -> Task {
     let mut argv = Vec::new();
     if !spec.hold {
         argv.clone_from(&root.entrypoint);
-        argv.push(format!("{}/script", gpun_init::RUN_DIR).into());
+        argv.push(format!("{}/{RUNNING_SCRIPT}", gpun_init::RUN_DIR).into());
         argv.extend(spec.args.iter().cloned());
     }
     Task {
@@ -379,6 +388,7 @@ pub(crate) mod tests {
     fn host() -> RecordingSys {
         RecordingSys::with(&[
             ("/proc/self/mountinfo", MOUNTS),
+            ("/node/jobs/job_7.2/run/script", "#!/bin/sh"),
             ("/usr/bin/sh", ""),
             ("/etc/passwd", ""),
             ("/home/alice/x", ""),
@@ -407,7 +417,7 @@ pub(crate) mod tests {
         let files = sys.files.borrow();
         let read = |name: &str| files[Path::new("/node/jobs/job_7.2").join(name).as_path()].clone().unwrap();
         let task = Task::decode(&read("run/task")).unwrap();
-        assert_eq!(task.argv, [b"/.gpun/script".to_vec(), b"x".to_vec()]);
+        assert_eq!(task.argv, [b"/.gpun/slurmd_script".to_vec(), b"x".to_vec()]);
         assert_eq!((task.append, task.umask, task.rlimits), (true, 0o027, vec![(libc::RLIMIT_NOFILE, 9)]));
         let config = String::from_utf8(read("bundle/config.json")).unwrap();
         assert!(config.contains("\"oomScoreAdj\":1000"), "jobs are killed before the machine's own programs");

@@ -1,7 +1,7 @@
 //! Checks, before a container with `--checkpoint=training` starts, where its saves will end up.
 //!
 //! Only the node knows which of the container's folders are removed with it. The ranks would report a save there like
-//! any other.
+//! any other. A script can name another folder after this check, so the ranks get a list with which they repeat it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use super::hostroot::Bind;
 use super::rootfs::{PreparedRoot, below};
 use super::target::ContainerView;
-use crate::launch::error::PrepareError;
+use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Root};
-use crate::launch::training::{has_run_before, state_folder_in};
+use crate::launch::training::{FOLDER_LIST, has_run_before, state_folder_in};
 use crate::sys::Sys;
 
 /// The storage behind a path of the container.
@@ -55,11 +55,46 @@ pub(super) fn check(
     }
 }
 
+/// Writes the list of the folders that outlive the container. `docs/training-protocol.md` has its format.
+pub(super) fn write_folder_list(
+    sys: &dyn Sys,
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    root: &PreparedRoot,
+) -> Result<(), PrepareError> {
+    let Some(state) = spec.training_folder_in_container() else { return Ok(()) };
+    let mut list = list_entry(b'=', &state);
+    if spec.sealed.is_some() {
+        // A sealed job's save counts only if it is in the folder that the node sends to the depot.
+        let view = ContainerView { sys, root: &|path| sys.kind(&below(&root.rootfs, path)), private: dir.path() };
+        let resolved = view.resolve(&root.binds, &state).unwrap_or_else(|_| state.clone());
+        list.extend(list_entry(b'+', &resolved));
+    } else {
+        for bind in &root.binds {
+            list.extend(list_entry(if is_private(bind, dir) { b'-' } else { b'+' }, &bind.target));
+        }
+    }
+    let file = dir.run().join(FOLDER_LIST);
+    sys.create(&file, &list, 0o644, None).map_err(on_node("cannot write", &file))?;
+    Ok(())
+}
+
+fn list_entry(sign: u8, folder: &Path) -> Vec<u8> {
+    let mut entry = vec![sign];
+    entry.extend_from_slice(folder.as_os_str().as_encoded_bytes());
+    entry.push(0);
+    entry
+}
+
+fn is_private(bind: &Bind, dir: &JobDir) -> bool {
+    bind.source.starts_with(dir.path())
+}
+
 /// Returns the storage behind a path without links. `binds` are in the order in which they are mounted.
 fn backing_of(path: &Path, binds: &[Bind], dir: &JobDir) -> Backing {
     for bind in binds.iter().rev() {
         let Ok(rest) = path.strip_prefix(&bind.target) else { continue };
-        if bind.source.starts_with(dir.path()) {
+        if is_private(bind, dir) {
             return Backing::Private;
         }
         return Backing::Host(bind.source.join(rest));
@@ -101,9 +136,8 @@ mod tests {
     use crate::sys::record::RecordingSys;
     use crate::sys::text::RawText;
 
-    /// Checks a job without an image that works in `/var/tmp/w`, and returns its warning.
-    fn check_job(state: &str, variable: &str) -> Result<Option<String>, PrepareError> {
-        let sys = RecordingSys::with(&[("/var/tmp/w/saved/1", "")]);
+    /// Returns a job without an image that works in `/var/tmp/w`, and its root.
+    fn job_and_root(state: &str, variable: &str) -> (LaunchSpec, PreparedRoot) {
         let env = vec![RawText::from(format!("GPUN_TRAINING_STATE={state}").as_str()), RawText::from(variable)];
         let training = Some(TrainingSpec { seed: 1, state: state.into(), is_named: true });
         let job = LaunchSpec { training, env: env.clone(), ..spec() };
@@ -114,7 +148,7 @@ mod tests {
             ("/var/tmp/w", "/var/tmp/w"),
         ];
         let binds = mounts.map(|(source, target)| Bind::plain(Path::new(source), Path::new(target), false));
-        let mut root = PreparedRoot {
+        let root = PreparedRoot {
             rootfs: "/skeleton".into(),
             read_only: true,
             binds: binds.into(),
@@ -125,8 +159,24 @@ mod tests {
             stdio: job.stdio.clone(),
             warning: None,
         };
+        (job, root)
+    }
+
+    /// Checks such a job, and returns its warning.
+    fn check_job(state: &str, variable: &str) -> Result<Option<String>, PrepareError> {
+        let sys = RecordingSys::with(&[("/var/tmp/w/saved/1", "")]);
+        let (job, mut root) = job_and_root(state, variable);
         check(&sys, &JobDir::new("/jobs/7.2"), &job, &mut root)?;
         Ok(root.warning)
+    }
+
+    #[test]
+    fn the_ranks_are_told_which_folders_outlive_the_container() {
+        let sys = RecordingSys::with(&[("/jobs/7.2/run/script", "")]);
+        let (job, root) = job_and_root("/var/tmp/w/s", "A=1");
+        write_folder_list(&sys, &JobDir::new("/jobs/7.2"), &job, &root).unwrap();
+        let list = sys.files.borrow()[Path::new("/jobs/7.2/run/training-folders")].clone().unwrap();
+        assert_eq!(list, b"=/var/tmp/w/s\0-/tmp\0-/local\0-/var/tmp\0+/var/tmp/w\0");
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub(crate) const REPORTS: &str = "reports";
 pub(crate) const PYTHON: &str = "python";
 /// The folder in the run folder at which an image gets the job's state folder, if it has it nowhere else.
 pub(crate) const SAVES: &str = "saves";
+/// The file in the run folder that tells the ranks which folders outlive the container.
+pub(crate) const FOLDER_LIST: &str = "training-folders";
 
 const DOOR_VARIABLE: &str = "GPUN_TRAINING_DOOR";
 const STATE_VARIABLE: &str = "GPUN_TRAINING_STATE";
@@ -86,6 +88,12 @@ impl LaunchSpec {
         !has_it && work_dir.parent().is_some() && state.starts_with(work_dir)
     }
 
+    /// Returns the path that the job's state folder has in the container, if the job has the option.
+    pub(crate) fn training_folder_in_container(&self) -> Option<PathBuf> {
+        let training = self.training.as_ref()?;
+        Some(if self.mounts_training_folder() { in_container(SAVES) } else { training.state.as_path().to_owned() })
+    }
+
     /// Completes the environment of the script or of a task. It stays as it is unless the job has the option.
     ///
     /// A task has usually inherited the variables from the script, whose own changes to the state folder are kept.
@@ -94,9 +102,8 @@ impl LaunchSpec {
         let mounted = RawText::from(in_container(SAVES).as_path());
         let is_the_jobs = value_of(env, STATE_VARIABLE)
             .is_none_or(|state| state.0.is_empty() || state == training.state || state == mounted);
-        if is_the_jobs {
-            let state = if self.mounts_training_folder() { &mounted } else { &training.state };
-            set(env, STATE_VARIABLE, &state.0);
+        if is_the_jobs && let Some(state) = self.training_folder_in_container() {
+            set(env, STATE_VARIABLE, state.as_os_str().as_encoded_bytes());
         }
         let seed = training.seed.to_string();
         set(env, DOOR_VARIABLE, in_container(DOOR).as_os_str().as_encoded_bytes());
