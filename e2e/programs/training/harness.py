@@ -5,8 +5,10 @@ attempt is forked from the calling process, which should have imported the frame
 `gpunion` or computed with several threads.
 """
 
+import compileall
 import contextlib
 import ctypes
+import gc
 import hashlib
 import json
 import os
@@ -41,6 +43,8 @@ class Job:
     # The request that `step()` writes to the door of rank `drained` after each of these steps, counted over the job.
     requests: dict[int, str] = field(default_factory=dict)
     drained: int = 0
+    # Unless this is set, several ranks vote at every step, so that a case knows at which step they save.
+    skips_ballots: bool = False
     attempts: int = 0
     running: list[int] = field(default_factory=list)
 
@@ -151,6 +155,7 @@ class Job:
             raise AssertionError(f"{failure}\n--- output of the job ---\n{self.output()[-6000:]}")
 
 
+_import_folder = PACKAGE
 _job: Job | None = None
 _rank = 0
 
@@ -198,8 +203,10 @@ def _run_rank(job: Job, rank: int, port: int, program: Program) -> None:
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.environ.update(_environment(job, rank, port))
-        sys.path.insert(0, str(PACKAGE))
+        sys.path.insert(0, str(_import_folder))
         __import__("gpunion._hooks")._hooks.install()
+        if job.option and job.ranks > 1 and not job.skips_ballots:
+            __import__("gpunion._fit")._fit.STEPS_PER_BALLOT_MAX = 1
         # The package looks at the calling code up to the main module, which must not include the harness.
         exec(compile("program()", "<job>", "exec"), {"__name__": "__main__", "program": program})  # noqa: S102
         status = 0
@@ -257,8 +264,22 @@ def compare(program: Program, stops: Sequence[int], ranks: int = 1, **settings: 
         return job.output()
 
 
+@contextlib.contextmanager
+def _compiled_package() -> Iterator[None]:
+    """Lets the attempts import a compiled copy of the package. Compiling it would take half of each attempt's time."""
+    global _import_folder
+    with tempfile.TemporaryDirectory(prefix="training-package-") as folder:
+        shutil.copytree(PACKAGE / "gpunion", Path(folder, "gpunion"))
+        compileall.compile_dir(folder, quiet=1, force=True)
+        _import_folder = Path(folder)
+        yield
+
+
+@_compiled_package()
 def main(cases: Mapping[str, Callable[[], object]]) -> None:
     """Runs the cases that the command line names, or all, and exits with 1 if any fails."""
+    # A collection in a forked attempt would copy all that has been imported.
+    gc.freeze()
     failed = []
     for name in sys.argv[1:] or cases:
         started = time.monotonic()
@@ -267,5 +288,6 @@ def main(cases: Mapping[str, Callable[[], object]]) -> None:
             print(f"ok {name} ({time.monotonic() - started:.1f} s)", flush=True)
         except AssertionError as error:
             failed.append(name)
-            print(f"FAILED {name}: {error}", flush=True)
+            print(f"FAILED {name}", flush=True)
+            print(f"{name}: {error}", file=sys.stderr, flush=True)
     sys.exit(1 if failed else 0)

@@ -4,7 +4,6 @@ Arguments name the cases to run. `LIGHTNING_PACKAGE=pytorch_lightning` selects t
 """
 
 import functools
-import gc
 import importlib
 import os
 import signal
@@ -516,6 +515,4 @@ CASES: dict[str, Callable[[], object]] = {
 }
 
 if __name__ == "__main__":
-    # A collection in a forked attempt would copy all that has been imported.
-    gc.freeze()
     harness.main(CASES)

@@ -303,6 +303,34 @@ def uneven_ranks() -> None:
         job.expect("not all of the 2 ranks began it" in job.output(), "nothing names the missing rank")
 
 
+def uneven_streams_under_join() -> None:
+    """The rank whose stream ends first waits for the other in `Join`, inside the fit or after it."""
+
+    def program() -> None:
+        import gpunion
+
+        torch.manual_seed(0)
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        length = 4 + 3 * torch.distributed.get_rank()
+
+        def train(run: Any) -> None:
+            with model.join():
+                for number in run.batches(iter(range(length))):
+                    model(torch.ones(1) * number).sum().backward()
+
+        train(gpunion.resume(model))
+        run = gpunion.resume(model)
+        for _ in run.range(2):
+            train(run)
+        harness.result(model.module.weight.grad)
+
+    with harness.new_job(ranks=2, skips_ballots=True) as job:
+        job.complete(program)
+        job.expect(job.results() == harness.undisturbed(program, ranks=2)[1], "the results differ")
+        job.expect("do not answer" not in job.output(), "a rank has waited in vain")
+
+
 def swapped_tasks() -> None:
     """The tasks swap their ranks in each attempt. The program runs two equal fits."""
 
@@ -359,6 +387,7 @@ CASES: dict[str, harness.Program] = {
     "stream": functools.partial(equal, Training(stream=True), [2, 5, 9]),
     "accumulate": functools.partial(equal, Training(accumulate=2), [1, 2, 5]),
     "ddp": functools.partial(equal, Training(), [2, 4, 11], 2),
+    "ddp-with-few-ballots": functools.partial(harness.compare, Training(), [2], 2, skips_ballots=True),
     "accelerate": functools.partial(equal, Training(wrapper="accelerate"), [1, 4, 5, 12]),
     "accelerate-ddp": functools.partial(equal, Training(wrapper="accelerate"), [2, 4, 11], 2),
     "fsdp2": functools.partial(equal, Training(wrapper="fsdp"), [2, 9], 2),
@@ -377,6 +406,7 @@ CASES: dict[str, harness.Program] = {
     "save-at-every-step": save_at_every_step,
     "one-rank-cannot-load": one_rank_cannot_load,
     "uneven-ranks": uneven_ranks,
+    "uneven-streams-under-join": uneven_streams_under_join,
     "swapped-tasks": swapped_tasks,
     "mistakes": mistakes,
 }

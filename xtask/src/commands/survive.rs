@@ -192,6 +192,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         if selected.iter().any(|(_, line)| starts_container(line) || line.contains("$SIF")) {
             containers::prepare(&site.apptainer, &site.work.join("python.tar"))?;
         }
+        site.write_settings()?;
         containers::start_cluster(&site.cluster, &["--cpus", "8", "--mem", "16000"])?;
         if has_programs {
             result = site.run_programs(filter);
@@ -239,7 +240,7 @@ impl TestSite {
         context::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))
     }
 
-    /// Empties the cluster's folder and the work folder, and puts the settings, the program and the image there.
+    /// Empties the cluster's folder and the work folder, and puts the program and the image there.
     fn prepare(&self, programs: &Path) -> Result<()> {
         for folder in [&self.cluster.dir, &self.work] {
             let _ = fs::remove_dir_all(folder);
@@ -247,10 +248,16 @@ impl TestSite {
         }
         fs::create_dir_all(&self.models)?;
         chown(&self.models, Some(USER), Some(USER))?;
-        let writable = [&self.packages, &self.apptainer, &self.models, &self.work];
-        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {writable:?}\n"))?;
         fs::copy(programs.join("real.py"), self.work.join("real.py"))?;
         make_python_image(&self.work.join("python.tar"), None)
+    }
+
+    /// Writes the nodes' settings. Apptainer's folder exists only once a program has needed it.
+    fn write_settings(&self) -> Result<()> {
+        let mut writable = vec![&self.packages, &self.apptainer, &self.models, &self.work];
+        writable.retain(|folder| folder.is_dir());
+        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {writable:?}\n"))?;
+        Ok(())
     }
 
     /// Starts a shell line as the jobs' user, in a new folder called `name`.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
@@ -134,7 +134,8 @@ pub(super) fn run(site: &TestSite, repository: &Path, rows: &[TrainingRow]) -> R
         let summary = match training_site.run_test(&row.test) {
             Ok(summary) => summary,
             Err(error) => {
-                failures.push(format!("{}: {error:#}", row.description));
+                eprintln!("{}: {error:#}", row.description);
+                failures.push(row.description.as_str());
                 training_site.cancel_jobs()?;
                 "fails".to_owned()
             }
@@ -187,7 +188,9 @@ impl<'a> TrainingSite<'a> {
     }
 
     fn download_model(&mut self, program: &str) -> Result<()> {
-        let mut download = self.start("download", &format!("python $TRAINING/{program} --download"))?;
+        let mark = format!("$HF_HUB_CACHE/{program}.downloaded");
+        let line = format!("[ -e {mark} ] || {{ python $TRAINING/{program} --download && touch {mark}; }}");
+        let mut download = self.start("download", &line)?;
         let status = wait_until("the model is downloaded", || Ok(download.shell.try_wait()?))?;
         ensure!(status.success(), "cannot download the model:\n{}", download.read("log"));
         Ok(())
@@ -197,11 +200,12 @@ impl<'a> TrainingSite<'a> {
         let mut python = Command::new(self.site.packages.join("bin/python"));
         python.arg(Path::new(PROGRAMS_DIR).join(program.file)).args(program.names);
         python.current_dir(self.repository).envs(program.variables.iter().copied());
-        let output = python.env("OMP_NUM_THREADS", "1").env("PYTHONDONTWRITEBYTECODE", "1").output()?;
+        python.env("OMP_NUM_THREADS", "1").env("PYTHONDONTWRITEBYTECODE", "1");
+        // The program writes each failure to standard error as soon as that case has ended.
+        let output = python.stderr(Stdio::inherit()).output()?;
         let printed = String::from_utf8_lossy(&output.stdout);
-        let complaints = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{} has failed:\n{printed}{complaints}", program.file);
-        Ok("all hold".to_owned())
+        ensure!(output.status.success(), "{} has failed:\n{printed}", program.file);
+        Ok(format!("all {} hold", printed.lines().filter(|line| line.starts_with("ok ")).count()))
     }
 
     /// Ends what a failed row has left, so that the next row has both nodes.
