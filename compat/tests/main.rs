@@ -16,4 +16,5 @@ mod rest_objects;
 mod rest_shapes;
 mod sacct;
 mod shares;
+mod sizes;
 mod values;

@@ -58,6 +58,10 @@ fn steps_are_laid_over_the_nodes_of_the_job() {
     for (spec, expected) in [
         (StepSpec::default(), Ok("n1:1/2 n2:1/2")),
         (step_with_tasks(1), Ok("n1:1/2")),
+        (
+            StepSpec { node_list: vec!["n1".into(), "n2".into()], tasks_on_nodes: vec![1, 2], ..step_with_tasks(3) },
+            Ok("n1:1/2 n2:2/2"),
+        ),
         (step_with_tasks(3), Ok("n1:2/2 n2:1/2")),
         (step_with_tasks(4), Ok("n1:2/2 n2:2/2")),
         (step_with_tasks(5), Err(Refusal::StepCpus)),
@@ -76,6 +80,11 @@ fn steps_are_laid_over_the_nodes_of_the_job() {
         (StepSpec { relative: Some(1), ..StepSpec::default() }, Ok("n2:1/2")),
         (StepSpec { relative: Some(2), ..StepSpec::default() }, Err(Refusal::StepNodes)),
         (StepSpec { cpus_per_task: Some(2), ..step_with_tasks(2) }, Ok("n1:1/2 n2:1/2")),
+        // Without a number of tasks, `--cpus-per-task` fills the nodes.
+        (StepSpec { cpus_per_task: Some(1), ..StepSpec::default() }, Ok("n1:2/2 n2:2/2")),
+        (StepSpec { cpus_per_task: Some(1), nodes: Some(1), ..StepSpec::default() }, Ok("n1:2/2")),
+        (StepSpec { cpus_per_task: Some(2), ..StepSpec::default() }, Ok("n1:1/2 n2:1/2")),
+        (StepSpec { cpus_per_task: Some(3), ..StepSpec::default() }, Err(Refusal::StepCpus)),
     ] {
         let (mut world, job) = start_allocation(Client::Salloc, JobSpec::default());
         let what = format!("{spec:?}");
@@ -185,6 +194,15 @@ fn an_allocation_may_have_components_and_is_no_array() {
 
     let array = JobSpec { client: Some(Client::Srun), ..array(1, 2, None) };
     assert!(matches!(world.try_submit(&ALICE, array), Err(Refusal::Invalid { .. })));
+}
+
+#[test]
+fn an_allocation_whose_step_is_killed_fails() {
+    let (mut world, job) = start_allocation(Client::Srun, JobSpec::default());
+    create_step(&mut world, job, StepSpec { nodes: Some(1), ..StepSpec::default() }).unwrap();
+    world.act(&ALICE, Act::SignalStep { jobs: one(job), step: 0, signal: 9 }).unwrap();
+    end_step(&mut world, "n1", job, 0, BY_SIGKILL);
+    assert_eq!(world.job_state(job), JobState::Failed);
 }
 
 /// The node first reports that the step's tasks were killed, and only then that it has sent the job away.

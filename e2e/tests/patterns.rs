@@ -119,11 +119,11 @@ fn mail_comes_when_slurm_would_send_it() {
     });
     assert_eq!(sent_mails(&log), expected);
 
-    // An unknown type is refused, and so is a recipient that the mail program would take for an option.
+    // An unknown type is refused. A recipient that the mail program would take for an option is dropped.
     let bad_type = cluster.run(ALICE, "sbatch", &["--mail-type=foo", "--wrap", "true"]);
     assert_eq!((bad_type.code, bad_type.err.as_str()), (255, "sbatch: error: Invalid --mail-type specification\n"));
-    let bad_user = cluster.run(ALICE, "sbatch", &["--mail-type=ALL", "--mail-user=-oQ/tmp", "--wrap", "true"]);
-    assert_eq!(bad_user.code, 1, "{bad_user:?}");
+    let bad_user = cluster.run(ALICE, "sbatch", &["-H", "--mail-type=ALL", "--mail-user=-oQ/tmp", "--wrap", "true"]);
+    assert!(bad_user.code == 0 && bad_user.err.contains("is not a user name or address"), "{bad_user:?}");
 }
 
 /// Defines the shell function `over JOB`, which waits for a job and prints its state and exit code. It is a copy of the

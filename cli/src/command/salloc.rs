@@ -20,14 +20,18 @@ use gpun_proto::core::{client::Client, job::ExitStatus, spec::JobSpec};
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::{
-        signal::{SigSet, Signal, kill, killpg},
+        signal::{Signal, kill, killpg},
         signalfd::SignalFd,
     },
     unistd::Pid,
 };
 
 use crate::{
-    job::allocation::{self, Allocation, Requester, WaitOutcome},
+    job::{
+        allocation::{self, Allocation, Requester, WaitOutcome},
+        environment::tres_per_task,
+        request::read_node_file,
+    },
     out::complain,
     people::People,
     slurm,
@@ -50,7 +54,7 @@ pub fn run(args: &[String]) -> u8 {
                 allocation::error_status()
             }
         },
-        Err(error) => slurm::refuse(&error),
+        Err(error) => allocation::with_error_status(slurm::refuse(&error)),
     }
 }
 
@@ -76,7 +80,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     let mut parts = Vec::new();
     let mut argv = Vec::new();
     for part in COMMAND.components(args, false)? {
-        let line = salloc::parse(&part, &slurm::variable, &slurm::context(&zone));
+        let line = salloc::parse_with_files(&part, &slurm::variable, &slurm::context(&zone), Some(&read_node_file));
         let line = line.map_err(|error| allocation::reworded(error, REFUSAL_PREFIX))?;
         if let Some(show) = line.options.job.show {
             let synopsis = "[OPTIONS...] [: [OPTIONS...]]... [COMMAND [ARGS...]]";
@@ -139,7 +143,7 @@ impl AllocationRequest {
         if options.no_shell {
             return Ok(0);
         }
-        match spawn_with_signals_unblocked(&mut self.command(&allocation)) {
+        match signals::spawn_unblocked(&mut self.command(&allocation)) {
             Ok(child) => Ok(self.supervise(&mut allocation, &signals, child)),
             Err(error) => {
                 let program = self.argv.first().map_or("the shell", String::as_str);
@@ -165,6 +169,7 @@ impl AllocationRequest {
                     "Connection timed out"
                 };
                 complain(&format!("salloc: error: {REFUSAL_PREFIX}: {reason}"));
+                return allocation::immediate_status();
             }
             WaitOutcome::Over | WaitOutcome::There => {
                 allocation.say(&format!("Job allocation {} has been revoked.", allocation.job));
@@ -183,6 +188,11 @@ impl AllocationRequest {
             }
             None => Command::new(user_shell()),
         };
+        let job = &self.options.job;
+        command.envs(job.told.iter().cloned());
+        if let Some(tres) = tres_per_task(job.spec.cpus_per_task, &job.spec.gres_per_task) {
+            command.env("SLURM_TRES_PER_TASK", tres);
+        }
         command.envs(variables::for_salloc_command(allocation.environment()));
         command.current_dir(allocation::work_dir(&self.options.job.spec.work_dir));
         if self.options.kill_command.is_some() && !io::stdin().is_terminal() {
@@ -246,19 +256,6 @@ impl AllocationRequest {
         let result = if has_terminal { kill(pid, signal) } else { killpg(pid, signal) };
         result.is_ok()
     }
-}
-
-/// Starts `command` with no signal blocked. A child inherits the mask of the thread that starts it, so this uses a
-/// thread of its own.
-fn spawn_with_signals_unblocked(command: &mut Command) -> io::Result<Child> {
-    let joined = thread::scope(|scope| {
-        let spawner = scope.spawn(|| {
-            SigSet::all().thread_unblock()?;
-            command.spawn()
-        });
-        spawner.join()
-    });
-    joined.unwrap_or_else(|_| Err(io::Error::other("it could not be started")))
 }
 
 fn report_revocation(allocation: &mut Allocation) {

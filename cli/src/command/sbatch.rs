@@ -11,15 +11,16 @@ use std::{
 use anyhow::{anyhow, bail};
 use gpun_compat::{
     names::error,
-    option::OptionError,
+    option::{Context, OptionError},
     submit::{
+        components::carry_over,
         directive::{self, Directives},
         project::EnvironmentRequest,
         python_path,
         sbatch::{self, COMMAND, Line, Resolved},
         submission::Submission,
     },
-    text::{hostlist, jobid},
+    text::jobid,
 };
 use gpun_proto::{
     core::{
@@ -35,7 +36,7 @@ use jiff::tz::TimeZone;
 use crate::{
     cluster, controller,
     job::{
-        depot,
+        allocation, depot,
         environment::{self, Caller},
         login::{self, Variables},
         request::{self, Reply, connect},
@@ -61,7 +62,7 @@ pub fn run(args: &[String]) -> u8 {
     match prepare(args) {
         Ok(Prepared::Show(status)) => status,
         Ok(Prepared::Job(mut job)) => submit_and_report(&mut job),
-        Err(error) => slurm::refuse(&error),
+        Err(error) => allocation::with_error_status(slurm::refuse(&error)),
     }
 }
 
@@ -224,13 +225,17 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
             (script, directives)
         }
     };
-    let mut resolved = sbatch::resolve(&line, &directives, &slurm::variable, &context)?;
+    let resolve = |context: &Context<'_>| {
+        sbatch::resolve_with_files(&line, &directives, &slurm::variable, context, Some(&request::read_node_file))
+    };
+    let mut resolved = resolve(&context)?;
     let spec = &resolved.submission.spec;
     if spec.begin.is_some() || spec.deadline.is_some() {
         let zone = crate::zone::local();
-        resolved = sbatch::resolve(&line, &directives, &slurm::variable, &slurm::context(&zone))?;
+        resolved = resolve(&slurm::context(&zone))?;
     }
     let Resolved { mut submission, mut components, warning } = resolved;
+    carry_over(std::iter::once(&mut submission).chain(&mut components).map(|part| &mut part.spec).collect());
     if let Some(option) = components.iter().find_map(|component| component.project.first_given()) {
         return Err(general_error(&format!("{option} needs --workspace=sync, which a heterogeneous job cannot have")));
     }
@@ -248,10 +253,6 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         for warning in python_path::warnings(&script.bytes) {
             complain(&format!("sbatch: warning: {warning}"));
         }
-    }
-    if let Some(file) = &submission.nodefile {
-        let nodes = read_node_file(file)?;
-        submission.use_nodes(nodes);
     }
     let user = resolve_id("--uid", submission.run_as.as_deref(), people::uid_of)?;
     let group = resolve_id("--gid", submission.run_as_group.as_deref(), people::gid_of)?;
@@ -272,6 +273,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         spec.command.clone_from(&script.command);
         spec.args.clone_from(&line.args);
         request::describe(spec, COMMAND.program, args, &dir, &host);
+        spec.umask = request::umask_variable().or(spec.umask);
     }
     let request = pb::SubmitRequest {
         request_id: random::bytes::<16>().map_err(|error| general_error(&error.to_string()))?.into(),
@@ -292,18 +294,6 @@ fn general_error(text: &str) -> OptionError {
 
 fn bad_option_error(text: &str) -> OptionError {
     OptionError::new(COMMAND.program, text, COMMAND.bad_option_status)
-}
-
-/// Reads the nodes in the file of `--nodefile`, where commas, blanks or line ends separate them.
-fn read_node_file(file: &str) -> Result<Vec<String>, OptionError> {
-    let problem = match fs::read_to_string(file) {
-        Ok(text) => match hostlist::expand(&text.split_whitespace().collect::<Vec<_>>().join(",")) {
-            Ok(nodes) if !nodes.is_empty() => return Ok(nodes),
-            _ => "Hostlist is empty!".to_owned(),
-        },
-        Err(error) => format!("Couldn't open node file {file}: {error}"),
-    };
-    Err(bad_option_error(&format!("{problem}\nInvalid --nodefile node file")))
 }
 
 /// Resolves the value of `--uid` or `--gid`, with which root runs a job as another user or group.
@@ -385,7 +375,7 @@ fn find_script(file: &str, dir: &Path) -> PathBuf {
 fn submit_and_report(job: &mut BatchJob) -> u8 {
     let id = match submit(job) {
         Ok(id) => id,
-        Err(status) => return status,
+        Err(status) => return allocation::with_error_status(status),
     };
     let submission = &job.submission;
     let text = sbatch::submitted(id, submission);

@@ -139,6 +139,7 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<()
 ///
 /// With `test_only`, prints when the job would start and returns `None`. The error is the text for standard error.
 pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
+    components::carry_over(specs.iter_mut().collect());
     components::share(specs.iter_mut().collect());
     for spec in &mut specs {
         super::depot::pin_and_wait(requester.program, spec)
@@ -470,6 +471,16 @@ pub fn work_dir(requested: &str) -> PathBuf {
 /// Returns the exit status for a failure of the command itself: the value of `SLURM_EXIT_ERROR`, or 1.
 pub fn error_status() -> u8 {
     slurm::variable("SLURM_EXIT_ERROR").and_then(|text| text.parse().ok()).unwrap_or(1)
+}
+
+/// Replaces the general exit status 1 with [`error_status`].
+pub(crate) fn with_error_status(status: u8) -> u8 {
+    if status == 1 { error_status() } else { status }
+}
+
+/// Returns the exit status for a job that `--immediate` has given up: the value of `SLURM_EXIT_IMMEDIATE`, or 1.
+pub(crate) fn immediate_status() -> u8 {
+    slurm::variable("SLURM_EXIT_IMMEDIATE").and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
 /// Replaces sbatch's wording in an option error with `refused`, the wording of the command that was called.

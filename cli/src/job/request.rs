@@ -18,7 +18,10 @@ use gpun_proto::{
     pb::{self, submit_reply},
     quick::{BlockingClient, CallError, Code},
 };
-use nix::sys::resource::{Resource, getrlimit};
+use nix::{
+    errno::Errno,
+    sys::resource::{Resource, getrlimit},
+};
 
 use crate::{cluster, controller, slurm};
 
@@ -29,6 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest wait for the reply to one try.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const NODE_FILE_MAX_BYTES: u64 = 16 << 20;
 
 /// The resource limits that a job inherits from its submitter, as it does by default in Slurm.
 const PROPAGATED_LIMITS: [Resource; 10] = [
@@ -70,9 +75,27 @@ pub(crate) fn umask() -> u32 {
     mask.unwrap_or(0o022)
 }
 
+/// Returns the octal value of `SLURM_UMASK`, which overrides the caller's own mask.
+pub(crate) fn umask_variable() -> Option<u32> {
+    u32::from_str_radix(&slurm::variable("SLURM_UMASK")?, 8).ok().filter(|mask| *mask <= 0o777)
+}
+
 /// Returns the resource number and the soft limit for each limit that jobs and tasks inherit from this process.
 pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
     PROPAGATED_LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
+}
+
+/// Reads a file of node names. The error is the reason, in the words of the C library.
+pub(crate) fn read_node_file(path: &str) -> Result<String, String> {
+    let mut text = String::new();
+    match File::open(path).and_then(|file| file.take(NODE_FILE_MAX_BYTES + 1).read_to_string(&mut text)) {
+        Ok(length) if length as u64 > NODE_FILE_MAX_BYTES => Err(Errno::EFBIG.desc().to_owned()),
+        Ok(_) => Ok(text),
+        Err(error) => match error.raw_os_error() {
+            Some(number) => Err(Errno::from_raw(number).desc().to_owned()),
+            None => Err(error.to_string()),
+        },
+    }
 }
 
 /// Returns the line that `--test-only` prints.

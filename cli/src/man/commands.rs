@@ -69,7 +69,8 @@ pub const COMMANDS: &[CommandProse] = &[
         ],
         status: &[
             ("0", "submitted; with `--wait` the job ended with 0"),
-            ("1", "refused; with `--wait` also the job's own status, or that of its worst task"),
+            ("1", "refused; with `--wait` also the job's own status, or that of its worst task. `SLURM_EXIT_ERROR` sets \
+                another status for a refusal"),
             ("255", "an option is unknown or has an invalid value"),
         ],
         examples: &[
@@ -314,13 +315,14 @@ pub const COMMANDS: &[CommandProse] = &[
     },
     CommandProse {
         name: "seff",
-        about: "show how much of its CPUs and memory a job has used",
+        about: "show how much of its CPUs, memory and GPUs a job has used",
         synopsis: &["seff JOB"],
         description: "Compares the CPU time and the memory that a job has used with what it was given, so that the \
             next one can ask for the right amounts. JOB is a number, or a task of an array such as `17_3`.\n\n\
-            The memory is the peak of the largest process. For a step with several tasks it is multiplied by their \
-            number, and called an estimated maximum. A script that runs several processes at once needs more than is \
-            shown. The figures are complete only when the job has ended. For a job that has moved or was requeued, \
+            The memory is the peak of the script or of the largest step. For a step with several tasks it is the sum of \
+            their peaks, and called an estimated maximum. GPU efficiency is the mean utilisation of the job's GPUs, and \
+            GPU memory the sum of its peaks on all nodes. \
+            The figures are complete only when the job has ended. For a job that has moved or was requeued, \
             they cover all its attempts.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],
@@ -456,6 +458,7 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
         their old names"),
     ("SLURM_JOB_ACCOUNT", "account, if the job has one"),
     ("SLURM_JOB_CPUS_PER_NODE", "CPUs on each node, such as `8(x2),4`"),
+    ("SLURM_JOB_DEPENDENCY", "`--dependency`, if given"),
     ("SLURM_JOB_END_TIME", "when the time limit expires, in seconds since 1970; `SLURM_JOB_START_TIME` is when the \
         job started"),
     ("SLURM_JOB_GPUS", "its GPUs on the first node, by the node's own numbers"),
@@ -468,8 +471,9 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
     ("SLURM_JOB_RESERVATION", "reservation, if the job is in one"),
     ("SLURM_JOB_USER", "user; `SLURM_JOB_UID` and `SLURM_JOB_GID` are the numbers"),
     ("SLURM_MEM_PER_NODE", "memory in MiB, where it was asked for that way; otherwise `SLURM_MEM_PER_CPU` or `SLURM_MEM_PER_GPU`"),
-    ("SLURM_NTASKS", "number of tasks, if given; `SLURM_NPROCS` too"),
+    ("SLURM_NTASKS", "number of tasks, if the options state or imply it; `SLURM_NPROCS` too"),
     ("SLURM_NTASKS_PER_NODE", "`--ntasks-per-node`, if given"),
+    ("SLURM_OVERCOMMIT", "1 with `--overcommit`"),
     ("SLURM_PROCID", "0, as are `SLURM_LOCALID`, `SLURM_NODEID`, `SLURM_GTIDS`, `SLURM_PRIO_PROCESS` and `SLURM_OOM_KILL_STEP`"),
     ("SLURM_RESTART_COUNT", "how often the job was restarted, if at all"),
     ("SLURM_SUBMIT_DIR", "the folder from which the job was submitted"),

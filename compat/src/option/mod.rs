@@ -203,6 +203,19 @@ impl<T> Command<T> {
         Ok(())
     }
 
+    /// Does what [`Self::apply_env`] does, by the rule of `sbatch`, `salloc` and `srun`: the variable of a flag without
+    /// a value counts only if it is empty, `yes` or a number other than 0.
+    pub(crate) fn apply_job_env(
+        &self,
+        into: &mut T,
+        lookup: &dyn Fn(&str) -> Option<String>,
+        context: &Context<'_>,
+    ) -> Result<(), OptionError> {
+        let is_switch =
+            |name: &str| self.rows.iter().any(|row| row.flag.takes == Takes::Nothing && row.flag.env.contains(&name));
+        self.apply_env(into, &|name| lookup(name).filter(|value| turns_on(value) || !is_switch(name)), context)
+    }
+
     /// Applies `options` to `into`, in order. Stops at the first refused value.
     pub fn apply(
         &self,
@@ -270,6 +283,10 @@ impl<T> Command<T> {
     fn invalid_specification(&self, flag: &Flag) -> OptionError {
         OptionError::new(self.program, &format!("Invalid {} specification", flag.dashed()), self.bad_option_status)
     }
+}
+
+fn turns_on(value: &str) -> bool {
+    value.is_empty() || value.eq_ignore_ascii_case("yes") || value.parse::<i64>().is_ok_and(|number| number != 0)
 }
 
 /// Information that a command prints instead of doing its work.

@@ -242,7 +242,7 @@ fn feature_that_needs_sbatch(submission: &Submission) -> Option<&'static str> {
         (spec.is_sealed(), "--workspace=sync"),
         (spec.container_image.as_ref().is_some_and(|name| !name.starts_with('/')), "an image of a registry"),
         (submission.export_file.is_some(), "--export-file"),
-        (submission.nodefile.is_some(), "--nodefile"),
+        (submission.has_unread_node_file(), "a file of node names"),
         (submission.user_env_s.is_some(), "--get-user-env"),
         (submission.test_only, "--test-only"),
     ];

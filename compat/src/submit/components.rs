@@ -1,6 +1,44 @@
 //! Options that apply to all components of a heterogeneous job.
 
-use gpun_core::spec::JobSpec;
+use gpun_core::spec::{JobSpec, MemoryRequest};
+
+/// Gives each component the options that it leaves open and that Slurm's commands carry over from the one before it.
+/// The first component takes them from the last.
+pub fn carry_over(mut components: Vec<&mut JobSpec>) {
+    let count = components.len();
+    // The second round passes on what the first component has taken from the last.
+    for index in (0..count).chain(0..count) {
+        if let Ok([earlier, later]) = components.get_disjoint_mut([index, (index + 1) % count]) {
+            fill_open_options(later, earlier);
+        }
+    }
+}
+
+fn fill_open_options(spec: &mut JobSpec, from: &JobSpec) {
+    spec.time_limit = spec.time_limit.or(from.time_limit);
+    spec.time_min = spec.time_min.or(from.time_min);
+    spec.deadline = spec.deadline.or(from.deadline);
+    if spec.memory == MemoryRequest::Default && matches!(from.memory, MemoryRequest::PerNode(_)) {
+        spec.memory = from.memory;
+    }
+    if spec.nice == 0 {
+        spec.nice = from.nice;
+    }
+    if spec.exclude.is_empty() {
+        spec.exclude = from.exclude.iter().filter(|node| !spec.node_list.contains(node)).cloned().collect();
+    }
+    if spec.prefer.is_empty() {
+        spec.prefer.clone_from(&from.prefer);
+    }
+    if spec.mail.is_none() {
+        spec.mail.clone_from(&from.mail);
+    }
+    for (text, other) in [(&mut spec.comment, &from.comment), (&mut spec.extra, &from.extra)] {
+        if text.is_none() {
+            text.clone_from(other);
+        }
+    }
+}
 
 /// Copies the shared options between the components of a job.
 ///
@@ -34,9 +72,36 @@ pub fn share_start(components: Vec<&mut JobSpec>) {
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::TimeMs;
+    use gpun_core::{MemoryMib, TimeLimit, TimeMs};
 
     use super::*;
+
+    #[test]
+    fn time_limits_are_carried_over_in_a_circle() {
+        let rows = [
+            ([Some(2), None, None], [2, 2, 2]),
+            ([Some(2), Some(3), None], [2, 3, 3]),
+            ([None, None, Some(3)], [3, 3, 3]),
+            ([None, Some(2), Some(3)], [3, 2, 3]),
+        ];
+        for (given, expected) in rows {
+            let mut all =
+                given.map(|limit| JobSpec { time_limit: limit.map(TimeLimit::Seconds), ..JobSpec::default() });
+            carry_over(all.iter_mut().collect());
+            assert_eq!(all.map(|spec| spec.time_limit), expected.map(|limit| Some(TimeLimit::Seconds(limit))));
+        }
+    }
+
+    #[test]
+    fn only_memory_for_a_node_is_carried_over() {
+        let per_node = MemoryRequest::PerNode(MemoryMib(50));
+        for (memory, expected) in [(per_node, per_node), (MemoryRequest::PerCpu(MemoryMib(50)), MemoryRequest::Default)]
+        {
+            let mut all = [JobSpec { memory, ..JobSpec::default() }, JobSpec::default()];
+            carry_over(all.iter_mut().collect());
+            assert_eq!(all[1].memory, expected);
+        }
+    }
 
     #[test]
     fn a_later_component_holds_back_the_first_and_keeps_its_own_account() {

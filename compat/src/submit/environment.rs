@@ -15,7 +15,7 @@ use gpun_core::{
     topology::switches_above,
 };
 
-use crate::text::{count::condensed, hostlist::compress, license, masks};
+use crate::text::{count::condensed, dependency, hostlist::compress, license, masks};
 
 #[doc(hidden)]
 pub use crate::former::submit::environment::*;
@@ -218,8 +218,9 @@ fn slurm_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
 
 /// Returns the node's entry in `SLURM_TASKS_PER_NODE`.
 fn tasks_on_node(spec: &JobSpec, alloc: &NodeAlloc) -> u32 {
-    // A job that has whole nodes and no task count may run as many tasks as fit.
-    let fills_node = spec.exclusive && spec.ntasks.is_none() && spec.ntasks_per_node.is_none();
+    // A job that has more CPUs than its one task needs, and no task count, may run as many tasks as fit.
+    let has_spare_cpus = spec.exclusive || spec.mincpus.is_some() || spec.cpus_per_gpu.is_some();
+    let fills_node = has_spare_cpus && spec.ntasks.is_none() && spec.ntasks_per_node.is_none();
     let tasks = if fills_node { alloc.cpus.len() as u32 / spec.cpus_per_task() } else { alloc.tasks };
     tasks.max(1)
 }
@@ -292,9 +293,12 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
     let before_restore_ms = facts.run.resumed_s.unwrap_or(0).saturating_mul(1000);
     let end = job.time_limit.end_after(TimeMs(start_time(facts.run).0.saturating_sub(before_restore_ms)));
     // As in Slurm, `SLURM_NTASKS` is set only if an option determines it, not for the default of one task on each node.
-    let ntasks = if spec.ntasks.is_none() && spec.ntasks_per_node.is_some() { Some(spec.tasks()) } else { spec.ntasks };
+    let ntasks = spec.ntasks.or(spec.ntasks_per_node.map(|tasks| tasks.saturating_mul(facts.places.len() as u32)));
+    // Beside `--ntasks-per-gpu`, the tasks of a node are only derived.
+    let ntasks_per_node = spec.ntasks_per_node.filter(|_| spec.ntasks_per_gpu.is_none());
     let variables = [
         ("SLURM_JOB_ACCOUNT", spec.account.clone()),
+        ("SLURM_JOB_DEPENDENCY", spec.dependency.as_ref().map(dependency::text)),
         ("SLURM_JOB_QOS", Some(spec.qos.clone().unwrap_or_else(|| "normal".to_owned()))),
         ("SLURM_NTASKS_PER_GPU", spec.ntasks_per_gpu.map(|tasks| tasks.to_string())),
         ("SLURM_JOB_RESERVATION", spec.reservation.clone()),
@@ -302,7 +306,7 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
         ("SLURM_JOB_END_TIME", end.map(|end| end.as_s().to_string())),
         ("SLURM_NTASKS", ntasks.map(|tasks| tasks.to_string())),
         ("SLURM_NPROCS", ntasks.map(|tasks| tasks.to_string())),
-        ("SLURM_NTASKS_PER_NODE", spec.ntasks_per_node.map(|tasks| tasks.to_string())),
+        ("SLURM_NTASKS_PER_NODE", ntasks_per_node.map(|tasks| tasks.to_string())),
         ("SLURM_CPUS_PER_TASK", spec.cpus_per_task.map(|cpus| cpus.to_string())),
         ("SLURM_TRES_BIND", spec.tres_bind.clone()),
         ("SLURM_RESTART_COUNT", (job.restarts > 0).then(|| job.restarts.to_string())),
@@ -512,6 +516,14 @@ mod tests {
             ],
             &[],
         );
+    }
+
+    #[test]
+    fn tasks_that_are_not_stated_follow_from_the_allocation() {
+        let range = JobSpec { nodes_min: Some(1), nodes_max: Some(3), ntasks_per_node: Some(2), ..JobSpec::default() };
+        check(&job(range, vec![alloc(1, 2, 2), alloc(2, 2, 2), alloc(3, 2, 2)]), b"", &["SLURM_NTASKS=6"], &[]);
+        let spare = JobSpec { mincpus: Some(4), cpus_per_task: Some(2), ..JobSpec::default() };
+        check(&job(spare, vec![alloc(1, 4, 1)]), b"", &["SLURM_TASKS_PER_NODE=2"], &["SLURM_NTASKS="]);
     }
 
     #[test]

@@ -1,19 +1,23 @@
-//! Setters for the options that request GPUs or depend on their number, and the checks between those options.
+//! Setters for the options that request GPUs or depend on their number, and the check for those that exclude each
+//! other.
 
 use gpun_core::{
     MemoryMib,
-    gpu::SHARD,
     layout::GPU,
-    spec::{GresRequest, JobSpec, MemoryRequest},
+    spec::{GresRequest, MemoryRequest},
 };
 
-use super::submission::{MemoryOption, Submission, parse_memory, positive_number, set_node_count};
+use super::{
+    size::INVALID_GRES,
+    submission::{MemoryOption, Submission, parse_memory, positive_number},
+};
 use crate::{
-    option::{GivenOption, SetResult, ValueError},
-    text::gres,
+    option::{GivenOption, SetResult, Source, ValueError},
+    text::{count, gres},
 };
 
-const INVALID_GRES: &str = "Invalid generic resource (gres) specification";
+/// A `--vram` below this that has no unit was most likely meant in GiB.
+const SMALLEST_LIKELY_VRAM: MemoryMib = MemoryMib(1024);
 
 fn to_requests(parsed: Result<Vec<gres::Gres>, gres::GresError>) -> Result<Vec<GresRequest>, ValueError> {
     let mut requests = Vec::new();
@@ -64,7 +68,10 @@ pub(crate) fn gpus_per_socket(submission: &mut Submission, given: &GivenOption<'
 }
 
 pub(crate) fn gpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-    submission.spec.gres_per_task = parse_gpu_requests(given)?;
+    let requests = parse_gpu_requests(given)?;
+    submission.spec.gres_per_task.retain(|request| request.name != GPU);
+    submission.spec.gres_per_task.extend(requests);
+    submission.rival_sources.gpus_per_task = Some(given.source);
     Ok(())
 }
 
@@ -76,6 +83,7 @@ pub(crate) fn ntasks_per_gpu(submission: &mut Submission, given: &GivenOption<'_
 
 pub(crate) fn cpus_per_gpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     submission.spec.cpus_per_gpu = Some(positive_number(given)?);
+    submission.rival_sources.cpus_per_gpu = Some(given.source);
     submission.set_variable("SLURM_CPUS_PER_GPU", given.value);
     Ok(())
 }
@@ -91,6 +99,9 @@ pub(crate) fn vram(submission: &mut Submission, given: &GivenOption<'_>) -> SetR
         return Err(ValueError::Value);
     }
     submission.spec.vram = Some(size);
+    let value = given.value;
+    submission.vram_warning = (count::is_digits(value) && size.0 < SMALLEST_LIKELY_VRAM.0)
+        .then(|| format!("--vram={value} means {value} MiB, so any GPU will do: for GiB, write --vram={value}G"));
     Ok(())
 }
 
@@ -103,9 +114,10 @@ pub(crate) fn tres_per_task(submission: &mut Submission, given: &GivenOption<'_>
             continue;
         }
         match part.split_once(['=', ':']) {
-            Some(("cpu", count)) => {
-                let cpus = count.parse().ok().filter(|cpus| *cpus > 0).ok_or_else(invalid_tres)?;
+            Some(("cpu", number)) => {
+                let cpus = number.parse().ok().filter(|cpus| *cpus > 0).ok_or_else(invalid_tres)?;
                 submission.spec.cpus_per_task = Some(cpus);
+                submission.rival_sources.tres_cpus = Some(given.source);
             }
             Some(("mem" | "license" | "bb", _)) => {
                 let text = format!("--tres-per-task={part} is not supported: name cpu and gres/NAME only");
@@ -113,6 +125,11 @@ pub(crate) fn tres_per_task(submission: &mut Submission, given: &GivenOption<'_>
             }
             _ => return Err(invalid_tres()),
         }
+    }
+    let names_gpus = per_task.iter().any(|request| request.name == GPU);
+    submission.rival_sources.tres_gpus = names_gpus.then_some(given.source);
+    if !names_gpus && submission.rival_sources.gpus_per_task.is_some() {
+        per_task.extend(submission.spec.gres_per_task.iter().filter(|request| request.name == GPU).cloned());
     }
     submission.spec.gres_per_task = per_task;
     Ok(())
@@ -122,95 +139,60 @@ fn invalid_tres() -> ValueError {
     ValueError::Plain("Invalid Trackable RESource (TRES) specification".to_owned())
 }
 
-fn count_gpus(list: &[GresRequest]) -> u32 {
-    list.iter().filter(|request| request.name == GPU).fold(0, |sum, request| sum.saturating_add(request.count))
+/// Where the options that exclude each other were given.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct RivalSources {
+    pub cpus_per_task: Option<Source>,
+    cpus_per_gpu: Option<Source>,
+    gpus_per_task: Option<Source>,
+    /// The source of `cpu` in `--tres-per-task`.
+    tres_cpus: Option<Source>,
+    /// The source of `gres/gpu` in `--tres-per-task`.
+    tres_gpus: Option<Source>,
 }
 
-fn requests_resource(spec: &JobSpec, name: &str) -> bool {
-    let lists = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
-    lists.into_iter().flatten().any(|request| request.name == name)
+/// Returns whether two options were both given, and neither overrides the other. The script and the command line count
+/// as one level, and the environment as another.
+fn conflict(first: Option<Source>, second: Option<Source>) -> bool {
+    first.zip(second).is_some_and(|(first, second)| (first == Source::Environment) == (second == Source::Environment))
 }
 
-/// Returns Slurm's two-line error: `explanation`, then the general text.
-fn invalid_gres(explanation: &str) -> ValueError {
-    ValueError::Plain(format!("{explanation}\n{INVALID_GRES}"))
-}
+/// Refuses options that exclude each other, and drops the one of two ways to count CPUs that the other overrides.
+pub(super) fn settle_rivals(submission: &mut Submission) -> Result<(), ValueError> {
+    let sources = submission.rival_sources;
+    let pairs = [
+        ("cpu", "--cpus-per-task", conflict(sources.tres_cpus, sources.cpus_per_task)),
+        ("gres/gpu", "--gpus-per-task", conflict(sources.tres_gpus, sources.gpus_per_task)),
+    ];
+    if let Some((resource, option, _)) = pairs.into_iter().find(|(_, _, is_conflict)| *is_conflict) {
+        let text = format!("You can not have --tres-per-task={resource}= and {option} please use one or the other");
+        return Err(ValueError::Fatal(text));
+    }
 
-/// Checks the GPU options against each other, and derives the counts of tasks, nodes and GPUs that were left out.
-/// `nodes_given` says whether `--nodes` was given.
-pub(super) fn finish(spec: &mut JobSpec, nodes_given: bool) -> Result<(), ValueError> {
-    // `--vram` on its own implies one GPU.
-    if spec.vram.is_some()
-        && !requests_resource(spec, GPU)
-        && !requests_resource(spec, SHARD)
-        && spec.ntasks_per_gpu.is_none()
+    let cpus_per_task = sources.cpus_per_task.max(sources.tres_cpus);
+    if conflict(cpus_per_task, sources.cpus_per_gpu) {
+        let text = "--cpus-per-task, --tres-per-task=cpu:#, and --cpus-per-gpu are mutually exclusive";
+        return Err(ValueError::Fatal(text.to_owned()));
+    }
+    if cpus_per_task > sources.cpus_per_gpu {
+        submission.spec.cpus_per_gpu = None;
+        submission.told.retain(|(name, _)| *name != "SLURM_CPUS_PER_GPU");
+    } else if sources.cpus_per_gpu.is_some() {
+        submission.spec.cpus_per_task = None;
+    }
+
+    let spec = &submission.spec;
+    let rivals_of_tasks_per_gpu = [
+        ("--gpus-per-task", sources.gpus_per_task.is_some()),
+        ("--tres-per-task", sources.tres_gpus.is_some()),
+        ("--gpus-per-socket", !spec.gres_per_socket.is_empty()),
+        ("--ntasks-per-node", spec.ntasks_per_node.is_some()),
+    ];
+    if spec.ntasks_per_gpu.is_some()
+        && let Some((option, _)) = rivals_of_tasks_per_gpu.into_iter().find(|(_, is_given)| *is_given)
     {
-        spec.gres.push(GresRequest { name: GPU.to_owned(), kind: None, count: 1, bare: false });
-    }
-    let total_gpus = count_gpus(&spec.gres_total);
-    if !spec.gres_total.is_empty() && nodes_given && spec.nodes_min.is_some_and(|nodes| total_gpus < nodes) {
-        return Err(invalid_gres("Failed to validate job spec, --gpus < -N"));
-    }
-    if !spec.gres_per_socket.is_empty() && spec.layout.sockets_per_node.is_none() {
-        return Err(invalid_gres("--gpus-per-socket option requires --sockets-per-node specification"));
-    }
-    finish_gpus_per_task(spec, total_gpus)?;
-    finish_tasks_per_gpu(spec, total_gpus)?;
-    let per_node = count_gpus(&spec.gres);
-    if per_node > 0 && total_gpus > 0 && !nodes_given && total_gpus.is_multiple_of(per_node) {
-        set_node_count(spec, total_gpus / per_node);
-    }
-    if requests_resource(spec, GPU) {
-        return Ok(());
-    }
-    if let Some(each) = spec.cpus_per_gpu {
-        return Err(invalid_gres(&format!("Requested cpus_per_tres=gres/gpu:{each} but did not request any GPU.")));
-    }
-    if let MemoryRequest::PerGpu(MemoryMib(each)) = spec.memory {
-        return Err(invalid_gres(&format!("Requested mem_per_tres=gres/gpu:{each} but did not request any GPU.")));
+        let text = format!("{option} is mutually exclusive with --ntasks-per-gpu and SLURM_NTASKS_PER_GPU");
+        return Err(ValueError::Fatal(text));
     }
     Ok(())
-}
-
-/// Derives the number of tasks and the GPU binding from `--gpus-per-task`.
-fn finish_gpus_per_task(spec: &mut JobSpec, total_gpus: u32) -> Result<(), ValueError> {
-    let each = count_gpus(&spec.gres_per_task);
-    if spec.gres_per_task.is_empty() {
-        return Ok(());
-    }
-    if spec.ntasks.is_none() {
-        if total_gpus == 0 || each == 0 {
-            return Err(invalid_gres(
-                "Failed to validate job spec. --gpus-per-task or --tres-per-task used without either --gpus or -n/--ntasks is not allowed.",
-            ));
-        }
-        spec.ntasks = Some((total_gpus / each).max(1));
-    }
-    if each > 0 && spec.tres_bind.is_none() {
-        spec.tres_bind = Some(format!("gres/gpu:per_task:{each}"));
-    }
-    Ok(())
-}
-
-/// Derives the GPU binding from `--ntasks-per-gpu`, and either the tasks from the GPUs or the GPUs from the tasks.
-fn finish_tasks_per_gpu(spec: &mut JobSpec, total_gpus: u32) -> Result<(), ValueError> {
-    let Some(each) = spec.ntasks_per_gpu else { return Ok(()) };
-    spec.tres_bind.get_or_insert_with(|| format!("gres/gpu:single:{each}"));
-    let gpus = if total_gpus > 0 { total_gpus } else { count_gpus(&spec.gres).saturating_mul(spec.nodes_min()) };
-    match (gpus, spec.ntasks) {
-        (0, None) => Err(invalid_gres(
-            "gres_job_state_validate: --ntasks-per-tres needs either a GRES GPU specification or a node/ntask specification",
-        )),
-        (0, Some(tasks)) => {
-            let count = tasks.div_ceil(each);
-            // `bare` keeps this derived request out of `TresPerJob` in listings.
-            spec.gres_total = vec![GresRequest { name: GPU.to_owned(), kind: None, count, bare: true }];
-            Ok(())
-        }
-        (gpus, None) => {
-            spec.ntasks = Some(gpus.saturating_mul(each));
-            Ok(())
-        }
-        _ => Ok(()),
-    }
 }

@@ -7,9 +7,6 @@ use crate::{
     text::constraint::is_feature_char,
 };
 
-pub(crate) const ARBITRARY_UNSUPPORTED: &str =
-    "--distribution=arbitrary is not supported yet: use block, cyclic or plane=N";
-
 pub(crate) fn mincpus(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     submission.spec.mincpus = Some(positive_number(given)?);
     Ok(())
@@ -131,8 +128,8 @@ pub(crate) fn ntasks_per_core(submission: &mut Submission, given: &GivenOption<'
     Ok(())
 }
 
-/// Parses `block|cyclic|plane=N[:block|cyclic|fcyclic[:…]][,Pack|NoPack]`, and passes it to the job's steps through the
-/// environment. As in Slurm, it does not change a batch job's allocation.
+/// Parses `block|cyclic|arbitrary|plane=N[:block|cyclic|fcyclic[:…]][,Pack|NoPack]`, and passes it to the job's
+/// steps through the environment. As in Slurm, only `arbitrary` changes a batch job's allocation.
 pub(crate) fn distribution(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     let lower = given.value.to_ascii_lowercase();
     let mut words = lower.split(',');
@@ -144,32 +141,21 @@ pub(crate) fn distribution(submission: &mut Submission, given: &GivenOption<'_>)
         return Err(ValueError::Value);
     }
     let first = levels.first().copied().unwrap_or_default();
-    submission.is_arbitrary = first == "arbitrary";
+    submission.hosts.is_arbitrary = first == "arbitrary";
+    submission.plane_size = None;
     match (first, first.split_once('=')) {
         ("*" | "block" | "cyclic", _) => submission.set_variable("SLURM_DISTRIBUTION", &lower),
-        // `refuse_arbitrary` reports this once all options are known.
+        // The variables are set once the list of nodes is known.
         ("arbitrary", _) => {}
         (_, Some(("plane", size))) => {
             let size = size.parse::<u32>().ok().filter(|size| *size > 0).ok_or(ValueError::Value)?;
+            submission.plane_size = Some(size);
             submission.set_variable("SLURM_DIST_PLANESIZE", &size.to_string());
             submission.set_variable("SLURM_DISTRIBUTION", "plane");
         }
         _ => return Err(ValueError::Value),
     }
     Ok(())
-}
-
-/// Refuses `--distribution=arbitrary`. The message is Slurm's if no nodes are named, because Slurm refuses that too.
-pub(super) fn refuse_arbitrary(submission: &Submission) -> Result<(), ValueError> {
-    if !submission.is_arbitrary {
-        return Ok(());
-    }
-    let text = if submission.spec.node_list.is_empty() && submission.nodefile.is_none() {
-        "With Arbitrary distribution you need to specify a nodelist or hostfile with the -w option"
-    } else {
-        ARBITRARY_UNSUPPORTED
-    };
-    Err(ValueError::Plain(text.to_owned()))
 }
 
 /// Parses `[quiet|verbose,]none|rank|local|map_mem:…|mask_mem:…[,sort|nosort|prefer]`, and passes it to the job's steps

@@ -2,7 +2,7 @@
 
 use gpun_core::{
     job::{ExitStatus, Job, JobState},
-    mail::{Letter, MailEvent, MailOptions},
+    mail::{Letter, MailEvent, MailOptions, is_address},
 };
 use thiserror::Error;
 
@@ -50,6 +50,22 @@ pub fn parse(text: &str) -> Result<MailOptions, MailTypeError> {
     wanted.on.sort_unstable();
     wanted.on.dedup();
     Ok(if has_none { MailOptions::default() } else { wanted })
+}
+
+/// Reduces each recipient such as `Name <me@example.org>` to its address, and removes those that are not addresses.
+/// Returns a warning for each that was removed.
+pub(super) fn keep_usable_recipients(mail: &mut MailOptions) -> Vec<String> {
+    let list = mail.to.take().unwrap_or_default();
+    let recipients = list.split(',').map(bare_address).filter(|recipient| !recipient.is_empty());
+    let (usable, unusable): (Vec<&str>, Vec<&str>) = recipients.partition(|recipient| is_address(recipient));
+    let consequence = if usable.is_empty() { "mail goes to your user name instead" } else { "it gets no mail" };
+    mail.to = (!usable.is_empty()).then(|| usable.join(","));
+    unusable.iter().map(|text| format!("--mail-user: {text:?} is not a user name or address; {consequence}")).collect()
+}
+
+fn bare_address(recipient: &str) -> &str {
+    let bracketed = recipient.split_once('<').and_then(|(_, rest)| rest.split_once('>'));
+    bracketed.map_or(recipient, |(address, _)| address).trim()
 }
 
 /// Formats the mail types as `scontrol` shows them.

@@ -2,8 +2,11 @@
 //! allocation.
 
 use super::{
-    gpus, layout,
+    gpus,
+    hosts::ReadFile,
+    layout,
     project::ONLY_FOR_BATCH_JOBS,
+    size::Purpose,
     submission::{Submission, set},
 };
 use crate::{
@@ -57,7 +60,7 @@ pub const COMMAND: Command<Options> =
 pub static ROWS: &[Row<Options>] = &[
     row("account", Some('A'), Value("name"), &["SALLOC_ACCOUNT"], Done, of_job!(set::account), "account to charge"),
     row("acctg-freq", None, Value("freq"), &["SALLOC_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), ignore, "how often usage is sampled"),
-    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer"),
+    row("bb", None, Value("spec"), &["SALLOC_BURST_BUFFER"], Harmless("there are no burst buffers"), ignore, "burst buffer"),
     row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer, from a file"),
     row("begin", Some('b'), Value("time"), &[], Done, of_job!(set::begin), "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
     row("bell", None, Nothing, &["SALLOC_BELL"], Done, |o, _| { o.bell = Some(true); Ok(()) }, "ring the terminal's bell when the allocation is granted"),
@@ -153,7 +156,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("sockets-per-node", None, Value("n"), &[], Done, of_job!(layout::sockets_per_node), "least sockets of a node"),
     row("spread-job", None, Nothing, &["SALLOC_SPREAD_JOB"], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
     row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &["SALLOC_REQ_SWITCH"], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
+    row("switches", None, Value("n[@time]"), &["SALLOC_REQ_SWITCH", "SALLOC_WAIT4SWITCH"], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
     row("test-only", None, Nothing, &[], Done, of_job!(set::test_only), "say whether the job would be accepted, and submit nothing"),
     row("thread-spec", None, Value("n"), &["SALLOC_THREAD_SPEC"], Done, of_job!(layout::core_spec), "threads kept for the system: ignored with a message, like --core-spec"),
     row("threads-per-core", None, Value("n"), &["SALLOC_THREADS_PER_CORE"], Done, of_job!(layout::threads_per_core), "least threads of a core; no more are used"),
@@ -184,21 +187,29 @@ pub struct Line {
     pub warning: String,
 }
 
-/// Parses the environment and then the command line, which overrides it.
+/// Parses the environment and then the command line, which overrides it. Files of node names are not read.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
     context: &Context<'_>,
 ) -> Result<Line, OptionError> {
+    parse_with_files(args, env, context, None)
+}
+
+/// Does what [`parse`] does, and reads files of node names with `read_file`.
+pub fn parse_with_files(
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+    context: &Context<'_>,
+    read_file: Option<ReadFile<'_>>,
+) -> Result<Line, OptionError> {
     let parsed = COMMAND.split(args)?;
     let mut options = Options::default();
-    COMMAND.apply_env(&mut options, env, context)?;
+    COMMAND.apply_job_env(&mut options, env, context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
-    let adjustment = options.job.finish().map_err(|error| COMMAND.report_combination(error))?;
-    let mut warning = options.job.report_ignored(COMMAND.program);
-    if let Some(text) = adjustment {
-        warning.push_str(&format!("{}: warning: {text}\n", COMMAND.program));
-    }
+    options.job.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
+    let finished = options.job.finish(COMMAND.program, Purpose::Script);
+    let mut warning = finished.map_err(|error| COMMAND.report_combination(error))?;
     if options.job.verbose > 0 {
         warning.push_str(&COMMAND.without_effect(&parsed.options, env));
     }
@@ -275,10 +286,10 @@ mod tests {
     }
 
     #[test]
-    fn an_arbitrary_distribution_is_refused_in_any_order_of_options() {
+    fn an_arbitrary_distribution_needs_a_list_and_no_node_count() {
         let rows = [
-            ("-w n1 -m arbitrary", "is not supported yet"),
-            ("-m arbitrary -w n1", "is not supported yet"),
+            ("-w n1 -m arbitrary -N1", "--nodes is incompatible"),
+            ("-m arbitrary -w n1 -n2", "Too few NodeNames"),
             ("-m arbitrary", "you need to specify a nodelist"),
         ];
         for (line, expected) in rows {

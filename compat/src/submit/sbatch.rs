@@ -4,7 +4,10 @@
 use super::{
     components,
     directive::{Directives, ScriptError},
-    gpus, layout, project,
+    gpus,
+    hosts::ReadFile,
+    layout, project,
+    size::Purpose,
     submission::{Submission, set},
 };
 use crate::option::{
@@ -135,7 +138,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("sockets-per-node", None, Value("n"), &[], Done, layout::sockets_per_node, "least sockets of a node"),
     row("spread-job", None, Nothing, &["SBATCH_SPREAD_JOB"], Done, layout::spread_job, "use as many nodes as possible"),
     row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &["SBATCH_REQ_SWITCH"], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
+    row("switches", None, Value("n[@time]"), &["SBATCH_REQ_SWITCH", "SBATCH_WAIT4SWITCH"], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
     row("tasks-per-node", None, Value("n"), &[], Done, set::ntasks_per_node, "the same as --ntasks-per-node"),
     row("test-only", None, Nothing, &[], Done, set::test_only, "say whether the job would be accepted, and submit nothing"),
     row("thread-spec", None, Value("n"), &["SBATCH_THREAD_SPEC"], Done, layout::core_spec, "threads kept for the system: ignored with a message, like --core-spec"),
@@ -276,11 +279,23 @@ pub struct Resolved {
 }
 
 /// Applies the directives, then the environment, then the command line, so that later ones override earlier ones.
+/// Files of node names are not read.
 pub fn resolve(
     line: &Line,
     directives: &Directives,
     env: &dyn Fn(&str) -> Option<String>,
     context: &Context<'_>,
+) -> Result<Resolved, OptionError> {
+    resolve_with_files(line, directives, env, context, None)
+}
+
+/// Does what [`resolve`] does, and reads files of node names with `read_file`.
+pub fn resolve_with_files(
+    line: &Line,
+    directives: &Directives,
+    env: &dyn Fn(&str) -> Option<String>,
+    context: &Context<'_>,
+    read_file: Option<ReadFile<'_>>,
 ) -> Result<Resolved, OptionError> {
     let mut script_components = vec![parse_directives(&directives.args)?];
     for args in &directives.further {
@@ -299,13 +314,11 @@ pub fn resolve(
         let mut submission = Submission::default();
         COMMAND.apply(&mut submission, &options_of_component(&script_components, index), Source::Script, context)?;
         COMMAND.apply(&mut submission, &foreign.options, Source::Script, context)?;
-        COMMAND.apply_env(&mut submission, env, context)?;
+        COMMAND.apply_job_env(&mut submission, env, context)?;
         COMMAND.apply(&mut submission, &options_of_component(&line.components, index), Source::CommandLine, context)?;
-        let adjustment = submission.finish().map_err(|error| COMMAND.report_combination(error))?;
-        warning.push_str(&submission.report_ignored(COMMAND.program));
-        if let Some(text) = adjustment {
-            warning.push_str(&format!("{}: warning: {text}\n", COMMAND.program));
-        }
+        submission.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
+        let finished = submission.finish(COMMAND.program, Purpose::Script);
+        warning.push_str(&finished.map_err(|error| COMMAND.report_combination(error))?);
         submissions.push(submission);
     }
 
@@ -740,6 +753,8 @@ mod tests {
             ("sbatch -w n[1-2] f", (Some(2), Some(2)), ""),
             ("sbatch -w n1,n1 f", (Some(1), Some(1)), ""),
             ("sbatch -w n[1-3] -N2 f", (Some(2), Some(2)), ""),
+            ("sbatch -w n1 -n12 f", (Some(1), None), ""),
+            ("sbatch -w n1 -G5 f", (Some(1), None), ""),
             (
                 "sbatch -N2 -n1 f",
                 (Some(1), Some(1)),

@@ -5,20 +5,20 @@
 
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,
-    layout::Layout,
     mail::MailOptions,
     spec::{ArrayRequest, JobSpec, MemoryRequest, OpenMode},
 };
 
-use super::{gpus, layout, mail, project::ProjectOptions};
+use super::{
+    gpus::{self, RivalSources},
+    hosts::NamedHosts,
+    mail,
+    project::ProjectOptions,
+    size::{self, Purpose, SizeOptions},
+};
 use crate::{
     option::{GivenOption, SetResult, Show, Source, ValueError, list},
-    text::{
-        array, checkpoint, constraint, count, dependency,
-        hostlist::{Hostlist, HostlistError},
-        license, memory, moment, signal,
-        time::Limit,
-    },
+    text::{array, checkpoint, constraint, count, dependency, license, memory, moment, signal, time::Limit},
 };
 
 /// Which variables of the caller's environment a job receives (`--export`).
@@ -142,7 +142,7 @@ pub struct Submission {
     pub export_file: Option<String>,
     /// With `--get-user-env`, the timeout for reading a login's environment, in seconds.
     pub user_env_s: Option<u64>,
-    /// The file given to `--nodefile`.
+    /// The file with the names of the job's nodes, until it has been read.
     pub nodefile: Option<String>,
     /// The name or number of the user to run as (`--uid`). Only root may set it.
     pub run_as: Option<String>,
@@ -161,45 +161,50 @@ pub struct Submission {
     pub(super) node_info_given: bool,
     /// Messages about ignored options, for standard error.
     pub(super) ignored: Vec<String>,
-    /// Whether the last `--distribution` was `arbitrary`.
-    pub(super) is_arbitrary: bool,
+    pub(crate) hosts: NamedHosts,
+    /// The size of the planes, if the last `--distribution` was `plane`.
+    pub(super) plane_size: Option<u32>,
+    pub(super) rival_sources: RivalSources,
+    /// Set if the last `--vram` probably lacks its unit.
+    pub(super) vram_warning: Option<String>,
     /// Whether the GPUs in `spec.gres` come from `--gpus-per-node` and not from `--gres`.
     pub(super) has_gpus_per_node: bool,
     /// Whether the last `--signal` had the flag `R`.
     signal_has_reservation_flag: bool,
-    ntasks_given: bool,
 }
 
 impl Submission {
-    /// Checks the options against each other, and derives the counts of nodes, tasks and GPUs that were left out. May
-    /// return a warning for standard error.
-    pub(crate) fn finish(&mut self) -> Result<Option<String>, ValueError> {
+    /// Checks the options against each other, and derives the counts of nodes, tasks and GPUs that were left out.
+    ///
+    /// Returns the warnings for standard error, as lines that begin with `program`.
+    pub(crate) fn finish(&mut self, program: &str, purpose: Purpose) -> Result<String, ValueError> {
         self.check_memory_options()?;
         self.check_training_may_requeue()?;
-        layout::refuse_arbitrary(self)?;
-        let spec = &mut self.spec;
-        // `--mail-user` alone and `--mail-type=NONE` leave options that would never send anything.
-        spec.mail.take_if(|mail| mail.on.is_empty());
-        if !self.nodes_given && !spec.node_list.is_empty() {
-            fit_nodes_to_list(spec);
+        if self.spec.begin.zip(self.spec.deadline).is_some_and(|(begin, deadline)| begin > deadline) {
+            return Err(ValueError::Plain("Incompatible begin and deadline time specification".to_owned()));
         }
-        if self.node_info_given && spec.ntasks.is_none() {
-            let Layout { sockets_per_node, cores_per_socket, threads_per_core, .. } = spec.layout;
-            let factors = [sockets_per_node, cores_per_socket, threads_per_core, Some(spec.nodes_min())];
-            spec.ntasks = Some(factors.into_iter().flatten().fold(1, u32::saturating_mul));
+        gpus::settle_rivals(self)?;
+        if self.hosts.is_arbitrary && self.nodefile.is_none() {
+            self.allocate_arbitrarily()?;
         }
-        gpus::finish(spec, self.nodes_given)?;
-        if let Some(threads) = spec.layout.threads_per_core {
+        let options = SizeOptions { purpose, has_node_info: self.node_info_given, plane_size: self.plane_size };
+        let size_warning = size::derive(&mut self.spec, options)?;
+        if let Some(threads) = self.spec.layout.threads_per_core {
             self.told.push(("SLURM_THREADS_PER_CORE", threads.to_string()));
         }
-        if !self.nodes_given && spec.nodes_min.is_none() {
-            spec.nodes_min = nodes_needed_by_tasks(spec);
+        // `--mail-user` alone and `--mail-type=NONE` leave options that would never send anything.
+        self.spec.mail.take_if(|mail| mail.on.is_empty());
+        let mail_warnings = self.spec.mail.as_mut().map(mail::keep_usable_recipients).unwrap_or_default();
+
+        let mut lines = self.report_ignored(program);
+        for text in size_warning.iter().chain(&self.vram_warning).chain(&mail_warnings) {
+            lines.push_str(&format!("{program}: warning: {text}\n"));
         }
-        Ok(self.fit_nodes_to_tasks())
+        Ok(lines)
     }
 
     /// Returns the lines for standard error about options that were accepted and ignored.
-    pub(crate) fn report_ignored(&self, program: &str) -> String {
+    fn report_ignored(&self, program: &str) -> String {
         let mut lines = String::new();
         for text in &self.ignored {
             lines.push_str(&format!("{program}: error: {text}\n"));
@@ -233,32 +238,17 @@ impl Submission {
         Err(ValueError::Fatal(text.to_owned()))
     }
 
-    /// Lowers the node counts to `--ntasks`, as Slurm does. Returns Slurm's warning if the minimum was lowered.
-    fn fit_nodes_to_tasks(&mut self) -> Option<String> {
-        if !self.ntasks_given {
-            return None;
-        }
-        let spec = &mut self.spec;
-        let tasks = spec.ntasks?;
-        if spec.nodes_max.is_some_and(|max| max > tasks) && spec.nodes_min() <= tasks {
-            spec.nodes_max = Some(tasks);
-        }
-        let nodes = spec.nodes_min.filter(|nodes| *nodes > tasks)?;
-        set_node_count(spec, tasks);
-        Some(format!("can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"))
-    }
-
     /// Sets a variable that tells the job about an option, replacing any earlier value.
     pub(super) fn set_variable(&mut self, name: &'static str, value: &str) {
         self.told.retain(|(existing, _)| *existing != name);
         self.told.push((name, value.to_owned()));
     }
 
-    /// Requests the nodes that were read from `--nodefile`, as `--nodelist` would.
+    /// Requests the nodes of [`Self::nodefile`], for a caller that has read that file itself.
     pub fn use_nodes(&mut self, nodes: Vec<String>) {
         self.spec.node_list = nodes;
         if !self.nodes_given {
-            fit_nodes_to_list(&mut self.spec);
+            size::count_listed_nodes(&mut self.spec);
         }
     }
 
@@ -275,25 +265,6 @@ impl Submission {
         self.memory_sources[option as usize] = Some(source);
         self.spec.memory = request;
     }
-}
-
-/// Requests as many nodes as are listed, or more if the tasks need them.
-fn fit_nodes_to_list(spec: &mut JobSpec) {
-    let listed = u32::try_from(spec.node_list.len()).unwrap_or(u32::MAX);
-    let needed = nodes_needed_by_tasks(spec).unwrap_or(0);
-    set_node_count(spec, listed.max(needed));
-}
-
-/// Returns the number of nodes that follows from `--ntasks` and `--ntasks-per-node`, if both are set.
-fn nodes_needed_by_tasks(spec: &JobSpec) -> Option<u32> {
-    let per_node = spec.ntasks_per_node.filter(|tasks| *tasks > 0)?;
-    Some(spec.ntasks?.div_ceil(per_node))
-}
-
-/// Requests exactly `count` nodes.
-pub(super) fn set_node_count(spec: &mut JobSpec, count: u32) {
-    spec.nodes_min = Some(count);
-    spec.nodes_max = Some(count);
 }
 
 /// Returns the option's value, or `None` if it is empty.
@@ -332,13 +303,6 @@ fn parse_time_limit(given: &GivenOption<'_>) -> Result<TimeLimit, ValueError> {
     }
 }
 
-/// Expands a hostlist into sorted names without duplicates.
-fn parse_hosts(value: &str) -> Result<Vec<String>, HostlistError> {
-    let mut hosts = Hostlist::parse(value)?;
-    hosts.sort_unique();
-    Ok(hosts.iter().collect())
-}
-
 /// Returns the path for `--input`, `--output` or `--error`, where `none` means `/dev/null`.
 fn stream_path(value: &str) -> String {
     if value.eq_ignore_ascii_case("none") { "/dev/null".to_owned() } else { value.to_owned() }
@@ -359,6 +323,7 @@ const TOP_PRIORITY: u32 = u32::MAX - 1;
 /// The setters of the option tables, each named after its option.
 pub(crate) mod set {
     use super::*;
+    pub(crate) use crate::submit::hosts::{exclude, nodefile, nodelist};
 
     pub fn account(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.account = non_empty(given);
@@ -416,11 +381,6 @@ pub(crate) mod set {
             digits.parse().ok().filter(|seconds| *seconds > 0)
         };
         submission.user_env_s = Some(seconds.ok_or(ValueError::Value)?);
-        Ok(())
-    }
-
-    pub fn nodefile(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-        submission.nodefile = non_empty(given);
         Ok(())
     }
 
@@ -562,6 +522,7 @@ pub(crate) mod set {
 
     pub fn cpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.cpus_per_task = Some(positive_number(given)?);
+        submission.rival_sources.cpus_per_task = Some(given.source);
         Ok(())
     }
 
@@ -577,24 +538,6 @@ pub(crate) mod set {
 
     pub fn input(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.std_in = Some(stream_path(given.value));
-        Ok(())
-    }
-
-    pub fn exclude(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-        submission.spec.exclude =
-            parse_hosts(given.value).map_err(|_| submission_failed("Invalid node name specified"))?;
-        Ok(())
-    }
-
-    pub fn nodelist(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-        if given.value.contains('/') {
-            return Err(ValueError::Plain(format!(
-                "--nodelist={}: node lists from files are not supported yet: write the names",
-                given.value
-            )));
-        }
-        submission.spec.node_list =
-            parse_hosts(given.value).map_err(|_| ValueError::Fatal("Invalid node list specified".to_owned()))?;
         Ok(())
     }
 
@@ -691,7 +634,6 @@ pub(crate) mod set {
 
     pub fn ntasks(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         submission.spec.ntasks = Some(positive_number(given)?);
-        submission.ntasks_given = true;
         Ok(())
     }
 
@@ -711,6 +653,7 @@ pub(crate) mod set {
 
     pub fn overcommit(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
         submission.spec.overcommit = true;
+        submission.set_variable("SLURM_OVERCOMMIT", "1");
         Ok(())
     }
 

@@ -24,7 +24,8 @@ pub const STEP: Texts = &[
         number counts here too. Default: the job's, else 1."),
     ("disable-status", "Without it a first Ctrl-C shows which tasks run, a second within a second is handed on, and a third kills the step."),
     ("distribution", "`block` fills one node after the other, `cyclic` gives each node one task in turn, `plane=N` gives it N. How many tasks a node gets depends on \
-        its CPUs, not on this. What stands behind a `:` is checked and changes nothing. Default: `block`."),
+        its CPUs, not on this. `arbitrary` starts one task for each name in `--nodelist` or in the file of `SLURM_HOSTFILE`, in that order. \
+        What stands behind a `:` is checked and changes nothing. Default: `block`."),
     ("epilog", "A line for the shell. It runs whatever became of the step, and its own end changes nothing. `none`: nothing."),
     ("error", "As for `--output`. With a file for `--output` and no `--error` both streams go there."),
     ("exact", "Without it a step gets all CPUs of the job that no other step has, and a second step waits until it has ended. Several steps at the same \

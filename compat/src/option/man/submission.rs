@@ -40,7 +40,7 @@ pub const SUBMISSION: Texts = &[
     ("contiguous", "The nodes stand next to each other in the order of the controller's list. Default: any nodes."),
     ("core-spec", "The number is checked, a line on standard error says that it changes nothing, and the job is submitted."),
     ("cores-per-socket", "Nodes with fewer are not used. Default: any."),
-    ("cpus-per-gpu", "The job has to ask for GPUs. Default: what its tasks need."),
+    ("cpus-per-gpu", "The job has to ask for GPUs, and cannot have `--cpus-per-task` too. Default: what its tasks need."),
     ("cpus-per-task", "They are all on one node. A job without `--ntasks` has one task on each node. The job sees it as `SLURM_CPUS_PER_TASK`. \
         Default: 1."),
     ("data", "The job finds the folder under the path that you name, and under the path that links on the way lead to. `~` is your home, also \
@@ -58,13 +58,13 @@ pub const SUBMISSION: Texts = &[
         `--kill-on-invalid-dep`."),
     ("distribution", "`block`, `cyclic` or `plane=N` over nodes, then, behind colons, `block`, `cyclic` or `fcyclic` over sockets and cores, and \
         `Pack` or `NoPack` behind a comma. It is handed to the job's steps as `SLURM_DISTRIBUTION`; what a job gets does not change. \
-        `arbitrary` is refused."),
+        `arbitrary` takes `--nodelist` or the file in `SLURM_HOSTFILE` as one name for each task, and asks for those nodes."),
     ("env", "The environment is sent as with `--data`, and its programs come first in the job's `PATH`. The value needs the `=`. It is a folder \
         or the name of a conda environment. Without it, the active environment is taken, else `.venv`, else conda's active `base`. A venv brings \
         its Python if that is uv's, pyenv's or conda's. One on the system's Python needs an image that has the same: the cluster's `env_image`, \
         or `--container-image`. `conda activate` and `module load` do not work in the job. To set variables, use `--export`."),
     ("error", "A pattern as for `--output`; `none` is /dev/null."),
-    ("exclude", "A host list such as `n[1-4],gpu2`. Default: none."),
+    ("exclude", "A host list such as `n[1-4],gpu2`, or a file of names if the value has a `/`. Default: none."),
     ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. `user`, `mcs` and `topo` are refused. Default: \
         nodes are shared."),
     ("export", "`ALL`: every variable of the caller. `NONE`: only `SLURM_*`, the rest as a login of the user makes it. Names: these and \
@@ -79,7 +79,7 @@ pub const SUBMISSION: Texts = &[
         with the least taken first. Default: none."),
     ("gpus-per-node", "The same as `--gres=gpu:...`. The job's environment has `CUDA_VISIBLE_DEVICES`, and it reaches no other GPU."),
     ("gpus-per-socket", "Needs `--sockets-per-node`."),
-    ("gpus-per-task", "Needs `--ntasks` or `--gpus`; from either the other follows."),
+    ("gpus-per-task", "Needs `--ntasks`, `--gpus` or an exact `--nodes`; the tasks follow from either of the last two."),
     ("gres", "NAME[:TYPE][:COUNT] with commas between; one where no count is said. `sinfo -o %G` shows what nodes have. Default: none."),
     ("gres-flags", "`enforce-binding` and `disable-binding` are kept with the job and shown, and the words on sharing are only checked."),
     ("hint", "`compute_bound` and `nomultithread`: one thread of each core. `memory_bound`: one core of each socket and one thread of it. \
@@ -92,7 +92,7 @@ pub const SUBMISSION: Texts = &[
     ("licenses", "One where no count is said. `scontrol show licenses` shows which there are. The job waits until they are free. Default: none."),
     ("mail-type", "NONE, BEGIN, END, FAIL, REQUEUE, INVALID_DEPEND, ALL for these, or TIME_LIMIT, TIME_LIMIT_90, TIME_LIMIT_80, TIME_LIMIT_50; several \
         with commas between. Of an array one letter tells of all tasks, with ARRAY_TASKS one of each. Default: none."),
-    ("mail-user", "A user's name or an address, or several with commas between. It does nothing without `--mail-type`."),
+    ("mail-user", "A user's name or an address, or several with commas between. Angle brackets are removed, and what is not an address is dropped with a warning. It does nothing without `--mail-type`."),
     ("mem", "In MiB without a unit. It is a limit: a job that uses more is killed with state OUT_OF_MEMORY. Only one of `--mem`, `--mem-per-cpu` and \
         `--mem-per-gpu` may be given in the same place. Default: `def_mem_per_cpu` of the partition or the cluster, else all of the node's."),
     ("mem-bind", "`none`, `rank`, `local`, `map_mem:LIST` or `mask_mem:LIST`, with `quiet` or `verbose` before it; handed to the job's steps as \
@@ -104,13 +104,13 @@ pub const SUBMISSION: Texts = &[
     ("no-container-remap-root", "Of the two the last one counts."),
     ("no-kill", "`off` or `no` takes it back. Default: a job that loses a node ends, or goes back into the queue."),
     ("no-requeue", "Then it ends with state NODE_FAIL when a node is lost. Default: jobs go back into the queue."),
-    ("nodefile", "One name or host list a line, or with commas between. Read by the command, as if its text stood behind `--nodelist`."),
-    ("nodelist", "A host list such as `n[1-4],gpu2`. The job gets all of them, and others where `--nodes` asks for more. Files of names are for \
-        `--nodefile`."),
+    ("nodefile", "One name or host list a line, or with commas between. `#` begins a comment, and `n1*3` repeats a name. It is read as if its text stood behind `--nodelist`."),
+    ("nodelist", "A host list such as `n[1-4],gpu2`. The job gets all of them, and others where `--nodes`, its tasks or `--gpus` need more. \
+        A value with a `/` names a file, as for `--nodefile`."),
     ("nodes", "At least and at most, or exactly. Default: as few as hold the tasks."),
     ("ntasks", "Room is kept for them, and the script's steps start that many; the script itself runs once. Default: one on each node."),
     ("ntasks-per-core", "Default: as many as threads allow."),
-    ("ntasks-per-gpu", "With `--gpus` or `--gres` the number of tasks follows from it; with `--ntasks` that of GPUs."),
+    ("ntasks-per-gpu", "With `--gpus` or `--gres` the number of tasks follows from it; with `--ntasks` or `--nodes` alone, that of GPUs."),
     ("ntasks-per-node", "With `--ntasks` the most on a node, otherwise the number of tasks follows from it. Default: as they fit."),
     ("ntasks-per-socket", "Default: as they fit."),
     ("open-mode", "Default: truncate. A job that was put back into the queue and starts again follows the same rule."),
@@ -147,7 +147,7 @@ pub const SUBMISSION: Texts = &[
     ("tres-bind", "Such as `gres/gpu:per_task:1`; handed to the job's steps as `SLURM_TRES_BIND`."),
     ("tres-per-task", "`cpu=N` and `gres/NAME[:TYPE]=N` with commas between. Other resources are refused."),
     ("uid", "A name or a number. Refused for others than the superuser."),
-    ("vram", "Written as for `--mem`; `48G` is met by a card that is sold as 48 GB. Alone it asks for one GPU on each node. Write \
+    ("vram", "Written as for `--mem`, so a number below 1024 without a unit gets a warning; `48G` is met by a card that is sold as 48 GB. Alone it asks for one GPU on each node. Write \
         `#GPUN --vram=20G` in a script that Slurm runs too."),
     ("wait", "A signal that ends the command leaves the job alone. For an array: the worst of the tasks' exit codes."),
     ("wckey", "Kept with the job, for accounting. Default: none."),
