@@ -194,6 +194,7 @@ impl Load {
                     checkpoint: None,
                     ran_ms: None,
                     training: None,
+                    script_usage: None,
                 };
                 let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
                 reports.push(Command::Report { node: alloc.node, reports: vec![report] });

@@ -278,6 +278,7 @@ fn wait_gives_the_jobs_exit_code() {
         checkpoint: None,
         ran_ms: None,
         training: None,
+        script_usage: None,
     };
     let report = JobReport { job: JobId(17), attempt: Attempt(1), event: JobEvent::Ended(ended) };
     controller.apply(Command::Report { node, reports: vec![report] });

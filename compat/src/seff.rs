@@ -1,11 +1,12 @@
-//! `seff`: its command line, and its report of how much of its CPUs and memory a job has used.
+//! `seff`: its command line, and its report of how much of its CPUs, memory and GPUs a job has used.
 //!
 //! The lines are those that sites' manuals show. The figures are those of `sacct`, for all attempts of the job.
 
 use gpun_core::{
     JobId,
     history::AttemptRecord,
-    job::{ArrayRole, JobState},
+    job::{ArrayRole, JobState, NodeAlloc, Usage},
+    run::{PartEnd, PartState, Run},
 };
 
 use crate::{
@@ -55,6 +56,7 @@ pub fn report(selector: &Selector, records: &[AttemptRecord], shown: &FormatCont
     } else {
         lines.extend(cpu_lines(&attempts, shown));
         lines.extend(memory_lines(job, &attempts, shown));
+        lines.extend(gpu_lines(job, &attempts, shown));
         let runs = attempts.iter().filter(|attempt| attempt.record.view.job.run.is_some()).count();
         lines.extend(warnings(job, runs));
     }
@@ -129,16 +131,8 @@ fn cpu_lines(attempts: &[SacctLine<'_>], shown: &FormatContext<'_>) -> [String; 
 }
 
 fn memory_lines(job: &SacctLine<'_>, attempts: &[SacctLine<'_>], shown: &FormatContext<'_>) -> [String; 2] {
-    // Only a step's largest task is measured, so all its tasks are taken to be that large.
-    let mut used_kib = attempts.iter().map(|attempt| attempt.usage().max_rss_kib).max().unwrap_or(0);
-    let mut remark = "";
-    for step in attempts.iter().flat_map(|attempt| &attempt.record.steps) {
-        let step_kib = step.usage.max_rss_kib.saturating_mul(step.tasks.into());
-        if step_kib > used_kib {
-            used_kib = step_kib;
-            remark = " (estimated maximum)";
-        }
-    }
+    let (used_kib, is_estimate) = attempts.iter().map(peak_memory).max().unwrap_or_default();
+    let remark = if is_estimate { " (estimated maximum)" } else { "" };
     let allocated_kib = job.row.tres(shown).memory_mib.saturating_mul(1024);
     let share = match job.row.min_memory(shown) {
         ("CPU", _) => format!("{}/core", size(allocated_kib / job.row.cpu_count().max(1))),
@@ -148,6 +142,93 @@ fn memory_lines(job: &SacctLine<'_>, attempts: &[SacctLine<'_>], shown: &FormatC
         format!("Memory Utilized: {}{remark}", size(used_kib)),
         format!("Memory Efficiency: {} of {} ({share})", percent(used_kib, allocated_kib), size(allocated_kib)),
     ]
+}
+
+/// Returns the memory of an attempt's largest step in KiB, and whether that is a sum of peaks that need not coincide.
+fn peak_memory(attempt: &SacctLine<'_>) -> (u64, bool) {
+    let mut peak = (SacctLine { part: LinePart::Batch, ..*attempt }.usage().max_rss_kib, false);
+    for step in &attempt.record.steps {
+        let line = SacctLine { part: LinePart::Step(step), ..*attempt };
+        let step_kib = match line.task_usage() {
+            Some(usage) => usage.resident_bytes.total / 1024,
+            // Only the largest task was measured, so all are taken to be that large.
+            None => step.usage.max_rss_kib.saturating_mul(step.tasks.into()),
+        };
+        if step_kib > peak.0 {
+            peak = (step_kib, step.tasks > 1);
+        }
+    }
+    peak
+}
+
+/// Counts the GPUs of an allocation. Shards count as one GPU, because the record does not say on how many they were.
+fn gpu_count(alloc: &NodeAlloc) -> u64 {
+    let count = |name: &str| alloc.gres.iter().filter(|lot| lot.name == name).map(|lot| lot.indexes.len()).sum::<u64>();
+    count("gpu") + count("shard").min(1)
+}
+
+/// The use of GPUs over all nodes and attempts of a job.
+#[derive(Default)]
+struct GpuTotals {
+    /// The GPU time whose utilisation is known, in seconds.
+    measured_s: u64,
+    /// A hundred times the busy part of `measured_s`.
+    busy_percent_s: u64,
+    /// The greatest sum of the nodes' peaks in one attempt. `None` if no node has measured its GPUs.
+    peak_mib: Option<u64>,
+    has_unmeasured_node: bool,
+}
+
+impl GpuTotals {
+    fn add(&mut self, run: &Run, elapsed_s: u64) {
+        let mut attempt_mib = None;
+        for (alloc, part) in run.allocs.iter().zip(&run.parts).filter(|(alloc, _)| gpu_count(alloc) > 0) {
+            let PartState::Ended(PartEnd { usage: Usage { gpu: Some(gpu), .. }, .. }) = part else {
+                self.has_unmeasured_node = true;
+                continue;
+            };
+            attempt_mib = Some(gpu.memory.0.saturating_add(attempt_mib.unwrap_or(0)));
+            if let Some(percent) = gpu.percent {
+                self.measured_s = self.measured_s.saturating_add(elapsed_s.saturating_mul(gpu_count(alloc)));
+                self.busy_percent_s = self.busy_percent_s.saturating_add(elapsed_s.saturating_mul(percent.into()));
+            }
+        }
+        self.peak_mib = self.peak_mib.max(attempt_mib);
+    }
+}
+
+fn gpu_lines(job: &SacctLine<'_>, attempts: &[SacctLine<'_>], shown: &FormatContext<'_>) -> Vec<String> {
+    let count: u64 = job.record.view.job.run.iter().flat_map(|run| &run.allocs).map(gpu_count).sum();
+    if count == 0 {
+        return Vec::new();
+    }
+    let mut totals = GpuTotals::default();
+    for attempt in attempts {
+        if let Some(run) = &attempt.record.view.job.run
+            && run.launched.is_some()
+        {
+            totals.add(run, attempt.elapsed_s(shown));
+        }
+    }
+    let mut lines = vec![format!("GPUs: {count}")];
+    let Some(peak_mib) = totals.peak_mib else {
+        let is_over = job.record.view.job.state.is_final();
+        let text = if is_over { "not measured" } else { "known when the job ends; `sstat -a` shows the present use" };
+        lines.push(format!("GPU Efficiency: {text}"));
+        return lines;
+    };
+    lines.push(match totals.measured_s {
+        0 => "GPU Efficiency: not measured".to_owned(),
+        measured_s => {
+            let share = percent(totals.busy_percent_s, measured_s.saturating_mul(100));
+            format!("GPU Efficiency: {share} of {} GPU-walltime", time::long(measured_s))
+        }
+    });
+    lines.push(format!("GPU Memory Utilized: {}", size(peak_mib.saturating_mul(1024))));
+    if totals.has_unmeasured_node {
+        lines.push("WARNING: The GPU figures leave out nodes that have not reported any.".to_owned());
+    }
+    lines
 }
 
 fn warnings(line: &SacctLine<'_>, attempts: usize) -> Vec<String> {

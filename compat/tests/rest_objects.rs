@@ -128,6 +128,8 @@ fn a_record_has_its_steps_and_what_they_used() {
         submit_line: Some("srun s".into()),
         limit_s: Some(120),
         cancelled_by: None,
+        task_usage: None,
+        layout: None,
     };
     let view = sample_job(|job| {
         start(job);

@@ -16,10 +16,13 @@ use gpun_compat::{
 use gpun_core::{
     JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
     depot::Undelivered,
+    gpu::GpuUsage,
     history::{AttemptEnd, AttemptRecord, StepId, StepRecord},
     job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason, Usage},
-    run::Run,
+    run::{PartEnd, PartState, Run},
     spec::{GresRequest, JobSpec, MemoryRequest},
+    step::Distribution,
+    task_usage::{Extreme, Spread, TaskUsage},
 };
 
 use crate::common::{format_context_at, job_view, option_context, words};
@@ -134,6 +137,8 @@ fn job_with_step() -> AttemptRecord {
         submit_line: Some("srun -J s1 false".into()),
         limit_s: None,
         cancelled_by: None,
+        task_usage: None,
+        layout: None,
     });
     record
 }
@@ -224,7 +229,7 @@ fn fields_have_their_values() {
         (
             "totalcpu,maxrss,submitline",
             job_with_step(),
-            "00:00.020||\n00:00.017|8192K|\n00:00.003|100K|srun -J s1 false",
+            "00:00.017||\n00:00.017|8192K|\n00:00.003|100K|srun -J s1 false",
         ),
         ("reqcpus,reqnodes,reqmem", job_with_step(), "2|1|400M\n2|1|\n2|1|"),
         ("stdout,stderr,stdin,workdir", failed_task(), "/w/slurm-%A_%a.out||/dev/null|/w\n|||"),
@@ -232,6 +237,101 @@ fn fields_have_their_values() {
     ] {
         let output = sacct(&format!("-P -n -o {fields}"), &[record]).unwrap();
         assert_eq!(output.strip_suffix('\n'), Some(expected), "{fields}");
+    }
+}
+
+/// Returns the usage of one task. Each figure is a multiple of `scale`.
+fn task_usage(task: u32, node: u32, scale: u64) -> TaskUsage {
+    let spread = |unit: u64| {
+        let only = Extreme { amount: unit * scale, task, node };
+        Spread { max: only, min: only, total: only.amount }
+    };
+    TaskUsage {
+        tasks: 1,
+        cpu_ms: spread(1000),
+        system_ms: 0,
+        resident_bytes: spread(1 << 20),
+        virtual_bytes: spread(2 << 20),
+        page_faults: spread(1),
+        read_bytes: spread(1_000_000),
+        written_bytes: spread(100),
+    }
+}
+
+/// Returns the record of a job whose step had a small task on `n1` and a large one on `n2`.
+fn measured_job() -> AttemptRecord {
+    let mut record = job_with_step();
+    let run = record.view.job.make_mut().run.as_mut().unwrap();
+    run.script_usage = Some(Box::new(task_usage(0, 0, 1)));
+    run.usage.user_ms = 1_993;
+    run.parts
+        .push(PartState::Ended(PartEnd { usage: Usage { user_ms: 3_000, ..Usage::default() }, ..PartEnd::default() }));
+    let step = &mut record.steps[0];
+    step.nodes.push("n2".into());
+    step.layout = Some(Distribution::Block);
+    step.task_usage = Some(Box::new(task_usage(0, 0, 1).merge(&task_usage(1, 1, 3))));
+    record
+}
+
+#[test]
+fn tasks_are_compared_over_all_nodes() {
+    for (options, expected) in [
+        ("maxrss,maxrssnode,maxrsstask,averss", "3072K|n2|1|2048K"),
+        ("maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize", "6144K|n2|1|4096K"),
+        ("maxpages,maxpagesnode,maxpagestask,avepages", "3|n2|1|2"),
+        ("maxdiskread,maxdiskreadnode,maxdiskreadtask,avediskread", "2.86M|n2|1|1.91M"),
+        ("maxdiskwrite,maxdiskwritenode,maxdiskwritetask,avediskwrite", "0.00M|n2|1|0.00M"),
+        ("mincpu,mincpunode,mincputask,avecpu,layout", "00:00:01|n1|0|00:00:02|Cyclic"),
+        ("maxdiskread,averss --noconvert", "2.86M|2097152"),
+        ("maxdiskread,averss --units=K", "2929.69K|2048K"),
+        ("tresusageintot", "cpu=00:00:04,energy=0,fs/disk=4000000,mem=4096K,pages=4,vmem=8192K"),
+        ("tresusageinmin", "cpu=00:00:01,energy=0,fs/disk=1000000,mem=1024K,pages=1,vmem=2048K"),
+        ("tresusageinmaxnode", "cpu=n2,energy=n1,fs/disk=n2,mem=n2,pages=n2,vmem=n2"),
+        ("tresusageinmaxtask", "cpu=1,fs/disk=1,mem=1,pages=1,vmem=1"),
+        ("tresusageoutave,tresusageoutmintask", "energy=0,fs/disk=200|fs/disk=0"),
+    ] {
+        let output = sacct(&format!("-P -n -j 70658.0 -o {options}"), &[measured_job()]).unwrap();
+        assert_eq!(output.trim_end(), expected, "{options}");
+    }
+    // The nodes' figures include the step, which therefore counts once.
+    assert_eq!(sacct("-P -n -o totalcpu", &[measured_job()]).unwrap(), "00:00:05\n00:00:01\n00:00:04\n");
+
+    // A node of an earlier version has run one of the tasks.
+    let mut partly = measured_job();
+    partly.steps[0].task_usage = Some(Box::new(task_usage(0, 0, 1)));
+    assert_eq!(sacct("-P -n -j 70658.0 -o maxrss,maxdiskread,avepages", &[partly]).unwrap(), "100K||\n");
+}
+
+#[test]
+fn a_document_has_the_usage_and_the_system_comment() {
+    let mut record = measured_job();
+    record.view.job.make_mut().reason_text = Some("it was late".into());
+    let mut document = Document::default();
+    document.add(&record, &format_context_at(NOW_S));
+    let value: serde_json::Value = serde_json::from_str(&document.finish(&Meta::default(), Syntax::Json)).unwrap();
+    let job = &value["jobs"][0];
+    assert_eq!(job["comment"]["system"], "it was late");
+    let tres = &job["steps"][1]["tres"];
+    let read = serde_json::json!({"type": "fs", "name": "disk", "id": 6, "count": 3_000_000, "task": 1, "node": "n2"});
+    assert_eq!(tres["requested"]["max"][2], read);
+    assert_eq!(tres["consumed"]["total"][0]["count"], 400);
+}
+
+#[test]
+fn a_job_shows_what_it_asked_and_waited_for() {
+    let rows: [(fn(&mut Job), &str); 4] = [
+        (|_| (), "normal|None"),
+        (|job| job.has_default_qos = true, "|None"),
+        (|job| job.was_throttled = true, "normal|JobArrayTaskLimit"),
+        (|job| job.eligible = Some(at(1)), "normal|BeginTime"),
+    ];
+    for (change, expected) in rows {
+        let mut record = ended_job(17, JobState::Completed, exit_code(0));
+        let job = record.view.job.make_mut();
+        job.spec.make_mut().qos = Some("normal".into());
+        job.spec.make_mut().begin = Some(at(1));
+        change(job);
+        assert_eq!(sacct("-X -P -n -o qosreq,reason", &[record]).unwrap().trim_end(), expected);
     }
 }
 
@@ -386,6 +486,30 @@ fn seff_compares_what_a_job_used_with_what_it_had() {
 }
 
 #[test]
+fn seff_adds_up_the_tasks_and_the_gpus_of_all_nodes() {
+    assert!(seff_report("70658", &[measured_job()]).unwrap().contains("Memory Utilized: 4.00 MB (estimated maximum)"));
+
+    let part = |percent, mib| {
+        let gpu = Some(GpuUsage { percent: Some(percent), memory: MemoryMib(mib) });
+        PartState::Ended(PartEnd { usage: Usage { gpu, ..Usage::default() }, ..PartEnd::default() })
+    };
+    let rows = [
+        (part(30, 1024), "GPUs: 2\nGPU Efficiency: 60.00% of 00:03:20 GPU-walltime\nGPU Memory Utilized: 3.00 GB\n"),
+        (PartState::Lost, "90.00% of 00:01:40 GPU-walltime\nGPU Memory Utilized: 2.00 GB\nWARNING: The GPU figures"),
+    ];
+    for (second, expected) in rows {
+        let mut record = running_job();
+        let job = record.view.job.make_mut();
+        job.state = JobState::Completed;
+        job.ended = Some(at(101));
+        job.run.as_mut().unwrap().parts = vec![part(90, 2048), second];
+        let report = seff_report("70657", &[record]).unwrap();
+        assert!(report.contains(expected), "{report}");
+    }
+    assert!(seff_report("70657", &[running_job()]).unwrap().contains("GPU Efficiency: known when the job ends"));
+}
+
+#[test]
 fn seff_covers_all_attempts_of_a_job() {
     let attempts = [(JobState::Preempted, 50), (JobState::Completed, 20)].map(|(state, mib)| {
         let mut record = job_with_step();
@@ -416,7 +540,7 @@ fn seff_finds_one_job_and_says_when_its_figures_are_incomplete() {
         ("7_3", &["Array Job ID: 7_3\n", "State: PENDING\nCores: 1\nEfficiency not available for jobs in the PENDING"]),
         ("7", &["Array Job ID: 7_[2-4]\n"]),
         ("9", &["State: CANCELLED (exit code 0)\n", "The 01:00:00 before it are not counted.\n"]),
-        ("70657", &["State: RUNNING\nNodes: 2\nCores per node: 1\n", "(200.00 MB/node)\nWARNING: Efficiency"]),
+        ("70657", &["State: RUNNING\nNodes: 2\nCores per node: 1\n", "(200.00 MB/node)\n", "WARNING: Efficiency"]),
         ("70658", &["Memory Utilized: 8.00 MB\n"]),
     ];
     for (id, parts) in rows {

@@ -359,6 +359,7 @@ mod tests {
                 checkpoint: None,
                 ran_ms: None,
                 training: None,
+                script_usage: None,
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);

@@ -291,6 +291,9 @@ pub struct StepEnded {
     /// Whether the step reached its own time limit.
     #[cbor(n(7), default)]
     pub timed_out: bool,
+    /// `None` if the node does not measure tasks one by one.
+    #[n(20)]
+    pub task_usage: Option<Box<crate::task_usage::TaskUsage>>,
 }
 
 /// A node's report of the end of its part of an attempt.
@@ -321,6 +324,9 @@ pub struct PartEndReport {
     /// The last state of the part's trainings. `None` leaves that of the last [`JobEvent::Training`].
     #[n(8)]
     pub training: Option<Box<PartTraining>>,
+    /// What the batch script used without its steps, which `usage` includes.
+    #[n(20)]
+    pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
 }
 
 /// The cause of the end of an attempt on a node.

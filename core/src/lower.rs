@@ -26,7 +26,16 @@ impl Command {
         if let Self::Report { reports, .. } = self {
             for report in reports {
                 report.lower_departure(version);
+                report.lower_task_usage(version);
             }
+        }
+        if version < version::SLURM_RULES
+            && let Self::CreateStep { new, .. } = self
+        {
+            if !new.spec.tasks_on_nodes.is_empty() {
+                return Err(Refusal::Upgrading);
+            }
+            new.spec.layout = None;
         }
         if version < version::TRAINING {
             self.lower_below_training(version)?;
@@ -401,8 +410,20 @@ impl JobReport {
         }
     }
 
+    fn lower_task_usage(&mut self, version: u16) {
+        if version >= version::SLURM_RULES {
+            return;
+        }
+        match &mut self.event {
+            JobEvent::Ended(ended) => ended.script_usage = None,
+            JobEvent::StepEnded(ended) => ended.task_usage = None,
+            _ => {}
+        }
+    }
+
     /// Rewrites the report so that a controller of `version` can read it.
     pub fn lower_to(&mut self, version: u16) {
+        self.lower_task_usage(version);
         self.lower_departure(version);
         if version < version::TRAINING {
             self.remove_training_of_end();

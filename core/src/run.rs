@@ -60,6 +60,9 @@ pub struct Run {
     /// The end of the script, if the first node has reported it before its epilog. See [`crate::job::Job::in_epilog`].
     #[n(20)]
     pub before_epilog: Option<Box<PartEnd>>,
+    /// What the batch script used without its steps, if its node has reported that.
+    #[n(30)]
+    pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
 }
 
 /// The state of a run on one of its nodes.
@@ -177,6 +180,15 @@ impl Run {
             Some(PartState::Ended(end)) => Some(end.at),
             _ => None,
         }
+    }
+
+    /// Returns the usage of each part whose end is known. It covers everything that the job ran on that node.
+    pub fn usage_by_node(&self) -> impl Iterator<Item = Usage> {
+        let others = self.parts.iter().skip(1).filter_map(|part| match part {
+            PartState::Ended(end) => Some(end.usage),
+            _ => None,
+        });
+        std::iter::once(self.usage).chain(others)
     }
 
     /// Returns the index of `node` in `allocs` and `parts`.

@@ -48,6 +48,8 @@ pub fn job() -> Job {
         shortage: None,
         training: None,
         runs_pytorch: false,
+        has_default_qos: false,
+        was_throttled: false,
         preempted: None,
         priority_is_most: false,
         sleep: None,

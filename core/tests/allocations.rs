@@ -8,6 +8,7 @@ use gpun_core::{
     job::{ExitStatus, JobState, Reason},
     spec::JobSpec,
     step::{NewStep, StepSpec},
+    task_usage::{Spread, TaskUsage},
 };
 
 use crate::build::*;
@@ -194,6 +195,19 @@ fn an_allocation_may_have_components_and_is_no_array() {
 
     let array = JobSpec { client: Some(Client::Srun), ..array(1, 2, None) };
     assert!(matches!(world.try_submit(&ALICE, array), Err(Refusal::Invalid { .. })));
+}
+
+#[test]
+fn a_node_reports_its_tasks_once_and_only_as_its_own() {
+    let (mut world, job) = start_allocation(Client::Srun, JobSpec::default());
+    create_step(&mut world, job, step_with_tasks(4)).unwrap();
+    let usage = TaskUsage { tasks: 2, read_bytes: Spread::of_task(3, 9), ..TaskUsage::default() };
+    let ended = StepEnded { task_usage: Some(Box::new(usage)), ..step_ended(0, world.now, ExitStatus::default()) };
+    for _ in 0..2 {
+        world.report("n2", job, 1, JobEvent::StepEnded(ended.clone()));
+    }
+    let recorded = world.state.step_records(job).remove(0).task_usage.unwrap();
+    assert_eq!((recorded.tasks, recorded.read_bytes.total, recorded.read_bytes.max.node), (2, 9, 1));
 }
 
 #[test]

@@ -50,7 +50,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 32] = [
+const FILES: [&str; 33] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -83,6 +83,7 @@ const FILES: [&str; 32] = [
     "entries_v30",
     "entries_v31",
     "entries_v32",
+    "entries_v33",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -236,10 +237,22 @@ fn entries() -> Vec<Entry> {
         beside: None,
         nodes_max: Some(2),
         limit_s: Some(60),
+        layout: Some(gpun_core::step::Distribution::Plane(2)),
     };
     let create_step = |job, id: u8, spec| Command::CreateStep {
         who: ROOT,
         new: Box::new(NewStep { job: JobId(job), request: RequestId([id; 16]), spec, token: digest(id) }),
+    };
+    let spread = |amount| gpun_core::task_usage::Spread::of_task(1, amount);
+    let task_usage = gpun_core::task_usage::TaskUsage {
+        tasks: 1,
+        cpu_ms: spread(3),
+        system_ms: 2,
+        resident_bytes: spread(4),
+        virtual_bytes: spread(5),
+        page_faults: spread(6),
+        read_bytes: spread(7),
+        written_bytes: spread(8),
     };
     let step_ended = StepEnded {
         step: 0,
@@ -255,6 +268,7 @@ fn entries() -> Vec<Entry> {
         oom: true,
         timed_out: true,
         ran_ms: Some(8),
+        task_usage: Some(Box::new(task_usage.clone())),
     };
     let change = JobChange {
         name: text("renamed"),
@@ -323,6 +337,7 @@ fn entries() -> Vec<Entry> {
             checkpoint: None,
             ran_ms: Some(9),
             training: None,
+            script_usage: Some(Box::new(task_usage.clone())),
         })
     };
     let checkpoint = Checkpoint {

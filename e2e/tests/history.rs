@@ -42,13 +42,9 @@ fn check_records(cluster: &Cluster, jobs: &Jobs) {
         [(BOB, &["-j", &ended_ids]), (ALICE, &["-S", "now-1hour"]), (User::Root, &["-u", "61001", "-S", "now-1hour"])];
     for (user, filter) in queries {
         let listed = sacct(cluster, user, &[&fields[..], filter].concat());
-        let mut expected = ended.clone();
-        // A selection by time includes pending jobs, such as the held one.
-        if filter.contains(&"-S") {
-            expected += &format!("{held}|held|PENDING|0:0\n");
-        }
+        // The held job is not eligible, so only its id selects it.
         // The order of jobs within one second is not specified.
-        assert_eq!(sorted_lines(&listed), sorted_lines(&expected), "{filter:?}");
+        assert_eq!(sorted_lines(&listed), sorted_lines(&ended), "{filter:?}");
     }
 
     let pending = sacct(cluster, BOB, &["-n", "-P", "-j", &held.to_string(), "-o", "jobname,state,start"]);

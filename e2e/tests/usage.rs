@@ -1,4 +1,4 @@
-//! Tests `sstat`, which shows the resources that running steps use.
+//! Tests the usage of steps: `sstat` shows it while they run, and `sacct` afterwards.
 
 use gpun_e2e::{Cluster, Ran, User};
 
@@ -70,4 +70,17 @@ fn running_steps_are_measured_on_all_nodes() {
     assert_eq!(missing.err, format!("sstat: error: StepId={job}.7 not found running.\n"));
     cluster.run(ALICE, "scancel", &[&job.to_string()]);
     cluster.wait_clean();
+
+    // The kernel's figures for the tasks that have ended give the mean, and the script's do not include them.
+    let script = "srun -n2 -N2 python3 -c \"import os, time; held = b'x' * (int(os.environ['SLURM_PROCID']) * 100 << 20); \
+        time.sleep(1.2)\"";
+    let job = cluster.sbatch(ALICE, &["-N2", "-n2", "--mem=1000", "--wrap", script]);
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    cluster.wait_clean();
+    let fields = "maxrss,averss,maxrsstask,maxrssnode,maxvmsize,maxdiskread,layout";
+    let rows = parse_rows(&cluster.run(ALICE, "sacct", &["-nP", "-j", &job.to_string(), "-o", fields]).out);
+    let [_, batch, step] = &rows[..] else { panic!("{rows:?}") };
+    assert!(parse_mib(&batch[0]) < 100 && parse_mib(&step[0]) >= 100 && parse_mib(&step[4]) >= 100, "{rows:?}");
+    assert!((50..100).contains(&parse_mib(&step[1])) && step[5].ends_with('M'), "{rows:?}");
+    assert_eq!([&step[2], &step[3], &step[6]], ["1", "n2", "Cyclic"]);
 }

@@ -39,6 +39,7 @@ pub mod policy;
 pub mod porters;
 #[cfg(test)]
 mod released;
+mod sampler;
 pub mod scratch;
 pub mod shim;
 pub mod step;

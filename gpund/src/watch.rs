@@ -48,6 +48,7 @@ impl SupervisorWatcher {
     /// Runs until the job's end has been reported and the supervisor has exited.
     pub async fn run(self, mut commands: UnboundedReceiver<ShimCommand>) {
         let child = self.start_if_needed().await;
+        let sampling = tokio::spawn(crate::sampler::follow(self.dir.clone()));
         loop {
             match self.relay(&mut commands).await {
                 Ok(true) => break,
@@ -60,6 +61,7 @@ impl SupervisorWatcher {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+        sampling.abort();
         if let Some(mut child) = child
             && let Err(error) = child.wait().await
         {

@@ -531,6 +531,7 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
         ran_ms: ran_ms(exit),
         checkpoint: exit.leaving.as_ref().and_then(|leaving| checkpoint(leaving, exit.started_ms, processor)),
         training: exit.training.as_ref().map(|status| Box::new(status.report(done.training.is_late))),
+        script_usage: exit.script_usage.as_ref().map(|counters| Box::new(counters.report(0))),
     }
 }
 

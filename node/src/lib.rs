@@ -21,6 +21,7 @@ pub mod reports;
 pub mod shimlink;
 pub mod told;
 pub mod training;
+pub mod usage;
 
 use std::collections::BTreeMap;
 

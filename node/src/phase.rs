@@ -60,6 +60,9 @@ pub struct ExitRecord {
     /// The last state of the job's trainings, if it has `--checkpoint=training` and its container ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub training: Option<Box<TrainingStatus>>,
+    /// What the batch script used without its steps, which `usage` includes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub script_usage: Option<Box<crate::usage::TaskCounters>>,
 }
 
 impl ExitRecord {
@@ -79,6 +82,7 @@ impl ExitRecord {
             drain: None,
             leaving: None,
             training: None,
+            script_usage: None,
         }
     }
 }

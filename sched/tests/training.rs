@@ -56,6 +56,7 @@ fn evicted_job(spec: JobSpec, answer: LeaveAnswer) -> (Cluster, JobId) {
         checkpoint: Some(Checkpoint { ran_s: 100, gpus, ..cluster.checkpoint() }),
         ran_ms: None,
         training: Some(Box::new(PartTraining { live_fits: 1, saved, leave: Some(answer), ..PartTraining::default() })),
+        script_usage: None,
     };
     cluster.report(job, JobEvent::Ended(end));
     (cluster, job)

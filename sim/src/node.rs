@@ -512,6 +512,7 @@ impl SimNode {
                 oom: false,
                 timed_out: false,
                 ran_ms: None,
+                task_usage: None,
             })
         });
         if !reports.is_empty() {

@@ -120,7 +120,7 @@ fn print_records(
         controller::each_records(client, &list_request(options, window), |chunk| {
             unknown_names.extend(chunk.unknown());
             display.with(options.noconvert, |shown| {
-                for record in chunk.records.iter().filter(|record| requests_features(record, &options.constraints)) {
+                for record in chunk.records.iter().filter(|record| options.selects(&record.view.job)) {
                     files_hint = files_hint.take().or_else(|| missing_files_hint(record));
                     if wants_blobs {
                         blob_owners
@@ -158,14 +158,6 @@ fn missing_files_hint(record: &AttemptRecord) -> Option<String> {
     let text = JobRow::new(&record.view).missing_files()?;
     let id = record.view.job.id;
     Some(printable(&format!("job {id} has ended, but {text}; see `gpun why {id}`")).into_owned())
-}
-
-/// Returns whether a job's constraint mentions all of `features`.
-fn requests_features(record: &AttemptRecord, features: &[String]) -> bool {
-    let spec = &record.view.job.spec;
-    features.iter().all(|feature| {
-        spec.features.contains(feature) || spec.feature_sets.iter().flatten().any(|other| other == feature)
-    })
 }
 
 /// A job whose script or environment is printed.
@@ -226,6 +218,7 @@ fn list_request(options: &Options, window: Option<Window>) -> pb::ListRecordsReq
         from_ms: window.map_or(0, |window| seconds_to_ms(window.from_s)),
         until_ms: window.map_or(0, |window| seconds_to_ms(window.until_s)),
         duplicates: options.duplicates,
+        only_eligible: true,
         nodes_min,
         nodes_max,
         cpus_min,

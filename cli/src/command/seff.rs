@@ -1,4 +1,4 @@
-//! `seff`: shows how much of its CPUs and memory a job has used.
+//! `seff`: shows how much of its CPUs, memory and GPUs a job has used.
 
 use gpun_compat::{
     seff::{COMMAND, parse, report},

@@ -86,6 +86,7 @@ fn measure(client: &mut BlockingClient, selector: &Selector, options: &Options) 
             node.name
         ));
     }
+    let is_anything_running = reply.jobs.iter().flat_map(|job| &job.nodes).any(|node| !node.steps.is_empty());
     let mut steps: Vec<Step> = Vec::new();
     for job in reply.jobs {
         let mut job_steps = merge_nodes(job);
@@ -102,7 +103,7 @@ fn measure(client: &mut BlockingClient, selector: &Selector, options: &Options) 
     }
     match &selector.step {
         Some(step) if steps.is_empty() => complain(&format!("sstat: error: StepId={job}.{step} not found running.")),
-        None if steps.is_empty() && options.all_steps => {
+        None if !is_anything_running => {
             complain(&format!("sstat: error: No steps running for job {job}"));
         }
         _ => {}

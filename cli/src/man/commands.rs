@@ -69,8 +69,11 @@ pub const COMMANDS: &[CommandProse] = &[
         ],
         status: &[
             ("0", "submitted; with `--wait` the job ended with 0"),
-            ("1", "refused; with `--wait` also the job's own status, or that of its worst task. `SLURM_EXIT_ERROR` sets \
-                another status for a refusal"),
+            (
+                "1",
+                "refused; with `--wait` also the job's own status, or that of its worst task. `SLURM_EXIT_ERROR` sets \
+                another status for a refusal",
+            ),
             ("255", "an option is unknown or has an invalid value"),
         ],
         examples: &[
@@ -162,7 +165,7 @@ pub const COMMANDS: &[CommandProse] = &[
         name: "sattach",
         about: "show the output of a running step",
         synopsis: &["sattach [OPTIONS] JOB.STEP"],
-        description: "Shows what the tasks of a step write from now on, beside the srun(1) that started it, and ends \
+        description: "Shows the recent and the further output of a step, beside the srun(1) that started it, and ends \
             with the step. Ctrl-C ends only sattach. If it reads too slowly it misses the rest, because the tasks \
             do not wait for it.\n\nOnly the job's user and root can attach.",
         variables: &[GPUN_DIR],

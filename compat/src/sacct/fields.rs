@@ -1,8 +1,18 @@
 //! The fields of `sacct`: names, widths, and where each value comes from.
 
-use gpun_core::{TimeLimit, job::Usage};
+use gpun_core::{
+    TimeLimit,
+    task_usage::Metric::{Cpu, PageFaults, Read, Resident, Virtual, Written},
+};
 
-use super::report::{LinePart, SacctLine};
+use super::{
+    report::{LinePart, SacctLine},
+    usage::{
+        Aggregate::{Average, Max, MaxNode, MaxTask, Min, MinNode, MinTask, Total},
+        Direction::{In, Out},
+        field_text, size_in_unit, tres_usage_text,
+    },
+};
 use crate::{
     format::{
         FormatContext,
@@ -50,29 +60,9 @@ fn cpu_time(ms: u64) -> String {
     }
 }
 
-/// Formats a size in the unit of `--units`, in bytes with `--noconvert`, and in KiB otherwise.
-fn size(kib: u64, line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    match line.unit {
-        Some(unit) => size_in_unit(kib, unit),
-        None if shown.noconvert => kib.saturating_mul(1024).to_string(),
-        None => format!("{kib}K"),
-    }
-}
-
-fn size_in_unit(kib: u64, unit: char) -> String {
-    let power = "KMGTP".find(unit).unwrap_or(0);
-    let step = 1u64 << (10 * power as u32);
-    if kib.is_multiple_of(step) {
-        return format!("{}{unit}", kib / step);
-    }
-    // Slurm shows two decimal places, rounded to the nearest.
-    let hundredths = (u128::from(kib) * 100 + u128::from(step) / 2) / u128::from(step);
-    format!("{}.{:02}{unit}", hundredths / 100, hundredths % 100)
-}
-
 fn memory_text(mib: u64, line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     match line.unit {
-        Some(unit) if mib > 0 => size_in_unit(mib.saturating_mul(1024), unit),
+        Some(unit) if mib > 0 => size_in_unit(mib.saturating_mul(1 << 20), unit),
         _ => JobRow::size(mib, shown),
     }
 }
@@ -104,67 +94,11 @@ fn alloc_tres(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
     tres_text(&line.allocated(shown), line, shown)
 }
 
-/// Formats a field that is empty unless the line's usage was sampled; see [`SacctLine::sampled`].
-fn if_sampled(line: &SacctLine<'_>, shown: &FormatContext<'_>, value: impl FnOnce(Usage) -> String) -> String {
-    line.sampled(shown).map_or_else(String::new, value)
-}
-
-fn max_rss(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    if_sampled(line, shown, |usage| size(usage.max_rss_kib, line, shown))
-}
-
-fn cpu_of_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    let tasks = u64::from(line.tasks().unwrap_or(1).max(1));
-    if_sampled(line, shown, |usage| time::long((usage.user_ms + usage.system_ms) / 1000 / tasks))
-}
-
-/// Returns the step's first node. Tasks are not measured one by one, so task 0 there stands for every extreme value.
-fn sampled_node(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    if_sampled(line, shown, |_| or_empty(line.nodes().first().map(String::as_str)))
-}
-
-fn sampled_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    if_sampled(line, shown, |_| "0".to_owned())
-}
-
-fn usage_in(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    let cpu = cpu_of_task(line, shown);
-    // GPUs are measured for the whole job. They also appear on the job's own line, since it may have no batch step.
-    let gpus = line.usage().gpu.map(|gpu| {
-        let percent = gpu.percent.map(|percent| format!(",gres/gpuutil={percent}")).unwrap_or_default();
-        format!("gres/gpumem={}M{percent}", gpu.memory.0)
-    });
-    let Some(usage) = line.sampled(shown) else { return gpus.unwrap_or_default() };
-    let gpus = gpus.map(|gpus| gpus + ",").unwrap_or_default();
-    format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line, shown))
-}
-
-fn is_ended_step(line: &SacctLine<'_>) -> bool {
-    !line.is_job() && line.ended().is_some()
-}
-
-fn usage_in_total(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    let usage = usage_in(line, shown);
-    if usage.is_empty() && is_ended_step(line) { "energy=0".to_owned() } else { usage }
-}
-
-fn usage_in_node(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    let node = sampled_node(line, shown);
-    if_sampled(line, shown, |_| format!("cpu={node},energy={node},mem={node},pages={node}"))
-}
-
-fn usage_in_task(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    if_sampled(line, shown, |_| "cpu=0,mem=0,pages=0".to_owned())
-}
-
-fn usage_out(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
-    if is_ended_step(line) { "energy=0".to_owned() } else { String::new() }
-}
-
 fn energy(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> String {
-    // A job's energy is the sum over its sampled steps, so a started job has a value only if its batch step has one.
+    // A job's energy is the sum over its steps, so a started job has a value only once one of them has.
     let batch = SacctLine { part: LinePart::Batch, ..*line };
-    let known = !line.is_job() || !line.row.has_run() || batch.sampled(shown).is_some();
+    let has_ended_step = line.record.steps.iter().any(|step| step.ended.is_some());
+    let known = !line.is_job() || !line.row.has_run() || has_ended_step || batch.sampled(shown).is_some();
     if known { "0".to_owned() } else { String::new() }
 }
 
@@ -309,25 +243,25 @@ fn licenses(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
 }
 
 fn layout(line: &SacctLine<'_>, _: &FormatContext<'_>) -> String {
-    if line.is_job() { String::new() } else { "Unknown".to_owned() }
+    if line.is_job() { String::new() } else { line.layout().to_owned() }
 }
 
 /// Every field, in the order of their names. In the closures, `l` is the [`SacctLine`] and `s` the [`FormatContext`].
 #[rustfmt::skip]
 pub static FIELDS: &[Field] = &[
     field("Account", 10, |l, _| or_empty(l.record.view.job.spec.account.as_deref())),
-    field("AdminComment", 15, empty),
+    field("AdminComment", 15, |l, _| job_only(l, |row| or_empty(row.view.job.spec.admin_comment.as_deref()))),
     field("AllocCPUS", 10, |l, _| l.cpus().to_string()),
     field("AllocNodes", 10, |l, _| l.nodes().len().to_string()),
     field("AllocTRES", 10, alloc_tres),
     field("AssocID", 7, |l, _| l.record.view.job.association().map_or_else(String::new, |id| id.to_string())),
-    field("AveCPU", 10, cpu_of_task),
+    field("AveCPU", 10, |l, s| field_text(l, s, Cpu, Average)),
     field("AveCPUFreq", 10, frequency),
-    field("AveDiskRead", 14, empty),
-    field("AveDiskWrite", 14, empty),
-    field("AvePages", 10, empty),
-    field("AveRSS", 10, max_rss),
-    field("AveVMSize", 10, empty),
+    field("AveDiskRead", 14, |l, s| field_text(l, s, Read, Average)),
+    field("AveDiskWrite", 14, |l, s| field_text(l, s, Written, Average)),
+    field("AvePages", 10, |l, s| field_text(l, s, PageFaults, Average)),
+    field("AveRSS", 10, |l, s| field_text(l, s, Resident, Average)),
+    field("AveVMSize", 10, |l, s| field_text(l, s, Virtual, Average)),
     field("BlockID", 16, empty),
     field("Cluster", 10, |_, s| s.cluster.to_owned()),
     field("Comment", 14, |l, _| job_only(l, |row| or_empty(row.view.job.spec.comment.as_deref()))),
@@ -354,25 +288,25 @@ pub static FIELDS: &[Field] = &[
     field("JobName", 10, |l, _| l.name().to_owned()),
     field("Layout", 9, layout),
     field("Licenses", 10, licenses),
-    field("MaxDiskRead", 12, empty),
-    field("MaxDiskReadNode", 15, empty),
-    field("MaxDiskReadTask", 15, empty),
-    field("MaxDiskWrite", 12, empty),
-    field("MaxDiskWriteNode", 16, empty),
-    field("MaxDiskWriteTask", 16, empty),
-    field("MaxPages", 8, empty),
-    field("MaxPagesNode", 12, empty),
-    field("MaxPagesTask", 14, empty),
-    field("MaxRSS", 10, max_rss),
-    field("MaxRSSNode", 10, sampled_node),
-    field("MaxRSSTask", 10, sampled_task),
-    field("MaxVMSize", 10, empty),
-    field("MaxVMSizeNode", 14, empty),
-    field("MaxVMSizeTask", 14, empty),
+    field("MaxDiskRead", 12, |l, s| field_text(l, s, Read, Max)),
+    field("MaxDiskReadNode", 15, |l, s| field_text(l, s, Read, MaxNode)),
+    field("MaxDiskReadTask", 15, |l, s| field_text(l, s, Read, MaxTask)),
+    field("MaxDiskWrite", 12, |l, s| field_text(l, s, Written, Max)),
+    field("MaxDiskWriteNode", 16, |l, s| field_text(l, s, Written, MaxNode)),
+    field("MaxDiskWriteTask", 16, |l, s| field_text(l, s, Written, MaxTask)),
+    field("MaxPages", 8, |l, s| field_text(l, s, PageFaults, Max)),
+    field("MaxPagesNode", 12, |l, s| field_text(l, s, PageFaults, MaxNode)),
+    field("MaxPagesTask", 14, |l, s| field_text(l, s, PageFaults, MaxTask)),
+    field("MaxRSS", 10, |l, s| field_text(l, s, Resident, Max)),
+    field("MaxRSSNode", 10, |l, s| field_text(l, s, Resident, MaxNode)),
+    field("MaxRSSTask", 10, |l, s| field_text(l, s, Resident, MaxTask)),
+    field("MaxVMSize", 10, |l, s| field_text(l, s, Virtual, Max)),
+    field("MaxVMSizeNode", 14, |l, s| field_text(l, s, Virtual, MaxNode)),
+    field("MaxVMSizeTask", 14, |l, s| field_text(l, s, Virtual, MaxTask)),
     field("McsLabel", 12, empty),
-    field("MinCPU", 10, cpu_of_task),
-    field("MinCPUNode", 10, sampled_node),
-    field("MinCPUTask", 10, sampled_task),
+    field("MinCPU", 10, |l, s| field_text(l, s, Cpu, Min)),
+    field("MinCPUNode", 10, |l, s| field_text(l, s, Cpu, MinNode)),
+    field("MinCPUTask", 10, |l, s| field_text(l, s, Cpu, MinTask)),
     field("NCPUS", 10, |l, _| l.cpus().to_string()),
     field("NNodes", 8, node_count),
     field("NodeList", 15, node_list),
@@ -384,8 +318,8 @@ pub static FIELDS: &[Field] = &[
     field("Priority", 10, |l, _| job_only(l, |row| row.view.job.priority.to_string())),
     field("QOS", 10, |l, _| job_only(l, qos)),
     field("QOSRAW", 6, |l, _| job_only(l, |row| if qos(row) == "normal" { "1".to_owned() } else { String::new() })),
-    field("QOSREQ", 10, |l, _| job_only(l, |row| or_empty(row.view.job.spec.qos.as_deref()))),
-    field("Reason", 22, |l, _| job_only(l, |_| "None".to_owned())),
+    field("QOSREQ", 10, |l, _| job_only(l, |_| l.requested_qos().to_owned())),
+    field("Reason", 22, |l, _| job_only(l, |_| l.last_wait())),
     field("ReqCPUFreq", 10, requested_frequency),
     field("ReqCPUFreqGov", 13, requested_frequency),
     field("ReqCPUFreqMax", 13, requested_frequency),
@@ -411,22 +345,22 @@ pub static FIELDS: &[Field] = &[
     field("Timelimit", 10, |l, _| time_limit(l, DurationStyle::Clock)),
     field("TimelimitRaw", 10, |l, _| time_limit(l, DurationStyle::Raw)),
     field("TotalCPU", 10, |l, _| cpu_time(l.usage().user_ms.saturating_add(l.usage().system_ms))),
-    field("TRESUsageInAve", 14, usage_in),
-    field("TRESUsageInMax", 14, usage_in),
-    field("TRESUsageInMaxNode", 18, usage_in_node),
-    field("TRESUsageInMaxTask", 18, usage_in_task),
-    field("TRESUsageInMin", 14, usage_in),
-    field("TRESUsageInMinNode", 18, usage_in_node),
-    field("TRESUsageInMinTask", 18, usage_in_task),
-    field("TRESUsageInTot", 14, usage_in_total),
-    field("TRESUsageOutAve", 15, usage_out),
-    field("TRESUsageOutMax", 15, empty),
-    field("TRESUsageOutMaxNode", 19, empty),
-    field("TRESUsageOutMaxTask", 19, empty),
-    field("TRESUsageOutMin", 15, empty),
-    field("TRESUsageOutMinNode", 19, empty),
-    field("TRESUsageOutMinTask", 19, empty),
-    field("TRESUsageOutTot", 15, usage_out),
+    field("TRESUsageInAve", 14, |l, s| tres_usage_text(l, s, In, Average)),
+    field("TRESUsageInMax", 14, |l, s| tres_usage_text(l, s, In, Max)),
+    field("TRESUsageInMaxNode", 18, |l, s| tres_usage_text(l, s, In, MaxNode)),
+    field("TRESUsageInMaxTask", 18, |l, s| tres_usage_text(l, s, In, MaxTask)),
+    field("TRESUsageInMin", 14, |l, s| tres_usage_text(l, s, In, Min)),
+    field("TRESUsageInMinNode", 18, |l, s| tres_usage_text(l, s, In, MinNode)),
+    field("TRESUsageInMinTask", 18, |l, s| tres_usage_text(l, s, In, MinTask)),
+    field("TRESUsageInTot", 14, |l, s| tres_usage_text(l, s, In, Total)),
+    field("TRESUsageOutAve", 15, |l, s| tres_usage_text(l, s, Out, Average)),
+    field("TRESUsageOutMax", 15, |l, s| tres_usage_text(l, s, Out, Max)),
+    field("TRESUsageOutMaxNode", 19, |l, s| tres_usage_text(l, s, Out, MaxNode)),
+    field("TRESUsageOutMaxTask", 19, |l, s| tres_usage_text(l, s, Out, MaxTask)),
+    field("TRESUsageOutMin", 15, |l, s| tres_usage_text(l, s, Out, Min)),
+    field("TRESUsageOutMinNode", 19, |l, s| tres_usage_text(l, s, Out, MinNode)),
+    field("TRESUsageOutMinTask", 19, |l, s| tres_usage_text(l, s, Out, MinTask)),
+    field("TRESUsageOutTot", 15, |l, s| tres_usage_text(l, s, Out, Total)),
     field("UID", 6, |l, _| job_only(l, |row| row.view.job.owner.uid.to_string())),
     field("User", 9, |l, _| job_only(l, |row| row.view.job.owner.user.clone())),
     field("UserCPU", 10, |l, _| cpu_time(l.usage().user_ms)),
@@ -445,20 +379,6 @@ mod tests {
             [(0, "00:00:00"), (22, "00:00.022"), (61_001, "01:01.001"), (60_000, "00:01:00"), (3_600_001, "01:00:00")]
         {
             assert_eq!(cpu_time(ms), want);
-        }
-    }
-
-    #[test]
-    fn sizes_in_a_unit() {
-        for (kib, unit, want) in [
-            (409_600, 'G', "0.39G"),
-            (409_600, 'K', "409600K"),
-            (8_192, 'G', "0.01G"),
-            (1, 'G', "0.00G"),
-            (3_145_728, 'G', "3G"),
-            (0, 'P', "0P"),
-        ] {
-            assert_eq!(size_in_unit(kib, unit), want);
         }
     }
 }

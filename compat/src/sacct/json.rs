@@ -5,10 +5,14 @@ use gpun_core::{
     history::AttemptRecord,
     job::{ArrayRole, Hold},
     spec::MemoryRequest,
+    task_usage::{Extreme, Metric},
 };
 use serde_json::{Value, json};
 
-use super::report::{LinePart, SacctLine, as_requested, lines_of};
+use super::{
+    report::{LinePart, SacctLine, as_requested, lines_of},
+    usage::StepUsage,
+};
 use crate::{
     format::{
         FormatContext,
@@ -134,7 +138,7 @@ fn job_value(line: &SacctLine<'_>, steps: &[Value], shown: &FormatContext<'_>) -
     // The object is built in parts, because `json!` recurses for each member.
     let first = json!({
         "account": account,
-        "comment": {"administrator": or_empty(&spec.admin_comment), "job": or_empty(&spec.comment), "system": ""},
+        "comment": {"administrator": or_empty(&spec.admin_comment), "job": or_empty(&spec.comment), "system": row.system_comment()},
         "allocation_nodes": line.nodes().len(),
         "array": {
             "job_id": job.array_id().map_or(0, |id| id.0),
@@ -167,7 +171,7 @@ fn job_value(line: &SacctLine<'_>, steps: &[Value], shown: &FormatContext<'_>) -
         "hold": job.hold != Hold::None,
         "priority": number(Some(u64::from(job.priority))),
         "qos": qos(row),
-        "qosreq": or_empty(&spec.qos),
+        "qosreq": line.requested_qos(),
     });
     let second = json!({
         "required": {
@@ -179,7 +183,7 @@ fn job_value(line: &SacctLine<'_>, steps: &[Value], shown: &FormatContext<'_>) -
         "restart_cnt": job.restarts,
         "reservation": {"id": 0, "name": or_empty(&spec.reservation)},
         "script": "",
-        "state": {"current": [state_word(line)], "reason": "None"},
+        "state": {"current": [state_word(line)], "reason": line.last_wait()},
         "steps": steps,
         "submit_line": or_empty(&spec.submit_line),
         "tres": {"allocated": allocated, "requested": tres_value(&line.asked.tres(shown))},
@@ -206,19 +210,36 @@ pub(crate) fn files(row: &JobRow<'_>) -> Value {
     })
 }
 
-/// Returns the CPU time in milliseconds, divided by `tasks`, and the memory in bytes. Empty if nothing was sampled.
-fn usage_entries(line: &SacctLine<'_>, shown: &FormatContext<'_>, tasks: u32) -> Vec<Value> {
-    let Some(usage) = line.sampled(shown) else { return Vec::new() };
-    let cpu_ms = usage.user_ms.saturating_add(usage.system_ms) / u64::from(tasks.max(1));
-    vec![tres_entry("cpu", "", 1, cpu_ms), tres_entry("mem", "", 2, usage.max_rss_kib.saturating_mul(1024))]
-}
+/// A metric with the type, name and id under which Slurm lists it.
+type ListedMetric = (Metric, &'static str, &'static str, u32);
 
-/// Returns a step's usage. Tasks are not measured one by one, so the maximum and minimum equal the average.
-fn usage_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
-    let average = usage_entries(line, shown, line.tasks().unwrap_or(1));
-    let first_task = json!({"task": 0, "node": line.nodes().first().map_or("", String::as_str)});
-    let extreme: Vec<Value> = average.iter().map(|entry| merge(entry.clone(), first_task.clone())).collect();
-    json!({"max": extreme, "min": extreme, "average": average, "total": usage_entries(line, shown, 1)})
+/// What a step has taken in, which Slurm's documents call `requested`.
+const USAGE_IN: &[ListedMetric] = &[
+    (Metric::Cpu, "cpu", "", 1),
+    (Metric::Resident, "mem", "", 2),
+    (Metric::Read, "fs", "disk", 6),
+    (Metric::Virtual, "vmem", "", 7),
+    (Metric::PageFaults, "pages", "", 8),
+];
+
+/// What a step has put out, which Slurm's documents call `consumed`.
+const USAGE_OUT: &[ListedMetric] = &[(Metric::Written, "fs", "disk", 6)];
+
+/// Returns a step's usage, with CPU time in milliseconds and sizes in bytes. Unknown metrics are left out.
+fn usage_value(line: &SacctLine<'_>, shown: &FormatContext<'_>, metrics: &[ListedMetric]) -> Value {
+    let [mut max, mut min, mut average, mut total]: [Vec<Value>; 4] = Default::default();
+    if let Some(usage) = StepUsage::of(line, shown) {
+        for &(metric, kind, name, id) in metrics {
+            let Some(spread) = usage.spread(metric) else { continue };
+            let entry = |count| tres_entry(kind, name, id, count);
+            let located = |at: Extreme| merge(entry(at.amount), json!({"task": at.task, "node": usage.node(at)}));
+            max.push(located(spread.max));
+            min.push(located(spread.min));
+            average.push(entry(usage.average(spread)));
+            total.push(entry(spread.total));
+        }
+    }
+    json!({"max": max, "min": min, "average": average, "total": total})
 }
 
 fn step_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
@@ -238,10 +259,10 @@ fn step_value(line: &SacctLine<'_>, shown: &FormatContext<'_>) -> Value {
         "state": [state_word(line)],
         "statistics": {"CPU": {"actual_frequency": 0}, "energy": {"consumed": number(Some(0))}},
         "step": {"id": line.raw_id(), "name": line.name()},
-        "task": {"distribution": "Unknown"},
+        "task": {"distribution": line.layout()},
         "tres": {
-            "requested": usage_value(line, shown),
-            "consumed": {"max": [], "min": [], "average": [], "total": []},
+            "requested": usage_value(line, shown, USAGE_IN),
+            "consumed": usage_value(line, shown, USAGE_OUT),
             "allocated": tres_value(&line.allocated(shown)),
         },
     })

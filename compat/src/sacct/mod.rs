@@ -4,3 +4,4 @@ pub mod fields;
 pub mod json;
 pub mod options;
 pub mod report;
+pub(crate) mod usage;

@@ -1,5 +1,7 @@
 //! The command line of `sacct`, and the time window that follows from it.
 
+use gpun_core::job::Job;
+
 use crate::{
     format::{columns::LineEnding, json::Syntax},
     names::job_state::{self, Name},
@@ -24,6 +26,9 @@ pub use crate::former::sacct::options::*;
 pub struct Options {
     pub all_users: bool,
     pub accounts: Vec<String>,
+    /// The numbers of associations, as `AssocID` shows them.
+    pub associations: Vec<u32>,
+    pub wckeys: Vec<String>,
     /// Whether each pending task of an array gets its own line.
     pub array: bool,
     /// Whether to print the batch script instead of fields.
@@ -199,6 +204,13 @@ fn set_nodes(options: &mut Options, given: &GivenOption<'_>) -> Result<(), Value
     Ok(())
 }
 
+fn set_associations(options: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
+    let ids: Result<Vec<u32>, _> = list(given.value).iter().map(|id| id.parse()).collect();
+    options.associations =
+        ids.map_err(|_| ValueError::Plain(format!("Invalid association id in \"{}\"", given.value)))?;
+    Ok(())
+}
+
 fn check_whole_hetjob(_: &mut Options, given: &GivenOption<'_>) -> Result<(), ValueError> {
     match given.value {
         "" | "yes" | "no" => Ok(()),
@@ -220,7 +232,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("allocations", Some('X'), Nothing, &[], Done, |o, _| { o.allocations = true; Ok(()) }, "jobs without their steps"),
     row("allusers", Some('a'), Nothing, &[], Done, |o, _| { o.all_users = true; Ok(()) }, "everyone's jobs; what root sees without it"),
     row("array", None, Nothing, &[], Done, |o, _| { o.array = true; Ok(()) }, "one line for each waiting task of an array"),
-    row("associations", Some('x'), Value("ids"), &[], Refused("associations have no numbers here; use --accounts and --user"), |_, _| Ok(()), "only jobs of these associations"),
+    row("associations", Some('x'), Value("ids"), &[], Done, set_associations, "only jobs of these associations"),
     row("batch-script", Some('B'), Nothing, &[], Done, |o, _| { o.batch_script = true; Ok(()) }, "print the batch script of a job; with --jobs"),
     row("brief", Some('b'), Nothing, &[], Done, |o, _| { o.format = Some(BRIEF.to_owned()); Ok(()) }, "id, state and exit code only"),
     row("clusters", Some('M'), Value("names"), &["SLURM_CLUSTERS"], Done, |o, g| { o.clusters = Some(g.value.to_owned()); Ok(()) }, "cluster to ask; only this one's own name, or all"),
@@ -265,7 +277,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("user", None, Value("users"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "as --uid"),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
     common!(version, show),
-    row("wckeys", Some('W'), Value("names"), &[], Refused("jobs are not chosen by their keys yet; use --format=wckey"), |_, _| Ok(()), "only jobs with these keys"),
+    row("wckeys", Some('W'), Value("names"), &[], Done, |o, g| { o.wckeys = list(g.value); Ok(()) }, "only jobs with these keys"),
     row("whole-hetjob", None, Optional("yes|no"), &[], Done, check_whole_hetjob, "all components of a heterogeneous job; always so where its leader is named"),
     common!(yaml, json),
 ];
@@ -304,6 +316,18 @@ pub struct Window {
 }
 
 impl Options {
+    /// Returns whether a job passes those filters that a request for records cannot express.
+    pub fn selects(&self, job: &Job) -> bool {
+        let spec = &job.spec;
+        let has_feature =
+            |feature: &String| spec.features.iter().chain(spec.feature_sets.iter().flatten()).any(|own| own == feature);
+        let has_association = job.association().is_some_and(|id| self.associations.contains(&id.0));
+        let has_key = spec.wckey.as_ref().is_some_and(|key| self.wckeys.contains(key));
+        self.constraints.iter().all(has_feature)
+            && (self.associations.is_empty() || has_association)
+            && (self.wckeys.is_empty() || has_key)
+    }
+
     /// Returns the window, with Slurm's defaults for missing bounds. `midnight_s` is the start of today.
     ///
     /// `None` means all time, which applies if jobs are named without states or bounds. If the start is after the
@@ -382,6 +406,17 @@ mod tests {
             let error = read(line).expect_err(line);
             assert_eq!((error.text.as_str(), error.status), (want, 1), "{line}");
         }
+    }
+
+    #[test]
+    fn keys_and_associations_select_jobs() {
+        let mut job = gpun_core::testing::job();
+        job.spec.make_mut().wckey = Some("k".to_owned());
+        job.charge = Some(gpun_core::accounting::Charge { association: Some(gpun_core::AssocId(7)), qos: None });
+        for (line, is_selected) in [("", true), ("-W j,k -x 6,7", true), ("-W j", false), ("-x 6", false)] {
+            assert_eq!(read(line).unwrap().selects(&job), is_selected, "{line}");
+        }
+        assert!(read("-x abc").is_err());
     }
 
     #[test]

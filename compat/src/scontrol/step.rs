@@ -47,6 +47,8 @@ pub fn add_batch(record: &mut AttemptRecord) {
         submit_line: None,
         cancelled_by: None,
         limit_s: None,
+        task_usage: None,
+        layout: None,
     };
     record.steps.insert(0, batch);
 }

@@ -3,6 +3,7 @@
 use super::options::{DEFAULT_FIELDS, Options, PIDS};
 use crate::{
     format::columns::{FieldSpec, Table, name_grid},
+    sacct::usage::Aggregate,
     text::{hostlist, time},
 };
 
@@ -16,14 +17,14 @@ pub struct Task {
     pub resident: u64,
     /// The highest resident memory so far, in bytes.
     pub peak: u64,
-    /// The size of the address space, in bytes.
+    /// The highest size of the address space so far, in bytes.
     pub virtual_size: u64,
     pub cpu_ms: u64,
     /// The number of pages that had to be read from disk.
     pub pages: u64,
-    /// The bytes read from disk.
+    /// The bytes read, also from the page cache or a pipe.
     pub read: u64,
-    /// The bytes written to disk.
+    /// The bytes written, also to a pipe.
     pub written: u64,
     /// The clock frequency of the task's CPU.
     pub cpu_khz: u64,
@@ -61,21 +62,6 @@ const PAGES: Metric = |task| task.pages;
 const READ: Metric = |task| task.read;
 const WRITTEN: Metric = |task| task.written;
 const ENERGY: Metric = |_| 0;
-
-/// How the fields `TRESUsage*` combine a metric over the tasks of a step.
-#[derive(Clone, Copy)]
-enum Aggregate {
-    Average,
-    Max,
-    /// The node of the task with the highest value.
-    MaxNode,
-    /// The number of the task with the highest value.
-    MaxTask,
-    Min,
-    MinNode,
-    MinTask,
-    Total,
-}
 
 /// Formats a size in the largest unit that divides it evenly, or in bytes with `noconvert`.
 fn size(bytes: u64, noconvert: bool) -> String {

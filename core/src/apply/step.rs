@@ -143,7 +143,13 @@ impl Applier<'_> {
 
     /// Applies a node's report that none of a step's tasks is left there.
     pub(super) fn apply_step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
-        let StepEnded { step, at, ran_ms, exit, usage, cancelled, oom, timed_out } = *ended;
+        let StepEnded { step, at, ran_ms, exit, usage, cancelled, oom, timed_out, .. } = *ended;
+        if let Some(reported) = &ended.task_usage
+            && let Some(mut live) = self.live_step(id, step).cloned()
+        {
+            live.add_task_usage(node, reported);
+            self.put_step(id, live);
+        }
         let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
         self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms });
     }
@@ -211,6 +217,10 @@ impl Applier<'_> {
             // If the step was killed for the machine's owner, the node is about to report that of the whole job.
             && !(end.cancelled && self.has_to_leave(job))
         {
+            // Only the step was cancelled. For its job, the program has failed.
+            let was_step_killed = step.record.cancelled_by.is_some() && end.exit != ExitStatus::default();
+            let result =
+                if was_step_killed && self.version >= version::SLURM_RULES { JobState::Failed } else { result };
             self.change_job(job.id, |job| job.end_for_client(ended, result, end.exit));
         }
     }

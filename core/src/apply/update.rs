@@ -69,6 +69,7 @@ impl Applier<'_> {
     /// Repeats those checks of a submission that a change affects, and updates the charge and the time limit.
     fn readmit(&self, job: &Job, changed: &mut Job, change: &JobChange, who: &Identity) -> Result<(), Refusal> {
         let is_pending = job.state == JobState::Pending;
+        changed.has_default_qos &= change.qos.is_none();
         let counts_as_submission = self.is_bound_by_rules(who) && is_pending && change.affects_admission();
         if counts_as_submission || change.account.is_some() || change.qos.is_some() || change.partitions.is_some() {
             self.state.update_charge(changed)?;

@@ -29,7 +29,7 @@ pub use crate::former::step::*;
 pub struct StepSpec {
     #[n(0)]
     pub name: String,
-    /// `None` means one task on each node, or `ntasks_per_node` if that is set.
+    /// `None` means `ntasks_per_node` on each node, or else one, or as many as `cpus_per_task` leaves room for.
     #[n(1)]
     pub ntasks: Option<u32>,
     /// `None` means one.
@@ -89,6 +89,12 @@ pub struct StepSpec {
     /// The step's own time limit, in seconds. `srun` enforces it.
     #[n(20)]
     pub limit_s: Option<u64>,
+    /// The most tasks on each node of `node_list`, in its order. Empty means that the nodes have no limits of their own.
+    #[cbor(n(50), default, skip_if = "Vec::is_empty")]
+    pub tasks_on_nodes: Vec<u32>,
+    /// The order in which `srun` assigns ranks. It is only recorded, and `None` if the client does not say.
+    #[n(40)]
+    pub layout: Option<Distribution>,
 }
 
 /// The command that creates a step.
@@ -239,6 +245,18 @@ impl Step {
         self.allocs.iter().filter_map(|alloc| alloc.end).fold(StepPartEnd::default(), StepPartEnd::merge)
     }
 
+    /// Adds the usage of the tasks on `node` to the record, unless that node has reported their end before.
+    pub(crate) fn add_task_usage(&mut self, node: NodeId, reported: &crate::task_usage::TaskUsage) {
+        let Some(position) = self.allocs.iter().position(|alloc| alloc.node == node && alloc.end.is_none()) else {
+            return;
+        };
+        let mut usage = reported.on_node(position as u32);
+        if let Some(others) = &self.record.task_usage {
+            usage = others.merge(&usage);
+        }
+        self.record.task_usage = Some(Box::new(usage));
+    }
+
     pub(crate) fn end(&mut self, at: TimeMs, state: JobState, exit: ExitStatus, usage: Usage) {
         self.record.ended = Some(at.max(self.record.started));
         self.record.state = state;
@@ -302,6 +320,8 @@ impl State {
             submit_line: spec.submit_line.clone(),
             cancelled_by: None,
             limit_s: spec.limit_s,
+            task_usage: None,
+            layout: spec.layout,
         }
     }
 }

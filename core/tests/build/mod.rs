@@ -349,7 +349,18 @@ pub fn exit_code(code: u8) -> ExitStatus {
 /// Returns a node's report that its part of a job has ended without a checkpoint.
 pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
     let usage = Usage::default();
-    PartEndReport { at, how, exit, text: None, usage, drain: None, checkpoint: None, ran_ms: None, training: None }
+    PartEndReport {
+        at,
+        how,
+        exit,
+        text: None,
+        usage,
+        drain: None,
+        checkpoint: None,
+        ran_ms: None,
+        training: None,
+        script_usage: None,
+    }
 }
 
 /// Returns the event of a node that has saved a job and then killed it, as it does when its owner takes it back.
@@ -359,7 +370,17 @@ pub fn released_with(at: TimeMs, checkpoint: Checkpoint) -> JobEvent {
 
 /// Returns a node's report that the tasks of a step have ended by themselves.
 pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
-    StepEnded { step, at, exit, usage: Usage::default(), cancelled: false, oom: false, timed_out: false, ran_ms: None }
+    StepEnded {
+        step,
+        at,
+        exit,
+        usage: Usage::default(),
+        cancelled: false,
+        oom: false,
+        timed_out: false,
+        ran_ms: None,
+        task_usage: None,
+    }
 }
 
 /// Returns a checkpoint of one byte, without steps or GPUs.

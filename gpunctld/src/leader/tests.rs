@@ -204,6 +204,7 @@ fn lose_launch(watch: &mut StartWatch, case: LaunchCase) -> Option<String> {
         checkpoint: None,
         ran_ms: None,
         training: None,
+        script_usage: None,
     };
     match case {
         LaunchCase::OwnImage => launch.image = Some(pb::Image::default()),

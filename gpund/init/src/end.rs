@@ -1,5 +1,7 @@
 //! The exit record that process 1 leaves for the supervisor: exit code, signal, peak memory and start error.
 
+use crate::ResourceUsage;
+
 /// The size of `/.gpun/exit`. The file is written in full before the job runs, so that a full disk cannot lose the
 /// record.
 pub const END_FILE_SIZE: usize = 2048;
@@ -15,11 +17,13 @@ pub struct ScriptExit {
     pub max_rss_kib: u64,
     /// The reason why the script could not be started. Empty if it was started.
     pub reason: String,
+    /// What the script itself used. It is on a second line, which earlier versions neither write nor read.
+    pub usage: Option<ResourceUsage>,
 }
 
 impl ScriptExit {
-    /// Encodes the record as one line of at most [`END_FILE_SIZE`] bytes, cutting `reason` if necessary. The line feed
-    /// at its end shows that it is complete.
+    /// Encodes the record in at most [`END_FILE_SIZE`] bytes, cutting `reason` if necessary. The line feed at the end
+    /// of a line shows that it is complete.
     pub fn encode(&self) -> Vec<u8> {
         let mut line = format!("end {} {} {} ", self.code, self.signal, self.max_rss_kib);
         for character in self.reason.chars() {
@@ -29,6 +33,10 @@ impl ScriptExit {
             line.push(if character.is_control() { ' ' } else { character });
         }
         line.push('\n');
+        let usage = self.usage.map(|usage| format!("used {}\n", usage.encode())).unwrap_or_default();
+        if line.len() + usage.len() <= END_FILE_SIZE {
+            line.push_str(&usage);
+        }
         line.into_bytes()
     }
 
@@ -44,8 +52,16 @@ impl ScriptExit {
             signal: fields.next()?.parse().ok()?,
             max_rss_kib: fields.next()?.parse().ok()?,
             reason: fields.next()?.to_owned(),
+            usage: bytes.get(line.len() + 1..).and_then(decode_usage),
         })
     }
+}
+
+fn decode_usage(bytes: &[u8]) -> Option<ResourceUsage> {
+    let line = bytes.get(..bytes.iter().position(|&byte| byte == b'\n')?)?;
+    let words = std::str::from_utf8(line).ok()?.strip_prefix("used ")?.split(' ');
+    let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    ResourceUsage::from_numbers(&numbers)
 }
 
 #[cfg(test)]
@@ -67,6 +83,18 @@ mod tests {
         }
         let long = ScriptExit { reason: "é".repeat(5000), ..ScriptExit::default() };
         assert!(long.encode().len() <= END_FILE_SIZE && ScriptExit::decode(&long.encode()).is_some());
+    }
+
+    #[test]
+    fn the_end_does_not_depend_on_the_line_of_usage() {
+        let usage = ResourceUsage::from_numbers(&[1, 2, 3, 4, 5, 6]);
+        let end = ScriptExit { code: 3, usage, ..ScriptExit::default() };
+        assert_eq!(end.encode(), b"end 3 0 0 \nused 1 2 3 4 5 6\n");
+        assert_eq!(ScriptExit::decode(&end.encode()), Some(end));
+        for second_line in ["", "used 1 2 3 4 5 6", "used 1 2\n", "used 1 2 3 4 5 -6\n"] {
+            let decoded = ScriptExit::decode(format!("end 3 0 0 \n{second_line}").as_bytes());
+            assert_eq!(decoded, Some(ScriptExit { code: 3, ..ScriptExit::default() }), "{second_line}");
+        }
     }
 
     #[test]

@@ -12,10 +12,12 @@ mod end;
 mod former;
 mod order;
 mod task;
+mod usage;
 
 pub use end::{END_FILE_SIZE, ScriptExit};
 pub use order::{Order, STEP_TASKS, STEPS};
 pub use task::{BadTask, Task};
+pub use usage::ResourceUsage;
 
 #[doc(hidden)]
 pub use former::*;

@@ -82,7 +82,8 @@ fn run() -> Result<ScriptExit, String> {
         hooks::report_epilog(&task, supervisor.wait_for_epilog(epilog), streams.stderr);
     }
     supervisor.wait_for_steps(Duration::from_secs(task.kill_wait_s.into()));
-    let exit = || ScriptExit { code, signal, max_rss_kib: raw::max_rss_kib(), reason: String::new() };
+    let usage = supervisor.script_usage;
+    let exit = || ScriptExit { code, signal, max_rss_kib: raw::max_rss_kib(), reason: String::new(), usage };
     if supervisor::kill_remaining_processes() {
         // The record tells the shim to free the processes that hang on a FUSE mount of the job.
         write_exit_file(&exit().encode());

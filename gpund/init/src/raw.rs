@@ -8,6 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::time::Duration;
 
+pub use gpun_init::ResourceUsage;
+
 fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
@@ -74,17 +76,6 @@ pub enum ReapOutcome {
     NoChildren,
 }
 
-/// The resources that a child, and the children that it waited for, have used.
-#[derive(Clone, Copy, Default)]
-pub struct ResourceUsage {
-    /// The peak memory of the largest process.
-    pub max_rss_kib: u64,
-    /// CPU time in user mode.
-    pub user_us: u64,
-    /// CPU time in the kernel.
-    pub system_us: u64,
-}
-
 /// Waits for any child to end, and reaps it.
 pub fn reap() -> ReapOutcome {
     wait_for_child(0)
@@ -109,6 +100,9 @@ fn wait_for_child(options: libc::c_int) -> ReapOutcome {
                     max_rss_kib: u64::try_from(usage.ru_maxrss).unwrap_or(0),
                     user_us: to_microseconds(usage.ru_utime),
                     system_us: to_microseconds(usage.ru_stime),
+                    major_faults: u64::try_from(usage.ru_majflt).unwrap_or(0),
+                    read_blocks: u64::try_from(usage.ru_inblock).unwrap_or(0),
+                    written_blocks: u64::try_from(usage.ru_oublock).unwrap_or(0),
                 };
                 return ReapOutcome::Ended { pid, status, usage };
             }

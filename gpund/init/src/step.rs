@@ -7,11 +7,13 @@
 //! | --- | --- | --- |
 //! | `start N PID` | process 1 | task N has been forked |
 //! | `open N` | the task | its streams are open, and it waits for the byte that lets it start |
+//! | `used N NUMBERS` | process 1 | just before `exit`, with all of [`ResourceUsage`]; earlier nodes ignore it |
 //! | `exit N CODE SIGNAL RSS_KIB USER_US SYSTEM_US` | process 1 | it has ended, or could not be forked |
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::{fd::OwnedFd, unix::ffi::OsStrExt};
+use std::path::Path;
 
 use gpun_init::{Order, RUN_DIR, STEP_TASKS, Task};
 use libc::{STDERR_FILENO, STDIN_FILENO, STDOUT_FILENO};
@@ -34,11 +36,55 @@ struct RunningTask {
     status_socket: CString,
     /// True once the task has been told to end. A second SIGTERM could interrupt it while it saves its work.
     is_terminated: bool,
+    /// True between [`Order::NEXT_TO_GROUP`] and the next signal.
+    is_next_signal_for_group: bool,
+    /// See [`Task::is_wrapped`].
+    is_wrapped: bool,
     /// The master side of the task's terminal. It is held because CRIU saves a terminal only if both sides are in the
     /// job.
     _terminal: Option<OwnedFd>,
     displaced: Option<DisplacedTask>,
     epilog: Option<StepEpilog>,
+}
+
+impl RunningTask {
+    fn signal(&mut self, signal: u8) {
+        let is_for_group = std::mem::take(&mut self.is_next_signal_for_group);
+        match signal {
+            Order::NEXT_TO_GROUP => self.is_next_signal_for_group = true,
+            Order::TERMINATE => self.terminate(),
+            _ if is_for_group || reaches_children(signal) => raw::kill_group(self.pid, signal),
+            _ => {
+                raw::kill(self.program_pid(), signal);
+            }
+        }
+    }
+
+    fn terminate(&mut self) {
+        if self.is_terminated {
+            return;
+        }
+        self.is_terminated = true;
+        // A stopped task handles SIGTERM only once it is continued.
+        raw::kill_group(self.pid, libc::SIGCONT as u8);
+        raw::kill_group(self.pid, libc::SIGTERM as u8);
+    }
+
+    /// Returns the pid of the program that the user has named.
+    fn program_pid(&self) -> i32 {
+        if self.is_wrapped { first_child(self.pid).unwrap_or(self.pid) } else { self.pid }
+    }
+}
+
+/// Returns whether a signal for a task also goes to the processes that it has started. A task cannot pass on a signal
+/// that kills or stops it. Any other is for the task alone, because it would kill each child that has no handler.
+fn reaches_children(signal: u8) -> bool {
+    matches!(i32::from(signal), libc::SIGKILL | libc::SIGSTOP | libc::SIGTSTP | libc::SIGCONT)
+}
+
+fn first_child(pid: i32) -> Option<i32> {
+    let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
+    children.split_whitespace().next()?.parse().ok().filter(|child| *child > 1)
 }
 
 impl StepTasks {
@@ -62,6 +108,8 @@ impl StepTasks {
                     number,
                     status_socket,
                     is_terminated: false,
+                    is_next_signal_for_group: false,
+                    is_wrapped: task.is_wrapped,
                     _terminal: terminal,
                     displaced,
                     epilog: StepEpilog::prepare(task),
@@ -71,20 +119,12 @@ impl StepTasks {
         }
     }
 
-    /// Signals the process group of each task of one step, or of all steps with `None`. `signal` may be
-    /// [`Order::TERMINATE`].
+    /// Signals each task of one step, or of all steps with `None`. `signal` may be [`Order::TERMINATE`] or
+    /// [`Order::NEXT_TO_GROUP`].
     pub fn signal(&mut self, step: Option<u32>, signal: u8) {
         for task in &mut self.running {
-            if step.is_some_and(|step| task.number / STEP_TASKS != step) {
-                continue;
-            }
-            if signal != Order::TERMINATE {
-                raw::kill_group(task.pid, signal);
-            } else if !task.is_terminated {
-                task.is_terminated = true;
-                // A stopped task handles SIGTERM only once it is continued.
-                raw::kill_group(task.pid, libc::SIGCONT as u8);
-                raw::kill_group(task.pid, libc::SIGTERM as u8);
+            if step.is_none_or(|step| task.number / STEP_TASKS == step) {
+                task.signal(signal);
             }
         }
     }
@@ -112,7 +152,8 @@ impl StepTasks {
         let Some((status, usage)) = end else { return };
         let task = self.running.swap_remove(index);
         let (code, signal) = raw::split_status(status);
-        let ResourceUsage { max_rss_kib, user_us, system_us } = usage;
+        send_report(&task.status_socket, &format!("used {} {}", task.number, usage.encode()));
+        let ResourceUsage { max_rss_kib, user_us, system_us, .. } = usage;
         let report = format!("exit {} {code} {signal} {max_rss_kib} {user_us} {system_us}", task.number);
         send_report(&task.status_socket, &report);
     }
@@ -179,8 +220,8 @@ fn exec_from_path(program: &[u8], env: &[Vec<u8>], arguments: &ExecArguments) ->
         let Ok(c_path) = c_string(&path) else { continue };
         let error = raw::exec_at(&c_path, &arguments.argv, &arguments.env);
         // A file that may not be executed, or whose interpreter is missing, says more than the folders that lack it.
-        let file_exists = error.raw_os_error() != Some(libc::ENOENT) || child::read_interpreter(&path).is_some();
-        if file_exists {
+        // A folder of `PATH` that may not be searched counts as lacking it.
+        if program.contains(&b'/') || Path::new(OsStr::from_bytes(&path)).exists() {
             failure = ExecFailure { program: path, error };
         }
     }

@@ -25,6 +25,8 @@ pub struct Supervisor {
     has_terminated_all: bool,
     /// True after [`Order::AwaitAll`].
     awaits_all: bool,
+    /// Set once the script has ended.
+    pub script_usage: Option<raw::ResourceUsage>,
 }
 
 /// The result of reaping all children that have ended.
@@ -36,7 +38,14 @@ struct ReapSummary {
 
 impl Supervisor {
     pub fn new(script: Option<i32>, stderr: RawFd) -> Self {
-        Self { script, stderr, tasks: StepTasks::default(), has_terminated_all: false, awaits_all: false }
+        Self {
+            script,
+            stderr,
+            tasks: StepTasks::default(),
+            has_terminated_all: false,
+            awaits_all: false,
+            script_usage: None,
+        }
     }
 
     /// Handles signals until the script ends, and returns its wait status. Without a script, returns 0 once the job has
@@ -128,7 +137,11 @@ impl Supervisor {
         let mut script_status = None;
         loop {
             match raw::try_reap() {
-                ReapOutcome::Ended { pid, status, .. } if Some(pid) == self.script => script_status = Some(status),
+                ReapOutcome::Ended { pid, status, usage } if Some(pid) == self.script => {
+                    script_status = Some(status);
+                    // The epilog takes the script's place later.
+                    self.script_usage = self.script_usage.or(Some(usage));
+                }
                 ReapOutcome::Ended { pid, status, usage } => self.tasks.report_exit(pid, status, usage),
                 ReapOutcome::AllRunning => return ReapSummary { script_status, has_children: true },
                 ReapOutcome::NoChildren => return ReapSummary { script_status, has_children: false },

@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use gpun_node::usage::JobCounters;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,7 @@ use crate::container::hostroot::is_system;
 use crate::container::search_paths::{SEEN_FILE, SearchPaths};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::{LaunchSpec, Root};
+use crate::launch::usage;
 use crate::sys::text::RawText;
 use crate::sys::{Linux, Sys, raw};
 
@@ -49,6 +51,8 @@ struct CheckpointNotes {
     seen_folders: Vec<RawText>,
     /// The devices that the job had without asking, and can continue without.
     shared_devices: Vec<PathBuf>,
+    /// What the job's tasks have used so far. CRIU does not restore the kernel's counters.
+    used: JobCounters,
 }
 
 /// Raises the limit on open files as far as possible: a descriptor for each of the job's connections is held at once.
@@ -78,6 +82,7 @@ pub fn record(
         local_writes: LocalWrites::record(dir, spec, &root, &open, &view)?,
         seen_folders: lost_folders::record(dir, spec, &root, &view)?,
         shared_devices: spec.limits.shared_devices.iter().map(|device| device.path.clone()).collect(),
+        used: usage::read_samples(dir).for_checkpoint(),
     };
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;
@@ -151,6 +156,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => adopt_old_checkpoint(dir, spec, &files, &view)?,
         Err(error) => return Err(error),
     };
+    usage::write_earlier(dir, &notes.used)?;
     optional::remove_absent_mounts(&images, &view, &notes.shared_devices)?;
     let unfollowed = notes.local_writes.check(dir, spec, &view)?;
     ports::adapt(&mut files, spec)?;

@@ -14,3 +14,4 @@ pub mod spec;
 #[doc(hidden)]
 pub mod testing;
 pub mod training;
+pub(crate) mod usage;

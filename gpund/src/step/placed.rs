@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use gpun_init::Order;
 use gpun_node::phase::Running;
+use gpun_node::usage::{TaskCounters, TaskId};
 use gpun_proto::pb::StepBind;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -132,6 +133,12 @@ impl<'a> Placement<'a> {
         }
     }
 
+    /// Returns what a task has used, from its samples and from what process 1 has `reported` at its end.
+    pub(super) fn usage_of_ended(&self, task: u32, reported: Option<gpun_init::ResourceUsage>) -> TaskCounters {
+        let id = TaskId { step: Some(self.step), task };
+        crate::launch::usage::of_ended_task(&self.job_dir, id, reported).unwrap_or_default()
+    }
+
     /// Returns true if the job is being ended because it has to leave this machine.
     pub(super) fn is_sent_away(&self) -> bool {
         self.job_dir.sent_away().exists()
@@ -140,6 +147,12 @@ impl<'a> Placement<'a> {
     /// Has process 1 send a signal to the step's tasks.
     pub(super) fn signal_tasks(&self, signal: u8) {
         self.init.order(Order::Step(self.step, signal));
+    }
+
+    /// Has process 1 send a signal to the process group of each of the step's tasks.
+    pub(super) fn signal_groups(&self, signal: u8) {
+        self.signal_tasks(Order::NEXT_TO_GROUP);
+        self.signal_tasks(signal);
     }
 
     /// Moves the tasks of a restored step into its cgroup, together with the processes that they have started.

@@ -27,9 +27,9 @@ pub struct StepEnd {
     /// How long the step ran, or 0 if that is unknown.
     #[serde(default)]
     pub ran_ms: u64,
-    /// The exit code of the task with the greatest wait status.
+    /// The highest exit code of the tasks, or 0 if a signal ended one.
     pub code: u8,
-    /// The signal that ended that task, or 0.
+    /// The highest signal that ended a task, or 0.
     pub signal: u8,
     /// True if the step was ended from outside, or if no srun ever asked for its tasks.
     pub cancelled: bool,
@@ -44,6 +44,9 @@ pub struct StepEnd {
     pub user_us: u64,
     /// The CPU time of all tasks in the kernel.
     pub system_us: u64,
+    /// What each task that has ended has used, by its number.
+    #[serde(default)]
+    pub tasks: std::collections::BTreeMap<u32, gpun_node::usage::TaskCounters>,
 }
 
 impl StepEnd {

@@ -12,6 +12,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use gpun_init::Order;
+use gpun_node::agent::Cause;
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
 use gpun_proto::pb::{FromStep, StepSignal, TaskBytes, TaskEnded, TaskStarted};
@@ -44,11 +45,11 @@ const MISSED_CHECKS_MAX: u32 = 25;
 
 const SIGKILL: u8 = libc::SIGKILL as u8;
 
-/// How a task ended. The order is that of wait statuses.
+/// How a task ended. In the order, any signal outranks any exit code.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TaskExit {
-    code: u8,
     signal: u8,
+    code: u8,
 }
 
 impl TaskExit {
@@ -68,6 +69,8 @@ pub(super) struct TrackedTask {
     pub host_pid: Option<i32>,
     pub missed_checks: u32,
     pub exit: Option<TaskExit>,
+    /// What the task has used, as process 1 reported it.
+    pub usage: Option<gpun_init::ResourceUsage>,
     /// The task's sides of its streams, held until it has opened them itself.
     pub held_open: Vec<File>,
     pub input: Option<Sender<Input>>,
@@ -233,7 +236,7 @@ impl RunningStep<'_> {
             && self.placement.is_sent_away()
             && terminal.shows_prompt(&self.placement.init)
         {
-            self.placement.signal_tasks(libc::SIGHUP as u8);
+            self.placement.signal_groups(libc::SIGHUP as u8);
         }
     }
 
@@ -310,14 +313,17 @@ impl RunningStep<'_> {
                 self.send(ToSrun::Started(started));
             }
             TaskStatus::Ready => task.host_pid = Some(sender),
+            TaskStatus::Used(usage) if is_from_init => task.usage = Some(usage),
             TaskStatus::Ended { code, signal, max_rss_kib, user_us, system_us } if is_from_init => {
+                let basic = gpun_init::ResourceUsage { max_rss_kib, user_us, system_us, ..Default::default() };
+                task.usage = task.usage.or(Some(basic));
                 self.end.max_rss_kib = self.end.max_rss_kib.max(max_rss_kib);
                 self.end.user_us = self.end.user_us.saturating_add(user_us);
                 self.end.system_us = self.end.system_us.saturating_add(system_us);
                 self.on_task_exit(sequence, TaskExit { code, signal });
             }
             // The job's own processes can write to the socket, but may not speak for process 1.
-            TaskStatus::Started { .. } | TaskStatus::Ended { .. } => return,
+            TaskStatus::Started { .. } | TaskStatus::Used(_) | TaskStatus::Ended { .. } => return,
         }
         for task in self.tasks.iter_mut().filter(|task| task.host_pid.is_some() || !task.is_live()) {
             task.held_open.clear();
@@ -332,17 +338,20 @@ impl RunningStep<'_> {
         task.exit = Some(exit);
         task.input = None;
         let number = task.number;
+        self.end.tasks.insert(number, self.placement.usage_of_ended(number, task.usage));
+        let job_end = attempts::job_end_cause(&self.placement.job_dir);
         self.send(ToSrun::Ended(TaskEnded {
             task: number,
             code: exit.code.into(),
             signal: exit.signal.into(),
             out_of_memory,
             sent_away: !self.began_after_sending_away && self.placement.is_sent_away(),
+            job_cancelled: job_end == Some(Cause::Cancelled),
+            job_timed_out: job_end == Some(Cause::TimeLimit),
         }));
         if let Some(pmi) = &self.pmi {
             pmi.ended(number);
         }
-        // As in Slurm, the step ends with the greatest wait status of its tasks.
         if exit > (TaskExit { code: self.end.code, signal: self.end.signal }) {
             self.end.code = exit.code;
             self.end.signal = exit.signal;
@@ -437,7 +446,12 @@ impl RunningStep<'_> {
             self.placement.signal_tasks(Order::TERMINATE);
         } else {
             self.end.timed_out |= signal.timed_out;
-            if let Ok(number @ 1..=64) = u8::try_from(signal.signal) {
+            self.end.cancelled |= signal.cancels;
+            let Ok(number @ 1..=64) = u8::try_from(signal.signal) else { return };
+            // An earlier srun marks only the time limit.
+            if signal.to_group || signal.timed_out {
+                self.placement.signal_groups(number);
+            } else {
                 self.placement.signal_tasks(number);
             }
         }

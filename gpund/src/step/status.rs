@@ -33,6 +33,8 @@ pub enum TaskStatus {
     },
     /// The task has opened its streams, and waits at the start pipe.
     Ready,
+    /// Process 1 is about to report the task's end. Earlier versions of it do not send this.
+    Used(gpun_init::ResourceUsage),
     /// Process 1 has collected the task.
     Ended {
         code: u8,
@@ -98,7 +100,7 @@ impl StatusSocket {
     }
 }
 
-/// Parses `start SEQUENCE PID`, `open SEQUENCE` or `exit SEQUENCE CODE SIGNAL RSS USER SYSTEM`.
+/// Parses `start SEQUENCE PID`, `open SEQUENCE`, `used SEQUENCE NUMBERS` or `exit SEQUENCE CODE SIGNAL RSS USER SYSTEM`.
 fn parse(text: &str) -> Option<(u32, TaskStatus)> {
     let mut words = text.split(' ');
     let kind = words.next()?;
@@ -107,6 +109,7 @@ fn parse(text: &str) -> Option<(u32, TaskStatus)> {
     let report = match (kind, numbers.as_slice()) {
         ("start", &[pid]) => TaskStatus::Started { pid: i32::try_from(pid).ok()? },
         ("open", []) => TaskStatus::Ready,
+        ("used", numbers) => TaskStatus::Used(gpun_init::ResourceUsage::from_numbers(numbers)?),
         ("exit", &[code, signal, max_rss_kib, user_us, system_us]) => TaskStatus::Ended {
             code: u8::try_from(code).ok()?,
             signal: u8::try_from(signal).ok()?,
@@ -131,6 +134,8 @@ mod tests {
             ("open 7", Some((7, TaskStatus::Ready))),
             ("exit 7 1 0 5 6 7", Some((7, ended))),
             ("exit 7 1 0 5 6", None),
+            ("used 7 0 0 0 0 0 0", Some((7, TaskStatus::Used(gpun_init::ResourceUsage::default())))),
+            ("used 7 0 0", None),
             ("exit 7 256 0 5 6 7", None),
             ("start 7 -1", None),
             ("start 7 99999999999", None),

@@ -235,6 +235,7 @@ impl Cluster {
             checkpoint,
             ran_ms: None,
             training: None,
+            script_usage: None,
         };
         self.report(job, JobEvent::Ended(ended));
     }

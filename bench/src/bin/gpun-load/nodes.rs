@@ -151,6 +151,7 @@ fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
         checkpoint: None,
         ran_ms: None,
         training: None,
+        script_usage: None,
     };
     let mut reports = Vec::new();
     for launch in launches {

@@ -2,11 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use gpun_compat::{names::error, step::srun::COMMAND};
+use gpun_compat::{
+    names::error,
+    step::srun::COMMAND,
+    submit::hosts::{ranks_on_node, tasks_on_nodes},
+};
 use gpun_proto::{
-    core::{Refusal, TimeLimit, spec::GresRequest, step::StepSpec},
+    core::{
+        Refusal, TimeLimit,
+        spec::GresRequest,
+        step::{self, StepSpec},
+    },
     decode, encode,
-    pb::{CreateStepRequest, StepMade, create_step_reply},
+    pb::{CreateStepRequest, StepMade, StepNode, create_step_reply},
     quick::{BlockingClient, CallError},
 };
 use nix::sys::signalfd::SignalFd;
@@ -18,8 +26,8 @@ use crate::{controller, out::complain, slurm, step::signals::sleep_unless_ended}
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(3);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The creation of a step is reported if it took longer than this. A shorter wait only means that the end of the
-/// previous step was still on its way to the controller.
+/// The creation of a step is reported if other steps kept it waiting for longer than this. A shorter wait only means
+/// that the end of the previous step was still on its way to the controller.
 const CREATED_NOTICE_DELAY: Duration = Duration::from_millis(500);
 
 /// The user is told that a step waits once it has waited this long.
@@ -35,6 +43,8 @@ pub(super) struct StepRequest {
     pub is_only_part: bool,
     /// The step of the program's first part, unless this is the first part.
     pub first_step: Option<u32>,
+    /// The nodes that earlier parts have taken in the same job.
+    pub taken_nodes: Vec<String>,
     /// The request id, by which the controller recognises a repeated request.
     pub id: [u8; 16],
     /// The secret with which this process will authenticate to the step's nodes.
@@ -62,10 +72,12 @@ impl ProgramPart {
         let started = Instant::now();
         let mut interval = FIRST_RETRY_INTERVAL;
         let mut is_wait_reported = false;
+        let mut first_refused_at: Option<Instant> = None;
+        let mut waited = Duration::ZERO;
         loop {
             let refusal = match call_create_step(&mut client, &message)? {
                 create_step_reply::Result::Made(step) => {
-                    if started.elapsed() > CREATED_NOTICE_DELAY && !options.job.quiet {
+                    if waited > CREATED_NOTICE_DELAY && !options.job.quiet {
                         complain(&format!("srun: Step created for StepId={job}.{}", step.step));
                     }
                     return Ok(Some(step));
@@ -85,7 +97,9 @@ impl ProgramPart {
             if refusal != Refusal::StepBusy || is_late {
                 return Err(creation_error(job, &reason));
             }
-            if !is_wait_reported && started.elapsed() > WAIT_NOTICE_DELAY && !options.job.quiet {
+            // The time of a slow controller's first and last answers is no wait for resources.
+            waited = first_refused_at.get_or_insert_with(Instant::now).elapsed();
+            if !is_wait_reported && waited > WAIT_NOTICE_DELAY && !options.job.quiet {
                 is_wait_reported = true;
                 complain(&format!("srun: Job {job} step creation temporarily disabled, retrying ({reason})"));
             }
@@ -98,6 +112,22 @@ impl ProgramPart {
             interval = (interval * 3 / 2).min(MAX_RETRY_INTERVAL);
             client = connect(job)?;
         }
+    }
+
+    /// Returns the ranks on each node of the created step, counted from this part's first.
+    pub(super) fn ranks(&self, nodes: &[StepNode]) -> Result<Vec<Vec<u32>>, String> {
+        let task_counts: Vec<u32> = nodes.iter().map(|node| node.tasks).collect();
+        let task_hosts = &self.options.task_hosts;
+        if task_hosts.is_empty() {
+            return Ok(step::ranks(&task_counts, self.options.distribution));
+        }
+        let ranks: Vec<Vec<u32>> = nodes.iter().map(|node| ranks_on_node(&node.name, task_hosts)).collect();
+        // An older controller skips the counts in the request, and spreads the tasks evenly.
+        if ranks.iter().zip(task_counts).any(|(ranks, count)| ranks.len() != count as usize) {
+            let text = "srun: error: the controller's version does not have --distribution=arbitrary: upgrade it";
+            return Err(text.to_owned());
+        }
+        Ok(ranks)
     }
 
     fn step_spec(&self, request: &StepRequest) -> StepSpec {
@@ -114,14 +144,19 @@ impl ProgramPart {
         let mut spec = StepSpec {
             name: self.name.clone(),
             ntasks: options.ntasks,
-            cpus_per_task: options.cpus_per_task,
+            cpus_per_task: options.cpus_per_task.or(options.cpus_for_gpus),
             overcommit: job_spec.overcommit,
             submit_line: Some(self.submit_line.clone()),
             ntasks_per_node: job_spec.ntasks_per_node,
             ends_job,
             beside: request.first_step,
+            layout: Some(options.distribution),
             ..StepSpec::default()
         };
+        if !options.task_hosts.is_empty() {
+            spec.node_list.clone_from(&job_spec.node_list);
+            spec.tasks_on_nodes = tasks_on_nodes(&job_spec.node_list, &options.task_hosts);
+        }
         // The step takes the whole of a job that was allocated for it. The options below have shaped that job already.
         if request.is_own_job {
             return spec;
@@ -133,7 +168,7 @@ impl ProgramPart {
         spec.relative = options.relative;
         spec.limit_s = job_spec.time_limit.and_then(TimeLimit::seconds);
         spec.node_list.clone_from(&job_spec.node_list);
-        spec.exclude.clone_from(&job_spec.exclude);
+        spec.exclude = [job_spec.exclude.as_slice(), request.taken_nodes.as_slice()].concat();
         if options.gres_said {
             spec.gres = without_zero_counts(&job_spec.gres);
             spec.gres_total = without_zero_counts(&job_spec.gres_total);

@@ -8,6 +8,7 @@ pub const SACCT: Texts = &[
     ("allocations", "Default: a line for the job and one for each step."),
     ("allusers", "Default for others: their own jobs."),
     ("array", "Default: tasks that wait share a line."),
+    ("associations", "Numbers as AssocID shows them, with commas between. Default: all."),
     ("batch-script", "As it was submitted, under a header with the job's number. Only for jobs that the caller may see."),
     ("brief", "The same as `--format=jobid,state,exitcode`."),
     ("clusters", "Any other name is an error, as there is one cluster."),
@@ -48,6 +49,7 @@ pub const SACCT: Texts = &[
     ("uid", "Names or numbers, with commas between. Default: the caller; for the superuser, or where jobs are named, all."),
     ("units", "Default: one that keeps numbers short."),
     ("user", "Kept for scripts that use this name."),
+    ("wckeys", "With commas between. Default: all."),
     ("whole-hetjob", "The value changes nothing."),
     ("yaml", "The same as `--json`, in lines."),
 ];

@@ -323,6 +323,7 @@ impl World {
             checkpoint: None,
             ran_ms: None,
             training: None,
+            script_usage: None,
         };
         self.report(attempt, JobEvent::Ended(ended));
     }

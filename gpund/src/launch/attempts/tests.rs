@@ -222,6 +222,7 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         checkpoint: None,
         ran_ms: Some(1000),
         training: None,
+        script_usage: None,
     });
     assert!(events(&stored).is_empty());
     stored.ledger.running(key(1), TimeMs(1_000), 60);

@@ -92,6 +92,7 @@ impl Supervisor<'_> {
             }
             Outcome::Ran { started_ms, signal } => {
                 record.started_ms = started_ms;
+                record.script_usage = crate::launch::usage::of_ended_script(&self.dir, end.as_ref());
                 record_script_end(&mut record, end, signal);
             }
         }
@@ -120,6 +121,7 @@ impl Supervisor<'_> {
             drain: None,
             leaving: None,
             training: None,
+            script_usage: None,
         }
     }
 

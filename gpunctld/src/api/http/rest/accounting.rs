@@ -21,8 +21,7 @@ use super::{Handler, INVALID_FLAG, RestResult, not_served};
 use crate::api::blocking;
 
 /// Slurm's filters that have no effect here. Using one adds a warning to the answer.
-const IGNORED_FILTERS: [&str; 7] =
-    ["association", "constraints", "exit_code", "reason", "reservation", "reservation_id", "wckey"];
+const IGNORED_FILTERS: [&str; 4] = ["exit_code", "reason", "reservation", "reservation_id"];
 
 fn parse_state(name: &str) -> Result<job_state::Name, Problem> {
     job_state::find(name).map_err(|_| Problem::new(INVALID_FLAG, format!("Unknown flag \"{name}\"")).at("#/state/"))
@@ -46,10 +45,18 @@ impl Handler<'_> {
         if !clusters.is_empty() && !clusters.contains(&self.request.render.cluster) {
             return Ok(empty.into());
         }
+        let associations: Result<Vec<u32>, _> = query.list("association").iter().map(|id| id.parse()).collect();
+        let filters = Options {
+            associations: associations.map_err(|_| Problem::invalid("association must be a list of numbers"))?,
+            constraints: query.list("constraints"),
+            wckeys: query.list("wckey"),
+            ..Options::default()
+        };
         let (slot, records) = self.service.records(&self.request.caller, self.records_request(id)?).await?.records();
         let render = self.request.render.clone();
         let skips_steps = query.flag("skip_steps");
         let jobs = records.flat_map(move |record| match record {
+            Ok(record) if !filters.selects(&record.view.job) => Vec::new(),
             Ok(record) => render.show(|shown| objects::record(&record, shown)).into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         });
@@ -93,6 +100,7 @@ impl Handler<'_> {
             from_ms: window.map_or(0, |window| to_ms(window.from_s)),
             until_ms: window.map_or(0, |window| to_ms(window.until_s)),
             duplicates: query.flag("show_duplicates"),
+            only_eligible: true,
             long: true,
             ..Default::default()
         })

@@ -131,6 +131,8 @@ struct TimeWindow {
     requeued: bool,
     /// The jobs were asked for by their ids.
     is_named: bool,
+    /// A job that has not become eligible has not begun to wait.
+    only_eligible: bool,
 }
 
 impl TimeWindow {
@@ -145,6 +147,7 @@ impl TimeWindow {
             states: request.states.clone(),
             requeued: request.requeued,
             is_named: !request.jobs.is_empty(),
+            only_eligible: request.only_eligible,
         })
     }
 
@@ -181,8 +184,11 @@ impl TimeWindow {
         }
     }
 
-    /// Returns whether the job began to wait by the end of the window. A held job has waited since its submission.
+    /// Returns whether the job began to wait by the end of the window.
     fn was_eligible(&self, job: &Job) -> bool {
+        if self.only_eligible && job.eligible.is_none() && job.run.is_none() {
+            return false;
+        }
         // The last second counts, because a window often ends now, and a job may come and go within this second.
         job.eligible.unwrap_or(job.submitted).as_s() <= self.until_s
     }
@@ -200,4 +206,31 @@ impl TimeWindow {
 fn attempt_end_s(record: &AttemptRecord) -> Option<u64> {
     let job = &record.view.job;
     if job.state.is_final() || record.end != AttemptEnd::WithJob { job.ended.map(TimeMs::as_s) } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{history::view, testing};
+
+    use super::*;
+
+    #[test]
+    fn a_job_that_is_not_eligible_is_listed_only_by_its_id() {
+        let pending = vec![JobState::Pending.number()];
+        // Each row has when the job is eligible, whether it is named, the states asked for, and whether it is listed.
+        for (eligible, is_named, states, is_listed) in [
+            (Some(TimeMs(5_000)), false, Vec::new(), true),
+            (Some(TimeMs(5_000)), false, pending.clone(), true),
+            (Some(TimeMs(50_000)), false, Vec::new(), false),
+            (None, false, Vec::new(), false),
+            (None, true, Vec::new(), true),
+            (None, true, pending, false),
+        ] {
+            let job = Job { submitted: TimeMs(5_000), eligible, state: JobState::Pending, ..testing::job() };
+            let view = view(&State::default(), &job);
+            let record = AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 };
+            let window = TimeWindow { from_s: 0, until_s: 10, states, requeued: false, is_named, only_eligible: true };
+            assert_eq!(window.matches(&record), is_listed, "{eligible:?} {window:?}");
+        }
+    }
 }
