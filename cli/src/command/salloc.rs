@@ -7,7 +7,6 @@ use std::{
         unix::process::{CommandExt, ExitStatusExt},
     },
     process::{Child, Command},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -16,7 +15,11 @@ use gpun_compat::{
     submit::salloc::{self, COMMAND, Options},
     text::hostlist,
 };
-use gpun_proto::core::{client::Client, job::ExitStatus, spec::JobSpec};
+use gpun_proto::core::{
+    client::Client,
+    job::ExitStatus,
+    spec::{JobSpec, MemoryRequest},
+};
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::{
@@ -193,7 +196,14 @@ impl AllocationRequest {
         if let Some(tres) = tres_per_task(job.spec.cpus_per_task, &job.spec.gres_per_task) {
             command.env("SLURM_TRES_PER_TASK", tres);
         }
-        command.envs(variables::for_salloc_command(allocation.environment()));
+        // Slurm's salloc exports neither the dependency nor the default memory.
+        let has_default_memory = job.spec.memory == MemoryRequest::Default;
+        for (name, value) in variables::for_salloc_command(allocation.environment()) {
+            let is_default_memory = has_default_memory && name.as_encoded_bytes().starts_with(b"SLURM_MEM_PER_");
+            if !is_default_memory && name != "SLURM_JOB_DEPENDENCY" {
+                command.env(name, value);
+            }
+        }
         command.current_dir(allocation::work_dir(&self.options.job.spec.work_dir));
         if self.options.kill_command.is_some() && !io::stdin().is_terminal() {
             // With a group of its own, `--kill-command` also reaches the command's children.

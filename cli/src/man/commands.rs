@@ -466,6 +466,7 @@ const JOB_VARIABLES: &[(&str, &str)] = &[
         job started"),
     ("SLURM_JOB_GPUS", "its GPUs on the first node, by the node's own numbers"),
     ("SLURM_JOB_ID", "the job's number; `SLURM_JOBID` too"),
+    ("SLURM_JOB_LICENSES", "`--licenses`, if given"),
     ("SLURM_JOB_NAME", "name"),
     ("SLURM_JOB_NODELIST", "its nodes, such as `n[1-3]`; `SLURM_NODELIST` too. `scontrol show hostnames` writes one a line"),
     ("SLURM_JOB_NUM_NODES", "number of nodes; `SLURM_NNODES` too"),

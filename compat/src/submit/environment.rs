@@ -120,7 +120,6 @@ pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<
         ("SLURM_JOB_CONSTRAINTS", features),
         ("SLURM_JOB_EXTRA", spec.extra.clone().unwrap_or_default()),
         ("SLURM_JOB_GROUP", job.owner.group.clone()),
-        ("SLURM_JOB_LICENSES", license::text(&spec.licenses)),
         ("SLURM_JOB_OVERSUBSCRIBE", if spec.exclusive { "NO" } else { "OK" }.to_owned()),
         ("SLURM_JOB_RESTART_COUNT", job.restarts.to_string()),
         ("SLURM_JOB_WORK_DIR", spec.work_dir.clone()),
@@ -299,6 +298,7 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
     let variables = [
         ("SLURM_JOB_ACCOUNT", spec.account.clone()),
         ("SLURM_JOB_DEPENDENCY", spec.dependency.as_ref().map(dependency::text)),
+        ("SLURM_JOB_LICENSES", (!spec.licenses.is_empty()).then(|| license::text(&spec.licenses))),
         ("SLURM_JOB_QOS", Some(spec.qos.clone().unwrap_or_else(|| "normal".to_owned()))),
         ("SLURM_NTASKS_PER_GPU", spec.ntasks_per_gpu.map(|tasks| tasks.to_string())),
         ("SLURM_JOB_RESERVATION", spec.reservation.clone()),
