@@ -92,7 +92,7 @@ pub struct StepSpec {
     /// The most tasks on each node of `node_list`, in its order. Empty means that the nodes have no limits of their own.
     #[cbor(n(50), default, skip_if = "Vec::is_empty")]
     pub tasks_on_nodes: Vec<u32>,
-    /// The order in which `srun` assigns ranks. It is only recorded, and `None` if the client does not say.
+    /// The order in which `srun` assigns ranks. It is only recorded, and `None` if it is arbitrary or unknown.
     #[n(40)]
     pub layout: Option<Distribution>,
 }

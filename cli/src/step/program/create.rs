@@ -150,7 +150,7 @@ impl ProgramPart {
             ntasks_per_node: job_spec.ntasks_per_node,
             ends_job,
             beside: request.first_step,
-            layout: Some(options.distribution),
+            layout: options.task_hosts.is_empty().then_some(options.distribution),
             ..StepSpec::default()
         };
         if !options.task_hosts.is_empty() {
