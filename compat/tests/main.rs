@@ -17,4 +17,5 @@ mod rest_shapes;
 mod sacct;
 mod shares;
 mod sizes;
+mod srun_variables;
 mod values;

@@ -37,6 +37,9 @@ impl Command {
             }
             new.spec.layout = None;
         }
+        if version < version::SLURM_RULES && self.uses_new_user_commands() {
+            return Err(Refusal::Upgrading);
+        }
         if version < version::TRAINING {
             self.lower_below_training(version)?;
         }
@@ -76,6 +79,17 @@ impl Command {
             self.lower_below_sealed()?;
         }
         if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
+    }
+
+    /// Returns whether the command is about recurring jobs, sends a message, or changes a job's mail.
+    fn uses_new_user_commands(&self) -> bool {
+        match self {
+            Self::SetCrontab(_) | Self::Act { act: Act::Notify { .. }, .. } => true,
+            Self::Act { act: Act::UpdateJob { change, .. }, .. } => {
+                change.mail_events.is_some() || change.mail_to.is_some()
+            }
+            _ => false,
+        }
     }
 
     /// Returns whether the command asks for sessions. Reports need no check, since a node reports an idle session only
@@ -290,7 +304,9 @@ impl Command {
             Self::Act { act, .. } => {
                 matches!(act, Act::RequeueWith { .. } | Act::Invite { role: Role::Controller, .. })
             }
-            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
+            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) | Self::SetCrontab(_) => {
+                true
+            }
             Self::Place(_)
             | Self::PlaceTogether(_)
             | Self::NodeLost { .. }

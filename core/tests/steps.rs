@@ -8,7 +8,9 @@ use gpun_core::{
     history::{AttemptEnd, AttemptRecord, RecordDeletion, RecordKey, STEPS_KEPT, StepId, StepRecord},
     job::JobState,
     mirror::{MirrorSink, Table, decode},
+    node::{GresInventory, Inventory},
     settings::Settings,
+    spec::{GresRequest, JobSpec},
     step::{LIVE_MAX, NewStep, StepSpec},
 };
 
@@ -197,6 +199,23 @@ fn a_step_costs_the_same_after_many() {
     assert_eq!(numbers, expected, "the newest steps are kept");
     let bytes: usize = disk.mirror.values(Table::StepRecord).map(Vec::len).sum();
     assert!(bytes < 12 << 20, "{bytes} bytes of records have to fit into one message");
+}
+
+#[test]
+fn a_step_inherits_only_the_gpus_that_a_job_with_whole_nodes_requested() {
+    let mut world = World::new();
+    let offered = GresInventory { name: "gpu".into(), kind: None, count: 4, files: Vec::new() };
+    world.register("n1", Inventory { gres: vec![offered], ..cpus(4) });
+    let gres = vec![GresRequest { name: "gpu".into(), kind: None, count: 2, bare: false }];
+    let job = world.submit(JobSpec { exclusive: true, gres, ..tasks(4) });
+    let mut placement = world.placement(job, None, &["n1"]);
+    placement.allocs[0].gres[0].indexes = (0..4).collect();
+    world.try_place(placement).unwrap();
+    world.launch("n1", job, 1);
+
+    assert_eq!(create_step(&mut world, job, named_step("a")), Ok(0));
+    let step = world.state.steps_of(job).next().unwrap();
+    assert_eq!(step.allocs[0].gres.as_ref().unwrap()[0].indexes.len(), 2);
 }
 
 fn checkpoint_with_steps(steps: &[u32]) -> Checkpoint {

@@ -154,20 +154,20 @@ fn programs_run_around_tasks_and_are_copied() {
 #[test]
 fn others_look_on_at_a_step() {
     let cluster = start_cluster();
-    let script = "#!/bin/bash\nsrun -o /dev/null sh -c 'until [ -e go ]; do echo tick; sleep 0.05; done; exit $((SLURM_PROCID+3))'\ntrue\n";
+    let script = "#!/bin/bash\nsrun -n3 -O -m cyclic -o /dev/null sh -c 'echo tick; until [ -e go ]; do sleep 0.05; done; exit $((SLURM_PROCID+3))'\ntrue\n";
     let job = cluster.sbatch_script(ALICE, &["-N2", "--mem=200", "-o", "out"], script.as_bytes());
     let step = format!("{job}.0");
 
     // The job's user sees the step's layout, and another user cannot attach.
     cluster.wait("the step runs", || (cluster.run(ALICE, "sattach", &["--layout", &step]).code == 0).then_some(()));
     let layout = cluster.run(ALICE, "sattach", &["--layout", &step]).out;
-    assert!(layout.contains("\t2 tasks, 2 nodes (n[1-2])\n\n\tNode 0 (n1), 1 task(s): 0 \n"), "{layout}");
+    assert!(layout.contains("\t3 tasks, 2 nodes (n[1-2])\n\n\tNode 0 (n1), 2 task(s): 0 2 \n"), "{layout}");
     let other = cluster.run(User::Guest(61002), "sattach", &[&step]);
     assert_safe!(other.out.is_empty(), "{other:?}");
     assert!(other.code == 1 && other.err.contains("Access/permission denied"), "{other:?}");
 
-    // The job's user attaches, and lets the step end on seeing its output. After that, attaching fails.
-    let line = format!("sattach -l {step} | tee seen | grep -m1 '^1: tick' && touch go");
+    // The job's user attaches, and lets the step end on seeing its earlier output. After that, attaching fails.
+    let line = format!("sattach -l {step} | {{ grep -m1 '^1: tick' && touch go; }}");
     let attach = cluster.shell(ALICE, &line).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&attach.stdout), "1: tick\n", "{attach:?}");
     assert_eq!(cluster.wait_over(job), "COMPLETED");

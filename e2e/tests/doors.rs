@@ -205,10 +205,11 @@ fn an_endless_search_for_nodes_stops_nobody() {
 }
 
 /// Returns a script with a step of two tasks, which run until one has received SIGUSR1. On that signal, a task appends
-/// `saved` to the file `name`, and the script itself would append `script`.
+/// `saved` to the file `name`, and the script itself would append `script`. A task fails if its child was signalled.
 fn trapping_script(name: &str) -> String {
-    let task = "trap \"echo saved >> NAME\" USR1; touch NAME.$SLURM_PROCID; \
-        until grep -qs saved NAME; do sleep 0.05; done; true";
+    let task = "trap \"echo saved >> NAME\" USR1; \
+        (touch NAME.$SLURM_PROCID; until grep -qs saved NAME; do sleep 0.05; done) & child=$!; \
+        until grep -qs saved NAME; do sleep 0.05; done; wait $child || wait $child";
     format!("#!/bin/bash\ntrap 'echo script >> {name}' USR1\nsrun -n2 bash -c '{}'\n", task.replace("NAME", name))
 }
 

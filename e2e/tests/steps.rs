@@ -103,6 +103,39 @@ fn streams_and_exit_statuses_are_slurms() {
 }
 
 #[test]
+fn a_step_that_srun_ends_has_slurms_record() {
+    let cluster = start_cluster();
+    let second_waits = "sh -c '[ $SLURM_PROCID = 0 ] && exit $0; exec sleep 1000'";
+    let signal_when_ready = |options: &str, signal: &str| {
+        format!(
+            "rm -f ready; srun {options} sh -c 'touch ready; exec sleep 1000' & \
+             until [ -e ready ]; do sleep 0.02; done; kill -{signal} $!; wait $!"
+        )
+    };
+    // Each row has a command line, srun's exit status, a part of its messages, and the records of its job and its step.
+    let rows = [
+        (format!("srun -n2 -K {second_waits} 3"), 143, "Terminating", "FAILED|0:15\nCANCELLED|0:15\n"),
+        (format!("srun -n2 -W1 {second_waits} 0"), 137, "First task", "FAILED|0:9\nCANCELLED by 61001|0:9\n"),
+        (signal_when_ready("", "TERM"), 137, "forcing job termination", "FAILED|0:9\nCANCELLED by 61001|0:9\n"),
+        (signal_when_ready("--quit-on-interrupt", "INT"), 130, "sending Ctrl-C", "CANCELLED|0:0\nCANCELLED|0:2\n"),
+        (
+            "srun sh -c 'scontrol update jobid=$SLURM_JOB_ID timelimit=0:01; exec sleep 1000'".to_owned(),
+            143,
+            "DUE TO TIME LIMIT",
+            "TIMEOUT|0:0\nCANCELLED|0:15\n",
+        ),
+    ];
+    for (job, (line, status, message, records)) in (1..).zip(rows) {
+        let ran = cluster.shell(ALICE, &line).output().unwrap();
+        let messages = String::from_utf8_lossy(&ran.stderr);
+        assert!(ran.status.code() == Some(status) && messages.contains(message), "{line}: {ran:?}");
+        cluster.wait_over(job);
+        assert_eq!(cluster.sh(ALICE, &format!("sacct -nP -o state,exitcode -j {job}")), records, "{line}");
+    }
+    cluster.wait_clean();
+}
+
+#[test]
 fn bytes_pass_whole_and_a_slow_reader_holds_the_task() {
     let cluster = start_cluster();
     // The cases are a round trip, a slow reader, a reader that begins after the task has ended, a reader that closes

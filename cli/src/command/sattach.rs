@@ -31,6 +31,9 @@ use crate::{
 /// How long to wait for a step that is still being started.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The most ranks for which streams are opened on a node's word alone.
+const RANKS_MAX: u32 = 1 << 16;
+
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
@@ -55,19 +58,29 @@ fn attach(options: &Options) -> Result<u8, String> {
     let FoundStep { job, step, key } =
         find_step(options).map_err(|reason| format!("Could not get job step info: {reason}"))?;
     let task_counts: Vec<u32> = step.nodes.iter().map(|node| node.tasks).collect();
-    let ranks = step::ranks(&task_counts, step::Distribution::Block);
-    let layout: Vec<NodeTasks> = step.nodes.iter().map(|node| node.name.clone()).zip(ranks).collect();
-    let task_count = task_counts.iter().sum();
+    // The nodes name their ranks. These count only for an earlier node, which does not.
+    let assumed_ranks = step::ranks(&task_counts, step::Distribution::Block);
+    let hello = StepHello {
+        job_id: job,
+        step: options.step,
+        token: key,
+        attach: true,
+        wants_recent_output: !options.layout,
+        ..StepHello::default()
+    };
+    let links = connect_to_nodes(&step.nodes, &assumed_ranks, &hello)?;
+    let layout: Vec<NodeTasks> = links.iter().map(|link| (link.node.clone(), link.tasks.clone())).collect();
+    let task_count: u32 = task_counts.iter().sum();
     if options.layout {
         return Ok(print_layout(&layout, task_count));
     }
-    let hello = StepHello { job_id: job, step: options.step, token: key, attach: true, ..StepHello::default() };
-    let links = connect_to_nodes(&step.nodes, &layout, &hello)?;
+    // In a later component of a heterogeneous step, the ranks do not begin at 0.
+    let rank_count = layout.iter().flat_map(|(_, ranks)| ranks).max().map_or(0, |last| last.saturating_add(1));
     let names = FileNameValues { job, array: None, step: options.step, name: "", user: "", nodes: &layout };
     let output_mode = StreamMode::parse(options.output.as_deref());
     let error_mode = StreamMode::parse(options.error.as_deref());
     let modes = [(OutputStream::Output, &output_mode), (OutputStream::Error, &error_mode)];
-    let streams = Streams::open(modes, task_count, &names, false, options.label)
+    let streams = Streams::open(modes, rank_count.min(task_count.max(RANKS_MAX)), &names, false, options.label)
         .map_err(|(path, error)| format!("{path}: {error}"))?;
     let has_terminal = options.pty && std::io::stdin().is_terminal();
     let input = match std::io::stdin().as_fd().try_clone_to_owned() {
@@ -115,10 +128,10 @@ fn find_step(options: &Options) -> Result<FoundStep, String> {
     }
 }
 
-fn connect_to_nodes(nodes: &[StepNode], layout: &[NodeTasks], hello: &StepHello) -> Result<Vec<Link>, String> {
+fn connect_to_nodes(nodes: &[StepNode], ranks: &[Vec<u32>], hello: &StepHello) -> Result<Vec<Link>, String> {
     let dir = cluster::dir();
     let mut links = Vec::new();
-    for (node, (_, tasks)) in nodes.iter().zip(layout) {
+    for (node, tasks) in nodes.iter().zip(ranks) {
         let link =
             Link::connect_with_retries(CONNECT_TIMEOUT, &dir, node, tasks, hello).map_err(|error| match error {
                 ConnectError::Refused(reason) | ConnectError::Busy(reason) => format!("{}: {reason}", node.name),

@@ -66,6 +66,8 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
         withhold(&credentials::password_variables(), submission, &mut variables);
     }
     let added = sbatch_variables(submission, caller.dir, caller.host);
+    // The variable of the job that submits this one would give its steps the wrong size.
+    variables.retain(|(name, _)| name != b"SLURM_TRES_PER_TASK");
     variables.retain(|(name, _)| !added.iter().any(|(added_name, _)| added_name.as_bytes() == name));
     variables.extend(added.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes())));
     serialize(&variables)

@@ -334,6 +334,22 @@ pub const COMMANDS: &[CommandProse] = &[
         see_also: &["sacct(1)", "sstat(1)"],
     },
     CommandProse {
+        name: "scrontab",
+        about: "manage a table of recurring jobs",
+        synopsis: &["scrontab [-u USER] FILE", "scrontab [-u USER] [-e | -l | -r]"],
+        description: "Each entry of the table is a batch job that recurs: five fields as in crontab(5), or a word such \
+            as `@daily`, and then a command. Lines that begin with `#SCRON` hold options of sbatch for the next entry. \
+            `NAME=value` replaces `$NAME` in later commands. The FILE `-` is standard input. A table with an error \
+            changes nothing.\n\n\
+            Times are in the controller's zone. An entry keeps its job id, and its next start is the first matching \
+            time after a run has ended. `scancel` disables the entry, and puts `#DISABLED:` before its lines.",
+        variables: &[GPUN_DIR, ("VISUAL", "the editor"), ("EDITOR", "the editor if `VISUAL` is not set; default `vi`")],
+        files: &[SOCKET],
+        status: &[("0", "done"), ("1", "there is no table to list, it was refused, or the controller did not answer")],
+        examples: &[("scrontab -e", "edit your table"), ("scrontab nightly.cron", "replace it by a file")],
+        see_also: &["sbatch(1)", "squeue(1)", "scancel(1)"],
+    },
+    CommandProse {
         name: "sprio",
         about: "show the factors of the priorities of waiting jobs",
         synopsis: &["sprio [OPTIONS]"],
@@ -690,6 +706,14 @@ const SCONTROL: &[(&str, &str, &str)] = &[
         "Keeps pending jobs from starting. If an operator or the superuser holds a job, only they can release it.",
     ),
     ("holdu", "JOBS", "Holds jobs so that their owner can release them; `uhold` is the same."),
+    (
+        "listpids",
+        "[JOB[.STEP]|*] [NODE]",
+        "Lists the processes of jobs on this machine: your own, or all for root. In a job it lists that job's, with \
+         the process ids of its container.",
+    ),
+    ("notify", "JOB TEXT", "Sends a line to a running job's `srun` or `salloc`, or to its script's standard error."),
+    ("pidinfo", "PID", "Shows the job of a process that `listpids` would list, and when that job ends."),
     ("ping", "", "Checks whether the controller answers."),
     ("quit", "", "Leaves interactive mode."),
     (
@@ -714,7 +738,7 @@ const SCONTROL: &[(&str, &str, &str)] = &[
         "[username=USER] [lifespan=SECONDS|infinite]",
         "Prints SLURM_JWT= and a token for the REST interface, valid for 1,800 seconds by default. Only root may name another user.",
     ),
-    ("top", "JOBS", "Moves jobs ahead of their owner's other pending jobs."),
+    ("top", "JOBS", "Moves jobs ahead of their owner's other pending jobs. Only operators may."),
     ("uhold", "JOBS", "The same as `holdu`."),
     (
         "update",

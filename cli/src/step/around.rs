@@ -2,31 +2,70 @@
 //! `--bcast` asks for.
 
 use std::{
-    os::unix::process::CommandExt,
+    io,
+    os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::Command,
 };
 
 use gpun_compat::step::srun::Options;
+use nix::unistd::{AccessFlags, access};
 
+use super::{signals, variables};
 use crate::out::complain;
 
-/// Runs `--prolog` or `--epilog` on this machine and ignores its exit status. `label` names it in an error message.
-pub fn run_local_hook(label: &str, program: Option<&str>) {
-    let Some(program) = program else { return };
-    if program == "none" {
-        return;
+/// The longest that a task's epilog may run, in seconds. It is Slurm's default for `KillWait`.
+const TASK_EPILOG_MAX_S: &str = "30";
+
+/// The surroundings of `--prolog` and `--epilog`, which run on this machine once the job has nodes.
+pub(super) struct LocalHooks<'a> {
+    pub job: u32,
+    /// The variables of a job that was allocated for the step. Those of an existing job are inherited.
+    pub job_environment: Vec<Vec<u8>>,
+    /// The step's program and its arguments, which a hook gets as its arguments.
+    pub command: &'a [String],
+}
+
+impl LocalHooks<'_> {
+    /// Runs the prolog. The error is the text for standard error, and means that the step must not start.
+    pub(super) fn run_prolog(&self, program: Option<&str>) -> Result<(), String> {
+        match self.run("prolog_srun", program) {
+            Ok(0) => Ok(()),
+            Ok(code) => Err(format!("srun: error: srun prolog failed rc = {code}. Aborting step.")),
+            Err(error) => Err(format!("srun: error: cannot run the prolog: {error}")),
+        }
     }
-    if let Err(error) = Command::new("/bin/sh").arg("-c").arg(program).status() {
-        complain(&format!("srun: error: {label} {program}: {error}"));
+
+    pub(super) fn run_epilog(&self, program: Option<&str>) {
+        match self.run("epilog_srun", program) {
+            Ok(0) => {}
+            Ok(code) => complain(&format!("srun: error: srun epilog failed status={code}")),
+            Err(error) => complain(&format!("srun: error: cannot run the epilog: {error}")),
+        }
+    }
+
+    /// Returns the hook's status as a shell reports it, or 0 if there is no hook.
+    fn run(&self, context: &str, program: Option<&str>) -> io::Result<i32> {
+        let Some(program) = program.filter(|program| *program != "none") else { return Ok(0) };
+        // A value that names no program is a shell's command line.
+        let line = if is_executable(program) { r#""$0" "$@""# } else { program };
+        let mut hook = Command::new("/bin/sh");
+        hook.args(["-c", line, program]).args(self.command);
+        hook.envs(variables::for_salloc_command(&self.job_environment));
+        hook.env("SLURM_JOB_ID", self.job.to_string()).env("SLURM_SCRIPT_CONTEXT", context);
+        let status = signals::spawn_unblocked(&mut hook)?.wait()?;
+        Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
     }
 }
 
 /// A shell script that runs a task between its prolog and its epilog. As in Slurm, the prolog can print lines that
 /// begin with `export`, `unset` or `print` to change the task's environment or to add to its output.
+///
+/// With an epilog the shell stays. It then outlives the signals for the task's process group, and does not wait for the
+/// epilog beyond a limit. What is left of that ends with the step. An image without `sleep` has no limit.
 const TASK_WRAPPER: &str = r#"
-prolog=$1 epilog=$2
-shift 2
+prolog=$1 epilog=$2 epilog_max_s=$3
+shift 3
 if [ -n "$prolog" ]; then
     said=$("$prolog")
     while IFS= read -r line; do
@@ -43,9 +82,20 @@ $said
 END
 fi
 [ -n "$epilog" ] || exec "$@"
+trap : HUP INT QUIT TERM USR1 USR2 ALRM
 "$@"
 status=$?
-"$epilog"
+trap - HUP INT QUIT TERM USR1 USR2 ALRM
+if command -v sleep >/dev/null; then
+    sleep "$epilog_max_s" >/dev/null 2>&1 &
+    timer=$!
+    { "$epilog"; kill -9 "$timer" 2>/dev/null; } &
+    if wait "$timer" 2>/dev/null; then
+        echo "srun: error: the task's epilog did not end within $epilog_max_s seconds" >&2
+    fi
+else
+    "$epilog"
+fi
 [ "$status" -gt 128 ] && kill -"$((status - 128))" $$
 exit "$status"
 "#;
@@ -56,7 +106,7 @@ pub fn task_argv(options: &Options, command: Vec<String>) -> Vec<Vec<u8>> {
     if options.task_prolog.is_some() || options.task_epilog.is_some() {
         let prolog = options.task_prolog.as_deref().unwrap_or_default();
         let epilog = options.task_epilog.as_deref().unwrap_or_default();
-        argv.extend(["/bin/sh", "-c", TASK_WRAPPER, "task", prolog, epilog].map(Vec::from));
+        argv.extend(["/bin/sh", "-c", TASK_WRAPPER, "task", prolog, epilog, TASK_EPILOG_MAX_S].map(Vec::from));
     }
     argv.extend(command.into_iter().map(String::into_bytes));
     argv
@@ -90,6 +140,11 @@ pub fn broadcast_program(job: u32, is_quiet: bool, command: &[String], destinati
     Ok(copy)
 }
 
+/// Returns whether `program` names a file on this machine that the caller may execute.
+pub(super) fn is_executable(program: &str) -> bool {
+    find_in_path(program).is_some_and(|path| path.is_file() && access(&path, AccessFlags::X_OK).is_ok())
+}
+
 /// Finds a program's file as a shell does: a name without a slash is looked up in `PATH`.
 fn find_in_path(program: &str) -> Option<PathBuf> {
     if program.contains('/') {
@@ -102,6 +157,18 @@ fn find_in_path(program: &str) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_local_prolog_sees_its_job_and_can_abort_the_step() {
+        let command = ["train".to_owned()];
+        let hooks = LocalHooks { job: 7, job_environment: vec![b"SLURM_NNODES=2".to_vec()], command: &command };
+        let check = r#"[ "$SLURM_JOB_ID $SLURM_NNODES $SLURM_SCRIPT_CONTEXT $1" = "7 2 prolog_srun train" ]"#;
+        for program in [None, Some("none"), Some("true"), Some(check)] {
+            assert_eq!(hooks.run_prolog(program), Ok(()), "{program:?}");
+        }
+        let failure = "srun: error: srun prolog failed rc = 3. Aborting step.";
+        assert_eq!(hooks.run_prolog(Some("exit 3")), Err(failure.to_owned()));
+    }
 
     #[test]
     fn a_prologs_output_is_obeyed() {

@@ -49,7 +49,7 @@ fn cpus_by_node(steps: &[StepMade]) -> BTreeMap<String, u32> {
 }
 
 /// Returns the value of a variable in the step's environment, or an empty string if it is not set.
-fn variable(step: &StepMade, name: &str) -> String {
+pub(super) fn variable(step: &StepMade, name: &str) -> String {
     let value = step.environment.iter().find_map(|entry| value_if_named(entry, name));
     String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
 }

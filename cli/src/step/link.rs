@@ -160,6 +160,11 @@ impl Link {
     /// Waits for the node's answer to the greeting.
     pub fn wait_until_accepted(mut self) -> Result<Self, ConnectError> {
         self.wire.wait_until_accepted()?;
+        if !self.wire.ranks.is_empty() {
+            self.tasks = std::mem::take(&mut self.wire.ranks);
+        }
+        // A later connection continues the output, and must not repeat any.
+        self.endpoint.hello.wants_recent_output = false;
         // This cannot fail, because nothing has been sent yet.
         let _ = self.outbox.begin(Vec::new(), 0, self.wire.outgoing_seal());
         Ok(self)
@@ -168,6 +173,11 @@ impl Link {
     /// Returns the prefix of the lines that are printed in the node's name.
     pub fn signature(&self) -> &str {
         &self.endpoint.node.signature
+    }
+
+    /// Returns the ids of the job and of the step.
+    pub(super) fn step_id(&self) -> (u32, u32) {
+        (self.endpoint.hello.job_id, self.endpoint.hello.step)
     }
 
     /// Sends a message, or queues it while the link is not open. Only a local connection can return an error.

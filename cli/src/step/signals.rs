@@ -3,7 +3,13 @@
 //! Signals are blocked for the calling thread and for the threads that it starts afterwards. A thread that was started
 //! earlier would still receive them, so call these functions first.
 
-use std::{os::fd::AsFd, time::Duration};
+use std::{
+    io,
+    os::fd::AsFd,
+    process::{Child, Command},
+    thread,
+    time::Duration,
+};
 
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -58,4 +64,17 @@ pub fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32>
         }
     }
     None
+}
+
+/// Starts `command` with no signal blocked. A child inherits the mask of the thread that starts it, so this uses a
+/// thread of its own.
+pub(crate) fn spawn_unblocked(command: &mut Command) -> io::Result<Child> {
+    let joined = thread::scope(|scope| {
+        let spawner = scope.spawn(|| {
+            SigSet::all().thread_unblock()?;
+            command.spawn()
+        });
+        spawner.join()
+    });
+    joined.unwrap_or_else(|_| Err(io::Error::other("it could not be started")))
 }

@@ -76,7 +76,7 @@ pub fn for_all_tasks(
     let mut environment = Environment(exported);
     set_job_variables(&mut environment, step, options, is_own_job);
     set_step_variables(&mut environment, step, umask);
-    set_option_variables(&mut environment, step, options);
+    set_option_variables(&mut environment, step, options, is_own_job);
     for (name, value) in preserved {
         environment.set(name, value);
     }
@@ -93,12 +93,19 @@ fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &O
     let asks_for_memory = !matches!(options.job.spec.memory, MemoryRequest::Default);
     for entry in &step.environment {
         let Some((name, value)) = split_entry(entry) else { continue };
-        // In a job that srun has allocated itself, the tasks see neither the job's GPUs nor the default memory.
-        let is_hidden = is_own_job && (name == b"SLURM_JOB_GPUS" || (name == b"SLURM_MEM_PER_CPU" && !asks_for_memory));
+        let is_hidden = match name {
+            b"SLURM_JOB_GROUP" => !is_own_job,
+            // The tasks see the job's GPUs and the default memory only below a batch script, which has them.
+            b"SLURM_JOB_GPUS" => is_own_job || !environment.contains("SLURM_JOB_GPUS"),
+            b"SLURM_MEM_PER_CPU" => !asks_for_memory && (is_own_job || !environment.contains("SLURM_MEM_PER_CPU")),
+            _ => false,
+        };
         if !is_listed(&kept, name) && !is_hidden {
             environment.set(name, value);
         }
     }
+    // A step is not told of a request for all memory.
+    environment.0.retain(|(name, value)| name != b"SLURM_MEM_PER_NODE" || value != b"0");
 }
 
 /// Sets the variables that every step has.
@@ -110,7 +117,7 @@ fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32
     let node_count = step.nodes.len().to_string();
     let step_id = step.step.to_string();
     let umask = format!("{umask:04o}");
-    let variables: [(&str, &str); 18] = [
+    let variables: [(&str, &str); 17] = [
         ("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1"),
         ("SLURM_SRUN_COMM_HOST", "127.0.0.1"),
         // srun listens on no port, because it keeps a connection to each node.
@@ -128,7 +135,6 @@ fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32
         ("SLURM_NNODES", &node_count),
         ("SLURM_TASKS_PER_NODE", &tasks_per_node),
         ("SLURM_UMASK", &umask),
-        ("SRUN_DEBUG", "3"),
         ("SLURM_PRIO_PROCESS", "0"),
     ];
     for (name, value) in variables {
@@ -136,14 +142,33 @@ fn set_step_variables(environment: &mut Environment, step: &StepMade, umask: u32
     }
 }
 
-/// Sets the variables that only exist with certain options.
-fn set_option_variables(environment: &mut Environment, step: &StepMade, options: &Options) {
+/// Sets the variables that depend on options.
+fn set_option_variables(environment: &mut Environment, step: &StepMade, options: &Options, is_own_job: bool) {
+    if let Some(name) = &options.name {
+        environment.set("SLURM_JOB_NAME", name);
+    }
     if let Some(cpus) = options.cpus_per_task {
         environment.set("SLURM_CPUS_PER_TASK", cpus.to_string());
     }
-    if let Some(distribution) = distribution_name(step, options) {
+    if let Some(distribution) = distribution_name(step, options, is_own_job) {
         environment.set("SLURM_DISTRIBUTION", distribution);
     }
+    for (name, value) in &options.job.told {
+        match *name {
+            // Slurm's srun does not pass these on.
+            "SLURM_HINT" | "SLURM_NTASKS_PER_GPU" => {}
+            "SLURM_DISTRIBUTION" if value.starts_with('*') => environment.set(name, value.replacen('*', "block", 1)),
+            _ => environment.set(name, value),
+        }
+    }
+    if options.job.spec.overcommit {
+        environment.set("SLURM_OVERCOMMIT", "1");
+    }
+    if let Some(bind) = &options.job.spec.tres_bind {
+        environment.set("SLURM_TRES_BIND", bind);
+    }
+    let log_level = if options.job.quiet { 2 } else { options.job.verbose.saturating_add(3) };
+    environment.set("SRUN_DEBUG", log_level.to_string());
     if let Some(tres) = tres_per_task(options.cpus_per_task, &options.job.spec.gres_per_task) {
         environment.set("SLURM_TRES_PER_TASK", tres);
     }
@@ -156,14 +181,18 @@ fn set_option_variables(environment: &mut Environment, step: &StepMade, options:
 }
 
 /// Returns the value of `SLURM_DISTRIBUTION`, if Slurm sets that variable.
-fn distribution_name(step: &StepMade, options: &Options) -> Option<&'static str> {
+fn distribution_name(step: &StepMade, options: &Options, is_own_job: bool) -> Option<&'static str> {
+    let spec = &options.job.spec;
+    let asks_for_memory =
+        matches!(spec.memory, MemoryRequest::PerNode(size) | MemoryRequest::PerCpu(size) if size.0 > 0);
     match options.distribution {
-        // Slurm names the default distribution only if memory per node was requested.
-        Distribution::Block if matches!(options.job.spec.memory, MemoryRequest::PerNode(_)) => {
-            let task_count: u32 = step.nodes.iter().map(|node| node.tasks).sum();
-            Some(if step.nodes.len() as u32 >= task_count { "cyclic" } else { "block" })
+        // In a job that srun has allocated, Slurm names the default distribution only after a request for memory.
+        Distribution::Block if is_own_job && !asks_for_memory => None,
+        Distribution::Block => {
+            let fills_nodes =
+                options.cpus_per_task.is_some() && options.ntasks.is_none() && spec.ntasks_per_node.is_none();
+            Some(if fills_nodes || step.nodes.iter().any(|node| node.tasks > 1) { "block" } else { "cyclic" })
         }
-        Distribution::Block => None,
         Distribution::Cyclic => Some("cyclic"),
         Distribution::Plane(_) => Some("plane"),
     }
@@ -290,6 +319,32 @@ mod tests {
     use super::*;
 
     #[test]
+    fn some_variables_depend_on_who_allocated_the_job() {
+        let job = ["SLURM_JOB_GROUP=lab", "SLURM_JOB_GPUS=1", "SLURM_MEM_PER_CPU=200", "SLURM_MEM_PER_NODE=0"];
+        let of_script = ["SLURM_JOB_GPUS", "SLURM_MEM_PER_CPU"];
+        // The columns are whether srun allocated the job, the caller's variables, the tasks, and what those see.
+        let rows: [(bool, &[&str], u32, &str); 3] = [
+            (true, &[], 1, "SLURM_JOB_GROUP=lab"),
+            (false, &[], 2, "SLURM_DISTRIBUTION=block"),
+            (false, &of_script, 1, "SLURM_JOB_GPUS=1 SLURM_MEM_PER_CPU=200 SLURM_DISTRIBUTION=cyclic"),
+        ];
+        for (is_own_job, caller, tasks, expected) in rows {
+            let step = StepMade {
+                nodes: vec![StepNode { name: "n1".into(), tasks, ..StepNode::default() }],
+                environment: job.map(Vec::from).into(),
+                ..StepMade::default()
+            };
+            let exported = caller.iter().map(|name| (Vec::from(*name), b"9".to_vec())).collect();
+            let all = for_all_tasks(exported, &step, &Options::default(), 0, is_own_job);
+            let mut seen: Vec<String> = all.into_iter().map(|entry| String::from_utf8(entry).unwrap()).collect();
+            seen.retain(|entry| {
+                ["SLURM_JOB_", "SLURM_MEM_", "SLURM_DIST"].iter().any(|start| entry.starts_with(start))
+            });
+            assert_eq!(seen.join(" "), expected);
+        }
+    }
+
+    #[test]
     fn the_steps_variables_stand_for_the_jobs() {
         let made = StepMade {
             kill_wait_s: 30,
@@ -304,6 +359,8 @@ mod tests {
         let own = own.map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()));
         let mut options = Options::default();
         options.cpus_per_task = Some(2);
+        options.job.verbose = 1;
+        options.job.told.push(("SLURM_DISTRIBUTION", "*:cyclic".to_owned()));
         let all = for_all_tasks(own.into(), &made, &options, 0o022, false);
         let text: Vec<String> = all.iter().map(|entry| String::from_utf8_lossy(entry).into_owned()).collect();
         for entry in [
@@ -314,6 +371,8 @@ mod tests {
             "SLURM_STEP_ID=3",
             "SLURM_CPUS_PER_TASK=2",
             "SLURM_UMASK=0022",
+            "SLURM_DISTRIBUTION=block:cyclic",
+            "SRUN_DEBUG=4",
         ] {
             assert_eq!(text.iter().filter(|have| *have == entry).count(), 1, "{entry} in {text:?}");
         }

@@ -57,6 +57,8 @@ pub struct Wire {
     pub stream: UnixStream,
     /// Whether the connection crosses a network, where it can break while the step continues.
     pub is_remote: bool,
+    /// The ranks on the node, if it has named them in its answer to the greeting.
+    pub(super) ranks: Vec<u32>,
     frames: FrameReader,
     /// The key of a remote connection.
     key: Option<Session>,
@@ -69,7 +71,7 @@ impl Wire {
         let Ok(stream) = with_short_path(&socket, UnixStream::connect) else {
             return Self::connect_remote(cluster_dir, node, hello);
         };
-        let mut wire = Self { stream, is_remote: false, frames: FrameReader::default(), key: None };
+        let mut wire = Self { stream, is_remote: false, ranks: Vec::new(), frames: FrameReader::default(), key: None };
         let Err(error) = wire.send_hello(hello.clone()) else { return Ok(wire) };
         // A busy node may have sent its reason and closed the connection before the greeting was written.
         match wire.wait_for_message() {
@@ -84,7 +86,7 @@ impl Wire {
             .or_else(|_| connect_through_relay(cluster_dir, node, hello.job_id))
             .or_else(|_| connect_tcp(&node.address, LAST_CONNECT_TIMEOUT))
             .map_err(ConnectError::Unreachable)?;
-        let mut wire = Self { stream, is_remote: true, frames: FrameReader::default(), key: None };
+        let mut wire = Self { stream, is_remote: true, ranks: Vec::new(), frames: FrameReader::default(), key: None };
         let challenge = match wire.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Challenge(challenge)) => challenge,
             Some(FromNode::Busy(reason)) => return Err(ConnectError::Busy(reason)),
@@ -119,6 +121,7 @@ impl Wire {
         match self.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Ready(ready)) => {
                 self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
+                self.ranks = ready.tasks;
                 Ok(ready.heard)
             }
             Some(FromNode::Busy(reason)) => Err(ConnectError::Busy(reason)),

@@ -1,6 +1,9 @@
 //! Takes the size of a step from the job that `srun` requests for it, or from the list of an arbitrary distribution.
 
-use super::srun::{COMMAND, Options};
+use super::{
+    srun::{COMMAND, Options},
+    variables::GivenOptions,
+};
 use crate::{
     option::ValueError,
     submit::{hosts::NODES_WITH_ARBITRARY, size::Purpose},
@@ -18,22 +21,21 @@ pub(super) fn of_allocation(options: &mut Options) -> Result<String, ValueError>
 }
 
 /// Gives a step of an existing job one task for each entry of its list of nodes, if its distribution is arbitrary.
-/// `given` holds the long names of the options on the command line.
 pub(super) fn of_arbitrary_step(
     options: &mut Options,
-    given: &[&str],
+    given: &GivenOptions<'_>,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(), ValueError> {
-    if !options.job.hosts.is_arbitrary || given.contains(&"external-launcher") {
+    if !options.job.hosts.is_arbitrary || given.has("external-launcher") {
         return Ok(());
     }
-    if given.contains(&"nodes") {
+    if given.has("nodes") {
         // A step with a size of its own is not bound by the distribution that it inherits from its job.
-        let is_inherited = !given.contains(&"distribution");
+        let is_inherited = !given.has("distribution");
         return if is_inherited { Ok(()) } else { Err(ValueError::Plain(NODES_WITH_ARBITRARY.to_owned())) };
     }
     options.job.inherit_arbitrary_list(env);
-    let tasks = if given.contains(&"ntasks") { options.ntasks } else { options.pty.then_some(1) };
+    let tasks = if given.has("ntasks") { options.ntasks } else { options.pty.then_some(1) };
     options.task_hosts = options.job.assign_tasks_to_hosts(tasks)?;
     options.ntasks = Some(options.task_hosts.len() as u32);
     options.nodes = Some(options.job.spec.node_list.len() as u32);

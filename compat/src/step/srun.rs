@@ -6,7 +6,11 @@
 
 use gpun_core::{job_ref::JobRef, step::Distribution};
 
-use super::bind::CpuBind;
+use super::{
+    bind::CpuBind,
+    size,
+    variables::{GivenOptions, Variables},
+};
 use crate::{
     option::{
         Command, Context, GivenOption, OptionError, Row, SetResult, Source,
@@ -16,7 +20,9 @@ use crate::{
         rows::{NO_EQUIVALENT, NOT_YET, common, define_refused, define_row, ignore, of_job},
     },
     submit::{
-        gpus, layout,
+        gpus,
+        hosts::ReadFile,
+        layout,
         project::ONLY_FOR_BATCH_JOBS,
         submission::{Submission, non_empty, set},
     },
@@ -96,6 +102,8 @@ pub struct Options {
     pub ntasks: Option<u32>,
     /// The CPUs of each task, from the command line or the environment.
     pub cpus_per_task: Option<u32>,
+    /// The CPUs of each task that follow from `--cpus-per-gpu`. The tasks are not told this number.
+    pub cpus_for_gpus: Option<u32>,
     /// The number of nodes, or the lower end of a range.
     pub nodes: Option<u32>,
     /// The upper end of a range of nodes.
@@ -104,6 +112,8 @@ pub struct Options {
     pub relative: Option<u32>,
     /// How ranks are distributed over the nodes.
     pub distribution: Distribution,
+    /// The node of each task under `--distribution=arbitrary`, which overrides `distribution`. Otherwise it is empty.
+    pub task_hosts: Vec<String>,
     /// A program to run before the step, on the machine of `srun`.
     pub prolog: Option<String>,
     /// A program to run after the step, on the machine of `srun`.
@@ -296,7 +306,6 @@ fn distribution(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
         Some(("plane", size)) => Distribution::Plane(size.parse().map_err(|_| ValueError::Value)?),
         None if method == "plane" => Distribution::Plane(options.plane_size.unwrap_or(1)),
         None if method == "cyclic" => Distribution::Cyclic,
-        None if method == "arbitrary" => return Err(ValueError::Plain(layout::ARBITRARY_UNSUPPORTED.to_owned())),
         _ => Distribution::Block,
     };
     Ok(())
@@ -316,15 +325,30 @@ fn cpus_per_task(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
     Ok(())
 }
 
+fn tres_per_task(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    let earlier_gres = options.job.spec.gres_per_task.clone();
+    gpus::tres_per_task(&mut options.job, given)?;
+    if options.job.spec.gres_per_task.is_empty() {
+        options.job.spec.gres_per_task = earlier_gres;
+    }
+    options.cpus_per_task = options.job.spec.cpus_per_task;
+    options.exact |= options.cpus_per_task.is_some();
+    Ok(())
+}
+
+fn verbose(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    // The value of `SLURM_DEBUG` says how often the option is given.
+    match given.value.parse() {
+        Ok(count) => options.job.verbose = count,
+        Err(_) => set::verbose(&mut options.job, given)?,
+    }
+    Ok(())
+}
+
 fn nodes(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
     set::nodes(&mut options.job, given)?;
     options.nodes = options.job.spec.nodes_min;
     options.nodes_max = options.job.spec.nodes_max;
-    Ok(())
-}
-
-fn overcommit(options: &mut Options, _: &GivenOption<'_>) -> SetResult {
-    options.job.spec.overcommit = true;
     Ok(())
 }
 
@@ -415,18 +439,18 @@ pub static ROWS: &[Row<Options>] = &[
     row("bcast", None, Optional("path"), &["SLURM_BCAST"], Done, bcast, "copy the program to the nodes first, and run the copy"),
     row("bcast-exclude", None, Value("paths"), &["SLURM_BCAST_EXCLUDE"], Harmless("libraries are not copied"), ignore, "libraries that are not copied"),
     row("begin", Some('b'), Value("time"), &[], Done, of_job!(set::begin), "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
-    row("chdir", Some('D'), Value("directory"), &["SLURM_WORKING_DIR"], Done, of_job!(set::chdir), "start the tasks in this folder"),
+    row("chdir", Some('D'), Value("directory"), &["SLURM_WORKING_DIR", "SLURM_REMOTE_CWD"], Done, of_job!(set::chdir), "start the tasks in this folder"),
     row("checkpoint", None, Value("how"), &[], Done, of_job!(set::interactive_checkpoint), "none: the job is not saved when its machine is taken back, and may use io_uring"),
     row("cluster-constraint", None, Value("list"), &["SLURM_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), ignore, "features of the cluster"),
     row("clusters", Some('M'), Value("names"), &["SLURM_CLUSTERS"], Done, of_job!(set::clusters), "cluster of the job; only this one's own name"),
     row("comment", None, Value("text"), &[], Done, of_job!(set::comment), "free text, shown by squeue and scontrol"),
     row("compress", None, Optional("library"), &["SLURM_COMPRESS"], Harmless("it is copied as it is"), ignore, "compress what is copied"),
     row("constraint", Some('C'), Value("features"), &["SLURM_CONSTRAINT"], Done, of_job!(set::constraint), "features that every node must have, joined by & and |"),
-    refused("container", None, Value("path"), &["SLURM_CONTAINER"], "OCI bundle to run in", "say --container-image to sbatch: a job has one container"),
+    refused("container", None, Value("path"), &["SRUN_CONTAINER", "SLURM_CONTAINER"], "OCI bundle to run in", "say --container-image to sbatch: a job has one container"),
     common!(entrypoint),
     common!(entrypoint_log),
     row("container-env", None, Value("names"), &[], Done, container_env, "variables of the image that are replaced by the caller's, comma separated"),
-    refused("container-id", None, Value("id"), &["SLURM_CONTAINER_ID"], "id of the container", NO_EQUIVALENT),
+    refused("container-id", None, Value("id"), &["SRUN_CONTAINER_ID", "SLURM_CONTAINER_ID"], "id of the container", NO_EQUIVALENT),
     row("container-image", None, Value("image"), &["SLURM_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: its name in a registry, a .sqsh or SIF file, an OCI layout or archive, or the output of docker save"),
     row("container-mount-home", None, Nothing, &[], Done, on!(container.mount_home), "mount the user's home in the container"),
     row("container-mounts", None, Value("list"), &["SLURM_CONTAINER_MOUNTS"], Done, of_job!(set::container_mounts), "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
@@ -437,7 +461,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("container-workdir", None, Value("directory"), &["SLURM_CONTAINER_WORKDIR"], Done, of_job!(set::container_workdir), "folder inside the container to start in"),
     row("container-writable", None, Nothing, &[], Harmless("containers are writable"), ignore, "files of the container can be changed"),
     row("contiguous", None, Nothing, &[], Done, of_job!(set::contiguous), "neighbouring nodes only"),
-    row("core-spec", Some('S'), Value("cores"), &[], Harmless("cores are not kept for the system"), ignore, "cores kept for the system"),
+    row("core-spec", Some('S'), Value("cores"), &["SLURM_CORE_SPEC"], Harmless("cores are not kept for the system"), ignore, "cores kept for the system"),
     row("cores-per-socket", None, Value("n"), &[], Done, of_job!(layout::cores_per_socket), "least cores of a socket"),
     row("cpu-bind", None, Value("type"), &["SLURM_CPU_BIND"], Done, cpu_bind, "how tasks are bound to CPUs: none, threads, cores, sockets, map_cpu:LIST or mask_cpu:LIST, behind verbose, if wanted"),
     row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
@@ -448,32 +472,32 @@ pub static ROWS: &[Row<Options>] = &[
     row("delay-boot", None, Value("minutes"), &["SLURM_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &["SLURM_DEPENDENCY"], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("disable-status", Some('X'), Nothing, &["SLURM_DISABLE_STATUS"], Done, on!(disable_status), "hand Ctrl-C on at once instead of showing the tasks' states"),
-    row("distribution", Some('m'), Value("method"), &["SLURM_DISTRIBUTION"], Done, distribution, "how ranks are laid over the nodes: block, cyclic or plane=N"),
+    row("distribution", Some('m'), Value("method"), &["SLURM_DISTRIBUTION"], Done, distribution, "how ranks are laid over the nodes: block, cyclic, plane=N or arbitrary"),
     refused("env", None, Optional("folder"), &[], "the environment that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("epilog", None, Value("program"), &["SLURM_EPILOG"], Done, epilog, "program to run here after the step"),
-    row("error", Some('e'), Value("file"), &["SLURM_STDERRMODE"], Done, of_job!(set::error), "file for standard error; follows --output if not given"),
+    row("error", Some('e'), Value("file"), &["SRUN_ERROR", "SLURM_STDERRMODE"], Done, of_job!(set::error), "file for standard error; follows --output if not given"),
     row("exact", None, Nothing, &["SLURM_EXACT"], Done, on!(exact), "only the CPUs that the tasks need, so that other steps can run beside"),
     row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
     row("exclusive", None, Optional("user|mcs|topo"), &["SLURM_EXCLUSIVE"], Done, exclusive, "for a step the same as --exact"),
-    row("export", None, Value("names"), &["SLURM_EXPORT_ENV"], Done, of_job!(set::export), "variables for the tasks: ALL, NONE, or names and NAME=VALUE, comma separated"),
+    row("export", None, Value("names"), &["SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV"], Done, of_job!(set::export), "variables for the tasks: ALL, NONE, or names and NAME=VALUE, comma separated"),
     row("external-launcher", None, Nothing, &[], Done, on!(external_launcher), "start the daemons of an MPI launcher such as mpirun"),
     row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
     row("extra-node-info", Some('B'), Value("s[:c[:t]]"), &[], Done, of_job!(layout::extra_node_info), "least sockets, cores and threads of a node"),
     row("gid", None, Value("group"), &[], Done, of_job!(set::gid), "group to run as, for root"),
-    row("gpu-bind", None, Value("type"), &[], Done, of_job!(layout::gpu_bind), "how tasks are bound to GPUs"),
+    row("gpu-bind", None, Value("type"), &["SLURM_GPU_BIND"], Done, of_job!(layout::gpu_bind), "how tasks are bound to GPUs"),
     row("gpu-freq", None, Value("spec"), &["SLURM_GPU_FREQ"], Harmless("frequencies are left alone"), ignore, "GPU frequency"),
     row("gpus", Some('G'), Value("[type:]n"), &["SLURM_GPUS"], Done, of_job!(gpus::gpus), "GPUs for the whole job"),
     row("gpus-per-node", None, Value("[type:]n"), &["SLURM_GPUS_PER_NODE"], Done, of_job!(gpus::gpus_per_node), "GPUs on each node"),
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, of_job!(gpus::gpus_per_socket), "GPUs for each socket"),
     row("gpus-per-task", None, Value("[type:]n"), &["SLURM_GPUS_PER_TASK"], Done, of_job!(gpus::gpus_per_task), "GPUs for each task"),
-    row("gres", None, Value("list"), &["SLURM_GRES"], Done, of_job!(gpus::gres), "generic resources on each node, such as gpu:a100:2"),
-    row("gres-flags", None, Value("flags"), &[], Harmless("it does not change which CPUs or GPUs are given"), of_job!(layout::gres_flags), "how generic resources are bound"),
+    row("gres", None, Value("list"), &["SLURM_STEP_GRES", "SLURM_GRES"], Done, of_job!(gpus::gres), "generic resources on each node, such as gpu:a100:2"),
+    row("gres-flags", None, Value("flags"), &["SLURM_GRES_FLAGS"], Harmless("it does not change which CPUs or GPUs are given"), of_job!(layout::gres_flags), "how generic resources are bound"),
     common!(help, Some('h'), job.show),
     row("het-group", None, Value("list"), &[], Done, components, "components of a heterogeneous job to run in"),
     row("hint", None, Value("type"), &["SLURM_HINT"], Done, of_job!(layout::hint), "what the job needs most: compute_bound, memory_bound, multithread, nomultithread"),
     row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
     row("immediate", Some('I'), Optional("seconds"), &["SLURM_IMMEDIATE"], Done, immediate, "give up if the step cannot start within this many seconds (default 1)"),
-    row("input", Some('i'), Value("file|task|none"), &["SLURM_STDINMODE"], Done, of_job!(set::input), "file for standard input; or the number of the task that reads ours; or none"),
+    row("input", Some('i'), Value("file|task|none"), &["SRUN_INPUT", "SLURM_STDINMODE"], Done, of_job!(set::input), "file for standard input; or the number of the task that reads ours; or none"),
     row("interactive", None, Nothing, &[], Done, on!(overlap), "a step for an allocation's shell, which takes nothing from other steps"),
     row("job-name", Some('J'), Value("name"), &[], Done, name, "name of the step; the program's if not given"),
     row("jobid", None, Value("id"), &["SLURM_JOB_ID", "SLURM_JOBID"], Done, job_id, "the job to run in"),
@@ -497,19 +521,19 @@ pub static ROWS: &[Row<Options>] = &[
     common!(no_entrypoint),
     row("no-container-mount-home", None, Nothing, &[], Done, |o, _| { o.container.mount_home = false; Ok(()) }, "do not mount the user's home in the container, as without it"),
     row("no-container-remap-root", None, Nothing, &[], Done, |o, _| { o.container.remap_root = false; Ok(()) }, "be yourself in the container, as without it"),
-    row("no-kill", Some('k'), Optional("off"), &[], Done, of_job!(layout::no_kill), "keep running if a node other than the first is lost"),
+    row("no-kill", Some('k'), Optional("off"), &["SLURM_NO_KILL"], Done, of_job!(layout::no_kill), "keep running if a node other than the first is lost"),
     row("nodefile", Some('F'), Value("file"), &[], Done, of_job!(set::nodefile), "nodes to use, from a file"),
     row("nodelist", Some('w'), Value("nodes"), &[], Done, of_job!(set::nodelist), "nodes that must be among those used"),
     row("nodes", Some('N'), Value("min[-max]"), &["SLURM_JOB_NUM_NODES", "SLURM_NNODES"], Done, nodes, "number of nodes"),
     row("ntasks", Some('n'), Value("n"), &["SLURM_NTASKS", "SLURM_NPROCS"], Done, ntasks, "number of tasks"),
-    row("ntasks-per-core", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_core), "most tasks on a core"),
-    row("ntasks-per-gpu", None, Value("n"), &[], Done, of_job!(gpus::ntasks_per_gpu), "tasks for each GPU"),
+    row("ntasks-per-core", None, Value("n"), &["SLURM_NTASKS_PER_CORE"], Done, of_job!(layout::ntasks_per_core), "most tasks on a core"),
+    row("ntasks-per-gpu", None, Value("n"), &["SLURM_NTASKS_PER_GPU"], Done, of_job!(gpus::ntasks_per_gpu), "tasks for each GPU"),
     row("ntasks-per-node", None, Value("n"), &["SLURM_NTASKS_PER_NODE"], Done, of_job!(set::ntasks_per_node), "tasks on each node"),
-    row("ntasks-per-socket", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_socket), "most tasks on a socket"),
-    refused("oom-kill-step", None, Optional("0|1"), &[], "end the whole step when one task is out of memory", NOT_YET),
+    row("ntasks-per-socket", None, Value("n"), &["SLURM_NTASKS_PER_SOCKET"], Done, of_job!(layout::ntasks_per_socket), "most tasks on a socket"),
+    refused("oom-kill-step", None, Optional("0|1"), &["SLURM_OOMKILLSTEP"], "end the whole step when one task is out of memory", NOT_YET),
     row("open-mode", None, Value("append|truncate"), &["SLURM_OPEN_MODE"], Done, of_job!(set::open_mode), "how output files that exist are opened"),
-    row("output", Some('o'), Value("file"), &["SLURM_STDOUTMODE"], Done, of_job!(set::output), "file for standard output; or the number of the only task to be seen; or none"),
-    row("overcommit", Some('O'), Nothing, &["SLURM_OVERCOMMIT"], Done, overcommit, "more tasks than CPUs are fine"),
+    row("output", Some('o'), Value("file"), &["SRUN_OUTPUT", "SLURM_STDOUTMODE"], Done, of_job!(set::output), "file for standard output; or the number of the only task to be seen; or none"),
+    row("overcommit", Some('O'), Nothing, &["SLURM_OVERCOMMIT"], Done, of_job!(set::overcommit), "more tasks than CPUs are fine"),
     row("overlap", None, Optional("force"), &["SLURM_OVERLAP"], Done, on!(overlap), "share CPUs with other steps"),
     row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SLURM_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
@@ -526,33 +550,33 @@ pub static ROWS: &[Row<Options>] = &[
     refused("reboot", None, Nothing, &[], "reboot the nodes first", NO_EQUIVALENT),
     row("relative", Some('r'), Value("n"), &[], Done, relative, "skip this many of the job's nodes"),
     row("reservation", None, Value("name"), &["SLURM_RESERVATION"], Done, of_job!(set::reservation), "reservation to run in"),
-    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NO_EQUIVALENT),
+    refused("resv-ports", None, Optional("n"), &["SLURM_RESV_PORTS"], "reserve ports", NO_EQUIVALENT),
     row("segment", None, Value("n"), &[], Harmless("only a tree of switches is supported"), ignore, "nodes of one block of the topology"),
     row("send-libs", None, Optional("yes|no"), &["SLURM_SEND_LIBS"], Harmless("libraries are not copied"), ignore, "copy libraries with the program"),
-    row("signal", None, Value("[B:]sig[@seconds]"), &[], Done, of_job!(set::signal), "send a signal before the time is over (default 60 seconds)"),
+    row("signal", None, Value("[B:]sig[@seconds]"), &["SLURM_SIGNAL"], Done, of_job!(set::signal), "send a signal before the time is over (default 60 seconds)"),
     row("slurmd-debug", None, Value("level"), &["SLURMD_DEBUG"], Harmless("nodes log what goes wrong"), ignore, "log level of the step's daemon"),
     row("sockets-per-node", None, Value("n"), &[], Done, of_job!(layout::sockets_per_node), "least sockets of a node"),
-    row("spread-job", None, Nothing, &[], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
+    row("spread-job", None, Nothing, &["SLURM_SPREAD_JOB"], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
     row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &[], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
+    row("switches", None, Value("n[@time]"), &["SLURM_REQ_SWITCH", "SLURM_WAIT4SWITCH"], Harmless("a job gets the fewest switches that are free, and does not wait for fewer"), ignore, "most switches between the nodes"),
     row("task-epilog", None, Value("program"), &["SLURM_TASK_EPILOG"], Done, task_epilog, "program to run after each task, where it ran"),
     row("task-prolog", None, Value("program"), &["SLURM_TASK_PROLOG"], Done, task_prolog, "program to run before each task; its output sets variables"),
     row("tasks-per-node", None, Value("n"), &[], Done, of_job!(set::ntasks_per_node), "the same as --ntasks-per-node"),
     row("test-only", None, Nothing, &[], Done, of_job!(set::test_only), "say whether the step would be accepted, and start nothing"),
-    row("thread-spec", None, Value("n"), &[], Harmless("threads are not kept for the system"), ignore, "threads kept for the system"),
+    row("thread-spec", None, Value("n"), &["SLURM_THREAD_SPEC"], Harmless("threads are not kept for the system"), ignore, "threads kept for the system"),
     row("threads", Some('T'), Value("n"), &["SLURM_THREADS"], Harmless("nodes are reached at the same time"), ignore, "how many nodes are reached at once"),
-    row("threads-per-core", None, Value("n"), &[], Done, of_job!(layout::threads_per_core), "least threads of a core; no more are used"),
+    row("threads-per-core", None, Value("n"), &["SLURM_THREADS_PER_CORE"], Done, of_job!(layout::threads_per_core), "least threads of a core; no more are used"),
     row("time", Some('t'), Value("limit"), &["SLURM_TIMELIMIT"], Done, of_job!(set::time), "limit of the run time: minutes, M:S, H:M:S, D-H, D-H:M, D-H:M:S"),
     row("time-min", None, Value("limit"), &[], Done, of_job!(set::time_min), "the shortest limit that is of use"),
     row("tmp", None, Value("size"), &[], Done, of_job!(set::tmp), "least temporary disk of a node"),
     row("treewidth", None, Value("n"), &["SLURM_TREE_WIDTH"], Harmless("each node is reached from here"), ignore, "width of the message tree"),
     row("tres-bind", None, Value("spec"), &["SLURM_TRES_BIND"], Done, of_job!(layout::tres_bind), "how tasks are bound to resources, such as gres/gpu:single:1"),
-    row("tres-per-task", None, Value("list"), &[], Done, of_job!(gpus::tres_per_task), "resources for each task"),
+    row("tres-per-task", None, Value("list"), &["SLURM_TRES_PER_TASK"], Done, tres_per_task, "resources for each task"),
     row("uid", None, Value("user"), &[], Done, of_job!(set::uid), "user to run as, for root"),
     row("unbuffered", Some('u'), Nothing, &["SLURM_UNBUFFEREDIO"], Done, on!(unbuffered), "hand output on as it comes, not line by line"),
     common!(usage, None, job.show),
     row("use-min-nodes", None, Nothing, &["SLURM_USE_MIN_NODES"], Harmless("the nodes are those of the job"), ignore, "prefer fewer nodes"),
-    row("verbose", Some('v'), Nothing, &["SLURM_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
+    row("verbose", Some('v'), Nothing, &["SLURM_DEBUG"], Done, verbose, "say more; may be repeated"),
     common!(version, job.show),
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Value("seconds"), &["SLURM_WAIT"], Done, wait, "so long after the first task's end the others are ended; 0: never"),
@@ -584,20 +608,33 @@ pub fn het_group(args: &[String]) -> Result<Option<Vec<u32>>, OptionError> {
     Ok(options.components)
 }
 
-/// Parses the environment and then the command line, which overrides it.
+/// Parses the environment and then the command line, which overrides it. Files of node names are not read.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
     context: &Context<'_>,
 ) -> Result<Line, OptionError> {
+    parse_with_files(args, env, context, None)
+}
+
+/// Does what [`parse`] does, and reads files of node names with `read_file`.
+pub fn parse_with_files(
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+    context: &Context<'_>,
+    read_file: Option<ReadFile<'_>>,
+) -> Result<Line, OptionError> {
     let parsed = COMMAND.split(args)?;
     let plane_size = env("SLURM_DIST_PLANESIZE").and_then(|size| size.parse().ok());
     let mut options = Options { plane_size, ..Options::default() };
-    COMMAND.apply_env(&mut options, env, context)?;
+    let given = GivenOptions::new(&parsed.options, |index| ROWS.get(index).map(|row| &row.flag));
+    let variables = Variables { lookup: env, given: &given };
+    COMMAND.apply_job_env(&mut options, &|name| variables.get(name), context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
+    options.job.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
     let mut warning = if options.job_id.is_some() {
-        let given: Vec<&str> =
-            parsed.options.iter().filter_map(|found| Some(ROWS.get(found.index)?.flag.long)).collect();
+        options.gres_said = given.has_gres() || variables.get("SLURM_STEP_GRES").is_some();
+        size::of_arbitrary_step(&mut options, &given, env).map_err(|error| COMMAND.report_combination(error))?;
         finish_step(&mut options, &given)?
     } else {
         finish_allocation(&mut options, env)?
@@ -618,42 +655,33 @@ fn finish_allocation(options: &mut Options, env: &dyn Fn(&str) -> Option<String>
         options.name = Some(name.clone());
         options.job.spec.name = name;
     }
-    let adjustment = options.job.finish().map_err(|error| COMMAND.report_combination(error))?;
-    let mut warning = options.job.report_ignored(COMMAND.program);
-    if let Some(text) = adjustment {
-        warning.push_str(&format!("srun: warning: {text}\n"));
-    }
-    Ok(warning)
+    size::of_allocation(options).map_err(|error| COMMAND.report_combination(error))
 }
 
 /// Completes the options for a step in an existing job, by reconciling the command line with the job's variables.
-/// `given` holds the long names of the options on the command line. Returns the warnings.
-fn finish_step(options: &mut Options, given: &[&str]) -> Result<String, OptionError> {
-    if let Some(long) = NOT_FOR_STEPS.iter().find(|long| given.contains(long)) {
+/// Returns the warnings.
+fn finish_step(options: &mut Options, given: &GivenOptions<'_>) -> Result<String, OptionError> {
+    if let Some(long) = NOT_FOR_STEPS.iter().find(|long| given.has(long)) {
         let text = format!(
             "--{long} is not supported: srun starts steps inside an existing job; pass the option to sbatch or salloc"
         );
         return Err(OptionError::new(COMMAND.program, &text, 1));
     }
     options.exact |= options.exclusive;
-    options.gres_said =
-        given.iter().any(|long| matches!(*long, "gres" | "gpus" | "gpus-per-node" | "gpus-per-task" | "tres-per-task"));
-    options.memory_said = given.iter().any(|long| matches!(*long, "mem" | "mem-per-cpu" | "mem-per-gpu"));
-    if !given.contains(&"time") {
-        // A limit in the environment may be the job's, which is not meant for the step.
-        options.job.spec.time_limit = None;
-    }
+    options.memory_said = given.has("mem") || given.has("mem-per-cpu") || given.has("mem-per-gpu");
     if !options.ntasks_on_command_line {
         if options.pty {
             // Only one task can use the terminal, however many the job was submitted with.
             options.ntasks = Some(1);
             options.nodes = Some(1);
             options.nodes_max = None;
-        } else if given.contains(&"nodes") && options.job.spec.ntasks_per_node.is_some() {
+        } else if given.has("nodes") && options.job.spec.ntasks_per_node.is_some() {
             // The job's task count covers all of its nodes, and this step may use fewer.
             options.ntasks = None;
         }
     }
+
+    super::gpus::finish(options, given);
 
     let mut warning = String::new();
     fit_nodes_to_tasks(options, &mut warning);
@@ -688,6 +716,7 @@ fn configure_external_launcher(options: &mut Options) {
     options.overlap = true;
     options.exact = false;
     options.cpus_per_task = None;
+    options.cpus_for_gpus = None;
     options.gres_said = false;
     options.memory_said = false;
     options.mpi = None;
@@ -709,8 +738,8 @@ fn drop_conflicting_tasks_per_node(options: &mut Options, warning: &mut String) 
     }
 }
 
-fn warn_of_allocation_options(options: &Options, given: &[&str], warning: &mut String) {
-    for long in given.iter().filter(|long| ALLOCATION_OPTIONS.contains(long)) {
+fn warn_of_allocation_options(options: &Options, given: &GivenOptions<'_>, warning: &mut String) {
+    for long in ALLOCATION_OPTIONS.iter().filter(|long| given.has(long)) {
         // Slurm warns about these two. The others are common in scripts that pass all their options to srun.
         if options.job.verbose > 0 || matches!(*long, "begin" | "gpus-per-socket") {
             warning.push_str(&format!("srun: warning: --{long} is ignored because nodes are already allocated\n"));

@@ -158,13 +158,53 @@ fn map_counts(requests: &[GresRequest], count: impl Fn(u32) -> u32) -> impl Iter
 }
 
 /// Returns what a step that names no generic resources holds on a node. Of those that the job requested per task, it
-/// gets its tasks' share. Of the others it gets all.
-fn inherited_gres(job: &Job, alloc: &NodeAlloc, tasks: u32) -> Vec<GresRequest> {
+/// gets its tasks' share. Of the others it gets all, except those that the job only has because its nodes are whole.
+fn inherited_gres(job: &Job, alloc: &NodeAlloc, tasks: u32, version: u16) -> Vec<GresRequest> {
     let per_task = &job.spec.gres_per_task;
     let mut wanted =
         requests_for(alloc.gres.iter().filter(|lot| per_task.iter().all(|request| request.name != lot.name)));
+    if version >= version::SLURM_RULES && job.spec.exclusive {
+        let requested = requested_on_each_node(job);
+        wanted.retain(|lot| requested.iter().all(|request| request.name != lot.name));
+        wanted.extend(requested);
+    }
     wanted.extend(map_counts(per_task, |each| each.saturating_mul(tasks)));
     if take_gres(&alloc.gres, &wanted).is_some() { wanted } else { requests_for(&alloc.gres) }
+}
+
+/// Returns what a job has requested for each node, or as a node's share of a total, and not for each task.
+fn requested_on_each_node(job: &Job) -> Vec<GresRequest> {
+    let nodes = job.run.as_ref().map_or(1, |run| run.allocs.len().max(1)) as u32;
+    let mut requested = job.spec.gres.clone();
+    for share in map_counts(&job.spec.gres_total, |total| total.div_ceil(nodes)) {
+        if job.spec.gres.iter().all(|request| request.name != share.name) {
+            requested.push(share);
+        }
+    }
+    requested.retain(|request| job.spec.gres_per_task.iter().all(|each| each.name != request.name));
+    requested
+}
+
+/// Returns the number of tasks of a step on `nodes` nodes that states none.
+fn default_tasks(job: &Job, spec: &StepSpec, version: u16, candidates: &[CandidateNode<'_>], nodes: u32) -> u32 {
+    if let Some(per_node) = spec.ntasks_per_node {
+        return nodes.saturating_mul(per_node);
+    }
+    let Some(cpus_per_task) = spec.cpus_per_task else { return nodes };
+    // A job that was sized for such tasks has further CPUs only through rounding to whole cores.
+    let is_sized_for_step =
+        job.spec.cpus_per_task == Some(cpus_per_task) && !job.spec.exclusive && job.spec.mincpus.is_none();
+    if version < version::SLURM_RULES || is_sized_for_step {
+        return nodes;
+    }
+    // The smallest nodes count, so that the tasks fit whichever are chosen.
+    let mut rooms: Vec<u64> = Vec::new();
+    for node in candidates {
+        rooms.push((node.alloc.cpus.len() / u64::from(cpus_per_task.max(1))).max(1));
+    }
+    rooms.sort_unstable();
+    let tasks: u64 = rooms.iter().take(nodes as usize).sum();
+    u32::try_from(tasks).unwrap_or(u32::MAX)
 }
 
 impl StepSpec {
@@ -195,6 +235,8 @@ struct CandidateNode<'a> {
     free_mib: Option<u64>,
     /// The step names this node in `--nodelist`.
     is_named: bool,
+    /// The node's entry in [`StepSpec::tasks_on_nodes`], or `u32::MAX` if it has none.
+    tasks_max: u32,
 }
 
 /// The resources that a step gets on a node besides its CPUs. `None` means that it shares the job's.
@@ -263,13 +305,12 @@ impl<'a> StepLayout<'a> {
         }
         let nodes_wanted = spec.nodes.max(spec.nodes_max).unwrap_or(available);
         let nodes = nodes_wanted.min(available).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
-        let default_tasks = nodes.saturating_mul(spec.ntasks_per_node.unwrap_or(1));
         let mut layout = Self {
             job,
             spec,
             version,
             nodes,
-            tasks: spec.ntasks.unwrap_or(default_tasks).max(1),
+            tasks: spec.ntasks.unwrap_or_else(|| default_tasks(job, spec, version, candidates, nodes)).max(1),
             cpus_per_task: u64::from(spec.cpus_per_task.unwrap_or(1).max(1)),
             tasks_per_node_max: spec.ntasks_per_node.filter(|max| *max > 0).unwrap_or(u32::MAX),
         };
@@ -288,7 +329,8 @@ impl<'a> StepLayout<'a> {
 
     /// Returns whether the tasks would fit on the largest candidates if no other step were running.
     fn fits_alone(&self, candidates: &[CandidateNode<'_>]) -> bool {
-        let mut rooms: Vec<u32> = candidates.iter().map(|node| self.room_on_cpus(node.alloc.cpus.len())).collect();
+        let mut rooms: Vec<u32> =
+            candidates.iter().map(|node| self.room_on_cpus(node.alloc.cpus.len()).min(node.tasks_max)).collect();
         rooms.sort_unstable_by(|a, b| b.cmp(a));
         rooms.truncate(self.nodes as usize);
         spread(&rooms, self.tasks).is_some()
@@ -304,7 +346,7 @@ impl<'a> StepLayout<'a> {
 
     /// Returns how many tasks fit on a node beside the other steps. Even with `--overcommit`, one CPU must be free.
     fn free_room(&self, node: &CandidateNode<'_>) -> u32 {
-        if node.free_cpus.is_empty() { 0 } else { self.room_on_cpus(node.free_cpus.len()) }
+        if node.free_cpus.is_empty() { 0 } else { self.room_on_cpus(node.free_cpus.len()).min(node.tasks_max) }
     }
 
     /// Keeps as many candidates as the step needs, in the job's order. Named nodes are chosen first, then nodes with
@@ -374,7 +416,7 @@ impl<'a> StepLayout<'a> {
             return Some(wanted);
         }
         let inherits = self.version >= version::SHRINKING && !spec.overlap && !node.alloc.gres.is_empty();
-        inherits.then(|| inherited_gres(self.job, node.alloc, tasks))
+        inherits.then(|| inherited_gres(self.job, node.alloc, tasks, self.version))
     }
 
     /// Adds the requests of one option to those of earlier options.
@@ -428,7 +470,8 @@ impl State {
             !spec.node_list.is_empty() && spec.nodes.is_none_or(|nodes| nodes as usize <= spec.node_list.len());
         let mut candidates = Vec::new();
         for (alloc, name) in job_nodes.into_iter().skip(spec.relative.unwrap_or(0) as usize) {
-            let is_named = spec.node_list.contains(name);
+            let position = spec.node_list.iter().position(|named| named == name);
+            let is_named = position.is_some();
             if spec.exclude.contains(name) || (only_named && !is_named) {
                 continue;
             }
@@ -439,6 +482,7 @@ impl State {
                 free_gres: alloc.gres.clone(),
                 free_mib: (alloc.memory.0 > 0 || !self.settings().memory_uncounted).then_some(alloc.memory.0),
                 is_named,
+                tasks_max: position.and_then(|position| spec.tasks_on_nodes.get(position).copied()).unwrap_or(u32::MAX),
             };
             if !spec.overlap {
                 let others = self.steps_of(job.id).filter(|step| step.is_live() && !step.overlap);

@@ -41,6 +41,12 @@ impl Order {
     /// yet.
     pub const TERMINATE: u8 = 0;
 
+    /// Used in place of a signal for steps. The step's next signal goes to each task's whole process group.
+    ///
+    /// It is an order of its own because a restored job may have an earlier process 1. That one ignores it, and signals
+    /// the groups anyway.
+    pub const NEXT_TO_GROUP: u8 = u8::MAX;
+
     /// All numbers of tasks are below this.
     pub const START_MAX: u32 = 1 << 30;
 
@@ -103,6 +109,7 @@ mod tests {
             Order::Open(true),
             Order::Open(false),
             Order::Step(0, 64),
+            Order::Step(7, Order::NEXT_TO_GROUP),
             Order::Step(STEPS - 1, 1),
             Order::Start(0),
             Order::Start(Order::START_MAX - 1),

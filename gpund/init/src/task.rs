@@ -37,6 +37,8 @@ pub struct Task {
     pub prolog: Vec<u8>,
     /// The site's program that runs after this one. Empty if there is none.
     pub epilog: Vec<u8>,
+    /// For a step's task: `argv` is a shell of srun's, and the signals for the task belong to that shell's child.
+    pub is_wrapped: bool,
 }
 
 /// The task file is damaged at this offset.
@@ -82,6 +84,9 @@ impl Task {
         if self.is_root {
             put_field(&mut out, b'r', &[1]);
         }
+        if self.is_wrapped {
+            put_field(&mut out, b'W', &[1]);
+        }
         for (resource, soft) in &self.rlimits {
             let mut value = resource.to_le_bytes().to_vec();
             value.extend_from_slice(&soft.to_le_bytes());
@@ -125,6 +130,7 @@ impl Task {
             b'>' => self.epilog = value.to_vec(),
             b'h' => self.hold = value == [1],
             b'r' => self.is_root = value == [1],
+            b'W' => self.is_wrapped = value == [1],
             b'u' => self.umask = u32::from_le_bytes(value.try_into().ok()?),
             b'k' => self.kill_wait_s = u32::from_le_bytes(value.try_into().ok()?),
             b'l' => {
@@ -162,6 +168,7 @@ mod tests {
             is_root: true,
             prolog: b"/etc/before".to_vec(),
             epilog: b"/etc/after".to_vec(),
+            is_wrapped: true,
         }
     }
 

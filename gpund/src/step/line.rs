@@ -37,6 +37,8 @@ pub enum SrunEvent {
     Room,
     /// A watcher has connected, with this key.
     Joined(UnixStream, Option<Session>),
+    /// A watcher has connected for the first time, with this key, and wants the recent output.
+    JoinedAnew(UnixStream, Option<Session>),
     /// The job is about to be saved.
     Dumper(DumperConnection),
     /// srun has disconnected after [`SrunLink::leave`], and will be back.
@@ -195,6 +197,9 @@ impl SrunLink {
     fn on_handover(&mut self, handover: Handover) -> Option<SrunEvent> {
         match handover {
             Handover::Dumper(stream) => Some(SrunEvent::Dumper(DumperConnection(stream))),
+            Handover::Back(hello, stream) if hello.attach && hello.wants_recent_output => {
+                Some(SrunEvent::JoinedAnew(stream, Session::read(&hello.random)))
+            }
             Handover::Back(hello, stream) if hello.attach => {
                 Some(SrunEvent::Joined(stream, Session::read(&hello.random)))
             }
@@ -208,7 +213,7 @@ impl SrunLink {
     /// Switches to a new connection from an srun that has received `heard` messages. The connection is dropped if srun
     /// lacks messages that are no longer kept.
     fn connect(&mut self, heard: u64, stream: UnixStream, session: Option<Session>) {
-        let ready = StepReady { heard: self.inbox.tell() };
+        let ready = StepReady { heard: self.inbox.tell(), tasks: Vec::new() };
         let ready = frame(&FromStep { message: Some(ToSrun::Ready(ready)) });
         if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
             self.frames = FrameReader::default();

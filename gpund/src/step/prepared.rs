@@ -181,9 +181,10 @@ impl PreparedStep {
         let (pause_sender, pause_requests) = channel(1);
         let (tasks_ended_sender, tasks_ended) = oneshot::channel();
         let valve = Valve::default();
+        let ranks = self.tasks.iter().map(|task| task.number).collect();
         let conversation = Conversation {
             link,
-            watchers: Watchers::new(watcher_sender).expecting(missed),
+            watchers: Watchers::new(watcher_sender).of_tasks(ranks).expecting(missed),
             data,
             control,
             from_srun: srun_sender,

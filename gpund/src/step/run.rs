@@ -223,7 +223,7 @@ async fn receive_launch(link: &mut SrunLink) -> Result<StepLaunch> {
         match link.turn().await {
             SrunEvent::Heard(FromSrun::Launch(launch)) => return Ok(*launch),
             // A watcher or a dump that comes this early tries again.
-            SrunEvent::Joined(..) | SrunEvent::Dumper(_) => {}
+            SrunEvent::Joined(..) | SrunEvent::JoinedAnew(..) | SrunEvent::Dumper(_) => {}
             _ => bail!("srun sent no launch request"),
         }
     }

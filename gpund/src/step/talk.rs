@@ -57,6 +57,7 @@ impl Conversation {
                     // Output that had to wait for srun does not count as late.
                     SrunEvent::Room => last_activity = Instant::now(),
                     SrunEvent::Joined(stream, session) => self.watchers.join(stream, session),
+                    SrunEvent::JoinedAnew(stream, session) => self.watchers.join_anew(stream, session),
                     SrunEvent::Dumper(dumper) => {
                         if self.pause_for_dump(dumper).await.is_err() {
                             return;
@@ -173,7 +174,7 @@ impl Conversation {
                 }
                 SrunEvent::Left => return Ok(true),
                 SrunEvent::Gone => return Err(SrunGone),
-                SrunEvent::Room | SrunEvent::Joined(..) | SrunEvent::Dumper(_) => {}
+                SrunEvent::Room | SrunEvent::Joined(..) | SrunEvent::JoinedAnew(..) | SrunEvent::Dumper(_) => {}
             }
         }
         Ok(false)

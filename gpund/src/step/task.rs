@@ -204,6 +204,7 @@ pub fn prepare(
         go: context.go.clone(),
         pmi,
         is_root: image::remaps_root(spec),
+        is_wrapped: launch.is_wrapped,
         ..hooks
     };
     let streams = match &launch.terminal {

@@ -1,8 +1,9 @@
 //! Serves those who watch a step besides its srun, with `sattach`.
 //!
 //! A watcher that does not keep up is disconnected. When the job is saved, watchers leave as srun does, and the
-//! messages that they miss are kept until they are back.
+//! messages that they miss are kept until they are back. A new watcher first receives the recent output.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use gpun_proto::pb::{
@@ -28,6 +29,28 @@ const MISSED_BYTES_MAX: usize = 1 << 20;
 /// A frame counts as at least this size, which also bounds the number of missed frames.
 const FRAME_COST_MIN: usize = 256;
 
+/// The most output that is kept for new watchers, in bytes of frames. Each frame counts as at least [`FRAME_COST_MIN`].
+const RECENT_BYTES_MAX: usize = 2 * PIECE_BYTES;
+
+/// The last frames of the tasks' output, without a gap.
+#[derive(Default)]
+struct RecentOutput {
+    frames: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+impl RecentOutput {
+    fn push(&mut self, frame: Vec<u8>) {
+        self.bytes += frame.len().max(FRAME_COST_MIN);
+        self.frames.push_back(frame);
+        while self.bytes > RECENT_BYTES_MAX
+            && let Some(oldest) = self.frames.pop_front()
+        {
+            self.bytes -= oldest.len().max(FRAME_COST_MIN);
+        }
+    }
+}
+
 /// The frames that were sent since the watchers were asked to leave.
 struct MissedFrames {
     frames: Vec<Vec<u8>>,
@@ -40,13 +63,21 @@ pub struct Watchers {
     /// The queue of frames for each watcher.
     list: Vec<Sender<Vec<u8>>>,
     missed: Option<MissedFrames>,
+    recent: RecentOutput,
+    /// The ranks of the step's tasks on this node.
+    ranks: Vec<u32>,
     to_step: Sender<FromSrun>,
 }
 
 impl Watchers {
     /// Creates an empty set of watchers, whose messages will go to `to_step`.
     pub fn new(to_step: Sender<FromSrun>) -> Self {
-        Self { list: Vec::new(), missed: None, to_step }
+        Self { list: Vec::new(), missed: None, recent: RecentOutput::default(), ranks: Vec::new(), to_step }
+    }
+
+    /// Sets the ranks that each watcher is told when it joins.
+    pub(super) fn of_tasks(self, ranks: Vec<u32>) -> Self {
+        Self { ranks, ..self }
     }
 
     /// Keeps frames for the watchers of a restored step. `missed` is what [`Watchers::missed`] returned at the dump.
@@ -83,15 +114,26 @@ impl Watchers {
 
     /// Adds a watcher, unless there are too many. It receives the missed frames, and everything from now on.
     pub fn join(&mut self, stream: UnixStream, session: Option<Session>) {
+        let missed = self.missed().cloned().unwrap_or_default();
+        self.admit(stream, session, missed);
+    }
+
+    /// Works like [`Watchers::join`], but the watcher receives the recent output instead of the missed frames.
+    pub(super) fn join_anew(&mut self, stream: UnixStream, session: Option<Session>) {
+        let recent = self.recent.frames.iter().cloned().collect();
+        self.admit(stream, session, recent);
+    }
+
+    fn admit(&mut self, stream: UnixStream, session: Option<Session>, backlog: Vec<Vec<u8>>) {
         self.list.retain(|watcher| !watcher.is_closed());
         if self.list.len() >= WATCHERS_MAX {
             return;
         }
-        let missed = self.missed().cloned().unwrap_or_default();
         // The channel has room for all that is sent here.
-        let (watcher, queue) = channel(WAITING_MAX + missed.len());
-        let _ = watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(StepReady::default())) }));
-        for frame in missed {
+        let (watcher, queue) = channel(WAITING_MAX + backlog.len());
+        let ready = StepReady { heard: 0, tasks: self.ranks.clone() };
+        let _ = watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(ready)) }));
+        for frame in backlog {
             let _ = watcher.try_send(frame);
         }
         self.list.push(watcher);
@@ -100,6 +142,9 @@ impl Watchers {
 
     /// Sends a message to all watchers, and drops those whose queue is full.
     pub fn tell(&mut self, message: &FromStep) {
+        if matches!(message.message, Some(ToSrun::Output(_) | ToSrun::Error(_))) {
+            self.recent.push(frame(message));
+        }
         if let Some(missed) = self.missed() {
             missed.push(frame(message));
             if missed.iter().map(|frame| frame.len().max(FRAME_COST_MIN)).sum::<usize>() > MISSED_BYTES_MAX {
@@ -162,6 +207,33 @@ mod tests {
     use gpun_proto::pb::TaskBytes;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_new_watcher_gets_the_ranks_and_the_end_of_the_output() {
+        let (to_step, _received) = channel(4);
+        let mut watchers = Watchers::new(to_step).of_tasks(vec![0, 2]);
+        let output = |number: usize| ToSrun::Output(TaskBytes { task: 2, bytes: number.to_string().into_bytes() });
+        let kept = RECENT_BYTES_MAX / FRAME_COST_MIN;
+        for number in 0..kept + 5 {
+            watchers.tell(&FromStep { message: Some(output(number)) });
+            watchers.tell(&FromStep { message: Some(ToSrun::InputTaken(2)) });
+        }
+        let (mut here, there) = UnixStream::pair().unwrap();
+        watchers.join_anew(there, None);
+        drop(watchers);
+
+        let mut bytes = Vec::new();
+        here.read_to_end(&mut bytes).await.unwrap();
+        let mut frames = FrameReader::default();
+        frames.push(&bytes);
+        let mut heard = Vec::new();
+        while let Some(FromStep { message }) = frames.next_message().unwrap() {
+            heard.extend(message);
+        }
+        let mut expected = vec![ToSrun::Ready(StepReady { heard: 0, tasks: vec![0, 2] })];
+        expected.extend((5..kept + 5).map(output));
+        assert_eq!(heard, expected);
+    }
 
     #[tokio::test]
     async fn a_watcher_hears_what_comes_and_may_be_left_behind() {

@@ -128,7 +128,7 @@ impl ProgramPart {
         }
         let own_environment = std::env::vars_os().map(|(name, value)| (name.into_vec(), value.into_vec()));
         let exported = options.job.export.apply(own_environment);
-        let umask = request::umask();
+        let umask = request::umask_variable().unwrap_or_else(request::umask);
         let is_own_job = options.job_id.is_none();
         let rlimits = if options.own_limits {
             Vec::new()
@@ -154,6 +154,8 @@ impl ProgramPart {
             container: self.own_container(),
             mpi: context.mpi.cloned(),
             ssh_key: Vec::new(),
+            // Without an epilog, the wrapper replaces itself with the task's program.
+            is_wrapped: options.task_epilog.is_some(),
             image_settings: (!context.is_inside_job).then(|| self.image_settings()),
         }
     }

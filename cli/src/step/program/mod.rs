@@ -13,12 +13,13 @@ mod connect;
 mod create;
 mod launch;
 mod parse;
+mod verbose;
 
 use std::{io, path::Path, time::Duration};
 
 use gpun_compat::step::srun::COMMAND;
 use gpun_proto::{
-    core::{TimeLimit, client::Client, job::ExitStatus, spec::JobSpec, step},
+    core::{TimeLimit, client::Client, job::ExitStatus, spec::JobSpec},
     pb::{StepHello, StepLaunch, StepMade},
 };
 use nix::sys::signalfd::SignalFd;
@@ -27,7 +28,9 @@ pub(super) use self::connect::{NodeFailure, connect_to_nodes};
 pub use self::parse::{Prepared, prepare};
 use self::{create::StepRequest, launch::LaunchContext, parse::ProgramPart};
 use super::{
-    NodeTasks, around, components,
+    NodeTasks,
+    around::{self, LocalHooks},
+    components,
     follow::{StartRetry, explain_failed_launch},
     link::Link,
     mpi,
@@ -89,6 +92,8 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
 pub struct Program {
     /// There is always at least one part.
     parts: Vec<ProgramPart>,
+    /// Whether the parts run on different nodes of one job that has no components.
+    divides_job: bool,
 }
 
 /// Why no step was started.
@@ -103,7 +108,7 @@ struct StartError {
 
 impl From<String> for StartError {
     fn from(text: String) -> Self {
-        Self { text, status: 1, failed_job: None }
+        Self { text, status: allocation::error_status(), failed_job: None }
     }
 }
 
@@ -139,8 +144,6 @@ impl Program {
 
     /// Runs the prolog, the tasks and the epilog, and returns the exit status.
     pub fn run(&self) -> u8 {
-        let options = &self.first().options;
-        around::run_local_hook("prolog", options.prolog.as_deref());
         let status = self.run_tasks();
         // A task whose program is missing exits with the number of that error.
         if i32::from(status) == nix::errno::Errno::ENOENT as i32
@@ -151,7 +154,6 @@ impl Program {
                  --container-mounts=$PWD:/mnt --container-workdir=/mnt"
             ));
         }
-        around::run_local_hook("epilog", options.epilog.as_deref());
         status
     }
 
@@ -178,17 +180,23 @@ impl Program {
                 Err(error) => fail(&format!("srun: error: cannot watch signals: {error}"), 1),
             };
         }
-        let error_status = allocation::error_status();
         match self.allocate() {
             Ok(Some((allocation, signals))) => self.run_in_job(allocation.job, Some(allocation), &signals),
             Ok(None) => 0,
-            Err(text) => fail(&text, error_status),
+            Err(error) => fail(&error.text, error.status),
         }
     }
 
-    /// Starts and runs the step. `allocation` is present if the job was allocated for this step.
+    /// Runs the step between its prolog and its epilog. `allocation` is present if the job was allocated for this step.
     fn run_in_job(&self, job: u32, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
-        match self.start_with_retries(job, allocation.as_ref(), signals) {
+        let ProgramPart { options, argv, .. } = self.first();
+        let job_environment = allocation.as_ref().map(|held| held.environment().to_vec()).unwrap_or_default();
+        let hooks = LocalHooks { job, job_environment, command: argv };
+        let started = match hooks.run_prolog(options.prolog.as_deref()) {
+            Ok(()) => self.start_with_retries(job, allocation.as_ref(), signals),
+            Err(text) => Err(StartError::from(text)),
+        };
+        let status = match started {
             Ok(Some(step)) => step.run(allocation, signals),
             Ok(None) => 0,
             Err(StartError { text, status, .. }) => {
@@ -199,11 +207,13 @@ impl Program {
                 }
                 fail(&text, status)
             }
-        }
+        };
+        hooks.run_epilog(options.epilog.as_deref());
+        status
     }
 
     /// Submits a job for the step and waits until it has nodes. Returns `None` with `--test-only`.
-    fn allocate(&self) -> Result<Option<(Allocation, SignalFd)>, String> {
+    fn allocate(&self) -> Result<Option<(Allocation, SignalFd)>, StartError> {
         let ProgramPart { options, args, name, .. } = self.first();
         let mut specs: Vec<JobSpec> = self.parts.iter().map(|part| part.options.job.spec.clone()).collect();
         for spec in &mut specs {
@@ -228,7 +238,13 @@ impl Program {
         let mut allocation = Allocation::hold(&requester, job).map_err(|error| cannot_hold(job, &error))?;
         match allocation.wait_for_nodes(&signals, options.immediate_s) {
             Ok(()) => Ok(Some((allocation, signals))),
-            Err(outcome) => Err(abandon_allocation(&allocation, &outcome, options.immediate_s)),
+            Err(outcome) => {
+                let mut error = StartError::from(abandon_allocation(&allocation, &outcome, options.immediate_s));
+                if outcome == WaitOutcome::Late {
+                    error.status = allocation::immediate_status();
+                }
+                Err(error)
+            }
         }
     }
 
@@ -277,7 +293,7 @@ impl Program {
         let is_own_job = allocation.is_some();
         let component_count = self.component_count(is_own_job)?;
         let Some(steps) = self.create_steps(job, is_own_job, signals)? else { return Ok(None) };
-        let merged = merge_steps(&steps, job, component_count);
+        let merged = if self.divides_job { join_steps(&steps) } else { merge_steps(&steps, job, component_count) };
         let layout: Vec<NodeTasks> = steps.iter().flat_map(|step| &step.layout).cloned().collect();
         let task_count = steps.iter().flat_map(|step| &step.reply.nodes).map(|node| node.tasks).sum();
         let step_id = format!("{job}.{}", merged.step);
@@ -286,6 +302,9 @@ impl Program {
         // The parser has checked the options, but the controller may have created more tasks than they state.
         if options.pty && task_count > 1 {
             return Err(format!("srun: error: {PTY_NEEDS_ONE_TASK}").into());
+        }
+        if options.job.verbose > 0 && !options.job.quiet {
+            complain(&verbose::describe_launch(job, &merged, &layout));
         }
         let (streams, input) = self.first().open_streams(job, merged.step, &layout, task_count)?;
         let session_options = self.session_options(job, &merged, task_count, is_own_job);
@@ -348,19 +367,24 @@ impl Program {
         let mut steps: Vec<CreatedStep> = Vec::new();
         let mut first_rank = 0;
         for part in &self.parts {
+            let mut taken_nodes = Vec::new();
+            if self.divides_job {
+                taken_nodes.extend(steps.iter().flat_map(|step| &step.reply.nodes).map(|node| node.name.clone()));
+            }
             let request = StepRequest {
                 // The components of a heterogeneous job have consecutive ids.
                 job: job.saturating_add(part.component),
                 is_own_job,
                 is_only_part: self.parts.len() == 1,
                 first_step: steps.first().map(|step| step.reply.step),
+                taken_nodes,
                 id: random_bytes()?,
                 token: random_bytes()?,
             };
             let Some(reply) = part.create_step(&request, signals)? else { return Ok(None) };
             let task_counts: Vec<u32> = reply.nodes.iter().map(|node| node.tasks).collect();
             let mut layout = Vec::new();
-            for (node, ranks) in reply.nodes.iter().zip(step::ranks(&task_counts, part.options.distribution)) {
+            for (node, ranks) in reply.nodes.iter().zip(part.ranks(&reply.nodes)?) {
                 layout.push((node.name.clone(), ranks.into_iter().map(|rank| first_rank + rank).collect()));
             }
             first_rank += task_counts.iter().sum::<u32>();
@@ -415,6 +439,13 @@ fn merge_steps(steps: &[CreatedStep], job: u32, component_count: u32) -> StepMad
     let mut merged = components::merge_steps(&replies, job);
     merged.environment.push(format!("SLURM_HET_SIZE={component_count}").into_bytes());
     merged
+}
+
+/// Returns the single step that the tasks see whose parts are on different nodes of one job.
+fn join_steps(steps: &[CreatedStep]) -> StepMade {
+    let mut joined = steps.first().map(|step| step.reply.clone()).unwrap_or_default();
+    joined.nodes = steps.iter().flat_map(|step| &step.reply.nodes).cloned().collect();
+    joined
 }
 
 /// Cancels a job that got no nodes, unless it has ended already, and returns Slurm's message for the case.

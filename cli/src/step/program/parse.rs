@@ -13,9 +13,10 @@ use jiff::tz::TimeZone;
 
 use super::{PTY_NEEDS_ONE_TASK, Program, REFUSAL_PREFIX};
 use crate::{
-    job::{allocation, depot, named},
+    job::{allocation, depot, named, request::read_node_file},
     out::{self, Out, complain},
     slurm,
+    step::around,
 };
 
 /// Looks up an environment variable.
@@ -55,15 +56,47 @@ enum ParsedPart {
 /// Parses srun's arguments. `variable` supplies the environment variables that set options.
 pub fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared, OptionError> {
     let mut parts = Vec::new();
+    let mut names_components = false;
     for (part_args, position) in COMMAND.components(args, true)?.iter().zip(0..) {
-        for component in srun::het_group(part_args)?.unwrap_or_else(|| vec![position]) {
+        let named = srun::het_group(part_args)?;
+        names_components |= named.is_some();
+        for component in named.unwrap_or_else(|| vec![position]) {
             match parse_part(part_args, args, component, variable)? {
                 ParsedPart::Part(part) => parts.push(*part),
                 ParsedPart::Shown(status) => return Ok(Prepared::Show(status)),
             }
         }
     }
-    Ok(Prepared::Step(Program { parts }))
+    // Several parts in a job without components each get nodes of their own.
+    let is_in_plain_job =
+        variable("SLURM_HET_SIZE").is_none() && parts.iter().all(|part| part.options.job_id.is_some());
+    let divides_job = parts.len() > 1 && is_in_plain_job && !names_components;
+    if divides_job {
+        check_parts_fit(&parts, variable)?;
+        for part in &mut parts {
+            part.component = 0;
+        }
+    }
+    Ok(Prepared::Step(Program { parts, divides_job }))
+}
+
+/// Refuses parts that together need more nodes than their job has.
+fn check_parts_fit(parts: &[ProgramPart], variable: VariableLookup<'_>) -> Result<(), OptionError> {
+    let Some(job_nodes) = variable("SLURM_JOB_NUM_NODES").and_then(|text| text.parse::<u32>().ok()) else {
+        return Ok(());
+    };
+    let mut taken: u32 = 0;
+    for part in parts {
+        let nodes = part.options.nodes.unwrap_or(job_nodes);
+        if taken.saturating_add(nodes) > job_nodes {
+            return Err(option_error(&format!(
+                "Allocation failure of {nodes} nodes: job size of {job_nodes}, already allocated {taken} nodes to \
+                 previous components."
+            )));
+        }
+        taken += nodes;
+    }
+    Ok(())
 }
 
 /// Parses the arguments of one component.
@@ -87,6 +120,9 @@ fn parse_part(
     let Some(program) = line.operands.first() else {
         return Err(OptionError { text: "srun: fatal: No command given to execute.\n".to_owned(), status: 1 });
     };
+    if variable("SLURM_TEST_EXEC").is_some() && !options.multi_prog && !around::is_executable(program) {
+        return Err(OptionError { text: format!("srun: fatal: Can not execute {program}\n"), status: 1 });
+    }
     depot::pin_and_wait(COMMAND.program, &mut options.job.spec).map_err(|error| option_error(&error.to_string()))?;
     if !line.warning.is_empty() && !options.job.quiet {
         complain(line.warning.trim_end());
@@ -118,13 +154,13 @@ fn parse_part(
 /// Calls [`srun::parse`], and reads the times of `--begin` and `--deadline` in the local zone.
 fn parse_in_local_zone(args: &[String], variable: VariableLookup<'_>) -> Result<srun::Line, OptionError> {
     // Loading the zone is slow and most lines name no time, so the first pass uses UTC.
-    let line = srun::parse(args, variable, &slurm::context(&TimeZone::UTC))?;
+    let line = srun::parse_with_files(args, variable, &slurm::context(&TimeZone::UTC), Some(&read_node_file))?;
     let spec = &line.options.job.spec;
     if spec.begin.is_none() && spec.deadline.is_none() {
         return Ok(line);
     }
     let zone = crate::zone::local();
-    srun::parse(args, variable, &slurm::context(&zone))
+    srun::parse_with_files(args, variable, &slurm::context(&zone), Some(&read_node_file))
 }
 
 /// Returns the value that a variable has for one component of a heterogeneous job.
@@ -135,8 +171,8 @@ fn component_variable(variable: VariableLookup<'_>, component: u32, name: &str) 
     {
         return Some(value);
     }
-    // Without a suffix, this variable describes only the first component.
-    if name == "SLURM_CPUS_PER_TASK" && component != 0 {
+    // Without a suffix, these variables describe only the first component.
+    if matches!(name, "SLURM_CPUS_PER_TASK" | "SLURM_TRES_PER_TASK") && component != 0 {
         return None;
     }
     variable(name)

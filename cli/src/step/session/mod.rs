@@ -202,7 +202,7 @@ impl Session {
     /// Says that tasks were killed, and why the job ended if a machine's owner or another job was the cause.
     fn explain_early_end(&mut self, state: &SessionState) {
         let has_lost_node = state.has_lost_node();
-        if state.exits.any_killed() && !has_lost_node {
+        if state.exits.any_killed() && !has_lost_node && !state.is_job_end_reported {
             complain(&format!("srun: Force Terminated {}", self.options.step));
         }
         if let Some(allocation) = &mut self.allocation
@@ -437,6 +437,7 @@ impl Session {
                     signal: u8::try_from(ended.signal).unwrap_or(u8::MAX),
                     out_of_memory: ended.out_of_memory,
                 };
+                self.report_job_end_of_task(state, &ended);
                 state.record_exit(ended.task, exit);
                 state.is_evicted |= ended.sent_away;
                 self.check_fence(state);

@@ -51,10 +51,12 @@ pub(super) struct SessionState {
     /// Since when the job of an SSH connection has waited for a node. It is cleared once the user has been told.
     pub unreported_wait_since: Option<Instant>,
 
-    /// Whether a signal to this process has ended the step. A double Ctrl-C does not count.
+    /// Whether a signal to this process or `--wait` has ended the step. A double Ctrl-C does not count.
     pub is_forced: bool,
     /// Whether the end of the allocation has been handled.
     pub is_revoked: bool,
+    /// Whether the user has been told that the job was cancelled or has reached its time limit.
+    pub is_job_end_reported: bool,
     /// Whether an MPI program was terminated because one of its tasks aborted or ended early.
     pub is_mpi_aborted: bool,
     /// Whether a task ended because the job had to leave its node.
@@ -83,6 +85,7 @@ impl SessionState {
             unreported_wait_since: None,
             is_forced: false,
             is_revoked: false,
+            is_job_end_reported: false,
             is_mpi_aborted: false,
             is_evicted: false,
         }

@@ -2,10 +2,16 @@
 //!
 //! The lines that are printed here repeat those of Slurm's srun word for word.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use gpun_compat::text::moment;
-use gpun_proto::pb::{StepSignal, to_step::Message as ToNode};
+use gpun_proto::{
+    core::command::Act,
+    pb::{StepSignal, TaskEnded, to_step::Message as ToNode},
+};
 use nix::{
     libc::{SIGCONT, SIGINT, SIGKILL, SIGTERM},
     sys::signal::Signal,
@@ -13,6 +19,8 @@ use nix::{
 
 use super::{Session, state::SessionState};
 use crate::{
+    cluster, controller,
+    job::session::reference,
     out::complain,
     slurm,
     step::{ends::format_tasks, link::Link, terminal},
@@ -27,8 +35,13 @@ const CTRL_C_WINDOW: Duration = Duration::from_secs(1);
 /// only the first node does, and srun has to tell the others.
 const JOB_END_NOTICE_DELAY: Duration = Duration::from_millis(400);
 
+/// How long the controller may take to record that a step is killed. The tasks are killed without its answer too.
+const KILL_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The end of the "CANCELLED" line when a time limit is the cause.
 const DUE_TO_TIME_LIMIT: &str = " DUE TO TIME LIMIT";
+
+const FORCING_TERMINATION: &str = "srun: forcing job termination";
 
 impl Session {
     /// Acts on the deadlines that have passed, and on `--kill-on-bad-exit`.
@@ -52,18 +65,24 @@ impl Session {
         {
             complain(&format!("srun: First task exited {}s ago", wait.as_secs()));
             self.print_task_states(state);
-            self.terminate(state, now);
+            if state.is_evicted {
+                // The other tasks may be saving their work.
+                self.terminate(state, now);
+            } else {
+                complain(&format!("srun: Terminating {}", self.options.step));
+                state.terminated_at = Some(now);
+                self.kill_step(state);
+            }
         }
         if has_passed(state.time_limit_deadline(&self.options), now) {
             state.terminated_at = Some(now);
-            self.print_aborted();
             self.print_cancelled(DUE_TO_TIME_LIMIT);
             self.signal_tasks(SIGCONT);
-            self.send_to_all(&ToNode::Signal(StepSignal { signal: SIGTERM, timed_out: true, job_ends: false }));
+            self.send_to_all(&ToNode::Signal(StepSignal { timed_out: true, ..for_groups(SIGTERM) }));
         }
         if has_passed(state.job_end_notice_due, now) {
             state.job_end_notice_due = None;
-            self.send_to_all(&ToNode::Signal(StepSignal { signal: SIGTERM, timed_out: false, job_ends: true }));
+            self.send_to_all(&ToNode::Signal(StepSignal { job_ends: true, ..for_groups(SIGTERM) }));
         }
         if has_passed(state.kill_deadline(&self.options), now) {
             state.terminated_at = Some(now);
@@ -88,24 +107,36 @@ impl Session {
                 }
             }
             Signal::SIGCONT => complain("srun: got SIGCONT"),
-            Signal::SIGINT if self.options.quit_on_interrupt => self.kill_step(state),
+            Signal::SIGINT if self.options.quit_on_interrupt => self.interrupt_step(state),
             // While the job is between two nodes, there is no task to which Ctrl-C could be forwarded.
             Signal::SIGINT if !self.options.forwards_interrupts || self.links.iter().any(Link::is_following) => {
                 self.handle_ctrl_c(state);
             }
+            Signal::SIGINT => {
+                if !self.options.pty {
+                    self.print_sending_ctrl_c();
+                }
+                self.send_to_all(&ToNode::Signal(for_groups(SIGINT)));
+            }
             // Process 1 of the container announces the end of the job. The tasks get their time to save their work.
             Signal::SIGTERM if sender_pid == 1 => {
+                complain(FORCING_TERMINATION);
                 self.announce_forced_end(state);
                 state.job_end_notice_due = Some(Instant::now() + JOB_END_NOTICE_DELAY);
                 state.terminated_at.get_or_insert_with(Instant::now);
             }
-            Signal::SIGTERM | Signal::SIGHUP => self.kill_step(state),
+            Signal::SIGTERM | Signal::SIGHUP | Signal::SIGQUIT => {
+                if signal == Signal::SIGQUIT {
+                    complain("srun: Quit");
+                }
+                complain(FORCING_TERMINATION);
+                self.kill_step(state);
+            }
             _ => self.signal_tasks(number),
         }
     }
 
-    /// Prints the tasks' states at the first Ctrl-C. A second one within [`CTRL_C_WINDOW`] forwards SIGINT, and tasks
-    /// that ignore it get SIGKILL after `kill_wait`.
+    /// Prints the tasks' states at the first Ctrl-C. A second one within [`CTRL_C_WINDOW`] ends the step.
     fn handle_ctrl_c(&mut self, state: &mut SessionState) {
         let now = Instant::now();
         let previous = state.interrupted_at.replace(now);
@@ -114,16 +145,24 @@ impl Session {
             self.print_task_states(state);
             return;
         }
-        complain(&format!("srun: sending Ctrl-C to {}", self.options.step));
-        complain("srun: forcing job termination");
+        self.interrupt_step(state);
+    }
+
+    /// Forwards SIGINT, and tasks that ignore it get SIGKILL after `kill_wait`. A job that was allocated for the step
+    /// counts as cancelled.
+    fn interrupt_step(&mut self, state: &mut SessionState) {
+        self.print_sending_ctrl_c();
+        complain(FORCING_TERMINATION);
         self.print_aborted();
-        self.signal_tasks(SIGINT);
-        state.terminated_at = Some(now);
+        self.print_cancelled("");
+        let cancels = self.allocation.is_some();
+        self.send_to_all(&ToNode::Signal(StepSignal { cancels, ..for_groups(SIGINT) }));
+        state.terminated_at.get_or_insert_with(Instant::now);
     }
 
     /// Reports an allocation that was ended from outside. The nodes signal the tasks themselves.
     ///
-    /// The report belongs before those of the tasks' exits, so it is left out once a task has ended.
+    /// Once a task has ended, the job may also be over because the step is. Then only the nodes know of a cancellation.
     pub(super) fn handle_allocation_update(&mut self, state: &mut SessionState) {
         let Some(allocation) = &mut self.allocation else { return };
         allocation.apply_updates();
@@ -131,10 +170,32 @@ impl Session {
             return;
         }
         state.is_revoked = true;
-        if state.exits.count() > 0 || state.terminated_at.is_some() {
+        if allocation.is_timed_out() {
+            self.report_job_end(state, DUE_TO_TIME_LIMIT);
+        } else if state.exits.count() == 0 {
+            self.report_job_end(state, "");
+        }
+    }
+
+    /// Reports the end of the job, if that is why a task has ended. The node knows it before the controller does.
+    pub(super) fn report_job_end_of_task(&self, state: &mut SessionState, ended: &TaskEnded) {
+        // An srun inside the job reports the SIGTERM that it receives itself.
+        if self.options.is_in_its_job || !self.options.reports_failed_tasks {
             return;
         }
-        let cause = if allocation.is_timed_out() { DUE_TO_TIME_LIMIT } else { "" };
+        if ended.job_timed_out {
+            self.report_job_end(state, DUE_TO_TIME_LIMIT);
+        } else if ended.job_cancelled {
+            self.report_job_end(state, "");
+        }
+    }
+
+    /// Prints Slurm's lines for a step whose job ends, unless the step's end has been explained already.
+    fn report_job_end(&self, state: &mut SessionState, cause: &str) {
+        if state.is_job_end_reported || state.is_forced || state.terminated_at.is_some() {
+            return;
+        }
+        state.is_job_end_reported = true;
         self.print_aborted();
         self.print_cancelled(cause);
     }
@@ -159,17 +220,34 @@ impl Session {
     /// Sends SIGTERM, and before it SIGCONT, because a stopped task cannot handle a signal.
     pub(super) fn ask_tasks_to_exit(&mut self) {
         self.signal_tasks(SIGCONT);
-        self.signal_tasks(SIGTERM);
+        self.send_to_all(&ToNode::Signal(for_groups(SIGTERM)));
     }
 
     fn kill_step(&mut self, state: &mut SessionState) {
+        // After the SIGTERM of the job's end the tasks have a grace period, which only the nodes respect.
+        if !state.is_forced {
+            self.kill_through_controller();
+        }
         self.announce_forced_end(state);
         self.signal_tasks(SIGKILL);
     }
 
+    /// Kills the step as `scancel` does, so that its record says who did.
+    fn kill_through_controller(&self) {
+        let Ok(mut client) = controller::connect_to(&cluster::dir(), Duration::ZERO) else { return };
+        if client.set_timeout(Some(KILL_RECORD_TIMEOUT)).is_err() {
+            return;
+        }
+        let steps: BTreeSet<(u32, u32)> = self.links.iter().map(Link::step_id).collect();
+        for (job, step) in steps {
+            if controller::act(&mut client, &Act::SignalStep { jobs: reference(job), step, signal: SIGKILL }).is_err() {
+                return;
+            }
+        }
+    }
+
     fn announce_forced_end(&self, state: &mut SessionState) {
         state.is_forced = true;
-        complain("srun: forcing job termination");
         self.print_aborted();
         self.print_cancelled("");
     }
@@ -182,6 +260,10 @@ impl Session {
                 complain(&format!("srun: {} {}: {label}", self.options.step, format_tasks(&tasks)));
             }
         }
+    }
+
+    fn print_sending_ctrl_c(&self) {
+        complain(&format!("srun: sending Ctrl-C to {}", self.options.step));
     }
 
     pub(super) fn print_aborted(&self) {
@@ -200,6 +282,11 @@ impl Session {
             complain(&format!("{signature}: error: *** STEP {step} ON {node} CANCELLED AT {time}{cause} ***"));
         }
     }
+}
+
+/// Returns a signal that also reaches the tasks' children.
+fn for_groups(signal: i32) -> StepSignal {
+    StepSignal { signal, to_group: true, ..StepSignal::default() }
 }
 
 fn has_passed(deadline: Option<Instant>, now: Instant) -> bool {

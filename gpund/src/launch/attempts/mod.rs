@@ -179,8 +179,16 @@ impl AttemptStore {
 /// Returns whether a job has been told to end, and so has a grace period. `dir` may also be the folder of a step's
 /// container, which is below its job's.
 pub fn is_ending(dir: &JobDir) -> bool {
-    let record = dir.path().ancestors().take(3).find_map(|folder| read_record(&JobDir::new(folder)));
-    record.is_some_and(|record| record.done.term_ms.is_some())
+    enclosing_record(dir).is_some_and(|record| record.done.term_ms.is_some())
+}
+
+/// Works like [`end_cause`], but `dir` may also be the folder of a step's container.
+pub(crate) fn job_end_cause(dir: &JobDir) -> Option<Cause> {
+    enclosing_record(dir)?.done.cause
+}
+
+fn enclosing_record(dir: &JobDir) -> Option<Record> {
+    dir.path().ancestors().take(3).find_map(|folder| read_record(&JobDir::new(folder)))
 }
 
 /// Returns why the daemon has ended a job, if it has.

@@ -1,0 +1,121 @@
+//! Decides which of the caller's variables `srun` reads as options.
+//!
+//! The command line overrides the variable of the same option by itself. The rules here are for options that say the
+//! same thing in different ways, such as `--gpus` and a job's `SLURM_GPUS_PER_NODE`.
+
+use gpun_core::layout::GPU;
+
+use crate::option::{Flag, getopt::FoundOption};
+
+/// Looks up an environment variable.
+type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The options on a command line, by their long names and with their values.
+pub(super) struct GivenOptions<'a>(Vec<(&'static str, &'a str)>);
+
+impl<'a> GivenOptions<'a> {
+    pub(super) fn new(found: &'a [FoundOption], flag_at: impl Fn(usize) -> Option<&'static Flag>) -> Self {
+        let mut given = Vec::new();
+        for option in found {
+            if let Some(flag) = flag_at(option.index) {
+                given.push((flag.long, option.value.as_deref().unwrap_or_default()));
+            }
+        }
+        Self(given)
+    }
+
+    pub(super) fn has(&self, long: &str) -> bool {
+        self.value(long).is_some()
+    }
+
+    fn value(&self, long: &str) -> Option<&'a str> {
+        self.0.iter().rev().find(|(name, _)| *name == long).map(|(_, value)| *value)
+    }
+
+    /// Returns whether the command line requests generic resources, or states that there are none.
+    pub(super) fn has_gres(&self) -> bool {
+        self.has("gres") || self.has_gpus() || self.value("tres-per-task").is_some_and(|list| list.contains("gres/"))
+    }
+
+    fn has_gpus(&self) -> bool {
+        self.has("gpus")
+            || self.has("gpus-per-node")
+            || self.has_gpus_per_task()
+            || self.has_no_gres()
+            || self.value("gres").is_some_and(|list| list.contains(GPU))
+    }
+
+    pub(super) fn has_gpus_per_task(&self) -> bool {
+        self.has("gpus-per-task") || self.value("tres-per-task").is_some_and(|list| list.contains("gres/gpu"))
+    }
+
+    fn has_no_gres(&self) -> bool {
+        self.value("gres").is_some_and(|list| list.eq_ignore_ascii_case("none"))
+    }
+
+    pub(super) fn has_cpus_per_task(&self) -> bool {
+        self.has("cpus-per-task") || self.value("tres-per-task").is_some_and(|list| list.contains("cpu"))
+    }
+}
+
+/// The caller's environment, as the table of options sees it.
+pub(super) struct Variables<'a> {
+    pub lookup: VariableLookup<'a>,
+    pub given: &'a GivenOptions<'a>,
+}
+
+impl Variables<'_> {
+    /// Returns the value of a variable, or `None` if it is unset or something else takes precedence.
+    pub(super) fn get(&self, name: &str) -> Option<String> {
+        let value = (self.lookup)(name)?;
+        if name == "SLURM_TRES_PER_TASK" {
+            let kept: Vec<&str> = value.split(',').filter(|item| self.keeps_tres(item)).collect();
+            return (!kept.is_empty()).then(|| kept.join(","));
+        }
+        (!self.is_overridden(name, &value)).then_some(value)
+    }
+
+    fn is_set(&self, name: &str) -> bool {
+        (self.lookup)(name).is_some()
+    }
+
+    fn is_in_job(&self) -> bool {
+        self.given.has("jobid") || self.is_set("SLURM_JOB_ID") || self.is_set("SLURM_JOBID")
+    }
+
+    fn is_overridden(&self, name: &str, value: &str) -> bool {
+        let given = self.given;
+        match name {
+            "SLURM_GPUS" | "SLURM_GPUS_PER_NODE" => {
+                self.is_in_job() && (given.has_gpus() || self.is_set("SLURM_STEP_GRES"))
+            }
+            "SLURM_STEP_GRES" => !self.is_in_job(),
+            "SLURM_GPUS_PER_TASK" => self.overrides_gpus_per_task(),
+            "SLURM_NTASKS_PER_GPU" => given.has_gpus_per_task(),
+            "SLURM_CPUS_PER_GPU" => given.has_cpus_per_task(),
+            "SLURM_CPUS_PER_TASK" | "SRUN_CPUS_PER_TASK" => given.has("cpus-per-gpu"),
+            "SLURM_TRES_BIND" => {
+                // A job has such a binding because of its own `--gpus-per-task` or `--ntasks-per-gpu`.
+                let is_derived = value.starts_with("gres/gpu:per_task:") || value.starts_with("gres/gpu:single:");
+                let derives_another = given.has_gpus_per_task() || given.has("ntasks-per-gpu");
+                self.is_set("SLURM_GPU_BIND") || (self.is_in_job() && is_derived && derives_another)
+            }
+            "SLURM_DEBUG" => given.has("verbose"),
+            "SLURM_OOMKILLSTEP" => value == "0",
+            _ => false,
+        }
+    }
+
+    fn overrides_gpus_per_task(&self) -> bool {
+        self.given.has_no_gres() || self.given.has("ntasks-per-gpu")
+    }
+
+    /// Returns whether an item of `SLURM_TRES_PER_TASK` counts. The variable of the single option takes precedence.
+    fn keeps_tres(&self, item: &str) -> bool {
+        if item.starts_with("cpu") {
+            !self.is_set("SLURM_CPUS_PER_TASK") && !self.is_set("SRUN_CPUS_PER_TASK") && !self.given.has("cpus-per-gpu")
+        } else {
+            !self.is_set("SLURM_GPUS_PER_TASK") && !self.overrides_gpus_per_task()
+        }
+    }
+}
