@@ -201,6 +201,9 @@ impl RunningStep<'_> {
         let is_late = self.start_pipe.is_some() && self.started.elapsed() > READY_WAIT;
         let is_container_alive = self.placement.init.is_alive();
         self.is_paused &= is_container_alive;
+        if is_late {
+            log("the tasks did not get ready in time; cancelling the step");
+        }
         if is_late || !is_container_alive {
             // Process 1 may have reported some ends before it exited.
             self.read_waiting_status(status);
