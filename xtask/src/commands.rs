@@ -4,6 +4,7 @@ pub mod build;
 pub mod check;
 pub mod ci;
 pub mod demo;
+pub mod differ;
 pub mod env;
 pub mod fuzz;
 pub mod load;

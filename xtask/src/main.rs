@@ -60,6 +60,8 @@ enum Task {
     Survive(commands::survive::Options),
     /// Run one load through gpunion and through a Slurm, in turns, and print the ratios; `-- --help` lists the options
     Compare(commands::load::Options),
+    /// Send the same generated requests to gpunion and to a Slurm, and print where the answers differ
+    Differ(commands::differ::Options),
     /// Measure a controller with 100,000 pending jobs, and one with 1,000 simulated nodes
     Scale,
     /// Time a large image from a registry to its job, beside skopeo and umoci; `-- --help` lists the options
@@ -98,6 +100,7 @@ fn run(task: Task) -> Result<()> {
         Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Survive(options) => commands::survive::run(&mut context, &options),
         Task::Compare(options) => commands::load::compare(&mut context, &options),
+        Task::Differ(options) => commands::differ::run(&mut context, &options),
         Task::Scale => commands::load::scale(&mut context),
         Task::ImageTime(options) => commands::load::image_time(&mut context, &options),
         Task::DataTime(options) => commands::load::data_time(&mut context, &options),

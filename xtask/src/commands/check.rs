@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{setup, test};
+use super::{differ, setup, test};
 use crate::context::{self, Context};
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
@@ -21,6 +21,7 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     let mut tally = Tally::default();
     parts.run("tidy", || tidy::check(context));
     parts.run("borders", || borders::check(context));
+    parts.run("deliberate differences", || differ::deliberate::check_table(context));
     lint_sources(context, &mut parts);
     parts.run("Python tests", || lint::test_python_package(context));
     parts.run("tests without daemons", || {
