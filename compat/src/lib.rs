@@ -9,6 +9,7 @@
 //! | [`submit`], [`step`] | `sbatch` and `salloc`; `srun`, `sattach` and `sbcast` |
 //! | [`squeue`], [`sinfo`], [`sacct`], [`seff`], [`sstat`], [`sdiag`] | commands that show jobs, nodes and statistics |
 //! | [`scancel`], [`scontrol`], [`sacctmgr`] | commands that change jobs, nodes and accounts |
+//! | [`scrontab`] | tables of recurring jobs |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
@@ -44,6 +45,7 @@ pub mod sacct;
 pub mod sacctmgr;
 pub mod scancel;
 pub mod scontrol;
+pub mod scrontab;
 pub mod sdiag;
 pub mod seff;
 pub mod sinfo;

@@ -43,6 +43,7 @@ pub struct Options {
     /// Print no warnings.
     pub quiet: bool,
     pub qos: Vec<String>,
+    pub reservation: Option<String>,
     /// The signal to send. `None` cancels the job.
     pub signal: Option<i32>,
     /// Base states.
@@ -68,6 +69,7 @@ impl Options {
             || self.user.is_some()
             || self.me
             || self.wckey.is_some()
+            || self.reservation.is_some()
     }
 
     /// Returns the state filter as numbers, for the request to the controller.
@@ -83,6 +85,7 @@ impl Options {
         (self.partitions.is_empty() || self.partitions.iter().any(|name| view.partitions.contains(name)))
             && (self.qos.is_empty() || self.qos.iter().any(|qos| qos == spec.qos.as_deref().unwrap_or(DEFAULT_QOS)))
             && self.wckey.as_ref().is_none_or(|key| spec.wckey.as_ref() == Some(key))
+            && self.reservation.as_ref().is_none_or(|name| spec.reservation.as_ref() == Some(name))
             && !view.job.state.is_final()
     }
 
@@ -175,7 +178,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("account", Some('A'), Value("names"), &["SCANCEL_ACCOUNT"], Done, |o, g| { o.accounts = list(g.value); Ok(()) }, "only jobs of this account"),
     row("batch", Some('b'), Nothing, &["SCANCEL_BATCH"], Done, |o, _| { o.batch = true; Ok(()) }, "signal the batch script only"),
     row("clusters", Some('M'), Value("names"), &["SLURM_CLUSTERS"], Done, |o, g| { o.clusters = Some(g.value.to_owned()); Ok(()) }, "cluster; only this one's own name"),
-    row("cron", Some('c'), Nothing, &["SCANCEL_CRON"], Harmless("there are no scrontab jobs"), ignore, "end scrontab jobs too"),
+    row("cron", Some('c'), Nothing, &["SCANCEL_CRON"], Harmless("jobs of scrontab are ended without it"), ignore, "end scrontab jobs too"),
     row("ctld", None, Nothing, &["SCANCEL_CTLD"], Harmless("requests always go to the controller"), ignore, "send the request to the controller"),
     row("full", Some('f'), Nothing, &["SCANCEL_FULL"], Done, |o, _| { o.full = true; Ok(()) }, "signal the batch script and all steps"),
     common!(help, None, show),
@@ -188,7 +191,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("partition", Some('p'), Value("name"), &["SCANCEL_PARTITION"], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs in this partition"),
     row("qos", Some('q'), Value("name"), &["SCANCEL_QOS"], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of this quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, |o, _| { o.quiet = true; Ok(()) }, "no warnings"),
-    row("reservation", Some('R'), Value("name"), &[], Refused("list the jobs with `squeue -R NAME -h -o %i` and pass their ids"), ignore, "only jobs of this reservation"),
+    row("reservation", Some('R'), Value("name"), &[], Done, |o, g| { o.reservation = Some(g.value.to_owned()); Ok(()) }, "only jobs of this reservation"),
     row("sibling", None, Value("cluster"), &[], Refused("there is one cluster"), ignore, "end a sibling job on that cluster"),
     row("signal", Some('s'), Value("signal"), &[], Done, signal_number, "send this signal instead of ending the job"),
     row("state", Some('t'), Value("name"), &["SCANCEL_STATE"], Done, state, "only PENDING, RUNNING or SUSPENDED jobs"),

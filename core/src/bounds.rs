@@ -143,6 +143,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         immediate: _,
         propagate: _,
         is_filtered: _,
+        cron: _,
         mail,
         session,
     } = spec;

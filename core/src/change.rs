@@ -122,6 +122,12 @@ pub struct JobChange {
     /// The CPUs on all nodes together. It is converted to a number of tasks.
     #[n(103)]
     pub cpus: Option<u32>,
+    /// The events about which mail is sent. Its recipients are ignored.
+    #[n(104)]
+    pub mail_events: Option<crate::mail::MailOptions>,
+    /// The recipients of mail. An empty text means the job's owner.
+    #[n(105)]
+    pub mail_to: Option<String>,
 }
 
 /// A change of a node, as `scontrol update node` requests it.

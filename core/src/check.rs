@@ -170,6 +170,7 @@ impl State {
         append_encoded(&mut bytes, self.reservations.values());
         append_encoded(&mut bytes, self.spent.iter());
         append_encoded(&mut bytes, self.ledgers.iter());
+        append_encoded(&mut bytes, self.crontabs.iter());
         bytes.extend(encode(&*self.machines));
         bytes.extend(encode(&self.book.view("")));
         append_encoded(&mut bytes, self.steps.values());

@@ -466,6 +466,14 @@ pub enum Act {
         #[n(2)]
         signal: i32,
     },
+    /// Sends a line of text to the users of running jobs. See [`crate::message`].
+    #[n(60)]
+    Notify {
+        #[n(0)]
+        jobs: JobRef,
+        #[n(1)]
+        text: String,
+    },
     /// Takes a checkpoint of running jobs.
     #[n(12)]
     Save(#[n(0)] JobRef),
@@ -566,6 +574,7 @@ impl Act {
             | Self::Resume(jobs)
             | Self::Finish { jobs, .. }
             | Self::SignalStep { jobs, .. }
+            | Self::Notify { jobs, .. }
             | Self::UpdateJob { jobs, .. } => Some(jobs),
             Self::UpdateNode { .. }
             | Self::UpdatePartition { .. }
@@ -701,6 +710,9 @@ pub enum Command {
         #[n(1)]
         login: LoginId,
     },
+    /// Replaces a user's table of recurring jobs.
+    #[n(60)]
+    SetCrontab(#[n(0)] Box<crate::cron::NewCrontab>),
     /// Orders a node to fetch the image of a waiting job. See [`crate::prefetch`].
     #[n(49)]
     FetchImage {

@@ -80,6 +80,9 @@ pub struct DesiredJob {
     /// Set for a job with `--checkpoint=training`. `checkpoint` is then only about checkpoints of memory.
     #[n(18)]
     pub training: Option<DesiredTraining>,
+    /// The lines for the standard error of the job's script. The node writes each number once.
+    #[cbor(n(30), default, skip_if = "Vec::is_empty")]
+    pub messages: Vec<crate::message::JobMessage>,
 }
 
 /// A step that the job's owner may start on a node.
@@ -218,6 +221,7 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         time_limit: if is_script_node { limit } else { TimeLimit::Infinite },
         end,
         signals: job.signals.clone(),
+        messages: job.messages_on(node),
         suspended: job.state == JobState::Suspended,
         steps: desired_steps(state, job.id, node.id),
         checkpoint: state.checkpoints_on(job, node),

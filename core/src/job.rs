@@ -523,6 +523,9 @@ pub struct Job {
     /// Set once a node has seen PyTorch in a job without `--checkpoint=training`.
     #[cbor(n(60), default, skip_if = "std::ops::Not::not")]
     pub runs_pytorch: bool,
+    /// The latest messages of the current or last run.
+    #[cbor(n(70), default, skip_if = "Vec::is_empty")]
+    pub messages: Vec<crate::message::JobMessage>,
     /// Whether [`JobSpec::qos`] was filled in because the job asked for none.
     #[cbor(n(70), default, skip_if = "std::ops::Not::not")]
     pub has_default_qos: bool,

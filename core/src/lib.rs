@@ -42,7 +42,8 @@
 //! | [`bounds`], [`footprint`] | size limits for one submission and for all jobs of a user |
 //! | [`long`] | the parts of a request that are kept on disk only |
 //! | [`machine`], [`logins`] | the cluster's trusted machines, and logouts of the dashboard |
-//! | [`mail`] | notifications about jobs |
+//! | [`mail`], [`message`] | notifications about jobs, and messages to them |
+//! | [`cron`] | recurring jobs and their tables |
 //! | [`desired`] | the list of jobs that a node must run |
 //! | [`view`], [`stats`] | the records and counters that clients receive |
 //! | [`history`] | the records of ended jobs |
@@ -52,6 +53,7 @@ pub mod advice;
 pub mod apply;
 pub mod authz;
 pub mod bounds;
+mod calendar;
 pub mod capacity;
 mod change;
 pub mod check;
@@ -59,6 +61,7 @@ pub mod checkpoint;
 pub mod client;
 pub mod command;
 pub mod cpus;
+pub mod cron;
 pub mod cuda;
 pub mod demand;
 pub mod dependency;
@@ -83,6 +86,7 @@ mod lots;
 mod lower;
 pub mod machine;
 pub mod mail;
+pub mod message;
 pub mod mirror;
 pub mod moves;
 pub mod natural;

@@ -64,11 +64,13 @@ pub enum Table {
     Ledger = 31,
     /// A [`crate::history::LateFailure`] for each record that needs one, by the record's key.
     RecordFailure = 32,
+    /// Tables of recurring jobs, by their user's id.
+    Crontab = 33,
 }
 
 impl Table {
     /// The tables from which a [`crate::State`] is loaded. Blobs and the history stay on disk.
-    pub const LOADED: [Self; 18] = [
+    pub const LOADED: [Self; 19] = [
         Self::Meta,
         Self::Settings,
         Self::Job,
@@ -87,6 +89,7 @@ impl Table {
         Self::Machines,
         Self::Spent,
         Self::Ledger,
+        Self::Crontab,
     ];
 }
 

@@ -51,6 +51,15 @@ pub enum Outcome {
         #[n(0)]
         name: String,
     },
+    /// A table of recurring jobs is refused because of one of its entries.
+    #[n(10)]
+    EntryRefused {
+        /// The entry's position in the table, counted from 0.
+        #[n(0)]
+        entry: u32,
+        #[n(1)]
+        refusal: Refusal,
+    },
 }
 
 /// The reason why a command changed nothing.
@@ -310,6 +319,9 @@ pub enum Refusal {
     #[n(107)]
     #[error("jobs of this partition work on a copy of their folder: say --workspace=sync or --workspace=shared")]
     WorkspaceWanted,
+    #[n(130)]
+    #[error("a recurring job is changed by editing its table")]
+    Recurs,
     #[n(100)]
     #[error("only operators may ask for a negative nice value")]
     Nice,

@@ -187,22 +187,14 @@ impl ResetPeriod {
 /// Returns the first day after `day` that begins January or a month a multiple of `every` months later. Days count
 /// from the beginning of 1970.
 fn next_first_of_month(day: u64, every: u64) -> u64 {
-    // The calendar repeats after 400 years.
-    const CYCLE_DAYS: u64 = 146_097;
-    let mut first = day - day % CYCLE_DAYS;
-    let mut months: u64 = 0;
-    while first <= day || !months.is_multiple_of(every) {
-        let year = 1970 + months / 12;
-        let is_leap_year = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        first += match months % 12 + 1 {
-            2 if is_leap_year => 29,
-            2 => 28,
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        months += 1;
+    let mut first = day + 1;
+    loop {
+        let date = crate::calendar::Date::of_day(first);
+        if date.day == 1 && (date.month - 1).is_multiple_of(every) {
+            return first;
+        }
+        first += 1;
     }
-    first
 }
 
 const WEEK_S: u64 = 7 * 24 * 3600;

@@ -337,6 +337,9 @@ pub struct JobSpec {
     /// the controller sets it, after it has checked the user's own request. It is cleared when the job is accepted.
     #[cbor(n(110), default, skip_if = "is_false")]
     pub is_filtered: bool,
+    /// Set for a job that comes from its user's table of recurring jobs. Only the state machine sets it.
+    #[n(130)]
+    pub cron: Option<Box<crate::cron::Recurrence>>,
 }
 
 fn is_false(value: &bool) -> bool {

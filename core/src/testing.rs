@@ -48,6 +48,7 @@ pub fn job() -> Job {
         shortage: None,
         training: None,
         runs_pytorch: false,
+        messages: Vec::new(),
         has_default_qos: false,
         was_throttled: false,
         preempted: None,

@@ -8,6 +8,7 @@ mod changes;
 mod departures;
 mod hooks;
 mod projects;
+mod recurring;
 mod shares;
 mod shortages;
 mod sites;
@@ -637,6 +638,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, hooks::commands(&submit)),
         entry(5002, projects::commands(&act, &submit)),
         entry(5002, trainings::commands(&submit)),
+        entry(5002, recurring::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -800,7 +802,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 19];
+    let mut seen = [false; 20];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -823,10 +825,11 @@ fn every_command_is_in_it() {
             Command::Preempt(_) => 16,
             Command::EndLogin { .. } => 17,
             Command::FetchImage { .. } => 18,
+            Command::SetCrontab(_) => 19,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 19]);
+    assert_eq!(seen, [true; 20]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

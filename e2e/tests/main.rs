@@ -10,6 +10,7 @@ mod budgets;
 mod cable;
 mod clients;
 mod clocks;
+mod commands;
 mod controllers;
 mod cpus;
 mod crowd;

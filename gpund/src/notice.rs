@@ -10,13 +10,13 @@ use crate::sys::as_user;
 #[doc(hidden)]
 pub use crate::former::notice::*;
 
-/// Replaces `{time}` in a text by the local time, and makes sure that the text ends in a line feed.
+/// Replaces `{time}` in a text by the local time and `{brace}` by `{`, and makes sure that it ends in a line feed.
 pub fn expand(text: &str) -> String {
     line_at(text, &jiff::ZonedDateTime::now())
 }
 
 fn line_at(text: &str, now: &jiff::ZonedDateTime) -> String {
-    let mut line = text.replace("{time}", &now.strftime("%Y-%m-%dT%H:%M:%S").to_string());
+    let mut line = text.replace("{time}", &now.strftime("%Y-%m-%dT%H:%M:%S").to_string()).replace("{brace}", "{");
     if !line.ends_with('\n') {
         line.push('\n');
     }
@@ -73,6 +73,7 @@ mod tests {
         for (text, line) in [
             ("*** CANCELLED AT {time} ***", "*** CANCELLED AT 2026-12-01T09:08:07 ***\n"),
             ("plain\n", "plain\n"),
+            ("{brace}time} {brace}brace}", "{time} {brace}\n"),
             ("{time}{time}", "2026-12-01T09:08:072026-12-01T09:08:07\n"),
         ] {
             assert_eq!(line_at(text, &now), line);

@@ -593,6 +593,7 @@ impl<L> Node<L> {
             AgentAction::Release { within_s, .. } => vec![ShimCommand::Release { within_s }],
             AgentAction::Stay(_) => vec![ShimCommand::Stay],
             AgentAction::Save(_) => vec![ShimCommand::Save],
+            AgentAction::Tell { key, first, .. } => vec![ShimCommand::Notice { text: self.messages_from(key, first) }],
             AgentAction::Signal { signal, step: Some(step), .. } => {
                 vec![ShimCommand::Signal { signal, to: Target::Step(step) }]
             }
@@ -609,6 +610,18 @@ impl<L> Node<L> {
             | AgentAction::Depart(_)
             | AgentAction::GiveUpTraining(_) => Vec::new(),
         }
+    }
+
+    /// Returns a notice with an attempt's messages from the number `first` on. Braces in them are not placeholders.
+    fn messages_from(&self, key: Key, first: u32) -> String {
+        let mut jobs = self.desired.iter().flat_map(|desired| &desired.jobs);
+        let Some(job) = jobs.find(|job| job.job == key.job && job.attempt == key.attempt) else { return String::new() };
+        let mut text = String::new();
+        for message in job.messages.iter().filter(|message| message.number >= first) {
+            text.push_str(&message.text.replace('{', "{brace}"));
+            text.push('\n');
+        }
+        text
     }
 
     fn termination_commands(&self, key: Key, cause: Cause) -> Vec<ShimCommand> {

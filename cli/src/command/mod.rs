@@ -32,6 +32,7 @@ pub mod sbatch;
 pub mod sbcast;
 pub mod scancel;
 pub mod scontrol;
+mod scrontab;
 pub mod sdiag;
 mod seff;
 mod session;
@@ -68,7 +69,7 @@ use crate::{
 pub use crate::former::command::*;
 
 /// Slurm's commands. Each name may be a link to this program.
-const SLURM: [SlurmCommand; 17] = [
+const SLURM: [SlurmCommand; 18] = [
     SlurmCommand { name: "sbatch", flags: || compat::submit::sbatch::COMMAND.flags(), run: sbatch::run },
     SlurmCommand { name: "squeue", flags: || compat::squeue::options::COMMAND.flags(), run: squeue::run },
     SlurmCommand { name: "sinfo", flags: || compat::sinfo::options::COMMAND.flags(), run: sinfo::run },
@@ -86,6 +87,7 @@ const SLURM: [SlurmCommand; 17] = [
     SlurmCommand { name: "sdiag", flags: || compat::sdiag::options::COMMAND.flags(), run: sdiag::run },
     SlurmCommand { name: "sreport", flags: || compat::sreport::options::COMMAND.flags(), run: sreport::run },
     SlurmCommand { name: "seff", flags: || compat::seff::COMMAND.flags(), run: seff::run },
+    SlurmCommand { name: "scrontab", flags: || compat::scrontab::options::COMMAND.flags(), run: scrontab::run },
 ];
 
 /// The names of Slurm's commands.

@@ -181,11 +181,12 @@ fn targets_in_job(view: &JobView, selectors: &[Selector], named: &[JobRef]) -> R
 /// Lists the filters as Slurm does: `name=value`, each followed by a blank.
 fn describe_filters(options: &Options) -> String {
     let states: Vec<String> = options.states.iter().map(|state| state.long.to_owned()).collect();
-    let filters: [(&str, &[String]); 8] = [
+    let filters: [(&str, &[String]); 9] = [
         ("account", &options.accounts),
         ("job_name", &options.names),
         ("partition", &options.partitions),
         ("qos", &options.qos),
+        ("reservation", options.reservation.as_slice()),
         ("state", &states),
         ("user_name", options.user.as_slice()),
         ("wckey", options.wckey.as_slice()),

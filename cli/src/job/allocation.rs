@@ -205,6 +205,7 @@ impl Allocation {
         while let Ok(update) = self.updates.try_recv() {
             match update {
                 Update::Job { view, environment } => {
+                    self.say_new_messages(&view.job);
                     self.latest = Some(view);
                     if !environment.is_empty() {
                         self.environment = environment;
@@ -212,6 +213,15 @@ impl Allocation {
                 }
                 Update::Closed => self.is_closed = true,
             }
+        }
+    }
+
+    /// Prints the messages of `scontrol notify` that the job did not have at the last update.
+    fn say_new_messages(&self, job: &Job) {
+        let before = self.latest().filter(|view| view.job.attempt == job.attempt);
+        let last_said = before.and_then(|view| view.job.messages.last()).map_or(0, |message| message.number);
+        for message in job.messages.iter().filter(|message| message.number > last_said) {
+            self.say(&printable(&message.text));
         }
     }
 

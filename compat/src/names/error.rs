@@ -70,6 +70,7 @@ pub const ALL: &[Message] = &[
     message(2085, "Job is not running"),
     message(2087, "Job is not suspended"),
     message(2090, "Slurm internal error, contact system administrator"),
+    message(2096, "Cannot modify scrontab jobs through scontrol"),
     message(2106, "Job not heterogeneous job"),
     message(2107, "Job not heterogeneous job leader"),
     message(2114, "Job --batch option is invalid or not a subset of --constraint"),
@@ -127,6 +128,7 @@ pub fn of(refusal: &Refusal, doing: Operation) -> String {
         }
         Refusal::Gres => 2072,
         Refusal::Grow => 2036,
+        Refusal::Recurs => 2096,
         Refusal::RequeueDisabled => 2037,
         Refusal::Dependency => 2038,
         Refusal::NotHetLeader => 2107,

@@ -130,6 +130,10 @@ fn time_lines(row: &JobRow<'_>, shown: &FormatContext<'_>) -> Vec<String> {
             shown.time_or(job.spec.deadline, "N/A")
         ),
     ];
+    if let Some(cron) = &job.spec.cron {
+        let flag = if cron.is_active { "CronJob=Yes " } else { "" };
+        out.push(format!("{flag}CrontabSpec=\"{}\"", crate::scrontab::schedule::show(&cron.schedule)));
+    }
     if !is_pending && !job.is_requeuing() {
         let preempted = shown.time_or(job.preempted.map(|preemption| preemption.since), "None");
         out.push(format!("PreemptEligibleTime={} PreemptTime={preempted}", shown.time_or(row.start(), "Unknown")));

@@ -7,6 +7,7 @@ pub mod license;
 pub mod node;
 pub mod options;
 pub mod partition;
+pub mod pids;
 pub mod reservation;
 pub mod reservation_keys;
 pub mod step;

@@ -217,7 +217,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("SchedulerPort", NotNeeded(REMOVED)),
     ("SchedulerTimeSlice", NotCarried("jobs do not take turns on the same CPUs")),
     ("SchedulerType", NotCarried(PLANNER)),
-    ("ScronParameters", NotCarried("scron is not supported")),
+    ("ScronParameters", NotCarried("scrontab is always enabled, and scancel needs no --cron")),
     ("SelectType", Key("exclusive")),
     ("SelectTypeParameters", Key("count_memory")),
     ("SlurmctldAddr", NotNeeded(OWN_DAEMONS)),

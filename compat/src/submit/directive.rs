@@ -159,6 +159,11 @@ struct ScriptLocation<'a> {
     line: usize,
 }
 
+/// Splits options as a directive's are. Returns `None` for a quote that is not closed, or a lone colon.
+pub(crate) fn words(text: &str) -> Option<Vec<String>> {
+    split_words(text, &ScriptLocation { file: "", line: 0 }).ok()
+}
+
 /// Splits one directive into words.
 fn split_words(text: &str, location: &ScriptLocation<'_>) -> Result<Vec<String>, ScriptError> {
     let ScriptLocation { file, line } = *location;

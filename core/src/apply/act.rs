@@ -81,6 +81,11 @@ impl Applier<'_> {
         if matches!(act, Act::RequeueWith { incomplete: true, .. }) && !runs {
             return Ok(());
         }
+        // Its run has a result already, but the job would return to the queue.
+        if matches!(act, Act::Cancel(_)) && job.recurs() && job.state.is_final() {
+            self.disable_cron_entry(id);
+            return Ok(());
+        }
         check_job_state(act, job)?;
         self.admit_act(who, act, job, task)?;
         if self.version >= version::LIMITS_AND_PARTS && task.is_some() {
@@ -95,6 +100,7 @@ impl Applier<'_> {
             Act::Cancel(_) => self.cancel(who, id),
             Act::Signal { signal, scope, .. } => self.signal(id, *signal, *scope, None),
             Act::SignalStep { step, signal, .. } => self.signal_step(who, id, *step, *signal),
+            Act::Notify { text, .. } => self.change_job(id, |job| job.add_message(text)).ok_or(Refusal::UnknownJob),
             Act::Hold { as_user, .. } => self.hold(who, id, *as_user),
             Act::Release(_) => self.release(id),
             Act::Requeue { hold: false, .. } | Act::RequeueWith { hold: false, .. } => {
@@ -183,7 +189,7 @@ impl Applier<'_> {
     fn applies_to_all_components(&self, act: &Act, leader: JobId) -> bool {
         match act {
             // Each component has its own request, and only the leader has a script.
-            Act::UpdateJob { .. } | Act::Signal { scope: SignalScope::Batch, .. } => false,
+            Act::UpdateJob { .. } | Act::Notify { .. } | Act::Signal { scope: SignalScope::Batch, .. } => false,
             Act::Signal { .. } | Act::SignalStep { .. } => {
                 // Later components without containers have no processes to signal.
                 self.state.job(leader).and_then(|job| job.het).is_some_and(|het| het.holds)
@@ -221,7 +227,8 @@ impl Applier<'_> {
         targets
     }
 
-    fn cancel(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
+    pub(super) fn cancel(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
+        self.disable_cron_entry(id);
         let now = self.now;
         let uid = who.uid;
         self.change_job(id, |job| {
@@ -352,6 +359,7 @@ impl Applier<'_> {
                 mode = RequeueMode::Plain;
             }
         }
+        self.move_to_next_start(id);
         let now = self.now;
         self.change_job(id, |job| job.restart(now, mode)).ok_or(Refusal::UnknownJob)
     }
@@ -366,6 +374,10 @@ fn check_job_state(act: &Act, job: &Job) -> Result<(), Refusal> {
         Act::Cancel(_) | Act::Hold { .. } | Act::Release(_) | Act::UpdateJob { .. } if is_final => {
             Err(Refusal::AlreadyDone)
         }
+        Act::Hold { .. } | Act::UpdateJob { .. } if job.recurs() => Err(Refusal::Recurs),
+        // Faults of its nodes can hold a recurring job too.
+        Act::Release(_) if job.recurs() && job.hold == Hold::None => Err(Refusal::Recurs),
+        Act::Notify { text, .. } => job.check_message(text),
         Act::Signal { .. } | Act::SignalStep { .. } if is_pending => Err(Refusal::JobPending),
         Act::Signal { .. } | Act::SignalStep { .. } if is_final => Err(Refusal::AlreadyDone),
         Act::Requeue { .. } | Act::RequeueWith { .. } => check_requeue(job),

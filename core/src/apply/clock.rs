@@ -153,6 +153,9 @@ impl Applier<'_> {
         }
         correction.correct_optional(&mut self.state.meta.usage_period_start);
         self.shift_request_expiry(|forget| correction.correct(forget));
+        for uid in self.state.crontabs.clone().keys() {
+            self.reschedule_cron_jobs(*uid);
+        }
         jobs.len() as u32
     }
 

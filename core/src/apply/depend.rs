@@ -57,6 +57,7 @@ impl Applier<'_> {
             }
             if job.is_over() {
                 self.review_singletons(&job);
+                self.begin_next_turn(id);
             }
         }
         // A full quota turns off the checkpoint interval in the documents of all jobs of that user.

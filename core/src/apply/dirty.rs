@@ -30,6 +30,7 @@ pub(super) struct DirtyRecords {
     pub(super) array_tallies: BTreeSet<JobId>,
     pub(super) spent: BTreeSet<Payer>,
     pub(super) ledgers: BTreeSet<UsageGroup>,
+    pub(super) crontabs: BTreeSet<u32>,
 }
 
 impl DirtyRecords {
@@ -59,6 +60,9 @@ impl DirtyRecords {
         }
         for group in self.ledgers {
             put_or_delete(mirror, Table::Ledger, &encode(&group), state.ledgers.get(&group));
+        }
+        for uid in self.crontabs {
+            put_or_delete(mirror, Table::Crontab, &uid.to_be_bytes(), state.crontabs.get(&uid));
         }
         for id in self.jobs {
             put_or_delete(mirror, Table::Job, &id.key(), state.jobs.get(&id));

@@ -22,6 +22,7 @@ mod admit;
 mod budget;
 mod clock;
 mod configure;
+mod cron;
 mod deadline;
 mod departure;
 mod depend;
@@ -89,16 +90,7 @@ impl State {
         self.meta.now = self.meta.now.max(entry.stamp);
         self.meta.steady = clock::advance_steady(self.meta.steady, previous_now, self.meta.now);
 
-        let mut applier = Applier {
-            now: self.meta.now,
-            state: self,
-            mirror,
-            dirty: DirtyRecords::default(),
-            progressed_jobs: BTreeSet::new(),
-            version: entry.version,
-            users_back_under_quota: BTreeSet::new(),
-            ended_attempt: None,
-        };
+        let mut applier = Applier::new(self, mirror, entry.version);
         if entry.version >= version::CLOCK_JUMPS {
             applier.keep_requests_over_jump(previous_now);
         }
@@ -128,6 +120,21 @@ struct Applier<'a> {
     /// The job as a node's report of its end leaves it, before a requeue clears the run. The next call of
     /// [`Applier::change_job`] takes it for the history.
     ended_attempt: Option<Shared<Job>>,
+}
+
+impl<'a> Applier<'a> {
+    fn new(state: &'a mut State, mirror: &'a mut dyn MirrorSink, version: u16) -> Self {
+        Self {
+            now: state.meta.now,
+            state,
+            mirror,
+            dirty: DirtyRecords::default(),
+            progressed_jobs: BTreeSet::new(),
+            version,
+            users_back_under_quota: BTreeSet::new(),
+            ended_attempt: None,
+        }
+    }
 }
 
 impl Applier<'_> {
@@ -161,6 +168,7 @@ impl Applier<'_> {
                 self.end_login(owner, login);
                 Ok(done(1))
             }
+            Command::SetCrontab(table) => Ok(self.set_crontab(&table)),
             Command::SkipJobNumbers { count } => Ok(done(self.skip_job_numbers(count))),
         };
         self.propagate_changes();

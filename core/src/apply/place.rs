@@ -152,6 +152,7 @@ impl Job {
         self.exit = ExitStatus::default();
         self.end_order = None;
         self.signals.clear();
+        self.messages.clear();
         self.suspension = None;
         self.undelivered = self.spec.is_sealed().then_some(Undelivered::Due);
         self.gpu_wait_is_over = false;

@@ -155,6 +155,7 @@ impl Applier<'_> {
             shortage: None,
             training: None,
             runs_pytorch: false,
+            messages: Vec::new(),
             has_default_qos,
             was_throttled: false,
             preempted: None,

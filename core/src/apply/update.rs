@@ -208,6 +208,13 @@ fn change_description(spec: &mut JobSpec, change: &JobChange) {
     set_some(&mut spec.std_in, &change.std_in);
     set_some(&mut spec.std_out, &change.std_out);
     set_some(&mut spec.std_err, &change.std_err);
+    if let Some(events) = &change.mail_events {
+        let to = spec.mail.take().and_then(|mail| mail.to);
+        spec.mail = Some(crate::mail::MailOptions { to, ..events.clone() });
+    }
+    if let Some(to) = &change.mail_to {
+        spec.mail.get_or_insert_default().to = (!to.is_empty()).then(|| to.clone());
+    }
 }
 
 /// Changes when, in which partition and on whose account the job runs.

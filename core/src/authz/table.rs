@@ -154,6 +154,7 @@ impl Call {
             | Act::Restore { .. }
             | Act::Finish { .. }
             | Act::SignalStep { .. }
+            | Act::Notify { .. }
             | Act::UpdateJob { .. } => Self::ControlJob,
             Act::Suspend(_) | Act::Resume(_) => Self::SuspendJob,
             Act::UpdateNode { .. }

@@ -66,6 +66,9 @@ impl State {
             Table::Ledger => {
                 self.ledgers.insert(decode(key)?, decode(value)?);
             }
+            Table::Crontab => {
+                self.crontabs.insert(u32::from_be_bytes(fixed_key(key)?), decode(value)?);
+            }
             Table::Step => {
                 self.steps.insert(step::from_key(key).ok_or_else(wrong_key_length)?, decode(value)?);
             }

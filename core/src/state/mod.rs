@@ -73,6 +73,8 @@ pub struct State {
     pub(crate) spent: OrdMap<Payer, Spent>,
     /// The usage that counts against the budgets of associations and qualities of service.
     pub(crate) ledgers: OrdMap<UsageGroup, Shared<Ledger>>,
+    /// The tables of recurring jobs, by their user's id.
+    pub(crate) crontabs: OrdMap<u32, Shared<crate::cron::Crontab>>,
     pub(crate) derived: Derived,
 }
 

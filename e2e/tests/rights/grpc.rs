@@ -32,7 +32,7 @@ use super::{
 
 /// The methods that are not about a job, with their rows of the table. They are called with an empty request.
 const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
-    (Call::Submit, &["Controller/Submit"]),
+    (Call::Submit, &["Controller/Submit", "Queue/ShowCrontab", "Queue/SetCrontab"]),
     (Call::ShowCluster, &["Controller/ListNodes", "Controller/ListPartitions", "Controller/ListReservations"]),
     (Call::ShowCluster, &["Lists/ListNodes", "Lists/ListPartitions", "Lists/ListReservations"]),
     (Call::ShowCluster, &["Controller/ShowCluster", "Controller/ShowMembers", "Lists/ShowMembers"]),

@@ -305,6 +305,16 @@ impl Queue for GrpcService {
         Ok(stream_listing(service, service.shares(&caller).await?, connection_of(&request)))
     }
 
+    async fn show_crontab(&self, request: Request<pb::ShowCrontabRequest>) -> GrpcResult<pb::ShowCrontabReply> {
+        let (service, caller) = self.permit(&request, Call::Submit)?;
+        Ok(metered_response(pb::ShowCrontabReply { text: service.crontab(&caller, request.get_ref().user).await? }))
+    }
+
+    async fn set_crontab(&self, request: Request<pb::SetCrontabRequest>) -> GrpcResult<pb::SetCrontabReply> {
+        let (service, caller) = self.permit(&request, Call::Submit)?;
+        Ok(Response::new(service.set_crontab(&caller, request.into_inner()).await?))
+    }
+
     async fn extend(&self, request: Request<pb::ExtendRequest>) -> GrpcResult<pb::ExtendReply> {
         let (service, caller) = self.permit(&request, Call::ControlJob)?;
         let pb::ExtendRequest { job_id, limit_s } = *request.get_ref();

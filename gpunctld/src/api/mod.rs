@@ -5,6 +5,7 @@
 
 pub mod access;
 mod backup;
+mod crontab;
 mod filtering;
 pub mod grpc;
 pub mod guard;

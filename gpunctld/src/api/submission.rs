@@ -121,6 +121,7 @@ impl Service {
             // A digest from outside could name another user's script.
             spec.long = None;
             spec.is_filtered = false;
+            spec.cron = None;
         }
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;
@@ -153,34 +154,27 @@ impl Service {
         self.owner(who.await?).await
     }
 
-    /// Proposes a submission. The script, the environment and the long parts of each request are stored as blobs.
+    /// Checks and filters a submission that the caller proposes as part of another command.
+    pub(super) async fn check_and_filter(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        submission: Submission,
+        messages: &mut Vec<String>,
+    ) -> Result<Submit, Error> {
+        let mut submission = self.validate(caller, submission).await?;
+        self.filter_submission(caller, &mut submission.job, &mut submission.files, messages).await?;
+        Ok(with_blobs(id, submission))
+    }
+
     async fn propose_submission(
         &self,
         request: RequestId,
         submission: ValidSubmission,
         messages: &mut Vec<String>,
     ) -> Result<Outcome, Error> {
-        let JobRequest { owner, submitter, mut spec, mut components } = submission.job;
-        let script = blob_of(submission.files.script);
-        let environment = blob_of(submission.files.environment);
-        let mut long_parts = Vec::new();
-        for spec in std::iter::once(&mut spec).chain(&mut components) {
-            let parts = spec.take_long_parts().map(|parts| blob_of(encode(&parts)));
-            spec.long = parts.as_ref().map(|parts| parts.digest);
-            long_parts.extend(parts);
-        }
-        let mut submit = Submit {
-            request,
-            owner,
-            spec,
-            script: script.digest,
-            environment: environment.digest,
-            blobs: Vec::new(),
-            components,
-            submitter,
-        };
-        let mut blobs = vec![script, environment];
-        blobs.append(&mut long_parts);
+        let mut submit = with_blobs(request, submission);
+        let blobs = std::mem::take(&mut submit.blobs);
 
         // Blobs that the state has already are left out. If one is removed meanwhile, the proposal is refused, and is
         // repeated with all of them.
@@ -198,6 +192,18 @@ impl Service {
         submit.blobs = blobs;
         Ok(self.proposer.propose(Command::Submit(Box::new(submit))).await?)
     }
+}
+
+/// Returns a submission for the log. The script, the environment and the long parts of each request become blobs.
+fn with_blobs(request: RequestId, submission: ValidSubmission) -> Submit {
+    let JobRequest { owner, submitter, mut spec, mut components } = submission.job;
+    let mut blobs = vec![blob_of(submission.files.script), blob_of(submission.files.environment)];
+    for spec in std::iter::once(&mut spec).chain(&mut components) {
+        let parts = spec.take_long_parts().map(|parts| blob_of(encode(&parts)));
+        spec.long = parts.as_ref().map(|parts| parts.digest);
+        blobs.extend(parts);
+    }
+    Submit { request, owner, spec, script: blobs[0].digest, environment: blobs[1].digest, blobs, components, submitter }
 }
 
 fn blob_of(bytes: Vec<u8>) -> Blob {

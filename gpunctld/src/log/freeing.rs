@@ -28,6 +28,7 @@ pub fn frees_resources(command: &Command) -> bool {
                 matches!(change, NodeChange::Drain { .. } | NodeChange::Down { .. } | NodeChange::Fail { .. })
             }
             Act::Release(_)
+            | Act::Notify { .. }
             | Act::Resume(_)
             | Act::Save(_)
             | Act::Restore { .. }
@@ -41,6 +42,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Account(_)
             | Act::Invite { .. } => false,
         },
+        Command::SetCrontab(table) => table.text.is_empty() && table.entries.is_empty(),
         // A node that comes back has to register before it is told which jobs to end.
         Command::Report { .. }
         | Command::TurnBack { .. }

@@ -161,6 +161,7 @@ mod tests {
             time_limit: TimeLimit::Infinite,
             end: None,
             signals: Vec::new(),
+            messages: Vec::new(),
             suspended: false,
             steps: Vec::new(),
             checkpoint: CheckpointOptions::default(),

@@ -471,6 +471,7 @@ impl Cluster {
             time_limit: TimeLimit::Infinite,
             end: None,
             signals: Vec::new(),
+            messages: Vec::new(),
             suspended: false,
             steps: Vec::new(),
             checkpoint: Default::default(),

@@ -211,6 +211,7 @@ impl AttemptFacts<'_> {
             (Stage::Running { since_ms }, listing) => {
                 if let Listing::Listed(job) = listing {
                     self.send_new_signals(step, job);
+                    self.tell_new_messages(step, job);
                 }
                 self.supervise(step, since_ms);
             }
@@ -228,6 +229,14 @@ impl AttemptFacts<'_> {
                 scope: order.scope,
                 step: order.step,
             });
+        }
+    }
+
+    /// Passes all new messages on at once, because the supervisor holds only one notice at a time.
+    fn tell_new_messages(&self, step: &mut Step, job: &DesiredJob) {
+        let told = self.held.done.message.unwrap_or(0);
+        if let Some(message) = job.messages.last().filter(|message| message.number > told) {
+            step.acts.push(AgentAction::Tell { key: self.key, first: told + 1, last: message.number });
         }
     }
 

@@ -335,6 +335,9 @@ pub struct Sent {
     /// The grace in seconds that applied when the job was warned of its eviction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warned_grace_s: Option<u64>,
+    /// The number of the last message that was written to the job's standard error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub message: Option<u32>,
     /// When [`AgentAction::AbortLaunch`] was sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aborted_ms: Option<u64>,
@@ -364,6 +367,7 @@ impl Held {
         match *act {
             AgentAction::Launch(_) => self.stage = Stage::Creating,
             AgentAction::Signal { number, .. } => self.done.signals = self.done.signals.max(number),
+            AgentAction::Tell { last, .. } => self.done.message = Some(last),
             AgentAction::Warn { .. } => self.done.warned_ms = Some(now_ms),
             AgentAction::Freeze { on, .. } => {
                 self.done.frozen = on;
@@ -530,6 +534,8 @@ pub enum AgentAction {
     /// End an attempt that is being created, unless its script may have begun. Only the supervisor knows that, because
     /// a script begins some time before its container is reported as running.
     AbortLaunch(Key),
+    /// Write the job's messages with the numbers `first` to `last` to its standard error.
+    Tell { key: Key, first: u32, last: u32 },
     /// Send a signal that a user has ordered.
     Signal {
         key: Key,
@@ -589,6 +595,7 @@ impl AgentAction {
             | Self::GiveUpTraining(key)
             | Self::AskTraining { key, .. }
             | Self::Signal { key, .. }
+            | Self::Tell { key, .. }
             | Self::Warn { key, .. }
             | Self::Freeze { key, .. }
             | Self::Release { key, .. }

@@ -14,6 +14,7 @@ pub(super) fn job(key: Key) -> DesiredJob {
         time_limit: TimeLimit::Infinite,
         end: None,
         signals: Vec::new(),
+        messages: Vec::new(),
         suspended: false,
         steps: Vec::new(),
         checkpoint: Default::default(),

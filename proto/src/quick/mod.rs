@@ -418,6 +418,14 @@ impl BlockingClient {
         /// Raises a job's time limit.
         extend, "Queue/Extend", ExtendRequest, ExtendReply
     );
+    unary!(
+        /// Returns a user's table of recurring jobs.
+        show_crontab, "Queue/ShowCrontab", ShowCrontabRequest, ShowCrontabReply
+    );
+    unary!(
+        /// Replaces a user's table of recurring jobs.
+        set_crontab, "Queue/SetCrontab", SetCrontabRequest, SetCrontabReply
+    );
 
     unary!(
         /// Returns a new token for the REST interface.

@@ -6,7 +6,9 @@
 mod act;
 mod admin;
 mod hosts;
+mod notify;
 mod partition;
+mod pids;
 mod reboot;
 mod reservation;
 mod resize;
@@ -152,9 +154,10 @@ fn run_command(options: &mut Options, words: &[String], out: &mut Out) -> u8 {
         ("reboot", words) => reboot::request(words),
         ("cancel_reboot", words) => reboot::cancel(words, out),
         ("completing", []) => show::completing(out),
-        ("listpids", _) => fail(
-            "scontrol: error: `scontrol listpids` is not supported yet; `sstat -a -i -j JOB` lists a job's processes",
-        ),
+        ("listpids", words) => pids::list(words, out),
+        ("pidinfo", words) => pids::show_job(words, out),
+        ("notify", [] | [_]) => fail(&message::too_few(keyword)),
+        ("notify", [job, words @ ..]) => notify::run(job, words),
         (other, words) if let Some(text) = admin::answer(other, words, is_root()) => fail(&text),
         (other, _) => fail(&format!("scontrol: error: `scontrol {other}` is not supported yet")),
     }
@@ -178,7 +181,7 @@ fn set_option(options: &mut Options, keyword: &str, rest: &[String]) -> bool {
 /// Returns whether a command concerns a cluster. The others work without a controller, whatever `--clusters` names.
 fn needs_controller(keyword: &str, rest: &[String]) -> bool {
     match (keyword, rest) {
-        ("errnumstr" | "exit" | "help" | "quit" | "version", _) => false,
+        ("errnumstr" | "exit" | "help" | "listpids" | "quit" | "version", _) => false,
         ("show", [entity, ..]) => !matches!(options::entity(entity), Some("hostlist" | "hostlistsorted" | "hostnames")),
         _ => true,
     }

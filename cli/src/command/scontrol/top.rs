@@ -57,8 +57,8 @@ fn share_queue(a: &JobView, b: &JobView) -> bool {
 fn move_to_front(client: &mut BlockingClient, jobs: &JobRef) -> Result<Option<Refusal>, CallError> {
     let listed = controller::list_jobs(client, &controller::request_jobs([jobs]))?;
     let Some(target) = listed.jobs.first() else { return Ok(Some(Refusal::UnknownJob)) };
-    // Only root may do this, as in Slurm without `enable_user_top`.
-    if nix::unistd::Uid::current().as_raw() != 0 {
+    // Only operators may do this, as in Slurm without `enable_user_top`.
+    if !controller::show_accounting(client)?.is_operator {
         return Ok(Some(Refusal::AccessDenied));
     }
     if target.job.state != JobState::Pending {

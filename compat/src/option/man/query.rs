@@ -87,6 +87,7 @@ pub const SCANCEL: Texts = &[
     ("partition", "With commas between. Default: all."),
     ("qos", "With commas between. Default: all."),
     ("quiet", "Refusals are printed all the same."),
+    ("reservation", "Jobs that have asked for it, waiting or running. Default: all."),
     ("signal", "A name, with or without SIG, or a number. KILL ends the job as if no signal had been named. Default: TERM, then KILL."),
     ("state", "In any case, with commas between. Default: all that have not ended."),
     ("user", "A name or a number. Default: all whose jobs the caller may end."),

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     option::Context,
+    submit::mail,
     text::{constraint, count, gres, license, memory, moment},
 };
 
@@ -54,6 +55,22 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
         return refuse("No changes specified");
     }
     Ok(Update::Jobs { jobs, change: Box::new(change), time_limit_by_s })
+}
+
+/// Rewrites `timelimit 6` to `timelimit=6`. `Nice` alone is complete, and a last word without a value stays as it is.
+pub(super) fn join_keys_and_values(words: &[String]) -> Vec<String> {
+    let mut joined = Vec::new();
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        if word.contains('=') {
+            joined.push(word.clone());
+        } else if abbreviates(word, "Nice", 2) {
+            joined.push(format!("{word}="));
+        } else {
+            joined.push(words.next().map_or_else(|| word.clone(), |value| format!("{word}={value}")));
+        }
+    }
+    joined
 }
 
 /// Returns the sign and the amount of `TimeLimit=+5` or `TimeLimit+=5`. `TimeLimit=-1` is not relative: it means
@@ -118,6 +135,10 @@ fn apply_key(change: &mut JobChange, arg: Assignment<'_>, context: &Context<'_>)
                 _ => return refuse(format!("Invalid input: {word}\nRequest aborted")),
             });
         }
+        _ if arg.is("MailType", 5) => {
+            change.mail_events = Some(mail::parse(value).map_err(|_| arg.invalid_value("MailType"))?);
+        }
+        _ if arg.is("MailUser", 5) => change.mail_to = Some(value.to_owned()),
         _ if arg.is("MinMemoryNode", 10) => change.memory_per_node = Some(parse_mib(value)?),
         _ if arg.is("MinMemoryCPU", 10) => change.memory_per_cpu = Some(parse_mib(value)?),
         _ if arg.is("Nice", 2) => change.nice = Some(parse_nice(value)?),

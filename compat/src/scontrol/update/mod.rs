@@ -1,8 +1,8 @@
 //! Parses `scontrol update`, such as `jobid=17 timelimit=5`, `nodename=n[1-4] state=drain reason="bad fan"` or
 //! `partition=debug state=down`.
 //!
-//! The first key that names an entity selects the parser. Keys ignore case and may be abbreviated, each to its own
-//! minimum length. The parsers try keys from top to bottom, so their order decides what a short key means.
+//! `JobId`, or else the first key that names an entity, selects the parser. Keys ignore case and may be abbreviated, each
+//! to its own minimum length. The parsers try keys from top to bottom, so their order decides what a short key means.
 
 mod job;
 mod node;
@@ -108,6 +108,10 @@ pub fn parse(words: &[String], context: &Context<'_>) -> Result<Update, UpdateEr
     if words.is_empty() {
         return refuse("too few arguments for update keyword");
     }
+    let job_words = job::join_keys_and_values(words);
+    if job_words.iter().filter_map(|word| word.split_once('=')).any(|(key, _)| abbreviates(key, "JobId", 3)) {
+        return job::parse(&job_words, context);
+    }
     let words = join_entity_and_id(words);
     let entity = words.iter().filter_map(|word| word.split_once('=')).find_map(|(key, _)| entity_of(key));
     match entity {
@@ -136,7 +140,7 @@ enum Entity {
     Unimplemented(&'static str),
 }
 
-/// Rewrites `job 17 timelimit=5` to the equivalent `job=17 timelimit=5`.
+/// Rewrites `node n1 state=resume` to the equivalent `node=n1 state=resume`.
 fn join_entity_and_id(words: &[String]) -> Vec<String> {
     match words {
         [entity, id, rest @ ..] if !entity.contains('=') && !id.contains('=') && entity_of(entity).is_some() => {
@@ -226,8 +230,14 @@ mod tests {
         let gres = |kind: Option<&str>, count| {
             vec![GresRequest { name: "gpu".into(), kind: kind.map(str::to_owned), count, bare: false }]
         };
-        let rows: [(&str, JobChange); 40] = [
+        let rows: [(&str, JobChange); 46] = [
             ("timelimit=5", JobChange { time_limit: Some(TimeLimit::Seconds(300)), ..none() }),
+            ("timelimit 6", JobChange { time_limit: Some(TimeLimit::Seconds(360)), ..none() }),
+            ("name a comment=b", JobChange { name: text("a"), comment: text("b"), ..none() }),
+            ("comment name=z", JobChange { comment: text("name=z"), ..none() }),
+            ("nice comment x", JobChange { nice: Some(100), comment: text("x"), ..none() }),
+            ("mailuser=bob", JobChange { mail_to: text("bob"), ..none() }),
+            ("mailtype=END", JobChange { mail_events: crate::submit::mail::parse("END").ok(), ..none() }),
             ("TimeLimit=1-0", JobChange { time_limit: Some(TimeLimit::Seconds(86_400)), ..none() }),
             ("timelimit=UNLIMITED", JobChange { time_limit: Some(TimeLimit::Infinite), ..none() }),
             ("name=x", JobChange { name: text("x"), ..none() }),
@@ -273,6 +283,7 @@ mod tests {
                 assert_eq!(read(&format!("{entity} {words}")), Ok(job(change.clone())), "{entity} {words}");
             }
         }
+        assert_eq!(read("partition a jobid 17"), read("jobid=17 partition=a"));
         let relative = read("jobid=17 timelimit=-2").unwrap();
         assert_eq!(read("jobid=17 timelimit-=2").unwrap(), relative);
         assert!(matches!(read("jobid=17 timelimit-=1"), Ok(Update::Jobs { time_limit_by_s: Some(-60), .. })));
