@@ -524,7 +524,7 @@ pub struct Job {
     #[cbor(n(60), default, skip_if = "std::ops::Not::not")]
     pub runs_pytorch: bool,
     /// The latest messages of the current or last run.
-    #[cbor(n(70), default, skip_if = "Vec::is_empty")]
+    #[cbor(n(80), default, skip_if = "Vec::is_empty")]
     pub messages: Vec<crate::message::JobMessage>,
     /// Whether [`JobSpec::qos`] was filled in because the job asked for none.
     #[cbor(n(70), default, skip_if = "std::ops::Not::not")]

@@ -139,7 +139,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// only the generic resources that the job requested. A job of `srun` fails if its step is killed.
 /// A step can state the tasks on each of its nodes.
 ///
-/// Users have tables of recurring jobs, a running job can be sent a message, and a job's mail can be changed.
+/// Users have tables of recurring jobs, a running job can be sent a message, and a job's mail can be changed. New
+/// tasks for each node change a number of tasks that followed from the nodes, and only an array can be throttled.
 pub const SLURM_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

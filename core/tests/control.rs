@@ -426,3 +426,14 @@ fn a_job_that_misses_its_deadline_is_ended() {
         }
     }
 }
+
+#[test]
+fn tasks_follow_new_tasks_per_node_and_only_arrays_are_throttled() {
+    let mut world = World::new();
+    for (asked, wanted) in [(1, 2), (3, 3)] {
+        let job = world.submit(tasks(asked));
+        world.act(&ROOT, update(job, JobChange { ntasks_per_node: Some(2), ..no_change() })).unwrap();
+        assert_eq!(world.job(job).spec.tasks(), wanted);
+        assert!(world.act(&ROOT, update(job, JobChange { array_max_running: Some(1), ..no_change() })).is_err());
+    }
+}

@@ -75,7 +75,7 @@ fn a_cancelled_job_disables_its_entry() {
     world.cancel(job);
     world.end("n1", job, 1, EndKind::Ordered, BY_SIGTERM);
     assert_eq!(world.job_state(job), JobState::Cancelled);
-    assert_eq!(world.state.crontab(ALICE.uid).unwrap().disabled_lines, [1].into());
+    assert_eq!(world.state.crontab(ALICE.uid).unwrap().disabled_lines, std::collections::BTreeSet::from([1]));
 }
 
 #[test]

@@ -34,7 +34,8 @@ fn a_table_recurs_and_survives_errors() {
 #[test]
 fn a_job_is_told_and_its_processes_are_listed() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], "");
-    let script = "scontrol listpids | grep \"^$$ \"; scontrol pidinfo $$; echo ready; sleep 600";
+    let script =
+        "PATH=$GPUN_DIR/bin:$PATH; scontrol listpids | grep \"^$$ \"; scontrol pidinfo $$; echo ready; sleep 600";
     let job = cluster.sbatch(ALICE, &["-t", "20", "-o", "out", "--wrap", script]);
     let inside = cluster.wait("the script's lines", || cluster.read_if("out").filter(|text| text.contains("ready")));
     assert!(inside.contains("batch    0       0") && inside.contains(&format!("JobId={job} ends at ")), "{inside}");

@@ -597,6 +597,11 @@ impl<L> Node<L> {
             AgentAction::Signal { signal, step: Some(step), .. } => {
                 vec![ShimCommand::Signal { signal, to: Target::Step(step) }]
             }
+            AgentAction::Signal { key, signal: SIGKILL, scope: SignalScope::Batch, .. } => {
+                let notice = self.termination_notice(key, Cause::Cancelled);
+                let notice = notice.map(|text| ShimCommand::Notice { text: text.to_owned() });
+                notice.into_iter().chain([signal_command(SIGKILL, SignalScope::Batch)]).collect()
+            }
             AgentAction::Signal { signal, scope, .. } | AgentAction::Warn { signal, scope, .. } => {
                 vec![signal_command(signal, scope)]
             }

@@ -32,12 +32,18 @@ impl Applier<'_> {
         if self.version >= version::DEADLINES && change.deadline.is_some_and(|deadline| deadline <= self.now) {
             return Err(Refusal::Time);
         }
+        if self.version >= version::SLURM_RULES && change.array_max_running.is_some() && job.array.is_none() {
+            return Err(Refusal::Invalid { what: "a limit of running tasks for a job without an array".to_owned() });
+        }
         let mut changed = job.clone();
         let keeps_paths = job.spec.is_sealed() && job.attempt.0 > 0 && self.version >= version::CALLERS;
         if change.name.is_some() && keeps_paths {
             changed.make_mut().first_name = Some(job.name_in_paths().into());
         }
         changed.make_mut().apply_change(change, hold);
+        if self.version >= version::SLURM_RULES {
+            follow_tasks_per_node(&job.spec, change, changed.make_mut());
+        }
         if change.priority.is_some() && self.version >= version::SHARES {
             // A fixed priority would let a user's job escape fair share, so a user's value is only an upper bound.
             changed.make_mut().priority_is_most = hold == Hold::User;
@@ -122,6 +128,16 @@ impl JobChange {
     /// accounting.
     pub(super) fn affects_admission(&self) -> bool {
         self.affects_placement() || self.qos.is_some()
+    }
+}
+
+/// Gives a job whose tasks followed from its nodes the number of tasks that a new `ntasks_per_node` implies.
+fn follow_tasks_per_node(old: &JobSpec, change: &JobChange, changed: &mut Job) {
+    let Some(per_node) = change.ntasks_per_node else { return };
+    let implied_before = old.nodes_min().saturating_mul(old.ntasks_per_node.unwrap_or(1));
+    if change.ntasks.is_none() && change.cpus.is_none() && old.ntasks == Some(implied_before) {
+        let spec = changed.spec.make_mut();
+        spec.ntasks = Some(spec.nodes_min().saturating_mul(per_node.max(1)));
     }
 }
 

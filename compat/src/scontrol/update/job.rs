@@ -37,8 +37,10 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
             let seconds =
                 limit.seconds().and_then(|seconds| i64::try_from(seconds).ok()).ok_or_else(invalid_time_limit)?;
             time_limit_by_s = Some(sign * seconds);
+            change.time_limit = None;
         } else if arg.is("TimeLimit", 5) {
             change.time_limit = Some(parse_time_limit(arg.value).map_err(|_| invalid_time_limit())?);
+            time_limit_by_s = None;
         } else {
             apply_key(&mut change, arg, context)?;
         }

@@ -288,6 +288,8 @@ mod tests {
         assert_eq!(read("jobid=17 timelimit-=2").unwrap(), relative);
         assert!(matches!(read("jobid=17 timelimit-=1"), Ok(Update::Jobs { time_limit_by_s: Some(-60), .. })));
         assert!(matches!(relative, Update::Jobs { time_limit_by_s: Some(-120), .. }), "{relative:?}");
+        assert_eq!(read("jobid=17 timelimit=+5 timelimit=5"), read("jobid=17 timelimit=5"));
+        assert_eq!(read("jobid=17 timelimit=5 timelimit=-2").unwrap(), relative);
         let by_name = read("jobname=two timelimit=6").unwrap();
         assert!(matches!(by_name, Update::Jobs { jobs: JobSelection::Named(name), .. } if name == "two"));
     }
