@@ -74,3 +74,4 @@ mod usage;
 mod watched;
 mod wire;
 mod workspace;
+mod x11;

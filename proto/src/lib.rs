@@ -14,6 +14,7 @@
 //! | [`admission`], [`meter`] | limits on each user's connections and memory |
 //! | [`step`] | frames between `srun` and a step's node |
 //! | [`outbox`], [`seal`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
+//! | [`x11`] | carries X11 connections in those frames |
 //! | [`folders`] | the files in a cluster's folder |
 //! | [`sockets`] | hands users' sockets over between a controller and a node's daemon |
 //! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
@@ -43,6 +44,7 @@ pub mod sockets;
 pub mod step;
 pub mod token;
 pub mod trust;
+pub mod x11;
 
 /// The messages and services, generated from the schema.
 pub mod pb {

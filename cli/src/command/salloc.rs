@@ -12,6 +12,7 @@ use std::{
 
 use gpun_compat::{
     option::OptionError,
+    step::x11::INHERITED_VARIABLE,
     submit::salloc::{self, COMMAND, Options},
     text::hostlist,
 };
@@ -38,7 +39,7 @@ use crate::{
     out::complain,
     people::People,
     slurm,
-    step::{signals, variables},
+    step::{signals, variables, x11},
 };
 
 /// By default, the terminal's bell rings when the nodes arrive after a wait of more than this.
@@ -91,6 +92,11 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         }
         if !line.warning.is_empty() && !line.options.job.quiet {
             complain(line.warning.trim_end());
+        }
+        if line.options.x11.is_some()
+            && let Err(why) = x11::UserDisplay::find()
+        {
+            return Err(OptionError { text: format!("salloc: error: {why}\n"), status: x11::NO_DISPLAY_STATUS });
         }
         parts.push(line.options);
         argv = line.operands;
@@ -195,6 +201,9 @@ impl AllocationRequest {
         command.envs(job.told.iter().cloned());
         if let Some(tres) = tres_per_task(job.spec.cpus_per_task, &job.spec.gres_per_task) {
             command.env("SLURM_TRES_PER_TASK", tres);
+        }
+        if let Some(nodes) = self.options.x11 {
+            command.env(INHERITED_VARIABLE, nodes.for_steps_of(allocation.job));
         }
         // Slurm's salloc exports neither the dependency nor the default memory.
         let has_default_memory = job.spec.memory == MemoryRequest::Default;

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use gpun_proto::outbox::{Inbox, Outbox};
 use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as FromNode, to_step::Message as ToNode};
+use gpun_proto::pb::{X11Message, x11_message::Event};
 use gpun_proto::step::{NODE_NAME_FILE, SAVING_MARKER_FILE, frame};
 
 pub use super::wire::ConnectError;
@@ -175,6 +176,11 @@ impl Link {
         &self.endpoint.node.signature
     }
 
+    /// Returns whether the node's version has X11 forwarding.
+    pub(super) fn forwards_x11(&self) -> bool {
+        self.wire.forwards_x11
+    }
+
     /// Returns the ids of the job and of the step.
     pub(super) fn step_id(&self) -> (u32, u32) {
         (self.endpoint.hello.job_id, self.endpoint.hello.step)
@@ -217,6 +223,9 @@ impl Link {
             }
             Some(FromNode::Output(piece) | FromNode::Error(piece)) => {
                 self.unacknowledged_bytes = Some(piece.bytes.len())
+            }
+            Some(FromNode::X11(X11Message { event: Some(Event::Data(bytes)), .. })) => {
+                self.unacknowledged_bytes = Some(bytes.len())
             }
             Some(_) => self.unacknowledged_bytes = Some(0),
             None => {}

@@ -23,6 +23,7 @@ pub mod streams;
 pub mod terminal;
 pub mod variables;
 pub mod wire;
+pub(crate) mod x11;
 
 /// A node's name and the ranks of the step's tasks on that node.
 pub type NodeTasks = (String, Vec<u32>);

@@ -59,19 +59,26 @@ pub struct Wire {
     pub is_remote: bool,
     /// The ranks on the node, if it has named them in its answer to the greeting.
     pub(super) ranks: Vec<u32>,
+    /// Whether the node has said in that answer that it can give the step a display.
+    pub(super) forwards_x11: bool,
     frames: FrameReader,
     /// The key of a remote connection.
     key: Option<Session>,
 }
 
 impl Wire {
+    fn new(stream: UnixStream) -> Self {
+        let frames = FrameReader::default();
+        Self { stream, is_remote: false, ranks: Vec::new(), forwards_x11: false, frames, key: None }
+    }
+
     /// Connects to a node and sends the greeting. Call [`Wire::wait_until_accepted`] next.
     pub fn connect(cluster_dir: &Path, node: &StepNode, hello: &StepHello) -> Result<Self, ConnectError> {
         let socket = cluster_dir.join(SOCKET_FOLDER).join(socket_name(&node.name));
         let Ok(stream) = with_short_path(&socket, UnixStream::connect) else {
             return Self::connect_remote(cluster_dir, node, hello);
         };
-        let mut wire = Self { stream, is_remote: false, ranks: Vec::new(), frames: FrameReader::default(), key: None };
+        let mut wire = Self::new(stream);
         let Err(error) = wire.send_hello(hello.clone()) else { return Ok(wire) };
         // A busy node may have sent its reason and closed the connection before the greeting was written.
         match wire.wait_for_message() {
@@ -86,7 +93,7 @@ impl Wire {
             .or_else(|_| connect_through_relay(cluster_dir, node, hello.job_id))
             .or_else(|_| connect_tcp(&node.address, LAST_CONNECT_TIMEOUT))
             .map_err(ConnectError::Unreachable)?;
-        let mut wire = Self { stream, is_remote: true, ranks: Vec::new(), frames: FrameReader::default(), key: None };
+        let mut wire = Self { is_remote: true, ..Self::new(stream) };
         let challenge = match wire.wait_for_message().map_err(ConnectError::Unreachable)? {
             Some(FromNode::Challenge(challenge)) => challenge,
             Some(FromNode::Busy(reason)) => return Err(ConnectError::Busy(reason)),
@@ -122,6 +129,7 @@ impl Wire {
             Some(FromNode::Ready(ready)) => {
                 self.frames.open_with(self.key.and_then(|key| key.seal(Side::Step)));
                 self.ranks = ready.tasks;
+                self.forwards_x11 = ready.forwards_x11;
                 Ok(ready.heard)
             }
             Some(FromNode::Busy(reason)) => Err(ConnectError::Busy(reason)),

@@ -59,7 +59,7 @@ const FIXED: &[(&str, &str)] = &[
     ("PrioritySiteFactorPlugin", NULL),
     ("PriorityType", "priority/multifactor"),
     ("ProctrackType", "proctrack/cgroup"),
-    ("PrologFlags", "Alloc,Contain"),
+    ("PrologFlags", "Alloc,Contain,X11"),
     ("PrologSlurmctld", NULL),
     ("PropagatePrioProcess", "0"),
     ("ResumeFailProgram", NULL),

@@ -32,7 +32,7 @@ pub(super) const SWITCHES: &str = "switch";
 /// The target of `PrologEpilogTimeout`, which is the default of the two others.
 pub(super) const BOTH_TIMEOUTS: &str = "prolog_timeout_s and epilog_timeout_s";
 const PROLOG_FLAGS: &str =
-    "a prolog runs on every node of a job before its container, as with Alloc and Contain; X11 is not forwarded";
+    "a prolog runs on every node of a job before its container, as with Alloc and Contain; --x11 needs no flag";
 const MORE_CONTROLLERS: &str = "`gpun invite --controller` adds a controller on another machine";
 const FEDERATION: &str = "there is one cluster; leave it out";
 const REMOVED: &str = "Slurm itself no longer uses it";
@@ -274,7 +274,7 @@ pub const KEYS: &[(&str, Conversion)] = &[
     ("UsePAM", NotCarried("there are no PAM sessions")),
     ("VSizeFactor", NotCarried("address space is not limited")),
     ("WaitTime", Key("step_wait_s")),
-    ("X11Parameters", NotCarried("X11 is not forwarded")),
+    ("X11Parameters", NotCarried("--x11 has no settings")),
 ];
 
 /// The note for a setting that asks for gpunion's default behaviour.
@@ -296,7 +296,7 @@ const USUAL: &[(&str, &[&str])] = &[
     ("MaxMemPerCPU", &["0", "UNLIMITED"]),
     ("OverSubscribe", &["NO"]),
     ("OverTimeLimit", &["0", "NONE"]),
-    ("PrologFlags", &["Alloc", "Contain", "Alloc,Contain", "Contain,Alloc"]),
+    ("PrologFlags", &["Alloc", "Contain", "Alloc,Contain", "Contain,Alloc", "X11", "Alloc,Contain,X11"]),
     ("SchedulerType", &["sched/backfill"]),
     ("Shared", &["NO"]),
     ("State", &["UNKNOWN", "IDLE"]),

@@ -8,3 +8,4 @@ pub mod sbcast;
 mod size;
 pub mod srun;
 mod variables;
+pub mod x11;

@@ -10,6 +10,7 @@ use super::{
     bind::CpuBind,
     size,
     variables::{GivenOptions, Variables},
+    x11::X11Nodes,
 };
 use crate::{
     option::{
@@ -137,6 +138,8 @@ pub struct Options {
     pub container: Container,
     /// Set if the tasks form one MPI program.
     pub mpi: Option<Mpi>,
+    /// The nodes whose programs may open windows on the caller's display.
+    pub x11: Option<X11Nodes>,
     /// The components of a heterogeneous job to run in.
     components: Option<Vec<u32>>,
     /// Only list the MPI types (`--mpi=list`).
@@ -583,7 +586,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("wckey", None, Value("key"), &["SLURM_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
     refused("workspace", None, Value("sync"), &[], "work on a copy of this folder", ONLY_FOR_BATCH_JOBS),
     refused("workspace-every", None, Value("time"), &[], "how often a sealed job's files come home", ONLY_FOR_BATCH_JOBS),
-    refused("x11", None, Optional("all|first|last"), &["SLURM_X11"], "forward X11", NO_EQUIVALENT),
+    row("x11", None, Optional("all|first|last"), &["SLURM_X11"], Done, |o, given| { o.x11 = Some(X11Nodes::parse(given.value)?); Ok(()) }, "let the tasks open windows on your display"),
 ];
 
 /// A parsed command line of `srun`.
@@ -632,6 +635,7 @@ pub fn parse_with_files(
     COMMAND.apply_job_env(&mut options, &|name| variables.get(name), context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
     options.job.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
+    options.x11 = options.x11.or(options.job_id.and_then(|job| X11Nodes::inherited(job, env)));
     let mut warning = if options.job_id.is_some() {
         options.gres_said = given.has_gres() || variables.get("SLURM_STEP_GRES").is_some();
         size::of_arbitrary_step(&mut options, &given, env).map_err(|error| COMMAND.report_combination(error))?;

@@ -17,6 +17,7 @@ use crate::{
         ValueError, man,
         rows::{NO_EQUIVALENT, NOT_YET, ONLY_FOR_STEPS, common, define_refused, define_row, ignore, of_job},
     },
+    step::x11::X11Nodes,
     text::signal,
 };
 
@@ -33,6 +34,8 @@ pub struct Options {
     pub kill_command: Option<i32>,
     /// Give up if the allocation is not granted within this many seconds.
     pub immediate_s: Option<u64>,
+    /// The value of `--x11` that the allocation's steps inherit.
+    pub x11: Option<X11Nodes>,
 }
 
 define_row!(Options, man::ALLOCATION, man::SUBMISSION);
@@ -174,7 +177,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
     refused("workspace", None, Value("sync"), &[], "work on a copy of this folder", ONLY_FOR_BATCH_JOBS),
     refused("workspace-every", None, Value("time"), &[], "how often a sealed job's files come home", ONLY_FOR_BATCH_JOBS),
-    refused("x11", None, Optional("all|first|last"), &[], "forward X11", NO_EQUIVALENT),
+    row("x11", None, Optional("all|first|last"), &[], Done, |o, given| { o.x11 = Some(X11Nodes::parse(given.value)?); Ok(()) }, "let the tasks of its steps open windows on your display"),
 ];
 
 /// A parsed command line of `salloc`.

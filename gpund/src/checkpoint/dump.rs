@@ -24,6 +24,7 @@ use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::away::{self, PausedSteps};
+use crate::step::x11;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
 use crate::sys::{self, Linux, ProcessHandle, Sys};
@@ -125,6 +126,7 @@ pub(super) fn dump_into(
     }
 
     obstacles.end_processes_in_other_namespaces()?;
+    x11::announce_dump(dir, purpose == DumpPurpose::Leaving)?;
     let mut paused_steps =
         PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
             .map_err(cannot_save)?;

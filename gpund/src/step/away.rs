@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use super::grant::StepGrant;
 use super::record::{StepEnd, StepFiles};
 use super::returns;
+use super::x11::SavedDisplay;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Sys, ignore_not_found};
@@ -73,6 +74,9 @@ pub struct SavedStep {
     /// The frames that watchers have missed. `None` means that there were no watchers.
     #[serde(default)]
     pub watched: Option<Vec<Vec<u8>>>,
+    /// The display of `srun --x11`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub display: Option<SavedDisplay>,
 }
 
 /// A task of a [`SavedStep`].

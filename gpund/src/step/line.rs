@@ -9,7 +9,7 @@ use std::time::Duration;
 use gpun_proto::outbox::{Inbox, Outbox};
 use gpun_proto::pb::from_step::Message as ToSrun;
 use gpun_proto::pb::to_step::Message as FromSrun;
-use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep};
+use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep, X11Message, x11_message::Event};
 use gpun_proto::seal::{Session, Side};
 use gpun_proto::step::{FrameReader, PIECE_BYTES, frame, is_remote};
 use tokio::io::{Interest, Ready};
@@ -153,7 +153,11 @@ impl SrunLink {
         if let FromSrun::Heard(count) = message {
             return Some(if self.outbox.heard(count).is_ok() { SrunEvent::Room } else { SrunEvent::Gone });
         }
-        let input_bytes = if let FromSrun::Input(piece) = &message { piece.bytes.len() } else { 0 };
+        let input_bytes = match &message {
+            FromSrun::Input(piece) => piece.bytes.len(),
+            FromSrun::X11(X11Message { event: Some(Event::Data(bytes)), .. }) => bytes.len(),
+            _ => 0,
+        };
         if let Some(count) = self.inbox.took(input_bytes) {
             self.outbox.say_aside(frame(&FromStep { message: Some(ToSrun::Heard(count)) }));
         }
@@ -213,7 +217,7 @@ impl SrunLink {
     /// Switches to a new connection from an srun that has received `heard` messages. The connection is dropped if srun
     /// lacks messages that are no longer kept.
     fn connect(&mut self, heard: u64, stream: UnixStream, session: Option<Session>) {
-        let ready = StepReady { heard: self.inbox.tell(), tasks: Vec::new() };
+        let ready = StepReady { heard: self.inbox.tell(), tasks: Vec::new(), forwards_x11: true };
         let ready = frame(&FromStep { message: Some(ToSrun::Ready(ready)) });
         if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
             self.frames = FrameReader::default();

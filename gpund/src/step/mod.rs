@@ -22,6 +22,7 @@
 //! | `image_settings` | step | the environment and working folder of the job's image |
 //! | [`pmi`] | step | the servers through which MPI tasks find each other |
 //! | `ssh` | step | a step that is a connection to the job's SSH server |
+//! | [`x11`] | dump, step | the display of `srun --x11` |
 
 pub mod ahead;
 pub mod away;
@@ -45,6 +46,7 @@ mod talk;
 pub mod task;
 mod terminal;
 pub mod watchers;
+pub mod x11;
 
 #[doc(hidden)]
 pub use crate::former::step::*;

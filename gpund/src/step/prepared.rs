@@ -29,6 +29,7 @@ use super::talk::{Conversation, DRAIN_WAIT};
 use super::task::{self, PipeFolder, TaskContext, TaskStreams};
 use super::terminal::Terminal;
 use super::watchers::Watchers;
+use super::x11::{Display, SavedDisplay};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 
@@ -59,6 +60,7 @@ pub(super) struct PreparedStep {
     start_pipe: Option<File>,
     folder: PipeFolder,
     pmi: Option<Pmi>,
+    display: Option<Display>,
     end: StepEnd,
     /// The reason why the job cannot be saved while this step runs.
     save_obstacle: Option<&'static str>,
@@ -88,12 +90,19 @@ impl PreparedStep {
         let root = if launch.terminal.is_some() { Some(init.open_root()?) } else { None };
         let context = TaskContext { spec, launch, root: root.as_ref(), status: status_inside, go: start_inside };
 
+        let display = if launch.x11_cookie.is_empty() { None } else { Some(Display::create(spec, init)?) };
+        let display_variables = match &display {
+            Some(display) => display.publish(&mut folder, step, &launch.x11_cookie)?,
+            None => Vec::new(),
+        };
+
         let mut tasks = Vec::new();
         let mut streams = Vec::new();
         let mut pmi_sockets = Vec::new();
         for (request, index) in launch.tasks.iter().zip(0..) {
             let sequence = task::sequence(step, index);
             let mut request = request.clone();
+            request.environment.extend_from_slice(&display_variables);
             let mut pmi_path = Vec::new();
             if let Some(pmix) = &mut pmix {
                 request.environment.extend(pmix.variables.remove(&request.task).unwrap_or_default());
@@ -125,6 +134,7 @@ impl PreparedStep {
             start_pipe: Some(start_pipe),
             folder,
             pmi,
+            display,
             end: StepEnd::default(),
             save_obstacle,
             files: StepFiles::new(job_dir.path(), step),
@@ -151,6 +161,7 @@ impl PreparedStep {
             start_pipe: None,
             folder,
             pmi: None,
+            display: None,
             end: saved.end.clone(),
             save_obstacle: None,
             files: StepFiles::new(dir.path(), step),
@@ -164,6 +175,14 @@ impl PreparedStep {
             self.streams.push(TaskStreams::Terminal(Terminal::held_by(init, number)?.0));
         }
         Ok(())
+    }
+
+    /// Gives a restored step its display again. If that fails, the step continues without one.
+    pub(super) fn restore_display(&mut self, spec: &LaunchSpec, init: &ContainerInit, saved: SavedDisplay) {
+        match Display::restore(spec, init, saved) {
+            Ok(display) => self.display = Some(display),
+            Err(error) => log(&format!("cannot restore the step's X11 display: {error}")),
+        }
     }
 
     /// Runs the tasks until all have ended and srun has their output. `missed` holds the frames that are kept for the
@@ -193,6 +212,9 @@ impl PreparedStep {
             files: self.files.clone(),
         };
         let conversation = tokio::spawn(conversation.run(tasks_ended));
+        if let Some(display) = &mut self.display {
+            display.to_srun = Some(data_sender.clone());
+        }
         let terminal = self.forward_streams(data_sender, &valve);
 
         let mut running = RunningStep {
@@ -206,6 +228,7 @@ impl PreparedStep {
             end: self.end,
             terminal,
             pmi: self.pmi,
+            display: self.display,
             is_in_fence: false,
             valve,
             save_obstacle: self.save_obstacle,

@@ -29,6 +29,7 @@ use super::run::log;
 use super::status::{StatusSocket, TaskStatus};
 use super::streams::{Input, Valve};
 use super::terminal::Terminal;
+use super::x11::{self, Display};
 use super::{grant, task};
 use crate::launch::attempts;
 use crate::sys::{raw, wait_for_orders};
@@ -137,6 +138,7 @@ pub(super) struct RunningStep<'a> {
     pub end: StepEnd,
     pub terminal: Option<Terminal>,
     pub pmi: Option<Pmi>,
+    pub display: Option<Display>,
     /// True while all tasks of an MPI program wait for those of other nodes.
     pub is_in_fence: bool,
     pub valve: Valve,
@@ -184,6 +186,7 @@ impl RunningStep<'_> {
                     let _ = self.on_message(message);
                 }
                 event = next_pmi_event(&mut self.pmi) => self.on_pmi_event(event),
+                () = x11::serve(&mut self.display), if !self.is_paused => {}
                 _ = checks.tick() => self.run_checks(status),
             }
         }
@@ -260,7 +263,7 @@ impl RunningStep<'_> {
     fn on_pause_request(&mut self, request: PauseRequest, status: &StatusSocket) {
         match request {
             PauseRequest::Stand(answer) => {
-                let verdict = self.check_can_pause();
+                let verdict = self.check_can_pause().and_then(|()| self.close_windows());
                 self.is_paused = verdict.is_ok();
                 let _ = answer.send(verdict);
             }
@@ -272,6 +275,7 @@ impl RunningStep<'_> {
                     tasks: self.tasks.iter().map(TrackedTask::save).collect(),
                     end: self.end.clone(),
                     terminal: self.terminal_number(),
+                    display: self.display.as_ref().map(|display| display.state),
                     ..SavedStep::default()
                 });
             }
@@ -291,6 +295,22 @@ impl RunningStep<'_> {
             && Terminal::held_by(&self.placement.init, number).is_err()
         {
             return Err("it has a terminal, in a job that an earlier version started");
+        }
+        Ok(())
+    }
+
+    /// Closes the X11 connections of a job that has to leave, and tells the user. The error says why they stay open.
+    fn close_windows(&mut self) -> Result<(), &'static str> {
+        let Some(display) = &mut self.display else { return Ok(()) };
+        let closed = display.close_for_dump(&self.placement.job_dir)?;
+        if !closed.is_empty()
+            && let Some(task) = self.tasks.first()
+        {
+            let text = format!("gpun: the job has to leave {}, so its X11 windows were closed\n", self.placement.node);
+            self.send(ToSrun::Error(TaskBytes { task: task.number, bytes: text.into_bytes() }));
+        }
+        for message in closed {
+            self.send(ToSrun::X11(message));
         }
         Ok(())
     }
@@ -434,6 +454,11 @@ impl RunningStep<'_> {
                     pmi.fenced(joined);
                 }
             }
+            FromSrun::X11(message) => {
+                if let Some(display) = &mut self.display {
+                    display.receive(message);
+                }
+            }
             FromSrun::Hello(_) | FromSrun::Object(_) | FromSrun::Launch(_) | FromSrun::Heard(_) => {}
         }
         Ok(())
@@ -497,6 +522,7 @@ impl RunningStep<'_> {
             task.input = None;
         }
         self.terminal = None;
+        self.display = None;
         // Replacing the sender drops it, which closes the conversation's channel.
         let (closed, _) = unbounded_channel();
         self.to_srun = closed;

@@ -94,7 +94,10 @@ impl Conversation {
 
     /// Sends a message to all watchers and to srun.
     fn broadcast(&mut self, message: &FromStep) {
-        self.watchers.tell(message);
+        // A watcher has no part in the X11 connections, and must not read them.
+        if !matches!(message.message, Some(ToSrun::X11(_))) {
+            self.watchers.tell(message);
+        }
         self.link.say(message);
     }
 

@@ -131,7 +131,7 @@ impl Watchers {
         }
         // The channel has room for all that is sent here.
         let (watcher, queue) = channel(WAITING_MAX + backlog.len());
-        let ready = StepReady { heard: 0, tasks: self.ranks.clone() };
+        let ready = StepReady { heard: 0, tasks: self.ranks.clone(), forwards_x11: false };
         let _ = watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(ready)) }));
         for frame in backlog {
             let _ = watcher.try_send(frame);
@@ -230,7 +230,7 @@ mod tests {
         while let Some(FromStep { message }) = frames.next_message().unwrap() {
             heard.extend(message);
         }
-        let mut expected = vec![ToSrun::Ready(StepReady { heard: 0, tasks: vec![0, 2] })];
+        let mut expected = vec![ToSrun::Ready(StepReady { heard: 0, tasks: vec![0, 2], forwards_x11: false })];
         expected.extend((5..kept + 5).map(output));
         assert_eq!(heard, expected);
     }

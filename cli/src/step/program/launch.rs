@@ -154,6 +154,7 @@ impl ProgramPart {
             container: self.own_container(),
             mpi: context.mpi.cloned(),
             ssh_key: Vec::new(),
+            x11_cookie: Vec::new(),
             // Without an epilog, the wrapper replaces itself with the task's program.
             is_wrapped: options.task_epilog.is_some(),
             image_settings: (!context.is_inside_job).then(|| self.image_settings()),

@@ -37,6 +37,7 @@ use super::{
     session::{InputSource, Session, SessionOptions},
     signals,
     streams::Streams,
+    x11::X11Forwarding,
 };
 use crate::{
     job::allocation::{self, Allocation, Requester, WaitOutcome},
@@ -46,6 +47,9 @@ use crate::{
 
 /// Slurm's srun prints this before the reason why a job was refused.
 const REFUSAL_PREFIX: &str = "Unable to allocate resources";
+
+const SEALED_HAS_NO_X11: &str =
+    "--x11 is refused for a sealed job, because its machine may be another lab's and could control your display";
 
 const PTY_NEEDS_ONE_TASK: &str = "--pty works with one task only: use -n1";
 
@@ -128,11 +132,13 @@ struct ConnectedStep {
     launches: Vec<StepLaunch>,
     streams: Streams,
     input: InputSource,
+    x11: Option<X11Forwarding>,
 }
 
 impl ConnectedStep {
     fn run(self, allocation: Option<Allocation>, signals: &SignalFd) -> u8 {
-        Session::new(self.links, self.session_options, allocation).run(self.launches, signals, self.streams, self.input)
+        let session = Session::new(self.links, self.session_options, allocation).with_x11(self.x11);
+        session.run(self.launches, signals, self.streams, self.input)
     }
 }
 
@@ -341,7 +347,12 @@ impl Program {
             let first_node_id = launches.len();
             launches.extend(part.launches(&context, step, first_node_id));
         }
-        Ok(Some(ConnectedStep { session_options, links, launches, streams, input }))
+        if options.x11.is_some() && merged.sealed {
+            return Err(format!("srun: error: {SEALED_HAS_NO_X11}").into());
+        }
+        let x11 = options.x11.map(|nodes| X11Forwarding::start(nodes, job, &links, &mut launches)).transpose();
+        let x11 = x11.map_err(|error| format!("srun: error: {error}"))?;
+        Ok(Some(ConnectedStep { session_options, links, launches, streams, input, x11 }))
     }
 
     /// Returns how many components the job has. Fails if a part names a component beyond them.

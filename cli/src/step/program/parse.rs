@@ -16,7 +16,7 @@ use crate::{
     job::{allocation, depot, named, request::read_node_file},
     out::{self, Out, complain},
     slurm,
-    step::around,
+    step::{around, x11},
 };
 
 /// Looks up an environment variable.
@@ -122,6 +122,11 @@ fn parse_part(
     };
     if variable("SLURM_TEST_EXEC").is_some() && !options.multi_prog && !around::is_executable(program) {
         return Err(OptionError { text: format!("srun: fatal: Can not execute {program}\n"), status: 1 });
+    }
+    if options.x11.is_some()
+        && let Err(why) = x11::UserDisplay::find()
+    {
+        return Err(OptionError { text: format!("srun: error: {why}\n"), status: x11::NO_DISPLAY_STATUS });
     }
     depot::pin_and_wait(COMMAND.program, &mut options.job.spec).map_err(|error| option_error(&error.to_string()))?;
     if !line.warning.is_empty() && !options.job.quiet {

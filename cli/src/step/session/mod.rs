@@ -57,6 +57,7 @@ use super::{
     signals::sleep_unless_ended,
     streams::{OutputStream, Streams},
     terminal::RawMode,
+    x11::X11Forwarding,
 };
 use crate::{job::allocation::Allocation, out::complain};
 
@@ -124,6 +125,7 @@ pub struct Session {
     allocation: Option<Allocation>,
     /// Present while this process's terminal passes every key to the task's terminal.
     raw_mode: Option<RawMode>,
+    x11: Option<X11Forwarding>,
 }
 
 /// The sources that one call of `poll` found readable.
@@ -138,7 +140,11 @@ struct Readable {
 
 impl Session {
     pub fn new(links: Vec<Link>, options: SessionOptions, allocation: Option<Allocation>) -> Self {
-        Self { links, options, allocation, raw_mode: None }
+        Self { links, options, allocation, raw_mode: None, x11: None }
+    }
+
+    pub(super) fn with_x11(self, x11: Option<X11Forwarding>) -> Self {
+        Self { x11, ..self }
     }
 
     /// Starts the tasks, waits until all have ended, and returns the exit status for this process.
@@ -254,6 +260,7 @@ impl Session {
                 }
                 // A new connection may have delivered the step's last messages along with its greeting.
                 self.handle_received(index, state, streams)?;
+                self.forward_x11(index, state);
             }
             if state.link_ends.iter().all(Option::is_some) {
                 return Ok(());
@@ -280,6 +287,14 @@ impl Session {
         }
     }
 
+    fn forward_x11(&mut self, index: usize, state: &SessionState) {
+        let Some(x11) = &mut self.x11 else { return };
+        x11.forward(index, &mut self.links[index]);
+        if state.link_ends[index].is_some() {
+            x11.close_node(index);
+        }
+    }
+
     /// Blocks until a source is readable or the next deadline has passed.
     fn wait_for_events(&self, state: &SessionState, signals: &SignalFd, now: Instant) -> io::Result<Readable> {
         let mut fds = Vec::new();
@@ -295,6 +310,9 @@ impl Session {
             } else {
                 reconnect_check = Some(now + RECONNECT_POLL_INTERVAL);
             }
+        }
+        for descriptor in self.x11.iter().flat_map(X11Forwarding::descriptors) {
+            add_to_poll(&mut fds, descriptor);
         }
         let allocation_slot = match &self.allocation {
             Some(allocation) if !state.is_revoked => Some(add_to_poll(&mut fds, allocation.as_fd())),
@@ -429,6 +447,11 @@ impl Session {
             FromNode::Fence(data) => {
                 state.fence_data[index] = Some(data);
                 self.check_fence(state);
+            }
+            FromNode::X11(message) => {
+                if let Some(x11) = &mut self.x11 {
+                    x11.receive(index, &mut self.links[index], message);
+                }
             }
             FromNode::Aborted(reason) => self.abort_mpi_program(state, &reason),
             FromNode::Ended(ended) => {

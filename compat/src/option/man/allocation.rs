@@ -14,4 +14,6 @@ pub const ALLOCATION: Texts = &[
     ("kill-command", "Without it the command runs on after its allocation has ended, and salloc waits for it."),
     ("no-bell", "Goes before `--bell` where both are said last."),
     ("no-shell", "The allocation's number is printed, and scancel(1) ends it. Steps are started with `srun --jobid`."),
+    ("x11", "Each srun(1) that the command starts in the allocation acts as if it had this option, unless `DISPLAY` is unset. With `--no-shell`, \
+        give the option to srun."),
 ];

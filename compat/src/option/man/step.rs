@@ -79,6 +79,8 @@ pub const STEP: Texts = &[
     ("tres-bind", "`gres/gpu:` and what `--gpu-bind` takes. Default: as the job says."),
     ("unbuffered", "Output without labels always is; with `--label` lines stay whole."),
     ("wait", "They get SIGTERM, and SIGKILL 30 seconds later. Default: each task ends by itself."),
+    ("x11", "On `all` nodes of the step, the `first` (also `batch`) or the `last`. It needs `DISPLAY` and its cookie, as after `ssh -X`. The tasks can \
+        see and control all your windows. When the job moves, its open windows are closed. Default: `all`."),
 ];
 
 #[rustfmt::skip]
