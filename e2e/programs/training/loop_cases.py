@@ -58,7 +58,8 @@ class Ballast:
             if Path("../full").exists():
                 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
                 resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, resource.RLIM_INFINITY))
-        return {"ballast": bytes(100_000)}
+        # Ranks with equal states share one file, which rank 0 might then not have to write.
+        return {"ballast": bytes(100_000 + int(os.environ.get("RANK", "0")))}
 
     def load_state_dict(self, state: dict[str, bytes]) -> None:
         if os.environ.get("RANK") == "1" and Path("../refuse").exists():
