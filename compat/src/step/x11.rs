@@ -2,7 +2,7 @@
 
 use crate::option::ValueError;
 
-/// Holds a job's id and a value of `--x11`, as `7:all`. The id keeps other jobs that get this environment from using it.
+/// Holds a job's id and a value of `--x11`, as `7:all`. Other jobs that get this environment ignore it.
 pub const INHERITED_VARIABLE: &str = "GPUN_X11";
 
 /// The nodes of a step that get a display.
