@@ -156,7 +156,7 @@ pub fn compare(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<Diffe
 fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'static str> {
     let mut free = Vec::new();
     let on_one_node = [slurm, gpunion].iter().all(|answer| answer.get("allocated.node") == "1");
-    // The tasks of an array share nodes or not, depending on when each starts.
+    // Only the nodes of an array's first record are known.
     let on_same_nodes = slurm.nodes == gpunion.nodes && !request.has("array");
     let takes_whole_nodes = request.has("exclusive") || request.items.iter().any(|item| item.value == "0");
     if !on_one_node {
@@ -165,7 +165,7 @@ fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'stat
     if takes_whole_nodes && !on_same_nodes {
         free.extend([SPREAD_FACTS, "allocated.cpu allocated.mem allocated.gres/gpu"]);
     }
-    if slurm.get("allocated.node") != gpunion.get("allocated.node") && !request.has("nodes") {
+    if slurm.get("allocated.node") != gpunion.get("allocated.node") && !request.job_has("nodes") {
         free.push(NODE_COUNT_FACTS);
         if !request.has("ntasks") {
             free.push(TASK_COUNT_FACTS);

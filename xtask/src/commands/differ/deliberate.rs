@@ -27,6 +27,7 @@ pub struct Row {
 struct Matcher {
     options: Vec<Pattern>,
     together_with: Vec<Pattern>,
+    without: Vec<Pattern>,
     facts: Vec<Pattern>,
     slurm: Vec<Pattern>,
     gpunion: Vec<Pattern>,
@@ -38,6 +39,7 @@ impl Row {
         self.matchers.iter().any(|matcher| {
             has_option(request, &matcher.options)
                 && has_option(request, &matcher.together_with)
+                && (matcher.without.is_empty() || !has_option(request, &matcher.without))
                 && fits(&matcher.facts, &difference.fact)
                 && fits(&matcher.slurm, &difference.slurm)
                 && fits(&matcher.gpunion, &difference.gpunion)
@@ -90,6 +92,7 @@ fn read_matcher(matcher: &Value) -> Result<Matcher> {
     let read = Matcher {
         options: patterns("options")?,
         together_with: patterns("together_with")?,
+        without: patterns("without")?,
         facts: patterns("facts")?,
         slurm: patterns("slurm")?,
         gpunion: patterns("gpunion")?,

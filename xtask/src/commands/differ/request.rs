@@ -177,6 +177,10 @@ impl Request {
         self.items.iter().any(|item| item.name == name)
     }
 
+    pub fn job_has(&self, name: &str) -> bool {
+        self.items.iter().any(|item| item.name == name && item.role == Role::Job)
+    }
+
     /// Returns the line that submits the job, or calls `sacctmgr`.
     pub fn main_line(&self) -> String {
         let program = match self.exit_code {

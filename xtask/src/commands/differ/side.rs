@@ -318,8 +318,8 @@ impl Submission {
 
     fn error_message(&self) -> String {
         let output = self.output();
-        let errors: Vec<&str> = output.lines().filter(|line| line.contains("error") && line.contains(": ")).collect();
-        if errors.is_empty() { String::new() } else { errors[..errors.len().min(2)].join(" / ") }
+        let errors = output.lines().filter(|line| line.contains("error: ") || line.contains("fatal: "));
+        errors.take(2).collect::<Vec<_>>().join(" / ")
     }
 
     fn read_results(&mut self, request: &Request, record: &str, answer: &mut Answer) -> Result<()> {
