@@ -47,7 +47,7 @@ pub struct Options {
     /// Build nothing, and take gpunion's programs from this folder
     #[arg(long, value_name = "DIR", conflicts_with = "profile")]
     programs: Option<PathBuf>,
-    /// The folder of Slurm's commands. Use an idle test cluster on this machine: the requests run jobs and change accounts
+    /// The folder of Slurm's commands. Use an idle test cluster here: the requests run jobs and change accounts
     #[arg(long, default_value = "/usr/bin")]
     slurm_bin: PathBuf,
     /// Slurm runs in a chroot in this folder

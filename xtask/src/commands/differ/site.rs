@@ -107,7 +107,8 @@ pub fn copy_state(slurm: &Access, settings: &Settings, gpunion: &Access, folder:
     Ok(())
 }
 
-/// Removes all users but one from the output of `sacctmgr dump`, and renames that one. This machine may lack the others.
+/// Removes all users but one from the output of `sacctmgr dump`, and renames that one.
+/// This machine may not have the others.
 fn with_only_user(dump: &str, slurm_user: &str, user: &str) -> String {
     let kept = format!("User - '{slurm_user}'");
     let lines = dump.lines().filter(|line| !line.starts_with("User - ") || line.starts_with(&kept));
