@@ -19,7 +19,7 @@ const PROGRAM: &str = r#"
 import os, socket
 def connect(cookie):
     display = socket.socket(socket.AF_UNIX)
-    display.connect("/tmp/.X11-unix/X" + os.environ["DISPLAY"][1:])
+    display.connect("/tmp/.X11-unix/X" + os.environ["DISPLAY"].split("unix/:")[1])
     display.sendall(b"l\0\x0b\0\0\0\x12\0\x10\0\0\0MIT-MAGIC-COOKIE-1\0\0" + cookie)
     return display
 cookie = open(os.environ["XAUTHORITY"], "rb").read()[-16:]

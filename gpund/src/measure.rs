@@ -273,15 +273,16 @@ fn sum_by_task(
     if sums.is_empty() {
         sums.push(TaskUse::default());
     }
+    let task_indexes: BTreeMap<i32, usize> = tasks.iter().enumerate().map(|(index, (_, pid))| (*pid, index)).collect();
     let mut virtual_peaks = vec![0; sums.len()];
     for process in processes {
         // An orphan has lost its ancestors, but is usually still in its task's session.
-        let by_session = || tasks.iter().position(|(_, pid)| *pid == process.session);
-        let index = find_task(process.pid, &parents, tasks).or_else(by_session).unwrap_or(0);
+        let by_session = || task_indexes.get(&process.session).copied();
+        let index = find_task(process.pid, &parents, &task_indexes).or_else(by_session).unwrap_or(0);
         virtual_peaks[index] = process.peak_virtual_bytes.max(virtual_peaks[index]);
         let sum = &mut sums[index];
         add_process(sum, process, units);
-        if tasks.iter().any(|(_, pid)| *pid == process.pid) {
+        if task_indexes.contains_key(&process.pid) {
             sum.cpu_khz = frequency(process.cpu);
         }
     }
@@ -293,11 +294,11 @@ fn sum_by_task(
     StepUse { step, tasks: sums, pids, ..StepUse::default() }
 }
 
-/// Returns the index in `tasks` of the process itself or of its nearest ancestor.
-fn find_task(mut pid: i32, parents: &BTreeMap<i32, i32>, tasks: &[(u32, i32)]) -> Option<usize> {
+/// Returns the index of the task that is the process itself or its nearest ancestor.
+fn find_task(mut pid: i32, parents: &BTreeMap<i32, i32>, task_indexes: &BTreeMap<i32, usize>) -> Option<usize> {
     for _ in 0..ANCESTORS_MAX {
-        if let Some(index) = tasks.iter().position(|(_, task_pid)| *task_pid == pid) {
-            return Some(index);
+        if let Some(index) = task_indexes.get(&pid) {
+            return Some(*index);
         }
         pid = *parents.get(&pid)?;
     }

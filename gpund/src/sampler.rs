@@ -3,9 +3,10 @@
 //! The daemon does this and not the supervisor: reading `/proc` can wait for as long as a process hangs in a file
 //! system, and the supervisor must stay able to end the job. Such a process holds up only its own job's samples.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
 
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -29,19 +30,29 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Samples the job in `dir` whenever it runs. The caller drops the future when the job has ended.
 pub(crate) async fn follow(dir: JobDir) {
-    let mut sampler = Sampler { dir, job: None, interval: FIRST_INTERVAL };
+    let new_sampler = || Sampler { dir: dir.clone(), job: None, interval: FIRST_INTERVAL };
+    let mut sampler = new_sampler();
     let mut wait = FIRST_INTERVAL;
     loop {
         tokio::time::sleep(wait).await;
         let started = Instant::now();
-        let sampling = spawn_blocking(move || {
-            sampler.sample();
-            sampler
-        });
-        let Ok(returned) = sampling.await else { return };
-        sampler = returned;
+        sampler = sample_in_thread(sampler).await.unwrap_or_else(new_sampler);
         wait = started.elapsed().saturating_mul(COST_FACTOR).clamp(sampler.interval, INTERVAL_MAX);
     }
+}
+
+/// Takes one sample, and returns the sampler unless its thread has failed.
+///
+/// The runtime's pool of threads is not used: it is limited, and jobs that hang would leave none to start or end jobs.
+async fn sample_in_thread(mut sampler: Sampler) -> Option<Sampler> {
+    let (sender, receiver) = oneshot::channel();
+    let sample = move || {
+        sampler.sample();
+        // Nobody waits if the job has ended meanwhile.
+        let _ = sender.send(sampler);
+    };
+    thread::Builder::new().spawn(sample).ok()?;
+    receiver.await.ok()
 }
 
 struct Sampler {

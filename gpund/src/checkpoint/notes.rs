@@ -28,6 +28,7 @@ use crate::container::search_paths::{SEEN_FILE, SearchPaths};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::launch::usage;
+use crate::step::record::StepFiles;
 use crate::sys::text::RawText;
 use crate::sys::{Linux, Sys, raw};
 
@@ -53,6 +54,13 @@ struct CheckpointNotes {
     shared_devices: Vec<PathBuf>,
     /// What the job's tasks have used so far. CRIU does not restore the kernel's counters.
     used: JobCounters,
+}
+
+/// Returns the counters of the script and of the steps that still run. Those of ended steps have been reported.
+fn carried_usage(dir: &JobDir) -> JobCounters {
+    let mut counters = usage::read_samples(dir).for_checkpoint();
+    counters.retain_steps(|step| StepFiles::new(dir.path(), step).is_alive());
+    counters
 }
 
 /// Raises the limit on open files as far as possible: a descriptor for each of the job's connections is held at once.
@@ -82,7 +90,7 @@ pub fn record(
         local_writes: LocalWrites::record(dir, spec, &root, &open, &view)?,
         seen_folders: lost_folders::record(dir, spec, &root, &view)?,
         shared_devices: spec.limits.shared_devices.iter().map(|device| device.path.clone()).collect(),
-        used: usage::read_samples(dir).for_checkpoint(),
+        used: carried_usage(dir),
     };
     if matches!(spec.root, Root::Host { .. }) {
         record_search_paths(dir, spec, pids, &root, &view)?;

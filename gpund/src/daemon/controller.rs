@@ -10,7 +10,7 @@ use gpun_node::ledger::{Arrived, Notices};
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Daemon, NodeEvent, publish};
 use crate::event::LinkEvent;
@@ -20,6 +20,9 @@ use crate::sys::probe;
 
 /// The shortest time between two sends of reports. Reports that arise within it share a message.
 const REPORT_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How long a request for a measurement waits for earlier ones before it is dropped.
+const MEASUREMENT_WAIT: Duration = Duration::from_secs(30);
 
 impl Daemon {
     pub(super) fn on_link_event(&mut self, event: LinkEvent) {
@@ -86,8 +89,7 @@ impl Daemon {
         let cgroups = self.cgroups.clone();
         let measuring = self.measuring.clone();
         let gpus = self.site.gpus.clone();
-        spawn_blocking(move || {
-            let _turn = measuring.lock();
+        let answer = move || {
             let mut measured = pb::Measured { number, steps: Vec::new() };
             if let Some(dir) = dir
                 && let Ok(spec) = dir.read_launch()
@@ -96,6 +98,12 @@ impl Daemon {
             }
             // The controller asks again if the stream has closed.
             let _ = link.send(FromNode { message: Some(Message::Measured(measured)) });
+        };
+        // A request waits for its turn without a thread, because reading a process that hangs can take any time.
+        tokio::spawn(async move {
+            if let Ok(_turn) = timeout(MEASUREMENT_WAIT, measuring.lock()).await {
+                let _ = spawn_blocking(answer).await;
+            }
         });
     }
 

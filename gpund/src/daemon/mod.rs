@@ -35,7 +35,7 @@ mod upkeep;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gpun_core::checkpoint::EvictionNotice;
@@ -98,7 +98,7 @@ pub struct Daemon {
     sessions: Sessions,
     pytorch: pytorch::PyTorchWatch,
     /// Held while a job is measured.
-    measuring: Arc<Mutex<()>>,
+    measuring: Arc<tokio::sync::Mutex<()>>,
     job_ended: Arc<Notify>,
 
     /// The stream to the controller, while there is one.

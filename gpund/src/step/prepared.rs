@@ -29,7 +29,7 @@ use super::talk::{Conversation, DRAIN_WAIT};
 use super::task::{self, PipeFolder, TaskContext, TaskStreams};
 use super::terminal::Terminal;
 use super::watchers::Watchers;
-use super::x11::{Display, SavedDisplay};
+use super::x11::Display;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 
@@ -161,7 +161,7 @@ impl PreparedStep {
             start_pipe: None,
             folder,
             pmi: None,
-            display: None,
+            display: saved.display.map(Display::reserve).transpose()?,
             end: saved.end.clone(),
             save_obstacle: None,
             files: StepFiles::new(dir.path(), step),
@@ -177,11 +177,12 @@ impl PreparedStep {
         Ok(())
     }
 
-    /// Gives a restored step its display again. If that fails, the step continues without one.
-    pub(super) fn restore_display(&mut self, spec: &LaunchSpec, init: &ContainerInit, saved: SavedDisplay) {
-        match Display::restore(spec, init, saved) {
-            Ok(display) => self.display = Some(display),
-            Err(error) => log(&format!("cannot restore the step's X11 display: {error}")),
+    /// Opens the display of a restored step, if it has one. If that fails, programs cannot connect on this node.
+    pub(super) fn restore_display(&mut self, spec: &LaunchSpec, init: &ContainerInit) {
+        if let Some(display) = &mut self.display
+            && let Err(error) = display.listen_again(spec, init)
+        {
+            log(&format!("cannot restore the step's X11 display: {error}"));
         }
     }
 

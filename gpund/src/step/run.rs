@@ -145,9 +145,7 @@ async fn serve_restored(dir: &JobDir, step: u32, saved: SavedStep, files: &StepF
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     let init = ContainerInit::hold(&running).context("the job has ended")?;
     prepared.attach_restored(&init, saved.terminal).context("its terminal is gone")?;
-    if let Some(display) = saved.display {
-        prepared.restore_display(&spec, &init, display);
-    }
+    prepared.restore_display(&spec, &init);
     let placement = Placement::new(dir, &cgroups, &spec, step, init, saved.grant.clone());
     placement.adopt_restored(&saved, files);
     Ok(prepared.run(placement, SrunLink::again(&saved, handovers), saved.watched).await)

@@ -2,6 +2,10 @@
 //!
 //! The display moves with its job. Its connections lead out of the job, so they cannot be saved: a job that has to
 //! leave its node loses them, and any other checkpoint fails while one is open.
+//!
+//! X11 programs look for a display in three places, and all users of a node share two of them. The first is an abstract
+//! socket name, which the step's process occupies whenever the tasks can run. The second is the socket in `/tmp`. The
+//! third is a TCP port, which the form of `DISPLAY` rules out.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -27,7 +31,10 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::{ignore_not_found, raw};
 
 /// The numbers of displays in jobs. They are above those that X servers and sshd choose.
-const DISPLAY_NUMBERS: std::ops::Range<u32> = 2000..10_000;
+const DISPLAY_NUMBERS: std::ops::Range<u32> = 2000..59_000;
+
+/// How many numbers a new display tries.
+const NUMBER_TRIES: usize = 100;
 
 /// The time after which a failed `accept` is tried again.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,20 +96,43 @@ fn new_socket() -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?)
 }
 
-/// Occupies the display's name in the abstract namespace, which all users of the node share and which X11 programs try
-/// first. The socket does not listen, so they go on to the file.
+/// Occupies the display's name in the abstract namespace. The socket does not listen, so programs go on to the file.
 fn reserve_abstract_name(number: u32) -> io::Result<OwnedFd> {
+    // A checkpoint may come from an untrusted machine, and must not take the name of this machine's own display.
+    if !DISPLAY_NUMBERS.contains(&number) {
+        return Err(io::Error::other("no job's display has this number"));
+    }
     let reservation = new_socket()?;
     bind(reservation.as_raw_fd(), &UnixAddr::new_abstract(socket_path(number).as_bytes())?)?;
     Ok(reservation)
 }
 
-/// A step's display. Its socket is removed when this is dropped.
+/// A display's socket in the job's `/tmp`. Its file is removed when this is dropped.
+struct DisplaySocket {
+    folder: SocketFolder,
+    number: u32,
+    listener: UnixListener,
+}
+
+impl Drop for DisplaySocket {
+    fn drop(&mut self) {
+        // A socket that stays is removed with the job's `/tmp`.
+        let _ = self.folder.remove(self.number);
+    }
+}
+
+/// Waits for a program to connect. Never returns without a socket.
+async fn accept(socket: Option<&DisplaySocket>) -> io::Result<UnixStream> {
+    let Some(socket) = socket else { return std::future::pending().await };
+    Ok(socket.listener.accept().await?.0)
+}
+
+/// A step's display.
 pub(super) struct Display {
     pub state: SavedDisplay,
-    folder: SocketFolder,
-    listener: UnixListener,
-    _abstract_name: Option<OwnedFd>,
+    _abstract_name: OwnedFd,
+    /// `None` until a job is restored, and if the socket cannot be created then.
+    socket: Option<DisplaySocket>,
     tunnel: Tunnel,
     /// A copy of the tunnel's descriptor, which is only waited for. tokio's `AsyncFd` would need unsafe code.
     changes: pipe::Receiver,
@@ -113,7 +143,7 @@ pub(super) struct Display {
 }
 
 impl Display {
-    /// Creates a display with the first number that is free.
+    /// Creates a display. Its number is random, so that it is most likely free on any node to which the job moves.
     pub(super) fn create(spec: &LaunchSpec, init: &ContainerInit) -> io::Result<Self> {
         if spec.sealed.is_some() {
             return Err(io::Error::other("a job with --workspace=sync has no X11 forwarding"));
@@ -121,45 +151,44 @@ impl Display {
         let explain =
             |error: io::Error| io::Error::other(format!("cannot create a display in /tmp/.X11-unix: {error}"));
         let folder = SocketFolder::open(spec, init).map_err(explain)?;
-        for number in DISPLAY_NUMBERS {
+        for _ in 0..NUMBER_TRIES {
+            let number = rand::random_range(DISPLAY_NUMBERS);
             match reserve_abstract_name(number).and_then(|name| Ok((name, folder.listen(number)?))) {
                 Ok((name, listener)) => {
-                    return Self::new(SavedDisplay { number, last_connection: 0 }, folder, listener, Some(name));
+                    let socket = DisplaySocket { folder, number, listener };
+                    return Self::new(SavedDisplay { number, last_connection: 0 }, name, Some(socket));
                 }
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
                 Err(error) => return Err(explain(error)),
             }
         }
-        Err(explain(io::Error::other("all numbers are in use")))
+        Err(explain(io::Error::other("no free number was found")))
     }
 
-    /// Creates the display of a restored step, under the number that its tasks know.
-    pub(super) fn restore(spec: &LaunchSpec, init: &ContainerInit, saved: SavedDisplay) -> io::Result<Self> {
+    /// Occupies the display of a step whose job is about to be restored. [`Display::listen_again`] must follow.
+    ///
+    /// If this fails, the tasks must not run on this node: whoever has the name would receive their windows.
+    pub(super) fn reserve(saved: SavedDisplay) -> io::Result<Self> {
+        let number = saved.number;
+        let name = reserve_abstract_name(number)
+            .map_err(|error| io::Error::other(format!("cannot reserve its X11 display :{number}: {error}")))?;
+        Self::new(saved, name, None)
+    }
+
+    /// Creates the socket in the restored job's `/tmp`.
+    pub(super) fn listen_again(&mut self, spec: &LaunchSpec, init: &ContainerInit) -> io::Result<()> {
+        let number = self.state.number;
         let folder = SocketFolder::open(spec, init)?;
-        folder.remove(saved.number)?;
-        let listener = folder.listen(saved.number)?;
-        // Another step on this machine may hold the name.
-        Self::new(saved, folder, listener, reserve_abstract_name(saved.number).ok())
+        folder.remove(number)?;
+        let listener = folder.listen(number)?;
+        self.socket = Some(DisplaySocket { folder, number, listener });
+        Ok(())
     }
 
-    fn new(
-        state: SavedDisplay,
-        folder: SocketFolder,
-        listener: UnixListener,
-        abstract_name: Option<OwnedFd>,
-    ) -> io::Result<Self> {
+    fn new(state: SavedDisplay, abstract_name: OwnedFd, socket: Option<DisplaySocket>) -> io::Result<Self> {
         let tunnel = Tunnel::new()?;
         let changes = pipe::Receiver::from_owned_fd_unchecked(tunnel.as_fd().try_clone_to_owned()?)?;
-        Ok(Self {
-            state,
-            folder,
-            listener,
-            _abstract_name: abstract_name,
-            tunnel,
-            changes,
-            accepted: None,
-            to_srun: None,
-        })
+        Ok(Self { state, _abstract_name: abstract_name, socket, tunnel, changes, accepted: None, to_srun: None })
     }
 
     /// Writes the step's Xauthority file, and returns the variables by which a task finds it and the display.
@@ -170,7 +199,9 @@ impl Display {
         let number = self.state.number;
         let name = format!("xauthority{step}");
         folder.file(&name, &authority_entry(FAMILY_WILD, b"", &number.to_string(), cookie))?;
-        Ok(vec![format!("DISPLAY=:{number}").into_bytes(), format!("XAUTHORITY={RUN_DIR}/steps/{name}").into_bytes()])
+        // With a plain `:NUMBER`, a program that cannot reach the socket tries a TCP port of the node.
+        let display = format!("DISPLAY=unix/:{number}");
+        Ok(vec![display.into_bytes(), format!("XAUTHORITY={RUN_DIR}/steps/{name}").into_bytes()])
     }
 
     pub(super) fn receive(&mut self, message: X11Message) {
@@ -201,8 +232,8 @@ impl Display {
                 // This clears the readiness. The next turn tries every socket.
                 let _ = self.changes.try_io(|| Err::<(), io::Error>(ErrorKind::WouldBlock.into()));
             }
-            accepted = self.listener.accept() => match accepted {
-                Ok((stream, _)) => self.accepted = Some(stream),
+            accepted = accept(self.socket.as_ref()) => match accepted {
+                Ok(stream) => self.accepted = Some(stream),
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
             },
         }
@@ -222,13 +253,6 @@ impl Display {
     }
 }
 
-impl Drop for Display {
-    fn drop(&mut self) {
-        // A socket that stays is removed with the job's `/tmp`.
-        let _ = self.folder.remove(self.state.number);
-    }
-}
-
 /// Does the next piece of a display's work. Never returns for a step without a display, or once srun is gone.
 pub(super) async fn serve(display: &mut Option<Display>) {
     if let Some(display) = display
@@ -237,4 +261,27 @@ pub(super) async fn serve(display: &mut Option<Display>) {
         return;
     }
     std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net;
+
+    use super::*;
+
+    fn saved(number: u32) -> SavedDisplay {
+        SavedDisplay { number, last_connection: 0 }
+    }
+
+    #[tokio::test]
+    async fn a_saved_display_is_reserved_only_if_nobody_has_its_name() {
+        let display = DISPLAY_NUMBERS.rev().find_map(|number| Display::reserve(saved(number)).ok()).unwrap();
+        let address = net::SocketAddr::from_abstract_name(socket_path(display.state.number)).unwrap();
+        assert_eq!(net::UnixListener::bind_addr(&address).unwrap_err().kind(), ErrorKind::AddrInUse);
+        // Programs go on to the file after this error.
+        assert_eq!(net::UnixStream::connect_addr(&address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert!(Display::reserve(display.state).is_err());
+        assert!(Display::reserve(saved(DISPLAY_NUMBERS.end)).is_err());
+    }
 }

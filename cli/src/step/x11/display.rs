@@ -38,7 +38,7 @@ impl<'a> DisplayName<'a> {
         let (number, screen) = rest.split_once('.').unwrap_or((rest, "0"));
         screen.parse::<u16>().ok()?;
         let number = number.parse().ok()?;
-        if host.is_empty() || host == "unix" || host.ends_with("/unix") {
+        if matches!(host, "" | "unix" | "unix/") || host.ends_with("/unix") {
             return Some(Self { host: None, number });
         }
         (!host.contains('/')).then(|| Self { host: Some(host.trim_matches(['[', ']'])), number })
@@ -166,6 +166,7 @@ mod tests {
         let rows = [
             (":0", Some((None, 0))),
             ("unix:1.2", Some((None, 1))),
+            ("unix/:58999", Some((None, 58999))),
             ("desk/unix:3", Some((None, 3))),
             ("localhost:10.0", Some((Some("localhost"), 10))),
             ("[::1]:11", Some((Some("::1"), 11))),
