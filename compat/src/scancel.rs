@@ -77,8 +77,8 @@ impl Options {
         self.states.iter().filter_map(job_state::named).map(JobState::number).collect()
     }
 
-    /// Returns true if the job has not ended, and matches the filters that the request to the controller cannot
-    /// express.
+    /// Returns true if the job has not ended or will recur, and matches the filters that the request to the controller
+    /// cannot express.
     pub fn lets_through(&self, view: &JobView) -> bool {
         let spec = &view.job.spec;
         // The view's partitions are used because they include the default one for a job that named none.
@@ -86,7 +86,7 @@ impl Options {
             && (self.qos.is_empty() || self.qos.iter().any(|qos| qos == spec.qos.as_deref().unwrap_or(DEFAULT_QOS)))
             && self.wckey.as_ref().is_none_or(|key| spec.wckey.as_ref() == Some(key))
             && self.reservation.as_ref().is_none_or(|name| spec.reservation.as_ref() == Some(name))
-            && !view.job.state.is_final()
+            && (!view.job.state.is_final() || view.job.recurs())
     }
 
     /// Returns the action to request for `jobs`, or for one of their steps.

@@ -15,6 +15,7 @@ mod rest_jobs;
 mod rest_objects;
 mod rest_shapes;
 mod sacct;
+mod scancel;
 mod shares;
 mod sizes;
 mod srun_variables;

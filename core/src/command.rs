@@ -713,6 +713,14 @@ pub enum Command {
     /// Replaces a user's table of recurring jobs.
     #[n(60)]
     SetCrontab(#[n(0)] Box<crate::cron::NewCrontab>),
+    /// Records that the user or the time zone of a table of recurring jobs has changed.
+    #[n(61)]
+    RefreshCrontab {
+        #[n(0)]
+        user: Box<crate::cron::CronUser>,
+        #[n(1)]
+        zone: crate::cron::ZoneOffsets,
+    },
     /// Orders a node to fetch the image of a waiting job. See [`crate::prefetch`].
     #[n(49)]
     FetchImage {

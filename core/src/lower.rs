@@ -84,7 +84,7 @@ impl Command {
     /// Returns whether the command is about recurring jobs, sends a message, or changes a job's mail.
     fn uses_new_user_commands(&self) -> bool {
         match self {
-            Self::SetCrontab(_) | Self::Act { act: Act::Notify { .. }, .. } => true,
+            Self::SetCrontab(_) | Self::RefreshCrontab { .. } | Self::Act { act: Act::Notify { .. }, .. } => true,
             Self::Act { act: Act::UpdateJob { change, .. }, .. } => {
                 change.mail_events.is_some() || change.mail_to.is_some()
             }
@@ -304,9 +304,8 @@ impl Command {
             Self::Act { act, .. } => {
                 matches!(act, Act::RequeueWith { .. } | Act::Invite { role: Role::Controller, .. })
             }
-            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) | Self::SetCrontab(_) => {
-                true
-            }
+            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
+            Self::SetCrontab(_) | Self::RefreshCrontab { .. } => true,
             Self::Place(_)
             | Self::PlaceTogether(_)
             | Self::NodeLost { .. }

@@ -394,8 +394,9 @@ pub struct ShareView {
 
 /// Returns a job as every user may see it.
 ///
-/// The digests of its checkpoints and the steps in them are removed, because they grant access. A job that has a run
-/// shows the priority with which it started. The record is copied only if something changes.
+/// The digests of its checkpoints and the steps in them are removed, because they grant access. So are its messages,
+/// which are as private as its output. A job that has a run shows the priority with which it started. The record is
+/// copied only if something changes.
 pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     let mut shown = job.clone();
     if let Some(at_start) = job.run.as_ref().and_then(|run| run.bill.as_ref()?.priority) {
@@ -409,6 +410,9 @@ pub fn shown(job: &Shared<Job>) -> Shared<Job> {
         && let Some(moved) = &mut shown.make_mut().moved
     {
         moved.latest = None;
+    }
+    if !job.messages.is_empty() {
+        shown.make_mut().messages.clear();
     }
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();

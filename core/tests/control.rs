@@ -5,6 +5,7 @@ use gpun_core::{
     Command, MemoryMib, Outcome, Refusal, TimeLimit,
     command::{Act, Identity, JobChange, NodeChange, NodeSettings, PartitionChange},
     job::{JobState, Reason},
+    mail::{MailEvent, MailOptions},
     node::{GresInventory, Inventory},
     partition::{MemoryLimit, Partition},
     spec::{GresRequest, JobSpec, MemoryRequest},
@@ -435,5 +436,27 @@ fn tasks_follow_new_tasks_per_node_and_only_arrays_are_throttled() {
         world.act(&ROOT, update(job, JobChange { ntasks_per_node: Some(2), ..no_change() })).unwrap();
         assert_eq!(world.job(job).spec.tasks(), wanted);
         assert!(world.act(&ROOT, update(job, JobChange { array_max_running: Some(1), ..no_change() })).is_err());
+    }
+}
+
+#[test]
+fn the_events_and_the_recipient_of_mail_change_separately() {
+    let mail = |on: &[MailEvent], to: Option<&str>| MailOptions {
+        on: on.to_vec(),
+        each_task: false,
+        to: to.map(str::to_owned),
+    };
+    let mut world = World::new();
+    let job = world.submit(tasks(1));
+    for (mail_events, mail_to, wanted) in [
+        (None, Some("bob"), mail(&[], Some("bob"))),
+        (Some(mail(&[MailEvent::End], None)), None, mail(&[MailEvent::End], Some("bob"))),
+        (None, Some(""), mail(&[MailEvent::End], None)),
+        (Some(mail(&[], None)), None, mail(&[], None)),
+    ] {
+        let change = JobChange { mail_events, mail_to: mail_to.map(str::to_owned), ..no_change() };
+        assert_eq!(world.act(&BOB, update(job, change.clone())), Err(Refusal::AccessDenied));
+        assert_eq!(world.act(&ALICE, update(job, change)), Ok(1));
+        assert_eq!(world.job(job).spec.mail, Some(wanted));
     }
 }

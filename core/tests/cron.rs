@@ -3,8 +3,8 @@
 use gpun_core::{
     Command, JobId, Outcome, Refusal, TimeMs,
     command::{Act, EndKind, JobChange},
-    cron::{NewCronEntry, NewCrontab, Schedule, ZoneOffsets},
-    job::JobState,
+    cron::{CronUser, NewCronEntry, NewCrontab, Schedule, ZoneOffsets},
+    job::{Hold, JobState, Owner},
     spec::JobSpec,
 };
 
@@ -113,4 +113,41 @@ fn a_start_by_a_clock_that_was_ahead_is_corrected() {
     world.now = START;
     world.apply(Command::TurnBack { to: START });
     assert_eq!(world.job(jobs_of_table(&world)[0]).eligible, Some(minute(1)));
+}
+
+#[test]
+fn a_lost_run_that_may_not_start_again_is_followed_by_the_next() {
+    let mut world = World::new();
+    install(&mut world, vec![(1, JobSpec { requeue: Some(false), ..tasks(1) })]);
+    let job = jobs_of_table(&world)[0];
+    world.advance(60);
+    world.place(job, &["n1"]);
+    world.launch("n1", job, 1);
+    world.lose_node("n1");
+    assert_eq!((world.job_state(job), world.job(job).eligible), (JobState::Pending, Some(minute(2))));
+    assert_eq!(world.mirror.history_count(), 1);
+    world.advance(60);
+    world.place(job, &["n2"]);
+}
+
+#[test]
+fn the_next_run_has_the_present_groups_and_waits_while_its_user_is_gone() {
+    let (mut world, job) = running_entry();
+    let old = Owner::clone(&world.job(job).owner);
+    let new = Owner { groups: vec![77], ..old.clone() };
+    let refresh = |is_gone| Command::RefreshCrontab {
+        user: Box::new(CronUser { owner: new.clone(), is_gone }),
+        zone: ZoneOffsets::default(),
+    };
+
+    world.apply(refresh(true));
+    assert_eq!((&*world.job(job).owner, world.job(job).hold), (&old, Hold::None));
+    world.end("n1", job, 1, EndKind::Exited, EXIT_OK);
+    assert_eq!((&*world.job(job).owner, world.job(job).hold), (&new, Hold::Admin));
+    assert_eq!(world.act(&ALICE, Act::Release(one(job))), Err(Refusal::AccessDenied));
+
+    world.apply(refresh(false));
+    assert_eq!(world.job(job).eligible, Some(minute(2)));
+    world.apply(refresh(true));
+    assert_eq!(world.job(job).eligible, None);
 }

@@ -802,7 +802,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 20];
+    let mut seen = [false; 21];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -826,10 +826,11 @@ fn every_command_is_in_it() {
             Command::EndLogin { .. } => 17,
             Command::FetchImage { .. } => 18,
             Command::SetCrontab(_) => 19,
+            Command::RefreshCrontab { .. } => 20,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 20]);
+    assert_eq!(seen, [true; 21]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

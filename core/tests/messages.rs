@@ -1,6 +1,6 @@
 //! Tests the messages that `scontrol notify` sends to a job.
 
-use gpun_core::{JobId, Refusal, command::Act, desired::desired, spec::JobSpec};
+use gpun_core::{JobId, Refusal, command::Act, desired::desired, spec::JobSpec, view::shown};
 
 use crate::build::*;
 
@@ -22,4 +22,5 @@ fn a_message_reaches_only_the_node_of_a_running_script() {
     let [first, second] = ["n1", "n2"].map(|node| desired(&world.state, world.node_id(node)).jobs.remove(0).messages);
     assert!(matches!(&first[..], [line] if line.text.ends_with(": error: hello")), "{first:?}");
     assert!(second.is_empty());
+    assert!(shown(world.state.job(job).unwrap()).messages.is_empty(), "listings and the history lack the message");
 }

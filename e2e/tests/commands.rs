@@ -1,6 +1,6 @@
 //! Tests `scrontab`, and the commands of `scontrol` that reach into a running job.
 
-use gpun_e2e::{Cluster, User};
+use gpun_e2e::{Clock, Cluster, User};
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -23,6 +23,11 @@ fn a_table_recurs_and_survives_errors() {
     }
     assert_eq!(cluster.run(User::Root, "scrontab", &["-l"]).out, table);
 
+    // The table outlasts the controller, which returns when the first run is due.
+    cluster.kill("ctl.pid");
+    let clock = Clock::new(&cluster, "clock");
+    clock.set(60);
+    clock.start(&cluster);
     cluster.wait("the second run is queued", || (cluster.shown(job, "Restarts") != "0").then_some(()));
     assert!(cluster.read("runs").starts_with("tick\n"));
     cluster.sh(User::Root, &format!("scancel {job}"));

@@ -62,6 +62,7 @@ use crate::{
     filter::pool::FilterPool,
     keys::Keys,
     leader::{
+        crontabs,
         event::LoopEvent,
         mail::Mailer,
         retention,
@@ -163,6 +164,7 @@ impl Leadership {
             term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone()));
         }
         term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()));
+        term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()));
 
         let services = self.start_servers(&mut term, proposer, volatile, events);
         self.services.send_replace(Some(services));

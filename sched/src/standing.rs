@@ -57,8 +57,10 @@ pub(crate) fn of_partition(state: &State, job: &Job, partition: &Partition) -> O
     if !partition.takes_account(job.spec.account.as_deref()) {
         return Some(Reason::AccountNotAllowed);
     }
-    // A job is accepted if one of its partitions is open to its user. The others may not be.
-    if job.spec.partitions.len() > 1 && partition.check_access(&job.owner, &job.spec).is_err() {
+    // A job is accepted if one of its partitions is open to its user. The others may not be. The user of a recurring
+    // job may also have lost the right since.
+    let may_be_closed = job.spec.partitions.len() > 1 || job.recurs();
+    if may_be_closed && partition.check_access(&job.owner, &job.spec).is_err() {
         return Some(Reason::AccountNotAllowed);
     }
     if !partition.takes_qos(job.spec.qos.as_deref()) {

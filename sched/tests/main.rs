@@ -17,6 +17,7 @@ mod order;
 mod preempt;
 mod priority;
 mod property;
+mod recurring;
 mod shortage;
 mod switches;
 mod training;

@@ -1,5 +1,7 @@
 //! `sacctmgr delete`, also called `remove`.
 
+use std::collections::BTreeSet;
+
 use gpun_core::{
     Shared,
     accounting::{AdminLevel, Association, Book, Change, User, change::AssociationKey},
@@ -128,7 +130,9 @@ fn delete_accounts(world: &AccountingContext, words: &[Word]) -> Result<Proposal
             changes.push(Change::RemoveAccount { name: (*name).to_owned() });
         }
     }
-    let text = format!(" Deleting accounts...\n{}", name_lines(&selected));
+    let descendants: BTreeSet<&str> = removed.iter().copied().filter(|name| !selected.contains(name)).collect();
+    let descendants: Vec<&str> = descendants.into_iter().collect();
+    let text = format!(" Deleting accounts...\n{}{}", name_lines(&selected), name_lines(&descendants));
     Ok(Proposal { text, changes, trouble: " Error with request: " })
 }
 
@@ -290,6 +294,17 @@ mod tests {
         commit(&mut world, &proposal);
         assert!(world.book.account("lab").is_none());
         assert_eq!(world.book.user("ann").unwrap().default_account, None);
+    }
+
+    #[test]
+    fn accounts_below_a_deleted_one_are_announced() {
+        let mut world = AccountingContext { is_operator: true, ..AccountingContext::default() };
+        for line in ["account lab", "account team parent=lab", "account pair parent=team"] {
+            let proposal = add(&world, &words(line)).unwrap();
+            commit(&mut world, &proposal);
+        }
+        let proposal = delete(&world, &words("account lab")).unwrap();
+        assert_eq!(proposal.text, " Deleting accounts...\n  lab\n  pair\n  team\n");
     }
 
     #[test]

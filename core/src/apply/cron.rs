@@ -8,7 +8,7 @@ use super::{Applier, lifecycle::RequeueMode};
 use crate::{
     JobId, Outcome, Refusal, Shared, TimeMs,
     command::{Identity, Submit},
-    cron::{CronEntry, Crontab, NewCronEntry, NewCrontab, Recurrence, ZoneOffsets},
+    cron::{CronEntry, CronUser, Crontab, NewCronEntry, NewCrontab, Recurrence, ZoneOffsets},
     dependency::{Condition, Dependency, DependencyKind},
     job::Job,
     mirror::Discard,
@@ -52,11 +52,43 @@ impl Applier<'_> {
         let count = entries.len() as u32;
         if count > 0 || !new.text.is_empty() {
             let zone = new.zone.clone();
-            let table = Crontab { text: new.text.clone(), zone, entries, disabled_lines: BTreeSet::new() };
+            let user = new.entries.first().map(|entry| CronUser { owner: entry.submit.owner.clone(), is_gone: false });
+            let table = Crontab { text: new.text.clone(), zone, entries, disabled_lines: BTreeSet::new(), user };
             self.state.crontabs.insert(new.uid, Shared::new(table));
-            self.reschedule_cron_jobs(new.uid);
+            self.update_waiting_cron_jobs(new.uid);
         }
         Outcome::Done { count }
+    }
+
+    /// Stores the present user and zone of a table. Returns the number of tables that have changed.
+    pub(super) fn refresh_crontab(&mut self, user: CronUser, zone: ZoneOffsets) -> u32 {
+        let uid = user.owner.uid;
+        let Some(table) = self.state.crontabs.get_mut(&uid) else { return 0 };
+        let table = table.make_mut();
+        table.user = Some(user);
+        table.zone = zone;
+        self.dirty.crontabs.insert(uid);
+        self.update_waiting_cron_jobs(uid);
+        1
+    }
+
+    /// Applies a table's user and zone to its jobs that are between runs. The others follow when their run is over.
+    fn update_waiting_cron_jobs(&mut self, uid: u32) {
+        let Some(table) = self.state.crontabs.get(&uid).cloned() else { return };
+        let Some(user) = &table.user else { return };
+        let now = self.now;
+        for entry in &table.entries {
+            if self.state.job(entry.job).is_some_and(|job| job.is_between_runs()) {
+                self.change_job(entry.job, |job| {
+                    let old_hold = job.hold;
+                    job.follow_user(user);
+                    if job.hold != old_hold {
+                        job.refresh_queueing(now);
+                    }
+                });
+            }
+        }
+        self.reschedule_cron_jobs(uid);
     }
 
     /// Returns a user's jobs that no longer recur, but have a run to finish.
@@ -112,6 +144,9 @@ impl Applier<'_> {
     /// Returns a recurring job that is over to the queue, or disables its entry if it cannot run again.
     pub(super) fn begin_next_turn(&mut self, id: JobId) {
         let Some(mut job) = self.state.job(id).filter(|job| job.recurs() && job.is_over()).cloned() else { return };
+        if let Some(user) = self.state.crontab(job.owner.uid).and_then(|table| table.user.as_ref()) {
+            job.make_mut().follow_user(user);
+        }
         // Whatever has ended a job that was waiting, such as a deadline, would end it again.
         let may_run_again = job.run.is_some() && self.state.update_charge(job.make_mut()).is_ok();
         let Some(begin) = self.next_start(&job).filter(|_| may_run_again) else { return self.disable_cron_entry(id) };

@@ -169,6 +169,7 @@ impl Applier<'_> {
                 Ok(done(1))
             }
             Command::SetCrontab(table) => Ok(self.set_crontab(&table)),
+            Command::RefreshCrontab { user, zone } => Ok(done(self.refresh_crontab(*user, zone))),
             Command::SkipJobNumbers { count } => Ok(done(self.skip_job_numbers(count))),
         };
         self.propagate_changes();

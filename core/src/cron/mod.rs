@@ -12,9 +12,9 @@ use minicbor::{Decode, Encode};
 
 pub use self::schedule::{FieldValues, Schedule, ZoneOffsets};
 use crate::{
-    Digest, JobId, State,
+    Digest, JobId, Shared, State,
     command::{Identity, Submit},
-    job::{Job, JobState},
+    job::{Hold, Job, JobState, Owner},
 };
 
 /// The longest table, in bytes.
@@ -47,6 +47,22 @@ pub struct Crontab {
     /// The lines of entries whose jobs were cancelled or cannot run again.
     #[n(3)]
     pub disabled_lines: BTreeSet<u32>,
+    /// `None` for a table that was installed without entries.
+    #[n(4)]
+    pub user: Option<CronUser>,
+}
+
+/// A table's user, as the leader last found them in its directory. A table lasts for years, so each run takes its
+/// groups from here.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct CronUser {
+    #[n(0)]
+    pub owner: Owner,
+    /// Whether the uid is now unknown, or has another name. The table's jobs are then held and not cancelled, because a
+    /// directory that does not answer looks the same.
+    #[n(1)]
+    pub is_gone: bool,
 }
 
 /// An entry of an installed table.
@@ -103,6 +119,11 @@ impl State {
     pub fn crontab(&self, uid: u32) -> Option<&Crontab> {
         self.crontabs.get(&uid).map(|table| &**table)
     }
+
+    /// Returns the tables of all users.
+    pub fn crontabs(&self) -> impl Iterator<Item = &Crontab> {
+        self.crontabs.values().map(|table| &**table)
+    }
 }
 
 impl Job {
@@ -114,5 +135,18 @@ impl Job {
     /// Returns whether a recurring job waits for a new run, and not to continue one that had to leave its node.
     pub(crate) fn is_between_runs(&self) -> bool {
         self.state == JobState::Pending && self.checkpoint.is_none() && self.moved.is_none()
+    }
+
+    /// Gives a recurring job the present groups of its user, and holds it for as long as the user is gone.
+    pub(crate) fn follow_user(&mut self, user: &CronUser) {
+        if *self.owner != user.owner {
+            self.owner = Shared::new(user.owner.clone());
+        }
+        // Operators cannot hold a recurring job, so only a priority of 0 gives it the same kind of hold.
+        self.hold = match self.hold {
+            Hold::None if user.is_gone => Hold::Admin,
+            Hold::Admin if !user.is_gone && self.spec.priority != Some(0) => Hold::None,
+            hold => hold,
+        };
     }
 }

@@ -3,7 +3,7 @@
 use gpun_core::{
     Command, JobId, RequestId,
     command::{Act, JobChange},
-    cron::{NewCronEntry, NewCrontab, Schedule, ZoneOffsets},
+    cron::{CronUser, NewCronEntry, NewCrontab, Schedule, ZoneOffsets},
     mail::{MailEvent, MailOptions},
 };
 
@@ -12,6 +12,7 @@ use crate::build::{ALICE, START, digest, one, submission, tasks, update};
 pub fn commands() -> Vec<Command> {
     let schedule = Schedule { minutes: Some(1), hours: Some(2), days: Some(4), months: Some(8), weekdays: Some(16) };
     let submit = submission(RequestId([219; 16]), &ALICE, tasks(1));
+    let user = Box::new(CronUser { owner: submit.owner.clone(), is_gone: true });
     let table = NewCrontab {
         uid: ALICE.uid,
         who: ALICE,
@@ -23,6 +24,7 @@ pub fn commands() -> Vec<Command> {
     let mail = JobChange { mail_events, mail_to: Some("bob".into()), ..JobChange::default() };
     vec![
         Command::SetCrontab(Box::new(table)),
+        Command::RefreshCrontab { user, zone: ZoneOffsets::default() },
         Command::Act { who: ALICE, act: Act::Notify { jobs: one(JobId(1)), text: "hello".into() } },
         Command::Act { who: ALICE, act: update(JobId(1), mail) },
     ]

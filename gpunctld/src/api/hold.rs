@@ -150,7 +150,9 @@ impl JobWatcher {
             self.has_sent_environment = true;
             environment = launch::job_environment(&state, self.id, &self.cluster_dir);
         }
-        let view = views::job_view(&state, &self.volatile.plan.load(), job);
+        let mut view = views::job_view(&state, &self.volatile.plan.load(), job);
+        // No other view has the messages, because the client of an allocation is their only reader.
+        view.job.make_mut().messages.clone_from(&job.messages);
         JobUpdate::Changed { reply: pb::HoldReply { job: encode(&view), environment }, is_over: job.is_over() }
     }
 }

@@ -55,6 +55,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::Join { .. }
         | Command::UseControllerNumber { .. }
         | Command::SkipJobNumbers { .. }
+        | Command::RefreshCrontab { .. }
         | Command::Place(_)
         | Command::PlaceTogether(_)
         | Command::Preempt(_)

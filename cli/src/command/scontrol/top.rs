@@ -64,19 +64,64 @@ fn move_to_front(client: &mut BlockingClient, jobs: &JobRef) -> Result<Option<Re
     if target.job.state != JobState::Pending {
         return Ok(Some(Refusal::NotPending));
     }
+    // A new priority would release the job.
+    if target.job.fixed_priority() == Some(0) {
+        return Ok(Some(Refusal::JobHeld));
+    }
     let request = pb::ListJobsRequest { users: vec![target.job.owner.uid.to_string()], ..Default::default() };
     let queue = controller::list_jobs(client, &request)?;
-    let waiting = queue.jobs.iter().filter(|view| view.job.state == JobState::Pending && share_queue(view, target));
-    let highest = waiting.filter(|view| view.job.id != target.job.id).map(|view| view.job.priority).max().unwrap_or(0);
-    // A job whose priority is above all the others is in front already.
-    let Some(gap) = highest.checked_sub(target.job.priority) else { return Ok(None) };
-    // The nice value is changed if possible, so that the job keeps its lead when the user's fair share changes.
-    let change = Box::new(match target.job.fixed_priority() {
-        None => JobChange { nice: Some(target.job.spec.nice.saturating_sub_unsigned(gap + 1)), ..JobChange::default() },
-        Some(_) => JobChange { priority: Some(highest.saturating_add(1).min(u32::MAX - 2)), ..JobChange::default() },
-    });
-    match controller::act(client, &Act::UpdateJob { jobs: jobs.clone(), change })? {
+    let Some(change) = change_to_lead(target, &queue.jobs) else { return Ok(None) };
+    match controller::act(client, &Act::UpdateJob { jobs: jobs.clone(), change: Box::new(change) })? {
         Outcome::Refused(refusal) => Ok(Some(refusal)),
         _ => Ok(None),
+    }
+}
+
+/// Returns the change that puts `target` ahead of the waiting jobs in its queue, or `None` if it is ahead already.
+fn change_to_lead(target: &JobView, jobs: &[JobView]) -> Option<JobChange> {
+    let waiting = jobs.iter().filter(|view| view.job.state == JobState::Pending && share_queue(view, target));
+    let highest = waiting.filter(|view| view.job.id != target.job.id).map(|view| view.job.priority).max()?;
+    let gap = highest.checked_sub(target.job.priority)?;
+    // The nice value is changed if possible, so that the job keeps its lead when the user's fair share changes.
+    Some(match target.job.fixed_priority() {
+        None => JobChange { nice: Some(target.job.spec.nice.saturating_sub_unsigned(gap + 1)), ..JobChange::default() },
+        Some(_) => JobChange { priority: Some(highest.saturating_add(1).min(u32::MAX - 2)), ..JobChange::default() },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::core::{
+        JobId, MemoryMib, Shared,
+        job::{Job, Reason},
+        testing,
+    };
+
+    use super::*;
+
+    fn waiting(id: u32, priority: u32, partition: &str) -> JobView {
+        JobView {
+            job: Shared::new(Job { id: JobId(id), priority, ..testing::job() }),
+            nodes: Vec::new(),
+            reason: Reason::None,
+            start_estimate: None,
+            planned_nodes: Vec::new(),
+            partitions: vec![partition.to_owned()],
+            last_evaluated: None,
+            memory_per_node: MemoryMib(1),
+            default_memory: Default::default(),
+            nodes_needed: None,
+        }
+    }
+
+    #[test]
+    fn a_job_passes_only_the_jobs_of_its_own_queue() {
+        let mut jobs = [waiting(1, 10, "a"), waiting(2, 14, "a"), waiting(3, 99, "b")];
+        assert_eq!(change_to_lead(&jobs[0], &jobs), Some(JobChange { nice: Some(-5), ..JobChange::default() }));
+        assert_eq!(change_to_lead(&jobs[1], &jobs), None);
+        assert_eq!(change_to_lead(&jobs[2], &jobs), None);
+
+        jobs[0].job.make_mut().spec.make_mut().priority = Some(10);
+        assert_eq!(change_to_lead(&jobs[0], &jobs), Some(JobChange { priority: Some(15), ..JobChange::default() }));
     }
 }
