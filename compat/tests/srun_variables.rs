@@ -167,6 +167,12 @@ fn a_steps_options_override_the_gpus_of_its_job() {
     let rows = [
         ("SLURM_GPUS_PER_NODE=2", "-n1", "n1"),
         ("SLURM_GPUS_PER_NODE=2", "-n1 --gpus=1", "n1 total=1"),
+        ("SLURM_GPUS_PER_NODE=2 SLURM_GPUS_ON_NODE=2", "-n1", "n1"),
+        ("SLURM_GPUS_PER_NODE=1 SLURM_GPUS_ON_NODE=2", "-n1", "n1 node=1"),
+        ("SLURM_GPUS=1 SLURM_GPUS_ON_NODE=2", "-n1", "n1 total=1"),
+        ("SLURM_GPUS=1 SLURM_GPUS_ON_NODE=2 SLURM_HET_SIZE=2", "-n1", "n1"),
+        ("SLURM_GPUS=2 SLURM_GRES=gpu:1", "-n1", "n1 node=1"),
+        ("SLURM_GRES=gpu:2", "-n1 --gpus=1", "n1 total=1"),
         ("SLURM_GPUS=4", "-n2 --gpus-per-task=1", "n2 task=1"),
         ("SLURM_GPUS=4", "-n1 --gres=gpu:1", "n1 node=1"),
         ("SLURM_GPUS=4", "-n1 --gres=none", "n1"),

@@ -119,6 +119,12 @@ fn a_step_that_srun_ends_has_slurms_record() {
         (signal_when_ready("", "TERM"), 137, "forcing job termination", "FAILED|0:9\nCANCELLED by 61001|0:9\n"),
         (signal_when_ready("--quit-on-interrupt", "INT"), 130, "sending Ctrl-C", "CANCELLED|0:0\nCANCELLED|0:2\n"),
         (
+            "srun sh -c 'scancel $SLURM_JOB_ID.0; exec sleep 1000'".to_owned(),
+            137,
+            "CANCELLED AT",
+            "FAILED|0:9\nCANCELLED by 61001|0:9\n",
+        ),
+        (
             "srun sh -c 'scontrol update jobid=$SLURM_JOB_ID timelimit=0:01; exec sleep 1000'".to_owned(),
             143,
             "DUE TO TIME LIMIT",

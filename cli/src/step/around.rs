@@ -28,10 +28,18 @@ pub(super) struct LocalHooks<'a> {
 
 impl LocalHooks<'_> {
     /// Runs the prolog. The error is the text for standard error, and means that the step must not start.
+    ///
+    /// As in Slurm, only the failure of an executable file aborts the step.
     pub(super) fn run_prolog(&self, program: Option<&str>) -> Result<(), String> {
         match self.run("prolog_srun", program) {
             Ok(0) => Ok(()),
-            Ok(code) => Err(format!("srun: error: srun prolog failed rc = {code}. Aborting step.")),
+            Ok(code) if program.and_then(hook_file).is_some() => {
+                Err(format!("srun: error: srun prolog failed rc = {code}. Aborting step."))
+            }
+            Ok(code) => {
+                complain(&format!("srun: error: srun prolog failed rc = {code}"));
+                Ok(())
+            }
             Err(error) => Err(format!("srun: error: cannot run the prolog: {error}")),
         }
     }
@@ -47,10 +55,12 @@ impl LocalHooks<'_> {
     /// Returns the hook's status as a shell reports it, or 0 if there is no hook.
     fn run(&self, context: &str, program: Option<&str>) -> io::Result<i32> {
         let Some(program) = program.filter(|program| *program != "none") else { return Ok(0) };
-        // A value that names no program is a shell's command line.
-        let line = if is_executable(program) { r#""$0" "$@""# } else { program };
         let mut hook = Command::new("/bin/sh");
-        hook.args(["-c", line, program]).args(self.command);
+        match hook_file(program) {
+            Some(file) => hook.args(["-c", r#""$0" "$@""#]).arg(file),
+            None => hook.args(["-c", program, "sh"]),
+        };
+        hook.args(self.command);
         hook.envs(variables::for_salloc_command(&self.job_environment));
         hook.env("SLURM_JOB_ID", self.job.to_string()).env("SLURM_SCRIPT_CONTEXT", context);
         let status = signals::spawn_unblocked(&mut hook)?.wait()?;
@@ -58,11 +68,19 @@ impl LocalHooks<'_> {
     }
 }
 
+/// Returns the executable file that the value of `--prolog` or `--epilog` names. Any other value is a shell's command
+/// line.
+fn hook_file(value: &str) -> Option<PathBuf> {
+    let path = Path::new(".").join(value);
+    is_executable_file(&path).then_some(path)
+}
+
 /// A shell script that runs a task between its prolog and its epilog. As in Slurm, the prolog can print lines that
 /// begin with `export`, `unset` or `print` to change the task's environment or to add to its output.
 ///
 /// With an epilog the shell stays. It then outlives the signals for the task's process group, and does not wait for the
-/// epilog beyond a limit. What is left of that ends with the step. An image without `sleep` has no limit.
+/// epilog beyond a limit. What is left of that ends with the step. An image without `sleep` has no limit. At the end
+/// the shell repeats the signal that has ended the program, but none that would only stop it.
 const TASK_WRAPPER: &str = r#"
 prolog=$1 epilog=$2 epilog_max_s=$3
 shift 3
@@ -87,7 +105,7 @@ trap : HUP INT QUIT TERM USR1 USR2 ALRM
 status=$?
 trap - HUP INT QUIT TERM USR1 USR2 ALRM
 if command -v sleep >/dev/null; then
-    sleep "$epilog_max_s" >/dev/null 2>&1 &
+    (trap '' HUP TERM USR1 USR2 ALRM; exec sleep "$epilog_max_s") >/dev/null 2>&1 &
     timer=$!
     { "$epilog"; kill -9 "$timer" 2>/dev/null; } &
     if wait "$timer" 2>/dev/null; then
@@ -96,7 +114,9 @@ if command -v sleep >/dev/null; then
 else
     "$epilog"
 fi
-[ "$status" -gt 128 ] && kill -"$((status - 128))" $$
+case $status in
+129 | 13? | 14[0-4] | 15[2-5789]) kill -"$((status - 128))" $$ ;;
+esac
 exit "$status"
 "#;
 
@@ -142,7 +162,11 @@ pub fn broadcast_program(job: u32, is_quiet: bool, command: &[String], destinati
 
 /// Returns whether `program` names a file on this machine that the caller may execute.
 pub(super) fn is_executable(program: &str) -> bool {
-    find_in_path(program).is_some_and(|path| path.is_file() && access(&path, AccessFlags::X_OK).is_ok())
+    find_in_path(program).is_some_and(|path| is_executable_file(&path))
+}
+
+fn is_executable_file(path: &Path) -> bool {
+    path.is_file() && access(path, AccessFlags::X_OK).is_ok()
 }
 
 /// Finds a program's file as a shell does: a name without a slash is looked up in `PATH`.
@@ -163,11 +187,26 @@ mod tests {
         let command = ["train".to_owned()];
         let hooks = LocalHooks { job: 7, job_environment: vec![b"SLURM_NNODES=2".to_vec()], command: &command };
         let check = r#"[ "$SLURM_JOB_ID $SLURM_NNODES $SLURM_SCRIPT_CONTEXT $1" = "7 2 prolog_srun train" ]"#;
-        for program in [None, Some("none"), Some("true"), Some(check)] {
+        assert_eq!(hooks.run("prolog_srun", Some(check)).unwrap(), 0);
+        for program in [None, Some("none"), Some("/bin/true"), Some("exit 3"), Some("/no/such/prolog")] {
             assert_eq!(hooks.run_prolog(program), Ok(()), "{program:?}");
         }
-        let failure = "srun: error: srun prolog failed rc = 3. Aborting step.";
-        assert_eq!(hooks.run_prolog(Some("exit 3")), Err(failure.to_owned()));
+        let failure = "srun: error: srun prolog failed rc = 1. Aborting step.";
+        assert_eq!(hooks.run_prolog(Some("/bin/false")), Err(failure.to_owned()));
+    }
+
+    #[test]
+    fn a_task_with_an_epilog_ends_as_its_program_did() {
+        let mut options = Options::default();
+        options.task_epilog = Some("true".to_owned());
+        // A shell reports 147 for SIGSTOP too.
+        let rows = [("exit 147", Some(147), None), ("exit 255", Some(255), None), ("kill $$", None, Some(15))];
+        for (script, code, signal) in rows {
+            let argv = task_argv(&options, ["sh", "-c", script].map(str::to_owned).to_vec());
+            let words = argv.into_iter().skip(1).map(|word| String::from_utf8(word).unwrap());
+            let status = Command::new("/bin/sh").args(words).output().unwrap().status;
+            assert_eq!((status.code(), status.signal()), (code, signal), "{script}");
+        }
     }
 
     #[test]

@@ -128,8 +128,8 @@ pub struct Options {
     /// The tasks keep the nodes' resource limits instead of inheriting the caller's.
     pub own_limits: bool,
     pub cpu_bind: CpuBind,
-    /// Whether the command line requests GPUs or other generic resources, which the step then has to itself. Those that
-    /// come from the job's environment are shared with other steps.
+    /// Whether the step requests GPUs or other generic resources, which it then has to itself. Variables that only
+    /// repeat the job's request do not count.
     pub gres_said: bool,
     /// Whether the command line requests memory. The job's `SLURM_MEM_PER_*` does not count, so that steps share the
     /// job's memory instead of each holding all of it.
@@ -637,7 +637,7 @@ pub fn parse_with_files(
     options.job.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
     options.x11 = options.x11.or(options.job_id.and_then(|job| X11Nodes::inherited(job, env)));
     let mut warning = if options.job_id.is_some() {
-        options.gres_said = given.has_gres() || variables.get("SLURM_STEP_GRES").is_some();
+        options.gres_said = given.has_gres() || variables.has_gres() || variables.reduces_gpus(&options.job.spec);
         size::of_arbitrary_step(&mut options, &given, env).map_err(|error| COMMAND.report_combination(error))?;
         finish_step(&mut options, &given)?
     } else {

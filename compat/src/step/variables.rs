@@ -3,12 +3,20 @@
 //! The command line overrides the variable of the same option by itself. The rules here are for options that say the
 //! same thing in different ways, such as `--gpus` and a job's `SLURM_GPUS_PER_NODE`.
 
-use gpun_core::layout::GPU;
+use gpun_core::{layout::GPU, spec::JobSpec};
 
-use crate::option::{Flag, getopt::FoundOption};
+use crate::{
+    option::{Flag, getopt::FoundOption},
+    submit::size::count_gpus,
+};
 
 /// Looks up an environment variable.
 type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Returns whether a value of `--gres` requests GPUs, or states that there are none.
+fn decides_gpus(list: &str) -> bool {
+    list.contains(GPU) || list.eq_ignore_ascii_case("none")
+}
 
 /// The options on a command line, by their long names and with their values.
 pub(super) struct GivenOptions<'a>(Vec<(&'static str, &'a str)>);
@@ -41,8 +49,7 @@ impl<'a> GivenOptions<'a> {
         self.has("gpus")
             || self.has("gpus-per-node")
             || self.has_gpus_per_task()
-            || self.has_no_gres()
-            || self.value("gres").is_some_and(|list| list.contains(GPU))
+            || self.value("gres").is_some_and(decides_gpus)
     }
 
     pub(super) fn has_gpus_per_task(&self) -> bool {
@@ -75,6 +82,26 @@ impl Variables<'_> {
         (!self.is_overridden(name, &value)).then_some(value)
     }
 
+    /// Returns whether a variable that no job sets requests generic resources, or states that there are none.
+    pub(super) fn has_gres(&self) -> bool {
+        self.is_set("SLURM_STEP_GRES") || self.is_set("SLURM_GRES")
+    }
+
+    /// Returns whether `spec`, which was read from these variables, requests fewer GPUs than the job has on this node.
+    pub(super) fn reduces_gpus(&self, spec: &JobSpec) -> bool {
+        // The variables may then describe another job or component than the step's.
+        if self.given.has("jobid") || self.is_set("SLURM_HET_SIZE") {
+            return false;
+        }
+        let on_node: u32 = (self.lookup)("SLURM_GPUS_ON_NODE").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let requested = count_gpus(&spec.gres).max(count_gpus(&spec.gres_total));
+        (1..on_node).contains(&requested)
+    }
+
+    fn replaces_gpus(&self) -> bool {
+        self.is_set("SLURM_STEP_GRES") || (self.lookup)("SLURM_GRES").is_some_and(|list| decides_gpus(&list))
+    }
+
     fn is_set(&self, name: &str) -> bool {
         (self.lookup)(name).is_some()
     }
@@ -86,9 +113,8 @@ impl Variables<'_> {
     fn is_overridden(&self, name: &str, value: &str) -> bool {
         let given = self.given;
         match name {
-            "SLURM_GPUS" | "SLURM_GPUS_PER_NODE" => {
-                self.is_in_job() && (given.has_gpus() || self.is_set("SLURM_STEP_GRES"))
-            }
+            "SLURM_GPUS" | "SLURM_GPUS_PER_NODE" => self.is_in_job() && (given.has_gpus() || self.replaces_gpus()),
+            "SLURM_GRES" => self.is_in_job() && given.has_gpus() && decides_gpus(value),
             "SLURM_STEP_GRES" => !self.is_in_job(),
             "SLURM_GPUS_PER_TASK" => self.overrides_gpus_per_task(),
             "SLURM_NTASKS_PER_GPU" => given.has_gpus_per_task(),

@@ -7,6 +7,7 @@
 //! | `N.tasks` | The file lists the number and pid of each task. |
 //! | `N.ssh` | The step is an SSH connection. |
 //! | `N.left` | The step was saved with its job, and has no end on this node. |
+//! | `N.killed` | The step was killed through the controller. |
 //! | `N.end` | The file holds the [`StepEnd`]. |
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -64,6 +65,7 @@ const SOCKET: &str = "sock";
 const TASKS: &str = "tasks";
 const SSH: &str = "ssh";
 const LEFT: &str = "left";
+const KILLED: &str = "killed";
 const END: &str = "end";
 
 /// The files of one step.
@@ -85,6 +87,11 @@ impl StepFiles {
     /// Returns the path of the socket through which later connections reach the step's process.
     pub fn socket(&self) -> PathBuf {
         self.path(SOCKET)
+    }
+
+    /// Returns the path of the file that the job's supervisor creates before it kills the step.
+    pub(crate) fn killed(&self) -> PathBuf {
+        self.path(KILLED)
     }
 
     /// Claims the step for the calling process, for as long as the returned file is open. Returns `None` if the step
@@ -166,7 +173,7 @@ impl StepFiles {
 
     /// Removes the step's files.
     pub fn remove(&self) {
-        for extension in [END, SOCKET, TASKS, LEFT, SSH, LOCK] {
+        for extension in [END, SOCKET, TASKS, LEFT, KILLED, SSH, LOCK] {
             // A file that stays is removed with the job's folder.
             let _ = fs::remove_file(self.path(extension));
         }

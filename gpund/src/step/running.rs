@@ -371,6 +371,7 @@ impl RunningStep<'_> {
             sent_away: !self.began_after_sending_away && self.placement.is_sent_away(),
             job_cancelled: job_end == Some(Cause::Cancelled),
             job_timed_out: job_end == Some(Cause::TimeLimit),
+            step_cancelled: exit.signal == SIGKILL && self.files.killed().exists(),
         }));
         if let Some(pmi) = &self.pmi {
             pmi.ended(number);

@@ -55,7 +55,7 @@ pub(super) struct SessionState {
     pub is_forced: bool,
     /// Whether the end of the allocation has been handled.
     pub is_revoked: bool,
-    /// Whether the user has been told that the job was cancelled or has reached its time limit.
+    /// Whether the user has been told that the job or the step was cancelled, or that the job's time is over.
     pub is_job_end_reported: bool,
     /// Whether an MPI program was terminated because one of its tasks aborted or ended early.
     pub is_mpi_aborted: bool,

@@ -177,20 +177,21 @@ impl Session {
         }
     }
 
-    /// Reports the end of the job, if that is why a task has ended. The node knows it before the controller does.
+    /// Reports that the job or the step was ended from outside, if the node says that this is why a task has ended.
     pub(super) fn report_job_end_of_task(&self, state: &mut SessionState, ended: &TaskEnded) {
-        // An srun inside the job reports the SIGTERM that it receives itself.
-        if self.options.is_in_its_job || !self.options.reports_failed_tasks {
+        if !self.options.reports_failed_tasks {
             return;
         }
-        if ended.job_timed_out {
+        // When the job ends, an srun inside it reports the SIGTERM that it receives itself.
+        let is_outside_job = !self.options.is_in_its_job;
+        if is_outside_job && ended.job_timed_out {
             self.report_job_end(state, DUE_TO_TIME_LIMIT);
-        } else if ended.job_cancelled {
+        } else if ended.step_cancelled || (is_outside_job && ended.job_cancelled) {
             self.report_job_end(state, "");
         }
     }
 
-    /// Prints Slurm's lines for a step whose job ends, unless the step's end has been explained already.
+    /// Prints Slurm's lines for a step that is ended from outside, unless the step's end has been explained already.
     fn report_job_end(&self, state: &mut SessionState, cause: &str) {
         if state.is_job_end_reported || state.is_forced || state.terminated_at.is_some() {
             return;

@@ -11,6 +11,7 @@ use super::{ChildTask, KILL_PATIENCE, Supervisor};
 use crate::checkpoint::gpu;
 use crate::launch::folder::JobDir;
 use crate::step::own_container;
+use crate::step::record::StepFiles;
 use crate::sys::process::hold_init;
 
 impl Supervisor<'_> {
@@ -58,6 +59,12 @@ impl Supervisor<'_> {
         }
         if signal == libc::SIGTERM && to == Target::All && self.start_parking() {
             return Ok(());
+        }
+        if signal == libc::SIGKILL
+            && let Target::Step(step) = to
+        {
+            // The file only decides what srun prints, so the step is killed without it too.
+            let _ = self.sys.create(&StepFiles::new(self.dir.path(), step).killed(), b"", 0o600, None);
         }
         self.order_init(match to {
             Target::Script => Order::Script(number),
