@@ -8,7 +8,7 @@ use crate::{partition::Partition, spec::JobSpec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capacity {
     pub tasks: u64,
-    /// Devices of the first entry of [`JobSpec::gres_total`].
+    /// Devices of one entry of [`JobSpec::gres_total`].
     pub gres: u64,
 }
 
@@ -29,6 +29,17 @@ impl Capacity {
         Self { tasks: self.tasks.saturating_sub(other.tasks), gres: self.gres.saturating_sub(other.gres) }
     }
 
+    /// Returns the smaller of each amount.
+    #[must_use]
+    pub(crate) fn least(self, other: Self) -> Self {
+        Self { tasks: self.tasks.min(other.tasks), gres: self.gres.min(other.gres) }
+    }
+
+    #[must_use]
+    pub(crate) fn times(self, count: usize) -> Self {
+        Self { tasks: self.tasks.saturating_mul(count as u64), gres: self.gres.saturating_mul(count as u64) }
+    }
+
     pub fn covers(self, needed: Self) -> bool {
         self.tasks >= needed.tasks && self.gres >= needed.gres
     }
@@ -36,8 +47,9 @@ impl Capacity {
 
 /// Returns the indexes of `count` nodes, or of all if there are fewer, that together cover `needed`.
 ///
-/// The choice is exact if only tasks or only devices are scarce. If both are, two choices are tried: the nodes with the
-/// most devices, as few of them as will do, and the nodes with the most tasks.
+/// The choice is exact if only tasks or only devices are scarce. If both are, three choices are tried: the nodes with
+/// the most devices, as few of them as will do; the nodes with the most tasks; and the nodes with the largest share of
+/// both. The last one succeeds whenever some nodes could hold equal parts of the job.
 pub fn choose_covering(nodes: &[Capacity], count: usize, needed: Capacity) -> Option<Vec<usize>> {
     let count = count.min(nodes.len());
     // A surplus is of no use, so it must not rank a node above one that has enough of both.
@@ -53,15 +65,21 @@ pub fn choose_covering(nodes: &[Capacity], count: usize, needed: Capacity) -> Op
         rich_gres += gres_of(by_gres[rich_count]);
         rich_count += 1;
     }
+    let covers = |chosen: &[usize]| Capacity::sum(chosen.iter().map(|&index| nodes[index])).covers(needed);
     for kept in [rich_count, 0] {
         let mut chosen = by_gres.clone();
         chosen[kept..].sort_by_key(|&index| Reverse((tasks_of(index), gres_of(index))));
         chosen.truncate(count);
-        if Capacity::sum(chosen.iter().map(|&index| nodes[index])).covers(needed) {
+        if covers(&chosen) {
             return Some(chosen);
         }
     }
-    None
+    // Both shares are multiplied by the product of the needed amounts, so that they are whole numbers.
+    let share_of = |index| tasks_of(index).saturating_mul(needed.gres).min(gres_of(index).saturating_mul(needed.tasks));
+    let mut balanced = by_gres;
+    balanced.sort_by_key(|&index| Reverse(share_of(index)));
+    balanced.truncate(count);
+    covers(&balanced).then_some(balanced)
 }
 
 impl JobSpec {
@@ -102,6 +120,12 @@ mod tests {
         for (count, tasks, gres, expected) in rows {
             assert_eq!(choose_covering(&nodes, count, Capacity { tasks, gres }), expected, "{count} {tasks} {gres}");
         }
+    }
+
+    #[test]
+    fn nodes_with_an_equal_part_of_both_are_found() {
+        let nodes = [(6, 1), (6, 1), (1, 4), (5, 2), (5, 2)].map(|(tasks, gres)| Capacity { tasks, gres });
+        assert_eq!(choose_covering(&nodes, 2, Capacity { tasks: 10, gres: 4 }), Some(vec![3, 4]));
     }
 
     #[test]

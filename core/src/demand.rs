@@ -223,12 +223,12 @@ impl<'a> NodeDemand<'a> {
         if self.need.cpu_unit.is_thread() { cpus } else { cpus - cpus % node.cpu_grain(self.need.cpu_unit) }
     }
 
-    /// Returns how much of the first entry of `gres_total` fits into `room`, but no more than the job asks for.
-    pub fn total_gres_in(&self, node: &Inventory, room: NodeRoom<'_>) -> u32 {
-        let Some(wanted) = self.gres_total.first() else { return 0 };
+    /// Returns how much of one entry of `gres_total` fits into `room`, but no more than the job asks for.
+    pub fn total_gres_in(&self, node: &Inventory, room: NodeRoom<'_>, entry: usize) -> u32 {
+        let Some(wanted) = self.gres_total.get(entry) else { return 0 };
         let mut of_total = self.of_total_least(NodeRole::OneOfSeveral);
         let most = greatest_where(1, wanted.count, |count| {
-            of_total[0] = count;
+            of_total[entry] = count;
             self.has_room(node, room, self.tasks_min, &of_total)
         });
         most.unwrap_or(0)

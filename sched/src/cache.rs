@@ -82,6 +82,7 @@ impl<'a> Planner<'a> {
         let mut request = self.request_of(job, part);
         if preference.restores {
             request.demand.need = request.demand.need.with_checkpoint_of(job);
+            request.nodes_wanted = request.nodes_min;
         }
         request.prefer = preference.features;
         request.demand.need.gpus.memory_max = preference.gpu_memory_max;

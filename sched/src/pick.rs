@@ -382,18 +382,23 @@ impl NodePicker<'_, '_> {
         if chosen.is_some() || remaining != Remaining::Nothing {
             return chosen;
         }
-        self.choose_by_capacity(required, others, others_max)
+        (0..request.demand.gres_total.len())
+            .find_map(|entry| self.choose_by_capacity(required, others, others_max, entry))
     }
 
     /// Chooses `count` of `others` by the rule with which the job was admitted. It costs more than counting free
     /// devices, but allows for their types, and for the CPUs and the memory that come with them.
-    fn choose_by_capacity(&self, required: &[NodeTasks], others: &[NodeTasks], count: usize) -> Option<Vec<NodeTasks>> {
+    fn choose_by_capacity(
+        &self,
+        required: &[NodeTasks],
+        others: &[NodeTasks],
+        count: usize,
+        entry: usize,
+    ) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        let capacity_of = |node: &NodeTasks| self.table.capacity_of(request, *node, self.window);
-        let needed = Capacity {
-            tasks: request.tasks.map_or(0, u64::from),
-            gres: request.demand.gres_total.first()?.count.into(),
-        };
+        let capacity_of = |node: &NodeTasks| self.table.capacity_of(request, entry, *node, self.window);
+        let needed =
+            Capacity { tasks: request.tasks.map_or(0, u64::from), gres: request.demand.gres_total[entry].count.into() };
         let missing = needed.minus(Capacity::sum(required.iter().map(capacity_of)));
         let capacities: Vec<Capacity> = others.iter().map(capacity_of).collect();
         let indexes = choose_covering(&capacities, count, missing)?;

@@ -50,7 +50,12 @@ pub(crate) struct ResourceRequest<'a> {
 impl<'a> ResourceRequest<'a> {
     pub fn new(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
         let spec = &job.spec;
-        let (nodes_min, nodes_max) = spec.node_bounds(partition);
+        let (nodes_min, mut nodes_max) = spec.node_bounds(partition);
+        // A checkpoint holds all of the job's processes, and they are restored on one node.
+        let must_restore = job.checkpoint.is_some() && !job.may_resume_anywhere() && !state.may_start_over(job);
+        if must_restore && nodes_min == 1 {
+            nodes_max = nodes_max.min(1);
+        }
         let (node_list, choice) = spec.named_nodes();
         Self {
             nodes_min,
@@ -138,11 +143,14 @@ impl<'a> ResourceRequest<'a> {
     }
 }
 
-/// Returns the most nodes of a range that the job has a use for: each must get a task, and a device of `--gpus`.
+/// Returns how many nodes of a range the job takes if they are free. Each must get a task. As in Slurm, a job with
+/// `--gpus` takes only as many as its devices need.
 fn nodes_of_use(spec: &JobSpec) -> u32 {
-    let Some(most) = spec.nodes_max else { return 1 };
-    let devices = spec.gres_total.iter().map(|gres| gres.count).filter(|count| *count > 0);
-    devices.chain(spec.ntasks).fold(most, u32::min)
+    let has_total = spec.gres_total.iter().any(|gres| gres.count > 0);
+    match spec.nodes_max {
+        Some(most) if !has_total => most.min(spec.ntasks.unwrap_or(most)),
+        _ => 1,
+    }
 }
 
 /// Returns the feature sets of which all of a job's nodes must share one, in the order in which to try them. Each is

@@ -294,11 +294,17 @@ impl<'a> NodeTable<'a> {
         counts
     }
 
-    /// Returns what a candidate can hold of a request throughout a window.
-    pub fn capacity_of(&self, request: &ResourceRequest<'_>, node: NodeTasks, window: TimeWindow<'_>) -> Capacity {
+    /// Returns what a candidate can hold of a request throughout a window, with the devices of one entry of its total.
+    pub fn capacity_of(
+        &self,
+        request: &ResourceRequest<'_>,
+        entry: usize,
+        node: NodeTasks,
+        window: TimeWindow<'_>,
+    ) -> Capacity {
         let mut free = self.free_in(node.slot, window);
         self.keep_within_partition(request, node.slot, window, &mut free);
-        let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room());
+        let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room(), entry);
         Capacity { tasks: node.tasks.into(), gres: gres.into() }
     }
 

@@ -10,6 +10,7 @@ use gpun_core::{
     node::Inventory,
     partition::Partition,
     spec::{GresRequest, JobSpec, MemoryRequest},
+    topology::Switch,
 };
 use proptest::prelude::*;
 
@@ -76,7 +77,10 @@ fn requests_get_what_slurm_gives_them() {
             range(64, JobSpec { overcommit: true, ..task_job(40, 60) }),
             "n1:10/0/1 n2:10/0/1 n3:10/0/1 n4:10/0/1",
         ),
-        ("-N1-8 --gpus=2", range(8, JobSpec { gres_total: gpus(2), ..any() }), "n2:1/1/1 n3:1/1/1"),
+        ("-N1-8 --gpus=2", range(8, JobSpec { gres_total: gpus(2), ..any() }), "n2:1/2/1"),
+        ("-N1-4 -n4 --gpus=2", range(4, JobSpec { gres_total: gpus(2), ..task_job(4, 60) }), "n2:4/2/4"),
+        ("-n8", task_job(8, 60), "n4:8/0/8"),
+        ("-n8 -N1-4", range(4, task_job(8, 60)), "n1:5/0/5 n2:1/0/1 n3:1/0/1 n4:1/0/1"),
         ("-N1-8 --gpus=6", range(8, JobSpec { gres_total: gpus(6), ..any() }), "n1:1/2/1 n2:1/2/1 n3:1/2/1"),
         (
             "-N1-8 --contiguous -x n4",
@@ -110,6 +114,22 @@ fn requests_get_what_slurm_gives_them() {
     for (case, spec) in refused {
         assert_eq!(allocation_of(spec.clone()), Err(Refusal::NodeConfigUnavailable), "{case}");
         assert_eq!(allocation_of(JobSpec { hold: true, ..spec }).as_deref(), Ok(""), "{case}, held");
+    }
+}
+
+#[test]
+fn each_type_in_a_total_of_gpus_is_compared_with_the_nodes() {
+    // Columns: the GPUs of the types a and b, the most nodes, and the nodes that the job gets.
+    let rows = [(1, 2, 1, Some(1)), (1, 3, 1, None), (2, 2, 1, None), (2, 4, 2, Some(2)), (1, 5, 2, None)];
+    for (a_count, b_count, most, expected) in rows {
+        let node = |a_count, b_count| gpu_node(4, &[("a", a_count), ("b", b_count)]);
+        let mut cluster = Cluster::with_nodes(vec![("n1", node(4, 1)), ("n2", node(1, 2)), ("n3", node(1, 2))]);
+        let gres_total = vec![gres_request("gpu", Some("a"), a_count), gres_request("gpu", Some("b"), b_count)];
+        let found = match cluster.try_submit(JobSpec { gres_total, nodes_max: Some(most), ..JobSpec::default() }) {
+            Outcome::Refused(_) => None,
+            _ => Some(cluster.run_plan().placements.iter().map(|placement| placement.allocs.len()).sum::<usize>()),
+        };
+        assert_eq!(found, expected, "a:{a_count},b:{b_count} on at most {most}");
     }
 }
 
@@ -213,13 +233,35 @@ prop_compose! {
 
 const FEATURES: &[&str] = &["x", "y", "z"];
 
+const PARTITIONS: &[&str] = &["batch", "part"];
+
 prop_compose! {
-    /// Generates a cluster whose only partition has random limits and defaults.
+    /// Generates two leaves, which may lack a common switch. Some nodes are at neither.
+    fn switches()(leaves in prop::collection::vec(0..3_u32, NODES.len()), has_top in any::<bool>()) -> Vec<Switch> {
+        let mut switches = Vec::new();
+        for (leaf, name) in (0..).zip(["left", "right"]) {
+            let nodes = NODES.iter().zip(&leaves).filter(|(_, at)| **at == leaf).map(|(node, _)| (*node).to_owned());
+            let nodes: Vec<String> = nodes.collect();
+            if !nodes.is_empty() {
+                switches.push(Switch { name: name.to_owned(), nodes, switches: Vec::new(), link_speed: None });
+            }
+        }
+        if has_top && !switches.is_empty() {
+            let below = switches.iter().map(|switch| switch.name.clone()).collect();
+            switches.push(Switch { name: "top".to_owned(), nodes: Vec::new(), switches: below, link_speed: None });
+        }
+        switches
+    }
+}
+
+prop_compose! {
+    /// Generates a cluster with random limits and defaults, which a second partition of some nodes has too.
     fn cluster()(
         inventories in prop::collection::vec(inventory(), NODES.len()),
         (min_nodes, max_nodes, max_cpus_per_node) in (optional(1..3_u32), optional(2..5_u32), optional(2..9_u32)),
         (max_time, default_time) in (optional(30..90_u64), optional(1..30_u64)),
         (def_mem_per_cpu, exclusive, whole_cores) in (optional(1..6_u64), rarely_true(), any::<bool>()),
+        (some_nodes, switches) in (prop::sample::subsequence(NODES, 1..=NODES.len()), optional(switches())),
     ) -> Cluster {
         let partition = Partition {
             min_nodes,
@@ -231,7 +273,10 @@ prop_compose! {
             exclusive,
             ..Partition::all_nodes("batch")
         };
-        let mut cluster = Cluster::new(NODES.iter().copied().zip(inventories).collect(), vec![partition]);
+        let nodes = strings(&some_nodes);
+        let part = Partition { name: "part".into(), nodes, is_default: false, ..partition.clone() };
+        let mut cluster = Cluster::new(NODES.iter().copied().zip(inventories).collect(), vec![partition, part]);
+        cluster.configure(|settings| settings.switches = switches.unwrap_or_default());
         if whole_cores {
             cluster.configure(|settings| settings.cpu_unit = CpuUnit::Core);
         }
@@ -274,7 +319,7 @@ prop_compose! {
         ntasks in prop::option::of(1..14_u32),
         (memory, tmp_disk, mincpus) in (memory_request(), optional(0..11_u64), optional(1..6_u32)),
         (features, alternatives, features_same) in (names(FEATURES), names(FEATURES), any::<bool>()),
-        (node_list, exclude) in (names(NODES), names(NODES)),
+        (node_list, exclude, partitions) in (names(NODES), names(NODES), names(PARTITIONS)),
         (exclusive, contiguous, overcommit, spread) in
             (prop::bool::weighted(0.25), rarely_true(), rarely_true(), rarely_true()),
         (one_thread, one_per_socket) in (rarely_true(), rarely_true()),
@@ -297,6 +342,7 @@ prop_compose! {
             features,
             feature_sets: alternatives.into_iter().map(|feature| vec![feature]).collect(),
             features_same,
+            partitions,
             node_list,
             exclude,
             exclusive,

@@ -438,6 +438,23 @@ fn a_saved_job_goes_on_where_the_processor_can_do_as_much() {
 }
 
 #[test]
+fn a_saved_job_is_restored_on_one_node() {
+    for nodes_max in [None, Some(3)] {
+        let mut cluster = Cluster::with_nodes(vec![("n1", cpu_node(2))]);
+        let job = cluster.submit(JobSpec { nodes_max, ..task_job(2, 600) });
+        cluster.run_plan();
+        cluster.launch(job);
+        cluster.end_with_checkpoint(job, &[]);
+        cluster.register_node("n2", cpu_node(1));
+        cluster.register_node("n3", cpu_node(1));
+        assert_eq!(cluster.starts(&cluster.plan()), ["1=n1:2"]);
+
+        cluster.update_node("n1", NodeChange::Drain { reason: "its owner".to_owned() });
+        assert!(cluster.plan().placements.is_empty());
+    }
+}
+
+#[test]
 fn a_failed_restore_is_tried_on_another_node_if_one_could_take_the_job() {
     // The restore fails on n1. Each row has the CPUs of n2, whether n2 is drained, and where the job starts next.
     for (other_cpus, is_drained, expected) in [(2, false, "1=n2:2"), (2, true, "1=n1:2"), (1, false, "1=n1:2")] {

@@ -32,25 +32,32 @@ fn parse_gpu_requests(given: &GivenOption<'_>) -> Result<Vec<GresRequest>, Value
     to_requests(gres::parse_of(GPU, given.value))
 }
 
-/// Replaces an earlier `--gres`. The GPUs of `--gpus-per-node` stay, unless the list names GPUs or is `none`.
+/// The two options that request generic resources on each node. Each replaces only its own earlier value.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NodeRequests {
+    gres: Vec<GresRequest>,
+    gpus_per_node: Vec<GresRequest>,
+}
+
+impl NodeRequests {
+    /// Joins both lists. As in Slurm, `--gres` decides on the GPUs of a type that both request, in whichever order.
+    fn joined(&self) -> Vec<GresRequest> {
+        let is_in_gres = |gpus: &GresRequest| {
+            self.gres.iter().any(|gres| gres.name == GPU && gres.kind == gpus.kind && gres.count > 0)
+        };
+        self.gres.iter().chain(self.gpus_per_node.iter().filter(|gpus| !is_in_gres(gpus))).cloned().collect()
+    }
+}
+
 pub(crate) fn gres(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-    let mut requests = to_requests(gres::parse(given.value))?;
-    if requests.is_empty() || requests.iter().any(|request| request.name == GPU) {
-        submission.has_gpus_per_node = false;
-    }
-    if submission.has_gpus_per_node {
-        requests.extend(submission.spec.gres.iter().filter(|request| request.name == GPU).cloned());
-    }
-    submission.spec.gres = requests;
+    submission.node_requests.gres = to_requests(gres::parse(given.value))?;
+    submission.spec.gres = submission.node_requests.joined();
     Ok(())
 }
 
-/// Replaces the GPUs of each node, and keeps the other resources of `--gres`.
 pub(crate) fn gpus_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-    let requests = parse_gpu_requests(given)?;
-    submission.spec.gres.retain(|request| request.name != GPU);
-    submission.spec.gres.extend(requests);
-    submission.has_gpus_per_node = true;
+    submission.node_requests.gpus_per_node = parse_gpu_requests(given)?;
+    submission.spec.gres = submission.node_requests.joined();
     submission.set_variable("SLURM_GPUS_PER_NODE", given.value);
     Ok(())
 }

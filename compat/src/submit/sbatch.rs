@@ -606,13 +606,15 @@ mod tests {
     }
 
     #[test]
-    fn gres_and_gpus_per_node_override_only_each_others_gpus() {
+    fn gres_decides_on_the_gpus_that_gpus_per_node_requests_too() {
         for (options, want) in [
             ("--gres=fpga:1 --gpus-per-node=2", "fpga:1,gpu:2"),
             ("--gpus-per-node=2 --gres=fpga:1", "fpga:1,gpu:2"),
-            ("--gres=gpu:1,fpga:1 --gpus-per-node=2", "fpga:1,gpu:2"),
+            ("--gres=gpu:1,fpga:1 --gpus-per-node=2", "gpu:1,fpga:1"),
             ("--gpus-per-node=2 --gres=gpu:1", "gpu:1"),
-            ("--gpus-per-node=2 --gres=none", ""),
+            ("--gpus-per-node=2 --gres=none", "gpu:2"),
+            ("--gpus-per-node=2 --gres=gpu:0", "gpu:2"),
+            ("--gres=gpu:a100:2 --gpus-per-node=a100:1", "gpu:2"),
             ("--gres=gpu:1 --gres=fpga:1", "fpga:1"),
         ] {
             let requests = spec(&format!("sbatch {options} f"), "").gres;

@@ -10,7 +10,7 @@ use gpun_core::{
 };
 
 use super::{
-    gpus::{self, RivalSources},
+    gpus::{self, NodeRequests, RivalSources},
     hosts::NamedHosts,
     mail,
     project::ProjectOptions,
@@ -167,8 +167,7 @@ pub struct Submission {
     pub(super) rival_sources: RivalSources,
     /// Set if the last `--vram` probably lacks its unit.
     pub(super) vram_warning: Option<String>,
-    /// Whether the GPUs in `spec.gres` come from `--gpus-per-node` and not from `--gres`.
-    pub(super) has_gpus_per_node: bool,
+    pub(super) node_requests: NodeRequests,
     /// Whether the last `--signal` had the flag `R`.
     signal_has_reservation_flag: bool,
 }

@@ -3,7 +3,10 @@
 //! A node counts with all that it has registered, even while it is down, its owner has taken it back, or others hold
 //! its GPUs' memory. So a job for a machine that is away is accepted, and waits for it.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use crate::{
     State,
@@ -24,17 +27,56 @@ use crate::{
 pub(super) fn fits_when_idle(state: &State, spec: &JobSpec, partition: &Partition) -> bool {
     let fit = IdleFit::new(state, spec, partition);
     let switches = &state.settings.switches;
-    if switches.is_empty() || fit.nodes_max == 1 {
-        return fit.fits_among(|_| true);
+    let nodes = || state.nodes_of(partition).map(|node| &**node);
+    if fit.nodes_max == 1 || (switches.is_empty() && !spec.contiguous) {
+        return fit.fits_on_any(nodes);
     }
-    // Most jobs fit on one node, and are spared the look at the switches.
-    let is_one_enough = fit.nodes_min == 1 && IdleFit { nodes_max: 1, ..fit.clone() }.fits_among(|_| true);
-    if is_one_enough {
+    // Most jobs fit on one node, and are spared the look at switches and neighbours.
+    if fit.nodes_min == 1 && (IdleFit { nodes_max: 1, ..fit.clone() }).fits_on_any(nodes) {
         return true;
     }
-    let networks = networks(switches);
-    networks.iter().any(|network| fit.fits_among(|name| network.contains(name)))
-        || fit.fits_among(|name| !networks.iter().any(|network| network.contains(name)))
+    let mut groups: Vec<Vec<&Node>> = if spec.contiguous { fit.runs_of_neighbours() } else { vec![nodes().collect()] };
+    if !switches.is_empty() {
+        groups = split_by_network(&groups, &networks(switches), spec.contiguous);
+    }
+    groups.iter().any(|group| {
+        if spec.contiguous { fit.fits_on_neighbours(group) } else { fit.fits_on_any(|| group.iter().copied()) }
+    })
+}
+
+/// Splits each group into the nodes of each network. The nodes at no switch count as one more network. With
+/// `keeps_neighbours`, a group is also split wherever a node of another network lies in between.
+fn split_by_network<'a>(
+    groups: &[Vec<&'a Node>],
+    networks: &[BTreeSet<&str>],
+    keeps_neighbours: bool,
+) -> Vec<Vec<&'a Node>> {
+    let mut networks_by_node: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    for (network, names) in networks.iter().enumerate() {
+        for &name in names {
+            networks_by_node.entry(name).or_default().push(network);
+        }
+    }
+    let at_no_switch = vec![networks.len()];
+    let mut parts: Vec<Vec<&Node>> = Vec::new();
+    for group in groups {
+        // Each network has the index of its latest part, and the place in the group of that part's last node.
+        let mut latest: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
+        for (place, &node) in group.iter().enumerate() {
+            for &network in networks_by_node.get(node.name.as_str()).unwrap_or(&at_no_switch) {
+                let part = match latest.get(&network) {
+                    Some(&(part, last)) if !keeps_neighbours || last + 1 == place => part,
+                    _ => {
+                        parts.push(Vec::new());
+                        parts.len() - 1
+                    }
+                };
+                parts[part].push(node);
+                latest.insert(network, (part, place));
+            }
+        }
+    }
+    parts
 }
 
 #[derive(Clone)]
@@ -42,10 +84,10 @@ struct IdleFit<'a> {
     state: &'a State,
     partition: &'a Partition,
     demand: NodeDemand<'a>,
-    needed: Capacity,
+    /// The tasks of `--ntasks`, or 0.
+    tasks: u64,
     nodes_min: usize,
     nodes_max: usize,
-    is_contiguous: bool,
     required: BTreeSet<&'a str>,
     /// The nodes to choose from. Empty means all.
     choice: BTreeSet<&'a str>,
@@ -66,83 +108,103 @@ impl<'a> IdleFit<'a> {
             state,
             partition,
             demand: NodeDemand::new(spec, need, partition, &state.settings),
-            needed: Capacity {
-                tasks: spec.ntasks.map_or(0, u64::from),
-                gres: spec.gres_total.first().map_or(0, |gres| u64::from(gres.count)),
-            },
+            tasks: spec.ntasks.map_or(0, u64::from),
             nodes_min: nodes_min as usize,
             nodes_max: nodes_max as usize,
-            is_contiguous: spec.contiguous,
             required: name_set(required),
             choice: name_set(choice),
             excluded: name_set(&spec.exclude),
         }
     }
 
-    /// Returns true if the job fits on those of the partition's nodes whose names pass `is_reachable`.
-    fn fits_among(&self, is_reachable: impl Fn(&str) -> bool) -> bool {
-        let capacity_of = |node: &Node| if is_reachable(&node.name) { self.capacity_of(node) } else { None };
-        if self.is_contiguous { self.fits_on_neighbours(capacity_of) } else { self.fits_on_any(capacity_of) }
+    /// Returns the indexes of `gres_total`. A job without such a total is tested once, for its tasks.
+    fn entries(&self) -> Range<usize> {
+        0..self.demand.gres_total.len().max(1)
     }
 
-    fn fits_on_any(&self, capacity_of: impl Fn(&Node) -> Option<Capacity>) -> bool {
-        let mut missing = self.needed;
-        for name in &self.required {
-            let node = self.state.node_named(name).filter(|_| self.partition.has_node(name));
-            let Some(capacity) = node.and_then(|node| capacity_of(node)) else { return false };
+    fn needed(&self, entry: usize) -> Capacity {
+        Capacity { tasks: self.tasks, gres: self.demand.gres_total.get(entry).map_or(0, |gres| gres.count.into()) }
+    }
+
+    /// Returns true if the job fits on some of the nodes that `nodes` lists.
+    fn fits_on_any<I: Iterator<Item = &'a Node>>(&self, nodes: impl Fn() -> I) -> bool {
+        self.entries().all(|entry| self.holds_entry(&nodes, entry))
+    }
+
+    /// Returns true if some of the nodes hold the job's tasks and one entry of its `gres_total`.
+    fn holds_entry<I: Iterator<Item = &'a Node>>(&self, nodes: &impl Fn() -> I, entry: usize) -> bool {
+        let mut missing = self.needed(entry);
+        let mut required_count = 0;
+        for node in nodes().filter(|node| self.is_required(node)).take(self.required.len()) {
+            let Some(capacity) = self.capacity_of(node, entry) else { return false };
             missing = missing.minus(capacity);
+            required_count += 1;
         }
-        let Some(others_max) = self.nodes_max.checked_sub(self.required.len()) else { return false };
-        let others_min = self.nodes_min.saturating_sub(self.required.len());
+        if required_count < self.required.len() {
+            return false;
+        }
+        let Some(others_max) = self.nodes_max.checked_sub(required_count) else { return false };
+        let others_min = self.nodes_min.saturating_sub(required_count);
         if others_min == 0 && missing == Capacity::default() {
             return true;
         }
+        // Where tasks and devices compete for a limited number of nodes, only what the planner is sure to find counts.
+        let any_cover_is_found = missing.gres == 0 || missing.tasks <= 1 || self.nodes_max == u32::MAX as usize;
         let mut others = Vec::new();
         let mut held = Capacity::default();
-        for node in self.state.nodes_of(self.partition).filter(|node| !self.required.contains(node.name.as_str())) {
-            let Some(capacity) = capacity_of(node) else { continue };
+        let mut least = missing;
+        for node in nodes().filter(|node| !self.is_required(node)) {
+            let Some(capacity) = self.capacity_of(node, entry) else { continue };
             others.push(capacity);
             held = held.plus(capacity);
-            // The first nodes usually suffice. Where tasks and devices compete, only the planner's own rule counts.
-            let is_sure = missing.gres == 0 || missing.tasks <= 1 || others.len() == 1;
-            if is_sure && (others_min..=others_max).contains(&others.len()) && held.covers(missing) {
+            least = least.least(capacity);
+            // The first nodes usually suffice, which spares a visit to all others.
+            let sure = if any_cover_is_found { held } else { least.times(others.len()) };
+            if (others_min..=others_max).contains(&others.len()) && sure.covers(missing) {
                 return true;
             }
         }
         others.len() >= others_min && choose_covering(&others, others_max, missing).is_some()
     }
 
-    /// Tests each run of nodes that are neighbours in the planner's order, which is by weight and then by name.
-    fn fits_on_neighbours(&self, capacity_of: impl Fn(&Node) -> Option<Capacity>) -> bool {
+    /// Returns the runs of usable nodes that are neighbours in the planner's order, by weight and then by name.
+    fn runs_of_neighbours(&self) -> Vec<Vec<&'a Node>> {
         let mut nodes: Vec<&Node> = self.state.nodes_of(self.partition).map(|node| &**node).collect();
         nodes.sort_by(|a, b| {
             a.inventory.weight.cmp(&b.inventory.weight).then_with(|| natural::compare(&a.name, &b.name))
         });
-        // Entry `i` has the sums over the first `i` nodes of the current run: their capacity and how many are required.
-        let mut sums = vec![(Capacity::default(), 0)];
-        for node in nodes {
-            let Some(capacity) = capacity_of(node) else {
-                sums.truncate(1);
-                continue;
-            };
-            let run_len = sums.len();
-            let (held, required) = sums[run_len - 1];
-            let held = held.plus(capacity);
-            let required = required + usize::from(self.required.contains(node.name.as_str()));
-            sums.push((held, required));
+        nodes.split(|node| self.capacity_of(node, 0).is_none()).map(<[_]>::to_vec).collect()
+    }
 
-            let count = run_len.min(self.nodes_max);
-            let (held_before, required_before) = sums[run_len - count];
-            let has_required = required - required_before == self.required.len();
-            if count >= self.nodes_min && has_required && held.minus(held_before).covers(self.needed) {
-                return true;
+    /// Returns true if the job fits on a stretch of `run`.
+    fn fits_on_neighbours(&self, run: &[&Node]) -> bool {
+        // More nodes never hold less, so only the longest stretches are tested.
+        let count = run.len().min(self.nodes_max);
+        if count < self.nodes_min {
+            return false;
+        }
+        // Place `i` has the sums over the first `i` nodes: how many are required, and their capacity for each entry.
+        let mut required = vec![0];
+        let mut held = vec![vec![Capacity::default()]; self.entries().len()];
+        for (place, node) in run.iter().enumerate() {
+            required.push(required[place] + usize::from(self.is_required(node)));
+            for (entry, sums) in held.iter_mut().enumerate() {
+                sums.push(sums[place].plus(self.capacity_of(node, entry).unwrap_or_default()));
             }
         }
-        false
+        (count..=run.len()).any(|end| {
+            let start = end - count;
+            let covers = |entry: usize| held[entry][end].minus(held[entry][start]).covers(self.needed(entry));
+            required[end] - required[start] == self.required.len() && self.entries().all(covers)
+        })
+    }
+
+    fn is_required(&self, node: &Node) -> bool {
+        self.required.contains(node.name.as_str())
     }
 
     /// Returns what an idle node can hold of the job, or `None` if it cannot be one of the job's nodes.
-    fn capacity_of(&self, node: &Node) -> Option<Capacity> {
+    fn capacity_of(&self, node: &Node, entry: usize) -> Option<Capacity> {
         let name = node.name.as_str();
         let is_allowed = !self.excluded.contains(name) && (self.choice.is_empty() || self.choice.contains(name));
         if !is_allowed || !self.demand.admits(&node.inventory) {
@@ -154,11 +216,12 @@ impl<'a> IdleFit<'a> {
         // The room has only GPUs that suit the job. Testing them again would count the memory that others hold now.
         let mut demand = self.demand;
         demand.need.gpus = GpuNeed::default();
-        let tasks = demand.tasks_in(&node.inventory, room, NodeRole::OneOfSeveral);
+        let role = if self.nodes_max == 1 { NodeRole::Sole } else { NodeRole::OneOfSeveral };
+        let tasks = demand.tasks_in(&node.inventory, room, role);
         if tasks == 0 {
             return None;
         }
-        Some(Capacity { tasks: tasks.into(), gres: demand.total_gres_in(&node.inventory, room).into() })
+        Some(Capacity { tasks: tasks.into(), gres: demand.total_gres_in(&node.inventory, room, entry).into() })
     }
 
     /// Returns the size of each of the node's lots, or 0 for a GPU that does not suit the job.
