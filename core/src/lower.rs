@@ -29,7 +29,7 @@ impl Command {
                 report.lower_task_usage(version);
             }
         }
-        if version < version::SLURM_RULES
+        if version < version::REQUEST_RULES
             && let Self::CreateStep { new, .. } = self
         {
             if !new.spec.tasks_on_nodes.is_empty() {
@@ -37,7 +37,7 @@ impl Command {
             }
             new.spec.layout = None;
         }
-        if version < version::SLURM_RULES && self.uses_new_user_commands() {
+        if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
         }
         if version < version::TRAINING {
@@ -426,7 +426,7 @@ impl JobReport {
     }
 
     fn lower_task_usage(&mut self, version: u16) {
-        if version >= version::SLURM_RULES {
+        if version >= version::REQUEST_RULES {
             return;
         }
         match &mut self.event {

@@ -141,7 +141,7 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 ///
 /// Users have tables of recurring jobs, a running job can be sent a message, and a job's mail can be changed. New
 /// tasks for each node change a number of tasks that followed from the nodes, and only an array can be throttled.
-pub const SLURM_RULES: u16 = 29;
+pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.

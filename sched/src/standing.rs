@@ -66,6 +66,6 @@ pub(crate) fn of_partition(state: &State, job: &Job, partition: &Partition) -> O
     if !partition.takes_qos(job.spec.qos.as_deref()) {
         return Some(Reason::QosNotAllowed);
     }
-    let may_be_shortened = state.entry_version() >= version::SLURM_RULES;
+    let may_be_shortened = state.entry_version() >= version::REQUEST_RULES;
     partition.exceeded_limit(&job.spec, if may_be_shortened { job.shortest_limit() } else { job.time_limit })
 }

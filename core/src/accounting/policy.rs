@@ -165,7 +165,7 @@ impl UsageIncrease<'_> {
 
     /// Returns whether the increase includes a resource and takes a group over its limit of that resource.
     fn exceeds_tres(&self, holder: &UsageGroup, tres: &Tres, limit: u64) -> bool {
-        if *tres == Tres::Node && self.state.entry_version() >= version::SLURM_RULES {
+        if *tres == Tres::Node && self.state.entry_version() >= version::REQUEST_RULES {
             return self.nodes_after(holder) > limit;
         }
         // A group may be over a limit that was lowered. That must not stop jobs which take none of the resource.

@@ -28,7 +28,7 @@ impl State {
             admit_dependency(self, None, dependency)?;
         }
         let limit = self.admit_request(owner, spec, spec.array.as_ref().map_or(1, |array| array.tasks.len()))?;
-        if self.entry_version() >= version::SLURM_RULES {
+        if self.entry_version() >= version::REQUEST_RULES {
             self.admit_times(spec, limit)?;
         }
         Ok(limit)
@@ -248,7 +248,7 @@ fn admit_to_partition(
 fn admit_to_nodes(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
     admit_amounts(state, spec, partition)?;
     let must_fit =
-        state.entry_version() >= version::SLURM_RULES && !spec.hold && state.nodes_of(partition).next().is_some();
+        state.entry_version() >= version::REQUEST_RULES && !spec.hold && state.nodes_of(partition).next().is_some();
     if must_fit && !fits_when_idle(state, spec, partition) {
         return Err(Refusal::NodeConfigUnavailable);
     }

@@ -1,6 +1,6 @@
 //! Installs users' tables of recurring jobs, and returns each such job to the queue after its run.
 //!
-//! Only entries of [`crate::version::SLURM_RULES`] create tables and recurring jobs, so nothing here needs the version.
+//! Only entries of [`crate::version::REQUEST_RULES`] create tables and recurring jobs, so nothing here needs the version.
 
 use std::collections::BTreeSet;
 

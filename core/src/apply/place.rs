@@ -87,7 +87,7 @@ impl Applier<'_> {
         let Some(array) = self.state.job(started).and_then(|job| job.array_id()) else { return };
         let Some(waiting) = self.state.job(array) else { return };
         let is_unmarked = waiting.state == JobState::Pending && !waiting.was_throttled;
-        if self.version >= version::SLURM_RULES && is_unmarked && !self.state.array_may_start(waiting) {
+        if self.version >= version::REQUEST_RULES && is_unmarked && !self.state.array_may_start(waiting) {
             self.change_job_unindexed(array, |job| job.was_throttled = true);
         }
     }
@@ -191,7 +191,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
         return stale("the time limit changed");
     }
     // Under earlier versions, `--time-min` does not let a job into a partition with a shorter maximum.
-    let shortened = placement.time_limit.filter(|_| state.entry_version() >= version::SLURM_RULES);
+    let shortened = placement.time_limit.filter(|_| state.entry_version() >= version::REQUEST_RULES);
     let is_too_long = shortened.unwrap_or(job.time_limit) > partition.max_time;
     if is_too_long || !matches_request(state, job, partition, &placement.allocs) {
         return stale("the request changed");

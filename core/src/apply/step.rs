@@ -220,7 +220,7 @@ impl Applier<'_> {
             // Only the step was cancelled. For its job, the program has failed.
             let was_step_killed = step.record.cancelled_by.is_some() && end.exit != ExitStatus::default();
             let result =
-                if was_step_killed && self.version >= version::SLURM_RULES { JobState::Failed } else { result };
+                if was_step_killed && self.version >= version::REQUEST_RULES { JobState::Failed } else { result };
             self.change_job(job.id, |job| job.end_for_client(ended, result, end.exit));
         }
     }

@@ -207,7 +207,7 @@ impl Applier<'_> {
             None => None,
         };
         let mut spec = std::mem::take(spec);
-        let has_default_qos = self.version >= version::SLURM_RULES && spec.qos.is_none();
+        let has_default_qos = self.version >= version::REQUEST_RULES && spec.qos.is_none();
         let mut charge = None;
         if let Some(charged) = self.state.charged(owner, &spec)? {
             spec.account = charged.account;
@@ -258,7 +258,7 @@ pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
     let Some(partition) = partition else { return };
     // A job without any time limit gets the time until its deadline.
     let has_no_limit = spec.time_limit.or(partition.default_time).is_none();
-    if spec.deadline.is_some() && has_no_limit && state.entry_version() >= version::SLURM_RULES {
+    if spec.deadline.is_some() && has_no_limit && state.entry_version() >= version::REQUEST_RULES {
         spec.time_min.get_or_insert(TimeLimit::Seconds(60).min(partition.max_time));
     }
     if spec.gpus_of_job() == 0 {

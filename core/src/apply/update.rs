@@ -32,7 +32,7 @@ impl Applier<'_> {
         if self.version >= version::DEADLINES && change.deadline.is_some_and(|deadline| deadline <= self.now) {
             return Err(Refusal::Time);
         }
-        if self.version >= version::SLURM_RULES && change.array_max_running.is_some() && job.array.is_none() {
+        if self.version >= version::REQUEST_RULES && change.array_max_running.is_some() && job.array.is_none() {
             return Err(Refusal::Invalid { what: "a limit of running tasks for a job without an array".to_owned() });
         }
         let mut changed = job.clone();
@@ -41,7 +41,7 @@ impl Applier<'_> {
             changed.make_mut().first_name = Some(job.name_in_paths().into());
         }
         changed.make_mut().apply_change(change, hold);
-        if self.version >= version::SLURM_RULES {
+        if self.version >= version::REQUEST_RULES {
             follow_tasks_per_node(&job.spec, change, changed.make_mut());
         }
         if change.priority.is_some() && self.version >= version::SHARES {

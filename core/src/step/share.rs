@@ -163,7 +163,7 @@ fn inherited_gres(job: &Job, alloc: &NodeAlloc, tasks: u32, version: u16) -> Vec
     let per_task = &job.spec.gres_per_task;
     let mut wanted =
         requests_for(alloc.gres.iter().filter(|lot| per_task.iter().all(|request| request.name != lot.name)));
-    if version >= version::SLURM_RULES && job.spec.exclusive {
+    if version >= version::REQUEST_RULES && job.spec.exclusive {
         let requested = requested_on_each_node(job);
         wanted.retain(|lot| requested.iter().all(|request| request.name != lot.name));
         wanted.extend(requested);
@@ -194,7 +194,7 @@ fn default_tasks(job: &Job, spec: &StepSpec, version: u16, candidates: &[Candida
     // A job that was sized for such tasks has further CPUs only through rounding to whole cores.
     let is_sized_for_step =
         job.spec.cpus_per_task == Some(cpus_per_task) && !job.spec.exclusive && job.spec.mincpus.is_none();
-    if version < version::SLURM_RULES || is_sized_for_step {
+    if version < version::REQUEST_RULES || is_sized_for_step {
         return nodes;
     }
     // The smallest nodes count, so that the tasks fit whichever are chosen.
