@@ -59,6 +59,7 @@ pub mod step;
 pub mod submit;
 pub mod text;
 pub mod why;
+pub mod x11;
 
 #[doc(hidden)]
 pub use former::*;

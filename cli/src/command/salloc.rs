@@ -12,9 +12,9 @@ use std::{
 
 use gpun_compat::{
     option::OptionError,
-    step::x11::INHERITED_VARIABLE,
     submit::salloc::{self, COMMAND, Options},
     text::hostlist,
+    x11::INHERITED_VARIABLE,
 };
 use gpun_proto::core::{
     client::Client,

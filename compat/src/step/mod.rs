@@ -8,4 +8,3 @@ pub mod sbcast;
 mod size;
 pub mod srun;
 mod variables;
-pub mod x11;

@@ -10,7 +10,6 @@ use super::{
     bind::CpuBind,
     size,
     variables::{GivenOptions, Variables},
-    x11::X11Nodes,
 };
 use crate::{
     option::{
@@ -28,6 +27,7 @@ use crate::{
         submission::{Submission, non_empty, set},
     },
     text::jobid,
+    x11::X11Nodes,
 };
 
 /// The protocol by which the tasks of an MPI program find each other.

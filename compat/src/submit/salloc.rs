@@ -17,8 +17,8 @@ use crate::{
         ValueError, man,
         rows::{NO_EQUIVALENT, NOT_YET, ONLY_FOR_STEPS, common, define_refused, define_row, ignore, of_job},
     },
-    step::x11::X11Nodes,
     text::signal,
+    x11::X11Nodes,
 };
 
 /// The options of `salloc`.

@@ -12,7 +12,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
 };
 
-use gpun_compat::step::x11::{INHERITED_VARIABLE, X11Nodes};
+use gpun_compat::x11::{INHERITED_VARIABLE, X11Nodes};
 use gpun_proto::{
     pb::{StepLaunch, X11Message, to_step::Message as ToNode, x11_message::Event},
     x11::{CONNECTIONS_MAX, Cookie, Tunnel, message},
