@@ -145,6 +145,8 @@ fn requests_are_shown_as_slurm_shows_them() {
             &["gres/gpu=2\n", "Socks/Node=2 ", "\n   TresPerSocket=gres/gpu:1\n"],
         ),
         ("--ntasks-per-gpu=2 -G2", &["NumCPUs=4 NumTasks=4", "\n   TresPerJob=gres/gpu:2\n   NtasksPerTRES=2\n"]),
+        ("-c1", &["\n   TresPerTask=cpu=1\n"]),
+        ("-C a&a", &["Features=a&a "]),
         ("--gpu-bind=closest", &["\n   TresBind=gres/gpu:closest\n"]),
     ] {
         assert_contains_all(line, &show_job(pending_job(sbatch_spec(line))), fragments);

@@ -380,7 +380,7 @@ impl<'a> JobRow<'a> {
     /// Returns the resources requested per task, such as `cpu=2,gres/gpu=1`.
     pub fn tres_per_task(&self) -> Option<String> {
         let spec = &self.job().spec;
-        let cpus = spec.cpus_per_task.filter(|n| *n > 1).map(|n| format!("cpu={n}"));
+        let cpus = spec.cpus_per_task.map(|n| format!("cpu={n}"));
         let parts: Vec<String> = cpus.into_iter().chain(gres_list(&spec.gres_per_task, '=')).collect();
         (!parts.is_empty()).then(|| parts.join(","))
     }

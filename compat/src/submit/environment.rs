@@ -314,7 +314,8 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
     variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-/// Returns the `SLURM_MEM_PER_*` variable for the job's memory request, or for the default if it made none.
+/// Returns the `SLURM_MEM_PER_*` variable for the job's memory request, or for the default if it made none. As in
+/// Slurm, there is no variable for the whole memory of a node.
 fn memory_variable(facts: &AllocationFacts<'_>) -> Option<(&'static str, String)> {
     let mut request = facts.job.spec.memory;
     if request == MemoryRequest::Default {
@@ -322,16 +323,12 @@ fn memory_variable(facts: &AllocationFacts<'_>) -> Option<(&'static str, String)
             Some(partition) => partition.default_memory(facts.settings),
             None => MemoryRequest::PerCpu(facts.settings.def_mem_per_cpu?),
         };
-        // A node's whole memory is reported only if the job asked for it.
-        if request == MemoryRequest::PerNode(MemoryMib(0)) {
-            return None;
-        }
     }
     match request {
+        MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) => None,
         MemoryRequest::PerNode(memory) => Some(("SLURM_MEM_PER_NODE", memory.0.to_string())),
         MemoryRequest::PerCpu(memory) => Some(("SLURM_MEM_PER_CPU", memory.0.to_string())),
         MemoryRequest::PerGpu(memory) => Some(("SLURM_MEM_PER_GPU", memory.0.to_string())),
-        MemoryRequest::Default => None,
     }
 }
 
@@ -497,6 +494,12 @@ mod tests {
             ],
             &["SLURM_NTASKS=", "SLURM_CPUS_PER_TASK", "SLURM_RESTART_COUNT", "SLURM_ARRAY", "SLURM_MEM_PER", "CUDA_"],
         );
+    }
+
+    #[test]
+    fn a_request_for_all_memory_sets_no_variable() {
+        let spec = JobSpec { memory: MemoryRequest::PerNode(MemoryMib(0)), ..JobSpec::default() };
+        check(&job(spec, vec![alloc(1, 1, 1)]), b"", &[], &["SLURM_MEM_PER"]);
     }
 
     #[test]

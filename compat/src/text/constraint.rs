@@ -24,7 +24,7 @@ pub struct Constraint {
     pub any: Vec<Vec<String>>,
     /// Whether all nodes must satisfy the same alternative.
     pub same: bool,
-    /// The expression with `&` for `,`, if it has alternatives. Otherwise `all` describes it.
+    /// The expression with `&` for `,`. `None` if it is just `all`, joined by `&`.
     pub text: Option<String>,
 }
 
@@ -48,7 +48,10 @@ pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
     let same = normalized.contains(['[', ']']);
     let any = if same { parse_bracketed(&normalized)? } else { parse_expression(&normalized, Nesting::TopLevel)? };
     match any.as_slice() {
-        [all] => Ok(Constraint { all: all.clone(), any: Vec::new(), same: false, text: None }),
+        [all] => {
+            let text = (all.join("&") != normalized).then_some(normalized);
+            Ok(Constraint { all: all.clone(), any: Vec::new(), same: false, text })
+        }
         _ => Ok(Constraint { all: Vec::new(), any, same, text: Some(normalized) }),
     }
 }
