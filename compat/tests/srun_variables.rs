@@ -173,11 +173,11 @@ fn a_steps_options_override_the_gpus_of_its_job() {
         ("SLURM_GPUS=1 SLURM_GPUS_ON_NODE=2 SLURM_HET_SIZE=2", "-n1", "n1"),
         ("SLURM_GPUS=2 SLURM_GRES=gpu:1", "-n1", "n1 node=1"),
         ("SLURM_GRES=gpu:2", "-n1 --gpus=1", "n1 total=1"),
-        ("SLURM_GPUS=4", "-n2 --gpus-per-task=1", "n2 task=1"),
+        ("SLURM_GPUS=4", "-n2 --gpus-per-task=1", "n2 task=1 per_task:1"),
         ("SLURM_GPUS=4", "-n1 --gres=gpu:1", "n1 node=1"),
         ("SLURM_GPUS=4", "-n1 --gres=none", "n1"),
         ("SLURM_GPUS=4 SLURM_STEP_GRES=gpu:1 SLURM_GRES=gpu:2", "-n1", "n1 node=1"),
-        ("", "--gpus=2 --gpus-per-task=1", "task=1"),
+        ("", "--gpus=2 --gpus-per-task=1", "task=1 per_task:1"),
         ("", "--gpus=2 --ntasks-per-gpu=2", "n4 total=2 single:2"),
         ("", "-n1 --gpus=2 --ntasks-per-gpu=2", "n1 total=2 single:2"),
         ("SLURM_CPUS_PER_TASK=4", "-n1 -G1 --cpus-per-gpu=2", "n1 c2 total=1"),
@@ -186,7 +186,7 @@ fn a_steps_options_override_the_gpus_of_its_job() {
         ("SLURM_TRES_PER_TASK=cpu=3", "-n1", "n1 c3"),
         ("SLURM_TRES_PER_TASK=cpu=3 SLURM_CPUS_PER_TASK=2", "-n1", "n1 c2"),
         (per_task, "--gpus=2", "n4 total=2 task=1 per_task:1"),
-        (per_task, "-n2 --gpus-per-task=2", "n2 task=2"),
+        (per_task, "-n2 --gpus-per-task=2", "n2 task=2 per_task:2"),
         (per_task, "-n1 --gres=none", "n1 per_task:1"),
         ("SLURM_GPU_BIND=closest SLURM_TRES_BIND=gres/gpu:single:1", "-n1", "n1 closest"),
     ];
@@ -194,4 +194,35 @@ fn a_steps_options_override_the_gpus_of_its_job() {
         let step = parse(&format!("SLURM_JOB_ID=7 {environment}"), options).unwrap();
         assert_eq!(describe_step(&step), expected, "{environment} {options}");
     }
+}
+
+#[test]
+fn options_about_threads_and_cores_imply_a_binding() {
+    let in_job = "SLURM_JOB_ID=7 SLURM_HINT=compute_bound SLURM_THREADS_PER_CORE=1";
+    let rows = [
+        ("", "", ""),
+        ("", "--hint=compute_bound", "cores"),
+        ("", "--hint=memory_bound", "cores"),
+        ("", "--hint=nomultithread", "threads"),
+        ("", "--hint=multithread", "threads"),
+        ("", "--threads-per-core=1", "threads"),
+        ("", "--hint=compute_bound --threads-per-core=1", "threads"),
+        ("", "--hint=compute_bound --cpu-bind=none", "none"),
+        ("", "--hint=compute_bound --cpu-bind=verbose", "cores"),
+        ("SLURM_JOB_ID=7", "--ntasks-per-core=1", "cores"),
+        (in_job, "", "threads"),
+    ];
+    for (environment, options, expected) in rows {
+        assert_eq!(parse(environment, options).unwrap().cpu_bind.kind, expected, "{environment} {options}");
+    }
+}
+
+#[test]
+fn a_step_cannot_be_both_exclusive_and_overlapping() {
+    for environment in ["", "SLURM_JOB_ID=7"] {
+        let error = parse(environment, "--exclusive --overlap").unwrap_err();
+        assert!(error.contains("--exclusive and --overlap are mutually exclusive"), "{error}");
+    }
+    assert!(parse("SLURM_OVERLAP=1", "--exclusive").is_ok());
+    assert!(parse("", "--exact --overlap").is_ok());
 }

@@ -14,6 +14,10 @@ pub(super) fn finish(options: &mut Options, given: &GivenOptions<'_>) {
     } else if options.gres_said || given.has("ntasks-per-gpu") {
         apply_tasks_per_gpu(options, given);
     }
+    let per_task = count_gpus(&options.job.spec.gres_per_task);
+    if given.has_gpus_per_task() && per_task > 0 {
+        options.job.spec.tres_bind.get_or_insert_with(|| format!("gres/gpu:per_task:{per_task}"));
+    }
     if !given.has_cpus_per_task() && (given.has("cpus-per-gpu") || given.has("gpus")) {
         apply_cpus_per_gpu(options);
     }

@@ -631,10 +631,17 @@ pub fn parse_with_files(
     let plane_size = env("SLURM_DIST_PLANESIZE").and_then(|size| size.parse().ok());
     let mut options = Options { plane_size, ..Options::default() };
     let given = GivenOptions::new(&parsed.options, |index| ROWS.get(index).map(|row| &row.flag));
+    if given.has("exclusive") && given.has("overlap") {
+        let text = "--exclusive and --overlap are mutually exclusive".to_owned();
+        return Err(COMMAND.report_combination(ValueError::Plain(text)));
+    }
     let variables = Variables { lookup: env, given: &given };
     COMMAND.apply_job_env(&mut options, &|name| variables.get(name), context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
     options.job.read_node_files(env, read_file).map_err(|error| COMMAND.report_combination(error))?;
+    if options.cpu_bind.kind.is_empty() {
+        variables.implied_cpu_binding(&options.job.spec).clone_into(&mut options.cpu_bind.kind);
+    }
     options.x11 = options.x11.or(options.job_id.and_then(|job| X11Nodes::inherited(job, env)));
     let mut warning = if options.job_id.is_some() {
         options.gres_said = given.has_gres() || variables.has_gres() || variables.reduces_gpus(&options.job.spec);

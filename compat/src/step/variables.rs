@@ -98,6 +98,22 @@ impl Variables<'_> {
         (1..on_node).contains(&requested)
     }
 
+    /// Returns the type of `--cpu-bind` that follows from the options about threads and cores. It is empty if there are
+    /// none. `spec` was read from these variables and the command line.
+    pub(super) fn implied_cpu_binding(&self, spec: &JobSpec) -> &'static str {
+        let given = self.given;
+        let has_threads =
+            given.has("threads-per-core") || (self.is_set("SLURM_THREADS_PER_CORE") && !given.has("hint"));
+        let hint = given.value("hint").map(str::to_owned).or_else(|| self.get("SLURM_HINT"));
+        match hint.as_deref() {
+            _ if has_threads => "threads",
+            Some("compute_bound" | "memory_bound") => "cores",
+            Some("multithread" | "nomultithread") => "threads",
+            _ if spec.layout.ntasks_per_core == Some(1) => "cores",
+            _ => "",
+        }
+    }
+
     fn replaces_gpus(&self) -> bool {
         self.is_set("SLURM_STEP_GRES") || (self.lookup)("SLURM_GRES").is_some_and(|list| decides_gpus(&list))
     }
