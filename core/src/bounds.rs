@@ -144,6 +144,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         propagate: _,
         is_filtered: _,
         cron: _,
+        cpus_total: _,
         mail,
         session,
     } = spec;

@@ -93,7 +93,7 @@ impl JobSpec {
 
     /// Returns the fewest nodes that the job's tasks need if no node has more than `cpus` CPUs.
     pub fn nodes_needed(&self, cpus: u32) -> u32 {
-        let Some(tasks) = self.ntasks else { return self.nodes_min() };
+        let Some(tasks) = self.task_slots() else { return self.nodes_min() };
         if self.overcommit || cpus == 0 {
             return self.nodes_min();
         }

@@ -55,7 +55,7 @@ impl<'a> NodeDemand<'a> {
     pub fn new(spec: &'a JobSpec, need: NodeRequirements<'a>, partition: &Partition, settings: &Settings) -> Self {
         let per_node = spec.ntasks_per_node.map(|tasks| tasks.max(1));
         // Without --ntasks, every node has the same number of tasks.
-        let (tasks_min, tasks_max) = match spec.ntasks {
+        let (tasks_min, tasks_max) = match spec.task_slots() {
             Some(_) => (1, per_node.unwrap_or(u32::MAX)),
             None => (per_node.unwrap_or(1), per_node.unwrap_or(1)),
         };

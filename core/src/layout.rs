@@ -105,7 +105,7 @@ impl JobSpec {
         let by_tasks = if self.overcommit {
             u64::from(self.nodes_min())
         } else {
-            u64::from(self.tasks()) * u64::from(self.cpus_per_task())
+            u64::from(self.tasks().max(self.task_slots().unwrap_or(0))) * u64::from(self.cpus_per_task())
         };
         by_tasks.max(by_gpus)
     }

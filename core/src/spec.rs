@@ -340,6 +340,9 @@ pub struct JobSpec {
     /// Set for a job that comes from its user's table of recurring jobs. Only the state machine sets it.
     #[n(130)]
     pub cron: Option<Box<crate::cron::Recurrence>>,
+    /// The CPUs of the whole job, after a change has requested them. Only the state machine sets it.
+    #[n(140)]
+    pub cpus_total: Option<u32>,
 }
 
 fn is_false(value: &bool) -> bool {
@@ -370,6 +373,18 @@ impl JobSpec {
     /// one.
     pub fn tasks(&self) -> u32 {
         self.ntasks.unwrap_or_else(|| self.nodes_min().saturating_mul(self.ntasks_per_node.unwrap_or(1))).max(1)
+    }
+
+    /// Returns the number of tasks that the allocation must have room for, or `None` if it follows from the nodes.
+    ///
+    /// As in Slurm, `cpus_total` adds room only to a job that says nothing about its tasks, and no step runs more tasks
+    /// because of it.
+    pub fn task_slots(&self) -> Option<u32> {
+        let Some(cpus) = self.cpus_total else { return self.ntasks };
+        if self.ntasks.is_some() || self.ntasks_per_node.is_some() || !self.gres_per_task.is_empty() {
+            return self.ntasks;
+        }
+        Some(cpus.div_ceil(self.cpus_per_task())).filter(|slots| *slots > self.nodes_min())
     }
 
     /// Returns the feature sets of which all nodes must have the same one. It is empty if each node may have its own.

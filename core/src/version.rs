@@ -141,6 +141,9 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 ///
 /// Users have tables of recurring jobs, a running job can be sent a message, and a job's mail can be changed. New
 /// tasks for each node change a number of tasks that followed from the nodes, and only an array can be throttled.
+///
+/// A new total of CPUs leaves a job's tasks as they are. A request loses those of its partitions that take no
+/// submissions, and `DenyOnLimit` also applies to a partition's default time.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

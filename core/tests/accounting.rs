@@ -418,3 +418,19 @@ fn lists_of_qualities_of_service_follow_the_account_above() {
         assert_eq!(actual, expected, "{changes:?}");
     }
 }
+
+#[test]
+fn deny_on_limit_counts_the_default_time_of_the_partition() {
+    let too_long = Err(Refusal::Policy(over_qos(Rule::MaxWallMin, None)));
+    for (default_minutes, expected) in [(None, Ok(())), (Some(5), Ok(())), (Some(10), too_long)] {
+        let mut world = world_with_accounts();
+        let default_time = default_minutes.map(|minutes: u64| TimeLimit::Seconds(minutes * 60));
+        let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
+        let partition = Partition { default_time, ..Partition::all_nodes("timed") };
+        world.configure(Settings { enforce, ..settings() }, vec![partition]);
+        let limit = limit_qos("low", &[(Rule::MaxWallMin, None, 5)], &[QosFlag::DenyOnLimit]);
+        manage(&mut world, &ROOT, vec![limit]).unwrap();
+        let spec = JobSpec { time_limit: None, partitions: strings(&["timed"]), ..charged_to(None, Some("low")) };
+        assert_eq!(submit_as(&mut world, &ALICE, "alice", spec).map(|_| ()), expected, "{default_minutes:?}");
+    }
+}

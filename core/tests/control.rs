@@ -7,7 +7,7 @@ use gpun_core::{
     job::{JobState, Reason},
     mail::{MailEvent, MailOptions},
     node::{GresInventory, Inventory},
-    partition::{MemoryLimit, Partition},
+    partition::{MemoryLimit, Partition, PartitionState},
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
@@ -69,7 +69,9 @@ fn keys_of_a_job() {
         (JobChange { ntasks_per_node: Some(1), ..no_change() }, denied, not_pending.clone(), |spec| {
             spec.ntasks_per_node == Some(1)
         }),
-        (JobChange { cpus: Some(3), ..no_change() }, Ok(1), not_pending, |spec| spec.ntasks == Some(3)),
+        (JobChange { cpus: Some(3), ..no_change() }, Ok(1), not_pending, |spec| {
+            (spec.ntasks, spec.cpus_total) == (Some(1), Some(3))
+        }),
     ];
     for (change, while_pending, while_running, took_effect) in rows {
         let mut world = world_with_gpus();
@@ -459,4 +461,31 @@ fn the_events_and_the_recipient_of_mail_change_separately() {
         assert_eq!(world.act(&ALICE, update(job, change)), Ok(1));
         assert_eq!(world.job(job).spec.mail, Some(wanted));
     }
+}
+
+#[test]
+fn a_total_of_cpus_adds_room_and_no_tasks() {
+    // The columns are the job's tasks, the CPUs of each, the new total, and the CPUs that the job then needs.
+    let rows = [(None, None, 2, 2), (None, Some(2), 3, 4), (None, Some(4), 2, 4), (Some(2), None, 4, 2)];
+    for (ntasks, cpus_per_task, total, expected) in rows {
+        let mut world = world_with_gpus();
+        let job = world.submit(JobSpec { ntasks, cpus_per_task, ..tasks(1) });
+        world.act(&ALICE, update(job, JobChange { cpus: Some(total), ..no_change() })).unwrap();
+        let spec = &world.job(job).spec;
+        assert_eq!((spec.ntasks, spec.cpus_of_job()), (ntasks, expected), "{ntasks:?} {cpus_per_task:?} {total}");
+    }
+}
+
+#[test]
+fn a_job_loses_the_partitions_that_take_no_submissions() {
+    let mut world = world_with_gpus();
+    let drained = Partition { state: PartitionState::Drain, default: false, ..Partition::all_nodes("drained") };
+    world.configure(settings(), vec![Partition::all_nodes("open"), drained]);
+    let both = strings(&["drained", "open"]);
+    let job = world.submit(JobSpec { partitions: both.clone(), ..tasks(1) });
+    assert_eq!(world.job(job).spec.partitions, ["open"]);
+    world.act(&ALICE, update(job, JobChange { partitions: Some(both), ..no_change() })).unwrap();
+    assert_eq!(world.job(job).spec.partitions, ["open"]);
+    let only_drained = JobSpec { partitions: strings(&["drained"]), ..tasks(1) };
+    assert_eq!(world.try_submit(&ALICE, only_drained), Err(Refusal::PartitionInactive));
 }

@@ -98,7 +98,7 @@ impl Plan {
 
     /// Returns the fewest nodes that a pending job's tasks need, if that is more than the job asks for.
     pub fn nodes_needed(&self, state: &State, job: &Job) -> Option<u32> {
-        if job.state != JobState::Pending || job.spec.ntasks.is_none_or(|tasks| tasks <= 1) {
+        if job.state != JobState::Pending || job.spec.task_slots().is_none_or(|tasks| tasks <= 1) {
             return None;
         }
         let cpus_max = self.node_cpus_max.get_or_init(|| node_cpus_max(state));

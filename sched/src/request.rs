@@ -61,7 +61,7 @@ impl<'a> ResourceRequest<'a> {
             nodes_min,
             nodes_wanted: nodes_of_use(spec).min(nodes_max).max(nodes_min),
             nodes_max,
-            tasks: spec.ntasks.map(|tasks| tasks.max(1)),
+            tasks: spec.task_slots().map(|tasks| tasks.max(1)),
             demand: NodeDemand::new(spec, state.needs_to_start(job), partition, state.settings()),
             contiguous: spec.contiguous,
             partition_cpus: PartitionCpus::of(state, partition),
@@ -148,7 +148,7 @@ impl<'a> ResourceRequest<'a> {
 fn nodes_of_use(spec: &JobSpec) -> u32 {
     let has_total = spec.gres_total.iter().any(|gres| gres.count > 0);
     match spec.nodes_max {
-        Some(most) if !has_total => most.min(spec.ntasks.unwrap_or(most)),
+        Some(most) if !has_total => most.min(spec.task_slots().unwrap_or(most)),
         _ => 1,
     }
 }

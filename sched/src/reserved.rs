@@ -60,7 +60,9 @@ impl GuestKey {
             saves_training: spec.saves_training(),
             uses_gpus: spec.uses_gpus(),
             before_upgrade: [spec.nodes_min() == 1, spec.gpus_of_job() == 0, job.gpu_unsavable],
-            may_spread: spec.nodes_max.map_or(spec.tasks() > 1 || !spec.gres_total.is_empty(), |most| most > 1),
+            may_spread: spec
+                .nodes_max
+                .map_or(spec.task_slots().unwrap_or(spec.tasks()) > 1 || !spec.gres_total.is_empty(), |most| most > 1),
         }
     }
 }

@@ -150,7 +150,7 @@ impl<'a> JobRow<'a> {
         let spec = &self.job().spec;
         match self.started_run() {
             Some(run) => run.cpus(),
-            None => spec.cpus_of_job().max(u64::from(spec.nodes_min())),
+            None => spec.cpus_total.map_or_else(|| spec.cpus_of_job().max(u64::from(spec.nodes_min())), u64::from),
         }
     }
 

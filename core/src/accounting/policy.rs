@@ -484,7 +484,11 @@ impl State {
             return None;
         }
         let added = GroupUsage::of_run(least_tres(self, spec), &[]);
-        let size = JobSize::new(&added.tres, spec.nodes_min().into(), spec.time_limit);
+        let mut wall_time = spec.time_limit;
+        if self.entry_version() >= crate::version::REQUEST_RULES {
+            wall_time = wall_time.or_else(|| self.requested_partitions(spec).next()?.default_time);
+        }
+        let size = JobSize::new(&added.tres, spec.nodes_min().into(), wall_time);
         if let Some(policy) = limits.exceeded_job_size(&size) {
             return Some(policy);
         }

@@ -99,6 +99,15 @@ pub(super) fn admit_resources(state: &State, owner: &Owner, spec: &JobSpec) -> R
     first_limit.ok_or(first_refusal.unwrap_or(Refusal::UnknownPartition))
 }
 
+/// Removes the partitions that take no submissions from a request, so that the job cannot start in one that is being
+/// drained. A request that has no others stays as it is, to be refused.
+pub(super) fn drop_closed_partitions(state: &State, spec: &mut JobSpec) {
+    let is_kept = |name: &String| state.partition(name).is_none_or(|partition| partition.takes_submissions());
+    if spec.partitions.iter().any(is_kept) {
+        spec.partitions.retain(is_kept);
+    }
+}
+
 /// Refuses a job that would wait for ever because of the limits of its partitions.
 fn admit_partition_limits(
     state: &State,

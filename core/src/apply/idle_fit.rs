@@ -108,7 +108,7 @@ impl<'a> IdleFit<'a> {
             state,
             partition,
             demand: NodeDemand::new(spec, need, partition, &state.settings),
-            tasks: spec.ntasks.map_or(0, u64::from),
+            tasks: spec.task_slots().map_or(0, u64::from),
             nodes_min: nodes_min as usize,
             nodes_max: nodes_max as usize,
             required: name_set(required),

@@ -260,7 +260,7 @@ fn matches_request(state: &State, job: &Job, partition: &Partition, allocs: &[No
     node_count >= spec.nodes_min()
         && spec.nodes_max.is_none_or(|max| node_count <= max)
         && partition.max_nodes.is_none_or(|max| node_count <= max)
-        && spec.ntasks.is_none_or(|wanted| u64::from(wanted.max(1)) == tasks)
+        && spec.task_slots().is_none_or(|wanted| u64::from(wanted.max(1)) == tasks)
         && has_total_gres(spec, allocs)
         && share_feature_set(state, spec, allocs)
         && matches_node_list(state, spec, allocs)

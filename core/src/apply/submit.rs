@@ -1,6 +1,6 @@
 //! Turns a submission into jobs: one record, or one for each component of a heterogeneous job.
 
-use super::{Applier, depend::admit_dependency, task_count};
+use super::{Applier, admit::drop_closed_partitions, depend::admit_dependency, task_count};
 use crate::{
     Attempt, JobId, Refusal, RequestId, Shared, State, TimeLimit,
     accounting::Charge,
@@ -200,6 +200,9 @@ impl Applier<'_> {
 
     /// Checks one component, and moves its request out of `spec`.
     fn admit_component(&self, owner: &Owner, spec: &mut JobSpec) -> Result<AdmittedComponent, Refusal> {
+        if self.version >= version::REQUEST_RULES {
+            drop_closed_partitions(self.state, spec);
+        }
         fill_in_defaults(self.state, spec);
         let time_limit = self.state.would_accept(owner, spec)?;
         let dependency = match &spec.dependency {
@@ -244,6 +247,7 @@ fn share_training_option(submit: &mut Submit) {
 /// Writes the site's defaults into a request that leaves them open. Of several partitions, the first counts.
 pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
     let settings = state.settings();
+    spec.cpus_total = None;
     // A user who has a training saved has asked for its script to start again.
     if settings.no_requeue && !spec.saves_training() {
         spec.requeue.get_or_insert(false);

@@ -4,7 +4,7 @@
 
 use super::{
     Applier,
-    admit::admit_resources,
+    admit::{admit_resources, drop_closed_partitions},
     depend::admit_dependency,
     shrink::{nodes_given_up, shrink},
 };
@@ -43,6 +43,13 @@ impl Applier<'_> {
         changed.make_mut().apply_change(change, hold);
         if self.version >= version::REQUEST_RULES {
             follow_tasks_per_node(&job.spec, change, changed.make_mut());
+            change_total_cpus(changed.make_mut().spec.make_mut(), change);
+            if change.partitions.is_some() {
+                drop_closed_partitions(self.state, changed.make_mut().spec.make_mut());
+            }
+        } else if let Some(cpus) = change.cpus {
+            let spec = changed.make_mut().spec.make_mut();
+            spec.ntasks = Some(cpus.div_ceil(spec.cpus_per_task()).max(1));
         }
         if change.priority.is_some() && self.version >= version::SHARES {
             // A fixed priority would let a user's job escape fair share, so a user's value is only an upper bound.
@@ -135,9 +142,17 @@ impl JobChange {
 fn follow_tasks_per_node(old: &JobSpec, change: &JobChange, changed: &mut Job) {
     let Some(per_node) = change.ntasks_per_node else { return };
     let implied_before = old.nodes_min().saturating_mul(old.ntasks_per_node.unwrap_or(1));
-    if change.ntasks.is_none() && change.cpus.is_none() && old.ntasks == Some(implied_before) {
+    if change.ntasks.is_none() && old.ntasks == Some(implied_before) {
         let spec = changed.spec.make_mut();
         spec.ntasks = Some(spec.nodes_min().saturating_mul(per_node.max(1)));
+    }
+}
+
+/// Records a new total of CPUs. A change of the tasks without one outdates the earlier total.
+fn change_total_cpus(spec: &mut JobSpec, change: &JobChange) {
+    let changes_tasks = change.ntasks.is_some() || change.ntasks_per_node.is_some() || change.cpus_per_task.is_some();
+    if change.cpus.is_some() || changes_tasks {
+        spec.cpus_total = change.cpus.filter(|cpus| *cpus > 0);
     }
 }
 
@@ -264,10 +279,6 @@ fn change_resources(spec: &mut JobSpec, change: &JobChange) {
     set_some(&mut spec.ntasks, &change.ntasks);
     set_some(&mut spec.ntasks_per_node, &change.ntasks_per_node);
     set_some(&mut spec.cpus_per_task, &change.cpus_per_task);
-    // This must follow the change of `cpus_per_task`, and overrides that of `ntasks`.
-    if let Some(cpus) = change.cpus {
-        spec.ntasks = Some(cpus.div_ceil(spec.cpus_per_task()).max(1));
-    }
     set_some(&mut spec.mincpus, &change.mincpus);
     set_some(&mut spec.oversubscribe, &change.oversubscribe);
     if let Some(memory) = change.memory_per_node {
