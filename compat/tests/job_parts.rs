@@ -146,11 +146,19 @@ fn requests_are_shown_as_slurm_shows_them() {
         ),
         ("--ntasks-per-gpu=2 -G2", &["NumCPUs=4 NumTasks=4", "\n   TresPerJob=gres/gpu:2\n   NtasksPerTRES=2\n"]),
         ("-c1", &["\n   TresPerTask=cpu=1\n"]),
+        ("-n1 --ntasks-per-node=4", &["MinCPUsNode=1 "]),
+        ("-n2 --ntasks-per-node=4", &["MinCPUsNode=4 "]),
         ("-C a&a", &["Features=a&a "]),
         ("--gpu-bind=closest", &["\n   TresBind=gres/gpu:closest\n"]),
     ] {
         assert_contains_all(line, &show_job(pending_job(sbatch_spec(line))), fragments);
     }
+}
+
+#[test]
+fn a_changed_total_of_cpus_is_shown_beside_the_tasks() {
+    let text = show_job(pending_job(JobSpec { cpus_total: Some(4), ..sbatch_spec("-n2") }));
+    assert_contains_all("NumCPUs=4", &text, &["NumCPUs=4 NumTasks=2 ", "ReqTRES=cpu=4,mem=400M,"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use gpun_core::{
     },
     command::{Act, Identity, JobChange},
     job::Owner,
+    partition::Partition,
     settings::{Enforce, Settings},
     spec::JobSpec,
 };

@@ -479,7 +479,7 @@ fn a_total_of_cpus_adds_room_and_no_tasks() {
 #[test]
 fn a_job_loses_the_partitions_that_take_no_submissions() {
     let mut world = world_with_gpus();
-    let drained = Partition { state: PartitionState::Drain, default: false, ..Partition::all_nodes("drained") };
+    let drained = Partition { state: PartitionState::Drain, is_default: false, ..Partition::all_nodes("drained") };
     world.configure(settings(), vec![Partition::all_nodes("open"), drained]);
     let both = strings(&["drained", "open"]);
     let job = world.submit(JobSpec { partitions: both.clone(), ..tasks(1) });

@@ -157,7 +157,8 @@ impl<'a> JobRow<'a> {
     /// Returns the number of CPUs that the job needs on each node.
     pub fn min_cpus(&self) -> u64 {
         let spec = &self.job().spec;
-        let by_tasks = u64::from(spec.ntasks_per_node.unwrap_or(1).max(1)) * u64::from(spec.cpus_per_task());
+        let tasks = if spec.ntasks == Some(1) { 1 } else { spec.ntasks_per_node.unwrap_or(1).max(1) };
+        let by_tasks = u64::from(tasks) * u64::from(spec.cpus_per_task());
         by_tasks.max(u64::from(spec.mincpus.unwrap_or(0)))
     }
 
@@ -188,9 +189,14 @@ impl<'a> JobRow<'a> {
             return run.allocs.iter().map(|alloc| alloc.memory.0).sum();
         }
         let nodes = u64::from(self.node_count());
+        let spec = &self.job().spec;
         match self.memory(shown) {
+            // As in Slurm, a changed total of CPUs counts towards the memory only when the job starts.
+            MemoryRequest::PerCpu(size) if spec.cpus_total.is_some() => {
+                size.0.saturating_mul(u64::from(spec.tasks()) * u64::from(spec.cpus_per_task()))
+            }
             MemoryRequest::PerCpu(size) => size.0.saturating_mul(self.cpu_count()),
-            MemoryRequest::PerGpu(size) => size.0.saturating_mul(self.job().spec.gpus_of_job()),
+            MemoryRequest::PerGpu(size) => size.0.saturating_mul(spec.gpus_of_job()),
             MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) => {
                 self.view.memory_per_node.0.saturating_mul(nodes)
             }
