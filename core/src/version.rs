@@ -143,7 +143,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// tasks for each node change a number of tasks that followed from the nodes, and only an array can be throttled.
 ///
 /// A new total of CPUs leaves a job's tasks as they are. A request loses those of its partitions that take no
-/// submissions, and `DenyOnLimit` also applies to a partition's default time.
+/// submissions, and `DenyOnLimit` also applies to a partition's default time. A held job's `singleton` condition is
+/// decided when the job is released.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

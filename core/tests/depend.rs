@@ -267,6 +267,21 @@ fn a_singleton_waits_for_earlier_ones_and_running_ones_of_its_name() {
     assert_eq!(readiness(world.job(chain[2])), Ready);
 }
 
+#[test]
+fn a_held_singleton_waits_for_a_job_that_started_before_its_release() {
+    let mut world = World::new();
+    let [alone, overtaken] = ["a", "b"].map(|name| world.submit(JobSpec { hold: true, ..singleton(name) }));
+    let later = world.submit(named("b"));
+    world.place(later, &["n2"]);
+    for job in [alone, overtaken] {
+        assert!(world.job(job).dependency.is_some());
+        world.act(&ALICE, Act::Release(one(job))).unwrap();
+    }
+    assert_eq!(readiness_of_jobs(&world, &[alone, overtaken]), [Readiness::Ready, Readiness::Waiting]);
+    world.end("n2", later, 1, EndKind::Exited, EXIT_OK);
+    assert_eq!(readiness(world.job(overtaken)), Readiness::Ready);
+}
+
 /// Returns a request that waits for the success of `job`, and is cancelled if that becomes impossible.
 fn cancelled_unless_ok(job: JobId) -> JobSpec {
     let dependency = all_of(&[Condition::new(DependencyKind::AfterOk, job)]);

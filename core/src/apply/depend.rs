@@ -10,7 +10,8 @@ use super::{Applier, tick::due_ids};
 use crate::{
     JobId, NodeId, Refusal, Shared, State, TimeMs,
     dependency::{Condition, Dependency, DependencyKind},
-    job::{ArrayRole, Job, JobState, Reason},
+    job::{ArrayRole, Hold, Job, JobState, Reason},
+    version,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,9 @@ impl Applier<'_> {
     pub(super) fn propagate_changes(&mut self) {
         while let Some(id) = self.progressed_jobs.pop_first() {
             let Some(job) = self.state.jobs.get(&id).cloned() else { continue };
+            if self.version >= version::REQUEST_RULES && has_open_singleton(&job) {
+                self.review_dependency(id, None);
+            }
             self.align_components(&job);
             self.review_dependents(id, &job);
             if let Some(array) = job.array_id()
@@ -118,8 +122,7 @@ impl Applier<'_> {
         let waiting: Vec<JobId> = self.state.singletons_named(ended).collect();
         for id in waiting {
             self.review_dependency(id, None);
-            let remaining = self.state.jobs.get(&id).and_then(|job| job.dependency.as_ref());
-            if remaining.is_some_and(|dependency| dependency.has_singleton()) {
+            if self.state.jobs.get(&id).is_some_and(|job| has_open_singleton(job)) {
                 return;
             }
         }
@@ -164,6 +167,10 @@ impl Applier<'_> {
     }
 }
 
+pub(super) fn has_open_singleton(job: &Job) -> bool {
+    job.dependency.as_ref().is_some_and(|dependency| dependency.has_singleton())
+}
+
 /// Returns what is left of a dependency, or `None` if it is met.
 fn remaining_conditions(
     state: &State,
@@ -202,7 +209,9 @@ fn evaluate(
         return if due <= now { ConditionStatus::Met } else { ConditionStatus::Open };
     }
     if condition.kind == DependencyKind::Singleton {
-        return if state.name_is_free_for(job) { ConditionStatus::Met } else { ConditionStatus::Open };
+        // Another job of that name can start while this one is held, so the condition is decided at its release.
+        let is_postponed = job.hold != Hold::None && state.entry_version() >= version::REQUEST_RULES;
+        return if !is_postponed && state.name_is_free_for(job) { ConditionStatus::Met } else { ConditionStatus::Open };
     }
     match find_target(state, job, condition) {
         ConditionTarget::Job(other) => evaluate_on_job(other, condition, now),

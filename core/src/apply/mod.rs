@@ -188,6 +188,7 @@ impl Applier<'_> {
             self.state.free_nodes(&job);
         }
         let old_progress = Progress::of(&job);
+        let old_hold = job.hold;
         let was_over = job.is_over();
         let old_standing = MailSnapshot::of(&job, self.now);
         // This is the job before the edit, if it had a run then.
@@ -207,7 +208,9 @@ impl Applier<'_> {
         }
         self.record_history(&job, was_over, ran.as_deref());
         self.write_letters(&mut job, old_standing);
-        if Progress::of(&job) != old_progress {
+        // The release of a held job decides its `singleton` condition.
+        let is_singleton_due = job.hold != old_hold && depend::has_open_singleton(&job);
+        if Progress::of(&job) != old_progress || (is_singleton_due && self.version >= crate::version::REQUEST_RULES) {
             self.progressed_jobs.insert(id);
         }
         self.insert_job(job);
