@@ -148,6 +148,8 @@ fn requests_are_shown_as_slurm_shows_them() {
         ("-c1", &["\n   TresPerTask=cpu=1\n"]),
         ("-n1 --ntasks-per-node=4", &["MinCPUsNode=1 "]),
         ("-n2 --ntasks-per-node=4", &["MinCPUsNode=4 "]),
+        ("--gres=gpu:0", &["node=1,billing=1\n", "\n   TresPerNode=gres/gpu:0\n"]),
+        ("-N1 -G0", &["node=1,billing=1\n", "\n   TresPerJob=gres/gpu:0\n"]),
         ("-C a&a", &["Features=a&a "]),
         ("--gpu-bind=closest", &["\n   TresBind=gres/gpu:closest\n"]),
     ] {

@@ -88,6 +88,7 @@ fn admission() {
         ("a GPU of a kind", with_gres(Some("a100"), "gpu", 1), Ok(())),
         ("a GPU of another kind", with_gres(Some("v100"), "gpu", 1), Err(NodeConfigUnavailable)),
         ("more GPUs than a node has", with_gres(None, "gpu", 3), Err(NodeConfigUnavailable)),
+        ("none of a resource that does not exist", with_gres(None, "fpga", 0), Ok(())),
         ("no such resource", with_gres(None, "fpga", 1), Err(Gres)),
         (
             "an unknown node",

@@ -220,7 +220,7 @@ impl<'a> JobRow<'a> {
                 out.add_gres(&gres.name, gres.indexes.len());
             }
         } else {
-            for (name, _, count) in self.job().spec.gres_of_job().iter() {
+            for (name, _, count) in self.job().spec.gres_of_job().iter().filter(|(_, _, count)| *count > 0) {
                 out.add_gres(name, u64::from(*count));
             }
         }

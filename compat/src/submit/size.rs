@@ -123,6 +123,7 @@ struct Counts {
 pub(super) fn derive(spec: &mut JobSpec, options: SizeOptions) -> Result<Option<String>, SizeError> {
     let has_node_option = spec.nodes_min.is_some();
     add_gpu_for_vram(spec);
+    let [empty_per_node, empty_total] = [&spec.gres, &spec.gres_total].map(|list| empty_gpu_requests(list));
     drop_empty_requests(spec);
     let resources = counts_by_type(spec)?;
 
@@ -150,6 +151,13 @@ pub(super) fn derive(spec: &mut JobSpec, options: SizeOptions) -> Result<Option<
     fit_node_range(spec)?;
     check_options_per_gpu(spec)?;
     bind_gpus(spec);
+    // Slurm lists a request for no GPUs with the job.
+    if !requests_resource(spec, GPU) {
+        spec.gres.extend(empty_per_node);
+        if spec.gres.iter().all(|request| request.count == 0) && spec.gres_per_task.is_empty() {
+            spec.gres_total.extend(empty_total);
+        }
+    }
     Ok(warning)
 }
 
@@ -185,7 +193,11 @@ fn add_gpu_for_vram(spec: &mut JobSpec) {
     }
 }
 
-/// Removes requests such as `gpu:0`, which must also be accepted by a cluster that lacks the resource.
+fn empty_gpu_requests(list: &[GresRequest]) -> Vec<GresRequest> {
+    list.iter().filter(|request| request.name == GPU && request.count == 0).cloned().collect()
+}
+
+/// Removes requests such as `mps:0`, which must also be accepted by a cluster that lacks the resource.
 fn drop_empty_requests(spec: &mut JobSpec) {
     for list in [&mut spec.gres, &mut spec.gres_total, &mut spec.gres_per_task, &mut spec.gres_per_socket] {
         list.retain(|request| request.count > 0);

@@ -282,7 +282,8 @@ fn admit_amounts(state: &State, spec: &JobSpec, partition: &Partition) -> Result
         return Err(Refusal::NodeCount);
     }
     let gres_lists = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
-    if !gres_lists.into_iter().flatten().all(|request| cluster_has_gres(state, request)) {
+    let is_waived = |request: &GresRequest| request.count == 0 && state.entry_version() >= version::REQUEST_RULES;
+    if !gres_lists.into_iter().flatten().all(|request| is_waived(request) || cluster_has_gres(state, request)) {
         return Err(Refusal::Gres);
     }
     // A held job need not fit yet: before its release, its request may change or nodes may be added.
