@@ -635,7 +635,7 @@ fn the_default_partition_keeps_its_star_in_a_narrow_column() {
 #[test]
 fn a_nodes_address_replaces_its_host_name() {
     let mut node = sample_node(1, None, &[], 1);
-    node.node.inventory.address = "n1.example.org".to_owned();
+    node.node.inventory.make_mut().address = "n1.example.org".to_owned();
     let block = node::show(&node, &BTreeSet::new(), Detail::default(), &format_context());
     assert!(block.contains("NodeAddr=n1.example.org NodeHostName=n1.example.org "), "{block}");
 }

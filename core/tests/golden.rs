@@ -238,6 +238,7 @@ fn entries() -> Vec<Entry> {
         beside: None,
         nodes_max: Some(2),
         limit_s: Some(60),
+        tasks_on_nodes: vec![1],
         layout: Some(gpun_core::step::Distribution::Plane(2)),
     };
     let create_step = |job, id: u8, spec| Command::CreateStep {

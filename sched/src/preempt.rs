@@ -179,7 +179,7 @@ impl<'a> Planner<'a> {
         false
     }
 
-    fn try_preempt_in(&mut self, job: &'a Job, part: usize, set: Option<&'a [String]>) -> bool {
+    fn try_preempt_in(&mut self, job: &'a Job, part: usize, set: Option<&'a [Vec<String>]>) -> bool {
         let demand = Demand {
             view: self.view_of(part),
             shape: self.shape_of(job, part, set),
