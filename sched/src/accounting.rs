@@ -87,7 +87,7 @@ impl<'a> Planner<'a> {
     /// Returns the places of the nodes that each of the job's groups is on, if it has exceeded a limit on nodes.
     fn places_of_groups(&self, job: &Job, view: usize) -> Vec<Vec<usize>> {
         let mut choices = Vec::new();
-        if !self.exceeded_limit.is_some_and(|(_, limit)| limit.tres == Some(TresClass::Node)) {
+        if self.exceeded_limit.is_none_or(|(_, limit)| limit.tres != Some(TresClass::Node)) {
             return choices;
         }
         for nodes in self.state.nodes_of_groups(job, &self.tally) {

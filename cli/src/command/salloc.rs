@@ -96,7 +96,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         if line.options.x11.is_some()
             && let Err(why) = x11::UserDisplay::find()
         {
-            return Err(OptionError { text: format!("salloc: error: {why}\n"), status: x11::NO_DISPLAY_STATUS });
+            return Err(OptionError { text: format!("salloc: error: {why}\n"), status: x11::NO_DISPLAY_STATUS.into() });
         }
         parts.push(line.options);
         argv = line.operands;

@@ -313,7 +313,13 @@ mod tests {
     #[test]
     fn a_disabled_entry_is_shown_as_a_comment() {
         let text = b"#SCRON -J a\nV=1\n@daily a\n@daily $V".to_vec();
-        let table = Crontab { text, zone: ZoneOffsets::default(), entries: Vec::new(), disabled_lines: [1, 3].into() };
+        let table = Crontab {
+            text,
+            zone: ZoneOffsets::default(),
+            entries: Vec::new(),
+            disabled_lines: [1, 3].into(),
+            user: None,
+        };
         assert_eq!(show(&table), b"#DISABLED: #SCRON -J a\nV=1\n#DISABLED: @daily a\n@daily $V\n");
     }
 }

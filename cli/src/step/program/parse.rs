@@ -126,7 +126,7 @@ fn parse_part(
     if options.x11.is_some()
         && let Err(why) = x11::UserDisplay::find()
     {
-        return Err(OptionError { text: format!("srun: error: {why}\n"), status: x11::NO_DISPLAY_STATUS });
+        return Err(OptionError { text: format!("srun: error: {why}\n"), status: x11::NO_DISPLAY_STATUS.into() });
     }
     depot::pin_and_wait(COMMAND.program, &mut options.job.spec).map_err(|error| option_error(&error.to_string()))?;
     if !line.warning.is_empty() && !options.job.quiet {
