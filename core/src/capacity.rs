@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::{partition::Partition, spec::JobSpec};
 
-/// What nodes can hold of a job, or what the job needs of them together.
+/// The tasks and devices of a job that nodes can hold, or that the job needs in total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capacity {
     pub tasks: u64,

@@ -324,7 +324,7 @@ pub struct PartEndReport {
     /// The last state of the part's trainings. `None` leaves that of the last [`JobEvent::Training`].
     #[n(8)]
     pub training: Option<Box<PartTraining>>,
-    /// What the batch script used without its steps, which `usage` includes.
+    /// The batch script's usage without its steps. `usage` includes them.
     #[n(20)]
     pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
 }

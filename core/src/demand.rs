@@ -1,4 +1,4 @@
-//! What a request takes of one node, and how many of its tasks fit there.
+//! Computes what a request takes of one node, and how many of its tasks fit there.
 //!
 //! Admission asks this of idle nodes, the planner of what is free, and the check of a placement of the result. They
 //! must agree, or an accepted job would never start.

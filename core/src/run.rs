@@ -60,7 +60,7 @@ pub struct Run {
     /// The end of the script, if the first node has reported it before its epilog. See [`crate::job::Job::in_epilog`].
     #[n(20)]
     pub before_epilog: Option<Box<PartEnd>>,
-    /// What the batch script used without its steps, if its node has reported that.
+    /// The batch script's usage without its steps, if its node has reported it.
     #[n(30)]
     pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
 }

@@ -1,4 +1,4 @@
-//! What the tasks of a step have used, summarised so that its size does not depend on their number.
+//! Summarises the usage of a step's tasks in a record whose size does not depend on their number.
 
 use minicbor::{Decode, Encode};
 

@@ -126,25 +126,16 @@ pub const TRAINING: u16 = 28;
 /// The history notes the failure of a sealed job whose missing files have not come home after its record was written.
 pub(crate) const LATE_FAILURES: u16 = TRAINING;
 
-/// Submissions, placements and steps follow Slurm's rules in more cases.
-///
-/// Nodes report the usage of scripts and steps task by task, and a step records its layout. A job notes whether it asked
-/// for its quality of service, and whether its array's limit has held it back.
-///
-/// A request is refused unless idle nodes could run it, and so is a deadline or a shortest limit that cannot be met. A
-/// job with a deadline and no limit gets the time until then, and a shortest limit lets a job into a partition with a
-/// lower maximum. A group's limit on nodes counts each node once.
-///
-/// A step with CPUs for each task and no number of tasks fills its nodes, and in a job with whole nodes a step inherits
-/// only the generic resources that the job requested. A job of `srun` fails if its step is killed.
-/// A step can state the tasks on each of its nodes.
-///
-/// Users have tables of recurring jobs, a running job can be sent a message, and a job's mail can be changed. New
-/// tasks for each node change a number of tasks that followed from the nodes, and only an array can be throttled.
-///
-/// A new total of CPUs leaves a job's tasks as they are. A request loses those of its partitions that take no
-/// submissions, and `DenyOnLimit` also applies to a partition's default time. A held job's `singleton` condition is
-/// decided when the job is released.
+/// Requests, steps and their records follow Slurm in more cases. A request is refused unless idle nodes could run it
+/// and its deadline and shortest limit can be met. It loses the partitions that take no submissions, and a count of 0
+/// needs no such resource. A deadline sets a missing time limit, and a shortest limit lets a job into a partition with
+/// a lower maximum. `DenyOnLimit` covers a partition's default time, a group's limit counts each node once, and a held
+/// job's `singleton` condition is decided at its release. In an update, new tasks for each node change a number of
+/// tasks that followed from the nodes, a new total of CPUs changes none, and only an array can be throttled. A step
+/// with only CPUs for each task fills its nodes, one in a job with whole nodes inherits only the generic resources that
+/// the job requested, and a killed step fails a job of `srun`. The entries also bring recurring jobs, messages to jobs,
+/// changes of mail, a step's layout and its tasks on each node, usage by task, and whether a job named its quality of
+/// service or was held back by its array's limit.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -57,7 +57,7 @@ async fn sample_in_thread(mut sampler: Sampler) -> Option<Sampler> {
 
 struct Sampler {
     dir: JobDir,
-    /// What is read once, for the first sample.
+    /// The job's control groups and launch, which are read once, for the first sample.
     job: Option<(Cgroups, LaunchSpec)>,
     interval: Duration,
 }

@@ -60,7 +60,7 @@ pub struct ExitRecord {
     /// The last state of the job's trainings, if it has `--checkpoint=training` and its container ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub training: Option<Box<TrainingStatus>>,
-    /// What the batch script used without its steps, which `usage` includes.
+    /// The batch script's usage without its steps. `usage` includes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub script_usage: Option<Box<crate::usage::TaskCounters>>,
 }

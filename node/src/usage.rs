@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// The most tasks whose counters are taken over from a checkpoint, which may come from an untrusted machine.
 const CARRIED_TASKS_MAX: usize = 4096;
 
-/// What one task has used, together with the processes that it has started.
+/// The usage of one task, together with the processes that it has started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskCounters {

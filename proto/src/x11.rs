@@ -35,7 +35,7 @@ pub fn socket_path(display: u32) -> String {
     format!("/tmp/.X11-unix/X{display}")
 }
 
-/// Encodes one entry of an Xauthority file. An empty `display` stands for every number.
+/// Encodes one entry of an Xauthority file. An empty `display` matches every number.
 pub fn authority_entry(family: u16, address: &[u8], display: &str, cookie: &[u8]) -> Vec<u8> {
     let mut entry = family.to_be_bytes().to_vec();
     for field in [address, display.as_bytes(), COOKIE_KIND, cookie] {
@@ -125,7 +125,7 @@ impl Connection {
     }
 }
 
-/// One side's sockets. No call blocks.
+/// The X11 connections at one end of a step's session. No call blocks.
 ///
 /// Call [`Tunnel::next_message`] until it returns `None`: when the tunnel's descriptor is readable, and after
 /// [`Tunnel::add`] and [`Tunnel::receive`].

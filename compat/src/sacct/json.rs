@@ -213,7 +213,7 @@ pub(crate) fn files(row: &JobRow<'_>) -> Value {
 /// A metric with the type, name and id under which Slurm lists it.
 type ListedMetric = (Metric, &'static str, &'static str, u32);
 
-/// What a step has taken in, which Slurm's documents call `requested`.
+/// The metrics of a step's input, which Slurm's documents call `requested`.
 const USAGE_IN: &[ListedMetric] = &[
     (Metric::Cpu, "cpu", "", 1),
     (Metric::Resident, "mem", "", 2),
@@ -222,7 +222,7 @@ const USAGE_IN: &[ListedMetric] = &[
     (Metric::PageFaults, "pages", "", 8),
 ];
 
-/// What a step has put out, which Slurm's documents call `consumed`.
+/// The metrics of a step's output, which Slurm's documents call `consumed`.
 const USAGE_OUT: &[ListedMetric] = &[(Metric::Written, "fs", "disk", 6)];
 
 /// Returns a step's usage, with CPU time in milliseconds and sizes in bytes. Unknown metrics are left out.

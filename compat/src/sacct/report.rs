@@ -350,12 +350,15 @@ impl<'a> SacctLine<'a> {
     }
 }
 
-/// Adds up the usage of two nodes or steps. The peak of memory is the greater one, and GPUs are summed.
-fn add_usage(sum: Usage, more: Usage) -> Usage {
-    let add_gpus = |one: GpuUsage, other: GpuUsage| GpuUsage {
+fn add_gpus(one: GpuUsage, other: GpuUsage) -> GpuUsage {
+    GpuUsage {
         percent: one.percent.zip(other.percent).map(|(one, other)| one.saturating_add(other)),
         memory: MemoryMib(one.memory.0.saturating_add(other.memory.0)),
-    };
+    }
+}
+
+/// Adds up the usage of two nodes or steps. The peak of memory is the greater one, and GPUs are summed.
+fn add_usage(sum: Usage, more: Usage) -> Usage {
     Usage {
         max_rss_kib: sum.max_rss_kib.max(more.max_rss_kib),
         user_ms: sum.user_ms.saturating_add(more.user_ms),

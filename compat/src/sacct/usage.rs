@@ -173,7 +173,8 @@ pub(super) fn tres_usage_text(
         None => (is_sum && !line.is_job() && line.ended().is_some()).then(|| "0".to_owned()),
     };
     // GPUs are measured for each node of a job, not for its tasks. So the job's own line has them too.
-    let gpu = line.usage().gpu.filter(|_| is_sum || matches!(aggregate, Aggregate::Max | Aggregate::Min));
+    let shows_gpus = is_sum || matches!(aggregate, Aggregate::Max | Aggregate::Min);
+    let gpu = if shows_gpus { line.usage().gpu } else { None };
     let entries = match direction {
         Direction::In => vec![
             ("cpu", text(Metric::Cpu)),

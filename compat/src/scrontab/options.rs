@@ -8,7 +8,7 @@ use crate::option::{
     rows::{common, define_row, ignore},
 };
 
-/// What is done with the table.
+/// The operation on a user's table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Edit,

@@ -9,7 +9,7 @@ use jiff::{Timestamp, tz::TimeZone};
 /// The most changes of the clocks that a table keeps: those of fifty years with daylight saving time.
 const ZONE_CHANGES_MAX: usize = 100;
 
-/// The words that stand for five fields.
+/// The shortcuts, each with the five fields that it replaces.
 const SHORTCUTS: [(&str, &str); 10] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),

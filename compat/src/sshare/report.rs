@@ -182,7 +182,7 @@ fn is_selected(options: &Options, view: &ShareView, caller: &str) -> bool {
     let user_matches = match &view.user {
         None => !options.only_users,
         // Programs take the accounts in `sshare -U` for the only ones that the user may name. A user without an
-        // association stands below `root` in the tree, but was not given that account.
+        // association is listed below `root` in the tree, but was not given that account.
         Some(_) if options.only_users && view.uid.is_some() => false,
         Some(_) if options.all => true,
         Some(user) if options.users.is_empty() => user.eq_ignore_ascii_case(caller),

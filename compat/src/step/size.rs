@@ -20,7 +20,7 @@ pub(super) fn of_allocation(options: &mut Options) -> Result<String, ValueError>
     Ok(warning)
 }
 
-/// Gives a step of an existing job one task for each entry of its list of nodes, if its distribution is arbitrary.
+/// Sizes a step of an existing job if its distribution is arbitrary: one task for each entry of its list of nodes.
 pub(super) fn of_arbitrary_step(
     options: &mut Options,
     given: &GivenOptions<'_>,

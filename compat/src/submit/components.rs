@@ -2,7 +2,7 @@
 
 use gpun_core::spec::{JobSpec, MemoryRequest};
 
-/// Gives each component the options that it leaves open and that Slurm's commands carry over from the one before it.
+/// Fills in each component's unset options from the one before it, for the options that Slurm's commands carry over.
 /// The first component takes them from the last.
 pub fn carry_over(mut components: Vec<&mut JobSpec>) {
     let count = components.len();

@@ -294,7 +294,7 @@ fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)
     // As in Slurm, `SLURM_NTASKS` is set only if an option determines it, not for the default of one task on each node.
     let ntasks = spec.ntasks.or(spec.ntasks_per_node.map(|tasks| tasks.saturating_mul(facts.places.len() as u32)));
     // Beside `--ntasks-per-gpu`, the tasks of a node are only derived.
-    let ntasks_per_node = spec.ntasks_per_node.filter(|_| spec.ntasks_per_gpu.is_none());
+    let ntasks_per_node = if spec.ntasks_per_gpu.is_some() { None } else { spec.ntasks_per_node };
     let variables = [
         ("SLURM_JOB_ACCOUNT", spec.account.clone()),
         ("SLURM_JOB_DEPENDENCY", spec.dependency.as_ref().map(dependency::text)),

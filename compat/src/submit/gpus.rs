@@ -146,7 +146,7 @@ fn invalid_tres() -> ValueError {
     ValueError::Plain("Invalid Trackable RESource (TRES) specification".to_owned())
 }
 
-/// Where the options that exclude each other were given.
+/// The sources of the options that exclude each other.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RivalSources {
     pub cpus_per_task: Option<Source>,

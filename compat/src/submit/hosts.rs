@@ -165,7 +165,7 @@ impl Submission {
         Ok(())
     }
 
-    /// Gives a step that names no nodes the list of its job's arbitrary distribution.
+    /// Copies the list of the job's arbitrary distribution to a step that names no nodes.
     pub(crate) fn inherit_arbitrary_list(&mut self, env: &dyn Fn(&str) -> Option<String>) {
         if self.spec.node_list.is_empty()
             && let Some(Ok(hosts)) = env("SLURM_ARBITRARY_NODELIST").map(|list| Hostlist::parse(&list))

@@ -17,7 +17,7 @@ pub(super) const INVALID_GRES: &str = "Invalid generic resource (gres) specifica
 /// The upper bound of nodes that Slurm prints for a job that has none.
 const NO_NODE_LIMIT: u32 = u32::MAX - 1;
 
-/// What runs in an allocation.
+/// The kind of program that an allocation is requested for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The script of `sbatch` or the command of `salloc`, which start steps of their own.
@@ -241,7 +241,7 @@ fn lower_nodes_to_tasks(spec: &mut JobSpec) -> Option<String> {
     Some(format!("can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"))
 }
 
-/// Gives a job that states sockets, cores or threads, and nothing about tasks, one task for each.
+/// Sets one task for each socket, core or thread that a job states, if it says nothing about tasks.
 fn derive_tasks_from_cores(spec: &mut JobSpec) {
     let factors = [spec.layout.sockets_per_node, spec.layout.cores_per_socket, spec.layout.threads_per_core];
     let has_tasks = spec.ntasks.is_some() || spec.ntasks_per_node.is_some() || tasks_for_gpus(spec).is_some();

@@ -81,7 +81,7 @@ impl Applier<'_> {
         if matches!(act, Act::RequeueWith { incomplete: true, .. }) && !runs {
             return Ok(());
         }
-        // Its run has a result already, but the job would return to the queue.
+        // A recurring job whose run has a result already would still return to the queue.
         if matches!(act, Act::Cancel(_)) && job.recurs() && job.state.is_final() {
             self.disable_cron_entry(id);
             return Ok(());

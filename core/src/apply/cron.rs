@@ -149,7 +149,10 @@ impl Applier<'_> {
         }
         // Whatever has ended a job that was waiting, such as a deadline, would end it again.
         let may_run_again = job.run.is_some() && self.state.update_charge(job.make_mut()).is_ok();
-        let Some(begin) = self.next_start(&job).filter(|_| may_run_again) else { return self.disable_cron_entry(id) };
+        if !may_run_again {
+            return self.disable_cron_entry(id);
+        }
+        let Some(begin) = self.next_start(&job) else { return self.disable_cron_entry(id) };
 
         let next = job.make_mut();
         next.spec.make_mut().begin = Some(begin);

@@ -191,7 +191,7 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
         return stale("the time limit changed");
     }
     // Under earlier versions, `--time-min` does not let a job into a partition with a shorter maximum.
-    let shortened = placement.time_limit.filter(|_| state.entry_version() >= version::REQUEST_RULES);
+    let shortened = if state.entry_version() >= version::REQUEST_RULES { placement.time_limit } else { None };
     let is_too_long = shortened.unwrap_or(job.time_limit) > partition.max_time;
     if is_too_long || !matches_request(state, job, partition, &placement.allocs) {
         return stale("the request changed");

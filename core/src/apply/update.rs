@@ -138,7 +138,7 @@ impl JobChange {
     }
 }
 
-/// Gives a job whose tasks followed from its nodes the number of tasks that a new `ntasks_per_node` implies.
+/// Sets the number of tasks that a new `ntasks_per_node` implies, if the job's tasks followed from its nodes.
 fn follow_tasks_per_node(old: &JobSpec, change: &JobChange, changed: &mut Job) {
     let Some(per_node) = change.ntasks_per_node else { return };
     let implied_before = old.nodes_min().saturating_mul(old.ntasks_per_node.unwrap_or(1));

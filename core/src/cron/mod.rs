@@ -137,7 +137,7 @@ impl Job {
         self.state == JobState::Pending && self.checkpoint.is_none() && self.moved.is_none()
     }
 
-    /// Gives a recurring job the present groups of its user, and holds it for as long as the user is gone.
+    /// Updates a recurring job to its user's present groups, and holds it for as long as the user is gone.
     pub(crate) fn follow_user(&mut self, user: &CronUser) {
         if *self.owner != user.owner {
             self.owner = Shared::new(user.owner.clone());

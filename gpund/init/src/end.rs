@@ -17,7 +17,7 @@ pub struct ScriptExit {
     pub max_rss_kib: u64,
     /// The reason why the script could not be started. Empty if it was started.
     pub reason: String,
-    /// What the script itself used. It is on a second line, which earlier versions neither write nor read.
+    /// The script's own usage. It is on a second line, which earlier versions neither write nor read.
     pub usage: Option<ResourceUsage>,
 }
 

@@ -52,7 +52,7 @@ struct CheckpointNotes {
     seen_folders: Vec<RawText>,
     /// The devices that the job had without asking, and can continue without.
     shared_devices: Vec<PathBuf>,
-    /// What the job's tasks have used so far. CRIU does not restore the kernel's counters.
+    /// The usage of the job's tasks so far. CRIU does not restore the kernel's counters.
     used: JobCounters,
 }
 

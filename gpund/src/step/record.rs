@@ -45,7 +45,7 @@ pub struct StepEnd {
     pub user_us: u64,
     /// The CPU time of all tasks in the kernel.
     pub system_us: u64,
-    /// What each task that has ended has used, by its number.
+    /// The usage of each task that has ended, by the task's number.
     #[serde(default)]
     pub tasks: std::collections::BTreeMap<u32, gpun_node::usage::TaskCounters>,
 }

@@ -70,7 +70,7 @@ pub(super) struct TrackedTask {
     pub host_pid: Option<i32>,
     pub missed_checks: u32,
     pub exit: Option<TaskExit>,
-    /// What the task has used, as process 1 reported it.
+    /// The task's usage, as process 1 reported it.
     pub usage: Option<gpun_init::ResourceUsage>,
     /// The task's sides of its streams, held until it has opened them itself.
     pub held_open: Vec<File>,

@@ -39,7 +39,7 @@ const NUMBER_TRIES: usize = 100;
 /// The time after which a failed `accept` is tried again.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a checkpoint keeps of a display.
+/// The part of a display that a checkpoint stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedDisplay {
     pub number: u32,
@@ -96,7 +96,7 @@ fn new_socket() -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?)
 }
 
-/// Occupies the display's name in the abstract namespace. The socket does not listen, so programs go on to the file.
+/// Occupies the display's name in the abstract namespace. The socket does not listen, so programs then try the file.
 fn reserve_abstract_name(number: u32) -> io::Result<OwnedFd> {
     // A checkpoint may come from an untrusted machine, and must not take the name of this machine's own display.
     if !DISPLAY_NUMBERS.contains(&number) {
@@ -279,7 +279,7 @@ mod tests {
         let display = DISPLAY_NUMBERS.rev().find_map(|number| Display::reserve(saved(number)).ok()).unwrap();
         let address = net::SocketAddr::from_abstract_name(socket_path(display.state.number)).unwrap();
         assert_eq!(net::UnixListener::bind_addr(&address).unwrap_err().kind(), ErrorKind::AddrInUse);
-        // Programs go on to the file after this error.
+        // Programs try the socket file after this error.
         assert_eq!(net::UnixStream::connect_addr(&address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         assert!(Display::reserve(display.state).is_err());
         assert!(Display::reserve(saved(DISPLAY_NUMBERS.end)).is_err());

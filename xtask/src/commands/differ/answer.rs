@@ -1,4 +1,4 @@
-//! What a cluster made of a request, and the comparison of two such answers.
+//! Holds a cluster's answer to a request, and compares two such answers.
 //!
 //! Only what the request determines is compared. Each scheduler is free to choose nodes and to spread tasks over them.
 

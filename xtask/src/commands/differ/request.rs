@@ -35,7 +35,7 @@ pub enum Verb {
     Delete,
 }
 
-/// What a request does.
+/// The commands that a request runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Submits a held job, and reads its record.

@@ -24,7 +24,7 @@ const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 const PASSING_REASONS: &[&str] = &["None", "Resources", "Priority", "Prolog", "JobArrayTaskLimit", "Nodes"];
 const ACTIVE_STATES: &[&str] = &["PENDING", "RUNNING", "CONFIGURING", "COMPLETING"];
 
-/// Where a cluster's commands are, and who runs them.
+/// The location of a cluster's commands, and the user who runs them.
 pub struct Access {
     /// The folder that is `/` for the commands.
     pub root: PathBuf,

@@ -9,7 +9,7 @@ use super::request::{Entity, Role};
 pub struct Term {
     pub name: &'static str,
     pub short: Option<char>,
-    /// What follows `SBATCH_`, `SALLOC_` or `SLURM_` in the option's variable. Empty if it has none.
+    /// The option's variable without `SBATCH_`, `SALLOC_` or `SLURM_`. Empty if it has none.
     pub variable: &'static str,
     pub weight: u32,
     /// Separated by spaces. Empty for an option without a value.
