@@ -313,7 +313,7 @@ fn squeue_names() {
         ("cpus-per-task", "CPUS_PER_TASK~1~1~1~2~"),
         ("Deadline", "DEADLINE~N/A~N/A~N/A~N/A~"),
         ("DerivedEC", "DERIVED_EC~0:0~0:0~0:0~0:0~"),
-        ("EligibleTime", "ELIGIBLE_TIME~2026-12-01T05:35:39~N/A~2026-12-01T05:35:39~2026-12-01T06:35:39~"),
+        ("EligibleTime", "ELIGIBLE_TIME~2026-12-01T05:35:39~2026-12-01T05:35:39~N/A~2026-12-01T06:35:39~"),
         ("exit_code", "EXIT_CODE~0:0~0:0~0:0~0:0~"),
         ("JobArrayId", "JOBID~70539~70540_0~70540_[1-3%1]~70541~"),
         ("MaxCPUs", "MAX_CPUS~2~1~1~8~"),

@@ -88,7 +88,7 @@ impl Applier<'_> {
         let Some(waiting) = self.state.job(array) else { return };
         let is_unmarked = waiting.state == JobState::Pending && !waiting.was_throttled;
         if self.version >= version::REQUEST_RULES && is_unmarked && !self.state.array_may_start(waiting) {
-            self.change_job_unindexed(array, |job| job.was_throttled = true);
+            self.change_job(array, |job| job.was_throttled = true);
         }
     }
 
