@@ -143,6 +143,7 @@ const GPUND_OPTIONS: &[(&str, &str)] = &[
     ("--gres=SPEC", "A generic resource, NAME:COUNT or NAME:TYPE:COUNT[:FILES]; may be repeated."),
     ("--feature=FEATURE", "A feature that jobs may ask for; may be repeated, or be a comma-separated list."),
     ("--weight=N", "Of two nodes that fit, the one with the lower weight is used first."),
+    ("--address=HOST", "Show this name or address for the machine in sinfo and scontrol, in place of its host name."),
     ("--no-gpus", "Do not look for GPUs: another node of this machine has them."),
     ("--shares-machine", "Other nodes run on this machine, so stated CPUs are not real ones."),
     ("--driver-root=DIR", "Look for the GPU driver below this folder, for a driver that runs in a container."),

@@ -134,7 +134,8 @@ impl TestNode {
         assert!(!mounts.contains(job_folder.to_str().unwrap()), "a mount is left: {mounts}");
 
         let mut left = file_names(&job_folder);
-        left.retain(|name| !matches!(name.as_str(), "launch.json" | "exit.json" | "shim.lock" | "shim.log"));
+        let records = ["launch.json", "exit.json", "used-earlier.json", "shim.lock", "shim.log"];
+        left.retain(|name| !records.contains(&name.as_str()));
         assert!(left.is_empty(), "left in the folder: {left:?}");
     }
 }
