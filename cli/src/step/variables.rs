@@ -150,6 +150,13 @@ fn set_option_variables(environment: &mut Environment, step: &StepMade, options:
     if let Some(cpus) = options.cpus_per_task {
         environment.set("SLURM_CPUS_PER_TASK", cpus.to_string());
     }
+    // A job that srun has allocated has this variable itself.
+    if !is_own_job
+        && !options.external_launcher
+        && let Some(tasks) = options.job.spec.ntasks_per_node
+    {
+        environment.set("SLURM_NTASKS_PER_NODE", tasks.to_string());
+    }
     if let Some(distribution) = distribution_name(step, options, is_own_job) {
         environment.set("SLURM_DISTRIBUTION", distribution);
     }
@@ -284,7 +291,7 @@ pub fn for_task(node: &StepNode, node_id: usize, ranks: &[u32], local_id: usize,
 }
 
 /// These variables of a job are set only on the job's nodes.
-const ONLY_ON_NODES: [&str; 18] = [
+const ONLY_ON_NODES: [&str; 19] = [
     "SLURM_SHARDS_ON_NODE",
     "SLURM_CPUS_ON_NODE",
     "SLURM_GPUS_ON_NODE",
@@ -293,6 +300,7 @@ const ONLY_ON_NODES: [&str; 18] = [
     "SLURM_JOB_GID",
     "SLURM_JOB_GPUS",
     "SLURM_JOB_GROUP",
+    "SLURM_JOB_LICENSES",
     "SLURM_JOB_START_TIME",
     "SLURM_JOB_UID",
     "SLURM_JOB_USER",
@@ -342,6 +350,20 @@ mod tests {
             });
             assert_eq!(seen.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_step_is_told_its_own_tasks_per_node() {
+        let step = StepMade { environment: vec![b"SLURM_NTASKS_PER_NODE=2".to_vec()], ..StepMade::default() };
+        let mut options = Options::default();
+        options.job.spec.ntasks_per_node = Some(1);
+        let all = for_all_tasks(Vec::new(), &step, &options, 0, false);
+        assert!(all.contains(&b"SLURM_NTASKS_PER_NODE=1".to_vec()));
+    }
+
+    #[test]
+    fn the_command_of_salloc_is_not_told_of_licenses() {
+        assert_eq!(for_salloc_command(&[b"SLURM_JOB_LICENSES=ansys".to_vec()]).count(), 0);
     }
 
     #[test]

@@ -157,7 +157,9 @@ impl<'a> JobRow<'a> {
     /// Returns the number of CPUs that the job needs on each node.
     pub fn min_cpus(&self) -> u64 {
         let spec = &self.job().spec;
-        let tasks = if spec.ntasks == Some(1) { 1 } else { spec.ntasks_per_node.unwrap_or(1).max(1) };
+        // Beside `--ntasks-per-gpu`, the tasks of a node are only derived.
+        let counts_one_task = spec.ntasks == Some(1) || spec.ntasks_per_gpu.is_some();
+        let tasks = if counts_one_task { 1 } else { spec.ntasks_per_node.unwrap_or(1).max(1) };
         let by_tasks = u64::from(tasks) * u64::from(spec.cpus_per_task());
         by_tasks.max(u64::from(spec.mincpus.unwrap_or(0)))
     }
@@ -474,7 +476,7 @@ impl<'a> JobRow<'a> {
         match (shown.noconvert, mib) {
             (_, 0) => "0".to_owned(),
             (true, mib) => format!("{mib}M"),
-            (false, mib) => memory::exact(mib),
+            (false, mib) => memory::listed(mib),
         }
     }
 }

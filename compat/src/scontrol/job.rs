@@ -233,7 +233,7 @@ fn resource_lines(row: &JobRow<'_>, detail: Detail, shown: &FormatContext<'_>) -
     if detail.details && row.has_alloc() {
         out.extend(allocation_lines(row));
     }
-    let tmp_disk = memory::exact(spec.tmp_disk.map_or(0, |m| m.0));
+    let tmp_disk = memory::listed(spec.tmp_disk.map_or(0, |m| m.0));
     out.push(format!(
         "MinCPUsNode={} MinMemory{per}={} MinTmpDiskNode={tmp_disk}",
         row.min_cpus(),

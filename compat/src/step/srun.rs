@@ -151,7 +151,7 @@ pub struct Options {
     /// Whether the number of tasks comes from the command line, not from the job's environment.
     ntasks_on_command_line: bool,
     /// The tasks are the daemons of an MPI launcher.
-    external_launcher: bool,
+    pub external_launcher: bool,
     /// Whether the command line or the environment decides `mpi`, so that the cluster's default does not.
     mpi_said: bool,
     /// Whether the command line or the environment decides `kill_on_bad_exit`.
@@ -634,6 +634,10 @@ pub fn parse_with_files(
     if given.has("exclusive") && given.has("overlap") {
         let text = "--exclusive and --overlap are mutually exclusive".to_owned();
         return Err(COMMAND.report_combination(ValueError::Plain(text)));
+    }
+    if given.has("exclusive") && given.has("oversubscribe") {
+        let text = crate::submit::submission::EXCLUSIVE_WITH_OVERSUBSCRIBE.to_owned();
+        return Err(COMMAND.report_combination(ValueError::Fatal(text)));
     }
     let variables = Variables { lookup: env, given: &given };
     COMMAND.apply_job_env(&mut options, &|name| variables.get(name), context)?;

@@ -462,6 +462,12 @@ mod tests {
                 "sbatch: fatal: SLURM_MEM_PER_CPU, SLURM_MEM_PER_GPU, and SLURM_MEM_PER_NODE are mutually exclusive.\n".to_owned(),
             ),
             (
+                "sbatch --exclusive -s f",
+                "",
+                1,
+                "sbatch: fatal: --exclusive and --oversubscribe options are mutually exclusive\n".to_owned(),
+            ),
+            (
                 "sbatch --begin=now+5min f",
                 "",
                 255,

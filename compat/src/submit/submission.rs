@@ -157,6 +157,8 @@ pub struct Submission {
     /// The source of each [`MemoryOption`] that was given, indexed by the option.
     memory_sources: [Option<Source>; 3],
     nodes_given: bool,
+    /// Whether `--exclusive` was given as an option or a directive, and not only by its variable.
+    has_exclusive_option: bool,
     /// Whether `--extra-node-info` was given.
     pub(super) node_info_given: bool,
     /// Messages about ignored options, for standard error.
@@ -172,6 +174,9 @@ pub struct Submission {
     signal_has_reservation_flag: bool,
 }
 
+/// Slurm's message for a job that would both have its nodes to itself and share them.
+pub(crate) const EXCLUSIVE_WITH_OVERSUBSCRIBE: &str = "--exclusive and --oversubscribe options are mutually exclusive";
+
 impl Submission {
     /// Checks the options against each other, and derives the counts of nodes, tasks and GPUs that were left out.
     ///
@@ -179,6 +184,9 @@ impl Submission {
     pub(crate) fn finish(&mut self, program: &str, purpose: Purpose) -> Result<String, ValueError> {
         self.check_memory_options()?;
         self.check_training_may_requeue()?;
+        if self.has_exclusive_option && self.spec.oversubscribe == Some(true) {
+            return Err(ValueError::Fatal(EXCLUSIVE_WITH_OVERSUBSCRIBE.to_owned()));
+        }
         if self.spec.begin.zip(self.spec.deadline).is_some_and(|(begin, deadline)| begin > deadline) {
             return Err(ValueError::Plain("Incompatible begin and deadline time specification".to_owned()));
         }
@@ -549,6 +557,7 @@ pub(crate) mod set {
             }
             _ => return Err(ValueError::Value),
         }
+        submission.has_exclusive_option |= given.source != Source::Environment;
         Ok(())
     }
 

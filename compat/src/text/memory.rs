@@ -38,8 +38,17 @@ fn to_mib(text: &str) -> Option<u64> {
     }
 }
 
-/// Formats a size with the largest unit that divides it, as in TRES strings and `scontrol show job`: `16G`, `16000M`,
-/// `1T`, `0`.
+/// Formats a size as Slurm's listings of jobs do. It is [`exact`], except that half a unit is a fraction: `1.50G`.
+pub(crate) fn listed(mib: u64) -> String {
+    for (unit, unit_mib) in [('G', 1_u64 << 10), ('T', 1 << 20), ('P', 1 << 30)] {
+        if mib > unit_mib && mib % unit_mib == unit_mib / 2 {
+            return format!("{}.50{unit}", mib / unit_mib);
+        }
+    }
+    exact(mib)
+}
+
+/// Formats a size with the largest unit that divides it: `16G`, `16000M`, `1T`, `0`.
 pub fn exact(mib: u64) -> String {
     if mib == 0 {
         return "0".to_owned();
@@ -100,6 +109,21 @@ mod tests {
             (204_800, "200G"),
         ] {
             assert_eq!(exact(mib), want);
+        }
+    }
+
+    #[test]
+    fn half_units_are_listed_as_fractions() {
+        for (mib, want) in [
+            (512, "512M"),
+            (1_280, "1280M"),
+            (1_536, "1.50G"),
+            (2_048, "2G"),
+            (64_000, "62.50G"),
+            (1_310_720, "1280G"),
+            (1_572_864, "1.50T"),
+        ] {
+            assert_eq!(listed(mib), want);
         }
     }
 

@@ -22,7 +22,7 @@ impl Tres {
             parts.push(format!("cpu={}", self.cpus));
         }
         if self.memory_mib > 0 {
-            parts.push(format!("mem={}", memory::exact(self.memory_mib)));
+            parts.push(format!("mem={}", memory::listed(self.memory_mib)));
         }
         if self.nodes > 0 {
             parts.push(format!("node={}", self.nodes));
