@@ -3,6 +3,7 @@
 use crate::build::*;
 use gpun_core::{
     Command, MemoryMib, Outcome, Refusal,
+    command::{Act, JobChange},
     layout::Layout,
     node::Inventory,
     spec::{GresRequest, JobSpec, MemoryRequest},
@@ -124,6 +125,18 @@ fn devices_are_given_once() {
     cluster.submit(total_gpus(4));
     let plan = cluster.run_plan();
     assert_eq!(cluster.starts(&plan), ["1=n3:1", "2=n1:1"], "one heavy node is preferred to several light ones");
+}
+
+#[test]
+fn a_job_starts_with_its_changed_total_of_cpus() {
+    let mut cluster = mixed_cluster();
+    let job = cluster.submit(JobSpec { ntasks: None, ..task_job(1, 60) });
+    let change = Box::new(JobChange { cpus: Some(4), ..JobChange::default() });
+    cluster.act(Act::UpdateJob { jobs: job_ref(job), change });
+
+    let plan = cluster.run_plan();
+    assert_eq!(placed_jobs(&plan), [job]);
+    assert_eq!(plan.placements[0].allocs.iter().map(|alloc| alloc.cpus.len()).sum::<u64>(), 4);
 }
 
 fn with_layout(layout: Layout, spec: JobSpec) -> JobSpec {
