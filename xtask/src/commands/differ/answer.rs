@@ -155,7 +155,9 @@ pub fn compare(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<Diffe
 /// Returns the lists of facts whose values follow from a choice of nodes that the request left open.
 fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'static str> {
     let mut free = Vec::new();
-    let on_one_node = [slurm, gpunion].iter().all(|answer| answer.get("allocated.node") == "1");
+    // The record is that of one task of an array. The other tasks may have other numbers of nodes.
+    let node_count = if request.has("array") { "SLURM_JOB_NUM_NODES" } else { "allocated.node" };
+    let on_one_node = [slurm, gpunion].iter().all(|answer| answer.get(node_count) == "1");
     // Only the nodes of an array's first record are known.
     let on_same_nodes = slurm.nodes == gpunion.nodes && !request.has("array");
     let takes_whole_nodes = request.has("exclusive") || request.items.iter().any(|item| item.value == "0");
@@ -165,7 +167,7 @@ fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'stat
     if takes_whole_nodes && !on_same_nodes {
         free.extend([SPREAD_FACTS, "allocated.cpu allocated.mem allocated.gres/gpu"]);
     }
-    if slurm.get("allocated.node") != gpunion.get("allocated.node") && !request.job_has("nodes") {
+    if slurm.get(node_count) != gpunion.get(node_count) && !request.job_has("nodes") {
         free.push(NODE_COUNT_FACTS);
         if !request.has("ntasks") {
             free.push(TASK_COUNT_FACTS);

@@ -138,6 +138,18 @@ fn the_number_of_nodes_is_compared_only_if_it_was_requested() {
 }
 
 #[test]
+fn the_tasks_of_an_array_may_have_different_numbers_of_nodes() {
+    let facts = |request: Request| {
+        let slurm = ran(&request, "AllocTRES=node=1", "SLURM_JOB_NUM_NODES=1\nSLURM_JOB_NUM_NODES=2\n");
+        let gpunion = ran(&request, "AllocTRES=node=1", "SLURM_JOB_NUM_NODES=1\n");
+        differing_facts(&request, &slurm, &gpunion)
+    };
+    let sbatch = Kind::Run(Submitter::Sbatch);
+    assert_eq!(facts(request(sbatch, &[("array", "0-1"), ("gpus", "4")])), [""; 0]);
+    assert_eq!(facts(request(sbatch, &[("array", "0-1"), ("nodes", "1")])), ["SLURM_JOB_NUM_NODES"]);
+}
+
+#[test]
 fn a_row_excuses_only_its_own_case() {
     let rows = deliberate::rows().unwrap();
     let is_excused = |option, slurm: &str, gpunion: &str| {
