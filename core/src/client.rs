@@ -44,6 +44,7 @@ impl Job {
         self.state = state;
         self.reason = match (state, exit) {
             (JobState::OutOfMemory, _) => Reason::OutOfMemory,
+            (JobState::Timeout, _) => Reason::TimeLimit,
             (JobState::Failed, ExitStatus { signal: 0, .. }) => Reason::NonZeroExitCode,
             (JobState::Failed, ExitStatus { signal, .. }) => Reason::RaisedSignal(signal),
             _ => Reason::None,

@@ -14,7 +14,7 @@ use crate::{
     job::{ExitStatus, NodeAlloc, Owner, SignalScope, Usage},
     logins::{LoginId, LoginOwner},
     machine::Role,
-    node::Inventory,
+    node::{Inventory, is_false},
     partition::Partition,
     reservation::{Reservation, ReservationChange},
     settings::Settings,
@@ -294,6 +294,9 @@ pub struct StepEnded {
     /// `None` if the node does not measure tasks one by one.
     #[n(20)]
     pub task_usage: Option<Box<crate::task_usage::TaskUsage>>,
+    /// Whether the job had reached its time limit when the last task ended. Only the job's first node knows that.
+    #[cbor(n(21), default, skip_if = "is_false")]
+    pub job_timed_out: bool,
 }
 
 /// A node's report of the end of its part of an attempt.

@@ -37,6 +37,12 @@ impl Command {
             }
             new.spec.layout = None;
         }
+        if version < version::REQUEST_RULES
+            && let Self::RegisterNode { inventory, .. } = self
+            && let Some(notice) = &mut inventory.taken_back
+        {
+            notice.evicts = false;
+        }
         if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
         }
@@ -431,7 +437,10 @@ impl JobReport {
         }
         match &mut self.event {
             JobEvent::Ended(ended) => ended.script_usage = None,
-            JobEvent::StepEnded(ended) => ended.task_usage = None,
+            JobEvent::StepEnded(ended) => {
+                ended.task_usage = None;
+                ended.job_timed_out = false;
+            }
             _ => {}
         }
     }

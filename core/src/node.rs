@@ -264,7 +264,7 @@ pub struct OverriddenValues {
     pub features: Option<Vec<String>>,
 }
 
-fn is_false(value: &bool) -> bool {
+pub(crate) fn is_false(value: &bool) -> bool {
     !value
 }
 

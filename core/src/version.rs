@@ -136,6 +136,11 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// the job requested, and a killed step fails a job of `srun`. The entries also bring recurring jobs, messages to jobs,
 /// changes of mail, a step's layout and its tasks on each node, usage by task, and whether a job named its quality of
 /// service or was held back by its array's limit.
+///
+/// A saved job needs only the rest of its limit before its deadline. A signal or a message for a job that is leaving
+/// its node is refused.
+///
+/// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

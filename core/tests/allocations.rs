@@ -219,6 +219,20 @@ fn an_allocation_whose_step_is_killed_fails() {
     assert_eq!(world.job_state(job), JobState::Failed);
 }
 
+#[test]
+fn an_allocation_at_its_time_limit_times_out_however_its_tasks_exit() {
+    for nodes in [1, 2] {
+        for exit in [EXIT_OK, exit_code(1), BY_SIGTERM] {
+            let (mut world, job) = start_allocation(Client::Srun, JobSpec::default());
+            create_step(&mut world, job, StepSpec { nodes: Some(nodes), ..StepSpec::default() }).unwrap();
+            let ended = StepEnded { job_timed_out: true, ..step_ended(0, world.now, exit) };
+            world.report("n1", job, 1, JobEvent::StepEnded(ended));
+            assert_eq!(world.job_state(job), JobState::Timeout, "{nodes} {exit:?}");
+            assert_eq!(world.job(job).reason, Reason::TimeLimit);
+        }
+    }
+}
+
 /// The node first reports that the step's tasks were killed, and only then that it has sent the job away.
 #[test]
 fn an_allocation_whose_machine_is_taken_back_is_preempted() {

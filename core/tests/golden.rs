@@ -271,6 +271,7 @@ fn entries() -> Vec<Entry> {
         timed_out: true,
         ran_ms: Some(8),
         task_usage: Some(Box::new(task_usage.clone())),
+        job_timed_out: false,
     };
     let change = JobChange {
         name: text("renamed"),

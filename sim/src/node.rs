@@ -513,6 +513,7 @@ impl SimNode {
                 timed_out: false,
                 ran_ms: None,
                 task_usage: None,
+                job_timed_out: false,
             })
         });
         if !reports.is_empty() {
@@ -791,5 +792,5 @@ pub(crate) fn exit_record(
 
 /// Returns the notice that a machine's owner took it back at `since`.
 pub(crate) fn eviction_notice(since: TimeMs) -> Box<EvictionNotice> {
-    Box::new(EvictionNotice { since, until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() })
+    Box::new(EvictionNotice { since, until: None, uid: 0, reason: String::new(), gpus: IndexSet::new(), evicts: false })
 }

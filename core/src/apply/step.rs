@@ -150,8 +150,22 @@ impl Applier<'_> {
             live.add_task_usage(node, reported);
             self.put_step(id, live);
         }
+        if ended.job_timed_out && self.version >= version::REQUEST_RULES {
+            self.time_out_srun_job(id, step, at);
+        }
         let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
         self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms });
+    }
+
+    /// Ends an allocation of `srun` at its time limit. The node reports the end of the tasks before that of the job,
+    /// and their answer to SIGTERM must not become the job's result.
+    fn time_out_srun_job(&mut self, id: JobId, number: u32, at: TimeMs) {
+        let Some(step) = self.live_step(id, number) else { return };
+        let (_, ended) = span(step.record.started, at, self.now, None);
+        let Some(job) = self.state.jobs.get(&id) else { return };
+        if job.spec.client == Some(Client::Srun) && job.needs_client() && job.end_order.is_none() {
+            self.change_job(id, |job| job.end_for_client(ended, JobState::Timeout, ExitStatus::default()));
+        }
     }
 
     /// Ends the parts that a job's steps have on a node which the job continues without.

@@ -380,6 +380,7 @@ pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
         timed_out: false,
         ran_ms: None,
         task_usage: None,
+        job_timed_out: false,
     }
 }
 
@@ -443,7 +444,14 @@ pub fn cpus(count: u32) -> Inventory {
 
 /// Returns the inventory of a node with 4 CPUs that the user `uid` has taken back.
 pub fn taken_back_by(uid: u32) -> Inventory {
-    let notice = EvictionNotice { since: TimeMs(1), until: None, uid, reason: String::new(), gpus: IndexSet::new() };
+    let notice = EvictionNotice {
+        since: TimeMs(1),
+        until: None,
+        uid,
+        reason: String::new(),
+        gpus: IndexSet::new(),
+        evicts: false,
+    };
     Inventory { taken_back: Some(Box::new(notice)), ..cpus(4) }
 }
 

@@ -39,6 +39,9 @@ pub struct StepEnd {
     /// True if the step reached its own time limit.
     #[serde(default)]
     pub timed_out: bool,
+    /// True if the job had reached its time limit when the last task ended.
+    #[serde(default)]
+    pub job_timed_out: bool,
     /// The peak memory of the largest task.
     pub max_rss_kib: u64,
     /// The CPU time of all tasks in user mode.

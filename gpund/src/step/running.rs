@@ -363,6 +363,7 @@ impl RunningStep<'_> {
         let number = task.number;
         self.end.tasks.insert(number, self.placement.usage_of_ended(number, task.usage));
         let job_end = attempts::job_end_cause(&self.placement.job_dir);
+        self.end.job_timed_out = job_end == Some(Cause::TimeLimit);
         self.send(ToSrun::Ended(TaskEnded {
             task: number,
             code: exit.code.into(),
@@ -370,7 +371,7 @@ impl RunningStep<'_> {
             out_of_memory,
             sent_away: !self.began_after_sending_away && self.placement.is_sent_away(),
             job_cancelled: job_end == Some(Cause::Cancelled),
-            job_timed_out: job_end == Some(Cause::TimeLimit),
+            job_timed_out: self.end.job_timed_out,
             step_cancelled: exit.signal == SIGKILL && self.files.killed().exists(),
         }));
         if let Some(pmi) = &self.pmi {
