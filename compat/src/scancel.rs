@@ -100,6 +100,14 @@ impl Options {
             None => Act::Signal { jobs, signal, scope: SignalScope::Steps },
         }
     }
+
+    /// Returns the action for `JOB.batch`: a signal reaches only the script, and a cancellation ends the job.
+    pub fn act_on_script(&self, jobs: JobRef) -> Act {
+        match self.act(jobs, None) {
+            Act::Signal { jobs, signal, .. } => Act::Signal { jobs, signal, scope: SignalScope::Batch },
+            act => act,
+        }
+    }
 }
 
 /// The quality of service of a job that did not request one.

@@ -76,13 +76,15 @@ struct Target {
     id: String,
     /// The step, if only that step is meant.
     step: Option<u32>,
+    /// Whether the step `batch` is meant.
+    is_script: bool,
     /// The job's name and partition, for the question of `--interactive`. They are empty unless the job was looked up.
     name: String,
     partition: String,
 }
 
 impl Target {
-    /// Creates a target from the command line. The step `batch` means the whole job.
+    /// Creates a target from the command line.
     ///
     /// The error is the exit status, after the reason has been printed.
     fn from_selector(job: &Selector) -> Result<Self, u8> {
@@ -97,7 +99,8 @@ impl Target {
                 (id, Some(number))
             }
         };
-        Ok(Self { jobs: job.reference(), id, step, name: String::new(), partition: String::new() })
+        let is_script = job.step.as_deref() == Some("batch");
+        Ok(Self { jobs: job.reference(), id, step, is_script, name: String::new(), partition: String::new() })
     }
 
     /// Creates a target from a listed job. `named` are the jobs on the command line, which may limit it to some tasks.
@@ -106,13 +109,15 @@ impl Target {
             jobs: scancel::meant(&view.job, named),
             id: shown_id(&view.job),
             step: None,
+            is_script: false,
             name: view.job.spec.name.clone(),
             partition: view.partitions.first().cloned().unwrap_or_default(),
         }
     }
 
     fn act(&self, options: &Options) -> Act {
-        options.act(self.jobs.clone(), self.step)
+        let jobs = self.jobs.clone();
+        if self.is_script { options.act_on_script(jobs) } else { options.act(jobs, self.step) }
     }
 }
 
@@ -167,8 +172,10 @@ fn targets_in_job(view: &JobView, selectors: &[Selector], named: &[JobRef]) -> R
     let mut steps = Vec::new();
     for selector in selectors.iter().filter(|selector| selector.reference().means(&view.job)) {
         let whole_job = Target::from_view(view, named);
-        match Target::from_selector(selector)?.step {
+        let selected = Target::from_selector(selector)?;
+        match selected.step {
             Some(step) => steps.push(Target { id: format!("{}.{step}", whole_job.id), step: Some(step), ..whole_job }),
+            None if selected.is_script => steps.push(Target { is_script: true, ..whole_job }),
             None => return Ok(vec![whole_job]),
         }
     }
