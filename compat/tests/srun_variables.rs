@@ -187,6 +187,8 @@ fn a_steps_options_override_the_gpus_of_its_job() {
         ("SLURM_TRES_PER_TASK=cpu=3 SLURM_CPUS_PER_TASK=2", "-n1", "n1 c2"),
         (per_task, "--gpus=2", "n4 total=2 task=1 per_task:1"),
         (per_task, "-n2 --gpus-per-task=2", "n2 task=2 per_task:2"),
+        (per_task, "-n2 --gres=gpu:1", "n2 node=1 per_task:1"),
+        (per_task, "-n2 --gpus-per-node=1", "n2 node=1 per_task:1"),
         (per_task, "-n1 --gres=none", "n1 per_task:1"),
         ("SLURM_GPU_BIND=closest SLURM_TRES_BIND=gres/gpu:single:1", "-n1", "n1 closest"),
     ];

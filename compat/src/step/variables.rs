@@ -46,10 +46,11 @@ impl<'a> GivenOptions<'a> {
     }
 
     fn has_gpus(&self) -> bool {
-        self.has("gpus")
-            || self.has("gpus-per-node")
-            || self.has_gpus_per_task()
-            || self.value("gres").is_some_and(decides_gpus)
+        self.has("gpus") || self.has_gpus_per_node() || self.has_gpus_per_task()
+    }
+
+    fn has_gpus_per_node(&self) -> bool {
+        self.has("gpus-per-node") || self.value("gres").is_some_and(decides_gpus)
     }
 
     pub(super) fn has_gpus_per_task(&self) -> bool {
@@ -148,8 +149,10 @@ impl Variables<'_> {
         }
     }
 
+    /// As in Slurm, a step's `--gpus` is not among the options that replace the job's GPUs for each task.
     fn overrides_gpus_per_task(&self) -> bool {
-        self.given.has_no_gres() || self.given.has("ntasks-per-gpu")
+        let given = self.given;
+        given.has_no_gres() || given.has("ntasks-per-gpu") || (self.is_in_job() && given.has_gpus_per_node())
     }
 
     /// Returns whether an item of `SLURM_TRES_PER_TASK` counts. The variable of the single option takes precedence.
