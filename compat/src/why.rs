@@ -208,6 +208,12 @@ fn outcome(job: &Job) -> String {
 
 fn describe_ended(job: &Job, zone: &TimeZone) -> String {
     let mut out = format!(" {}", outcome(job));
+    if job.state == JobState::Deadline {
+        if let Some(deadline) = job.spec.deadline {
+            let _ = write!(out, " of {}", clock(deadline, zone));
+        }
+        out.push_str(" and was ended");
+    }
     if let Some(ended) = job.ended {
         let _ = write!(out, " at {}", clock(ended, zone));
     }

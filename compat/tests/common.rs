@@ -53,6 +53,7 @@ pub fn job_view(job: Job, nodes: Vec<String>) -> JobView {
         memory_per_node: MemoryMib(200),
         default_memory: Default::default(),
         nodes_needed: None,
+        unavailable_nodes: Vec::new(),
     }
 }
 

@@ -86,6 +86,7 @@ mod stored {
             default_memory,
             // A job in the history is not pending.
             nodes_needed: _,
+            unavailable_nodes: _,
         } = view.clone();
         JobRecord {
             job,
@@ -124,6 +125,7 @@ mod stored {
             memory_per_node,
             default_memory,
             nodes_needed: None,
+            unavailable_nodes: Vec::new(),
         })
     }
 }
@@ -448,6 +450,7 @@ pub fn view(state: &State, job: &Job) -> JobView {
         memory_per_node: state.memory_per_node(job),
         default_memory: state.default_memory(job),
         nodes_needed: None,
+        unavailable_nodes: Vec::new(),
         // The history is served to other users too, so it must not keep the keys of checkpoints.
         job: shown(&crate::Shared::new(Job { priority, ..job.clone() })),
     }

@@ -704,6 +704,11 @@ impl Job {
     /// For a pending job, this is the latest start that lets it end in time. Returns `None` if the job has no deadline
     /// or is already ending.
     pub fn deadline_due(&self) -> Option<TimeMs> {
+        self.deadline_due_under(crate::version::REQUEST_RULES)
+    }
+
+    /// Returns [`Job::deadline_due`] by the rules of an entry version.
+    pub fn deadline_due_under(&self, version: u16) -> Option<TimeMs> {
         let deadline = self.spec.deadline?;
         if self.state.is_final() {
             return None;
@@ -711,8 +716,16 @@ impl Job {
         if self.state != JobState::Pending {
             return if self.end_order.is_none() { Some(deadline) } else { None };
         }
-        let needed_ms = self.shortest_limit().seconds().unwrap_or(0).saturating_mul(1000);
-        Some(TimeMs(deadline.0.saturating_sub(needed_ms)))
+        let done_s = if version >= crate::version::REQUEST_RULES { self.saved_run_s() } else { 0 };
+        let needed_s = self.shortest_limit().seconds().unwrap_or(0).saturating_sub(done_s);
+        Some(TimeMs(deadline.0.saturating_sub(needed_s.saturating_mul(1000))))
+    }
+
+    /// Returns the time that the job ran before its checkpoint, which counts towards its limit. It is 0 if the job may
+    /// start from its beginning.
+    pub fn saved_run_s(&self) -> u64 {
+        let may_start_again = self.gpu_wait_is_over || self.may_resume_anywhere();
+        if may_start_again { 0 } else { self.checkpoint.as_ref().map_or(0, |saved| saved.ran_s) }
     }
 
     /// Returns the time from the run's start until `end` as a limit, or `None` unless the job is running or suspended.

@@ -45,6 +45,9 @@ pub struct JobView {
     /// The fewest nodes that a pending job's tasks need, if that is more than it asks for.
     #[n(20)]
     pub nodes_needed: Option<u32>,
+    /// Those of a pending job's requested nodes that accept no jobs.
+    #[cbor(n(21), default, skip_if = "Vec::is_empty")]
+    pub unavailable_nodes: Vec<String>,
 }
 
 /// A node as clients see it. The `_taken` fields replace [`Node::taken`], which is not encoded.

@@ -391,6 +391,19 @@ fn memory_that_a_partition_takes() {
 }
 
 #[test]
+fn a_saved_job_needs_only_the_rest_of_its_limit_before_its_deadline() {
+    let mut world = World::new();
+    let job = world.start_job(JobSpec { deadline: Some(world.now.plus_s(70)), ..tasks(1) });
+    world.advance(40);
+    let saved = gpun_core::checkpoint::Checkpoint { ran_s: 40, ..small_checkpoint() };
+    world.report("n1", job, 1, released_with(world.now, saved));
+    world.advance(5);
+    assert_eq!(world.job_state(job), JobState::Pending, "20 s are left of the limit, and 25 s until the deadline");
+    world.advance(10);
+    assert_eq!(world.job_state(job), JobState::Deadline);
+}
+
+#[test]
 fn a_job_that_misses_its_deadline_is_ended() {
     use JobState::{Deadline, Pending, Running};
     // The job has a limit of one minute. Each row has its deadline, its minimum time, whether it is placed, and its

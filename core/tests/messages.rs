@@ -24,3 +24,22 @@ fn a_message_reaches_only_the_node_of_a_running_script() {
     assert!(second.is_empty());
     assert!(shown(world.state.job(job).unwrap()).messages.is_empty(), "listings and the history lack the message");
 }
+
+#[test]
+fn a_signal_or_message_is_refused_while_the_owner_sends_the_job_away() {
+    for evicts in [false, true] {
+        let mut world = World::new();
+        let job = world.start_job(tasks(1));
+        world.start_step(job);
+        let mut inventory = taken_back_by(1000);
+        inventory.taken_back.as_mut().unwrap().evicts = evicts;
+        world.register("n1", inventory);
+
+        let expected = if evicts { Err(Refusal::Leaving { job }) } else { Ok(1) };
+        for act in [signal(job), notify(job, "hello"), Act::SignalStep { jobs: one(job), step: 0, signal: 9 }] {
+            assert_eq!(world.act(&ALICE, act), expected);
+        }
+        assert_eq!(world.act(&BOB, signal(job)), Err(Refusal::AccessDenied));
+        assert_eq!(world.act(&ALICE, Act::Cancel(one(job))), Ok(1));
+    }
+}

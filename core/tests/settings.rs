@@ -238,6 +238,7 @@ fn an_explanation_names_no_private_job() {
         memory_per_node: MemoryMib(0),
         default_memory: MemoryRequest::Default,
         nodes_needed: None,
+        unavailable_nodes: Vec::new(),
     };
     let answer = WhyView {
         causes: vec![Cause::Behind { job: other }, Cause::WaitsFor { jobs: vec![other], until: None }],

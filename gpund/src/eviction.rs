@@ -117,6 +117,7 @@ impl EvictionOrder {
             uid: self.uid,
             reason: self.reason.clone(),
             gpus: self.gpus.iter().copied().collect(),
+            evicts: self.leave.is_some(),
         }
     }
 }

@@ -287,7 +287,7 @@ impl NodePicker<'_, '_> {
                 return None;
             }
             if let Some(chosen) = self.choose(&required, &others, Remaining::Any) {
-                return Some(self.distribute_tasks(chosen));
+                return Some(self.lay_out(chosen));
             }
             let next = self.next_candidate(from);
             let next_weight = next.map(|(_, node)| self.weight(node.slot));
@@ -295,7 +295,7 @@ impl NodePicker<'_, '_> {
             if next_weight != weight {
                 let remaining = if next.is_some() { Remaining::OnlyHeavier } else { Remaining::Nothing };
                 if let Some(chosen) = self.choose(&required, &others, remaining) {
-                    return Some(self.distribute_tasks(chosen));
+                    return Some(self.lay_out(chosen));
                 }
             }
             weight = next_weight;
@@ -462,11 +462,39 @@ impl NodePicker<'_, '_> {
             if run.len() >= count as usize && has_required && self.hold_all_tasks(&[], &run) {
                 let chosen = self.distribute_tasks(run.clone());
                 if self.has_gres_total(&chosen) {
-                    return Some(chosen);
+                    return Some(self.lay_out(run));
                 }
             }
         }
         None
+    }
+
+    /// Distributes the tasks of a final choice. With a total such as `--gpus`, no node gets more tasks for each device
+    /// than it must, provided that the devices stay where they are.
+    fn lay_out(&self, mut chosen: Vec<NodeTasks>) -> Vec<NodeTasks> {
+        let request = &self.shape.request;
+        chosen.sort_by_key(|node| self.table.slots[node.slot as usize].rank);
+        let in_blocks = self.distribute_tasks(chosen.clone());
+        let Some(tasks) = request.tasks else { return in_blocks };
+        let [wanted] = &request.demand.gres_total[..] else { return in_blocks };
+        if chosen.len() < 2 || wanted.count == 0 {
+            return in_blocks;
+        }
+        let devices = self.table.distribute_gres_total(request, &in_blocks, self.window);
+        let tasks_per_device = tasks.div_ceil(wanted.count);
+        for (node, counts) in chosen.iter_mut().zip(&devices) {
+            node.tasks = node.tasks.min(counts[0].saturating_mul(tasks_per_device));
+        }
+        if !self.hold_all_tasks(&[], &chosen) {
+            return in_blocks;
+        }
+        let by_devices = self.distribute_tasks(chosen);
+        let has_room = by_devices.iter().zip(&devices).all(|(node, counts)| {
+            let free = self.table.free_in(node.slot, self.window);
+            request.demand.has_room(&self.table.node(node.slot).inventory, free.room(), node.tasks, counts)
+        });
+        let keeps_devices = self.table.distribute_gres_total(request, &by_devices, self.window) == devices;
+        if has_room && keeps_devices { by_devices } else { in_blocks }
     }
 
     /// Turns the tasks that fit on each node into the tasks that it gets. As in Slurm's block distribution, each node

@@ -35,7 +35,7 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
 
 /// Returns the reasons of [`of_job`] that are checked after the partition: the deadline and the limits.
 pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
-    if job.deadline_due().is_some_and(|due| due < now) {
+    if job.deadline_due_under(state.entry_version()).is_some_and(|due| due < now) {
         return Some(Verdict::of(Reason::DeadLine));
     }
     if let Some(policy) = state.policy_at(job, None, now) {

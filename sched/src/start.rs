@@ -7,7 +7,7 @@ use crate::{
     pick::{NodeTasks, pick_now},
     planner::Planner,
     request::feature_sets_of,
-    timeline::{TimeWindow, end_with, saved_run_s},
+    timeline::{TimeWindow, end_with},
 };
 
 /// The nodes that were picked for a shape.
@@ -74,7 +74,7 @@ impl<'a> Planner<'a> {
         let time_min = job.spec.time_min?;
         let mut limit = wanted.unwrap_or(job.time_limit).min(self.parts[part].partition.max_time);
         if let Some(deadline) = job.spec.deadline {
-            let seconds = deadline.since_s(self.now).saturating_add(saved_run_s(job));
+            let seconds = deadline.since_s(self.now).saturating_add(job.saved_run_s());
             limit = limit.min(TimeLimit::Seconds(seconds / 60 * 60).max(time_min));
         }
         if limit < job.time_limit { Some(limit) } else { None }

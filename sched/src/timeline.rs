@@ -290,12 +290,5 @@ fn release_time(state: &State, job: &Job, now: TimeMs) -> TimeMs {
 
 /// Returns when a job would end that starts at `start` with this limit.
 pub(crate) fn end_with(job: &Job, limit: TimeLimit, start: TimeMs) -> TimeMs {
-    start.plus_s(limit.seconds().map_or(ENDLESS_S, |seconds| seconds.saturating_sub(saved_run_s(job)).max(1)))
-}
-
-/// Returns the time that a job ran before its checkpoint, which counts towards its limit. It is 0 if the job may start
-/// from its beginning.
-pub(crate) fn saved_run_s(job: &Job) -> u64 {
-    let may_start_again = job.gpu_wait_is_over || job.may_resume_anywhere();
-    if may_start_again { 0 } else { job.checkpoint.as_ref().map_or(0, |saved| saved.ran_s) }
+    start.plus_s(limit.seconds().map_or(ENDLESS_S, |seconds| seconds.saturating_sub(job.saved_run_s()).max(1)))
 }

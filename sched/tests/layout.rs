@@ -81,6 +81,8 @@ fn gpus_of_the_whole_job() {
         with_node_count(2, total_gpus(8)),
         "n1:1/1/4/1 n2:1/1/4/1",
     );
+    let four_tasks = JobSpec { ntasks: Some(4), ..with_node_count(2, total_gpus(4)) };
+    check("tasks follow the GPUs", four_tasks, "n3:2/2/2/2 n4:2/2/2/2");
     check("one node only", with_node_count(1, total_gpus(4)), "n1:1/1/4/1");
     check("GPUs of one kind", JobSpec { gres_total: gpu_requests(Some("a100"), 2), ..total_gpus(0) }, "n1:1/1/2/1");
     let cpus_per_gpu = JobSpec { cpus_per_gpu: Some(3), ..with_node_count(2, total_gpus(4)) };

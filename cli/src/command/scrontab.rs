@@ -162,6 +162,9 @@ fn install(uid: u32, text: &[u8]) -> anyhow::Result<()> {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         anyhow!("{}\nThere are errors in your crontab, so it was not installed.", lines.join("\n"))
     })?;
+    for warning in table::warnings(text) {
+        complain(&format!("scrontab: warning: {warning}"));
+    }
     let mut request = pb::SetCrontabRequest { user: Some(uid), text: text.to_vec(), entries: Vec::new() };
     let mut people = People::default();
     for entry in &mut entries {

@@ -242,6 +242,7 @@ impl MockController {
             memory_per_node: MemoryMib(200),
             default_memory: Default::default(),
             nodes_needed: None,
+            unavailable_nodes: Vec::new(),
         }
     }
 

@@ -125,10 +125,12 @@ pub fn limit(policy: ExceededLimit) -> String {
     }
 }
 
-/// Returns a job's reason as `squeue` shows it. For `ReqNodeNotAvail`, the job's requested nodes are listed.
+/// Returns a job's reason as `squeue` shows it. For `ReqNodeNotAvail`, the nodes that it waits for are listed.
 pub fn of(view: &JobView) -> String {
     if view.reason == Reason::ReqNodeNotAvail && !view.job.spec.node_list.is_empty() {
-        return format!("ReqNodeNotAvail, UnavailableNodes:{}", hostlist::compress(&view.job.spec.node_list));
+        // An earlier controller does not say which of the requested nodes are unavailable.
+        let nodes = if view.unavailable_nodes.is_empty() { &view.job.spec.node_list } else { &view.unavailable_nodes };
+        return format!("ReqNodeNotAvail, UnavailableNodes:{}", hostlist::compress(nodes));
     }
     let requeue_and_hold = EndCause::Requeue { hold: true };
     if view.job.end_order.is_some_and(|order| order.cause == requeue_and_hold) {

@@ -546,6 +546,7 @@ mod tests {
             memory_per_node: MemoryMib(1),
             default_memory: Default::default(),
             nodes_needed: None,
+            unavailable_nodes: Vec::new(),
         };
         AttemptRecord { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
     }

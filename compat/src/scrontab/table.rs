@@ -77,7 +77,7 @@ impl Entry {
     }
 }
 
-/// A line that cannot be accepted.
+/// A line that cannot be accepted, or that deserves a warning.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
 pub struct LineError {
@@ -96,6 +96,31 @@ pub fn parse(text: &[u8], context: &Context<'_>) -> Result<Vec<Entry>, Vec<LineE
         }
     }
     if errors.is_empty() { Ok(parser.entries) } else { Err(errors) }
+}
+
+/// Returns the lines of a valid table that probably do not do what their author means.
+pub fn warnings(text: &[u8]) -> Vec<LineError> {
+    let warning = |line: u32, reason: &str| LineError { line, reason: reason.to_owned() };
+    let mut found = Vec::new();
+    let mut lines_without_entry = Vec::new();
+    for (bytes, line) in without_mark(text).split(|byte| *byte == b'\n').zip(1_u32..) {
+        let decoded = String::from_utf8_lossy(bytes);
+        let content = decoded.trim();
+        if let Some(options) = content.strip_prefix(OPTIONS_PREFIX).filter(|rest| begins_options(rest.as_bytes())) {
+            lines_without_entry.push(line);
+            if options.split([' ', '\t', '=', '"', '\'']).any(|word| word.starts_with('~')) {
+                found.push(warning(line, "~ is not expanded: leave it out, because the job starts in your home"));
+            }
+        } else if content.starts_with("#SBATCH") {
+            found.push(warning(line, "#SBATCH is a comment in a table: write #SCRON"));
+        } else if !content.is_empty() && !content.starts_with('#') && parse_variable(content).is_none() {
+            lines_without_entry.clear();
+        }
+    }
+    for line in lines_without_entry {
+        found.push(warning(line, "these options have no effect: put them before their entry"));
+    }
+    found
 }
 
 /// Returns the text of an installed table, in which disabled entries are comments.
@@ -301,6 +326,14 @@ mod tests {
         for ((error, (_, wanted)), line) in errors.iter().zip(rows).zip(1..) {
             assert!(error.line == line && error.reason.contains(wanted) && !error.reason.contains("sbatch"), "{error}");
         }
+    }
+
+    #[test]
+    fn options_that_would_surprise_their_author_get_a_warning() {
+        let text = b"#SCRON -o ~/x\n#SBATCH -t 5\n#SCRON -J a~b\n@daily ~/a\n#SCRON -t 5\nV=1\n#SCRONTAB ends\n";
+        let lines: Vec<u32> = warnings(text).iter().map(|warning| warning.line).collect();
+        assert_eq!(lines, [1, 2, 5]);
+        assert!(warnings(EXAMPLE.as_bytes()).is_empty());
     }
 
     #[test]

@@ -29,6 +29,7 @@ fn answer(job: Job) -> WhyView {
         memory_per_node: MemoryMib(1),
         default_memory: MemoryRequest::Default,
         nodes_needed: None,
+        unavailable_nodes: Vec::new(),
     })
 }
 
@@ -171,6 +172,23 @@ fn a_limit_is_told_with_its_value() {
         figures::add_limit(&mut answer, &Book::from_view(&view), &[&partition]);
         assert_eq!(cause_texts(&answer), [expected]);
     }
+}
+
+#[test]
+fn a_missed_deadline_is_told_apart_from_the_end() {
+    let spec = Shared::new(JobSpec { deadline: Some(TimeMs(600_000)), ..JobSpec::default() });
+    let job = Job { state: JobState::Deadline, ended: Some(TimeMs(60_000)), spec, ..gpun_core::testing::job() };
+    let text = describe_ended(&job, &TimeZone::UTC);
+    let (deadline, end) = (clock(TimeMs(600_000), &TimeZone::UTC), clock(TimeMs(60_000), &TimeZone::UTC));
+    assert!(text.contains(&format!("its deadline of {deadline} and was ended at {end}")), "{text}");
+}
+
+#[test]
+fn only_the_unavailable_ones_of_the_requested_nodes_are_named() {
+    let spec = Shared::new(JobSpec { node_list: vec!["n1".to_owned(), "n2".to_owned()], ..JobSpec::default() });
+    let mut view = answer(Job { reason: Reason::ReqNodeNotAvail, spec, ..gpun_core::testing::job() }).job;
+    view.unavailable_nodes = vec!["n1".to_owned()];
+    assert_eq!(crate::names::reason::of(&view), "ReqNodeNotAvail, UnavailableNodes:n1");
 }
 
 #[test]

@@ -86,6 +86,9 @@ impl State {
         if previous_version < version::RESTORED_MAIL && entry.version >= version::RESTORED_MAIL {
             self.reindex_letters();
         }
+        if previous_version < version::REQUEST_RULES && entry.version >= version::REQUEST_RULES {
+            self.reindex_deadlines();
+        }
         let previous_now = self.meta.now;
         self.meta.now = self.meta.now.max(entry.stamp);
         self.meta.steady = clock::advance_steady(self.meta.steady, previous_now, self.meta.now);

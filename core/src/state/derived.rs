@@ -2,8 +2,8 @@
 //!
 //! Nothing here is stored. A job is removed from the indexes before it changes and added again afterwards, so the
 //! indexes follow from the records. `used` and `draws` also depend on the accounts and partitions, and are recounted
-//! when those change. `letters_due` also depends on the entries' version. [`State::index`] rebuilds all of them after
-//! loading, and [`State::check`] compares the result with the indexes that were kept up to date.
+//! when those change. `letters_due` and `deadlines` also depend on the entries' version. [`State::index`] rebuilds all
+//! of them after loading, and [`State::check`] compares the result with the indexes that were kept up to date.
 
 use imbl::{OrdMap, OrdSet};
 
@@ -148,6 +148,15 @@ impl State {
         }
     }
 
+    /// Rebuilds the index of deadlines by the rules of the present entry version.
+    pub(crate) fn reindex_deadlines(&mut self) {
+        let version = self.entry_version();
+        self.derived.deadlines = OrdSet::new();
+        for job in self.jobs.values() {
+            self.derived.update_deadline(job, IndexOp::Add, version);
+        }
+    }
+
     /// Adds a job to the indexes.
     pub(crate) fn index_job(&mut self, job: &Shared<Job>) {
         self.charge(job);
@@ -284,6 +293,7 @@ impl Derived {
             op.on_key(&mut self.held_by_clients, id);
         }
         self.update_letter_due(job, op, version);
+        self.update_deadline(job, op, version);
         self.update_timers(job, op);
         self.update_depot_work(job, op);
         self.update_dependencies(job, op);
@@ -296,10 +306,13 @@ impl Derived {
         }
     }
 
-    fn update_timers(&mut self, job: &Job, op: IndexOp) {
-        if let Some(due) = job.deadline_due() {
+    fn update_deadline(&mut self, job: &Job, op: IndexOp, version: u16) {
+        if let Some(due) = job.deadline_due_under(version) {
             op.on_key(&mut self.deadlines, (due, job.id));
         }
+    }
+
+    fn update_timers(&mut self, job: &Job, op: IndexOp) {
         if let Some(preemption) = job.open_preemption() {
             op.on_key(&mut self.preempted, (preemption.due(), job.id));
         }

@@ -111,6 +111,7 @@ mod tests {
             memory_per_node: MemoryMib(1),
             default_memory: Default::default(),
             nodes_needed: None,
+            unavailable_nodes: Vec::new(),
         }
     }
 

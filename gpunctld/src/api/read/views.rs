@@ -34,6 +34,7 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
         None => state.partitions_of(job).map(|partition| partition.name.clone()).collect(),
     };
     let planned = verdict.as_ref().map(|verdict| node_names(state, verdict.planned_nodes.iter().copied()));
+    let unavailable = verdict.as_ref().map(|verdict| node_names(state, verdict.unavailable_nodes.iter().copied()));
     let mut shown = shown(job);
     if run.is_none() && job.fixed_priority() != Some(0) {
         shown.make_mut().priority = plan.ranking.priority(state, job);
@@ -57,6 +58,7 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
         memory_per_node: state.memory_per_node(job),
         default_memory: state.default_memory(job),
         nodes_needed: plan.nodes_needed(state, job),
+        unavailable_nodes: unavailable.unwrap_or_default(),
         partitions,
     }
 }
