@@ -322,6 +322,7 @@ impl Link {
         }
         // The job, and this process with it, may have been restored on another node.
         if let Ok(name) = fs::read_to_string(NODE_NAME_FILE) {
+            self.endpoint.node.signature = signature_after_move(self.signature(), &name);
             self.endpoint.node.name = name.clone();
             self.node = name;
         }
@@ -412,5 +413,24 @@ impl Endpoint {
             }
         }
         None
+    }
+}
+
+/// Returns the prefix of a new node's lines. It names the node only if the old one's did.
+fn signature_after_move(old: &str, node: &str) -> String {
+    match old.split_once('-') {
+        Some((program, _)) => format!("{program}-{node}"),
+        None => old.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_signature_follows_a_move() {
+        assert_eq!(signature_after_move("slurmstepd-gpu-1", "n2"), "slurmstepd-n2");
+        assert_eq!(signature_after_move("slurmstepd", "n2"), "slurmstepd");
     }
 }

@@ -29,6 +29,8 @@ pub fn prepare_environment(task: &Task) -> Vec<Vec<u8>> {
     add_scratch_folder(&mut env);
     print_warnings(&env);
     provide_tmpdir(task, &mut env);
+    // A task inherits the variable of the script that has called `srun`.
+    crate::hooks::unset(&mut env, b"SLURM_TASK_PID");
     env.push(format!("SLURM_TASK_PID={}", raw::own_pid()).into_bytes());
     env
 }
@@ -167,4 +169,16 @@ pub fn c_string(bytes: &[u8]) -> io::Result<CString> {
 
 fn c_strings(list: &[Vec<u8>]) -> io::Result<Vec<CString>> {
     list.iter().map(|bytes| c_string(bytes)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_has_only_its_own_pid() {
+        let mut env = prepare_environment(&Task { env: vec![b"SLURM_TASK_PID=0".to_vec()], ..Task::default() });
+        env.retain(|entry| entry.starts_with(b"SLURM_TASK_PID="));
+        assert_eq!(env, [format!("SLURM_TASK_PID={}", std::process::id()).into_bytes()]);
+    }
 }

@@ -85,7 +85,7 @@ fn obey(output: &[u8], env: &mut Vec<Vec<u8>>) -> Vec<u8> {
     printed
 }
 
-fn unset(env: &mut Vec<Vec<u8>>, name: &[u8]) {
+pub fn unset(env: &mut Vec<Vec<u8>>, name: &[u8]) {
     env.retain(|entry| entry.split(|byte| *byte == b'=').next() != Some(name));
 }
 
