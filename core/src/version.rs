@@ -140,7 +140,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A saved job needs only the rest of its limit before its deadline. A signal or a message for a job that is leaving
 /// its node is refused.
 ///
-/// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out.
+/// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out. The steps of
+/// a job that returns to the queue end when its attempt did.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -222,6 +222,19 @@ fn checkpoint_with_steps(steps: &[u32]) -> Checkpoint {
     Checkpoint { ran_s: 1, steps: steps.to_vec(), ..small_checkpoint() }
 }
 
+#[test]
+fn a_saved_step_ends_with_its_attempt() {
+    let mut world = World::new();
+    let job = world.start_job(tasks(2));
+    assert_eq!(create_step(&mut world, job, named_step("a")), Ok(0));
+    let saved_at = world.now.plus_s(17);
+    world.advance(19);
+    world.report("n1", job, 1, released_with(saved_at, checkpoint_with_steps(&[0])));
+
+    let step: StepRecord = decode(world.mirror.values(Table::StepRecord).next().unwrap()).unwrap();
+    assert_eq!(step.ended, stored_attempts(&world.mirror)[0].view.job.ended);
+}
+
 /// The steps in a checkpoint continue with their job. A checkpoint that holds a step which has since ended is dropped.
 #[test]
 fn steps_go_on_with_their_job() {

@@ -62,7 +62,7 @@ impl Applier<'_> {
         };
         *count += job.array.as_ref().map_or(1, task_count);
         let ended = job.ended.unwrap_or(self.now);
-        let steps = self.end_steps(job, job.state);
+        let steps = self.end_steps(job, job.state, self.now);
         history::write(self.state, job, AttemptEnd::WithJob, ended, steps, self.mirror);
     }
 
@@ -79,8 +79,9 @@ impl Applier<'_> {
         } else {
             (AttemptEnd::NodeFail, JobState::Cancelled)
         };
-        let steps = self.end_steps(ran, step_state);
         let ended = ran.ended.unwrap_or(self.now);
+        let steps_ended = if self.version >= version::REQUEST_RULES { ended } else { self.now };
+        let steps = self.end_steps(ran, step_state, steps_ended);
         let reason_text = match moved {
             Some(moved) => Some(moved.summary_with(&job.alternative_to_restore().unwrap_or_default())),
             None if job.met_shortage() => job.reason_text.clone(),

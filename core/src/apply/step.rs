@@ -298,7 +298,7 @@ impl Applier<'_> {
 
     /// Ends the remaining steps of an attempt that has ended in `state`. Returns how many step records the attempt has
     /// in the history.
-    pub(super) fn end_steps(&mut self, job: &Job, state: JobState) -> u32 {
+    pub(super) fn end_steps(&mut self, job: &Job, state: JobState, at: TimeMs) -> u32 {
         let counts_as_killed = self.version >= version::SHRINKING;
         let state = match state {
             // A step that is still running when its job completes has not completed itself.
@@ -316,7 +316,7 @@ impl Applier<'_> {
                 {
                     end.exit = StepPartEnd::KILLED.exit;
                 }
-                step.make_mut().end(self.now, state, end.exit, end.usage);
+                step.make_mut().end(at, state, end.exit, end.usage);
             }
             self.move_step_to_history(job, &step);
         }
