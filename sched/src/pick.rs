@@ -476,7 +476,7 @@ impl NodePicker<'_, '_> {
         chosen.sort_by_key(|node| self.table.slots[node.slot as usize].rank);
         let in_blocks = self.distribute_tasks(chosen.clone());
         let Some(tasks) = request.tasks else { return in_blocks };
-        let [wanted] = &request.demand.gres_total[..] else { return in_blocks };
+        let [wanted] = request.demand.gres_total else { return in_blocks };
         if chosen.len() < 2 || wanted.count == 0 {
             return in_blocks;
         }
