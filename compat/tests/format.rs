@@ -6,7 +6,6 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 use gpun_compat::{
     format::{CommandOutput, FormatContext},
     scontrol::{
-        config,
         job::{self, Detail},
         node, partition,
     },
@@ -19,9 +18,8 @@ use gpun_core::{
     node::{GresInventory, Inventory, Liveness, NodeMark},
     partition::{Partition, PartitionState},
     run::Run,
-    settings::Settings,
     spec::{GresRequest, JobSpec, MemoryRequest},
-    view::{ClusterView, HistoryView, JobView, NodeView, PartitionView, PriorityView},
+    view::{JobView, NodeView, PartitionView, PriorityView},
 };
 
 use crate::common::{format_context_at, idle_node, idle_node_view, job_view, option_context, strings};
@@ -834,41 +832,6 @@ fn nodes_and_partitions_are_shown_as_blocks() {
 
 "
     );
-}
-
-#[test]
-fn the_configuration_has_what_scripts_read() {
-    let view = ClusterView {
-        settings: Settings { cluster_name: "ref".to_owned(), ..Settings::default() },
-        version: "0.1.0".to_owned(),
-        host: "vm".to_owned(),
-        started: at(0),
-        next_job: 7,
-        now: at(4),
-        more: vec![("GresTypes".to_owned(), "gpu".to_owned())],
-        licenses: Vec::new(),
-        history: HistoryView::default(),
-        entry_version: 0,
-    };
-    let text = config::show(&view, &format_context());
-    for line in [
-        "Configuration data as of 2026-12-01T05:35:43\n",
-        "\nMinJobAge               = 300 sec\n",
-        "\nMaxArraySize            = 1000001\n",
-        "\nProctrackType           = proctrack/cgroup\n",
-        "\nGresTypes               = gpu\n",
-        "\nAccountingStorageEnforce = none\n",
-        "\nAccountingStorageTRES   = cpu,mem,node,billing,fs/disk,vmem,pages,gres/gpu\n",
-        "\nAccountingStorageType   = accounting_storage/slurmdbd\n",
-        "\nLicenses                = (null)\n",
-        "\nSLURM_VERSION           = 24.11.5\n",
-        "\nGPUNION_VERSION         = 0.1.0\n",
-        "\n\nSlurmctld(primary) at vm is UP\n",
-    ] {
-        assert!(text.contains(line), "{line} in {text}");
-    }
-    let keys: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
-    assert_eq!(keys.iter().collect::<BTreeSet<_>>().len(), keys.len(), "each key stands once: {text}");
 }
 
 /// Checks no time itself, only that the listing is complete. Quadratic work would show as a very slow test.

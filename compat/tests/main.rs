@@ -5,6 +5,7 @@
 
 mod budgets;
 mod common;
+mod configuration;
 mod format;
 mod import;
 mod job_parts;
