@@ -8,7 +8,7 @@ use crate::{partition::Partition, spec::JobSpec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capacity {
     pub tasks: u64,
-    /// Devices of one entry of [`JobSpec::gres_total`].
+    /// Devices of the first entry of [`JobSpec::gres_total`].
     pub gres: u64,
 }
 
@@ -49,7 +49,8 @@ impl Capacity {
 ///
 /// The choice is exact if only tasks or only devices are scarce. If both are, three choices are tried: the nodes with
 /// the most devices, as few of them as will do; the nodes with the most tasks; and the nodes with the largest share of
-/// both. The last one succeeds whenever some nodes could hold equal parts of the job.
+/// both. The last one succeeds whenever some nodes could hold equal parts of the job. For the
+/// remaining cases, see [`crate::cover`].
 pub fn choose_covering(nodes: &[Capacity], count: usize, needed: Capacity) -> Option<Vec<usize>> {
     let count = count.min(nodes.len());
     // A surplus is of no use, so it must not rank a node above one that has enough of both.

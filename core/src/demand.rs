@@ -148,6 +148,13 @@ impl<'a> NodeDemand<'a> {
         }
     }
 
+    /// Returns true if the nodes' parts of each entry of `gres_total` add up to it.
+    pub fn is_total_met_by(&self, counts_by_node: &[Vec<u32>]) -> bool {
+        self.gres_total.iter().enumerate().all(|(entry, wanted)| {
+            counts_by_node.iter().map(|counts| u64::from(counts[entry])).sum::<u64>() >= u64::from(wanted.count)
+        })
+    }
+
     /// Returns true if `room` has the CPUs, memory and generic resources for `tasks` tasks.
     pub fn has_room(&self, node: &Inventory, room: NodeRoom<'_>, tasks: u32, of_total: &[u32]) -> bool {
         if !self.has_cpus_and_memory(node, room, tasks, self.gpus_asked(tasks, of_total)) {
@@ -223,12 +230,12 @@ impl<'a> NodeDemand<'a> {
         if self.need.cpu_unit.is_thread() { cpus } else { cpus - cpus % node.cpu_grain(self.need.cpu_unit) }
     }
 
-    /// Returns how much of one entry of `gres_total` fits into `room`, but no more than the job asks for.
-    pub fn total_gres_in(&self, node: &Inventory, room: NodeRoom<'_>, entry: usize) -> u32 {
-        let Some(wanted) = self.gres_total.get(entry) else { return 0 };
+    /// Returns how much of the first entry of `gres_total` fits into `room`, but no more than the job asks for.
+    pub fn total_gres_in(&self, node: &Inventory, room: NodeRoom<'_>) -> u32 {
+        let Some(wanted) = self.gres_total.first() else { return 0 };
         let mut of_total = self.of_total_least(NodeRole::OneOfSeveral);
         let most = greatest_where(1, wanted.count, |count| {
-            of_total[entry] = count;
+            of_total[0] = count;
             self.has_room(node, room, self.tasks_min, &of_total)
         });
         most.unwrap_or(0)

@@ -479,7 +479,7 @@ pub struct Job {
     /// The job's unsent mail.
     #[cbor(n(47), default, skip_if = "MailOutbox::is_empty")]
     pub post: MailOutbox,
-    /// The original time limit, while the job runs with a shorter one that [`JobSpec::time_min`] allowed.
+    /// The original time limit, while the job runs with a shorter one, as [`JobSpec::time_min`] allows.
     #[n(48)]
     pub full_limit: Option<TimeLimit>,
     /// The last time that the job had to leave a node: why, and how it continued.

@@ -20,7 +20,7 @@
 //! | --- | --- |
 //! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
 //! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
-//! | [`demand`], [`capacity`], [`natural`] | what a request takes of one node and of several, and the order of nodes |
+//! | [`demand`], [`capacity`], [`cover`], [`natural`] | what a request takes of one node and of several, and the order of nodes |
 //! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
 //! | [`client`], [`session`] | allocations without a script, and interactive sessions |
 //! | [`node`], [`gpu`], [`cuda`], [`lending`] | nodes, their GPUs and drivers, and their owners' terms |
@@ -60,6 +60,7 @@ pub mod check;
 pub mod checkpoint;
 pub mod client;
 pub mod command;
+pub mod cover;
 pub mod cpus;
 pub mod cron;
 pub mod cuda;

@@ -84,7 +84,8 @@ fn kind_of(job: &Job) -> Option<JobKind> {
         workspace.environment = None;
     }
     let data = (ground.needs_projects, ground.data_bytes);
-    let encoded = encode(&(job.owner.uid, &job.owner.user, job.charge, data, request));
+    let yielding_limit = spec.has_limit_of_partition().then_some(job.time_limit);
+    let encoded = encode(&(job.owner.uid, &job.owner.user, job.charge, data, yielding_limit, request));
     if encoded.len() > KIND_BYTES_MAX {
         return None;
     }

@@ -137,8 +137,10 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// changes of mail, a step's layout and its tasks on each node, usage by task, and whether a job named its quality of
 /// service or was held back by its array's limit.
 ///
-/// A saved job needs only the rest of its limit before its deadline. A signal or a message for a job that is leaving
-/// its node is refused.
+/// A time limit that a job has from one of its partitions is shortened to the maximum of the one in which it starts.
+///
+/// A saved job needs only the rest of its limit before its deadline, and neither a placement nor an update gives it
+/// several nodes. A signal or a message for a job that is leaving its node is refused.
 ///
 /// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out. The steps of
 /// a job that returns to the queue end when its attempt did.

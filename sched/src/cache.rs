@@ -83,6 +83,7 @@ impl<'a> Planner<'a> {
         if preference.restores {
             request.demand.need = request.demand.need.with_checkpoint_of(job);
             request.nodes_wanted = request.nodes_min;
+            request.nodes_max = request.nodes_max.min(request.nodes_min);
         }
         request.prefer = preference.features;
         request.demand.need.gpus.memory_max = preference.gpu_memory_max;

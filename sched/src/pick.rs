@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use gpun_core::{
     TimeMs,
     capacity::{Capacity, choose_covering},
+    cover::{COVER_STEPS_MAX, Candidate, find_cover},
     demand::{NodeRole, greatest_where},
 };
 
@@ -174,7 +175,9 @@ impl NodePicker<'_, '_> {
 
     /// Returns whether a node on which the whole job fits is taken without a look at several lighter ones.
     fn is_best_alone(&self, slot: u32, tasks: u32) -> bool {
-        self.is_lightest(slot) || self.shape.request.nodes_max <= 1 || tasks <= 1 || !self.shape.only_alone.is_empty()
+        let request = &self.shape.request;
+        let may_split = request.nodes_max > 1 && (tasks > 1 || request.splits_gres_total);
+        self.is_lightest(slot) || !may_split || !self.shape.only_alone.is_empty()
     }
 
     fn is_lightest(&self, slot: u32) -> bool {
@@ -299,7 +302,10 @@ impl NodePicker<'_, '_> {
                 }
             }
             weight = next_weight;
-            let (place, node) = next?;
+            let Some((place, node)) = next else {
+                let chosen = self.choose_by_search(&required, &others)?;
+                return Some(self.lay_out(chosen));
+            };
             from = place + 1;
             if self.shape.required.binary_search(&node.slot).is_err() {
                 others.push(node);
@@ -382,28 +388,46 @@ impl NodePicker<'_, '_> {
         if chosen.is_some() || remaining != Remaining::Nothing {
             return chosen;
         }
-        (0..request.demand.gres_total.len())
-            .find_map(|entry| self.choose_by_capacity(required, others, others_max, entry))
+        self.choose_by_capacity(required, others, others_max)
     }
 
-    /// Chooses `count` of `others` by the rule with which the job was admitted. It costs more than counting free
-    /// devices, but allows for their types, and for the CPUs and the memory that come with them.
-    fn choose_by_capacity(
-        &self,
-        required: &[NodeTasks],
-        others: &[NodeTasks],
-        count: usize,
-        entry: usize,
-    ) -> Option<Vec<NodeTasks>> {
+    /// Chooses `count` of `others` by the quick rule of admission. It costs more than counting free devices, but allows
+    /// for their types, and for the CPUs and the memory that come with them.
+    fn choose_by_capacity(&self, required: &[NodeTasks], others: &[NodeTasks], count: usize) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        let capacity_of = |node: &NodeTasks| self.table.capacity_of(request, entry, *node, self.window);
-        let needed =
-            Capacity { tasks: request.tasks.map_or(0, u64::from), gres: request.demand.gres_total[entry].count.into() };
+        let capacity_of = |node: &NodeTasks| self.table.capacity_of(request, *node, self.window);
+        let gres = request.demand.gres_total.first()?.count;
+        let needed = Capacity { tasks: request.tasks.map_or(0, u64::from), gres: gres.into() };
         let missing = needed.minus(Capacity::sum(required.iter().map(capacity_of)));
         let capacities: Vec<Capacity> = others.iter().map(capacity_of).collect();
         let indexes = choose_covering(&capacities, count, missing)?;
         let chosen: Vec<NodeTasks> = indexes.into_iter().map(|index| others[index]).collect();
         self.join_if_sufficient(required, &chosen)
+    }
+
+    /// Searches all combinations of the candidates, if the quicker choices can have missed one.
+    fn choose_by_search(&mut self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        let demand = &request.demand;
+        let has_too_many = !demand.gres_total.is_empty() && required.len() + others.len() > request.nodes_max as usize;
+        if !(has_too_many || demand.has_competing_amounts()) || self.work.is_exhausted() {
+            return None;
+        }
+        let nodes = [required, others].concat();
+        let mut candidates = Vec::with_capacity(nodes.len());
+        for (index, node) in nodes.iter().enumerate() {
+            let parts = self.table.parts_on(request, node.slot, demand.tasks_min..=node.tasks, self.window);
+            candidates.push(Candidate { parts, is_required: index < required.len() });
+        }
+        let node_count = request.nodes_min as usize..=request.nodes_max as usize;
+        let mut steps_left = COVER_STEPS_MAX;
+        let parts = find_cover(&candidates, node_count, &demand.whole_job(request.tasks.unwrap_or(0)), &mut steps_left);
+        self.work.spend(COVER_STEPS_MAX - steps_left);
+        let chosen: Vec<NodeTasks> =
+            parts?.into_iter().map(|(index, part)| NodeTasks { slot: nodes[index].slot, tasks: part.tasks }).collect();
+        // The devices are distributed by a search of its own, which may run out of steps.
+        let devices = self.table.distribute_gres_total(request, &self.distribute_tasks(chosen.clone()), self.window);
+        demand.is_total_met_by(&devices).then_some(chosen)
     }
 
     fn join_if_sufficient(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
@@ -415,20 +439,11 @@ impl NodePicker<'_, '_> {
         if suffices { Some(chosen) } else { None }
     }
 
-    /// Returns true if these nodes together have the generic resources that the job asks for in total.
+    /// Returns true if filling these nodes in order gives the job the generic resources that it asks for in total.
     fn has_gres_total(&self, chosen: &[NodeTasks]) -> bool {
         let request = &self.shape.request;
-        if request.demand.gres_total.is_empty() {
-            return true;
-        }
-        let counts_by_node = self.table.distribute_gres_total(request, chosen, self.window);
-        for (kind, wanted) in request.demand.gres_total.iter().enumerate() {
-            let assigned: u64 = counts_by_node.iter().map(|counts| u64::from(counts[kind])).sum();
-            if assigned < u64::from(wanted.count) {
-                return false;
-            }
-        }
-        true
+        request.demand.gres_total.is_empty()
+            || request.demand.is_total_met_by(&self.table.fill_with_gres_total(request, chosen, self.window))
     }
 
     /// Picks neighbours in the view, as many of those that the job wants as possible.
@@ -463,6 +478,9 @@ impl NodePicker<'_, '_> {
                 let chosen = self.distribute_tasks(run.clone());
                 if self.has_gres_total(&chosen) {
                     return Some(self.lay_out(run));
+                }
+                if let Some(chosen) = self.choose_by_search(&run, &[]) {
+                    return Some(self.lay_out(chosen));
                 }
             }
         }

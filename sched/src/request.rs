@@ -22,6 +22,9 @@ pub(crate) struct ResourceRequest<'a> {
     /// Tasks over all nodes; `None` where each node has [`NodeDemand::tasks_min`].
     pub tasks: Option<u32>,
     pub demand: NodeDemand<'a>,
+    /// Prefer several lighter nodes to a heavier one for a total such as `--gpus`, although the job names no tasks.
+    /// Slurm always does. Here the job must name a range of nodes, because only a job on one node can be saved.
+    pub splits_gres_total: bool,
     pub contiguous: bool,
     pub partition_cpus: Option<PartitionCpus>,
     /// Use as many nodes as possible.
@@ -51,9 +54,7 @@ impl<'a> ResourceRequest<'a> {
     pub fn new(state: &'a State, job: &'a Job, partition: &Partition, now: TimeMs) -> Self {
         let spec = &job.spec;
         let (nodes_min, mut nodes_max) = spec.node_bounds(partition);
-        // A checkpoint holds all of the job's processes, and they are restored on one node.
-        let must_restore = job.checkpoint.is_some() && !job.may_resume_anywhere() && !state.may_start_over(job);
-        if must_restore && nodes_min == 1 {
+        if state.must_restore(job) {
             nodes_max = nodes_max.min(1);
         }
         let (node_list, choice) = spec.named_nodes();
@@ -63,6 +64,7 @@ impl<'a> ResourceRequest<'a> {
             nodes_max,
             tasks: spec.task_slots().map(|tasks| tasks.max(1)),
             demand: NodeDemand::new(spec, state.needs_to_start(job), partition, state.settings()),
+            splits_gres_total: has_gres_total(spec) && spec.nodes_max.is_some() && spec.task_slots().is_none(),
             contiguous: spec.contiguous,
             partition_cpus: PartitionCpus::of(state, partition),
             spread: spec.spread,
@@ -146,11 +148,14 @@ impl<'a> ResourceRequest<'a> {
 /// Returns how many nodes of a range the job takes if they are free. Each must get a task. As in Slurm, a job with
 /// `--gpus` takes only as many as its devices need.
 fn nodes_of_use(spec: &JobSpec) -> u32 {
-    let has_total = spec.gres_total.iter().any(|gres| gres.count > 0);
     match spec.nodes_max {
-        Some(most) if !has_total => most.min(spec.task_slots().unwrap_or(most)),
+        Some(most) if !has_gres_total(spec) => most.min(spec.task_slots().unwrap_or(most)),
         _ => 1,
     }
+}
+
+fn has_gres_total(spec: &JobSpec) -> bool {
+    spec.gres_total.iter().any(|gres| gres.count > 0)
 }
 
 /// Returns the feature sets of which all of a job's nodes must share one, in the order in which to try them. Each is

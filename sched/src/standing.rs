@@ -66,6 +66,10 @@ pub(crate) fn of_partition(state: &State, job: &Job, partition: &Partition) -> O
     if !partition.takes_qos(job.spec.qos.as_deref()) {
         return Some(Reason::QosNotAllowed);
     }
+    if state.must_restore(job) && job.spec.node_bounds(partition).0 > 1 {
+        return Some(if job.spec.nodes_min() > 1 { Reason::BadConstraints } else { Reason::PartitionNodeLimit });
+    }
     let may_be_shortened = state.entry_version() >= version::REQUEST_RULES;
-    partition.exceeded_limit(&job.spec, if may_be_shortened { job.shortest_limit() } else { job.time_limit })
+    let limit = if may_be_shortened { job.shortest_limit() } else { job.time_limit };
+    partition.exceeded_limit(&job.spec, limit.min(state.time_limit_in(job, partition)))
 }

@@ -69,10 +69,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the limit with which a job that has `--time-min` keeps to `wanted`, to its deadline and to the
-    /// partition's maximum. `None` means the job's own.
+    /// partition's maximum. Other jobs get [`gpun_core::State::time_limit_in`]. `None` means the job's own.
     fn shortened_limit(&self, job: &Job, part: usize, wanted: Option<TimeLimit>) -> Option<TimeLimit> {
-        let time_min = job.spec.time_min?;
-        let mut limit = wanted.unwrap_or(job.time_limit).min(self.parts[part].partition.max_time);
+        let partition = self.parts[part].partition;
+        let Some(time_min) = job.spec.time_min else {
+            return Some(self.state.time_limit_in(job, partition)).filter(|limit| *limit < job.time_limit);
+        };
+        let mut limit = wanted.unwrap_or(job.time_limit).min(partition.max_time);
         if let Some(deadline) = job.spec.deadline {
             let seconds = deadline.since_s(self.now).saturating_add(job.saved_run_s());
             limit = limit.min(TimeLimit::Seconds(seconds / 60 * 60).max(time_min));

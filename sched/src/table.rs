@@ -3,12 +3,14 @@
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     rc::Rc,
 };
 
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, State, TimeMs,
     capacity::Capacity,
+    cover::{COVER_STEPS_MAX, Candidate, JobPart, find_cover},
     demand::{NodeRole, greatest_where},
     index_set::Range,
     job::{GresAlloc, NodeAlloc},
@@ -257,9 +259,53 @@ impl<'a> NodeTable<'a> {
         cpus::gpus_beside_free_cpus(&node.inventory, unit, taken, cpu_count, &split, &free, split_of).unwrap_or(split)
     }
 
-    /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. Every
-    /// node gets one of each, and then lighter nodes are filled first. The sum falls short if the nodes have too few.
+    /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. The
+    /// sum falls short if the nodes have too few.
     pub fn distribute_gres_total(
+        &self,
+        request: &ResourceRequest<'_>,
+        picked: &[NodeTasks],
+        window: TimeWindow<'_>,
+    ) -> Vec<Vec<u32>> {
+        let counts = self.fill_with_gres_total(request, picked, window);
+        if request.demand.gres_total.len() < 2 || request.demand.is_total_met_by(&counts) {
+            return counts;
+        }
+        self.search_gres_total(request, picked, window).unwrap_or(counts)
+    }
+
+    /// Distributes several totals where the first has left too little room for the others on some node.
+    fn search_gres_total(
+        &self,
+        request: &ResourceRequest<'_>,
+        picked: &[NodeTasks],
+        window: TimeWindow<'_>,
+    ) -> Option<Vec<Vec<u32>>> {
+        let mut candidates = Vec::new();
+        for &NodeTasks { slot, tasks } in picked {
+            let parts = self.parts_on(request, slot, tasks..=tasks, window);
+            candidates.push(Candidate { parts, is_required: true });
+        }
+        let needed = request.demand.whole_job(0);
+        let mut steps_left = COVER_STEPS_MAX;
+        let mut parts = find_cover(&candidates, 0..=picked.len(), &needed, &mut steps_left)?;
+        // The parts are as large as possible. Each node keeps one of each type, and lighter nodes keep the rest.
+        parts.sort_by_key(|(index, _)| picked[*index].slot);
+        let mut counts = vec![request.demand.of_total_least(NodeRole::OneOfSeveral); picked.len()];
+        for (entry, wanted) in needed.gres.iter().enumerate() {
+            let mut missing = wanted.saturating_sub(picked.len() as u32);
+            for (index, part) in &parts {
+                let extra = missing.min(part.gres[entry] - counts[*index][entry]);
+                counts[*index][entry] += extra;
+                missing -= extra;
+            }
+        }
+        Some(counts)
+    }
+
+    /// Returns the quick form of [`Self::distribute_gres_total`]: every node gets one of each, and then lighter nodes
+    /// are filled first, with one entry after the other.
+    pub fn fill_with_gres_total(
         &self,
         request: &ResourceRequest<'_>,
         picked: &[NodeTasks],
@@ -294,18 +340,25 @@ impl<'a> NodeTable<'a> {
         counts
     }
 
-    /// Returns what a candidate can hold of a request throughout a window, with the devices of one entry of its total.
-    pub fn capacity_of(
-        &self,
-        request: &ResourceRequest<'_>,
-        entry: usize,
-        node: NodeTasks,
-        window: TimeWindow<'_>,
-    ) -> Capacity {
+    /// Returns what a candidate can hold of a request throughout a window.
+    pub fn capacity_of(&self, request: &ResourceRequest<'_>, node: NodeTasks, window: TimeWindow<'_>) -> Capacity {
         let mut free = self.free_in(node.slot, window);
         self.keep_within_partition(request, node.slot, window, &mut free);
-        let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room(), entry);
+        let gres = request.demand.total_gres_in(&self.node(node.slot).inventory, free.room());
         Capacity { tasks: node.tasks.into(), gres: gres.into() }
+    }
+
+    /// Returns the largest parts of a request that a node can hold throughout a window.
+    pub fn parts_on(
+        &self,
+        request: &ResourceRequest<'_>,
+        slot: u32,
+        tasks: RangeInclusive<u32>,
+        window: TimeWindow<'_>,
+    ) -> Vec<JobPart> {
+        let mut free = self.free_in(slot, window);
+        self.keep_within_partition(request, slot, window, &mut free);
+        request.demand.parts_in(&self.node(slot).inventory, free.room(), tasks)
     }
 
     fn taken_on(&mut self, slot: u32) -> &mut TakenIndexes<'a> {

@@ -1,14 +1,16 @@
 //! Tests that on an idle cluster a job is refused, starts, or waits for a reason that Slurm gives too.
 
+use std::collections::BTreeSet;
+
 use gpun_core::{
     Command, IndexSet, MemoryMib, Outcome, Refusal, TimeLimit,
-    command::{Act, NodeChange},
+    command::{Act, JobChange, NodeChange, Placement},
     cpus::CpuUnit,
     gpu::Gpu,
     job::{JobState, Reason},
     layout::Layout,
-    node::Inventory,
-    partition::Partition,
+    node::{GresInventory, Inventory},
+    partition::{Partition, PartitionState},
     spec::{GresRequest, JobSpec, MemoryRequest},
     topology::Switch,
 };
@@ -79,6 +81,13 @@ fn requests_get_what_slurm_gives_them() {
         ),
         ("-N1-8 --gpus=2", range(8, JobSpec { gres_total: gpus(2), ..any() }), "n2:1/2/1"),
         ("-N1-4 -n4 --gpus=2", range(4, JobSpec { gres_total: gpus(2), ..task_job(4, 60) }), "n2:4/2/4"),
+        ("-N1-2 --gpus=4", range(2, JobSpec { gres_total: gpus(4), ..any() }), "n2:1/2/1 n3:1/2/1"),
+        ("-N1-4 --gpus=3", range(4, JobSpec { gres_total: gpus(3), ..any() }), "n2:1/2/1 n3:1/1/1"),
+        (
+            "-N1-2 --gpus=4 -x n3",
+            range(2, JobSpec { gres_total: gpus(4), exclude: strings(&["n3"]), ..any() }),
+            "n1:1/2/1 n2:1/2/1",
+        ),
         ("-n8", task_job(8, 60), "n4:8/0/8"),
         ("-n8 -N1-4", range(4, task_job(8, 60)), "n1:5/0/5 n2:1/0/1 n3:1/0/1 n4:1/0/1"),
         ("-N1-8 --gpus=6", range(8, JobSpec { gres_total: gpus(6), ..any() }), "n1:1/2/1 n2:1/2/1 n3:1/2/1"),
@@ -115,6 +124,37 @@ fn requests_get_what_slurm_gives_them() {
         assert_eq!(allocation_of(spec.clone()), Err(Refusal::NodeConfigUnavailable), "{case}");
         assert_eq!(allocation_of(JobSpec { hold: true, ..spec }).as_deref(), Ok(""), "{case}, held");
     }
+}
+
+#[test]
+fn a_total_of_gpus_without_nodes_or_tasks_stays_on_one_node() {
+    assert_eq!(allocation_of(JobSpec { gres_total: gpus(4), ..JobSpec::default() }).as_deref(), Ok("n1:1/4/1"));
+}
+
+#[test]
+fn the_state_gives_a_saved_job_no_second_node() {
+    let mut cluster = Cluster::with_nodes(vec![("n1", cpu_node(2))]);
+    let saved = cluster.submit(task_job(2, 600));
+    cluster.run_plan();
+    cluster.launch(saved);
+    cluster.end_with_checkpoint(saved, &[]);
+    cluster.update_node("n1", NodeChange::Drain { reason: "its owner".to_owned() });
+    cluster.register_node("n2", cpu_node(1));
+    cluster.register_node("n3", cpu_node(1));
+
+    // The placement of a new job with the same request has two nodes.
+    let fresh = cluster.submit(task_job(2, 600));
+    let [split] = <[Placement; 1]>::try_from(cluster.plan().placements).expect("only the new job fits");
+    let for_saved = Placement { job: saved, seen_attempt: cluster.job(saved).attempt, ..split.clone() };
+    let stale = Refusal::StalePlacement { why: "a checkpoint is restored on one node".to_owned() };
+    assert_eq!(cluster.apply(Command::Place(for_saved)), Outcome::Refused(stale));
+
+    for (job, nodes_min) in [(saved, 1), (fresh, 2)] {
+        let change = Box::new(JobChange { nodes_min: Some(2), ..JobChange::default() });
+        cluster.apply(Command::Act { who: ROOT, act: Act::UpdateJob { jobs: job_ref(job), change } });
+        assert_eq!(cluster.job(job).spec.nodes_min(), nodes_min);
+    }
+    assert_eq!(cluster.apply(Command::Place(split)), Outcome::Done { count: 1 });
 }
 
 #[test]
@@ -171,6 +211,40 @@ fn limits_fit_deadlines_and_partitions() {
 }
 
 #[test]
+fn a_limit_that_the_job_did_not_name_is_shortened_for_its_other_partitions() {
+    // Columns: --time, the partitions, and the limit of the run. `closed` is down and has no maximum.
+    let rows = [
+        (None, ["closed", "short"], Some(minutes(60))),
+        (None, ["closed", "batch"], Some(TimeLimit::Infinite)),
+        (Some(minutes(30)), ["closed", "short"], Some(minutes(30))),
+        (Some(minutes(90)), ["closed", "short"], None),
+    ];
+    for (time_limit, partitions, expected) in rows {
+        let closed = Partition { state: PartitionState::Down, ..partition("closed", &[]) };
+        let short = Partition { max_time: minutes(60), ..partition("short", &[]) };
+        let mut cluster = Cluster::new(vec![("n1", cpu_node(1))], vec![Partition::all_nodes("batch"), closed, short]);
+        let job = cluster.submit(JobSpec { time_limit, partitions: strings(&partitions), ..JobSpec::default() });
+        let found = placed_jobs(&cluster.run_plan()).contains(&job).then(|| cluster.job(job).time_limit);
+        assert_eq!(found, expected, "{time_limit:?} in {partitions:?}");
+    }
+}
+
+#[test]
+fn a_saved_job_waits_for_the_partition_that_allows_its_whole_limit() {
+    let partitions = vec![
+        Partition { nodes: strings(&["n1"]), ..Partition::all_nodes("batch") },
+        Partition { max_time: minutes(60), ..partition("short", &["n2"]) },
+    ];
+    let mut cluster = Cluster::new(vec![("n1", cpu_node(1)), ("n2", cpu_node(1))], partitions);
+    let job = cluster.submit(JobSpec { partitions: strings(&["batch", "short"]), ..JobSpec::default() });
+    cluster.run_plan();
+    cluster.launch(job);
+    cluster.end_with_checkpoint(job, &[]);
+    cluster.update_node("n1", NodeChange::Drain { reason: "its owner".to_owned() });
+    assert!(cluster.plan().placements.is_empty());
+}
+
+#[test]
 fn a_job_that_is_too_late_for_its_deadline_does_not_start() {
     let mut cluster = unlike_nodes();
     let job = cluster.submit(JobSpec { deadline: Some(START.plus_s(70)), ..task_job(1, 60) });
@@ -204,11 +278,12 @@ fn a_waiting_job_shows_the_nodes_that_its_tasks_need() {
 }
 
 prop_compose! {
-    /// Generates a node with GPUs of the kinds `a` and `b`. Only discovered GPUs have a known memory.
+    /// Generates a node with GPUs of the kinds `a` and `b`, and maybe with shards. Only discovered GPUs have a known memory.
     fn inventory()(
         (sockets, cores_per_socket, threads_per_core) in (1..3_u32, 1..4_u32, 1..3_u32),
         (memory, tmp_disk, weight) in (4..40_u64, 0..10_u64, 0..3_u32),
         (a_count, b_count, is_discovered) in (0..4_u32, 0..3_u32, any::<bool>()),
+        shards in prop::option::of(1..13_u32),
         features in prop::sample::subsequence(FEATURES, 0..=FEATURES.len()),
     ) -> Inventory {
         let mut node = Inventory {
@@ -221,6 +296,9 @@ prop_compose! {
             features: strings(&features),
             ..gpu_node(sockets * cores_per_socket * threads_per_core, &[("a", a_count), ("b", b_count)])
         };
+        if let Some(count) = shards {
+            node.gres.push(GresInventory { name: "shard".to_owned(), kind: None, count, files: Vec::new() });
+        }
         if is_discovered {
             for position in 0..a_count + b_count {
                 let memory = MemoryMib(if position < a_count { 20_480 } else { 10_240 });
@@ -255,12 +333,14 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// Generates a cluster with random limits and defaults, which a second partition of some nodes has too.
+    /// Generates a cluster with random limits and defaults, which a second partition of some nodes has too. That one
+    /// may allow less time.
     fn cluster()(
         inventories in prop::collection::vec(inventory(), NODES.len()),
         (min_nodes, max_nodes, max_cpus_per_node) in (optional(1..3_u32), optional(2..5_u32), optional(2..9_u32)),
         (max_time, default_time) in (optional(30..90_u64), optional(1..30_u64)),
         (def_mem_per_cpu, exclusive, whole_cores) in (optional(1..6_u64), rarely_true(), any::<bool>()),
+        part_max_time in optional(30..60_u64),
         (some_nodes, switches) in (prop::sample::subsequence(NODES, 1..=NODES.len()), optional(switches())),
     ) -> Cluster {
         let partition = Partition {
@@ -274,7 +354,8 @@ prop_compose! {
             ..Partition::all_nodes("batch")
         };
         let nodes = strings(&some_nodes);
-        let part = Partition { name: "part".into(), nodes, is_default: false, ..partition.clone() };
+        let max_time = part_max_time.map_or(partition.max_time, minutes).min(partition.max_time);
+        let part = Partition { name: "part".into(), nodes, max_time, is_default: false, ..partition.clone() };
         let mut cluster = Cluster::new(NODES.iter().copied().zip(inventories).collect(), vec![partition, part]);
         cluster.configure(|settings| settings.switches = switches.unwrap_or_default());
         if whole_cores {
@@ -293,19 +374,37 @@ fn memory_request() -> impl Strategy<Value = MemoryRequest> {
     ]
 }
 
+/// Generates requests for GPUs of any kind, of one kind or of both, or for shards.
+fn gres_list(count_max: u32) -> impl Strategy<Value = Vec<GresRequest>> {
+    (0..7_u32, 1..=count_max, 1..=count_max).prop_map(|(form, first, second)| match form {
+        0 => vec![gres_request("gpu", Some("a"), first)],
+        1 => vec![gres_request("gpu", Some("b"), first)],
+        2 | 3 => typed_gpus(first, second),
+        4 => vec![gres_request("shard", None, first)],
+        _ => gpus(first),
+    })
+}
+
+/// Returns requests for GPUs of the kinds `a` and `b`, without those for none.
+fn typed_gpus(a_count: u32, b_count: u32) -> Vec<GresRequest> {
+    let requests = [gres_request("gpu", Some("a"), a_count), gres_request("gpu", Some("b"), b_count)];
+    requests.into_iter().filter(|request| request.count > 0).collect()
+}
+
 prop_compose! {
-    /// Generates a request for no GPUs, or for some on each node, in total or for each task.
+    /// Generates a request for no GPUs, or for some on each node, in total, for each task or in two of these ways.
     fn gpu_request()(
-        form in 0..5_u32,
-        kind in optional(prop_oneof![Just("a"), Just("b")]),
-        (few, many) in (1..3_u32, 1..8_u32),
+        form in 0..9_u32,
+        (few, many) in (gres_list(2), gres_list(6)),
         (cpus_per_gpu, vram) in (optional(1..4_u32), optional(prop_oneof![Just(10_240_u64), Just(20_480)])),
     ) -> JobSpec {
         let base = JobSpec { cpus_per_gpu, vram: vram.map(MemoryMib), ..JobSpec::default() };
         match form {
-            0 => JobSpec { gres: vec![gres_request("gpu", kind, few)], ..base },
-            1 => JobSpec { gres_total: vec![gres_request("gpu", kind, many)], ..base },
-            2 => JobSpec { gres_per_task: vec![gres_request("gpu", kind, few)], ..base },
+            0 => JobSpec { gres: few, ..base },
+            1 => JobSpec { gres_per_task: few, ..base },
+            2..=4 => JobSpec { gres_total: many, ..base },
+            5 => JobSpec { gres_total: many, gres: few, ..base },
+            6 => JobSpec { gres_total: many, gres_per_task: few, ..base },
             _ => JobSpec::default(),
         }
     }
@@ -361,13 +460,13 @@ prop_compose! {
 /// Checks one request on a cluster without running jobs, and leaves the cluster idle again.
 fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseError> {
     let idle = cluster.state.clone();
-    let (job, was_refused) = match cluster.try_submit(spec.clone()) {
-        Outcome::Submitted { job } => (job, false),
+    let (job, refusal) = match cluster.try_submit(spec.clone()) {
+        Outcome::Submitted { job } => (job, None),
         // A held job is not compared with the nodes, which lets the planner try a request that was refused.
-        _ => match cluster.try_submit(JobSpec { hold: true, ..spec.clone() }) {
+        outcome => match cluster.try_submit(JobSpec { hold: true, ..spec.clone() }) {
             Outcome::Submitted { job } => {
                 cluster.act(Act::Release(job_ref(job)));
-                (job, true)
+                (job, Some(outcome))
             }
             _ => return Ok(()),
         },
@@ -382,7 +481,8 @@ fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseErr
         let end = record.time_limit.end_after(cluster.now);
         let is_on_time = spec.deadline.is_none_or(|deadline| end.is_some_and(|end| end <= deadline));
         prop_assert!(is_on_time, "{:?} for {:?}", record.time_limit, spec);
-    } else if !was_refused {
+        prop_assert_ne!(refusal, Some(Outcome::Refused(Refusal::NodeConfigUnavailable)), "{:?} fits", spec);
+    } else if refusal.is_none() {
         let reason = plan.verdict(&cluster.state, record).map(|verdict| verdict.reason);
         let is_slurms_too = matches!(reason, Some(Reason::PartitionTimeLimit | Reason::PartitionNodeLimit));
         prop_assert!(is_slurms_too, "{:?} for {:?}", reason, spec);
@@ -391,8 +491,52 @@ fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseErr
     Ok(())
 }
 
+/// A node as its CPUs and its GPUs of the kinds `a` and `b`, or a job as its tasks and its GPUs.
+type Amounts = (u32, u32, u32);
+
+/// Returns the numbers of nodes on which a job fits, by trying every division. Each node has one of each kind that the
+/// job asks for.
+fn node_counts_that_fit(nodes: &[Amounts], (tasks, a_total, b_total): Amounts, cpus_per_gpu: u32) -> BTreeSet<u32> {
+    let mut states = BTreeSet::from([(0, (tasks, a_total, b_total))]);
+    for &(cpus, a_max, b_max) in nodes {
+        for (count, (tasks, a_missing, b_missing)) in states.clone() {
+            for a_count in a_total.min(1)..=a_max {
+                for b_count in (b_total.min(1)..=b_max).filter(|b_count| (a_count + b_count) * cpus_per_gpu <= cpus) {
+                    let a_missing = a_missing.saturating_sub(a_count);
+                    let b_missing = b_missing.saturating_sub(b_count);
+                    states.insert((count + 1, (tasks.saturating_sub(cpus), a_missing, b_missing)));
+                }
+            }
+        }
+    }
+    states.into_iter().filter(|(_, missing)| *missing == (0, 0, 0)).map(|(count, _)| count).collect()
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_total_of_gpus_starts_if_any_division_fits_and_is_refused_otherwise(
+        nodes in prop::collection::vec((1..10_u32, 0..5_u32, 0..5_u32), 3..9),
+        job in (4..22_u32, 1..10_u32, 0..8_u32),
+        (nodes_min, nodes_max, cpus_per_gpu) in (1..3_u32, 2..5_u32, 0..3_u32),
+    ) {
+        let names: Vec<String> = (1..=nodes.len()).map(|number| format!("n{number}")).collect();
+        let inventories = nodes.iter().map(|&(cpus, a_count, b_count)| gpu_node(cpus, &[("a", a_count), ("b", b_count)]));
+        let mut cluster = Cluster::with_nodes(names.iter().map(String::as_str).zip(inventories).collect());
+        let (tasks, a_total, b_total) = job;
+        let spec = JobSpec {
+            nodes_min: Some(nodes_min),
+            nodes_max: Some(nodes_max),
+            gres_total: typed_gpus(a_total, b_total),
+            cpus_per_gpu: Some(cpus_per_gpu).filter(|cpus| *cpus > 0),
+            ..task_job(tasks, 60)
+        };
+        let fits = node_counts_that_fit(&nodes, job, cpus_per_gpu).range(nodes_min..=nodes_max).next().is_some();
+        let outcome = cluster.try_submit(spec);
+        prop_assert_eq!(matches!(outcome, Outcome::Submitted { .. }), fits, "{:?}", outcome);
+        prop_assert_eq!(cluster.run_plan().placements.len(), usize::from(fits));
+    }
 
     #[test]
     fn a_job_is_refused_or_starts_or_waits_for_its_partition(

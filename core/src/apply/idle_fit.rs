@@ -4,13 +4,14 @@
 //! its GPUs' memory. So a job for a machine that is away is accepted, and waits for it.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
 };
 
 use crate::{
     State,
     capacity::{Capacity, choose_covering},
+    cover::{COVER_STEPS_MAX, Candidate, find_cover},
     demand::{NodeDemand, NodeRole, NodeRoom},
     gpu::{GpuNeed, SHARD},
     layout::GPU,
@@ -85,13 +86,15 @@ struct IdleFit<'a> {
     partition: &'a Partition,
     demand: NodeDemand<'a>,
     /// The tasks of `--ntasks`, or 0.
-    tasks: u64,
+    tasks: u32,
     nodes_min: usize,
     nodes_max: usize,
     required: BTreeSet<&'a str>,
     /// The nodes to choose from. Empty means all.
     choice: BTreeSet<&'a str>,
     excluded: BTreeSet<&'a str>,
+    /// What remains of [`COVER_STEPS_MAX`].
+    steps_left: Cell<u64>,
 }
 
 impl<'a> IdleFit<'a> {
@@ -108,35 +111,61 @@ impl<'a> IdleFit<'a> {
             state,
             partition,
             demand: NodeDemand::new(spec, need, partition, &state.settings),
-            tasks: spec.task_slots().map_or(0, u64::from),
+            tasks: spec.task_slots().unwrap_or(0),
             nodes_min: nodes_min as usize,
             nodes_max: nodes_max as usize,
             required: name_set(required),
             choice: name_set(choice),
             excluded: name_set(&spec.exclude),
+            steps_left: Cell::new(COVER_STEPS_MAX),
         }
     }
 
-    /// Returns the indexes of `gres_total`. A job without such a total is tested once, for its tasks.
-    fn entries(&self) -> Range<usize> {
-        0..self.demand.gres_total.len().max(1)
-    }
-
-    fn needed(&self, entry: usize) -> Capacity {
-        Capacity { tasks: self.tasks, gres: self.demand.gres_total.get(entry).map_or(0, |gres| gres.count.into()) }
+    fn needed(&self) -> Capacity {
+        let gres = self.demand.gres_total.first().map_or(0, |gres| gres.count);
+        Capacity { tasks: self.tasks.into(), gres: gres.into() }
     }
 
     /// Returns true if the job fits on some of the nodes that `nodes` lists.
     fn fits_on_any<I: Iterator<Item = &'a Node>>(&self, nodes: impl Fn() -> I) -> bool {
-        self.entries().all(|entry| self.holds_entry(&nodes, entry))
+        if self.demand.gres_total.is_empty() || self.nodes_max == 1 {
+            return self.fits_by_capacity(&nodes);
+        }
+        if !self.demand.has_competing_amounts() && self.fits_by_capacity(&nodes) {
+            return true;
+        }
+        self.fits_by_search(nodes())
     }
 
-    /// Returns true if some of the nodes hold the job's tasks and one entry of its `gres_total`.
-    fn holds_entry<I: Iterator<Item = &'a Node>>(&self, nodes: &impl Fn() -> I, entry: usize) -> bool {
-        let mut missing = self.needed(entry);
+    /// Returns true if a search among all combinations of `nodes` finds one that holds the job.
+    fn fits_by_search(&self, nodes: impl Iterator<Item = &'a Node>) -> bool {
+        let mut steps_left = self.steps_left.get();
+        if steps_left == 0 {
+            return false;
+        }
+        let mut candidates = Vec::new();
+        for node in nodes {
+            let parts = self
+                .measure(node, |demand, room, tasks| demand.parts_in(&node.inventory, room, demand.tasks_min..=tasks));
+            if let Some(parts) = parts {
+                candidates.push(Candidate { parts, is_required: self.is_required(node) });
+            }
+        }
+        if candidates.iter().filter(|candidate| candidate.is_required).count() < self.required.len() {
+            return false;
+        }
+        let needed = self.demand.whole_job(self.tasks);
+        let found = find_cover(&candidates, self.nodes_min..=self.nodes_max, &needed, &mut steps_left);
+        self.steps_left.set(steps_left);
+        found.is_some()
+    }
+
+    /// Returns true if a quick choice of nodes holds the job's tasks and the first entry of its `gres_total`.
+    fn fits_by_capacity<I: Iterator<Item = &'a Node>>(&self, nodes: &impl Fn() -> I) -> bool {
+        let mut missing = self.needed();
         let mut required_count = 0;
         for node in nodes().filter(|node| self.is_required(node)).take(self.required.len()) {
-            let Some(capacity) = self.capacity_of(node, entry) else { return false };
+            let Some(capacity) = self.capacity_of(node) else { return false };
             missing = missing.minus(capacity);
             required_count += 1;
         }
@@ -154,7 +183,7 @@ impl<'a> IdleFit<'a> {
         let mut held = Capacity::default();
         let mut least = missing;
         for node in nodes().filter(|node| !self.is_required(node)) {
-            let Some(capacity) = self.capacity_of(node, entry) else { continue };
+            let Some(capacity) = self.capacity_of(node) else { continue };
             others.push(capacity);
             held = held.plus(capacity);
             least = least.least(capacity);
@@ -173,7 +202,7 @@ impl<'a> IdleFit<'a> {
         nodes.sort_by(|a, b| {
             a.inventory.weight.cmp(&b.inventory.weight).then_with(|| natural::compare(&a.name, &b.name))
         });
-        nodes.split(|node| self.capacity_of(node, 0).is_none()).map(<[_]>::to_vec).collect()
+        nodes.split(|node| self.capacity_of(node).is_none()).map(<[_]>::to_vec).collect()
     }
 
     /// Returns true if the job fits on a stretch of `run`.
@@ -183,19 +212,18 @@ impl<'a> IdleFit<'a> {
         if count < self.nodes_min {
             return false;
         }
-        // Place `i` has the sums over the first `i` nodes: how many are required, and their capacity for each entry.
+        // Place `i` has the sums over the first `i` nodes: how many are required, and their capacity.
         let mut required = vec![0];
-        let mut held = vec![vec![Capacity::default()]; self.entries().len()];
+        let mut held = vec![Capacity::default()];
         for (place, node) in run.iter().enumerate() {
             required.push(required[place] + usize::from(self.is_required(node)));
-            for (entry, sums) in held.iter_mut().enumerate() {
-                sums.push(sums[place].plus(self.capacity_of(node, entry).unwrap_or_default()));
-            }
+            held.push(held[place].plus(self.capacity_of(node).unwrap_or_default()));
         }
         (count..=run.len()).any(|end| {
             let start = end - count;
-            let covers = |entry: usize| held[entry][end].minus(held[entry][start]).covers(self.needed(entry));
-            required[end] - required[start] == self.required.len() && self.entries().all(covers)
+            required[end] - required[start] == self.required.len()
+                && held[end].minus(held[start]).covers(self.needed())
+                && (!self.demand.has_competing_amounts() || self.fits_by_search(run[start..end].iter().copied()))
         })
     }
 
@@ -204,7 +232,15 @@ impl<'a> IdleFit<'a> {
     }
 
     /// Returns what an idle node can hold of the job, or `None` if it cannot be one of the job's nodes.
-    fn capacity_of(&self, node: &Node, entry: usize) -> Option<Capacity> {
+    fn capacity_of(&self, node: &Node) -> Option<Capacity> {
+        self.measure(node, |demand, room, tasks| Capacity {
+            tasks: tasks.into(),
+            gres: demand.total_gres_in(&node.inventory, room).into(),
+        })
+    }
+
+    /// Calls `of_room` with the room on an idle node and the tasks that fit there, if it can be one of the job's nodes.
+    fn measure<T>(&self, node: &Node, of_room: impl FnOnce(&NodeDemand<'a>, NodeRoom<'_>, u32) -> T) -> Option<T> {
         let name = node.name.as_str();
         let is_allowed = !self.excluded.contains(name) && (self.choice.is_empty() || self.choice.contains(name));
         if !is_allowed || !self.demand.admits(&node.inventory) {
@@ -218,10 +254,7 @@ impl<'a> IdleFit<'a> {
         demand.need.gpus = GpuNeed::default();
         let role = if self.nodes_max == 1 { NodeRole::Sole } else { NodeRole::OneOfSeveral };
         let tasks = demand.tasks_in(&node.inventory, room, role);
-        if tasks == 0 {
-            return None;
-        }
-        Some(Capacity { tasks: tasks.into(), gres: demand.total_gres_in(&node.inventory, room, entry).into() })
+        if tasks == 0 { None } else { Some(of_room(&demand, room, tasks)) }
     }
 
     /// Returns the size of each of the node's lots, or 0 for a GPU that does not suit the job.

@@ -5,7 +5,7 @@
 
 use super::Applier;
 use crate::{
-    JobId, NodeId, Refusal, State, TimeMs,
+    JobId, NodeId, Refusal, State, TimeLimit, TimeMs,
     command::Placement,
     demand::NodeDemand,
     depot::Undelivered,
@@ -129,7 +129,30 @@ impl Applier<'_> {
     }
 }
 
+impl JobSpec {
+    /// Returns true if the job names no time limit, and may start in another partition than the one that gave it one.
+    pub(crate) fn has_limit_of_partition(&self) -> bool {
+        self.time_limit.is_none() && self.partitions.len() > 1
+    }
+}
+
 impl State {
+    /// Returns the time limit with which a job asks to start in one of its partitions. A limit that another partition
+    /// has given it is shortened to this one's maximum, unless that would endanger work that the job has saved.
+    pub fn time_limit_in(&self, job: &Job, partition: &Partition) -> TimeLimit {
+        if self.entry_version() < version::REQUEST_RULES || !job.spec.has_limit_of_partition() {
+            return job.time_limit;
+        }
+        if job.checkpoint.is_some() {
+            let mut open = self.partitions_of(job).filter(|other| other.starts_jobs());
+            let has_run_longer = TimeLimit::Seconds(job.saved_run_s()) >= partition.max_time;
+            if has_run_longer || open.any(|other| job.time_limit <= other.max_time) {
+                return job.time_limit;
+            }
+        }
+        job.time_limit.min(partition.max_time)
+    }
+
     /// Returns the number of CPUs that the jobs of a partition hold on a node.
     fn cpus_of_partition(&self, partition: &Partition, node: &Node) -> u64 {
         let jobs = node.taken.jobs.iter().filter_map(|id| self.job(*id)).filter(|job| !job.lends_cpus());
@@ -186,7 +209,10 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
     if !state.reservations_allow(job, state.now(), names) {
         return stale("nodes are reserved");
     }
-    let time_min = job.spec.time_min.unwrap_or(job.time_limit);
+    if state.entry_version() >= version::REQUEST_RULES && placement.allocs.len() > 1 && state.must_restore(job) {
+        return stale("a checkpoint is restored on one node");
+    }
+    let time_min = job.spec.time_min.unwrap_or(job.time_limit).min(state.time_limit_in(job, partition));
     if placement.time_limit.is_some_and(|limit| limit < time_min || limit > job.time_limit) {
         return stale("the time limit changed");
     }

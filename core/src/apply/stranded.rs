@@ -78,6 +78,12 @@ impl State {
             && !self.expects_saved_gpus(job)
     }
 
+    /// Returns true if the job can only continue from its checkpoint. That holds all of its processes, and they are
+    /// restored on one node.
+    pub fn must_restore(&self, job: &Job) -> bool {
+        job.checkpoint.is_some() && !job.may_resume_anywhere() && !self.may_start_over(job)
+    }
+
     /// Returns what a job needs of the nodes on which it starts next.
     pub fn needs_to_start<'a>(&self, job: &'a Job) -> NodeRequirements<'a> {
         let need = if job.may_resume_anywhere() || self.may_start_over(job) {

@@ -55,6 +55,11 @@ impl Applier<'_> {
             // A fixed priority would let a user's job escape fair share, so a user's value is only an upper bound.
             changed.make_mut().priority_is_most = hold == Hold::User;
         }
+        let asks_for_several_nodes = !shrinks && resizes(change) && changed.spec.nodes_min() > 1;
+        if self.version >= version::REQUEST_RULES && asks_for_several_nodes && self.state.must_restore(job) {
+            let what = "more than one node for a job that continues from a checkpoint".to_owned();
+            return Err(Refusal::Invalid { what });
+        }
         if shrinks {
             shrink(self.state, changed.make_mut(), change)?;
         }
