@@ -67,6 +67,14 @@ pub(crate) fn own_group(user: &str) -> Option<String> {
     (name == user && members.is_empty()).then_some(name)
 }
 
+/// Returns the uid and the primary gid of a user.
+pub(crate) fn ids_of(name: &str) -> Option<(u32, u32)> {
+    let account = find_entry("passwd", NAME_FIELD, name)?;
+    let uid = account.get(ID_FIELD)?.parse().ok()?;
+    let gid = account.get(PRIMARY_GID_FIELD)?.parse().ok()?;
+    Some((uid, gid))
+}
+
 /// Returns the uid for a user's name. A number is returned as it is, even if no such user exists.
 pub fn uid_of(name: &str) -> Option<u32> {
     resolve_id("passwd", name)

@@ -13,7 +13,7 @@ use gpun_compat::{
     names::error,
     option::{Context, OptionError},
     submit::{
-        components::carry_over,
+        components::{carry_forward, carry_over},
         directive::{self, Directives},
         project::EnvironmentRequest,
         python_path,
@@ -235,7 +235,13 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
         resolved = resolve(&slurm::context(&zone))?;
     }
     let Resolved { mut submission, mut components, warning } = resolved;
-    carry_over(std::iter::once(&mut submission).chain(&mut components).map(|part| &mut part.spec).collect());
+    let mut specs: Vec<&mut JobSpec> =
+        std::iter::once(&mut submission).chain(&mut components).map(|part| &mut part.spec).collect();
+    if line.has_components() {
+        carry_over(specs);
+    } else {
+        carry_forward(&mut specs);
+    }
     if let Some(option) = components.iter().find_map(|component| component.project.first_given()) {
         return Err(general_error(&format!("{option} needs --workspace=sync, which a heterogeneous job cannot have")));
     }
@@ -256,7 +262,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     }
     let user = resolve_id("--uid", submission.run_as.as_deref(), people::uid_of)?;
     let group = resolve_id("--gid", submission.run_as_group.as_deref(), people::gid_of)?;
-    let login_variables = match submission.user_env_s {
+    let login_variables = match submission.login_limit_s() {
         Some(limit_s) => read_login_variables(user.unwrap_or_else(|| nix::unistd::Uid::current().as_raw()), limit_s),
         None => Vec::new(),
     };

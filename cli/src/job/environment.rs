@@ -48,8 +48,14 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
     let may_send_all = !is_sealed || submission.has_export || submission.export_file.is_some();
     let own = caller.variables.into_iter().map(|(name, value)| (name.into_vec(), value.into_vec()));
     let mut variables = submission.export.apply(own.filter(|(name, _)| may_send_all || is_safe_for_sealed_job(name)));
+    // The job may have become sealed after the login was read, and a profile may set secrets.
+    if !is_sealed || submission.user_env_s.is_some() {
+        for (name, value) in caller.user_env {
+            set_default(&mut variables, name.as_encoded_bytes(), value.into_vec());
+        }
+    }
     if (submission.export.needs_login() || is_sealed)
-        && !exports_nil(submission)
+        && !submission.exports_nil()
         && let Some(mut person) = login()
     {
         if is_sealed {
@@ -57,9 +63,6 @@ pub fn build(submission: &Submission, caller: Caller<'_>, login: impl FnOnce() -
             person.shell = "/bin/sh".to_owned();
         }
         add_login_defaults(&person, &mut variables);
-    }
-    for (name, value) in caller.user_env {
-        set_default(&mut variables, name.as_encoded_bytes(), value.into_vec());
     }
     // The variables of `--export-file` are all named by the user.
     if is_sealed && submission.export_file.is_none() {
@@ -84,11 +87,6 @@ pub(crate) fn withhold(secrets: &[String], submission: &Submission, variables: &
     }
 }
 
-/// Returns whether the job has `--export=NIL`, which leaves out even the variables of a login.
-fn exports_nil(submission: &Submission) -> bool {
-    submission.export_text.as_deref().is_some_and(|text| text.eq_ignore_ascii_case("NIL"))
-}
-
 /// Returns the variables that sbatch itself sets. They replace the caller's.
 fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'static str, String)> {
     let mut variables = vec![
@@ -99,7 +97,7 @@ fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'s
     if let Some(text) = &submission.export_text {
         variables.push(("SLURM_EXPORT_ENV", text.clone()));
     }
-    if (submission.export_text.is_some() && !exports_nil(submission)) || submission.user_env_s.is_some() {
+    if (submission.export_text.is_some() && !submission.exports_nil()) || submission.user_env_s.is_some() {
         variables.push(("SLURM_GET_USER_ENV", "1".to_owned()));
     }
     if let Some(tres) = tres_per_task(submission.spec.cpus_per_task, &submission.spec.gres_per_task) {
@@ -243,6 +241,19 @@ mod tests {
         for (export, is_sent) in [(None, false), (Some("ALL"), true), (Some("ALL,A=1"), true), (Some("A=1"), false)] {
             let got = build_entries(export, |submission| submission.spec.workspace = Some(Box::default()));
             assert_eq!(got.contains(&"FOO=1".to_owned()), is_sent, "{export:?}");
+        }
+    }
+
+    #[test]
+    fn a_job_without_the_callers_variables_gets_those_of_a_login_unless_it_is_sealed() {
+        for (is_sealed, path) in [(false, "/opt/site/bin"), (true, LOGIN_PATH)] {
+            let mut submission = Submission { export: Export::parse("NONE"), ..Submission::default() };
+            submission.spec.workspace = is_sealed.then(Box::default);
+            let user_env = vec![("PATH".into(), "/opt/site/bin".into())];
+            let caller = Caller { variables: Vec::new(), dir: Path::new("/w"), host: "vm", user_env };
+            let person = Person { name: "alice".into(), home: "/home/alice".into(), shell: "/bin/sh".into() };
+            let text = String::from_utf8(build(&submission, caller, || Some(person))).unwrap();
+            assert!(text.split('\0').any(|variable| variable == format!("PATH={path}")), "{text}");
         }
     }
 

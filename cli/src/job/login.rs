@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::people::Person;
+use crate::people::{self, Person};
 
 /// The names and values of variables, in their original order.
 pub type Variables = Vec<(OsString, OsString)>;
@@ -70,11 +70,18 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
         Ok(Err(error)) => return Err(format!("cannot read the output of {shell}: {error}")),
         Err(_) => return Err(format!("logging in as {} took longer than {} seconds", person.name, limit.as_secs())),
     };
-    let variables = split(&bytes);
+    let mut variables = parse_login_output(&bytes);
+    // The shell had no terminal, so its type says nothing about the job's.
+    variables.retain(|(name, _)| name != "TERM");
     if variables.is_empty() {
         return Err(format!("the login shell of {} printed no environment", person.name));
     }
     Ok(variables)
+}
+
+/// Parses what the login shell has printed. Greetings of its profiles end at the first NUL.
+fn parse_login_output(bytes: &[u8]) -> Variables {
+    bytes.split(|byte| *byte == 0).skip(1).filter_map(parse_entry).collect()
 }
 
 /// Returns a command that runs `shell` as a login shell and prints its environment.
@@ -84,7 +91,7 @@ fn login_command(shell: &str, person: &Person) -> Command {
     // A leading dash in its name makes a shell read the login profiles.
     command
         .arg0(format!("-{name}"))
-        .args(["-c", "env -0"])
+        .args(["-c", r"printf '\0'; env -0"])
         .env_clear()
         .env("HOME", &person.home)
         .env("LOGNAME", &person.name)
@@ -96,6 +103,12 @@ fn login_command(shell: &str, person: &Person) -> Command {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
+    // Root submits for other users with `--uid`, and must not run their profiles with its own rights.
+    if nix::unistd::Uid::current().is_root()
+        && let Some((uid, gid)) = people::ids_of(&person.name)
+    {
+        command.uid(uid).gid(gid);
+    }
     command
 }
 
@@ -108,6 +121,11 @@ mod tests {
 
     fn pairs(list: &[(&str, &str)]) -> Variables {
         list.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect()
+    }
+
+    #[test]
+    fn a_profiles_greeting_is_no_variable() {
+        assert_eq!(parse_login_output(b"Welcome\nquota=90%\n\0A=1\0"), pairs(&[("A", "1")]));
     }
 
     #[test]
@@ -137,6 +155,20 @@ mod tests {
         fs::write(home.path().join(".profile"), "exec sleep 600\n").unwrap();
         let error = of_login(&person("/bin/sh"), Duration::from_millis(200)).unwrap_err();
         assert!(error.contains("took longer"), "{error}");
+    }
+
+    #[test]
+    fn root_runs_a_users_profile_as_that_user() {
+        let Some((nobody, _)) = people::ids_of("nobody") else { return };
+        let home = tempfile::tempdir_in("/tmp").unwrap();
+        fs::set_permissions(home.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        fs::write(home.path().join(".profile"), "export RAN_AS=$(id -u)\n").unwrap();
+        let person =
+            Person { name: "nobody".into(), home: home.path().to_string_lossy().into_owned(), shell: "/bin/sh".into() };
+        let caller = nix::unistd::Uid::current();
+        let expected = if caller.is_root() { nobody } else { caller.as_raw() };
+        let found = of_login(&person, GENEROUS_TIMEOUT).unwrap();
+        assert!(found.contains(&("RAN_AS".into(), expected.to_string().into())), "{found:?}");
     }
 
     #[test]

@@ -3,12 +3,20 @@
 use gpun_core::spec::{JobSpec, MemoryRequest};
 
 /// Fills in each component's unset options from the one before it, for the options that Slurm's commands carry over.
-/// The first component takes them from the last.
+/// The first component takes them from the last, as it does for components that `:` separates on a command line.
 pub fn carry_over(mut components: Vec<&mut JobSpec>) {
-    let count = components.len();
-    // The second round passes on what the first component has taken from the last.
-    for index in (0..count).chain(0..count) {
-        if let Ok([earlier, later]) = components.get_disjoint_mut([index, (index + 1) % count]) {
+    carry_forward(&mut components);
+    if let [first, .., last] = components.as_mut_slice() {
+        fill_open_options(first, last);
+    }
+    carry_forward(&mut components);
+}
+
+/// Works like [`carry_over`], but no component takes an option from a later one. That is the rule for the components
+/// of a script.
+pub fn carry_forward(components: &mut [&mut JobSpec]) {
+    for index in 1..components.len() {
+        if let Ok([earlier, later]) = components.get_disjoint_mut([index - 1, index]) {
             fill_open_options(later, earlier);
         }
     }
@@ -90,6 +98,15 @@ mod tests {
             carry_over(all.iter_mut().collect());
             assert_eq!(all.map(|spec| spec.time_limit), expected.map(|limit| Some(TimeLimit::Seconds(limit))));
         }
+    }
+
+    #[test]
+    fn a_scripts_component_takes_nothing_from_a_later_one() {
+        let small = MemoryRequest::PerNode(MemoryMib(100));
+        let mut all = [MemoryRequest::Default, small, MemoryRequest::Default]
+            .map(|memory| JobSpec { memory, ..JobSpec::default() });
+        carry_forward(&mut all.each_mut());
+        assert_eq!(all.map(|spec| spec.memory), [MemoryRequest::Default, small, small]);
     }
 
     #[test]

@@ -233,6 +233,11 @@ fn is_inherited(option: &getopt::FoundOption) -> bool {
 }
 
 impl Line {
+    /// Returns whether the line itself separates components with `:`.
+    pub fn has_components(&self) -> bool {
+        self.components.len() > 1
+    }
+
     /// Splits a command line, without the program's name. Fails on a syntax error or too many components.
     pub fn parse(args: &[String]) -> Result<Self, OptionError> {
         let mut components = Vec::new();

@@ -178,6 +178,20 @@ pub struct Submission {
 pub(crate) const EXCLUSIVE_WITH_OVERSUBSCRIBE: &str = "--exclusive and --oversubscribe options are mutually exclusive";
 
 impl Submission {
+    /// Returns how long a login shell may take to supply variables, or `None` if the job needs no login.
+    ///
+    /// As in Slurm, `--export=NONE` and a list of names imply `--get-user-env`, so that `module` and the site's `PATH`
+    /// work. Not so for a sealed job, whose machine has none of this one's folders.
+    pub fn login_limit_s(&self) -> Option<u64> {
+        let is_implied = self.export.needs_login() && !self.exports_nil() && !self.spec.is_sealed();
+        self.user_env_s.or(is_implied.then_some(DEFAULT_LOGIN_TIMEOUT_S))
+    }
+
+    /// Returns whether the job has `--export=NIL`, which leaves out even the variables of a login.
+    pub fn exports_nil(&self) -> bool {
+        self.export_text.as_deref().is_some_and(|text| text.eq_ignore_ascii_case("NIL"))
+    }
+
     /// Checks the options against each other, and derives the counts of nodes, tasks and GPUs that were left out.
     ///
     /// Returns the warnings for standard error, as lines that begin with `program`.

@@ -67,7 +67,7 @@ pub const SUBMISSION: Texts = &[
     ("exclude", "A host list such as `n[1-4],gpu2`, or a file of names if the value has a `/`. Default: none."),
     ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. `user`, `mcs` and `topo` are refused. Default: \
         nodes are shared."),
-    ("export", "`ALL`: every variable of the caller. `NONE`: only `SLURM_*`, the rest as a login of the user makes it. Names: these and \
+    ("export", "`ALL`: every variable of the caller. `NONE`: only `SLURM_*`, the rest from a login shell of the user, as with `--get-user-env`. Names: these and \
         `SLURM_*`. `NAME=VALUE` sets one; a value with commas stands in quotes. Default: `ALL`."),
     ("export-file", "They replace those of the caller. A number is that of a file that the caller has open."),
     ("extra", "Kept with the job and shown by `scontrol show job` and `sacct`; nothing here reads it. Default: none."),
