@@ -195,6 +195,8 @@ impl Load {
                     ran_ms: None,
                     training: None,
                     script_usage: None,
+                    delivered: None,
+                    saved_steps: Vec::new(),
                 };
                 let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
                 reports.push(Command::Report { node: alloc.node, reports: vec![report] });

@@ -279,6 +279,8 @@ fn wait_gives_the_jobs_exit_code() {
         ran_ms: None,
         training: None,
         script_usage: None,
+        delivered: None,
+        saved_steps: Vec::new(),
     };
     let report = JobReport { job: JobId(17), attempt: Attempt(1), event: JobEvent::Ended(ended) };
     controller.apply(Command::Report { node, reports: vec![report] });

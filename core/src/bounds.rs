@@ -255,7 +255,8 @@ pub fn shorten(report: &mut JobReport) {
     if let Some(part) = report.training_mut() {
         part.sanitize();
     }
-    if let JobEvent::Ended(PartEndReport { text, drain, .. }) = &mut report.event {
+    if let JobEvent::Ended(PartEndReport { text, drain, saved_steps, .. }) = &mut report.event {
+        saved_steps.truncate(crate::checkpoint::STEPS_MAX);
         for text in [text, drain].into_iter().flatten() {
             text.truncate(text.floor_char_boundary(END_TEXT_MAX));
         }
@@ -362,6 +363,8 @@ mod tests {
                 ran_ms: None,
                 training: None,
                 script_usage: None,
+                delivered: None,
+                saved_steps: Vec::new(),
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);

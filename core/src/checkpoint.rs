@@ -113,7 +113,4 @@ pub struct EvictionNotice {
     /// The positions of the GPUs that were taken back. Empty means the whole machine.
     #[cbor(n(4), default, skip_if = "IndexSet::is_empty")]
     pub gpus: IndexSet,
-    /// Whether the owner has ordered the running jobs to leave now, instead of letting them finish.
-    #[cbor(n(5), default, skip_if = "std::ops::Not::not")]
-    pub evicts: bool,
 }

@@ -297,6 +297,9 @@ pub struct StepEnded {
     /// Whether the job had reached its time limit when the last task ended. Only the job's first node knows that.
     #[cbor(n(21), default, skip_if = "is_false")]
     pub job_timed_out: bool,
+    /// Whether the step's user has aborted it with Ctrl-C.
+    #[cbor(n(22), default, skip_if = "is_false")]
+    pub interrupted: bool,
 }
 
 /// A node's report of the end of its part of an attempt.
@@ -330,6 +333,12 @@ pub struct PartEndReport {
     /// The batch script's usage without its steps. `usage` includes them.
     #[n(20)]
     pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
+    /// The signals and messages that the part has received. An earlier node does not say.
+    #[n(21)]
+    pub delivered: Option<crate::delivery::Delivered>,
+    /// The number and the usage of each step in `checkpoint`. Such a step has no [`StepEnded`] in this attempt.
+    #[cbor(n(22), default, skip_if = "Vec::is_empty")]
+    pub saved_steps: Vec<(u32, crate::task_usage::TaskUsage)>,
 }
 
 /// The cause of the end of an attempt on a node.

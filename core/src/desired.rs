@@ -77,6 +77,9 @@ pub struct DesiredJob {
     /// Whether a spent budget ordered `end`.
     #[cbor(n(17), default, skip_if = "is_false")]
     pub is_over_budget: bool,
+    /// Whether the job's deadline ordered `end`.
+    #[cbor(n(31), default, skip_if = "is_false")]
+    pub is_past_deadline: bool,
     /// Set for a job with `--checkpoint=training`. `checkpoint` is then only about checkpoints of memory.
     #[n(18)]
     pub training: Option<DesiredTraining>,
@@ -230,6 +233,7 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         leaves_s,
         is_preempted: preemption.is_some() && end.is_some(),
         is_over_budget: job.is_stopped_for_budget(),
+        is_past_deadline: job.state == JobState::Deadline,
         returns: job.returns || job.sleep == Some(Sleep::Falling),
         idle_s: state.idle_s(job),
         relays_departure: state.relays_departure(job),

@@ -440,7 +440,7 @@ pub struct Job {
     /// The uid of the user who cancelled the job.
     #[n(21)]
     pub cancelled_by: Option<u32>,
-    /// The signals that were ordered for the current run.
+    /// The signals that were ordered for the current run, or that wait for the next.
     #[cbor(n(22), default, skip_if = "Vec::is_empty")]
     pub signals: Vec<SignalOrder>,
     /// The number of runs that were lost to faults of their nodes since the last new checkpoint or release.
@@ -532,6 +532,9 @@ pub struct Job {
     /// Whether the job has waited because its array ran as many tasks as it may.
     #[cbor(n(71), default, skip_if = "std::ops::Not::not")]
     pub was_throttled: bool,
+    /// What the last attempt has received, from its first node's report of the end until the next attempt begins.
+    #[n(81)]
+    pub delivered: Option<crate::delivery::Delivered>,
 }
 
 /// The time that a run has spent suspended.
@@ -597,7 +600,7 @@ pub enum SignalScope {
     /// The batch script only (`scancel --batch`).
     #[n(1)]
     Batch,
-    /// All processes (`scancel --full`).
+    /// The steps, the batch script and its children (`scancel --full`).
     #[n(2)]
     All,
 }

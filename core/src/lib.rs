@@ -64,6 +64,7 @@ pub mod cover;
 pub mod cpus;
 pub mod cron;
 pub mod cuda;
+pub mod delivery;
 pub mod demand;
 pub mod dependency;
 pub mod depot;

@@ -36,12 +36,8 @@ impl Command {
                 return Err(Refusal::Upgrading);
             }
             new.spec.layout = None;
-        }
-        if version < version::REQUEST_RULES
-            && let Self::RegisterNode { inventory, .. } = self
-            && let Some(notice) = &mut inventory.taken_back
-        {
-            notice.evicts = false;
+            new.spec.inherited_memory = None;
+            new.spec.needs_gpus = false;
         }
         if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
@@ -436,10 +432,15 @@ impl JobReport {
             return;
         }
         match &mut self.event {
-            JobEvent::Ended(ended) => ended.script_usage = None,
+            JobEvent::Ended(ended) => {
+                ended.script_usage = None;
+                ended.delivered = None;
+                ended.saved_steps.clear();
+            }
             JobEvent::StepEnded(ended) => {
                 ended.task_usage = None;
                 ended.job_timed_out = false;
+                ended.interrupted = false;
             }
             _ => {}
         }

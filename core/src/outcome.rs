@@ -322,13 +322,6 @@ pub enum Refusal {
     #[n(130)]
     #[error("a recurring job is changed by editing its table")]
     Recurs,
-    /// A node passes no signal and no message to a job that it is sending away.
-    #[n(131)]
-    #[error("job {job} is leaving its node, so nothing was sent: try again when it runs, or cancel the whole job")]
-    Leaving {
-        #[n(0)]
-        job: JobId,
-    },
     #[n(100)]
     #[error("only operators may ask for a negative nice value")]
     Nice,

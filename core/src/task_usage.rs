@@ -86,6 +86,16 @@ pub struct TaskUsage {
 }
 
 impl TaskUsage {
+    /// Returns the CPU time of all tasks, and the peak memory of the largest.
+    pub(crate) fn totals(&self) -> crate::job::Usage {
+        crate::job::Usage {
+            max_rss_kib: self.resident_bytes.max.amount / 1024,
+            user_ms: self.cpu_ms.total.saturating_sub(self.system_ms),
+            system_ms: self.system_ms,
+            gpu: None,
+        }
+    }
+
     pub fn spread(&self, metric: Metric) -> Spread {
         match metric {
             Metric::Cpu => self.cpu_ms,

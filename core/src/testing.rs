@@ -51,6 +51,7 @@ pub fn job() -> Job {
         messages: Vec::new(),
         has_default_qos: false,
         was_throttled: false,
+        delivered: None,
         preempted: None,
         priority_is_most: false,
         sleep: None,

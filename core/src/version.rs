@@ -139,11 +139,18 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 ///
 /// A time limit that a job has from one of its partitions is shortened to the maximum of the one in which it starts.
 ///
+/// A node must have the generic resources for all tasks that a job requests on each node. A job that changes its
+/// partition keeps a default time limit, up to the new maximum.
+///
 /// A saved job needs only the rest of its limit before its deadline, and neither a placement nor an update gives it
-/// several nodes. A signal or a message for a job that is leaving its node is refused.
+/// several nodes.
 ///
 /// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out. The steps of
 /// a job that returns to the queue end when its attempt did.
+///
+/// A node says which signals and messages an attempt has received, and the others wait for the next attempt. It also
+/// reports the usage of saved steps, and whether Ctrl-C ended a step. A step may take a smaller amount of memory from a
+/// variable, and is refused if it has options for each GPU in a job without GPUs.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -239,6 +239,8 @@ fn entries() -> Vec<Entry> {
         nodes_max: Some(2),
         limit_s: Some(60),
         tasks_on_nodes: vec![1],
+        inherited_memory: None,
+        needs_gpus: false,
         layout: Some(gpun_core::step::Distribution::Plane(2)),
     };
     let create_step = |job, id: u8, spec| Command::CreateStep {
@@ -272,6 +274,7 @@ fn entries() -> Vec<Entry> {
         ran_ms: Some(8),
         task_usage: Some(Box::new(task_usage.clone())),
         job_timed_out: false,
+        interrupted: false,
     };
     let change = JobChange {
         name: text("renamed"),
@@ -341,6 +344,8 @@ fn entries() -> Vec<Entry> {
             ran_ms: Some(9),
             training: None,
             script_usage: Some(Box::new(task_usage.clone())),
+            delivered: None,
+            saved_steps: Vec::new(),
         })
     };
     let checkpoint = Checkpoint {

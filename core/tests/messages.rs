@@ -1,6 +1,14 @@
-//! Tests the messages that `scontrol notify` sends to a job.
+//! Tests the messages that `scontrol notify` sends to a job, and what becomes of them and of signals when it moves.
 
-use gpun_core::{JobId, Refusal, command::Act, desired::desired, spec::JobSpec, view::shown};
+use gpun_core::{
+    JobId, Refusal,
+    checkpoint::Checkpoint,
+    command::{Act, EndKind, JobEvent, PartEndReport},
+    delivery::Delivered,
+    desired::{DesiredJob, desired},
+    spec::JobSpec,
+    view::shown,
+};
 
 use crate::build::*;
 
@@ -25,21 +33,33 @@ fn a_message_reaches_only_the_node_of_a_running_script() {
     assert!(shown(world.state.job(job).unwrap()).messages.is_empty(), "listings and the history lack the message");
 }
 
-#[test]
-fn a_signal_or_message_is_refused_while_the_owner_sends_the_job_away() {
-    for evicts in [false, true] {
-        let mut world = World::new();
-        let job = world.start_job(tasks(1));
-        world.start_step(job);
-        let mut inventory = taken_back_by(1000);
-        inventory.taken_back.as_mut().unwrap().evicts = evicts;
-        world.register("n1", inventory);
+/// Sends a job two signals and two messages, and moves it to n2. Returns its orders there.
+fn orders_after_move(checkpoint: Option<Checkpoint>, delivered: Option<Delivered>) -> DesiredJob {
+    let mut world = World::new();
+    let job = world.start_job(tasks(1));
+    for act in [signal(job), notify(job, "first"), signal(job), notify(job, "second")] {
+        assert_eq!(world.act(&ALICE, act), Ok(1));
+    }
+    let end = PartEndReport { checkpoint, delivered, ..ended(world.now, EndKind::Released, BY_SIGKILL) };
+    world.report("n1", job, 1, JobEvent::Ended(end));
+    assert_eq!(world.act(&ALICE, signal(job)), Err(Refusal::JobPending));
+    world.place(job, &["n2"]);
+    desired(&world.state, world.node_id("n2")).jobs.remove(0)
+}
 
-        let expected = if evicts { Err(Refusal::Leaving { job }) } else { Ok(1) };
-        for act in [signal(job), notify(job, "hello"), Act::SignalStep { jobs: one(job), step: 0, signal: 9 }] {
-            assert_eq!(world.act(&ALICE, act), expected);
-        }
-        assert_eq!(world.act(&BOB, signal(job)), Err(Refusal::AccessDenied));
-        assert_eq!(world.act(&ALICE, Act::Cancel(one(job))), Ok(1));
+#[test]
+fn what_a_job_has_not_received_follows_it() {
+    let first_of_each = Some(Delivered { signal: 1, message: 1 });
+    let restored = orders_after_move(Some(small_checkpoint()), first_of_each);
+    assert!(matches!(&restored.signals[..], [order] if order.number == 2), "{restored:?}");
+    assert!(matches!(&restored.messages[..], [line] if line.text.ends_with("second")), "{restored:?}");
+
+    let restarted = orders_after_move(None, first_of_each);
+    assert!(restarted.signals.is_empty());
+    assert!(matches!(&restarted.messages[..], [_, line] if line.text.ends_with("not delivered: 10")), "{restarted:?}");
+
+    for delivered in [Some(Delivered { signal: 2, message: 2 }), None] {
+        let orders = orders_after_move(Some(small_checkpoint()), delivered);
+        assert!(orders.signals.is_empty() && orders.messages.is_empty(), "nothing is repeated: {orders:?}");
     }
 }

@@ -278,3 +278,35 @@ fn steps_go_on_with_their_job() {
     ];
     assert_eq!(stored_steps(&world.mirror), expected);
 }
+
+#[test]
+fn a_saved_step_has_its_cpu_time_in_the_attempt_that_it_left() {
+    use gpun_core::task_usage::{Spread, TaskUsage};
+
+    let mut world = World::new();
+    let job = world.start_job(tasks(2));
+    assert_eq!(create_step(&mut world, job, named_step("a")), Ok(0));
+    let usage = TaskUsage { tasks: 1, cpu_ms: Spread::of_task(0, 1200), system_ms: 200, ..TaskUsage::default() };
+    let JobEvent::Ended(mut end) = released_with(world.now, checkpoint_with_steps(&[0])) else { unreachable!() };
+    end.saved_steps.push((0, usage));
+    world.report("n1", job, 1, JobEvent::Ended(end));
+
+    let step: StepRecord = decode(world.mirror.values(Table::StepRecord).next().unwrap()).unwrap();
+    assert_eq!((step.usage.user_ms, step.usage.system_ms), (1000, 200));
+    world.place(job, &["n2"]);
+    assert_eq!(world.state.step_records(job)[0].task_usage, None);
+}
+
+#[test]
+fn a_steps_variable_and_options_are_compared_with_its_job() {
+    use gpun_core::{MemoryMib, spec::MemoryRequest::PerNode};
+
+    let mut world = World::new();
+    let job = world.start_job(JobSpec { memory: PerNode(MemoryMib(500)), ..tasks(2) });
+    for (mib, own) in [(100, Some(MemoryMib(100))), (500, None), (900, None)] {
+        let spec = StepSpec { overlap: true, inherited_memory: Some(PerNode(MemoryMib(mib))), ..named_step("a") };
+        assert!(create_step(&mut world, job, spec).is_ok());
+        assert_eq!(world.state.steps_of(job).last().unwrap().allocs[0].memory, own, "{mib}");
+    }
+    assert_eq!(create_step(&mut world, job, StepSpec { needs_gpus: true, ..named_step("a") }), Err(Refusal::Gres));
+}

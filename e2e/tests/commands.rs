@@ -47,6 +47,7 @@ fn a_job_is_told_and_its_processes_are_listed() {
 
     let id = job.to_string();
     let outside = cluster.sh(ALICE, &format!("scontrol listpids {job}.batch"));
+    assert!(outside.contains("batch    0       0"), "{outside}");
     let pid = outside.lines().nth(1).and_then(|line| line.split(' ').next()).unwrap();
     assert!(cluster.sh(ALICE, &format!("scontrol pidinfo {pid}")).contains(&format!("JobId={job} ")));
     for args in [&["listpids", &id][..], &["pidinfo", pid], &["notify", &id, "foreign"]] {

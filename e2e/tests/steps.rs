@@ -117,7 +117,12 @@ fn a_step_that_srun_ends_has_slurms_record() {
         (format!("srun -n2 -K {second_waits} 3"), 143, "Terminating", "FAILED|0:15\nCANCELLED|0:15\n"),
         (format!("srun -n2 -W1 {second_waits} 0"), 137, "First task", "FAILED|0:9\nCANCELLED by 61001|0:9\n"),
         (signal_when_ready("", "TERM"), 137, "forcing job termination", "FAILED|0:9\nCANCELLED by 61001|0:9\n"),
-        (signal_when_ready("--quit-on-interrupt", "INT"), 130, "sending Ctrl-C", "CANCELLED|0:0\nCANCELLED|0:2\n"),
+        (
+            signal_when_ready("--quit-on-interrupt", "INT"),
+            130,
+            "sending Ctrl-C",
+            "CANCELLED by 61001|0:0\nCANCELLED by 61001|0:2\n",
+        ),
         (
             "srun sh -c 'scancel $SLURM_JOB_ID.0; exec sleep 1000'".to_owned(),
             137,

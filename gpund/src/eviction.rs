@@ -117,7 +117,6 @@ impl EvictionOrder {
             uid: self.uid,
             reason: self.reason.clone(),
             gpus: self.gpus.iter().copied().collect(),
-            evicts: self.leave.is_some(),
         }
     }
 }

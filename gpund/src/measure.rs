@@ -269,7 +269,10 @@ fn sum_by_task(
     frequency: fn(u32) -> u64,
 ) -> StepUse {
     let parents: BTreeMap<i32, i32> = processes.iter().map(|process| (process.pid, process.parent)).collect();
-    let mut sums: Vec<TaskUse> = tasks.iter().map(|(task, _)| TaskUse { task: *task, ..TaskUse::default() }).collect();
+    let mut sums: Vec<TaskUse> = tasks
+        .iter()
+        .map(|(task, pid)| TaskUse { task: *task, pid: pid.unsigned_abs(), ..TaskUse::default() })
+        .collect();
     if sums.is_empty() {
         sums.push(TaskUse::default());
     }

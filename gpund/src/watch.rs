@@ -16,9 +16,11 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::container::accounts;
 use crate::event::{Event, ShimEvent};
+use crate::launch::attempts;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::socket_path;
 use crate::notice;
@@ -27,6 +29,9 @@ use crate::sys::{Linux, Sys};
 
 #[doc(hidden)]
 pub use crate::former::watch::*;
+
+/// How long the end of an evicted job waits for the line in its output.
+const EVICTION_NOTICE_WAIT: Duration = Duration::from_secs(1);
 
 /// The wait before reconnecting to a supervisor that is alive but does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -142,19 +147,21 @@ impl SupervisorWatcher {
     }
 
     async fn report_phase(&self, phase: Phase) {
-        if let Phase::Ended(exit) = &phase
-            && exit.oom
-            && !self.oom_notice.is_empty()
-        {
-            // The notice is written first, so that it is in the output when the job is shown as ended.
-            self.append_oom_notice().await;
+        // The notices are written first, so that they are in the output when the job is shown as ended.
+        if let Phase::Ended(exit) = &phase {
+            if exit.oom && !self.oom_notice.is_empty() {
+                self.append_notice(self.oom_notice.clone()).await;
+            }
+            if let Some(text) = attempts::eviction_notice(&self.dir, exit) {
+                // The machine's owner must not wait for a file server that hangs.
+                let _ = timeout(EVICTION_NOTICE_WAIT, self.append_notice(text)).await;
+            }
         }
         self.report(ShimEvent::Phase(phase));
     }
 
-    async fn append_oom_notice(&self) {
+    async fn append_notice(&self, text: String) {
         let dir = self.dir.clone();
-        let text = self.oom_notice.clone();
         let appended = spawn_blocking(move || notice::append(&dir.read_launch()?, &text)).await;
         if let Ok(Err(error)) = appended {
             tracing::info!(job = %self.key, %error, "cannot append to the job's standard error");

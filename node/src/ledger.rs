@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::bounds::shorten;
 use gpun_core::checkpoint::Checkpoint;
 use gpun_core::command::{EndKind, JobEvent, JobReport, PartEndReport};
+use gpun_core::delivery::Delivered;
 use gpun_core::desired::Desired;
 use gpun_core::gpu::{GpuUsage, SavedGpus};
 use gpun_core::id::JobId;
@@ -40,6 +41,10 @@ pub struct Notices {
     pub preempted: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub over_budget: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub deadline: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub taken_back: String,
 }
 
 impl Notices {
@@ -63,6 +68,25 @@ pub struct Record {
     pub warning: Option<Warning>,
     pub notices: Notices,
     pub done: Sent,
+}
+
+impl Record {
+    /// Returns the message for an attempt that was evicted without a checkpoint. It is written after the end, because
+    /// such an attempt may be killed at once.
+    pub fn eviction_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        let Self { wish, notices, done, .. } = self;
+        let was_evicted = match done.cause {
+            Some(cause) => cause == Cause::Released,
+            None => done.released_ms.is_some() || done.departure_ms.is_some(),
+        };
+        let is_saved = matches!(exit.leaving, Some(Leaving::Saved { .. }));
+        let has_lost_its_run = exit.started_ms > 0 && !is_saved && ended_how(exit, done) == EndKind::Released;
+        // A preemption that orders the end has written its message with the SIGTERM.
+        if !was_evicted || !has_lost_its_run || wish.returns || wish.is_preempted || notices.taken_back.is_empty() {
+            return None;
+        }
+        Some(if wish.leaves_s.is_some() { notices.preempted.as_str() } else { notices.taken_back.as_str() })
+    }
 }
 
 /// A launch that has arrived from the controller.
@@ -278,6 +302,13 @@ impl<L> Ledger<L> {
             held.stage = Stage::Running { since_ms };
             entry.started = Some(started);
         }
+    }
+
+    /// Records that an attempt's processes run. Returns true if its record changed, because a release was withdrawn in
+    /// time.
+    pub(crate) fn runs_on(&mut self, key: Key) -> bool {
+        let Some(held) = self.view.held.get_mut(&key) else { return false };
+        held.done.released_ms.is_none() && held.done.before_release.take().is_some()
     }
 
     /// Records that saving an attempt has failed. That matters only if the attempt was being released.
@@ -531,13 +562,57 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
         ran_ms: ran_ms(exit),
         checkpoint: exit.leaving.as_ref().and_then(|leaving| checkpoint(leaving, exit.started_ms, processor)),
         training: exit.training.as_ref().map(|status| Box::new(status.report(done.training.is_late))),
-        script_usage: exit.script_usage.as_ref().map(|counters| Box::new(counters.report(0))),
+        script_usage: exit.tasks.as_ref().and_then(|tasks| tasks.script).map(|counters| Box::new(counters.report(0))),
+        delivered: Some(delivered(exit, done)),
+        saved_steps: exit.tasks.as_ref().map(|tasks| tasks.report_saved_steps()).unwrap_or_default(),
+    }
+}
+
+fn delivered(exit: &ExitRecord, done: &Sent) -> Delivered {
+    match (&exit.leaving, done.before_release) {
+        (Some(Leaving::Saved { .. }), Some((signal, message))) => Delivered { signal, message },
+        _ => Delivered { signal: done.signals, message: done.message.unwrap_or(0) },
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn end_with(leaving: Option<Leaving>) -> ExitRecord {
+        let unstarted = ExitRecord::unstarted(Key::new(1, 1), ExitKind::Exited, String::new(), 2);
+        ExitRecord { started_ms: 1, signal: SIGKILL, leaving, ..unstarted }
+    }
+
+    fn saved() -> Option<Leaving> {
+        let manifest = String::new();
+        Some(Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps: Vec::new(), gpus: None, gpu_mib: None })
+    }
+
+    #[test]
+    fn what_is_sent_after_a_release_is_not_in_its_checkpoint() {
+        let done = Sent { signals: 3, message: Some(2), before_release: Some((1, 0)), ..Sent::default() };
+        assert_eq!(delivered(&end_with(saved()), &done), Delivered { signal: 1, message: 0 });
+        assert_eq!(delivered(&end_with(None), &done), Delivered { signal: 3, message: 2 });
+    }
+
+    #[test]
+    fn only_an_eviction_without_a_checkpoint_is_explained() {
+        let notices = Notices { taken_back: "owner".into(), preempted: "job".into(), ..Notices::default() };
+        let rows = [
+            (Some(Cause::Released), None, None, Some("owner")),
+            (Some(Cause::Released), Some(30), None, Some("job")),
+            (Some(Cause::Released), None, saved(), None),
+            (Some(Cause::Cancelled), None, None, None),
+            (None, None, Some(Leaving::Lost), None),
+        ];
+        for (cause, leaves_s, leaving, expected) in rows {
+            let wish = Instructions { leaves_s, ..Instructions::default() };
+            let done = Sent { cause, ..Sent::default() };
+            let record = Record { wish, warning: None, notices: notices.clone(), done };
+            assert_eq!(record.eviction_notice(&end_with(leaving)), expected, "{cause:?}");
+        }
+    }
 
     #[test]
     fn how_it_ended_follows_from_the_record_and_the_cause() {

@@ -44,6 +44,7 @@ use crate::training::reporter::TrainingReporter;
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 const SIGCONT: i32 = 18;
+const SIGSTOP: i32 = 19;
 
 /// A container whose creation takes longer than this is reported as launching, in milliseconds.
 ///
@@ -251,7 +252,11 @@ impl<L> Node<L> {
             Event::Sync(desired, launches) => return self.on_document(desired, launches, now),
             Event::Creating(key) => self.ledger.creating(key),
             // A supervisor repeats this event after each checkpoint. Reporting again would repeat the previous checkpoint.
-            Event::Running { key, .. } if self.runs(key) => {}
+            Event::Running { key, .. } if self.runs(key) => {
+                if self.ledger.runs_on(key) {
+                    return self.store_record(key).into_iter().collect();
+                }
+            }
             Event::Running { key, started, since_ms } => {
                 self.ledger.running(key, started, since_ms);
                 self.report_attempt(key);
@@ -600,10 +605,10 @@ impl<L> Node<L> {
             AgentAction::Signal { key, signal: SIGKILL, scope: SignalScope::Batch, .. } => {
                 let notice = self.termination_notice(key, Cause::Cancelled);
                 let notice = notice.map(|text| ShimCommand::Notice { text: text.to_owned() });
-                notice.into_iter().chain([signal_command(SIGKILL, SignalScope::Batch)]).collect()
+                notice.into_iter().chain(signal_commands(SIGKILL, SignalScope::Batch)).collect()
             }
             AgentAction::Signal { signal, scope, .. } | AgentAction::Warn { signal, scope, .. } => {
-                vec![signal_command(signal, scope)]
+                signal_commands(signal, scope)
             }
             AgentAction::AskTraining { key, .. } | AgentAction::WithdrawTraining(key) => {
                 let request = self.ledger.view.held.get(&key).and_then(|held| held.done.training.request());
@@ -649,6 +654,9 @@ impl<L> Node<L> {
         if held.is_some_and(|held| held.wish.is_over_budget) && !notices.over_budget.is_empty() {
             return Some(&notices.over_budget);
         }
+        if held.is_some_and(|held| held.wish.is_past_deadline) && !notices.deadline.is_empty() {
+            return Some(&notices.deadline);
+        }
         if held.is_some_and(|held| held.wish.is_preempted) && !notices.preempted.is_empty() {
             return Some(&notices.preempted);
         }
@@ -663,12 +671,27 @@ impl<L> Node<L> {
     }
 }
 
-fn signal_command(signal: i32, scope: SignalScope) -> ShimCommand {
+fn signal_commands(signal: i32, scope: SignalScope) -> Vec<ShimCommand> {
+    let send = |to| ShimCommand::Signal { signal, to };
     match scope {
         // `Kill` also reaches the processes that are forked meanwhile.
-        SignalScope::All if signal == SIGKILL => ShimCommand::Kill,
-        SignalScope::All => ShimCommand::Signal { signal, to: Target::All },
-        SignalScope::Batch => ShimCommand::Signal { signal, to: Target::Script },
-        SignalScope::Steps => ShimCommand::Signal { signal, to: Target::Steps },
+        SignalScope::All if signal == SIGKILL => vec![ShimCommand::Kill],
+        SignalScope::All if signal == SIGSTOP || signal == SIGCONT => vec![send(Target::All)],
+        // As in Slurm, the children of a step's tasks are spared.
+        SignalScope::All => vec![send(Target::Steps), send(Target::Group)],
+        SignalScope::Batch => vec![send(Target::Script)],
+        SignalScope::Steps => vec![send(Target::Steps)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_for_the_whole_job_spares_the_children_of_tasks() {
+        let expected = [Target::Steps, Target::Group].map(|to| ShimCommand::Signal { signal: 10, to });
+        assert_eq!(signal_commands(10, SignalScope::All), expected);
+        assert_eq!(signal_commands(SIGKILL, SignalScope::All), [ShimCommand::Kill]);
     }
 }

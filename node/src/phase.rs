@@ -60,9 +60,9 @@ pub struct ExitRecord {
     /// The last state of the job's trainings, if it has `--checkpoint=training` and its container ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub training: Option<Box<TrainingStatus>>,
-    /// The batch script's usage without its steps. `usage` includes them.
+    /// The usage of the script and of saved steps, each by itself. `usage` covers the whole attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub script_usage: Option<Box<crate::usage::TaskCounters>>,
+    pub tasks: Option<Box<crate::usage::TasksAtEnd>>,
 }
 
 impl ExitRecord {
@@ -82,7 +82,7 @@ impl ExitRecord {
             drain: None,
             leaving: None,
             training: None,
-            script_usage: None,
+            tasks: None,
         }
     }
 }

@@ -82,6 +82,22 @@ pub fn summarize(tasks: &BTreeMap<u32, TaskCounters>) -> Option<Box<TaskUsage>> 
     reports.reduce(|sum, report| sum.merge(&report)).map(Box::new)
 }
 
+/// The counters that are reported with the end of an attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TasksAtEnd {
+    /// The batch script without its steps.
+    pub script: Option<TaskCounters>,
+    /// The tasks that continue elsewhere, by the numbers of their step and of the task.
+    pub saved_steps: BTreeMap<u32, BTreeMap<u32, TaskCounters>>,
+}
+
+impl TasksAtEnd {
+    pub(crate) fn report_saved_steps(&self) -> Vec<(u32, TaskUsage)> {
+        self.saved_steps.iter().filter_map(|(step, tasks)| Some((*step, *summarize(tasks)?))).collect()
+    }
+}
+
 /// Identifies a task within its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TaskId {

@@ -57,6 +57,8 @@ fn evicted_job(spec: JobSpec, answer: LeaveAnswer) -> (Cluster, JobId) {
         ran_ms: None,
         training: Some(Box::new(PartTraining { live_fits: 1, saved, leave: Some(answer), ..PartTraining::default() })),
         script_usage: None,
+        delivered: None,
+        saved_steps: Vec::new(),
     };
     cluster.report(job, JobEvent::Ended(end));
     (cluster, job)

@@ -514,6 +514,7 @@ impl SimNode {
                 ran_ms: None,
                 task_usage: None,
                 job_timed_out: false,
+                interrupted: false,
             })
         });
         if !reports.is_empty() {
@@ -792,5 +793,5 @@ pub(crate) fn exit_record(
 
 /// Returns the notice that a machine's owner took it back at `since`.
 pub(crate) fn eviction_notice(since: TimeMs) -> Box<EvictionNotice> {
-    Box::new(EvictionNotice { since, until: None, uid: 0, reason: String::new(), gpus: IndexSet::new(), evicts: false })
+    Box::new(EvictionNotice { since, until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() })
 }

@@ -15,6 +15,7 @@ use gpun_proto::{
         Outcome, Refusal,
         authz::ASK_ELSEWHERE,
         command::{Act, JobRef},
+        job::JobState,
         view::JobView,
     },
     pb,
@@ -29,6 +30,7 @@ use crate::{controller, out::complain, slurm};
 const ACCESS_STATUS: u8 = 210;
 /// The exit status for "Job can not be altered now". It is the low byte of Slurm's error number 2020.
 const TRY_AGAIN_STATUS: u8 = 228;
+const TRY_AGAIN: &str = "Job can not be altered now, try again later";
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -240,7 +242,7 @@ fn cancel_all(client: &mut BlockingClient, options: &Options, targets: &[Target]
             });
         }
     }
-    let mut status = 0;
+    let mut status = report_waiting_tasks(client, options, targets);
     let result = client.acts(&requests, |index, reply| {
         let Some(target) = targets.get(index) else { return };
         if let Some(problem) = problem_in_reply(options, target, reply) {
@@ -253,6 +255,29 @@ fn cancel_all(client: &mut BlockingClient, options: &Options, targets: &[Target]
         Ok(()) => status,
         Err(error) => slurm::failed("scancel: error: ", &error),
     }
+}
+
+/// Reports the waiting tasks of arrays whose running tasks get a signal, because the controller refuses a signal only if
+/// no task gets it. Returns the exit status.
+fn report_waiting_tasks(client: &mut BlockingClient, options: &Options, targets: &[Target]) -> u8 {
+    // Filters and `--interactive` make a target of each record.
+    if options.has_filter() || options.interactive {
+        return 0;
+    }
+    let mut status = 0;
+    for target in targets.iter().filter(|target| matches!(target.act(options), Act::Signal { .. })) {
+        // The signal's own reply reports a job that cannot be looked up.
+        let Ok(listed) = controller::list_jobs(client, &controller::request_jobs([&target.jobs])) else { continue };
+        let tasks = || listed.jobs.iter().filter(|view| view.job.array.is_some());
+        if !tasks().any(|view| view.job.state != JobState::Pending && !view.job.state.is_final()) {
+            continue;
+        }
+        for view in tasks().filter(|view| view.job.state == JobState::Pending) {
+            complain(&format!("scancel: error: Kill job error on job id {}: {TRY_AGAIN}", shown_id(&view.job)));
+            status = TRY_AGAIN_STATUS;
+        }
+    }
+    status
 }
 
 /// Why a target was not cancelled, and the exit status that this causes.
@@ -279,7 +304,7 @@ fn problem_in_reply(options: &Options, target: &Target, reply: Result<pb::ActRep
     let (reason, status) = match refusal {
         _ if is_harmless => (error::of(&refusal, error::Operation::Other), 0),
         Refusal::AccessDenied => (error::of(&refusal, error::Operation::Other), ACCESS_STATUS),
-        Refusal::JobPending => ("Job can not be altered now, try again later".to_owned(), TRY_AGAIN_STATUS),
+        Refusal::JobPending => (TRY_AGAIN.to_owned(), TRY_AGAIN_STATUS),
         // Slurm only looks among the running jobs, so it calls a job that has ended unknown.
         Refusal::AlreadyDone => (error::of(&Refusal::UnknownJob, error::Operation::Other), 1),
         _ => (error::of(&refusal, error::Operation::Other), 1),

@@ -41,6 +41,9 @@ impl TaskExit {
 pub struct TaskExits {
     by_task: BTreeMap<u32, TaskExit>,
     reported: BTreeSet<u32>,
+    /// Whether a line is left out if the previous one reported the same exit.
+    pub omits_repeats: bool,
+    last_reported: Option<TaskExit>,
 }
 
 impl TaskExits {
@@ -92,10 +95,14 @@ impl TaskExits {
         }
         let mut groups: Vec<_> = tasks_by_exit.into_iter().collect();
         groups.sort_by_key(|(_, tasks)| tasks.first().copied());
-        groups
-            .into_iter()
-            .map(|(exit, tasks)| format!("srun: error: {node}: {}: {}", format_tasks(&tasks), exit.describe()))
-            .collect()
+        let mut lines = Vec::new();
+        for (exit, tasks) in groups {
+            let is_repeat = self.last_reported.replace(exit) == Some(exit);
+            if !(is_repeat && self.omits_repeats) {
+                lines.push(format!("srun: error: {node}: {}: {}", format_tasks(&tasks), exit.describe()));
+            }
+        }
+        lines
     }
 }
 
@@ -112,6 +119,15 @@ pub fn format_tasks(tasks: &[u32]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repeated_exit_can_be_left_out() {
+        let mut ends = TaskExits { omits_repeats: true, ..TaskExits::default() };
+        for (task, code, lines) in [(0, 2, 1), (1, 2, 0), (2, 3, 1), (3, 2, 1)] {
+            ends.add(task, TaskExit { code, signal: 0, out_of_memory: false });
+            assert_eq!(ends.take_failure_lines("n5", &[task]).len(), lines, "task {task}");
+        }
+    }
 
     #[test]
     fn ends_are_told_once_and_together() {

@@ -131,9 +131,11 @@ pub struct Options {
     /// Whether the step requests GPUs or other generic resources, which it then has to itself. Variables that only
     /// repeat the job's request do not count.
     pub gres_said: bool,
-    /// Whether the command line requests memory. The job's `SLURM_MEM_PER_*` does not count, so that steps share the
-    /// job's memory instead of each holding all of it.
+    /// Whether the command line requests memory. `SLURM_MEM_PER_*` counts only if the controller finds it below the
+    /// job's memory, so that steps share that instead of each holding all of it.
     pub memory_said: bool,
+    /// Whether the command line requests CPUs, memory or tasks for each GPU.
+    pub needs_gpus: bool,
     /// The container options that only steps have. The others are in `job`.
     pub container: Container,
     /// Set if the tasks form one MPI program.
@@ -684,6 +686,7 @@ fn finish_step(options: &mut Options, given: &GivenOptions<'_>) -> Result<String
     }
     options.exact |= options.exclusive;
     options.memory_said = given.has("mem") || given.has("mem-per-cpu") || given.has("mem-per-gpu");
+    options.needs_gpus = given.has("cpus-per-gpu") || given.has("mem-per-gpu") || given.has("ntasks-per-gpu");
     if !options.ntasks_on_command_line {
         if options.pty {
             // Only one task can use the terminal, however many the job was submitted with.

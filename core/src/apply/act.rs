@@ -6,13 +6,11 @@
 use super::{Applier, lifecycle::RequeueMode};
 use crate::{
     IndexSet, JobId, Refusal,
-    accounting::{PreemptMode, usage::count_of},
+    accounting::usage::count_of,
     authz::{decide, is_operator},
     checkpoint::Checkpoint,
     command::{Act, Identity, JobRef},
     job::{ArrayRole, EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason, SignalOrder, SignalScope},
-    run::Run,
-    session::Sleep,
     version,
 };
 
@@ -63,9 +61,7 @@ impl Applier<'_> {
     fn act_on_jobs(&mut self, who: &Identity, act: &Act, jobs: &JobRef) -> Result<u32, Refusal> {
         let mut count = 0;
         let mut first_refusal = None;
-        let targets = self.resolve_targets(act, jobs)?;
-        self.check_delivery(who, act, &targets)?;
-        for target in targets {
+        for target in self.resolve_targets(act, jobs)? {
             match self.act_on_job(who, act, target) {
                 Ok(()) => count += 1,
                 Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
@@ -75,44 +71,6 @@ impl Applier<'_> {
             Some(refusal) if count == 0 => Err(refusal),
             _ => Ok(count),
         }
-    }
-
-    /// Refuses a signal or a message if one of its targets would lose it. The others do not get it either, so that a
-    /// second try reaches each job once.
-    fn check_delivery(&self, who: &Identity, act: &Act, targets: &[ActTarget]) -> Result<(), Refusal> {
-        if self.version < version::REQUEST_RULES {
-            return Ok(());
-        }
-        for target in targets {
-            let Some(job) = self.state.job(target.job) else { continue };
-            let goes_through_node = match act {
-                Act::Signal { .. } | Act::SignalStep { .. } => true,
-                Act::Notify { .. } => job.has_batch_script(),
-                _ => false,
-            };
-            if goes_through_node && self.is_being_sent_away(job) && decide(self.state, who, act, Some(job)).is_ok() {
-                return Err(Refusal::Leaving { job: job.id });
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether a node is saving or ending a job so that it can run elsewhere or later.
-    fn is_being_sent_away(&self, job: &Job) -> bool {
-        if job.state.is_final() || !job.holds_resources() {
-            return false;
-        }
-        let is_preempted = job.preempted.is_some_and(|preemption| preemption.mode == PreemptMode::Checkpoint);
-        if is_preempted || job.is_departing() || job.sleep == Some(Sleep::Falling) {
-            return true;
-        }
-        for alloc in job.run.iter().flat_map(Run::held) {
-            let Some(node) = self.state.node(alloc.node) else { continue };
-            if node.is_left_by(alloc) && node.inventory.taken_back.as_ref().is_some_and(|notice| notice.evicts) {
-                return true;
-            }
-        }
-        false
     }
 
     fn act_on_job(&mut self, who: &Identity, act: &Act, target: ActTarget) -> Result<(), Refusal> {

@@ -108,6 +108,7 @@ impl Job {
         self.checkpoint = None;
         self.sleep = None;
         self.signals.clear();
+        self.delivered = None;
         if let Some(run) = &mut self.run {
             run.released = true;
         }
@@ -144,7 +145,7 @@ impl Job {
         self.ended = None;
         self.end_order = None;
         self.cancelled_by = None;
-        self.signals.clear();
+        self.drop_finished_signals();
         self.suspension = None;
         self.preempted = None;
         self.exit = ExitStatus::default();

@@ -174,8 +174,7 @@ impl Job {
         self.attempt.0 += 1;
         self.exit = ExitStatus::default();
         self.end_order = None;
-        self.signals.clear();
-        self.messages.clear();
+        self.carry_over_undelivered();
         self.suspension = None;
         self.undelivered = self.spec.is_sealed().then_some(Undelivered::Due);
         self.gpu_wait_is_over = false;

@@ -193,6 +193,15 @@ impl Applier<'_> {
         {
             ended.checkpoint = None;
         }
+        if self.version >= version::REQUEST_RULES {
+            // The checkpoint has its copies of the steps by now, so the next attempt's records start without this usage.
+            for (step, usage) in &ended.saved_steps {
+                self.add_step_usage(id, *step, node, usage);
+            }
+            if self.is_script_node(id, node) {
+                self.change_job_unindexed(id, |job| job.delivered = ended.delivered);
+            }
+        }
         if let Some(reason) = ended.drain.take() {
             let since = self.now;
             // A node that drains itself does not replace the reason of an earlier drain.

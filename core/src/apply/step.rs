@@ -10,10 +10,11 @@ use crate::{
     client::Client,
     command::{Identity, StepEnded},
     history::{STEPS_KEPT, StepRecord, step_key},
-    job::{ExitStatus, Job, JobState, SignalScope},
+    job::{ExitStatus, Job, JobState, SignalScope, Usage},
     mirror::{Table, encode},
     run::{Run, span},
     step::{LIVE_MAX, NewStep, Step, StepCount, StepError, StepPartEnd, take_like},
+    task_usage::TaskUsage,
     version,
 };
 
@@ -33,11 +34,13 @@ struct TasksEnded {
     at: TimeMs,
     /// How long they ran, if the node measured it.
     ran_ms: Option<u64>,
+    /// Whether the step's user has aborted it with Ctrl-C.
+    is_interrupted: bool,
 }
 
 impl Applier<'_> {
     /// Creates a step of a running job. A repeated request returns the same step.
-    pub(super) fn create_step(&mut self, who: &Identity, new: NewStep) -> Result<Outcome, Refusal> {
+    pub(super) fn create_step(&mut self, who: &Identity, mut new: NewStep) -> Result<Outcome, Refusal> {
         let job = self.state.jobs.get(&new.job).ok_or(Refusal::UnknownJob)?.clone();
         if who.uid != job.owner.uid && who.uid != 0 {
             return Err(Refusal::AccessDenied);
@@ -51,6 +54,9 @@ impl Applier<'_> {
         let has_nodes = job.run.as_ref().is_some_and(|run| !run.released && !run.allocs.is_empty());
         if !has_nodes || job.state != JobState::Running || job.end_order.is_some() {
             return Err(Refusal::AlreadyDone);
+        }
+        if self.version >= version::REQUEST_RULES {
+            new.spec.fit_to(&job).map_err(step_refusal)?;
         }
         let allocs = self.state.share_out(&job, &new.spec, self.version).map_err(step_refusal)?;
         if self.version >= version::LIMITS_AND_PARTS && self.state.steps_of(new.job).count() >= LIVE_MAX {
@@ -144,17 +150,21 @@ impl Applier<'_> {
     /// Applies a node's report that none of a step's tasks is left there.
     pub(super) fn apply_step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
         let StepEnded { step, at, ran_ms, exit, usage, cancelled, oom, timed_out, .. } = *ended;
-        if let Some(reported) = &ended.task_usage
-            && let Some(mut live) = self.live_step(id, step).cloned()
-        {
-            live.add_task_usage(node, reported);
-            self.put_step(id, live);
+        if let Some(reported) = &ended.task_usage {
+            self.add_step_usage(id, step, node, reported);
         }
         if ended.job_timed_out && self.version >= version::REQUEST_RULES {
             self.time_out_srun_job(id, step, at);
         }
         let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
-        self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms });
+        let is_interrupted = ended.interrupted && self.version >= version::REQUEST_RULES;
+        self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms, is_interrupted });
+    }
+
+    pub(super) fn add_step_usage(&mut self, id: JobId, number: u32, node: NodeId, usage: &TaskUsage) {
+        let Some(mut step) = self.live_step(id, number).cloned() else { return };
+        step.add_task_usage(node, usage);
+        self.put_step(id, step);
     }
 
     /// Ends an allocation of `srun` at its time limit. The node reports the end of the tasks before that of the job,
@@ -172,7 +182,7 @@ impl Applier<'_> {
     pub(super) fn end_steps_on_node(&mut self, id: JobId, node: NodeId, end: StepPartEnd) {
         let numbers: Vec<u32> = self.state.steps_of(id).filter(|step| step.is_live()).map(|step| step.number).collect();
         for number in numbers {
-            self.end_step_part(id, number, TasksEnded { node, end, at: self.now, ran_ms: None });
+            self.end_step_part(id, number, TasksEnded { node, end, at: self.now, ran_ms: None, is_interrupted: false });
         }
     }
 
@@ -193,6 +203,10 @@ impl Applier<'_> {
 
     /// Ends a step whose parts have all ended, and with it an allocation that `srun` made for this step alone.
     fn end_step(&mut self, job: &Job, mut step: Step, end: StepPartEnd, last: &TasksEnded) {
+        // Tasks that answer Ctrl-C with an exit code keep their own result.
+        if last.is_interrupted && end.exit.signal > 0 {
+            step.record.cancelled_by.get_or_insert(job.owner.uid);
+        }
         let result = if end.cancelled || step.record.cancelled_by.is_some() {
             JobState::Cancelled
         } else if end.oom {
@@ -231,6 +245,13 @@ impl Applier<'_> {
             // If the step was killed for the machine's owner, the node is about to report that of the whole job.
             && !(end.cancelled && self.has_to_leave(job))
         {
+            if last.is_interrupted {
+                self.change_job(job.id, |job| {
+                    job.cancelled_by = Some(job.owner.uid);
+                    job.end_for_client(ended, JobState::Cancelled, ExitStatus::default());
+                });
+                return;
+            }
             // Only the step was cancelled. For its job, the program has failed.
             let was_step_killed = step.record.cancelled_by.is_some() && end.exit != ExitStatus::default();
             let result =
@@ -315,6 +336,12 @@ impl Applier<'_> {
                 if counts_as_killed && end.exit.signal == 0 && job.checkpoint.is_none() && state == JobState::Cancelled
                 {
                     end.exit = StepPartEnd::KILLED.exit;
+                }
+                // No node reports the end of a saved step, only its tasks' usage.
+                if let Some(tasks) = &step.record.task_usage
+                    && end.usage == Usage::default()
+                {
+                    end.usage = tasks.totals();
                 }
                 step.make_mut().end(at, state, end.exit, end.usage);
             }

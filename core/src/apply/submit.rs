@@ -158,6 +158,7 @@ impl Applier<'_> {
             messages: Vec::new(),
             has_default_qos,
             was_throttled: false,
+            delivered: None,
             preempted: None,
             priority_is_most: false,
             sleep: None,

@@ -208,15 +208,34 @@ fn default_tasks(job: &Job, spec: &StepSpec, version: u16, candidates: &[Candida
 }
 
 impl StepSpec {
-    /// Returns the step's own memory in MiB on a node where it has these CPUs and GPUs. `None` means that it shares the
-    /// job's.
-    fn memory_on(&self, cpus: u64, gpus: u64) -> Option<u64> {
-        match self.memory {
-            MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) | MemoryRequest::PerCpu(MemoryMib(0)) => None,
-            MemoryRequest::PerNode(MemoryMib(mib)) => Some(mib),
-            MemoryRequest::PerCpu(MemoryMib(mib)) => Some(mib.saturating_mul(cpus)),
-            MemoryRequest::PerGpu(MemoryMib(mib)) => Some(mib.saturating_mul(gpus)),
+    /// Settles the options whose meaning depends on what the step's job has.
+    pub(crate) fn fit_to(&mut self, job: &Job) -> Result<(), StepError> {
+        let allocs = job.run.as_ref().map(|run| run.allocs.as_slice()).unwrap_or_default();
+        if self.needs_gpus && allocs.iter().all(|alloc| gpu_count(&alloc.gres) == 0) {
+            return Err(StepError::Gres);
         }
+        let Some(inherited) = self.inherited_memory.take() else { return Ok(()) };
+        // A job with whole nodes may have more memory than its own variable says.
+        let may_be_jobs =
+            inherited == job.spec.memory || (job.spec.exclusive && job.spec.memory == MemoryRequest::Default);
+        let is_less_than = |alloc: &NodeAlloc| {
+            let mib = own_memory(inherited, alloc.cpus.len(), gpu_count(&alloc.gres));
+            mib.is_some_and(|mib| (1..alloc.memory.0).contains(&mib))
+        };
+        if self.memory == MemoryRequest::Default && !may_be_jobs && allocs.iter().all(is_less_than) {
+            self.memory = inherited;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a step's own memory in MiB on a node where it has these CPUs and GPUs. `None` means that it shares the job's.
+fn own_memory(request: MemoryRequest, cpus: u64, gpus: u64) -> Option<u64> {
+    match request {
+        MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) | MemoryRequest::PerCpu(MemoryMib(0)) => None,
+        MemoryRequest::PerNode(MemoryMib(mib)) => Some(mib),
+        MemoryRequest::PerCpu(MemoryMib(mib)) => Some(mib.saturating_mul(cpus)),
+        MemoryRequest::PerGpu(MemoryMib(mib)) => Some(mib.saturating_mul(gpus)),
     }
 }
 
@@ -261,7 +280,7 @@ impl CandidateNode<'_> {
                 None => return Err(StepError::Gres),
             },
         };
-        let memory = spec.memory_on(cpus, gpu_count(gres.as_ref().unwrap_or(&self.alloc.gres)));
+        let memory = own_memory(spec.memory, cpus, gpu_count(gres.as_ref().unwrap_or(&self.alloc.gres)));
         match memory.zip(self.free_mib) {
             Some((mib, _)) if mib > self.alloc.memory.0 => Err(StepError::Memory),
             Some((mib, free_mib)) if mib > free_mib => Err(StepError::Busy),

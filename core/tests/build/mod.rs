@@ -360,6 +360,8 @@ pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
         ran_ms: None,
         training: None,
         script_usage: None,
+        delivered: None,
+        saved_steps: Vec::new(),
     }
 }
 
@@ -381,6 +383,7 @@ pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
         ran_ms: None,
         task_usage: None,
         job_timed_out: false,
+        interrupted: false,
     }
 }
 
@@ -444,14 +447,7 @@ pub fn cpus(count: u32) -> Inventory {
 
 /// Returns the inventory of a node with 4 CPUs that the user `uid` has taken back.
 pub fn taken_back_by(uid: u32) -> Inventory {
-    let notice = EvictionNotice {
-        since: TimeMs(1),
-        until: None,
-        uid,
-        reason: String::new(),
-        gpus: IndexSet::new(),
-        evicts: false,
-    };
+    let notice = EvictionNotice { since: TimeMs(1), until: None, uid, reason: String::new(), gpus: IndexSet::new() };
     Inventory { taken_back: Some(Box::new(notice)), ..cpus(4) }
 }
 

@@ -420,7 +420,15 @@ fn is_inside(path: &str, folder: &str) -> bool {
 fn notices(job: &Job, node: &Node) -> pb::Notices {
     let signature = signature(&node.name, &node.inventory.host_name);
     let cancelled = format!("{signature}: error: *** JOB {} ON {} CANCELLED AT {{time}}", job.id, node.name);
+    let is_script_node = job.run.as_ref().is_some_and(|run| run.script_node() == Some(node.id));
+    let taken_back = if is_script_node && job.has_batch_script() {
+        format!("{cancelled} DUE TO AN OWNER TAKING A MACHINE BACK, SEE `gpun why {}` ***", job.id)
+    } else {
+        String::new()
+    };
     pb::Notices {
+        taken_back,
+        deadline: format!("{cancelled} DUE TO DEADLINE ***"),
         cancelled: format!("{cancelled} ***"),
         time_limit: format!("{cancelled} DUE TO TIME LIMIT ***"),
         out_of_memory: format!(

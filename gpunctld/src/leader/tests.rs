@@ -205,6 +205,8 @@ fn lose_launch(watch: &mut StartWatch, case: LaunchCase) -> Option<String> {
         ran_ms: None,
         training: None,
         script_usage: None,
+        delivered: None,
+        saved_steps: Vec::new(),
     };
     match case {
         LaunchCase::OwnImage => launch.image = Some(pb::Image::default()),

@@ -78,21 +78,40 @@ pub enum ReapOutcome {
 
 /// Waits for any child to end, and reaps it.
 pub fn reap() -> ReapOutcome {
-    wait_for_child(0)
+    wait_for_child(-1, 0)
 }
 
 /// Reaps a child that has ended, without waiting.
 pub fn try_reap() -> ReapOutcome {
-    wait_for_child(libc::WNOHANG)
+    // SAFETY: an all-zero siginfo_t is valid.
+    let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
+    // The child is left unreaped at first, because its counters disappear with it.
+    // SAFETY: the pointer leads to a live value.
+    if unsafe { libc::waitid(libc::P_ALL, 0, &mut info, libc::WEXITED | libc::WNOHANG | libc::WNOWAIT) } != 0 {
+        return wait_for_child(-1, libc::WNOHANG);
+    }
+    // SAFETY: waitid has set the pid, or left it 0.
+    let pid = unsafe { info.si_pid() };
+    if pid == 0 {
+        return ReapOutcome::AllRunning;
+    }
+    // Some kernels show this file of an ended process only to root.
+    let io_counters = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let mut outcome = wait_for_child(pid, libc::WNOHANG);
+    if let ReapOutcome::Ended { usage, .. } = &mut outcome {
+        usage.add_io_counters(&io_counters);
+    }
+    outcome
 }
 
-fn wait_for_child(options: libc::c_int) -> ReapOutcome {
+/// `wanted` is a child's pid, or -1 for any child.
+fn wait_for_child(wanted: i32, options: libc::c_int) -> ReapOutcome {
     let mut status = 0;
     loop {
         // SAFETY: an all-zero rusage is valid.
         let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
         // SAFETY: both pointers lead to live values.
-        let pid = unsafe { libc::wait4(-1, &mut status, options, &mut usage) };
+        let pid = unsafe { libc::wait4(wanted, &mut status, options, &mut usage) };
         match pid {
             0 => return ReapOutcome::AllRunning,
             1.. => {
@@ -101,8 +120,8 @@ fn wait_for_child(options: libc::c_int) -> ReapOutcome {
                     user_us: to_microseconds(usage.ru_utime),
                     system_us: to_microseconds(usage.ru_stime),
                     major_faults: u64::try_from(usage.ru_majflt).unwrap_or(0),
-                    read_blocks: u64::try_from(usage.ru_inblock).unwrap_or(0),
-                    written_blocks: u64::try_from(usage.ru_oublock).unwrap_or(0),
+                    read_bytes: blocks_to_bytes(usage.ru_inblock),
+                    written_bytes: blocks_to_bytes(usage.ru_oublock),
                 };
                 return ReapOutcome::Ended { pid, status, usage };
             }
@@ -110,6 +129,10 @@ fn wait_for_child(options: libc::c_int) -> ReapOutcome {
             _ => return ReapOutcome::NoChildren,
         }
     }
+}
+
+fn blocks_to_bytes(blocks: libc::c_long) -> u64 {
+    u64::try_from(blocks).unwrap_or(0).saturating_mul(512)
 }
 
 fn to_microseconds(time: libc::timeval) -> u64 {

@@ -11,23 +11,47 @@ pub struct ResourceUsage {
     pub system_us: u64,
     /// Page faults that had to wait for a disk.
     pub major_faults: u64,
-    /// The blocks of 512 bytes that were read from storage, which excludes the page cache.
-    pub read_blocks: u64,
-    pub written_blocks: u64,
+    /// The bytes of all system calls that read. Where the kernel hides those of a process that has ended, this counts
+    /// only what came from storage.
+    pub read_bytes: u64,
+    pub written_bytes: u64,
 }
 
 impl ResourceUsage {
+    /// Raises the bytes to those in the text of `/proc/PID/io`.
+    pub fn add_io_counters(&mut self, text: &str) {
+        let counter = |label: &str| -> u64 {
+            text.lines().find_map(|line| line.strip_prefix(label)?.trim().parse().ok()).unwrap_or(0)
+        };
+        self.read_bytes = self.read_bytes.max(counter("rchar:"));
+        self.written_bytes = self.written_bytes.max(counter("wchar:"));
+    }
+
     /// Returns the fields in their order, separated by blanks.
     pub fn encode(&self) -> String {
-        let Self { max_rss_kib, user_us, system_us, major_faults, read_blocks, written_blocks } = self;
-        format!("{max_rss_kib} {user_us} {system_us} {major_faults} {read_blocks} {written_blocks}")
+        let Self { max_rss_kib, user_us, system_us, major_faults, read_bytes, written_bytes } = self;
+        format!("{max_rss_kib} {user_us} {system_us} {major_faults} {read_bytes} {written_bytes}")
     }
 
     /// Decodes the numbers of [`ResourceUsage::encode`]. Further numbers are ignored, so that more can be added.
     pub fn from_numbers(numbers: &[u64]) -> Option<Self> {
-        let &[max_rss_kib, user_us, system_us, major_faults, read_blocks, written_blocks, ..] = numbers else {
+        let &[max_rss_kib, user_us, system_us, major_faults, read_bytes, written_bytes, ..] = numbers else {
             return None;
         };
-        Some(Self { max_rss_kib, user_us, system_us, major_faults, read_blocks, written_blocks })
+        Some(Self { max_rss_kib, user_us, system_us, major_faults, read_bytes, written_bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cached_reads_count_if_the_kernel_shows_them() {
+        let mut usage = ResourceUsage { read_bytes: 512, written_bytes: 4096, ..ResourceUsage::default() };
+        usage.add_io_counters("");
+        assert_eq!((usage.read_bytes, usage.written_bytes), (512, 4096));
+        usage.add_io_counters("rchar: 9000\nwchar: 10\nread_bytes: 512\n");
+        assert_eq!((usage.read_bytes, usage.written_bytes), (9000, 4096));
     }
 }

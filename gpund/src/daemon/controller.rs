@@ -9,8 +9,7 @@ use gpun_node::agent::{Key, Warning};
 use gpun_node::ledger::{Arrived, Notices};
 use gpun_proto::pb::from_node::Message;
 use gpun_proto::pb::{self, FromNode};
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{Daemon, NodeEvent, publish};
 use crate::event::LinkEvent;
@@ -20,9 +19,6 @@ use crate::sys::probe;
 
 /// The shortest time between two sends of reports. Reports that arise within it share a message.
 const REPORT_INTERVAL: Duration = Duration::from_millis(2);
-
-/// How long a request for a measurement waits for earlier ones before it is dropped.
-const MEASUREMENT_WAIT: Duration = Duration::from_secs(30);
 
 impl Daemon {
     pub(super) fn on_link_event(&mut self, event: LinkEvent) {
@@ -80,8 +76,7 @@ impl Daemon {
         });
     }
 
-    /// Tells the controller which resources a job uses. Jobs are measured one at a time, so that a user who keeps
-    /// asking occupies at most one CPU.
+    /// Tells the controller which resources a job uses.
     fn answer_measurement(&self, number: u64, job: JobId) {
         let Some(link) = self.link.clone() else { return };
         let key = self.node.ledger.keys().into_iter().filter(|key| key.job == job && self.node.runs(*key)).max();
@@ -99,12 +94,7 @@ impl Daemon {
             // The controller asks again if the stream has closed.
             let _ = link.send(FromNode { message: Some(Message::Measured(measured)) });
         };
-        // A request waits for its turn without a thread, because reading a process that hangs can take any time.
-        tokio::spawn(async move {
-            if let Ok(_turn) = timeout(MEASUREMENT_WAIT, measuring.lock()).await {
-                let _ = spawn_blocking(answer).await;
-            }
-        });
+        tokio::spawn(async move { measuring.run(job, answer).await });
     }
 
     /// Sends the waiting reports. If it is too early for that, returns the time that is left.
@@ -151,6 +141,8 @@ fn to_arrived(launch: pb::Launch) -> Arrived<Box<pb::Launch>> {
             node_fail: notices.node_fail,
             preempted: notices.preempted,
             over_budget: notices.over_budget,
+            deadline: notices.deadline,
+            taken_back: notices.taken_back,
         },
         launch: Box::new(launch),
     }

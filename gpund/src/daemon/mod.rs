@@ -26,6 +26,7 @@ mod controller;
 mod former_guests;
 mod images;
 mod jobs;
+mod measuring;
 mod owner;
 mod policy;
 mod pytorch;
@@ -97,8 +98,7 @@ pub struct Daemon {
     steps: StepKeeper,
     sessions: Sessions,
     pytorch: pytorch::PyTorchWatch,
-    /// Held while a job is measured.
-    measuring: Arc<tokio::sync::Mutex<()>>,
+    measuring: Arc<measuring::MeasuringTurns>,
     job_ended: Arc<Notify>,
 
     /// The stream to the controller, while there is one.

@@ -171,6 +171,7 @@ mod tests {
             leaves_s: None,
             is_preempted: false,
             is_over_budget: false,
+            is_past_deadline: false,
             training: None,
             idle_s: None,
             relays_departure: false,

@@ -3,16 +3,14 @@
 //! The daemon writes the samples, and the restore writes what the checkpoint has carried. The supervisor and the steps'
 //! processes only read both. A missing or torn file counts as empty.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
 use gpun_init::{ResourceUsage, ScriptExit};
-use gpun_node::usage::{JobCounters, Samples, TaskCounters, TaskId};
+use gpun_node::usage::{JobCounters, Samples, TaskCounters, TaskId, TasksAtEnd};
 
 use super::folder::{JobDir, read_json, write_json};
-
-/// The unit in which the kernel counts the input and output of a process that has ended.
-const BLOCK_BYTES: u64 = 512;
 
 fn current_file(dir: &JobDir) -> PathBuf {
     dir.path().join("used.json")
@@ -43,9 +41,14 @@ pub(crate) fn of_ended_task(dir: &JobDir, task: TaskId, reported: Option<Resourc
     read_samples(dir).total(task, reported.map(to_counters))
 }
 
-/// Returns what the batch script has used, or `None` if it was neither sampled nor reported.
-pub(crate) fn of_ended_script(dir: &JobDir, end: Option<&ScriptExit>) -> Option<Box<TaskCounters>> {
-    of_ended_task(dir, TaskId::SCRIPT, end.and_then(|end| end.usage)).map(Box::new)
+/// Returns what the batch script and the `saved_steps` have used, or `None` if nothing was sampled or reported.
+pub(crate) fn at_end(
+    dir: &JobDir,
+    end: Option<&ScriptExit>,
+    saved_steps: BTreeMap<u32, BTreeMap<u32, TaskCounters>>,
+) -> Option<Box<TasksAtEnd>> {
+    let script = of_ended_task(dir, TaskId::SCRIPT, end.and_then(|end| end.usage));
+    (script.is_some() || !saved_steps.is_empty()).then(|| Box::new(TasksAtEnd { script, saved_steps }))
 }
 
 fn to_counters(usage: ResourceUsage) -> TaskCounters {
@@ -55,8 +58,8 @@ fn to_counters(usage: ResourceUsage) -> TaskCounters {
         resident_bytes: usage.max_rss_kib.saturating_mul(1024),
         virtual_bytes: 0,
         page_faults: usage.major_faults,
-        read_bytes: usage.read_blocks.saturating_mul(BLOCK_BYTES),
-        written_bytes: usage.written_blocks.saturating_mul(BLOCK_BYTES),
+        read_bytes: usage.read_bytes,
+        written_bytes: usage.written_bytes,
     }
 }
 
@@ -68,13 +71,13 @@ mod tests {
     fn the_files_and_the_report_of_process_1_are_combined() {
         let temp = tempfile::tempdir().unwrap();
         let dir = JobDir::new(temp.path());
-        assert_eq!(of_ended_script(&dir, None), None);
+        assert_eq!(at_end(&dir, None, BTreeMap::new()), None);
 
         let sample = TaskCounters { read_bytes: 700, written_bytes: 100, ..TaskCounters::default() };
         let counters = JobCounters::from(vec![(TaskId::SCRIPT, sample)]);
         write_current(&dir, &counters).unwrap();
         write_earlier(&dir, &counters).unwrap();
-        let reported = ResourceUsage { max_rss_kib: u64::MAX, written_blocks: 2, ..ResourceUsage::default() };
+        let reported = ResourceUsage { max_rss_kib: u64::MAX, written_bytes: 1024, ..ResourceUsage::default() };
         let expected = TaskCounters { resident_bytes: u64::MAX, read_bytes: 1400, written_bytes: 1124, ..sample };
         assert_eq!(of_ended_task(&dir, TaskId::SCRIPT, Some(reported)), Some(expected));
     }

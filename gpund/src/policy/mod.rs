@@ -284,14 +284,7 @@ impl Lender {
 
     /// Returns a notice from the policy that withholds the whole machine, without an end.
     fn policy_notice(&self, reason: &str) -> EvictionNotice {
-        EvictionNotice {
-            since: self.since,
-            until: None,
-            uid: 0,
-            reason: reason.to_owned(),
-            gpus: Default::default(),
-            evicts: false,
-        }
+        EvictionNotice { since: self.since, until: None, uid: 0, reason: reason.to_owned(), gpus: Default::default() }
     }
 
     /// Brings an offer up to date, and returns whether it has changed.

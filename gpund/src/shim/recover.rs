@@ -133,7 +133,8 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     let cgroup = spec.cgroup();
     let started_ms = dir.read_running()?.map_or(0, |running| running.started_ms);
     let end = read_script_end(sys, dir);
-    let script_usage = crate::launch::usage::of_ended_script(dir, end.as_ref());
+    let saved_steps = crate::step::record::StepFiles::usage_of_saved_steps(dir.path());
+    let tasks = crate::launch::usage::at_end(dir, end.as_ref(), saved_steps);
     // The depot takes a sealed job's results after its end only if the node has announced that.
     let can_deliver = spec.sealed.is_none() || is_announced(dir);
     let (kind, end) = match end {
@@ -157,7 +158,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         drain: None,
         leaving: None,
         training: None,
-        script_usage,
+        tasks,
     })
 }
 

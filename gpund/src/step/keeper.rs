@@ -348,5 +348,6 @@ fn to_report(step: u32, end: &StepEnd) -> StepEnded {
         ran_ms: (end.ran_ms > 0).then_some(end.ran_ms),
         task_usage: gpun_node::usage::summarize(&end.tasks),
         job_timed_out: end.job_timed_out,
+        interrupted: end.interrupted,
     }
 }

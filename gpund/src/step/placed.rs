@@ -159,14 +159,19 @@ impl<'a> Placement<'a> {
     pub(super) fn adopt_restored(&self, saved: &SavedStep, files: &StepFiles) {
         let children = self.init.children();
         let mut tasks = Vec::new();
-        for task in saved.tasks.iter().filter(|task| task.end.is_none()) {
-            let Some(child) = children.iter().find(|child| Some(child.container_pid) == task.inside) else { continue };
+        for task in &saved.tasks {
+            let child = children.iter().find(|child| task.end.is_none() && Some(child.container_pid) == task.inside);
+            let Some(child) = child else {
+                // The task stays listed, because a task's position is its local rank.
+                tasks.push((task.number, 0));
+                continue;
+            };
             if let Err(error) = self.enter(child.host_pid, saved.tasks.len(), 0) {
                 eprintln!("gpund-shim step: cannot put a task into the step's cgroup: {error}");
             }
             tasks.push((task.number, child.host_pid));
         }
-        let task_pids: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).collect();
+        let task_pids: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).filter(|pid| *pid != 0).collect();
         self.gather_descendants("freezer", &task_pids);
         if self.grant.memory_mib.is_some() {
             self.gather_descendants("memory", &task_pids);

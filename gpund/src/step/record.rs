@@ -7,17 +7,20 @@
 //! | `N.tasks` | The file lists the number and pid of each task. |
 //! | `N.ssh` | The step is an SSH connection. |
 //! | `N.left` | The step was saved with its job, and has no end on this node. |
+//! | `N.used` | The file holds the usage of the tasks that ran when the step was last saved. |
 //! | `N.killed` | The step was killed through the controller. |
 //! | `N.end` | The file holds the [`StepEnd`]. |
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use gpun_node::usage::TaskCounters;
 use serde::{Deserialize, Serialize};
 
-use crate::launch::folder::write_json;
+use crate::launch::folder::{read_json, write_json};
 use crate::sys::{Linux, Sys};
 
 /// How a step ended.
@@ -42,6 +45,9 @@ pub struct StepEnd {
     /// True if the job had reached its time limit when the last task ended.
     #[serde(default)]
     pub job_timed_out: bool,
+    /// True if the step's user has aborted it with Ctrl-C.
+    #[serde(default)]
+    pub interrupted: bool,
     /// The peak memory of the largest task.
     pub max_rss_kib: u64,
     /// The CPU time of all tasks in user mode.
@@ -50,7 +56,7 @@ pub struct StepEnd {
     pub system_us: u64,
     /// The usage of each task that has ended, by the task's number.
     #[serde(default)]
-    pub tasks: std::collections::BTreeMap<u32, gpun_node::usage::TaskCounters>,
+    pub tasks: BTreeMap<u32, TaskCounters>,
 }
 
 impl StepEnd {
@@ -68,6 +74,7 @@ const SOCKET: &str = "sock";
 const TASKS: &str = "tasks";
 const SSH: &str = "ssh";
 const LEFT: &str = "left";
+const USED: &str = "used";
 const KILLED: &str = "killed";
 const END: &str = "end";
 
@@ -169,6 +176,23 @@ impl StepFiles {
         fs::write(self.path(LEFT), b"")
     }
 
+    /// Records what the running tasks have used, by their numbers, when the step is saved.
+    pub(super) fn write_saved_usage(&self, tasks: &BTreeMap<u32, TaskCounters>) -> io::Result<()> {
+        write_json(&self.path(USED), tasks, false)
+    }
+
+    /// Returns that usage for each step of a job that continues elsewhere.
+    pub(crate) fn usage_of_saved_steps(job_dir: &Path) -> BTreeMap<u32, BTreeMap<u32, TaskCounters>> {
+        let mut usage = BTreeMap::new();
+        for step in Self::begun_steps(job_dir) {
+            let files = Self::new(job_dir, step);
+            if files.has_left() {
+                usage.insert(step, read_json(&files.path(USED)).unwrap_or_default());
+            }
+        }
+        usage
+    }
+
     /// Returns the step's end, or `None` if it has not been recorded.
     pub fn read_end(&self) -> Option<StepEnd> {
         serde_json::from_slice(&fs::read(self.path(END)).ok()?).ok()
@@ -176,7 +200,7 @@ impl StepFiles {
 
     /// Removes the step's files.
     pub fn remove(&self) {
-        for extension in [END, SOCKET, TASKS, LEFT, KILLED, SSH, LOCK] {
+        for extension in [END, SOCKET, TASKS, LEFT, USED, KILLED, SSH, LOCK] {
             // A file that stays is removed with the job's folder.
             let _ = fs::remove_file(self.path(extension));
         }

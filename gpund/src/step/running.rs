@@ -270,6 +270,7 @@ impl RunningStep<'_> {
             PauseRequest::Tell(answer) => {
                 self.read_waiting_status(status);
                 self.was_saved = true;
+                self.record_saved_usage();
                 let _ = answer.send(SavedStep {
                     grant: self.placement.grant.clone(),
                     tasks: self.tasks.iter().map(TrackedTask::save).collect(),
@@ -280,6 +281,15 @@ impl RunningStep<'_> {
                 });
             }
             PauseRequest::GoOn => self.is_paused = false,
+        }
+    }
+
+    /// Tasks that have ended are left out, because the checkpoint carries their usage to the step's end.
+    fn record_saved_usage(&self) {
+        let live = self.tasks.iter().filter(|task| task.is_live());
+        let usage = live.map(|task| (task.number, self.placement.usage_of_ended(task.number, None))).collect();
+        if let Err(error) = self.files.write_saved_usage(&usage) {
+            log(&format!("cannot record the usage of a saved step: {error}"));
         }
     }
 
@@ -476,7 +486,7 @@ impl RunningStep<'_> {
             self.placement.signal_tasks(Order::TERMINATE);
         } else {
             self.end.timed_out |= signal.timed_out;
-            self.end.cancelled |= signal.cancels;
+            self.end.interrupted |= signal.cancels;
             let Ok(number @ 1..=64) = u8::try_from(signal.signal) else { return };
             // An earlier srun marks only the time limit.
             if signal.to_group || signal.timed_out {

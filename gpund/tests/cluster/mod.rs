@@ -480,6 +480,7 @@ impl Cluster {
             returns: false,
             is_preempted: false,
             is_over_budget: false,
+            is_past_deadline: false,
             training: None,
             leaves_s: None,
             idle_s: None,
@@ -508,6 +509,8 @@ impl Cluster {
                 node_fail: String::new(),
                 preempted: String::new(),
                 over_budget: String::new(),
+                deadline: String::new(),
+                taken_back: String::new(),
             }),
             ..pb::Launch::default()
         };

@@ -36,6 +36,7 @@ pub(super) struct AttemptFacts<'a> {
 
 impl AttemptFacts<'_> {
     pub(super) fn decide(&self, step: &mut Step) {
+        self.deliver(step);
         if self.can_leave() {
             if let Some(eviction) = self.eviction.or(self.unfinished_eviction()) {
                 return self.evict(step, eviction);
@@ -208,13 +209,22 @@ impl AttemptFacts<'_> {
                     self.kill(step, cause);
                 }
             }
-            (Stage::Running { since_ms }, listing) => {
-                if let Listing::Listed(job) = listing {
-                    self.send_new_signals(step, job);
-                    self.tell_new_messages(step, job);
-                }
-                self.supervise(step, since_ms);
-            }
+            (Stage::Running { since_ms }, _) => self.supervise(step, since_ms),
+        }
+    }
+
+    /// Passes on new signals and messages. Those for an attempt that is being saved to leave, or killed, would be lost
+    /// with its processes, so they are left to the next attempt.
+    fn deliver(&self, step: &mut Step) {
+        let done = &self.held.done;
+        let is_being_saved = done.released_ms.is_some() && !done.unsaved;
+        if let Listing::Listed(job) = self.listing
+            && matches!(self.held.stage, Stage::Running { .. })
+            && !is_being_saved
+            && done.kill_ms.is_none()
+        {
+            self.send_new_signals(step, job);
+            self.tell_new_messages(step, job);
         }
     }
 

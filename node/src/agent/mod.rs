@@ -192,6 +192,9 @@ pub struct Instructions {
     /// See [`DesiredJob::is_over_budget`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_over_budget: bool,
+    /// See [`DesiredJob::is_past_deadline`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_past_deadline: bool,
     /// See [`DesiredJob::relays_departure`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relays_departure: bool,
@@ -225,6 +228,7 @@ impl Instructions {
             leaves_s: job.leaves_s,
             is_preempted: job.is_preempted,
             is_over_budget: job.is_over_budget,
+            is_past_deadline: job.is_past_deadline,
             relays_departure: job.relays_departure,
             departs_after_s: job.departs_after_s,
             script_limit_s: job.script_limit_s,
@@ -249,6 +253,7 @@ impl Default for Instructions {
             leaves_s: None,
             is_preempted: false,
             is_over_budget: false,
+            is_past_deadline: false,
             relays_departure: false,
             departs_after_s: None,
             script_limit_s: None,
@@ -338,6 +343,10 @@ pub struct Sent {
     /// The number of the last message that was written to the job's standard error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<u32>,
+    /// `signals` and `message` at the last [`AgentAction::Release`], until the job is known to run on. If the release
+    /// is withdrawn too late, what was sent since is not in the checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_release: Option<(u32, u32)>,
     /// When [`AgentAction::AbortLaunch`] was sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aborted_ms: Option<u64>,
@@ -383,6 +392,7 @@ impl Held {
             AgentAction::Release { within_s, .. } => {
                 self.done.released_ms = Some(self.begin_grace(now_ms));
                 self.done.unsaved = within_s == 0;
+                self.done.before_release = Some((self.done.signals, self.done.message.unwrap_or(0)));
             }
             AgentAction::Stay(_) => {
                 // Unless the job was warned, it has noticed nothing, and its end will be its own.

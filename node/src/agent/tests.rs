@@ -23,6 +23,7 @@ pub(super) fn job(key: Key) -> DesiredJob {
         returns: false,
         is_preempted: false,
         is_over_budget: false,
+        is_past_deadline: false,
         training: None,
         leaves_s: None,
         idle_s: None,
@@ -327,6 +328,8 @@ fn each_signal_is_sent_once_and_in_order() {
     check_one("the rest", asked(), signalled_up_to(2), &all[2..], None);
     check_one("none", asked(), signalled_up_to(3), &[], None);
     check_one("not before it runs", asked(), at(Stage::Creating), &[], None);
+    let being_saved = Held { done: Sent { released_ms: Some(NOW_MS), ..Sent::default() }, ..at(RUNNING) };
+    check_one("not while it is saved", asked(), being_saved, &[AgentAction::Stay(KEY)], None);
 }
 
 #[test]

@@ -236,6 +236,8 @@ impl Cluster {
             ran_ms: None,
             training: None,
             script_usage: None,
+            delivered: None,
+            saved_steps: Vec::new(),
         };
         self.report(job, JobEvent::Ended(ended));
     }
@@ -319,7 +321,7 @@ pub fn gpu_node(cpus: u32, kinds: &[(&str, u32)]) -> Inventory {
 /// Returns the node after its owner has taken back the GPUs at these positions, or the whole machine if there are none.
 /// If `until` is `None`, no return is planned.
 pub fn taken_back(node: Inventory, gpus: IndexSet, until: Option<TimeMs>) -> Inventory {
-    let notice = EvictionNotice { since: START, until, uid: 0, reason: String::new(), gpus, evicts: false };
+    let notice = EvictionNotice { since: START, until, uid: 0, reason: String::new(), gpus };
     Inventory { taken_back: Some(Box::new(notice)), ..node }
 }
 

@@ -152,6 +152,8 @@ fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
         ran_ms: None,
         training: None,
         script_usage: None,
+        delivered: None,
+        saved_steps: Vec::new(),
     };
     let mut reports = Vec::new();
     for launch in launches {

@@ -4,22 +4,24 @@
 //! outside. Root sees all processes there, and other users see their own.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::Read,
+    time::Duration,
 };
 
 use gpun_compat::{
     scontrol::{
         options::message,
-        pids::{self, JobProcess, Membership},
+        pids::{self, JobProcess, Membership, TaskIds},
     },
     text::{jobid, moment},
 };
-use gpun_proto::core::bounds::ENVIRONMENT_MAX;
+use gpun_proto::{core::bounds::ENVIRONMENT_MAX, encode, pb};
 
 use super::fail;
 use crate::{
-    controller,
+    cluster, controller,
     job::{named, session::reference},
     out::Out,
     slurm,
@@ -54,8 +56,37 @@ pub(super) fn list(words: &[String], out: &mut Out) -> u8 {
     if processes.is_empty() {
         return fail(&absence);
     }
+    add_missing_ranks(&mut processes);
     out.text(&pids::table(processes));
     0
+}
+
+/// Asks the nodes for the tasks of jobs in which none was found. Outside a job, the kernel may show the environment of
+/// its processes only to root. Without an answer, the processes are listed without ranks.
+fn add_missing_ranks(processes: &mut [JobProcess]) {
+    let mut jobs: BTreeSet<u32> = processes.iter().map(|process| process.membership.job).collect();
+    for process in processes.iter().filter(|process| process.task.is_some()) {
+        jobs.remove(&process.membership.job);
+    }
+    // The nodes know the machine's process ids, which mean nothing in a container.
+    if jobs.is_empty() || job_process(std::process::id()).is_some() {
+        return;
+    }
+    let Ok(mut client) = controller::connect_to(&cluster::dir(), Duration::ZERO) else { return };
+    for job in jobs {
+        let Ok(reply) = client.measure_jobs(&pb::MeasureJobsRequest { job: encode(&reference(job)) }) else { return };
+        let Some(usage) = reply.jobs.iter().find(|usage| usage.job_id == job) else { continue };
+        for process in processes.iter_mut().filter(|process| process.membership.job == job) {
+            process.task = find_task(usage, process);
+        }
+    }
+}
+
+fn find_task(usage: &pb::JobUse, process: &JobProcess) -> Option<TaskIds> {
+    let node = usage.nodes.iter().find(|node| process.membership.is_on(&node.name))?;
+    let step = node.steps.iter().find(|step| step.step == process.membership.step)?;
+    let (local, task) = (0u32..).zip(&step.tasks).find(|(_, task)| task.pid == process.pid)?;
+    Some(TaskIds { local, global: task.task })
 }
 
 /// Runs `scontrol pidinfo PID`.

@@ -10,7 +10,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::{
         Refusal, TimeLimit,
-        spec::GresRequest,
+        spec::{GresRequest, MemoryRequest},
         step::{self, StepSpec},
     },
     decode, encode,
@@ -178,9 +178,20 @@ impl ProgramPart {
         }
         if options.memory_said {
             spec.memory = job_spec.memory;
+        } else if job_spec.memory != MemoryRequest::Default
+            && !options.external_launcher
+            && has_variables_of(request.job)
+        {
+            spec.inherited_memory = Some(job_spec.memory);
         }
+        spec.needs_gpus = options.needs_gpus;
         spec
     }
+}
+
+/// Returns whether this process's variables describe `job`, and not another job or component.
+fn has_variables_of(job: u32) -> bool {
+    slurm::variable("SLURM_JOB_ID") == Some(job.to_string()) && slurm::variable("SLURM_HET_SIZE").is_none()
 }
 
 /// Sends the request, and repeats it on a new connection if the controller goes away.

@@ -428,6 +428,8 @@ impl Program {
             pty: options.pty,
             quiet: options.job.quiet,
             reports_failed_tasks: true,
+            omits_repeated_exits: number_in("SLURM_SRUN_REDUCE_TASK_EXIT_MSG").is_some_and(|number| number != 0),
+            cancelled_line_node: number_in("SLURM_STEP_KILLED_MSG_NODE_ID"),
             carries_ssh: false,
             is_in_its_job: runs_inside_job(job),
             no_kill: options.job.spec.no_kill == Some(true),
@@ -488,6 +490,10 @@ fn abandon_allocation(allocation: &Allocation, outcome: &WaitOutcome, immediate_
 /// `salloc` has it too and runs outside.
 fn runs_inside_job(job: u32) -> bool {
     std::env::var("SLURM_JOB_ID").is_ok_and(|id| id == job.to_string()) && Path::new("/.gpun/task").exists()
+}
+
+fn number_in(variable: &str) -> Option<usize> {
+    slurm::variable(variable)?.parse().ok()
 }
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], String> {

@@ -74,6 +74,9 @@ const SSH_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// The exit status of a step that a drain has ended although its tasks exit with 0. A shell reports it for SIGTERM.
 const TERMINATED_STATUS: u8 = 143;
 
+/// The longest that srun waits for the controller to learn that its job has reached the time limit.
+const TIMEOUT_RECORD_WAIT: Duration = Duration::from_secs(5);
+
 /// The settings of a session. Most come from srun's options.
 #[derive(Debug, Clone, Default)]
 pub struct SessionOptions {
@@ -95,6 +98,10 @@ pub struct SessionOptions {
     pub quiet: bool,
     /// Whether a line is printed for tasks that fail.
     pub reports_failed_tasks: bool,
+    /// Whether such a line is left out if the previous one reported the same exit.
+    pub omits_repeated_exits: bool,
+    /// The position of the only node for which the line about a cancelled step is printed. `None` means all nodes.
+    pub cancelled_line_node: Option<usize>,
     /// Whether the tasks on the other nodes keep running when a node is lost.
     pub no_kill: bool,
     /// The time between SIGTERM and SIGKILL when the step is terminated.
@@ -126,6 +133,24 @@ pub struct Session {
     /// Present while this process's terminal passes every key to the task's terminal.
     raw_mode: Option<RawMode>,
     x11: Option<X11Forwarding>,
+}
+
+/// Ends an allocation whose steps have all ended, unless the controller has.
+fn release(mut allocation: Allocation, state: &SessionState, status: u8) {
+    // The node's report makes the job time out, and the tasks' answer to SIGTERM must not overtake it.
+    let deadline = Instant::now() + TIMEOUT_RECORD_WAIT;
+    while state.is_job_timed_out && !allocation.is_over() && Instant::now() < deadline {
+        std::thread::sleep(RECONNECT_POLL_INTERVAL);
+        allocation.apply_updates();
+    }
+    if allocation.is_over() {
+        return;
+    }
+    if state.is_interrupted {
+        allocation.cancel();
+    } else {
+        allocation.finish(ExitStatus { code: status, signal: 0 });
+    }
 }
 
 /// The sources that one call of `poll` found readable.
@@ -165,6 +190,7 @@ impl Session {
         }
         self.enter_raw_mode();
         let mut state = SessionState::new(input, self.links.len());
+        state.exits.omits_repeats = self.options.omits_repeated_exits;
         let result = self.run_event_loop(&mut state, signals, &mut streams);
         if result.is_ok() {
             self.wait_until_links_close(&state);
@@ -182,9 +208,8 @@ impl Session {
         let status = self.exit_status(&state, result.and(flushed));
         if let Some(allocation) = self.allocation
             && self.options.releases_allocation
-            && !allocation.is_over()
         {
-            allocation.finish(ExitStatus { code: status, signal: 0 });
+            release(allocation, &state, status);
         }
         status
     }
@@ -463,6 +488,7 @@ impl Session {
                 self.report_job_end_of_task(state, &ended);
                 state.record_exit(ended.task, exit);
                 state.is_evicted |= ended.sent_away;
+                state.is_job_timed_out |= ended.job_timed_out;
                 self.check_fence(state);
             }
             _ => {}

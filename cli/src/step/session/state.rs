@@ -61,6 +61,10 @@ pub(super) struct SessionState {
     pub is_mpi_aborted: bool,
     /// Whether a task ended because the job had to leave its node.
     pub is_evicted: bool,
+    /// Whether a task ended after its job had reached the time limit.
+    pub is_job_timed_out: bool,
+    /// Whether Ctrl-C has ended the step.
+    pub is_interrupted: bool,
 }
 
 impl SessionState {
@@ -88,6 +92,8 @@ impl SessionState {
             is_job_end_reported: false,
             is_mpi_aborted: false,
             is_evicted: false,
+            is_job_timed_out: false,
+            is_interrupted: false,
         }
     }
 

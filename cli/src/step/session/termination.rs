@@ -155,8 +155,8 @@ impl Session {
         complain(FORCING_TERMINATION);
         self.print_aborted();
         self.print_cancelled("");
-        let cancels = self.allocation.is_some();
-        self.send_to_all(&ToNode::Signal(StepSignal { cancels, ..for_groups(SIGINT) }));
+        state.is_interrupted = true;
+        self.send_to_all(&ToNode::Signal(StepSignal { cancels: true, ..for_groups(SIGINT) }));
         state.terminated_at.get_or_insert_with(Instant::now);
     }
 
@@ -277,7 +277,10 @@ impl Session {
         let now = slurm::now_s();
         let time = moment::show(now, now, &crate::zone::local(), &moment::Style::Standard);
         let step = self.options.step.trim_start_matches("StepId=");
-        for link in &self.links {
+        for (node_id, link) in self.links.iter().enumerate() {
+            if self.options.cancelled_line_node.is_some_and(|only| only != node_id) {
+                continue;
+            }
             let signature = link.signature();
             let node = &link.node;
             complain(&format!("{signature}: error: *** STEP {step} ON {node} CANCELLED AT {time}{cause} ***"));

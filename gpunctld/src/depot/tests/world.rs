@@ -324,6 +324,8 @@ impl World {
             ran_ms: None,
             training: None,
             script_usage: None,
+            delivered: None,
+            saved_steps: Vec::new(),
         };
         self.report(attempt, JobEvent::Ended(ended));
     }

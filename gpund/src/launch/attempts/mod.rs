@@ -196,6 +196,11 @@ pub(crate) fn end_cause(dir: &JobDir) -> Option<Cause> {
     read_record(dir)?.done.cause
 }
 
+/// Returns the line that tells a job's user of an eviction without a checkpoint, if `exit` is one.
+pub(crate) fn eviction_notice(dir: &JobDir, exit: &gpun_node::phase::ExitRecord) -> Option<String> {
+    read_record(dir)?.eviction_notice(exit).map(str::to_owned)
+}
+
 /// Returns whether the controller has asked an attempt to make room for another job.
 pub(crate) fn is_preempted(dir: &JobDir) -> bool {
     read_record(dir).is_some_and(|record| record.wish.leaves_s.is_some())

@@ -36,6 +36,7 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         returns: false,
         is_preempted: false,
         is_over_budget: false,
+        is_past_deadline: false,
         training: None,
         leaves_s: None,
         idle_s: None,
@@ -153,6 +154,7 @@ fn what_was_asked_and_done_survives_a_restart() {
         cause: Some(Cause::TimeLimit),
         signals: 4,
         message: None,
+        before_release: None,
         warned_ms: None,
         frozen: false,
         released_ms: None,
@@ -225,6 +227,8 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         ran_ms: Some(1000),
         training: None,
         script_usage: None,
+        delivered: Some(gpun_core::delivery::Delivered::default()),
+        saved_steps: Vec::new(),
     });
     assert!(events(&stored).is_empty());
     stored.ledger.running(key(1), TimeMs(1_000), 60);

@@ -92,7 +92,8 @@ impl Supervisor<'_> {
             }
             Outcome::Ran { started_ms, signal } => {
                 record.started_ms = started_ms;
-                record.script_usage = crate::launch::usage::of_ended_script(&self.dir, end.as_ref());
+                let saved_steps = StepFiles::usage_of_saved_steps(self.dir.path());
+                record.tasks = crate::launch::usage::at_end(&self.dir, end.as_ref(), saved_steps);
                 record_script_end(&mut record, end, signal);
             }
         }
@@ -121,7 +122,7 @@ impl Supervisor<'_> {
             drain: None,
             leaving: None,
             training: None,
-            script_usage: None,
+            tasks: None,
         }
     }
 
