@@ -149,7 +149,7 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// a job that returns to the queue end when its attempt did.
 ///
 /// A node says which signals and messages an attempt has received, and the others wait for the next attempt. It also
-/// reports the usage of saved steps, and whether Ctrl-C ended a step. A step may take a smaller amount of memory from a
+/// reports the usage of saved steps, and whether Ctrl-C ended a step. A step may take its own amount of memory from a
 /// variable, and is refused if it has options for each GPU in a job without GPUs.
 pub const REQUEST_RULES: u16 = 29;
 

@@ -303,10 +303,12 @@ fn a_steps_variable_and_options_are_compared_with_its_job() {
 
     let mut world = World::new();
     let job = world.start_job(JobSpec { memory: PerNode(MemoryMib(500)), ..tasks(2) });
-    for (mib, own) in [(100, Some(MemoryMib(100))), (500, None), (900, None)] {
+    for (mib, own) in [(100, Some(MemoryMib(100))), (500, None)] {
         let spec = StepSpec { overlap: true, inherited_memory: Some(PerNode(MemoryMib(mib))), ..named_step("a") };
         assert!(create_step(&mut world, job, spec).is_ok());
         assert_eq!(world.state.steps_of(job).last().unwrap().allocs[0].memory, own, "{mib}");
     }
+    let too_much = StepSpec { inherited_memory: Some(PerNode(MemoryMib(900))), ..named_step("a") };
+    assert_eq!(create_step(&mut world, job, too_much), Err(Refusal::StepMemory));
     assert_eq!(create_step(&mut world, job, StepSpec { needs_gpus: true, ..named_step("a") }), Err(Refusal::Gres));
 }

@@ -131,7 +131,7 @@ pub struct Options {
     /// Whether the step requests GPUs or other generic resources, which it then has to itself. Variables that only
     /// repeat the job's request do not count.
     pub gres_said: bool,
-    /// Whether the command line requests memory. `SLURM_MEM_PER_*` counts only if the controller finds it below the
+    /// Whether the command line requests memory. `SLURM_MEM_PER_*` counts only if the controller finds it unlike the
     /// job's memory, so that steps share that instead of each holding all of it.
     pub memory_said: bool,
     /// Whether the command line requests CPUs, memory or tasks for each GPU.

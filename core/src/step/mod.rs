@@ -95,7 +95,7 @@ pub struct StepSpec {
     /// The order in which `srun` assigns ranks. It is only recorded, and `None` if it is arbitrary or unknown.
     #[n(40)]
     pub layout: Option<Distribution>,
-    /// The memory in a variable of `srun`. It usually repeats the job's request, and counts only if it is less.
+    /// The memory in a variable of `srun`. It usually repeats the job's request, and counts only if it does not.
     #[n(51)]
     pub inherited_memory: Option<MemoryRequest>,
     /// The step has an option for each GPU, and is refused in a job without GPUs.

@@ -218,11 +218,15 @@ impl StepSpec {
         // A job with whole nodes may have more memory than its own variable says.
         let may_be_jobs =
             inherited == job.spec.memory || (job.spec.exclusive && job.spec.memory == MemoryRequest::Default);
-        let is_less_than = |alloc: &NodeAlloc| {
-            let mib = own_memory(inherited, alloc.cpus.len(), gpu_count(&alloc.gres));
-            mib.is_some_and(|mib| (1..alloc.memory.0).contains(&mib))
+        // A default for each CPU can add up to more than the job has, and so can one from before a move.
+        let is_exact = matches!(inherited, MemoryRequest::PerNode(_)) || job.spec.memory != MemoryRequest::Default;
+        let refuses_more = is_exact && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none());
+        let differs_from = |alloc: &NodeAlloc| {
+            let mib = own_memory(inherited, alloc.cpus.len(), gpu_count(&alloc.gres)).unwrap_or(0);
+            let has_mib = alloc.memory.0;
+            mib > 0 && has_mib > 0 && (mib < has_mib || (mib > has_mib && refuses_more))
         };
-        if self.memory == MemoryRequest::Default && !may_be_jobs && allocs.iter().all(is_less_than) {
+        if self.memory == MemoryRequest::Default && !may_be_jobs && allocs.iter().all(differs_from) {
             self.memory = inherited;
         }
         Ok(())
