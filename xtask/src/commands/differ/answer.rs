@@ -43,6 +43,9 @@ pub struct Answer {
     pub timed_out: bool,
 }
 
+/// The answers of Slurm and of gpunion.
+pub type Answers = (Answer, Answer);
+
 /// A fact on which the two sides disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
@@ -172,6 +175,10 @@ fn free_facts(request: &Request, slurm: &Answer, gpunion: &Answer) -> Vec<&'stat
         if !request.has("ntasks") {
             free.push(TASK_COUNT_FACTS);
         }
+    }
+    // The tasks of an array overwrite each other in a file that they share.
+    if request.has("array") && request.items.iter().any(|item| item.name == "output" && !item.value.contains('%')) {
+        free.push("SLURM_ARRAY_TASK_ID");
     }
     // The totals of a waiting job are estimates while its number of nodes is open.
     if slurm.get("NumNodes").contains('-') && !request.has("ntasks") {

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use glob::Pattern;
 use toml::{Table, Value};
 
-use super::answer::Difference;
-use super::request::{Item, Request, Role};
+use super::answer::{Answers, Difference};
+use super::request::{Item, Place, Request, Role};
 use crate::context::Context;
 
 const SOURCE: &str = include_str!("deliberate.toml");
@@ -25,25 +25,31 @@ pub struct Row {
 
 /// Recognises a difference. `deliberate.toml` describes the fields.
 struct Matcher {
+    kinds: Vec<Pattern>,
     options: Vec<Pattern>,
     together_with: Vec<Pattern>,
+    and_with: Vec<Pattern>,
     without: Vec<Pattern>,
     facts: Vec<Pattern>,
     slurm: Vec<Pattern>,
     gpunion: Vec<Pattern>,
     slurm_said: Vec<Pattern>,
+    gpunion_said: Vec<Pattern>,
 }
 
 impl Row {
-    pub fn excuses(&self, request: &Request, difference: &Difference, slurm_remark: &str) -> bool {
+    pub fn excuses(&self, request: &Request, difference: &Difference, (slurm, gpunion): &Answers) -> bool {
         self.matchers.iter().any(|matcher| {
-            has_option(request, &matcher.options)
+            fits(&matcher.kinds, &format!("{:?}", request.kind))
+                && has_option(request, &matcher.options)
                 && has_option(request, &matcher.together_with)
+                && has_option(request, &matcher.and_with)
                 && (matcher.without.is_empty() || !has_option(request, &matcher.without))
                 && fits(&matcher.facts, &difference.fact)
                 && fits(&matcher.slurm, &difference.slurm)
                 && fits(&matcher.gpunion, &difference.gpunion)
-                && fits(&matcher.slurm_said, slurm_remark)
+                && fits(&matcher.slurm_said, &slurm.remark)
+                && fits(&matcher.gpunion_said, &gpunion.remark)
         })
     }
 }
@@ -53,12 +59,16 @@ fn fits(patterns: &[Pattern], text: &str) -> bool {
 }
 
 fn has_option(request: &Request, patterns: &[Pattern]) -> bool {
-    patterns.is_empty() || request.items.iter().any(|item| fits(patterns, &described(item)))
+    patterns.is_empty() || request.items.iter().flat_map(descriptions).any(|text| fits(patterns, &text))
 }
 
-fn described(item: &Item) -> String {
+fn descriptions(item: &Item) -> Vec<String> {
     let prefix = if item.role == Role::Step { "step " } else { "" };
-    format!("{prefix}{}={}", item.name, item.value)
+    let mut texts = vec![format!("{prefix}{}={}", item.name, item.value)];
+    if item.place == Place::Environment {
+        texts.push(format!("{prefix}${}={}", item.name, item.value));
+    }
+    texts
 }
 
 pub fn rows() -> Result<Vec<Row>> {
@@ -90,13 +100,16 @@ fn read_matcher(matcher: &Value) -> Result<Matcher> {
         array(matcher.get(key)).iter().map(read).collect()
     };
     let read = Matcher {
+        kinds: patterns("kinds")?,
         options: patterns("options")?,
         together_with: patterns("together_with")?,
+        and_with: patterns("and_with")?,
         without: patterns("without")?,
         facts: patterns("facts")?,
         slurm: patterns("slurm")?,
         gpunion: patterns("gpunion")?,
         slurm_said: patterns("slurm_said")?,
+        gpunion_said: patterns("gpunion_said")?,
     };
     let is_narrowed = !(read.options.is_empty() && read.slurm.is_empty() && read.gpunion.is_empty());
     ensure!(!read.facts.is_empty() && is_narrowed, "a matcher needs facts, and options or values: {matcher}");

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use super::request::{Entity, Item, Kind, Place, Request, Role, Spelling, Submitter, Verb};
+use super::request::{Entity, Fate, Item, Kind, Place, Request, Role, Spelling, Submitter, Verb};
 use super::vocabulary::{self, Scope, Term};
 
 /// The site's names for each placeholder of the vocabulary, such as `{partition}`. The usual name comes first.
@@ -51,14 +51,16 @@ impl<'a> Grammar<'a> {
     fn kind(&mut self) -> Kind {
         let verb = self.weighted(&[(Verb::Add, 4), (Verb::Modify, 4), (Verb::Show, 3), (Verb::Delete, 1)]);
         let entity = self.weighted(&[(Entity::Account, 1), (Entity::Qos, 1), (Entity::User, 1)]);
+        let fate = self.weighted(&[(Fate::Succeeds, 3), (Fate::Fails, 2), (Fate::IsCancelled, 1)]);
         self.weighted(&[
-            (Kind::Hold, 30),
+            (Kind::Hold, 29),
             (Kind::Update, 10),
-            (Kind::Run(Submitter::Sbatch), 16),
+            (Kind::Run(Submitter::Sbatch), 14),
             (Kind::Run(Submitter::Srun), 14),
             (Kind::Run(Submitter::Salloc), 6),
             (Kind::Step(Submitter::Sbatch), 12),
             (Kind::Step(Submitter::Salloc), 6),
+            (Kind::Depend(fate), 3),
             (Kind::Signal, 1),
             (Kind::Sacctmgr(verb, entity), 5),
         ])
@@ -76,6 +78,10 @@ impl<'a> Grammar<'a> {
                 items = self.options(Role::Job, Submitter::Sbatch);
                 let count = self.weighted(&[(1, 4), (2, 1)]);
                 items.extend(self.some_of(Role::Update, vocabulary::UPDATES, count));
+            }
+            Kind::Depend(_) => {
+                items = self.options(Role::Job, Submitter::Sbatch);
+                items.push(self.item(Role::Job, &vocabulary::DEPENDENCY));
             }
             Kind::Signal => {
                 items.push(self.item(Role::Scancel, &vocabulary::SIGNAL));

@@ -21,12 +21,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 
+use self::answer::Answers;
 use self::grammar::Grammar;
 use self::report::{PASS_PERCENT, Report};
 use self::request::{Kind, Request};
 use self::side::{Access, Side};
 use self::site::Settings;
-use self::trial::{Answers, Trial};
+use self::trial::Trial;
 use super::setup;
 use crate::cluster::Cluster;
 use crate::context::{Context, is_root};

@@ -35,6 +35,14 @@ pub enum Verb {
     Delete,
 }
 
+/// How the job that a request depends on ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fate {
+    Succeeds,
+    Fails,
+    IsCancelled,
+}
+
 /// The commands that a request runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -46,6 +54,8 @@ pub enum Kind {
     Run(Submitter),
     /// Runs a job with a step that prints its environment.
     Step(Submitter),
+    /// Submits a job that prints its environment and depends on a held job, and then lets that one end.
+    Depend(Fate),
     /// Sends `scancel -s` to a job whose script and task handle the signal, and whose task has a child that does not.
     Signal,
     Sacctmgr(Verb, Entity),
@@ -127,6 +137,24 @@ impl Submitter {
     }
 }
 
+impl Fate {
+    /// Returns the line that submits the held job and prints its id.
+    pub fn submit_line(self) -> &'static str {
+        match self {
+            Self::Succeeds | Self::IsCancelled => SUBMIT_FIRST,
+            Self::Fails => "sbatch --parsable --hold -J first --wrap false",
+        }
+    }
+
+    /// Returns the line that lets the job `$FIRST` end.
+    pub fn end_line(self) -> &'static str {
+        match self {
+            Self::Succeeds | Self::Fails => "scontrol release $FIRST",
+            Self::IsCancelled => "scancel $FIRST",
+        }
+    }
+}
+
 impl Kind {
     pub fn submitter(self) -> Submitter {
         match self {
@@ -189,7 +217,7 @@ impl Request {
         };
         match self.kind {
             Kind::Hold | Kind::Update => self.sbatch("sbatch --hold", "true"),
-            Kind::Run(Submitter::Sbatch) => self.sbatch("sbatch", &program),
+            Kind::Run(Submitter::Sbatch) | Kind::Depend(_) => self.sbatch("sbatch", &program),
             Kind::Run(submitter) => self.call(Role::Job, submitter, &program),
             Kind::Step(Submitter::Sbatch) => self.sbatch("sbatch", &self.call(Role::Step, Submitter::Srun, &program)),
             Kind::Step(submitter) => {
@@ -226,7 +254,9 @@ impl Request {
     /// Returns the whole request as one line that a person can paste into a shell.
     pub fn pasteable(&self) -> String {
         let mut line = String::new();
-        if self.items.iter().any(|item| item.value.contains("$FIRST")) {
+        if let Kind::Depend(fate) = self.kind {
+            let _ = write!(line, "export FIRST=$({}); ", fate.submit_line());
+        } else if self.items.iter().any(|item| item.value.contains("$FIRST")) {
             let _ = write!(line, "export FIRST=$({SUBMIT_FIRST}); ");
         }
         if let Some(preparation) = self.preparation() {
@@ -239,6 +269,7 @@ impl Request {
             Kind::Hold => write!(line, "{submit}; scontrol show job $JOB"),
             Kind::Update => write!(line, "{submit}; {follow_up}; scontrol show job $JOB"),
             Kind::Signal => write!(line, "{submit}; sleep 5; {follow_up}; sleep 1; touch {SENT_FILE}"),
+            Kind::Depend(fate) => write!(line, "{main}; {}", fate.end_line()),
             _ => write!(line, "{main}"),
         };
         line

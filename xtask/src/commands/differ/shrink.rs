@@ -83,7 +83,7 @@ fn with_simpler_frame(request: &Request) -> Vec<Request> {
     let kinds = match request.kind {
         Kind::Update | Kind::Run(Submitter::Sbatch) => vec![Kind::Hold],
         Kind::Run(_) => vec![Kind::Hold, Kind::Run(Submitter::Sbatch)],
-        Kind::Step(Submitter::Sbatch) => vec![Kind::Run(Submitter::Sbatch)],
+        Kind::Step(Submitter::Sbatch) | Kind::Depend(_) => vec![Kind::Run(Submitter::Sbatch)],
         Kind::Step(submitter) => vec![Kind::Run(submitter), Kind::Step(Submitter::Sbatch)],
         Kind::Hold | Kind::Signal | Kind::Sacctmgr(..) => Vec::new(),
     };

@@ -11,7 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 
 use super::answer::{Answer, OUTCOME, field, mask_numbers};
-use super::request::{Entity, Kind, Request, SCRATCH_NAME, SCRATCH_USER, SENT_FILE, SUBMIT_FIRST, Submitter, Verb};
+use super::request::{
+    Entity, Fate, Kind, Request, SCRATCH_NAME, SCRATCH_USER, SENT_FILE, SUBMIT_FIRST, Submitter, Verb,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two readings of a job's record. Each costs a process and a call to the controller.
@@ -20,6 +22,8 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(400);
 const SILENCE: Duration = Duration::from_secs(2);
 /// The time that a signal gets to arrive.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
+/// The time that a scheduler gets to notice that the job which another depends on has ended.
+const DEPENDENCY_DELAY: Duration = Duration::from_secs(4);
 /// The reasons of a job that may only be waiting for its turn.
 const PASSING_REASONS: &[&str] = &["None", "Resources", "Priority", "Prolog", "JobArrayTaskLimit", "Nodes"];
 const ACTIVE_STATES: &[&str] = &["PENDING", "RUNNING", "CONFIGURING", "COMPLETING"];
@@ -65,6 +69,8 @@ struct Submission {
     child: Child,
     deadline: Instant,
     job: Option<String>,
+    /// The id of the job that the command knows as `$FIRST`.
+    first_job: String,
 }
 
 impl Access {
@@ -94,10 +100,15 @@ impl Side {
         ensure!(identity != ":", "there is no user {} in {}", access.user, access.root.display());
         let scratch = user_folder(&access.root.join("var/tmp"), &identity)?;
         let mut side = Self { access, identity, scratch, first_job: String::new(), patience, accounts: Mutex::new(()) };
-        let output = side.as_user(SUBMIT_FIRST, "")?;
-        ensure!(output.status.success(), "{} cannot submit a job: {}", side.access.user, text(&output.stderr));
-        side.first_job = text(&output.stdout).trim().to_owned();
+        side.first_job = side.submit_first(SUBMIT_FIRST)?;
         Ok(side)
+    }
+
+    /// Submits a job that others depend on, and returns its id.
+    fn submit_first(&self, line: &str) -> Result<String> {
+        let output = self.as_user(line, "")?;
+        ensure!(output.status.success(), "{} cannot submit a job: {}", self.access.user, text(&output.stderr));
+        Ok(text(&output.stdout).trim().to_owned())
     }
 
     pub fn ask(&self, request: &Request) -> Result<Answer> {
@@ -109,6 +120,9 @@ impl Side {
         let has_ended = answer.as_ref().is_ok_and(|answer| answer.facts.contains_key("JobState"));
         if !has_ended && let Some(job) = &submission.job {
             self.as_user("scancel $JOB", job)?;
+        }
+        if submission.first_job != self.first_job {
+            self.as_user("scancel $JOB", &submission.first_job)?;
         }
         submission.end()?;
         answer
@@ -131,11 +145,16 @@ impl Side {
 
     fn submit(&self, request: &Request) -> Result<Submission> {
         let folder = user_folder(self.scratch.path(), &self.identity)?;
+        let first_job = match request.kind {
+            Kind::Depend(fate) => self.submit_first(fate.submit_line())?,
+            _ => self.first_job.clone(),
+        };
         let mut command = self.user_shell(folder.path(), &request.main_line());
+        command.env("FIRST", &first_job);
         command.stdout(File::create(folder.path().join(".stdout"))?);
         command.stderr(File::create(folder.path().join(".stderr"))?);
         let child = command.process_group(0).spawn().context("cannot start chroot")?;
-        Ok(Submission { folder, child, deadline: Instant::now() + self.patience, job: None })
+        Ok(Submission { folder, child, deadline: Instant::now() + self.patience, job: None, first_job })
     }
 
     fn observe(&self, request: &Request, submission: &mut Submission) -> Result<Answer> {
@@ -161,16 +180,19 @@ impl Side {
                 std::thread::sleep(SIGNAL_DELAY);
                 File::create(submission.folder.path().join(SENT_FILE))?;
             }
+            Kind::Depend(fate) => self.end_first_job(fate, submission, &job, &mut answer)?,
             _ => {}
         }
         match self.await_end(request, submission, &job)? {
             Ending::Ended(record) => submission.read_results(request, &record, &mut answer)?,
             Ending::Waits(reason) => {
                 answer.set(OUTCOME, "waits");
+                answer.set("dependency is lost", reason == "DependencyNeverSatisfied");
                 answer.remark = reason;
             }
             Ending::TimedOut(reason) => {
                 answer.set(OUTCOME, "waits");
+                answer.set("dependency is lost", false);
                 answer.remark = reason;
                 answer.timed_out = true;
             }
@@ -180,6 +202,29 @@ impl Side {
             }
         }
         Ok(answer)
+    }
+
+    /// Lets the job that `job` depends on end, and waits until the scheduler has judged the dependency again.
+    fn end_first_job(&self, fate: Fate, submission: &mut Submission, job: &str, answer: &mut Answer) -> Result<()> {
+        let first_job = submission.first_job.clone();
+        let mut command = self.user_shell(self.scratch.path(), fate.end_line());
+        command.env("FIRST", &first_job).output().context("cannot start chroot")?;
+        answer.timed_out = !self.await_records(&first_job, self.patience, |record| !is_active(record))?;
+        self.await_records(job, DEPENDENCY_DELAY, |record| reason(record) != "Dependency")?;
+        submission.deadline = Instant::now() + self.patience;
+        Ok(())
+    }
+
+    /// Returns whether all records of a job pass `test` within `limit`.
+    fn await_records(&self, job: &str, limit: Duration, test: impl Fn(&str) -> bool) -> Result<bool> {
+        let end = Instant::now() + limit;
+        while !self.records(job)?.lines().all(&test) {
+            if Instant::now() >= end {
+                return Ok(false);
+            }
+            std::thread::sleep(QUERY_INTERVAL);
+        }
+        Ok(true)
     }
 
     fn follow_up(&self, request: &Request, job: &str, fact: &str, answer: &mut Answer) -> Result<()> {
@@ -220,8 +265,7 @@ impl Side {
             let pause = if has_ended { QUERY_INTERVAL / 4 } else { QUERY_INTERVAL };
             submission.poll(pause, |submission| Ok(ends_with_job && submission.has_exited()?))?;
             let records = self.records(job)?;
-            let is_active = |record: &&str| field(record, "JobState").is_some_and(|s| ACTIVE_STATES.contains(&s));
-            let active = records.lines().find(is_active);
+            let active = records.lines().find(|record| is_active(record));
             let record = active.or(records.lines().next()).unwrap_or_default().to_owned();
             if active.is_none() && !record.is_empty() && submission.has_exited()? {
                 return Ok(Ending::Ended(record));
@@ -269,9 +313,8 @@ impl Side {
         if matches!(request.kind, Kind::Sacctmgr(Verb::Show, _)) {
             answer.set("listing", text(&output.stdout).replace('\n', "\\n"));
         }
-        if !output.status.success() {
-            answer.remark = first_line(&(text(&output.stderr) + &text(&output.stdout)));
-        }
+        let message = if output.status.success() { Vec::new() } else { output.stdout };
+        answer.remark = first_line(&text(&[output.stderr, message].concat()));
         Ok(answer)
     }
 }
@@ -375,6 +418,10 @@ fn find_job_id(output: &str) -> Option<String> {
 
 fn reason(record: &str) -> &str {
     field(record, "Reason").unwrap_or_default()
+}
+
+fn is_active(record: &str) -> bool {
+    field(record, "JobState").is_some_and(|state| ACTIVE_STATES.contains(&state))
 }
 
 fn is_passing(record: &str) -> bool {

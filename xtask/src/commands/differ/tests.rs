@@ -7,7 +7,7 @@ use super::answer::{self, Answer, Difference, OUTCOME};
 use super::deliberate;
 use super::grammar::{Grammar, Names};
 use super::report::Report;
-use super::request::{Item, Kind, Place, Request, Role, Spelling, Submitter};
+use super::request::{Fate, Item, Kind, Place, Request, Role, Spelling, Submitter};
 use super::shrink::shrink;
 use super::trial::{Trial, Verdict};
 
@@ -52,8 +52,8 @@ fn a_seed_determines_the_requests() {
 fn the_grammar_reaches_every_kind_spelling_and_place() {
     let requests = drawn(1, 2000);
     let items = || requests.iter().flat_map(|request| &request.items);
-    // Eight kinds with jobs, and four verbs for each of three entities.
-    assert_eq!(requests.iter().map(|request| request.kind).collect::<BTreeSet<_>>().len(), 8 + 4 * 3);
+    // Eight kinds with jobs, three fates of a job that another depends on, and four verbs for each of three entities.
+    assert_eq!(requests.iter().map(|request| request.kind).collect::<BTreeSet<_>>().len(), 8 + 3 + 4 * 3);
     assert_eq!(items().map(|item| item.spelling).collect::<BTreeSet<_>>().len(), 6);
     assert_eq!(items().map(|item| item.place).collect::<BTreeSet<_>>().len(), 4);
     assert!(items().all(|item| !item.value.contains('{')));
@@ -85,6 +85,14 @@ fn an_option_is_spelled_and_placed_as_drawn() {
         let items = vec![Item { spelling, place, ..Item::plain(Role::Job, "time", "5") }];
         assert_eq!(Request { kind: Kind::Run(Submitter::Sbatch), items, exit_code: 0 }.pasteable(), line);
     }
+}
+
+#[test]
+fn a_dependent_job_is_submitted_before_its_first_job_ends() {
+    let line = request(Kind::Depend(Fate::Fails), &[("dependency", "afterok:$FIRST")]).pasteable();
+    let expected = "export FIRST=$(sbatch --parsable --hold -J first --wrap false); \
+        sbatch --dependency=\"afterok:$FIRST\" --wrap env; scontrol release $FIRST";
+    assert_eq!(line, expected);
 }
 
 #[test]
@@ -154,11 +162,29 @@ fn a_row_excuses_only_its_own_case() {
     let rows = deliberate::rows().unwrap();
     let is_excused = |option, slurm: &str, gpunion: &str| {
         let difference = Difference { fact: OUTCOME.to_owned(), slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
-        rows.iter().any(|row| row.excuses(&request(Kind::Hold, &[option]), &difference, ""))
+        rows.iter().any(|row| row.excuses(&request(Kind::Hold, &[option]), &difference, &Default::default()))
     };
     assert!(is_excused(("time", "-5"), "accepted", "refused"));
     assert!(!is_excused(("time", "5"), "accepted", "refused"));
     assert!(!is_excused(("time", "-5"), "refused", "accepted"));
+}
+
+#[test]
+fn a_row_excuses_only_its_kind_of_request_and_its_messages() {
+    let rows = deliberate::rows().unwrap();
+    let is_excused = |request: Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&str; 2]| {
+        let difference = Difference { fact: fact.to_owned(), slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
+        let answers = remarks.map(|remark| Answer { remark: remark.to_owned(), ..Answer::default() }).into();
+        rows.iter().any(|row| row.excuses(&request, &difference, &answers))
+    };
+    let tasks = [("ntasks", "1"), ("ntasks-per-node", "2")];
+    assert!(is_excused(request(Kind::Update, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+    assert!(!is_excused(request(Kind::Hold, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+
+    let refusal = [OUTCOME, "waits", "refused"];
+    let in_partition = || request(SRUN, &[("partition", "a")]);
+    assert!(is_excused(in_partition(), refusal, ["PartitionDown", "Requested node configuration is not available"]));
+    assert!(!is_excused(in_partition(), refusal, ["PartitionDown", "Invalid --time specification"]));
 }
 
 #[test]

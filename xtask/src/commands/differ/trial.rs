@@ -9,13 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Result, anyhow};
 
-use super::answer::{self, Answer, Difference};
+use super::answer::{self, Answers, Difference};
 use super::deliberate::Row;
 use super::request::Request;
 use super::shrink::shrink;
-
-/// The answers of Slurm and of gpunion.
-pub type Answers = (Answer, Answer);
 
 /// The most causes that are looked for in one request.
 const CAUSES_MAX: usize = 3;
@@ -80,7 +77,7 @@ impl<'a> Trial<'a> {
         let mut differences = Vec::new();
         let mut excuse = None;
         for difference in answer::compare(request, &answers.0, &answers.1) {
-            match self.rows.iter().find(|row| row.excuses(request, &difference, &answers.0.remark)) {
+            match self.rows.iter().find(|row| row.excuses(request, &difference, &answers)) {
                 Some(row) => excuse = excuse.or(Some(row)),
                 None => differences.push(difference),
             }

@@ -65,9 +65,12 @@ const TIMES: &str = "10 5 30 10:00 00:10:00 00:30:00 0:45:00 01:00:00 1:00:00 0-
 const WRONG_TIMES: &str = "1h 10m 1:2:3:4 -5 0 00:90:00 30-00:00:00 UNLIMITED 1.5";
 const ARRAYS: &str = "0-1 1-3 0-2 1-4%2 1,3 0-4:2 5 1-2,7";
 const DEPENDENCIES: &str = "afterok:$FIRST afterany:$FIRST afternotok:$FIRST after:$FIRST after:$FIRST+5 \
-    aftercorr:$FIRST $FIRST singleton afterok:$FIRST,afterany:$FIRST afterok:$FIRST?afternotok:$FIRST";
+    aftercorr:$FIRST $FIRST singleton afterok:$FIRST,afterany:$FIRST afterok:$FIRST?afternotok:$FIRST \
+    afterok:$FIRST,afternotok:$FIRST";
 const WRONG_DEPENDENCIES: &str = "afterok afterok: afterok:9999999 afterok:abc after_ok:$FIRST afterok=$FIRST";
 const GRES: &str = "gpu:1 gpu:1 gpu:2 gpu:4 gpu gpu:{gpu}:1 gpu:{gpu}:2 gpu:{gpu} gpu:0 none";
+
+pub const DEPENDENCY: Term = term("dependency", 6, DEPENDENCIES, WRONG_DEPENDENCIES).short('d');
 
 pub const OPTIONS: &[Term] = &[
     term("time", 55, TIMES, WRONG_TIMES).short('t').variable("TIMELIMIT").steps(),
@@ -91,7 +94,7 @@ pub const OPTIONS: &[Term] = &[
     term("output", 35, "out.txt %j.out %x-%j.out %A_%a.out", "").short('o').variable("OUTPUT").scope(Scope::Sbatch),
     term("error", 18, "err.txt %j.err %x-%j.err", "").short('e').variable("ERROR").scope(Scope::Sbatch),
     term("array", 12, ARRAYS, "3-1 1-99999999 a 1-3%a 1- 1..3").short('a').variable("ARRAY_INX").scope(Scope::Sbatch),
-    term("dependency", 6, DEPENDENCIES, WRONG_DEPENDENCIES).short('d'),
+    DEPENDENCY,
     term("constraint", 6, "{feature} {feature}|{feature} {feature}&{feature}", "nosuch {feature}&")
         .short('C')
         .variable("CONSTRAINT"),
