@@ -9,7 +9,7 @@ use gpun_compat::{
         report::{self, Caller},
     },
     submit::{
-        lacking::{lacking, missing_cuda, over_cpu_limit},
+        lacking::{lacking, missed_deadline, missing_cuda, over_cpu_limit},
         sbatch::{Line, resolve},
     },
 };
@@ -147,6 +147,7 @@ fn requests_are_shown_as_slurm_shows_them() {
         ("--ntasks-per-gpu=2 -G2", &["NumCPUs=4 NumTasks=4", "\n   TresPerJob=gres/gpu:2\n   NtasksPerTRES=2\n"]),
         ("-c1", &["\n   TresPerTask=cpu=1\n"]),
         ("-n1 --ntasks-per-node=4", &["MinCPUsNode=1 "]),
+        ("-O -c2 --ntasks-per-node=2", &["MinCPUsNode=2 "]),
         ("-n2 --ntasks-per-node=4", &["MinCPUsNode=4 "]),
         ("--gres=gpu:1 --ntasks-per-gpu=2", &["MinCPUsNode=1 "]),
         ("--gres=gpu:2 --ntasks-per-gpu=2 -c2", &["MinCPUsNode=2 "]),
@@ -329,6 +330,22 @@ fn a_refusal_names_the_cuda_version_of_the_image_and_of_the_newest_driver() {
     assert!(missing_cuda(&asking_for(None), &[&old]).unwrap().starts_with(expected));
     assert!(missing_cuda(&asking_for(Some("t4")), &[&old, &new]).unwrap().starts_with(expected));
     assert_eq!(missing_cuda(&asking_for(None), &[&old, &new]), None);
+}
+
+#[test]
+fn a_refusal_names_the_deadline_that_cannot_be_met() {
+    // The columns are the options, the seconds until the deadline, and how the reason begins.
+    let rows = [
+        ("", 0, Some("the time of --deadline has passed")),
+        ("", 60, Some("the partition's default time limit")),
+        ("-t2", 60, Some("the time limit would end after --deadline")),
+        ("-t2 --time-min=1", 60, None),
+    ];
+    for (options, seconds, expected) in rows {
+        let reason = missed_deadline(&JobSpec { deadline: Some(at(seconds)), ..sbatch_spec(options) }, at(0));
+        assert_eq!(reason.is_some(), expected.is_some(), "{options} {seconds}");
+        assert!(reason.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{reason:?}");
+    }
 }
 
 #[test]

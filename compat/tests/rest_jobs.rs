@@ -65,6 +65,39 @@ fn fields_are_options_of_sbatch() {
     }
 }
 
+/// Returns the field of a job, with its value, that means the same as an option of `sizes.txt`.
+fn size_field(option: &str) -> (&'static str, Value) {
+    let (name, value) = option.split_once('=').unwrap_or_else(|| option.split_at(2));
+    match name {
+        "-N" => ("nodes", json!(value)),
+        "-n" => ("tasks", json!(value)),
+        "-w" => ("required_nodes", json!(value)),
+        "--ntasks-per-node" => ("tasks_per_node", json!(value)),
+        "--ntasks-per-gpu" => ("ntasks_per_tres", json!(value)),
+        "--gres" => ("tres_per_node", json!(format!("gres/{value}"))),
+        "--gpus-per-node" => ("tres_per_node", json!(format!("gres/gpu:{value}"))),
+        "--ntasks-per-socket" => ("tasks_per_socket", json!(value)),
+        "--sockets-per-node" => ("sockets_per_node", json!(value)),
+        "--gpus-per-socket" => ("tres_per_socket", json!(format!("gres/gpu:{value}"))),
+        "-G" => ("tres_per_job", json!(format!("gres/gpu:{value}"))),
+        "--gpus-per-task" => ("tres_per_task", json!(format!("gres/gpu:{value}"))),
+        _ => panic!("{option} has no field"),
+    }
+}
+
+#[test]
+fn sizes_are_derived_as_for_sbatch() {
+    for row in include_str!("sizes.txt").lines().filter(|row| !row.starts_with('#')) {
+        let options = row.split('|').next().unwrap().replace("-w ", "-w");
+        let fields = options.split_whitespace().map(size_field).map(|(name, value)| (name.to_owned(), value));
+        let found = read_submission(&Value::Object(fields.collect())).ok().map(|job| job.spec);
+
+        let line = sbatch::Line::parse(&words(&format!("-D /w {options}"))).unwrap();
+        let expected = sbatch::resolve(&line, &Directives::default(), &|_| None, &CONTEXT).ok();
+        assert_eq!(found, expected.map(|resolved| resolved.submission.spec), "{options}");
+    }
+}
+
 #[test]
 fn what_is_wrong_has_the_number_of_slurm() {
     let many_nodes: Vec<_> = (0..4).map(|row| format!("r{row}n[1-{}]", MAX_HOSTS / 4)).collect();

@@ -17,6 +17,7 @@ fn read_file(path: &str) -> Result<String, String> {
     match path.trim_start_matches("./") {
         "hosts" => Ok("n2\nn1\n# a comment\n\nn2 # another\n".to_owned()),
         "short" => Ok("n1*2,n[3-4] n6\n".to_owned()),
+        "mpi" => Ok("# slots=2\nn2\nn1 slots=2\n".to_owned()),
         "empty" => Ok(String::new()),
         _ => Err("No such file or directory".to_owned()),
     }
@@ -78,6 +79,10 @@ fn further_options_get_slurms_answers() {
         ("-B 2:2 --ntasks-per-node=3", "1 3 0"),
         ("-N1-2 -B 2:2", "1 1 0"),
         ("-n1 --gpus-per-task=1 --tres-per-task=cpu=2", "1 1 1"),
+        ("-N2 -c2 --gpus-per-task=1", "Failed to validate job spec. --gpus-per-task or --tres-per-task used"),
+        ("-N2 -c2 --gpus-per-task=1 --ntasks-per-node=2", "2 4 4"),
+        ("-N1 -c2 --gpus-per-task=1 -G2", "1 2 2"),
+        ("-N2,3,4", "2 2 0"),
         ("-G0 -N2", "2 2 0"),
         ("--gpus-per-task=0", "1 1 0"),
         ("SBATCH_CPUS_PER_GPU=2 -G1 -c3", "1 1 1"),
@@ -97,6 +102,7 @@ fn further_options_get_slurms_answers() {
         ("SLURM_HOSTFILE=hosts", "2 3 0"),
         ("SLURM_HOSTFILE=hosts -w n5", "1 1 0"),
         ("SLURM_HOSTFILE=hosts -N2", "--nodes is incompatible with --distribution=arbitrary"),
+        ("-F mpi", "line 3 of mpi is not a list of node names"),
         ("-w ./empty", "Hostlist is empty!"),
         ("-x ./no", "slurm_allocate_resources error opening file ./no, No such file or directory"),
     ];

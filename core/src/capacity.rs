@@ -92,14 +92,20 @@ impl JobSpec {
         (fewest, most)
     }
 
-    /// Returns the fewest nodes that the job's tasks need if no node has more than `cpus` CPUs.
+    /// Returns a lower bound on the nodes that the job's tasks need if no node has more than `cpus` CPUs.
+    ///
+    /// It is Slurm's estimate for listings, which rounds down for tasks with several CPUs.
     pub fn nodes_needed(&self, cpus: u32) -> u32 {
         let Some(tasks) = self.task_slots() else { return self.nodes_min() };
         if self.overcommit || cpus == 0 {
             return self.nodes_min();
         }
-        let per_node = (cpus / self.cpus_per_task()).min(self.ntasks_per_node.unwrap_or(u32::MAX)).max(1);
-        tasks.div_ceil(per_node).min(self.nodes_max.unwrap_or(u32::MAX)).max(self.nodes_min())
+        let nodes = match self.ntasks_per_node {
+            Some(per_node) => tasks.div_ceil(per_node.max(1)),
+            None if self.cpus_per_task() == 1 => tasks.div_ceil(cpus),
+            None => tasks / (cpus / self.cpus_per_task()).max(1),
+        };
+        nodes.min(self.nodes_max.unwrap_or(u32::MAX)).max(self.nodes_min())
     }
 }
 
@@ -131,10 +137,12 @@ mod tests {
 
     #[test]
     fn tasks_need_as_many_nodes_as_slurm_shows() {
-        let rows = [(20, 1, 3), (20, 2, 5), (10, 3, 5), (5, 5, 5), (8, 1, 1)];
+        let rows = [(20, 1, 3), (20, 2, 5), (10, 3, 5), (5, 5, 5), (8, 1, 1), (6, 2, 1), (5, 3, 2), (2, 16, 2)];
         for (tasks, cpus_per_task, nodes) in rows {
             let spec = JobSpec { ntasks: Some(tasks), cpus_per_task: Some(cpus_per_task), ..JobSpec::default() };
             assert_eq!(spec.nodes_needed(8), nodes, "-n{tasks} -c{cpus_per_task}");
         }
+        let spec = JobSpec { ntasks: Some(12), cpus_per_task: Some(2), ntasks_per_node: Some(8), ..JobSpec::default() };
+        assert_eq!(spec.nodes_needed(8), 2);
     }
 }

@@ -490,6 +490,24 @@ fn a_total_of_cpus_adds_room_and_no_tasks() {
 }
 
 #[test]
+fn a_job_that_changes_its_partition_keeps_its_default_limit_up_to_the_maximum() {
+    let minutes = |count: u64| TimeLimit::Seconds(count * 60);
+    let partition = |name: &str, default: u64, max: u64| Partition {
+        default_time: Some(minutes(default)),
+        max_time: minutes(max),
+        is_default: name == "short",
+        ..Partition::all_nodes(name)
+    };
+    for (from, to, expected) in [("short", "long", 10), ("long", "short", 60)] {
+        let mut world = world_with_gpus();
+        world.configure(settings(), vec![partition("short", 10, 60), partition("long", 120, 600)]);
+        let job = world.submit(JobSpec { partitions: strings(&[from]), time_limit: None, ..tasks(1) });
+        world.act(&ALICE, update(job, JobChange { partitions: Some(strings(&[to])), ..no_change() })).unwrap();
+        assert_eq!(world.job(job).time_limit, minutes(expected), "from {from} to {to}");
+    }
+}
+
+#[test]
 fn a_job_loses_the_partitions_that_take_no_submissions() {
     let mut world = world_with_gpus();
     let drained = Partition { state: PartitionState::Drain, is_default: false, ..Partition::all_nodes("drained") };

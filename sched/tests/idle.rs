@@ -114,6 +114,10 @@ fn requests_get_what_slurm_gives_them() {
             one_node(JobSpec { memory: MemoryRequest::PerCpu(MemoryMib(126)), ..task_job(8, 60) }),
         ),
         ("-n5 -c5", JobSpec { cpus_per_task: Some(5), ..task_job(5, 60) }),
+        (
+            "-n4 --ntasks-per-node=4 --gpus-per-task=2",
+            JobSpec { ntasks_per_node: Some(4), gres_per_task: gpus(2), ..task_job(4, 60) },
+        ),
         ("-w with a GPU", with_gpus(on_nodes(any(), &["n4"]), None, 1)),
         ("-w with a feature", JobSpec { features: strings(&["a100"]), ..on_nodes(any(), &["n4"]) }),
         ("-w and -x", JobSpec { exclude: strings(&["n1"]), ..on_nodes(any(), &["n1"]) }),
@@ -481,7 +485,11 @@ fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseErr
         let end = record.time_limit.end_after(cluster.now);
         let is_on_time = spec.deadline.is_none_or(|deadline| end.is_some_and(|end| end <= deadline));
         prop_assert!(is_on_time, "{:?} for {:?}", record.time_limit, spec);
-        prop_assert_ne!(refusal, Some(Outcome::Refused(Refusal::NodeConfigUnavailable)), "{:?} fits", spec);
+        // As in Slurm, all tasks of `--ntasks-per-node` must fit on a node, although `--ntasks` lets it have fewer.
+        let may_have_fewer_tasks = spec.ntasks.is_some() && spec.ntasks_per_node.is_some_and(|tasks| tasks > 1);
+        if !may_have_fewer_tasks {
+            prop_assert_ne!(refusal, Some(Outcome::Refused(Refusal::NodeConfigUnavailable)), "{:?} fits", spec);
+        }
     } else if refusal.is_none() {
         let reason = plan.verdict(&cluster.state, record).map(|verdict| verdict.reason);
         let is_slurms_too = matches!(reason, Some(Reason::PartitionTimeLimit | Reason::PartitionNodeLimit));

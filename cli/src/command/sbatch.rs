@@ -442,7 +442,7 @@ fn report_refusal(job: &BatchJob, refusal: &Refusal) -> u8 {
         complain(&job.error_text(&format!("sbatch: error: invalid partition specified: {partitions}")));
     }
     let specs: Vec<JobSpec> = job.specs().cloned().collect();
-    if let Some(reason) = request::missing_cuda(&specs, refusal) {
+    if let Some(reason) = request::hidden_reason(&specs, refusal) {
         complain(&job.error_text(&format!("sbatch: error: {reason}")));
     }
     if job.submission.test_only {

@@ -116,7 +116,7 @@ impl Requester<'_> {
             let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
             text = format!("{}: error: invalid partition specified: {}\n", self.program, partitions.join(","));
         }
-        if let Some(reason) = request::missing_cuda(specs, refusal) {
+        if let Some(reason) = request::hidden_reason(specs, refusal) {
             text = format!("{}: error: {reason}\n", self.program);
         }
         text.push_str(error::allocation(self.program, self.refused, refusal).trim_end());

@@ -13,7 +13,7 @@ use gpun_compat::{
     text::{hostlist, moment},
 };
 use gpun_proto::{
-    core::{Refusal, advice, node::Node, partition::Partition, spec::JobSpec, version},
+    core::{Refusal, TimeMs, advice, node::Node, partition::Partition, spec::JobSpec, version},
     decode,
     pb::{self, submit_reply},
     quick::{BlockingClient, CallError, Code},
@@ -213,9 +213,13 @@ pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
     })
 }
 
-/// Returns the reason for a refusal if no driver suits the job's image. Nothing on the command line shows that need, so
-/// this reason is not limited to terminals.
-pub(crate) fn missing_cuda(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
+/// Returns the reason for a refusal whose message does not lead to it: a deadline that cannot be met, or an image that
+/// no driver suits. Unlike a hint, this reason is not limited to terminals.
+pub(crate) fn hidden_reason(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
+    if *refusal == Refusal::TimeLimit {
+        let now = TimeMs(crate::slurm::now_ms());
+        return specs.iter().find_map(|spec| lacking::missed_deadline(spec, now)).map(str::to_owned);
+    }
     let needs_cuda = specs.iter().any(|spec| spec.image.as_ref().is_some_and(|image| image.cuda.is_some()));
     if *refusal != Refusal::NodeConfigUnavailable || !needs_cuda {
         return None;

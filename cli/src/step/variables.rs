@@ -10,7 +10,7 @@ use gpun_compat::{
         srun::Options,
     },
     submit::environment::topology_variables,
-    text::{count::condensed, masks},
+    text::{count::condensed, masks, memory},
 };
 use gpun_proto::{
     core::{
@@ -52,6 +52,12 @@ impl Environment {
 
     fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(existing, _)| existing == name.as_bytes())
+    }
+
+    /// Returns whether the variable has a size of `mib` already, perhaps with a unit as in `1G`.
+    fn has_size(&self, name: &[u8], mib: &[u8]) -> bool {
+        let parse = |size: &[u8]| memory::parse_mib(&String::from_utf8_lossy(size)).ok();
+        self.0.iter().any(|(existing, size)| existing == name && parse(size) == parse(mib))
     }
 }
 
@@ -97,7 +103,9 @@ fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &O
             b"SLURM_JOB_GROUP" => !is_own_job,
             // The tasks see the job's GPUs and the default memory only below a batch script, which has them.
             b"SLURM_JOB_GPUS" => is_own_job || !environment.contains("SLURM_JOB_GPUS"),
-            b"SLURM_MEM_PER_CPU" => !asks_for_memory && (is_own_job || !environment.contains("SLURM_MEM_PER_CPU")),
+            b"SLURM_MEM_PER_CPU" | b"SLURM_MEM_PER_NODE" if environment.has_size(name, value) => true,
+            b"SLURM_MEM_PER_CPU" if is_own_job => !asks_for_memory,
+            b"SLURM_MEM_PER_CPU" => !environment.contains("SLURM_MEM_PER_CPU"),
             _ => false,
         };
         if !is_listed(&kept, name) && !is_hidden {
@@ -190,11 +198,14 @@ fn set_option_variables(environment: &mut Environment, step: &StepMade, options:
 /// Returns the value of `SLURM_DISTRIBUTION`, if Slurm sets that variable.
 fn distribution_name(step: &StepMade, options: &Options, is_own_job: bool) -> Option<&'static str> {
     let spec = &options.job.spec;
-    let asks_for_memory =
-        matches!(spec.memory, MemoryRequest::PerNode(size) | MemoryRequest::PerCpu(size) if size.0 > 0);
+    let memory_mib = match spec.memory {
+        MemoryRequest::PerNode(size) | MemoryRequest::PerCpu(size) => Some(size.0),
+        MemoryRequest::Default | MemoryRequest::PerGpu(_) => None,
+    };
     match options.distribution {
+        Distribution::Block if memory_mib == Some(0) => None,
         // In a job that srun has allocated, Slurm names the default distribution only after a request for memory.
-        Distribution::Block if is_own_job && !asks_for_memory => None,
+        Distribution::Block if is_own_job && memory_mib.is_none() => None,
         Distribution::Block => {
             let fills_nodes =
                 options.cpus_per_task.is_some() && options.ntasks.is_none() && spec.ntasks_per_node.is_none();
@@ -349,6 +360,28 @@ mod tests {
                 ["SLURM_JOB_", "SLURM_MEM_", "SLURM_DIST"].iter().any(|start| entry.starts_with(start))
             });
             assert_eq!(seen.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn a_steps_request_for_memory_changes_variables_as_in_slurm() {
+        // The columns are whether srun allocated the job, the caller's `SLURM_MEM_PER_CPU`, the MiB that the step
+        // requests for each CPU, and what the tasks see.
+        let rows = [
+            (false, None, 100, "SLURM_DISTRIBUTION=cyclic"),
+            (false, None, 0, ""),
+            (true, Some("1G"), 1024, "SLURM_MEM_PER_CPU=1G SLURM_DISTRIBUTION=cyclic"),
+            (true, Some("2G"), 1024, "SLURM_MEM_PER_CPU=1024 SLURM_DISTRIBUTION=cyclic"),
+        ];
+        for (is_own_job, caller, mib, expected) in rows {
+            let step = StepMade { environment: vec![b"SLURM_MEM_PER_CPU=1024".to_vec()], ..StepMade::default() };
+            let mut options = Options::default();
+            options.job.spec.memory = MemoryRequest::PerCpu(gpun_proto::core::MemoryMib(mib));
+            let exported = Vec::from_iter(caller.map(|size: &str| (b"SLURM_MEM_PER_CPU".to_vec(), Vec::from(size))));
+            let all = for_all_tasks(exported, &step, &options, 0, is_own_job);
+            let mut seen: Vec<String> = all.into_iter().map(|entry| String::from_utf8(entry).unwrap()).collect();
+            seen.retain(|entry| entry.starts_with("SLURM_MEM_") || entry.starts_with("SLURM_DIST"));
+            assert_eq!(seen.join(" "), expected, "{caller:?} {mib}");
         }
     }
 

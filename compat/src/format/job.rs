@@ -158,7 +158,7 @@ impl<'a> JobRow<'a> {
     pub fn min_cpus(&self) -> u64 {
         let spec = &self.job().spec;
         // Beside `--ntasks-per-gpu`, the tasks of a node are only derived.
-        let counts_one_task = spec.ntasks == Some(1) || spec.ntasks_per_gpu.is_some();
+        let counts_one_task = spec.ntasks == Some(1) || spec.ntasks_per_gpu.is_some() || spec.overcommit;
         let tasks = if counts_one_task { 1 } else { spec.ntasks_per_node.unwrap_or(1).max(1) };
         let by_tasks = u64::from(tasks) * u64::from(spec.cpus_per_task());
         by_tasks.max(u64::from(spec.mincpus.unwrap_or(0)))
@@ -417,11 +417,12 @@ impl<'a> JobRow<'a> {
         self.job().restarts + u32::from(self.job().is_requeuing())
     }
 
-    /// Returns whether the job shares its CPUs: `OK`, `NO` or `YES`.
+    /// Returns whether the job shares its CPUs: `OK`, `NO`, `USER` or `YES`.
     pub fn over_subscribe(&self) -> &'static str {
         let spec = &self.job().spec;
         match (spec.exclusive, spec.oversubscribe) {
             (true, _) => "NO",
+            (false, _) if spec.exclusive_user => "USER",
             (false, Some(true)) => "YES",
             (false, _) => "OK",
         }
@@ -493,7 +494,7 @@ fn gres_text(request: &GresRequest, separator: char) -> String {
     format!("gres/{}{kind}{count}", request.name)
 }
 
-fn gres_list(list: &[GresRequest], separator: char) -> Option<String> {
+pub(crate) fn gres_list(list: &[GresRequest], separator: char) -> Option<String> {
     let parts: Vec<String> = list.iter().map(|request| gres_text(request, separator)).collect();
     (!parts.is_empty()).then(|| parts.join(","))
 }

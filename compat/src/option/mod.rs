@@ -111,6 +111,9 @@ pub enum ValueError {
 /// The result of a row's setter.
 pub(crate) type SetResult = Result<(), ValueError>;
 
+/// Looks up an environment variable.
+pub type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
 /// The origin of a value. Later variants override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {

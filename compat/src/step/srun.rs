@@ -16,7 +16,7 @@ use crate::{
         Command, Context, GivenOption, OptionError, Row, SetResult, Source,
         Support::{Done, Harmless},
         Takes::{Nothing, Optional, Value},
-        ValueError, list, man,
+        ValueError, VariableLookup, list, man,
         rows::{NO_EQUIVALENT, NOT_YET, common, define_refused, define_row, ignore, of_job},
     },
     submit::{
@@ -257,11 +257,12 @@ fn components(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
 }
 
 fn exclusive(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
-    // The value is checked and then ignored, since for a step the flag only reserves its CPUs.
+    // The value matters only to a new allocation. For a step the flag only reserves its CPUs.
     if !given.value.is_empty() && !matches!(given.value, "user" | "mcs" | "topo") {
         return Err(ValueError::Value);
     }
     options.exclusive = true;
+    options.job.spec.exclusive_user = given.value == "user";
     Ok(())
 }
 
@@ -614,18 +615,14 @@ pub fn het_group(args: &[String]) -> Result<Option<Vec<u32>>, OptionError> {
 }
 
 /// Parses the environment and then the command line, which overrides it. Files of node names are not read.
-pub fn parse(
-    args: &[String],
-    env: &dyn Fn(&str) -> Option<String>,
-    context: &Context<'_>,
-) -> Result<Line, OptionError> {
+pub fn parse(args: &[String], env: VariableLookup<'_>, context: &Context<'_>) -> Result<Line, OptionError> {
     parse_with_files(args, env, context, None)
 }
 
 /// Does what [`parse`] does, and reads files of node names with `read_file`.
 pub fn parse_with_files(
     args: &[String],
-    env: &dyn Fn(&str) -> Option<String>,
+    env: VariableLookup<'_>,
     context: &Context<'_>,
     read_file: Option<ReadFile<'_>>,
 ) -> Result<Line, OptionError> {
@@ -664,7 +661,7 @@ pub fn parse_with_files(
 
 /// Completes the options for a new allocation. Returns the warnings.
 fn finish_allocation(options: &mut Options, env: &dyn Fn(&str) -> Option<String>) -> Result<String, OptionError> {
-    options.job.spec.exclusive |= options.exclusive;
+    options.job.spec.exclusive |= options.exclusive && !options.job.spec.exclusive_user;
     // This variable is not in the table: inside a job it holds the job's name, but a step is named after its program.
     if let Some(name) = env("SLURM_JOB_NAME")
         && options.name.is_none()

@@ -6,12 +6,9 @@
 use gpun_core::{layout::GPU, spec::JobSpec};
 
 use crate::{
-    option::{Flag, getopt::FoundOption},
+    option::{Flag, VariableLookup, getopt::FoundOption},
     submit::size::count_gpus,
 };
-
-/// Looks up an environment variable.
-type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Returns whether a value of `--gres` requests GPUs, or states that there are none.
 fn decides_gpus(list: &str) -> bool {

@@ -92,7 +92,9 @@ fn read_hosts(path: &str, read_file: ReadFile<'_>) -> Result<Hostlist, String> {
     let mut count: u64 = 0;
     for (line, number) in text.lines().zip(1u64..) {
         let line = line.split('#').next().unwrap_or_default();
-        let entries = parse_line(line).ok_or_else(|| format!("line {number} of {path} is not a list of node names"))?;
+        let Some(entries) = parse_line(line) else {
+            return Err(format!("line {number} of {path} is not a list of node names, such as n1,n[3-4] or n1*2"));
+        };
         for (name, times) in entries {
             count = count.saturating_add(times);
             if count > MAX_HOSTS {
@@ -108,6 +110,10 @@ fn read_hosts(path: &str, read_file: ReadFile<'_>) -> Result<Hostlist, String> {
 
 /// Returns the names in one line of such a file, each with its number of repetitions.
 fn parse_line(line: &str) -> Option<Vec<(String, u64)>> {
+    // The host files of MPI have lines such as `n1 slots=2` and `n1:2`.
+    if line.contains(['=', ':']) {
+        return None;
+    }
     let mut entries: Vec<(String, u64)> = Vec::new();
     for (index, part) in line.split('*').enumerate() {
         let mut names = part;

@@ -1,9 +1,10 @@
-//! Explains which part of a refused request no node can satisfy.
+//! Explains which part of a refused request no node can satisfy, or why its deadline cannot be met.
 //!
 //! Slurm's refusal says only that the node configuration is not available, so the commands add this as a hint.
 
 use std::collections::BTreeSet;
 
+use gpun_core::TimeMs;
 use gpun_core::gpu::{Gpu, GpuNeed};
 use gpun_core::need::{MemoryNeed, NodeRequirements};
 use gpun_core::node::Node;
@@ -38,6 +39,21 @@ pub fn over_cpu_limit(spec: &JobSpec, nodes: &[&Node], partition: &Partition) ->
     (needed > most).then(|| {
         format!("the job would take {needed} CPUs of a node, but partition {name} allows {most} (MaxCPUsPerNode)")
     })
+}
+
+/// Describes why a job whose time limit was refused cannot meet its deadline. Returns `None` if it can, so that the
+/// refusal has another cause.
+pub fn missed_deadline(spec: &JobSpec, now: TimeMs) -> Option<&'static str> {
+    let deadline = spec.deadline?;
+    if deadline.as_s() <= now.as_s() {
+        return Some("the time of --deadline has passed: name a later one");
+    }
+    let Some(limit) = spec.time_min.or(spec.time_limit) else {
+        return Some("the partition's default time limit would end after --deadline: request less with --time");
+    };
+    let start = spec.begin.map_or(now, |begin| begin.max(now));
+    let is_late = limit.end_after(start).is_none_or(|end| end.as_s() > deadline.as_s());
+    is_late.then_some("the time limit would end after --deadline: request less time, or name a later deadline")
 }
 
 fn missing_feature(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {

@@ -14,7 +14,7 @@ use crate::{
         Command, Context, GivenOption, OptionError, Row, SetResult, Source,
         Support::{Done, Harmless},
         Takes::{Nothing, Optional, Value},
-        ValueError, man,
+        ValueError, VariableLookup, man,
         rows::{NO_EQUIVALENT, NOT_YET, ONLY_FOR_STEPS, common, define_refused, define_row, ignore, of_job},
     },
     text::signal,
@@ -100,7 +100,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("distribution", Some('m'), Value("method"), &["SALLOC_DISTRIBUTION"], Done, of_job!(layout::distribution), "how tasks are laid over nodes"),
     refused("env", None, Optional("folder"), &[], "the environment that a sealed job brings", ONLY_FOR_BATCH_JOBS),
     row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
-    row("exclusive", None, Optional("user|mcs|topo"), &["SALLOC_EXCLUSIVE"], Done, of_job!(set::exclusive), "whole nodes, shared with no other job"),
+    row("exclusive", None, Optional("user|mcs|topo"), &["SALLOC_EXCLUSIVE"], Done, of_job!(set::exclusive), "whole nodes; with user, nodes shared only with your own jobs"),
     row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
     row("extra-node-info", Some('B'), Value("s[:c[:t]]"), &[], Done, of_job!(layout::extra_node_info), "least sockets, cores and threads of a node"),
     row("gpu-bind", None, Value("type"), &["SALLOC_GPU_BIND"], Done, of_job!(layout::gpu_bind), "how tasks are bound to GPUs"),
@@ -191,18 +191,14 @@ pub struct Line {
 }
 
 /// Parses the environment and then the command line, which overrides it. Files of node names are not read.
-pub fn parse(
-    args: &[String],
-    env: &dyn Fn(&str) -> Option<String>,
-    context: &Context<'_>,
-) -> Result<Line, OptionError> {
+pub fn parse(args: &[String], env: VariableLookup<'_>, context: &Context<'_>) -> Result<Line, OptionError> {
     parse_with_files(args, env, context, None)
 }
 
 /// Does what [`parse`] does, and reads files of node names with `read_file`.
 pub fn parse_with_files(
     args: &[String],
-    env: &dyn Fn(&str) -> Option<String>,
+    env: VariableLookup<'_>,
     context: &Context<'_>,
     read_file: Option<ReadFile<'_>>,
 ) -> Result<Line, OptionError> {

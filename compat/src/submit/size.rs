@@ -311,7 +311,9 @@ impl Counts {
             }
             spec.ntasks = Some(tasks);
         }
-        if spec.ntasks.is_none() && !has_exact_nodes {
+        // Beside `--cpus-per-task`, Slurm does not assume one task on each node.
+        let has_tasks_per_node = spec.ntasks_per_node.is_some() || spec.cpus_per_task.is_none();
+        if spec.ntasks.is_none() && !(has_exact_nodes && has_tasks_per_node) {
             return Err(SizeError::TasksMissing);
         }
         if let Some(tasks) = quotient(self.per_node, self.per_task, SizeError::NodeNotMultipleOfTask)?

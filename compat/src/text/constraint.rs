@@ -39,14 +39,15 @@ enum Nesting {
     InParentheses,
 }
 
-/// Parses the value of `--constraint`.
+/// Parses the value of `--constraint`. As in Slurm, an operator at its end has no effect.
 pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
     if text.contains('*') {
         return Err(ConstraintError::Unsupported);
     }
     let normalized = text.replace(',', "&");
     let same = normalized.contains(['[', ']']);
-    let any = if same { parse_bracketed(&normalized)? } else { parse_expression(&normalized, Nesting::TopLevel)? };
+    let expression = normalized.strip_suffix(['&', '|']).unwrap_or(&normalized);
+    let any = if same { parse_bracketed(expression)? } else { parse_expression(expression, Nesting::TopLevel)? };
     match any.as_slice() {
         [all] => {
             let text = (all.join("&") != normalized).then_some(normalized);
@@ -149,7 +150,9 @@ mod tests {
             ("c&(a|b)", Ok("c&a | c&b")),
             ("(a|b)&(c|d)", Ok("a&c | a&d | b&c | b&d")),
             ("a&a", Ok("a")),
-            ("a|", Err(ConstraintError::Invalid)),
+            ("a|", Ok("a")),
+            ("a&", Ok("a")),
+            ("a&&", Err(ConstraintError::Invalid)),
             ("|a", Err(ConstraintError::Invalid)),
             ("a||b", Err(ConstraintError::Invalid)),
             ("a&&b", Err(ConstraintError::Invalid)),

@@ -30,7 +30,7 @@ pub enum CountError {
     NoNodeCount(String),
     #[error("Maximum node count {max} is less than minimum node count {min}")]
     NodesReversed { min: i64, max: i64 },
-    /// The text lists several allowed sizes, such as `1,2,4`.
+    /// The text allows sizes with gaps between them, such as `1,2,4`.
     #[error("Node count \"{0}\" lists single sizes, which is not supported: write one number or min-max")]
     NodeSizes(String),
 }
@@ -65,10 +65,30 @@ pub struct NodeRange {
 }
 
 /// Parses the value of `-N`: `4`, `1-4`, or `-4` for one to four. The suffixes `k` and `m` multiply by 1024 and 1024².
+///
+/// A list such as `2,3,4` is accepted if it leaves no gap.
 pub fn nodes(text: &str) -> Result<NodeRange, CountError> {
     if text.contains([',', ':']) {
-        return Err(CountError::NodeSizes(text.to_owned()));
+        return join_node_ranges(text).ok_or_else(|| CountError::NodeSizes(text.to_owned()));
     }
+    parse_node_range(text)
+}
+
+/// Returns the one range that a list of sizes and ranges covers, or `None` if it has a gap or is malformed.
+fn join_node_ranges(text: &str) -> Option<NodeRange> {
+    let mut ranges: Vec<NodeRange> = text.split(',').map(|part| parse_node_range(part).ok()).collect::<Option<_>>()?;
+    ranges.sort_by_key(|range| range.min);
+    let mut joined = *ranges.first()?;
+    for range in ranges {
+        if range.min > joined.max.saturating_add(1) {
+            return None;
+        }
+        joined.max = joined.max.max(range.max);
+    }
+    Some(joined)
+}
+
+fn parse_node_range(text: &str) -> Result<NodeRange, CountError> {
     let Some((min, max)) = text.split_once('-') else {
         let count = parse_node_count(text)?;
         return Ok(NodeRange { min: count, max: count });
@@ -179,6 +199,8 @@ mod tests {
             ("+2", Ok((2, 2))),
             ("0-2", Ok((0, 2))),
             ("1k-2k", Ok((1024, 2048))),
+            ("2,1", Ok((1, 2))),
+            ("1-2,3", Ok((1, 3))),
             ("2-1", Err("Maximum node count 1 is less than minimum node count 2")),
             ("1-", Err("Maximum node count -1 is less than minimum node count 1")),
             ("a", Err("\"a\" is not a valid node count")),
@@ -191,7 +213,9 @@ mod tests {
             let got = nodes(text).map(|r| (r.min, r.max)).map_err(|e| e.to_string());
             assert_eq!(got, want.map_err(str::to_owned), "{text}");
         }
-        assert!(nodes("1-5,7").is_err());
+        for text in ["1-5,7", "1-5:2", "1,", "1,a"] {
+            assert_eq!(nodes(text), Err(CountError::NodeSizes(text.to_owned())));
+        }
     }
 
     #[test]

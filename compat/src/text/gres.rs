@@ -26,7 +26,7 @@ pub enum GresError {
 /// Parses a comma-separated list of `[gres/]name[[:type]:count]`. `none` is the empty list.
 ///
 /// The count defaults to 1, and may end in k, m, g, t or p. Slurm takes a count that is not a number for a type; so
-/// does this function, if it begins with a letter.
+/// does this function, if it begins with a letter, `_` or `-`.
 pub fn parse(text: &str) -> Result<Vec<Gres>, GresError> {
     if text.is_empty() || text.eq_ignore_ascii_case("none") {
         return Ok(Vec::new());
@@ -66,7 +66,7 @@ fn parse_item(item: &str) -> Result<Gres, GresError> {
 /// Returns true if the second field of `name:field` is a type, not a count.
 fn looks_like_type(field: &str) -> bool {
     // MIG profiles, such as `1g.5gb`, are types that begin with a digit.
-    field.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || field.contains("g.")
+    field.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-')) || field.contains("g.")
 }
 
 fn is_name(text: &str) -> bool {
@@ -131,7 +131,8 @@ mod tests {
             ("gpu:a100_3g.20gb:1", Ok("gpu:a100_3g.20gb:1")),
             ("shard:8", Ok("shard:8")),
             ("gpu:x:y:z", Err("Invalid Trackable RESource (TRES) specification")),
-            ("gpu:-1", Err("Invalid generic resource (gres) specification")),
+            ("gpu:-1", Ok("gpu:-1")),
+            ("gpu:a100:-1", Err("Invalid generic resource (gres) specification")),
             ("gpu:a100:x", Err("Invalid generic resource (gres) specification")),
             ("gpu:2x", Err("Invalid generic resource (gres) specification")),
             (":1", Err("Invalid generic resource (gres) specification")),

@@ -2,9 +2,9 @@
 //!
 //! The caller supplies the current time and the time zone.
 
+use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan};
 
 /// The text is not a valid point in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,7 +20,8 @@ pub struct MomentError {
 /// Accepted: `now[+-]COUNT[seconds|minutes|hours|days|weeks]`, `utsSECONDS`, and in any order a time of day
 /// (`HH:MM[:SS] [AM|PM]`, `midnight`, `noon`, `elevenses`, `fika`, `teatime`) and a date (`YYYY-MM-DD`, `MMDD[YY]`,
 /// `MM/DD[/YY]`, `MM.DD[.YY]`, `today`, `tomorrow`), joined by a blank, `T` or `-`. A time of day that is past today is
-/// tomorrow's; a date without a year that is past is next year's.
+/// tomorrow's; a date without a year that is past is next year's. A day that does not exist, such as 30 February, is
+/// refused.
 pub fn parse(text: &str, now_s: i64, zone: &TimeZone) -> Result<i64, MomentError> {
     parse_with(text, now_s, zone, resolve_future)
 }
@@ -47,7 +48,7 @@ fn timestamp(seconds: i64) -> Timestamp {
 enum DaySpec {
     Today,
     Tomorrow,
-    /// A calendar date. The day may lie beyond the end of the month.
+    /// A calendar date, which may not exist.
     Date {
         year: Option<i16>,
         month: i8,
@@ -67,10 +68,10 @@ fn resolve_future(day: Option<DaySpec>, clock: Option<Time>, now: DateTime) -> O
         None if time <= now.time() => now.date().tomorrow().ok()?,
         None | Some(DaySpec::Today) => now.date(),
         Some(DaySpec::Tomorrow) => now.date().tomorrow().ok()?,
-        Some(DaySpec::Date { year: Some(year), month, day }) => overflowing_date(year, month, day)?,
+        Some(DaySpec::Date { year: Some(year), month, day }) => Date::new(year, month, day).ok()?,
         Some(DaySpec::Date { year: None, month, day }) => {
-            let this_year = overflowing_date(now.year(), month, day)?;
-            if this_year.to_datetime(time) < now { overflowing_date(now.year() + 1, month, day)? } else { this_year }
+            let mut dates = (now.year()..=now.year() + 1).filter_map(|year| Date::new(year, month, day).ok());
+            dates.find(|date| date.to_datetime(time) >= now)?
         }
     };
     Some(date.to_datetime(time))
@@ -84,11 +85,6 @@ fn resolve_past(day: Option<DaySpec>, clock: Option<Time>, now: DateTime) -> Opt
         Some(day) => day,
     };
     resolve_future(Some(day), clock, now)
-}
-
-/// Returns a date, letting the day overflow into the next month: 30 February is a day in March.
-fn overflowing_date(year: i16, month: i8, day: i8) -> Option<Date> {
-    Date::new(year, month, 1).ok()?.checked_add(i64::from(day - 1).days()).ok()
 }
 
 /// The value for [`MomentError::pos`]. It follows Slurm, so it is not always the offset of the wrong character.
@@ -424,7 +420,7 @@ mod tests {
             ("2030-01-02T03:04", "2030-01-02T03:04:00"),
             ("2030-01-02T03:04:05", "2030-01-02T03:04:05"),
             ("2030-01-02 03:04", "2030-01-02T03:04:00"),
-            ("2030-02-30", "2030-03-02T00:00:00"),
+            ("2028-02-29", "2028-02-29T00:00:00"),
             ("2020-01-01", "2020-01-01T00:00:00"),
             ("0102", "2027-01-02T00:00:00"),
             ("1231", "2026-12-31T00:00:00"),
@@ -477,6 +473,16 @@ mod tests {
         ] {
             assert_eq!(parse(text, NOW, &TimeZone::UTC).map_err(|e| e.pos), Err(pos), "{text}");
         }
+    }
+
+    #[test]
+    fn days_that_do_not_exist_are_refused() {
+        for text in ["2027-02-30", "2027-02-29", "2027-04-31T12:00", "02/30/27", "02.30", "0431", "023027", "0229"] {
+            assert!(parse(text, NOW, &TimeZone::UTC).is_err(), "{text}");
+            assert!(parse_past(text, NOW, &TimeZone::UTC).is_err(), "{text}");
+        }
+        let year_later = NOW + 365 * 86_400;
+        assert_eq!(parse("0229", year_later, &TimeZone::UTC), parse("2028-02-29", NOW, &TimeZone::UTC));
     }
 
     #[test]

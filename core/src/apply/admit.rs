@@ -379,12 +379,15 @@ impl PartitionFit<'_> {
         let spec = self.spec;
         let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
         let takes_whole_node = spec.exclusive || self.partition.exclusive;
+        // As with CPUs, a node must have the generic resources for all tasks of `--ntasks-per-node`.
+        let counts_all_tasks = self.state.entry_version() >= version::REQUEST_RULES;
+        let tasks = if counts_all_tasks { spec.ntasks_per_node.unwrap_or(1).max(1) } else { 1 };
         memory_fits(spec, node, cpus)
             && (!takes_whole_node || self.cpus_of(node) == node.inventory.cpus)
             && NodeRequirements::new(spec).at_version(self.state.entry_version()).admits(&node.inventory)
             && self.cpus_of(node) >= spec.cpus_on_one_node_min()
             && !self.excluded.contains(node.name.as_str())
-            && spec.gres_of_node(1).all(|(name, kind, count)| node.gres_count(name, kind) >= count)
+            && spec.gres_of_node(tasks).all(|(name, kind, count)| node.gres_count(name, kind) >= count)
     }
 }
 

@@ -95,7 +95,12 @@ impl Applier<'_> {
         // Other changes are not checked against the nodes, which may be away for the moment.
         if is_pending && change.affects_placement() {
             let limit = admit_resources(self.state, &changed.owner, &changed.spec)?;
-            if change.time_limit.is_some() || (change.partitions.is_some() && changed.spec.time_limit.is_none()) {
+            let moves_default_limit = change.partitions.is_some() && changed.spec.time_limit.is_none();
+            if moves_default_limit && self.version >= version::REQUEST_RULES {
+                // As in Slurm, the job keeps its earlier default as far as the new partitions allow.
+                let longest = self.state.requested_partitions(&changed.spec).map(|partition| partition.max_time).max();
+                changed.time_limit = longest.map_or(limit, |longest| longest.min(job.time_limit));
+            } else if moves_default_limit || change.time_limit.is_some() {
                 changed.time_limit = limit;
             }
         }
@@ -286,6 +291,9 @@ fn change_resources(spec: &mut JobSpec, change: &JobChange) {
     set_some(&mut spec.cpus_per_task, &change.cpus_per_task);
     set_some(&mut spec.mincpus, &change.mincpus);
     set_some(&mut spec.oversubscribe, &change.oversubscribe);
+    if change.oversubscribe == Some(true) {
+        spec.exclusive_user = false;
+    }
     if let Some(memory) = change.memory_per_node {
         spec.memory = MemoryRequest::PerNode(memory);
     }

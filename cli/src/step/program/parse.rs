@@ -3,7 +3,7 @@
 use std::{io::IsTerminal, path::Path};
 
 use gpun_compat::{
-    option::OptionError,
+    option::{OptionError, VariableLookup},
     step::{
         multi_prog,
         srun::{self, COMMAND, Options},
@@ -18,9 +18,6 @@ use crate::{
     slurm,
     step::{around, x11},
 };
-
-/// Looks up an environment variable.
-type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The result of parsing a command line.
 pub enum Prepared {
