@@ -90,6 +90,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         node_list,
         exclude,
         exclusive: _,
+        exclusive_user: _,
         contiguous: _,
         hold: _,
         nice: _,

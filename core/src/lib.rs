@@ -116,6 +116,7 @@ pub mod state;
 pub mod stats;
 pub mod step;
 pub mod task_usage;
+pub mod tenant;
 #[doc(hidden)]
 pub mod testing;
 pub mod topology;

@@ -83,9 +83,11 @@ impl Command {
         if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
     }
 
-    /// Returns whether the command is about recurring jobs, sends a message, or changes a job's mail.
+    /// Returns whether the command is about recurring jobs, sends a message, changes a job's mail, or keeps nodes for
+    /// one user.
     fn uses_new_user_commands(&self) -> bool {
         match self {
+            Self::Submit(submit) => specs(submit).any(|spec| spec.exclusive_user),
             Self::SetCrontab(_) | Self::RefreshCrontab { .. } | Self::Act { act: Act::Notify { .. }, .. } => true,
             Self::Act { act: Act::UpdateJob { change, .. }, .. } => {
                 change.mail_events.is_some() || change.mail_to.is_some()

@@ -343,6 +343,9 @@ pub struct JobSpec {
     /// The CPUs of the whole job, after a change has requested them. Only the state machine sets it.
     #[n(140)]
     pub cpus_total: Option<u32>,
+    /// Whether the job shares its nodes only with jobs of the same user. See [`crate::tenant`].
+    #[cbor(n(150), default, skip_if = "is_false")]
+    pub exclusive_user: bool,
 }
 
 fn is_false(value: &bool) -> bool {

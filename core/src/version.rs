@@ -151,6 +151,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A node says which signals and messages an attempt has received, and the others wait for the next attempt. It also
 /// reports the usage of saved steps, and whether Ctrl-C ended a step. A step may take its own amount of memory from a
 /// variable, and is refused if it has options for each GPU in a job without GPUs.
+///
+/// A job can keep other users' jobs off its nodes. A step's record has the generic resources requested for each node.
 pub const REQUEST_RULES: u16 = 29;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

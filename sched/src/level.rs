@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use gpun_core::demand::NodeRoom;
+use gpun_core::{demand::NodeRoom, tenant::Tenant};
 
 use crate::partition_cpus::PartitionCpus;
 
@@ -27,6 +27,7 @@ pub(crate) struct NodeShare {
     pub gres: Vec<u32>,
     /// The limit of the job's partition, towards which `cpus` count.
     pub counts_for: Option<PartitionCpus>,
+    pub tenant: Tenant,
 }
 
 /// All free resources of a node.

@@ -63,6 +63,7 @@ mod standing;
 mod start;
 mod switches;
 mod table;
+mod tenants;
 mod timeline;
 mod view;
 mod why;

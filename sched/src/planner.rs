@@ -257,7 +257,7 @@ impl<'a> Planner<'a> {
                 && let Some(alloc) = run.allocs.first()
                 && let Some(slot) = self.table.slot_of(home)
             {
-                self.table.set_aside(slot, alloc);
+                self.table.set_aside(slot, alloc, self.state.tenant_of(job));
             }
         }
     }

@@ -8,6 +8,7 @@ use gpun_core::{
     node::Node,
     partition::Partition,
     spec::JobSpec,
+    tenant::Tenant,
 };
 
 use crate::{level::FreeResources, partition_cpus::PartitionCpus, reserved::ReservationAccess};
@@ -27,6 +28,7 @@ pub(crate) struct ResourceRequest<'a> {
     pub splits_gres_total: bool,
     pub contiguous: bool,
     pub partition_cpus: Option<PartitionCpus>,
+    pub tenant: Tenant,
     /// Use as many nodes as possible.
     pub spread: bool,
     /// Further features that the nodes must have in this try. See [`crate::cache::Preference`].
@@ -67,6 +69,7 @@ impl<'a> ResourceRequest<'a> {
             splits_gres_total: has_gres_total(spec) && spec.nodes_max.is_some() && spec.task_slots().is_none(),
             contiguous: spec.contiguous,
             partition_cpus: PartitionCpus::of(state, partition),
+            tenant: state.tenant_of(job),
             spread: spec.spread,
             prefer: &[],
             node_list,

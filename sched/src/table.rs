@@ -17,6 +17,7 @@ use gpun_core::{
     layout::GPU,
     natural,
     node::{Liveness, Node},
+    tenant::Tenant,
 };
 
 use crate::{
@@ -73,6 +74,10 @@ pub(crate) struct NodeTable<'a> {
     pub openings: Vec<(TimeMs, u32)>,
     /// Some partition limits the CPUs that its jobs hold on a node.
     pub has_partition_cpus: bool,
+    /// Some job has `--exclusive=user`.
+    pub has_exclusive_users: bool,
+    /// The jobs for which room on their home node is set aside, by slot.
+    pub returning: BTreeMap<u32, Vec<Tenant>>,
     /// Built when the first job gets several nodes.
     switches: OnceCell<Rc<SwitchTrees>>,
     /// Built at first use, which is usually when the first job does not fit.
@@ -139,6 +144,8 @@ impl<'a> NodeTable<'a> {
             holds: BTreeMap::new(),
             hold_starts: BTreeSet::new(),
             has_partition_cpus: state.partitions().any(|partition| partition.max_cpus_per_node.is_some()),
+            has_exclusive_users: state.has_exclusive_users(),
+            returning: BTreeMap::new(),
             switches: OnceCell::new(),
             timeline: OnceCell::new(),
             by_id,
@@ -197,6 +204,9 @@ impl<'a> NodeTable<'a> {
         else {
             return 0;
         };
+        if self.is_excluded(shape.request.tenant, slot, window) {
+            return 0;
+        }
         self.keep_within_partition(&shape.request, slot, window, &mut free);
         shape.request.tasks_on(node, &free, role)
     }
@@ -234,7 +244,8 @@ impl<'a> NodeTable<'a> {
                 Vec::new()
             };
             let memory = demand.memory_for(node, cpus, node.gpus_among(&gres));
-            shares.push(NodeShare { cpus, jobs: 1, memory, gres, counts_for: request.partition_cpus });
+            let counts_for = request.partition_cpus;
+            shares.push(NodeShare { cpus, jobs: 1, memory, gres, counts_for, tenant: request.tenant });
         }
         shares
     }
@@ -440,7 +451,8 @@ impl<'a> NodeTable<'a> {
     }
 
     /// Takes as many CPUs, GPUs and as much memory out of this plan as `alloc` has on another node.
-    pub fn set_aside(&mut self, slot: u32, alloc: &NodeAlloc) {
+    pub fn set_aside(&mut self, slot: u32, alloc: &NodeAlloc, tenant: Tenant) {
+        self.returning.entry(slot).or_default().push(tenant);
         let mut missing_gpus = alloc.gpus();
         let mut gres = self.free.of(slot).gres.into_owned();
         for (lot, count) in self.node(slot).inventory.lots().iter().zip(&mut gres) {
@@ -448,7 +460,7 @@ impl<'a> NodeTable<'a> {
             missing_gpus -= *count;
         }
         let cpus = alloc.cpus.len() as u32;
-        self.free.take(slot, &NodeShare { cpus, jobs: 1, memory: alloc.memory.0, gres, counts_for: None });
+        self.free.take(slot, &NodeShare { cpus, jobs: 1, memory: alloc.memory.0, gres, counts_for: None, tenant });
     }
 }
 
@@ -494,7 +506,7 @@ pub(crate) fn share_of(node: &Node, alloc: &NodeAlloc) -> NodeShare {
         }
         gres.push(count as u32);
     }
-    NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres, counts_for: None }
+    NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres, ..NodeShare::default() }
 }
 
 /// Returns the `count` lowest numbers in `from..end` that are not taken, or as many as there are.

@@ -152,6 +152,7 @@ impl NodeTable<'_> {
     /// Returns what a running job will free on a node, and when.
     pub fn release(&self, job: &Job, slot: u32, alloc: &NodeAlloc) -> ExpectedRelease {
         let mut share = share_of(self.node(slot), alloc);
+        share.tenant = self.state.tenant_of(job);
         // Its CPUs already count as free or as another job's, and must not be freed twice.
         if job.lends_cpus() {
             share.cpus = 0;

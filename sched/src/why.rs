@@ -75,6 +75,8 @@ pub enum Shortage {
     Training,
     /// The node's GPUs have less memory than the job's training has used on one GPU, which is this much.
     UsedGpuMemory(MemoryMib),
+    /// Another user's job is on the node, and that job or this one has `--exclusive=user`.
+    ExclusiveUser,
 }
 
 /// Everything that a job waits for.
@@ -252,6 +254,9 @@ fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Opt
     }
     if !table.is_usable(slot) {
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
+    }
+    if table.is_excluded(shape.request.tenant, slot, TimeWindow::new(table.now, table.now)) {
+        return Some(Shortage::ExclusiveUser);
     }
     let mut free = table.free.of(slot);
     if let Some(shortage) = resource_shortage(node, &shape.request, &free) {

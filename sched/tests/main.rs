@@ -20,4 +20,5 @@ mod property;
 mod recurring;
 mod shortage;
 mod switches;
+mod tenants;
 mod training;

@@ -95,7 +95,7 @@ pub fn job(view: &JobView, shown: &FormatContext<'_>) -> Value {
         "requeue": job.may_requeue(), "resize_time": number(Some(0)), "restart_cnt": row.restarts(),
         "resv_name": spec.reservation.clone().unwrap_or_default(),
         "scheduled_nodes": hostlist::compress(&view.planned_nodes), "selinux_context": "",
-        "shared": if spec.exclusive { vec!["none"] } else { Vec::new() },
+        "shared": if spec.exclusive { vec!["none"] } else if spec.exclusive_user { vec!["user"] } else { Vec::new() },
         "sockets_per_board": 0, "sockets_per_node": count(spec.layout.sockets_per_node),
         "standard_error": row.expanded(&row.std_err().unwrap_or_else(|| row.std_out())),
         "standard_input": row.expanded(&row.std_in()), "standard_output": row.expanded(&row.std_out()),

@@ -120,7 +120,7 @@ pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<
         ("SLURM_JOB_CONSTRAINTS", features),
         ("SLURM_JOB_EXTRA", spec.extra.clone().unwrap_or_default()),
         ("SLURM_JOB_GROUP", job.owner.group.clone()),
-        ("SLURM_JOB_OVERSUBSCRIBE", if spec.exclusive { "NO" } else { "OK" }.to_owned()),
+        ("SLURM_JOB_OVERSUBSCRIBE", sharing(spec).to_owned()),
         ("SLURM_JOB_RESTART_COUNT", job.restarts.to_string()),
         ("SLURM_JOB_WORK_DIR", spec.work_dir.clone()),
     ];
@@ -381,6 +381,15 @@ fn has_mixed_gpu_models(node: &Node, alloc: &NodeAlloc) -> bool {
 pub fn gpus_of<'a>(node: &'a Node, alloc: &NodeAlloc) -> (Vec<u32>, Vec<Option<&'a Gpu>>) {
     let used = node.inventory.gpus_used(&alloc.gres);
     used.iter().map(|position| (position, node.inventory.gpus.get(position as usize))).unzip()
+}
+
+/// Returns the value of `SLURM_JOB_OVERSUBSCRIBE`.
+fn sharing(spec: &JobSpec) -> &'static str {
+    match (spec.exclusive, spec.exclusive_user) {
+        (true, _) => "NO",
+        (false, true) => "USER",
+        (false, false) => "OK",
+    }
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("env", None, Optional("folder"), &[], Done, project::env, "with --workspace=sync: run in this conda, uv or venv environment, such as --env=.venv; without a value, in the active one"),
     row("error", Some('e'), Value("file"), &["SBATCH_ERROR"], Done, set::error, "file for standard error; follows --output if not given"),
     row("exclude", Some('x'), Value("nodes"), &[], Done, set::exclude, "nodes that are not to be used"),
-    row("exclusive", None, Optional("user|mcs|topo"), &["SBATCH_EXCLUSIVE"], Done, set::exclusive, "whole nodes, shared with no other job"),
+    row("exclusive", None, Optional("user|mcs|topo"), &["SBATCH_EXCLUSIVE"], Done, set::exclusive, "whole nodes; with user, nodes shared only with your own jobs"),
     row("export", None, Value("names"), &["SBATCH_EXPORT"], Done, set::export, "variables for the job: ALL, NONE, or names and NAME=VALUE, comma separated"),
     row("export-file", None, Value("file|fd"), &[], Done, set::export_file, "variables for the job from a file of NAME=VALUE ended by NUL, or from an open file's number"),
     row("extra", None, Value("text"), &[], Done, layout::extra, "free text for scheduling plugins"),

@@ -563,14 +563,17 @@ pub(crate) mod set {
     }
 
     pub fn exclusive(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
-        match given.value.to_ascii_lowercase().as_str() {
-            "" | "exclusive" => submission.spec.exclusive = true,
-            "user" | "mcs" | "topo" => {
+        let is_for_user = match given.value.to_ascii_lowercase().as_str() {
+            "" | "exclusive" => false,
+            "user" => true,
+            "mcs" | "topo" => {
                 let text = format!("--exclusive={} is not supported yet: use --exclusive for whole nodes", given.value);
                 return Err(ValueError::Plain(text));
             }
             _ => return Err(ValueError::Value),
-        }
+        };
+        submission.spec.exclusive = !is_for_user;
+        submission.spec.exclusive_user = is_for_user;
         submission.has_exclusive_option |= given.source != Source::Environment;
         Ok(())
     }

@@ -26,12 +26,18 @@ impl Applier<'_> {
         let mut free_memory = node.memory_free();
         let mut free_gpus = node.gres_positions(GPU, None).len().saturating_sub(node.gres_busy(GPU).len());
         let mut returning = Vec::new();
+        let mut tenants = Vec::new();
         for (_, id) in self.state.derived.homebound.range((home, JobId(0))..=(home, JobId(u32::MAX))) {
             let Some(job) = self.state.job(*id) else { continue };
             let Some([alloc]) = job.run.as_ref().map(|run| run.allocs.as_slice()) else { continue };
             let gpus = u64::from(alloc.gpus());
             let fits = alloc.cpus.len() <= free_cpus && alloc.memory <= free_memory && gpus <= free_gpus;
+            let tenant = self.state.tenant_of(job);
+            if self.state.is_excluded_from(job, node) || tenants.iter().any(|other| tenant.excludes(*other)) {
+                continue;
+            }
             if job.state == JobState::Running && job.end_order.is_none() && alloc.node != home && fits {
+                tenants.push(tenant);
                 free_cpus -= alloc.cpus.len();
                 free_memory.0 -= alloc.memory.0;
                 free_gpus -= gpus;

@@ -229,6 +229,9 @@ fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> 
         if is_repeated || !partition.has_node(&node.name) || is_closed || !is_free_on(job, node, alloc) {
             return stale("a node changed");
         }
+        if state.is_excluded_from(job, node) {
+            return stale("a node has another user's job");
+        }
     }
     if state.policy_of_placement(job, placement, None, state.now()).is_some() {
         return stale("a limit is reached");

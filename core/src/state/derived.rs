@@ -54,6 +54,8 @@ pub(crate) struct Derived {
     pub(crate) bytes_of: OrdMap<u32, u64>,
     /// Jobs that want to return to a node, by that node.
     pub(crate) homebound: OrdSet<(NodeId, JobId)>,
+    /// Jobs with `--exclusive=user` that are not over, by user.
+    pub(crate) exclusive_users: OrdSet<(u32, JobId)>,
     /// Jobs with letters to send.
     pub(crate) unsent: OrdSet<JobId>,
     /// Jobs by the time of their next letter about a share of their time limit.
@@ -284,6 +286,9 @@ impl Derived {
             op.on_key(&mut self.named, (NameKey::of(job), placed, id));
             if let Some(home) = job.home {
                 op.on_key(&mut self.homebound, (home, id));
+            }
+            if job.spec.exclusive_user {
+                op.on_key(&mut self.exclusive_users, (job.owner.uid, id));
             }
         }
         if !job.post.letters.is_empty() {

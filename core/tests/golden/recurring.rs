@@ -12,7 +12,8 @@ use crate::build::{ALICE, START, digest, one, submission, tasks, update};
 
 pub fn commands() -> Vec<Command> {
     let schedule = Schedule { minutes: Some(1), hours: Some(2), days: Some(4), months: Some(8), weekdays: Some(16) };
-    let submit = submission(RequestId([219; 16]), &ALICE, JobSpec { cpus_total: Some(2), ..tasks(1) });
+    let spec = JobSpec { cpus_total: Some(2), exclusive_user: true, ..tasks(1) };
+    let submit = submission(RequestId([219; 16]), &ALICE, spec);
     let user = Box::new(CronUser { owner: submit.owner.clone(), is_gone: true });
     let table = NewCrontab {
         uid: ALICE.uid,

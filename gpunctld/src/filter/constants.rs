@@ -6,6 +6,9 @@ use gpun_compat::names::error;
 pub const NO_VAL16: u64 = 0xfffe;
 pub const NO_VAL: u64 = 0xffff_fffe;
 pub const NO_VAL64: u64 = u64::MAX - 1;
+
+/// The value of `shared` for `--exclusive=user`.
+pub const SHARED_WITH_USER: u64 = 2;
 pub const INFINITE: u64 = 0xffff_ffff;
 /// The bit of `pn_min_memory` that makes the amount one for each CPU.
 pub const MEM_PER_CPU: u64 = 1 << 63;

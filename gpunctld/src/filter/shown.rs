@@ -187,7 +187,11 @@ fn common_fields(spec: &JobSpec, owner: &Owner) -> Fields {
 /// Returns the fields of `job_desc`, without the batch script.
 pub fn request(state: &State, owner: &Owner, spec: &JobSpec) -> Fields {
     let layout = &spec.layout;
-    let shared = if spec.exclusive { Some(false) } else { spec.oversubscribe };
+    let shared = match (spec.exclusive, spec.exclusive_user) {
+        (true, _) => Some(0),
+        (false, true) => Some(SHARED_WITH_USER),
+        (false, false) => spec.oversubscribe.map(u64::from),
+    };
     let arguments: Vec<(Datum, Datum)> = (0u32..)
         .zip(spec.command.iter().chain(&spec.args))
         .map(|(index, word)| (Datum::number(index), Datum::Text(word.clone().into_bytes())))

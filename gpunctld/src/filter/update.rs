@@ -137,6 +137,7 @@ pub fn write(change: &mut JobChange, name: &str, value: &Datum) -> Result<Effect
         "requeue" => change.requeue = spec.requeue,
         "reservation" => change.reservation = is_set.then_some(spec.reservation.unwrap_or_default()),
         "shared" if spec.exclusive => return Err("an update cannot give a job whole nodes".to_owned()),
+        "shared" if spec.exclusive_user => return Err("an update cannot keep a job's nodes for its user".to_owned()),
         "shared" => change.oversubscribe = spec.oversubscribe,
         "std_err" => change.std_err = spec.std_err,
         "std_in" => change.std_in = spec.std_in,

@@ -298,9 +298,10 @@ fn write_total_cpus(spec: &mut JobSpec, value: &Datum) -> Result<(), Invalid> {
 
 fn write_sharing(spec: &mut JobSpec, value: &Datum) -> Result<(), Invalid> {
     let sharing = number(value, NO_VAL16)?;
-    if sharing > Some(1) {
-        return Err("nodes cannot be kept for one user or label; 0 gives the job whole nodes".to_owned());
+    if sharing > Some(SHARED_WITH_USER) {
+        return Err("nodes cannot be kept for a label or a switch; 0 gives the job whole nodes".to_owned());
     }
+    spec.exclusive_user = sharing == Some(SHARED_WITH_USER);
     spec.exclusive = sharing == Some(0);
     spec.oversubscribe = (sharing == Some(1)).then_some(true);
     Ok(())

@@ -30,7 +30,8 @@ pub const STEP: Texts = &[
     ("error", "As for `--output`. With a file for `--output` and no `--error` both streams go there."),
     ("exact", "Without it a step gets all CPUs of the job that no other step has, and a second step waits until it has ended. Several steps at the same \
         time: start each with `--exact` and `&`, then `wait`."),
-    ("exclusive", "The value is checked and changes nothing."),
+    ("exclusive", "For a step the value changes nothing. A new allocation gets whole nodes, or with `user` shares them only with \
+        jobs of the same user."),
     ("export", "`ALL`: srun's own environment. `NONE`: only what Slurm sets. Names with commas between are added to it; NAME=VALUE sets one. The job's and the \
         step's own variables are always there. Default: `ALL`."),
     ("external-launcher", "One task on each node, which may use all that the job has there and waits for no other step. `mpirun` passes it by itself."),

@@ -65,7 +65,8 @@ pub const SUBMISSION: Texts = &[
         or `--container-image`. `conda activate` and `module load` do not work in the job. To set variables, use `--export`."),
     ("error", "A pattern as for `--output`; `none` is /dev/null."),
     ("exclude", "A host list such as `n[1-4],gpu2`, or a file of names if the value has a `/`. Default: none."),
-    ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. `user`, `mcs` and `topo` are refused. Default: \
+    ("exclusive", "The job gets all CPUs of its nodes, and GPUs and memory as it asked for them. With `user` it gets only what it \
+        asked for, on nodes that it shares only with jobs of the same user. `mcs` and `topo` are refused. Default: \
         nodes are shared."),
     ("export", "`ALL`: every variable of the caller. `NONE`: only `SLURM_*`, the rest from a login shell of the user, as with `--get-user-env`. Names: these and \
         `SLURM_*`. `NAME=VALUE` sets one; a value with commas stands in quotes. Default: `ALL`."),

@@ -91,7 +91,8 @@ fn newer_fields(line: &SacctLine<'_>) -> Value {
         LinePart::Job => json!({
             "reservation": {"requested": spec.reservation.as_deref().unwrap_or_default()},
             "segment_size": 0, "sluid": "", "original_sluid": "",
-            "exclusive": super::cluster::exclusive(spec.exclusive), "oversubscribe": line.row.over_subscribe(),
+            "exclusive": if spec.exclusive_user { "USER" } else { super::cluster::exclusive(spec.exclusive) },
+            "oversubscribe": line.row.over_subscribe(),
         }),
         LinePart::Batch => newer_step_fields(sacct::json::files(&line.row), None, None),
         LinePart::Step(step) => {

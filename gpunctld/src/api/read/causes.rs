@@ -481,6 +481,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::GpuMemory => "GPUs with enough free memory".to_owned(),
         Shortage::TooSmall => "size".to_owned(),
         Shortage::Shared => "whole nodes".to_owned(),
+        Shortage::ExclusiveUser => "nodes that --exclusive=user lets it share with their jobs".to_owned(),
         Shortage::Cpus => "cpus".to_owned(),
         Shortage::PartitionCpus => "CPUs within its partition's MaxCPUsPerNode".to_owned(),
         Shortage::Memory => "memory".to_owned(),

@@ -1,0 +1,36 @@
+//! Keeps jobs with `--exclusive=user` and the jobs of other users on different nodes.
+//!
+//! The share of each job and of each hold names its [`Tenant`]. So the rule is kept at every time of a plan, and
+//! backfill and preemption need no code of their own for it.
+
+use gpun_core::tenant::Tenant;
+
+use crate::{
+    level::NodeShare,
+    table::NodeTable,
+    timeline::{NEVER, TimeWindow},
+};
+
+impl NodeTable<'_> {
+    /// Returns true if a job that must not share a node with `tenant` is on it at some time in a window.
+    pub fn is_excluded(&self, tenant: Tenant, slot: u32, window: TimeWindow<'_>) -> bool {
+        if !self.has_exclusive_users || window.from == NEVER {
+            return false;
+        }
+        // A share that counts no job is only a part of one, such as the CPUs that a suspended job lends.
+        let excludes = |share: &NodeShare| share.jobs > 0 && share.tenant.excludes(tenant);
+        for hold in self.holds_on(slot) {
+            let begins_within = window.from < hold.start && hold.start < window.until;
+            if (begins_within || hold.covers(window.from)) && excludes(&hold.share) {
+                return true;
+            }
+        }
+        if self.returning.get(&slot).into_iter().flatten().any(|other| other.excludes(tenant)) {
+            return true;
+        }
+        let running = self.releases_on(slot).filter(|release| !release.has_happened(window.from, window.gone));
+        let victims = window.gone.and_then(|gone| gone.get(&slot)).into_iter().flatten();
+        let preempted = victims.filter(|release| window.from < release.end && excludes(&release.share)).count();
+        running.filter(|release| excludes(&release.share)).count() > preempted
+    }
+}
