@@ -130,6 +130,7 @@ fn a_record_has_its_steps_and_what_they_used() {
         cancelled_by: None,
         task_usage: None,
         layout: None,
+        gres_per_node: Vec::new(),
     };
     let view = sample_job(|job| {
         start(job);

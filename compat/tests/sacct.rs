@@ -139,6 +139,7 @@ fn job_with_step() -> AttemptRecord {
         cancelled_by: None,
         task_usage: None,
         layout: None,
+        gres_per_node: Vec::new(),
     });
     record
 }

@@ -105,7 +105,8 @@ impl Step {
     /// Estimates the bytes that the step takes in memory.
     pub(crate) fn footprint(&self) -> u64 {
         let line = self.record.submit_line.as_ref().map_or(0, String::len);
-        (STEP_BYTES + self.record.name.len() + line) as u64
+        let requests = self.record.gres_per_node.iter().map(|request| ITEM_BYTES + encoded_len(request)).sum::<usize>();
+        (STEP_BYTES + self.record.name.len() + line + requests) as u64
     }
 }
 

@@ -212,6 +212,9 @@ pub struct StepRecord {
     /// See [`crate::step::StepSpec::layout`].
     #[n(21)]
     pub layout: Option<crate::step::Distribution>,
+    /// The generic resources that the step requested for each node, or has inherited from its job's request.
+    #[cbor(n(22), default, skip_if = "Vec::is_empty")]
+    pub gres_per_node: Vec<crate::spec::GresRequest>,
 }
 
 /// Identifies a step within an attempt.

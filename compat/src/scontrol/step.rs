@@ -49,6 +49,7 @@ pub fn add_batch(record: &mut AttemptRecord) {
         limit_s: None,
         task_usage: None,
         layout: None,
+        gres_per_node: Vec::new(),
     };
     record.steps.insert(0, batch);
 }

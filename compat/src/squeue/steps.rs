@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use super::options::Options;
 use crate::{
     format::{
-        CommandOutput, FormatContext, SortKey, compare_keys, job::NULL, letter_list, name_list, sort_fields,
+        CommandOutput, FormatContext, SortKey, compare_keys,
+        job::{NULL, gres_list},
+        letter_list, name_list, sort_fields,
         template::Template,
     },
     option::List,
@@ -64,6 +66,11 @@ fn gres(row: &RunningStep<'_>, _: &FormatContext<'_>) -> String {
     all.reduce(|a, b| format!("{a},{b}")).unwrap_or_else(|| NULL.to_owned())
 }
 
+/// Formats a step's request for each node, which Slurm prints under the header `TRES_PER_JOB`.
+fn gres_per_node(row: &RunningStep<'_>, _: &FormatContext<'_>) -> String {
+    gres_list(&step(row).gres_per_node, ':').unwrap_or_else(|| NULL.to_owned())
+}
+
 /// Every field, in the order of `--helpFormat`. In the closures, `r` is the step's row and `s` the [`FormatContext`].
 #[rustfmt::skip]
 static FIELDS: &[StepField] = &[
@@ -90,7 +97,7 @@ static FIELDS: &[StepField] = &[
     field(Some('M'), "TimeUsed", "TIME", |r, s| time::short(used_s(r, s))),
     field(None, "tres-bind", "TRES_BIND", null),
     field(None, "tres-freq", "TRES_FREQ", null),
-    field(Some('b'), "tres-per-job", "TRES_PER_JOB", gres),
+    field(Some('b'), "tres-per-job", "TRES_PER_JOB", gres_per_node),
     field(None, "tres-per-socket", "TRES_PER_SOCKET", null),
     field(None, "tres-per-step", "TRES_PER_STEP", gres),
     field(None, "tres-per-task", "TRES_PER_TASK", null),

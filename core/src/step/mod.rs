@@ -310,6 +310,7 @@ impl State {
                 }
             }
         }
+        let keeps_request = self.entry_version() >= crate::version::REQUEST_RULES;
         StepRecord {
             id: StepId::Number(number),
             name: spec.name.clone(),
@@ -328,6 +329,34 @@ impl State {
             limit_s: spec.limit_s,
             task_usage: None,
             layout: spec.layout,
+            gres_per_node: if keeps_request { spec.gres_per_node(&job.spec.gres).to_vec() } else { Vec::new() },
+        }
+    }
+}
+
+impl StepSpec {
+    /// Returns the request for each node. A step that says nothing about generic resources has its job's.
+    fn gres_per_node<'a>(&'a self, of_job: &'a [GresRequest]) -> &'a [GresRequest] {
+        let has_no_request = self.gres.is_empty() && self.gres_total.is_empty() && self.gres_per_task.is_empty();
+        if has_no_request && !self.no_gres { of_job } else { &self.gres }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_without_a_request_has_its_jobs_for_each_node() {
+        let gpus = |count| vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }];
+        let rows = [
+            (StepSpec::default(), gpus(2)),
+            (StepSpec { gres: gpus(1), ..StepSpec::default() }, gpus(1)),
+            (StepSpec { gres_total: gpus(1), ..StepSpec::default() }, Vec::new()),
+            (StepSpec { no_gres: true, ..StepSpec::default() }, Vec::new()),
+        ];
+        for (spec, expected) in rows {
+            assert_eq!(spec.gres_per_node(&gpus(2)), expected, "{spec:?}");
         }
     }
 }
