@@ -27,6 +27,7 @@ use crate::phase::{ExitKind, ExitRecord, Leaving};
 const PAST_MAX: usize = 100_000;
 
 const SIGKILL: u8 = 9;
+const SIGTERM: u8 = 15;
 
 /// Messages for the job's standard error, by the reason for its end. `{time}` is replaced with the current time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -545,12 +546,21 @@ fn ended_how(exit: &ExitRecord, done: &Sent) -> EndKind {
     }
 }
 
+/// Returns the script's exit status. A script that was cancelled before it started has none, and counts as ended by
+/// the SIGTERM of a cancellation, however its container was removed.
+fn exit_status(exit: &ExitRecord, done: &Sent) -> ExitStatus {
+    if exit.started_ms == 0 && done.cause == Some(Cause::Cancelled) {
+        return ExitStatus { code: 0, signal: SIGTERM };
+    }
+    ExitStatus { code: exit.code, signal: exit.signal }
+}
+
 /// Builds the report of an attempt's end.
 pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndReport {
     PartEndReport {
         at: TimeMs(exit.ended_ms),
         how: ended_how(exit, done),
-        exit: ExitStatus { code: exit.code, signal: exit.signal },
+        exit: exit_status(exit, done),
         text: exit.reason.clone(),
         usage: Usage {
             max_rss_kib: exit.usage.max_rss_kib,
@@ -642,6 +652,22 @@ mod tests {
                 ..ExitRecord::unstarted(Key::new(7, 1), kind, String::new(), 2_000)
             };
             assert_eq!(ended(&exit, &Sent { cause, ..Sent::default() }, &[]).how, how, "{kind:?} {oom} {cause:?}");
+        }
+    }
+
+    #[test]
+    fn a_script_that_is_cancelled_before_it_starts_has_ended_by_sigterm() {
+        let rows = [
+            (0, 0, Cause::Cancelled, SIGTERM),
+            (0, SIGKILL, Cause::Cancelled, SIGTERM),
+            (1, SIGKILL, Cause::Cancelled, SIGKILL),
+            (1, 0, Cause::Cancelled, 0),
+            (0, 0, Cause::Missing, 0),
+        ];
+        for (started_ms, signal, cause, expected) in rows {
+            let exit = ExitRecord { started_ms, signal, ..end_with(None) };
+            let done = Sent { cause: Some(cause), ..Sent::default() };
+            assert_eq!(ended(&exit, &done, &[]).exit.signal, expected, "{started_ms} {signal} {cause:?}");
         }
     }
 
