@@ -4,6 +4,7 @@ use std::{fs::File, io::IsTerminal, os::fd::AsFd, time::Duration};
 
 use gpun_compat::{
     names::error,
+    option::OptionError,
     step::sattach::{self, COMMAND, Options},
     text::hostlist,
 };
@@ -39,7 +40,7 @@ pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
     let options = match sattach::parse(args, &slurm::context(&utc)) {
         Ok(options) => options,
-        Err(error) => return slurm::refuse(&error),
+        Err(error) => return refuse(&error),
     };
     if let Some(show) = options.show {
         return slurm::show(show, &COMMAND, "[OPTIONS...] JOB.STEP", "JOB.STEP");
@@ -51,6 +52,15 @@ pub fn run(args: &[String]) -> u8 {
             1
         }
     }
+}
+
+/// Prints why the command line is refused. As in Slurm, the usage line goes to standard output.
+fn refuse(error: &OptionError) -> u8 {
+    let Some(reason) = error.text.strip_suffix(sattach::USAGE) else { return slurm::refuse(error) };
+    let status = slurm::refuse(&OptionError { text: reason.to_owned(), status: error.status });
+    let mut out = Out::default();
+    out.text(sattach::USAGE);
+    out.finish(status)
 }
 
 /// Attaches to the step and returns the exit status. The error is the message for standard error.

@@ -38,6 +38,9 @@ define_row!(Options, man::SATTACH);
 pub const COMMAND: Command<Options> =
     Command { program: "sattach", rows: ROWS, bad_option_status: 1, options_first: false };
 
+/// The line that ends the text of an error about the operand. It belongs on standard output.
+pub const USAGE: &str = "Usage: sattach [options] <jobid.stepid>\n";
+
 fn parse_task_filter(value: &str) -> Result<Option<String>, ValueError> {
     match value {
         "all" => Ok(None),
@@ -81,7 +84,7 @@ pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionEr
 }
 
 fn usage_error(reason: &str) -> OptionError {
-    OptionError { text: format!("sattach: error: {reason}\nUsage: sattach [options] <jobid.stepid>\n"), status: 1 }
+    OptionError { text: format!("sattach: error: {reason}\n{USAGE}"), status: 1 }
 }
 
 #[cfg(test)]

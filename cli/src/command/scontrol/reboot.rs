@@ -4,10 +4,13 @@ use gpun_compat::{
     names::error::{self, Operation},
     text::hostlist,
 };
-use gpun_proto::core::{
-    Outcome, Refusal,
-    command::{Act, NodeChange},
-    reboot::{NextState, RebootRequest},
+use gpun_proto::{
+    core::{
+        Outcome, Refusal,
+        command::{Act, NodeChange},
+        reboot::{NextState, RebootRequest},
+    },
+    quick::BlockingClient,
 };
 
 use super::{act, fail};
@@ -28,7 +31,7 @@ pub fn request(words: &[String]) -> u8 {
     };
     let names = match act::resolve_nodes(&mut client, host_list) {
         Ok(Some(names)) => names,
-        Ok(None) => return fail(&format!("{ERROR_PREFIX}Invalid node name specified")),
+        Ok(None) => return refuse_names(&mut client),
         Err(error) => return slurm::failed(ERROR_PREFIX, &error),
     };
     let mut without_program = Vec::new();
@@ -52,6 +55,18 @@ pub fn request(words: &[String]) -> u8 {
          {ERROR_PREFIX}Unspecified error",
         hostlist::compress(without_program)
     ))
+}
+
+/// Refuses a host list with an unknown node. If no node has a reboot program, other names would not help, so that is
+/// the error, as in Slurm.
+fn refuse_names(client: &mut BlockingClient) -> u8 {
+    match controller::list_nodes(client, Vec::new()) {
+        Ok((views, _)) if views.iter().any(|view| view.node.inventory.boot.is_some()) => {
+            fail(&format!("{ERROR_PREFIX}Invalid node name specified"))
+        }
+        Ok(_) => fail(&format!("scontrol: error: RebootProgram isn't defined\n{ERROR_PREFIX}Unspecified error")),
+        Err(error) => slurm::failed(ERROR_PREFIX, &error),
+    }
 }
 
 /// Runs `scontrol cancel_reboot`.
