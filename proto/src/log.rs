@@ -1,21 +1,85 @@
-//! Sets up the daemons' log.
+//! Sets up the daemons' log, and changes its level while they run.
 
 use std::{
     error::Error,
     io::{IsTerminal, stderr},
+    sync::OnceLock,
 };
 
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{
+    EnvFilter, Registry, filter::LevelFilter, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
+};
+
+use crate::pb::LogLevel;
+
+/// Replaces the filter of the log, of which a process has only one.
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+
+/// Why the level of the log was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum LevelError {
+    #[error("the request names no known log level")]
+    UnknownLevel,
+    #[error("this process has no log")]
+    NotStarted,
+    #[error("cannot replace the filter of the log: {0}")]
+    Reload(#[from] reload::Error),
+}
 
 /// Sends the log to standard error, as text or as lines of JSON. The variable `GPUN_LOG` selects what is logged.
 pub fn start(json: bool) {
     let filter = EnvFilter::try_from_env("GPUN_LOG").unwrap_or_else(|_| EnvFilter::new("info,openraft=error"));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
-    if json { log.json().init() } else { log.with_ansi(stderr().is_terminal()).init() }
+    let (filter, handle) = reload::Layer::new(filter);
+    let log = tracing_subscriber::registry().with(filter);
+    if json {
+        log.with(fmt::layer().json().with_writer(stderr)).init();
+    } else {
+        log.with(fmt::layer().with_ansi(stderr().is_terminal()).with_writer(stderr)).init();
+    }
+    FILTER.get_or_init(|| handle);
+}
+
+/// Logs at `level` from now on, whatever `GPUN_LOG` has selected.
+pub fn set_level(level: LogLevel) -> Result<(), LevelError> {
+    let filter = EnvFilter::new(directives(level).ok_or(LevelError::UnknownLevel)?);
+    Ok(FILTER.get().ok_or(LevelError::NotStarted)?.reload(filter)?)
+}
+
+/// Returns the filter for a level. Only gpunion's own crates, whose names begin with `gpun`, log more than by default,
+/// because libraries would log every frame of every connection.
+fn directives(level: LogLevel) -> Option<String> {
+    let own = match level {
+        LogLevel::Unspecified => return None,
+        LogLevel::Off => LevelFilter::OFF,
+        LogLevel::Error => LevelFilter::ERROR,
+        LogLevel::Warn => LevelFilter::WARN,
+        LogLevel::Info => LevelFilter::INFO,
+        LogLevel::Debug => LevelFilter::DEBUG,
+        LogLevel::Trace => LevelFilter::TRACE,
+    };
+    Some(format!("{},openraft={},gpun={own}", own.min(LevelFilter::INFO), own.min(LevelFilter::ERROR)))
 }
 
 /// Formats an error and its causes on one line.
 pub fn with_causes(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_never_log_more_than_by_default() {
+        let rows = [
+            (LogLevel::Unspecified, None),
+            (LogLevel::Off, Some("off,openraft=off,gpun=off")),
+            (LogLevel::Warn, Some("warn,openraft=error,gpun=warn")),
+            (LogLevel::Trace, Some("info,openraft=error,gpun=trace")),
+        ];
+        for (level, expected) in rows {
+            assert_eq!(directives(level).as_deref(), expected, "{level:?}");
+        }
+    }
 }

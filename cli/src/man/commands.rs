@@ -727,6 +727,12 @@ const SCONTROL: &[(&str, &str, &str)] = &[
     ("requeuehold", "JOBS", "Like `requeue`, and then holds the jobs."),
     ("resume", "JOBS", "Resumes suspended jobs."),
     (
+        "setdebug",
+        "LEVEL",
+        "Changes what the leading controller logs, until it is restarted. The levels are quiet, fatal, error, info, \
+         verbose, debug and debug2 to debug5, or 0 to 9. `update SlurmctldDebug=LEVEL` does the same. Only for root.",
+    ),
+    (
         "show",
         "ENTITY [NAME]",
         "Shows all about jobs, nodes, partitions, reservations, licenses or the configuration (`config`); \

@@ -21,6 +21,7 @@ const SLURM_CALL_NAMES: &[(&str, &str, u32)] = &[
     ("ListJobs", "REQUEST_JOB_INFO", 2003),
     ("ListNodes", "REQUEST_NODE_INFO", 2007),
     ("ListPartitions", "REQUEST_PARTITION_INFO", 2009),
+    ("SetLogLevel", "REQUEST_SET_DEBUG_LEVEL", 1010),
     ("ShowCluster", "REQUEST_BUILD_INFO", 2001),
     ("ShowStats", "REQUEST_STATS_INFO", 2035),
     ("Submit", "REQUEST_SUBMIT_BATCH_JOB", 4003),

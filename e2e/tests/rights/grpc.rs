@@ -41,7 +41,7 @@ const METHODS_WITHOUT_JOB: &[(Call, &[&str])] = &[
     (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
     (Call::ListShares, &["Queue/ListShares"]),
     (Call::ManageCluster, &["Controller/ChangeMember", "Controller/Admit", "Members/TakeNumber"]),
-    (Call::ManageCluster, &["Members/Configure", "Members/Rekey"]),
+    (Call::ManageCluster, &["Members/Configure", "Members/Rekey", "Members/SetLogLevel"]),
     (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
     (Call::MakeToken, &["Web/MakeToken"]),
     (Call::MakeLoginLink, &["Web/MakeLink"]),

@@ -13,6 +13,7 @@ use gpun_proto::{
     MESSAGE_MAX_BYTES,
     admission::{ConnectionHandle, Peer},
     decode, encode,
+    log::{self, LevelError},
     meter::metered_response,
     pb::{
         self, controller_server::Controller, create_step_reply, lists_server::Lists, members_server::Members,
@@ -279,6 +280,17 @@ impl Members for GrpcService {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         service.rekey().await?;
         Ok(Response::new(pb::RekeyReply {}))
+    }
+
+    async fn set_log_level(&self, request: Request<pb::SetLogLevelRequest>) -> GrpcResult<pb::SetLogLevelReply> {
+        self.permit(&request, Call::ManageCluster)?;
+        let level = request.get_ref().level();
+        log::set_level(level).map_err(|error| match error {
+            LevelError::UnknownLevel => Status::invalid_argument(error.to_string()),
+            LevelError::NotStarted | LevelError::Reload(_) => Status::internal(error.to_string()),
+        })?;
+        tracing::info!(?level, "the log level was changed");
+        Ok(Response::new(pb::SetLogLevelReply {}))
     }
 
     async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<Self::FetchBackupStream> {

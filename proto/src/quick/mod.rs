@@ -398,6 +398,10 @@ impl BlockingClient {
         /// Replaces the cluster's key.
         rekey, "Members/Rekey", RekeyRequest, RekeyReply
     );
+    unary!(
+        /// Changes what the leader logs.
+        set_log_level, "Members/SetLogLevel", SetLogLevelRequest, SetLogLevelReply
+    );
 
     /// Fetches a copy of the whole state, one part of a file at a time.
     pub fn fetch_backup(&mut self, each: impl FnMut(pb::BackupPart)) -> Result<(), CallError> {

@@ -1,5 +1,4 @@
-//! Answers the commands with which administrators control Slurm's daemons. gpunion carries out none of them, and
-//! refuses in Slurm's words where there are any.
+//! Refuses those commands for Slurm's daemons that gpunion does not carry out, in Slurm's words where there are any.
 
 /// A command that gpunion does not carry out, with the error messages for it.
 struct UnsupportedVerb {
@@ -33,18 +32,13 @@ const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
     verb(
         "schedloglevel",
         "slurm_set_schedlog_level error: Permission denied",
-        "slurm_set_schedlog_level error: restart the controller with GPUN_LOG set to change its logging; gpun why JOB \
+        "slurm_set_schedlog_level error: the scheduler has no log of its own; gpun why JOB \
          shows why a job is waiting",
-    ),
-    verb(
-        "setdebug",
-        "slurm_set_debug_level error: Permission denied",
-        "slurm_set_debug_level error: restart the controller with GPUN_LOG set to change its logging",
     ),
     verb(
         "setdebugflags",
         "slurm_set_debug_flags error: Permission denied",
-        "slurm_set_debug_flags error: restart the controller with GPUN_LOG set to change its logging",
+        "slurm_set_debug_flags error: gpunion has no debug flags; scontrol setdebug changes the level of its log",
     ),
     verb(
         "shutdown",
@@ -58,25 +52,14 @@ const UNSUPPORTED_VERBS: &[UnsupportedVerb] = &[
     ),
 ];
 
-/// The levels that `setdebug` takes, besides their numbers.
-const DEBUG_LEVELS: &[&str] =
-    &["quiet", "fatal", "error", "info", "verbose", "debug", "debug2", "debug3", "debug4", "debug5"];
-
 /// Returns the error message for an unsupported command, or `None` if `keyword` is not one of them.
 pub fn answer(keyword: &str, words: &[String], is_root: bool) -> Option<String> {
     let verb = UNSUPPORTED_VERBS.iter().find(|verb| verb.keyword == keyword)?;
-    let needs_argument =
-        matches!(keyword, "setdebug" | "setdebugflags" | "schedloglevel" | "fsdampeningfactor" | "power");
-    match (keyword, words) {
-        (_, []) if needs_argument => return Some(format!("too few arguments for keyword:{keyword}")),
-        ("setdebug", [level, ..]) if !is_level(level) => return Some(format!("invalid debug level: {level}")),
-        _ => {}
+    let needs_argument = matches!(keyword, "setdebugflags" | "schedloglevel" | "fsdampeningfactor" | "power");
+    if needs_argument && words.is_empty() {
+        return Some(format!("too few arguments for keyword:{keyword}"));
     }
     Some(if is_root { verb.for_root } else { verb.for_users }.to_owned())
-}
-
-fn is_level(level: &str) -> bool {
-    DEBUG_LEVELS.contains(&level.to_ascii_lowercase().as_str()) || level.parse::<u32>().is_ok_and(|number| number < 10)
 }
 
 #[cfg(test)]
@@ -85,12 +68,10 @@ mod tests {
 
     #[test]
     fn verbs_are_answered() {
-        let rows: [(&str, &[&str], bool, Option<&str>); 9] = [
+        let rows: [(&str, &[&str], bool, Option<&str>); 7] = [
             ("show", &[], true, None),
             ("reconfigure", &[], false, Some("slurm_reconfigure error: Invalid user id")),
-            ("setdebug", &["info"], false, Some("slurm_set_debug_level error: Permission denied")),
-            ("setdebug", &["foo"], false, Some("invalid debug level: foo")),
-            ("setdebug", &[], false, Some("too few arguments for keyword:setdebug")),
+            ("power", &[], false, Some("too few arguments for keyword:power")),
             ("setdebugflags", &["+backfill"], false, Some("slurm_set_debug_flags error: Permission denied")),
             ("shutdown", &[], false, Some("slurm_shutdown error: Invalid user id")),
             ("power", &["up", "n1"], false, Some("scontrol_power_nodes error: Invalid user id")),

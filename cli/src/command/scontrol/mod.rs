@@ -5,6 +5,7 @@
 
 mod act;
 mod admin;
+mod debug;
 mod hosts;
 mod notify;
 mod partition;
@@ -143,7 +144,8 @@ fn run_command(options: &mut Options, words: &[String], out: &mut Out) -> u8 {
         ("resume", jobs) => act::apply(act::JobAction::Resume, jobs),
         ("token", words) => super::token::scontrol(words, out),
         ("top", jobs) => top::run(jobs),
-        ("update", changes) => act::update(changes, out),
+        ("update", changes) => debug::update(changes).unwrap_or_else(|| act::update(changes, out)),
+        ("setdebug", words) => debug::set(words),
         ("create" | "delete", words) => {
             partition::run(keyword, words).unwrap_or_else(|| reservation::run(keyword, words, out))
         }

@@ -34,6 +34,7 @@ const COMMAND_SUMMARIES: &[(&str, &str)] = &[
     ("listpids [JOB[.STEP]] [NODE]", "the processes of jobs on this machine"),
     ("pidinfo PID", "the job of a process on this machine, and when it ends"),
     ("completing", "jobs that are being cleaned up"),
+    ("setdebug LEVEL", "change what the leading controller logs, from quiet to debug5; for root"),
     ("ping", "check whether the controller answers"),
     ("errnumstr NUMBER", "the text of a Slurm error number"),
     ("version, help, quit", ""),
