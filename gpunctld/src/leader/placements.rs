@@ -13,16 +13,16 @@ use crate::log::propose::Proposer;
 pub(super) async fn propose(proposer: &Proposer, commands: Vec<Command>) -> Vec<(JobId, Refusal)> {
     let mut proposals = Vec::with_capacity(commands.len());
     for command in commands {
-        let proposer = proposer.clone();
         let job = placed_job(&command);
-        proposals.push((job, tokio::spawn(async move { proposer.propose(command).await })));
+        // The tasks of an array get their job ids in this order.
+        proposals.push((job, proposer.enqueue(command).await));
     }
     let mut refused = Vec::new();
     for (job, proposal) in proposals {
-        match (proposal.await, job) {
-            (Ok(Ok(Outcome::Refused(refusal))), Some(job)) => refused.push((job, refusal)),
-            (Ok(Ok(Outcome::Refused(refusal))), None) => tracing::debug!(%refusal, "a plan's command came too late"),
-            (Ok(Err(error)), _) => tracing::warn!(%error, "cannot record a placement"),
+        match (proposal.outcome().await, job) {
+            (Ok(Outcome::Refused(refusal)), Some(job)) => refused.push((job, refusal)),
+            (Ok(Outcome::Refused(refusal)), None) => tracing::debug!(%refusal, "a plan's command came too late"),
+            (Err(error), _) => tracing::warn!(%error, "cannot record a placement"),
             _ => {}
         }
     }

@@ -107,10 +107,26 @@ impl Proposer {
     /// # Errors
     /// After some errors the command may have been applied all the same. [`ProposeError`] says which those are.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.enqueue(command).await.outcome().await
+    }
+
+    /// Hands a command in without waiting for its outcome. Commands that share an entry keep the order of these calls.
+    pub(crate) async fn enqueue(&self, command: Command) -> QueuedCommand {
         let (reply, outcome) = oneshot::channel();
         let bytes = encode(&command).len();
-        self.queue.send(Proposal { command, bytes, reply }).await.map_err(|_| ProposeError::Shutdown)?;
-        outcome.await.map_err(|_| ProposeError::Shutdown)?
+        // A closed queue drops the sender of the reply, which the receiver reports.
+        let _ = self.queue.send(Proposal { command, bytes, reply }).await;
+        QueuedCommand(outcome)
+    }
+}
+
+/// A command that was handed in with [`Proposer::enqueue`].
+pub(crate) struct QueuedCommand(oneshot::Receiver<Result<Outcome, ProposeError>>);
+
+impl QueuedCommand {
+    /// Waits for the result that [`Proposer::propose`] would return.
+    pub(crate) async fn outcome(self) -> Result<Outcome, ProposeError> {
+        self.0.await.map_err(|_| ProposeError::Shutdown)?
     }
 }
 
