@@ -12,6 +12,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_proto::{
+    background::background_socket,
     pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
@@ -27,6 +28,9 @@ pub const BUFFER: usize = 256 << 10;
 
 /// The most names in one request.
 pub const NAMES_MAX: usize = 50_000;
+
+/// The most memory that is taken for a body before its bytes have arrived. A checkpoint's chunk fits into it.
+const RESERVED_BYTES_MAX: u64 = 2 << 20;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -143,9 +147,17 @@ impl Depot {
 
     /// Connects as the node that runs this attempt of a job, or with attempt 0 as the job's user.
     pub fn for_job(socket: &Path, job_id: u32, attempt: u32) -> io::Result<Self> {
-        let mut depot = Self::connect(socket)?;
-        depot.ask(Ask::Job(DepotJob { job_id, attempt }))?;
-        Ok(depot)
+        Self::connect(socket)?.open_job(job_id, attempt)
+    }
+
+    /// Works like [`Depot::for_job`], for a connection that yields to the machine's other traffic where it can.
+    pub fn for_checkpoint(socket: &Path, job_id: u32, attempt: u32) -> io::Result<Self> {
+        Self::connect(&background_socket(socket)).or_else(|_| Self::connect(socket))?.open_job(job_id, attempt)
+    }
+
+    fn open_job(mut self, job_id: u32, attempt: u32) -> io::Result<Self> {
+        self.ask(Ask::Job(DepotJob { job_id, attempt }))?;
+        Ok(self)
     }
 
     /// Sends a request and waits for its answer. A refusal is an error.
@@ -235,7 +247,7 @@ pub(crate) fn read_whole(from: &mut dyn Read, size: u64, longest: u64) -> io::Re
     if size > longest {
         return Err(DepotError::Invalid("the depot's copy is larger than allowed".to_owned()).into());
     }
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(size.min(RESERVED_BYTES_MAX) as usize);
     from.take(size).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

@@ -247,6 +247,21 @@ fn a_job_outlives_its_lease_while_the_daemons_are_down() {
 #[test]
 fn a_job_moves_between_machines_that_share_no_vault() {
     let (cluster, _machines) = start_two_machines();
+    move_there_and_back(&cluster);
+}
+
+/// Both machines drop all connections from outside, so each fetches the other's checkpoint through the controller.
+#[test]
+fn a_checkpoint_is_fetched_from_behind_a_firewall() {
+    let (cluster, machines) = start_two_machines();
+    for machine in &machines {
+        machine.run("iptables -A INPUT -i eth0 -p tcp --syn -j DROP");
+    }
+    move_there_and_back(&cluster);
+}
+
+/// Moves a job from n1 to n2 and back, and checks that it has lost nothing.
+fn move_there_and_back(cluster: &Cluster) {
     let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count.out", "--wrap", COUNT]);
     for (node, next) in [("n1", "n2"), ("n2", "n1")] {
         cluster.wait_more_lines("count.out", 20);

@@ -240,7 +240,7 @@ fn is_relayed(cluster: &Cluster, uid: u32, job_id: u32) -> bool {
     let connected = UnixStream::connect(cluster.dir().join(RELAY_SOCKET));
     seteuid(Uid::from_raw(0)).unwrap();
     let mut stream = connected.unwrap();
-    stream.write_all(&frame(&pb::RelayTo { job_id, node: "n1".into() })).unwrap();
+    stream.write_all(&frame(&pb::RelayTo { job_id, node: "n1".into(), ..pb::RelayTo::default() })).unwrap();
     let mut answer = [0; 1024];
     let length = stream.read(&mut answer).unwrap();
     length > 0 && !String::from_utf8_lossy(&answer).contains("you have no job")

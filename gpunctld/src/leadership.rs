@@ -70,7 +70,10 @@ use crate::{
         volatile::{ControllerInfo, VolatileState},
     },
     log::{app::StateMachine, propose::Proposer},
-    network::{join::Admission, listeners::LeaderServices, nodes::NodeService, relay::RelayService},
+    network::{
+        checkpoint_relay::CheckpointRelays, join::Admission, listeners::LeaderServices, nodes::NodeService,
+        relay::RelayService,
+    },
     users::UserDirectory,
 };
 
@@ -216,14 +219,15 @@ impl Leadership {
         term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits));
 
         let (users, user_connections) = mpsc::channel(1);
-        let router = user_router(service, volatile);
+        let router = user_router(service, volatile.clone());
         term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(user_connections), term.stopped()));
 
         let (nodes, node_connections) = mpsc::channel(1);
         let router = node_router(node_service);
         term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(node_connections), term.stopped()));
 
-        let relays = Arc::new(RelayService { store: store.clone(), events });
+        let checkpoints = CheckpointRelays::default();
+        let relays = Arc::new(RelayService { store: store.clone(), events, volatile, checkpoints });
         LeaderServices { users, nodes, http, relays, admission }
     }
 

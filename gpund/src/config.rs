@@ -392,6 +392,7 @@ impl MachineConfig {
             at: self.vault.clone().unwrap_or_else(|| cluster_dir.join("vault").to_string_lossy().into_owned()),
             options: self.vault_options.clone(),
             pace: (self.vault_mib_s > 0).then_some(pace),
+            relay: Some(cluster_dir.join(gpun_proto::step::RELAY_SOCKET)),
             ..VaultLocation::default()
         }
     }

@@ -10,6 +10,7 @@
 //! | [`pieces`] | cuts large values into messages of a bounded size |
 //! | [`trust`] | keys, certificates and TLS between machines |
 //! | [`errand`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
+//! | [`background`] | makes the connections that carry checkpoints yield to other traffic |
 //! | [`known`] | a stream together with the identity of its peer |
 //! | [`admission`], [`meter`] | limits on each user's connections and memory |
 //! | [`step`] | frames between `srun` and a step's node |
@@ -21,6 +22,7 @@
 //! | [`mod@file`], [`log`], [`gres`], [`mountinfo`] | helpers that daemons and commands share |
 
 pub mod admission;
+pub mod background;
 pub mod caller;
 pub mod client;
 pub mod errand;

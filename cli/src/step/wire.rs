@@ -196,7 +196,7 @@ fn digest_of_token(hello: &StepHello) -> Digest {
 /// Asks a controller to relay a connection to a node that cannot be reached directly.
 fn connect_through_relay(cluster_dir: &Path, node: &StepNode, job_id: u32) -> io::Result<UnixStream> {
     let mut stream = connect_to_any_relay(cluster_dir)?;
-    stream.write_all(&frame(&RelayTo { job_id, node: node.name.clone() }))?;
+    stream.write_all(&frame(&RelayTo { job_id, node: node.name.clone(), ..RelayTo::default() }))?;
     Ok(stream)
 }
 

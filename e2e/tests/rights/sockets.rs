@@ -68,7 +68,7 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
 /// Asks the relay for a connection to each job's node. If that is allowed, the answer is the node's challenge.
 pub fn try_relay(scene: &Scene, caller: &Caller, findings: &mut Findings) {
     for job in &scene.jobs {
-        let request = pb::RelayTo { job_id: job.id, node: job.node.to_owned() };
+        let request = pb::RelayTo { job_id: job.id, node: job.node.to_owned(), ..pb::RelayTo::default() };
         let answer: pb::FromStep = first_answer(send(scene, caller, RELAY_SOCKET, &request));
         let was_allowed = matches!(answer.message, Some(pb::from_step::Message::Challenge(_)));
         findings.record(caller, "relay", Call::EnterJob, Some(job), was_allowed);

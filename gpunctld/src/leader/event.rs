@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use gpun_control::StreamId;
 use gpun_core::{JobId, NodeId};
-use gpun_proto::pb;
+use gpun_proto::{background::TrafficClass, pb};
 use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
@@ -35,6 +35,8 @@ pub enum LoopEvent {
     /// A client wants to reach a step on a node through the controller.
     Relay {
         node: NodeId,
+        /// `Background` if the client is another node, which fetches a checkpoint.
+        class: TrafficClass,
         /// Receives the node's call. The loop drops it if the node is not attached.
         waiter: oneshot::Sender<RelayCall>,
     },
@@ -53,6 +55,10 @@ pub enum LoopEvent {
     },
     /// A node answers an [`LoopEvent::Ask`].
     Answered { node: NodeId, answer: pb::NodeAnswer },
+    /// A node that expects a job asks which of its chunks are stored.
+    AskChunkNames { node: NodeId, request: pb::AskChunkNames },
+    /// A node answers an [`LoopEvent::AskChunkNames`].
+    ChunkNames { node: NodeId, answer: pb::ChunkNames },
     /// The set of controllers has changed.
     OtherControllers {
         /// The addresses of all controllers.

@@ -20,6 +20,7 @@ use gpun_core::{
     Command, JobId, MemoryMib, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport, gpu::GPUS_MAX,
 };
 use gpun_proto::{
+    background::TrafficClass,
     decode,
     log::with_causes,
     pb::{self, to_node},
@@ -29,6 +30,7 @@ use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
+    chunk_names,
     event::{LoopEvent, MeasurementSender},
     feed::{NodeFeed, attempt_of},
     launch,
@@ -183,7 +185,7 @@ impl Shell {
                 }
             }
             LoopEvent::Health { node, health } => self.answer_heartbeat(node, health),
-            LoopEvent::Relay { node, waiter } => self.request_relay(node, waiter),
+            LoopEvent::Relay { node, class, waiter } => self.request_relay(node, class, waiter),
             LoopEvent::Relayed { node_name, number, call } => match self.relays.answer(&node_name, number) {
                 Some(waiter) => drop(waiter.send(call)),
                 None => tracing::warn!("a node opened a relay that nobody is waiting for; closing it"),
@@ -202,6 +204,12 @@ impl Shell {
                 {
                     let _ = waiter.send(answer);
                 }
+            }
+            LoopEvent::AskChunkNames { node, request } => {
+                self.pass_on(chunk_names::route_request(&self.store.view().view, node, request));
+            }
+            LoopEvent::ChunkNames { node, answer } => {
+                self.pass_on(chunk_names::route_answer(&self.store.view().view, &self.volatile, node, answer));
             }
             LoopEvent::OtherControllers { addresses, told } => {
                 self.announce_controllers(addresses);
@@ -457,11 +465,12 @@ impl Shell {
     // Clients' requests to nodes. If one cannot be sent, its client reports that the node does not answer, at once or
     // after a timeout.
 
-    fn request_relay(&mut self, node: NodeId, waiter: oneshot::Sender<RelayCall>) {
+    fn request_relay(&mut self, node: NodeId, class: TrafficClass, waiter: oneshot::Sender<RelayCall>) {
         let Some(outlet) = self.outlets.get(&node) else { return };
         let name = node_name(&self.store.view().view, node).to_owned();
         let number = self.relays.ask(name, waiter);
-        outlet.try_send(to_node::Message::Relay(pb::OpenRelay { number }));
+        let is_for_checkpoint = class == TrafficClass::Background;
+        outlet.try_send(to_node::Message::Relay(pb::OpenRelay { number, is_for_checkpoint }));
     }
 
     fn request_measurements(&mut self, job: JobId, nodes: &[NodeId], answers: &MeasurementSender) {
@@ -483,6 +492,16 @@ impl Shell {
         if outlet.is_mostly_free() {
             let number = self.dashboard_requests.ask(node, waiter);
             outlet.try_send(to_node::Message::Ask(pb::NodeAsk { number, ask: Some(ask) }));
+        }
+    }
+
+    /// Sends a node a message of another node, unless that would take the room of the messages that its jobs need.
+    fn pass_on(&self, routed: Option<(NodeId, to_node::Message)>) {
+        if let Some((node, message)) = routed
+            && let Some(outlet) = self.outlets.get(&node)
+            && outlet.is_mostly_free()
+        {
+            outlet.try_send(message);
         }
     }
 

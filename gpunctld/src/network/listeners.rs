@@ -15,7 +15,7 @@
 //! to controller twice, because members that disagree about the leader would pass it in a circle. Each counts towards
 //! the limits of a [`ConnectionLimiter`] for as long as it holds its [`ConnectionPermit`].
 
-use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{future::pending, io, ops::ControlFlow, sync::Arc, time::Duration};
 
 use gpun_core::{
     authz::{Call, Caller, Subject, authorize},
@@ -31,7 +31,7 @@ use gpun_proto::{
     errand::{Errand, NodeUser},
     known::{IdentifiedStream, Node, NodeStream, local_name},
     quick,
-    trust::{MachineIdentity, Purpose, RemoteStream, Role, bridge, carry_until},
+    trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_as},
 };
 use gpun_raft_store::Store;
 use parking_lot::Mutex;
@@ -294,7 +294,9 @@ impl Listeners {
             return deny(stream, &answer).await;
         }
         let is_controller = machine.role == Role::Controller;
-        let stream = if is_controller { carry_until(stream, key_outdated)? } else { bridge(stream)? };
+        let class = agreed_class(&stream);
+        let stream =
+            if is_controller { carry_as(class, stream, key_outdated)? } else { carry_as(class, stream, pending())? };
         match counted {
             Ok(pass) => {
                 // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.

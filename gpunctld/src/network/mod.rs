@@ -3,6 +3,7 @@
 //! [`listeners`] owns the sockets, and is the place to start reading.
 
 mod callers;
+pub mod checkpoint_relay;
 pub mod http;
 pub mod join;
 pub mod listeners;

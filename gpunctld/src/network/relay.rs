@@ -1,10 +1,11 @@
-//! Relays the connection between `srun` and a step on a node that `srun` cannot reach.
+//! Relays the connection between `srun` and a step on a node that `srun` cannot reach, and likewise between a node
+//! and another whose checkpoint it fetches.
 //!
 //! `srun` connects to the controller, the leader's loop asks the node to call back, and the bytes of both are copied.
 //! The node makes `srun` prove that the step is its own, as on a direct connection. The buffers are bounded, so a slow
 //! reader slows the writer down.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use gpun_core::{
     JobId, NodeId,
@@ -12,6 +13,7 @@ use gpun_core::{
 };
 use gpun_proto::{
     admission::ConnectionPermit,
+    background::TrafficClass,
     pb::{FromStep, RelayTo, Relayed, from_step},
     relay,
     step::{first_frame, frame},
@@ -25,7 +27,11 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use crate::{leader::event::LoopEvent, log::app::StateMachine};
+use super::checkpoint_relay::{CheckpointRelays, node_at};
+use crate::{
+    leader::{event::LoopEvent, volatile::VolatileState},
+    log::app::StateMachine,
+};
 
 /// How long `srun` may take to name the job and the node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,21 +52,44 @@ pub struct RelayService {
     pub store: Store<StateMachine>,
     /// The inbox of the leader's loop.
     pub events: mpsc::Sender<LoopEvent>,
+    pub volatile: Arc<VolatileState>,
+    pub checkpoints: CheckpointRelays,
 }
 
 impl RelayService {
-    /// Serves one connection of `srun`. Holding `_pass` makes it count towards the caller's limit until it ends.
+    /// Serves one connection. Holding `_pass` makes it count towards the caller's limit until it ends.
     pub async fn serve(&self, mut stream: UnixStream, caller: &Caller, _pass: ConnectionPermit) -> io::Result<()> {
         let request: RelayTo = timeout(REQUEST_TIMEOUT, first_frame(&mut stream, REQUEST_MAX_BYTES)).await??;
+        if !request.vault_at.is_empty() {
+            return self.relay_checkpoint(stream, caller, &request.vault_at).await;
+        }
         let Some(node) = self.find_node(caller, &request) else {
             let why = format!("you have no job {} on node {}", request.job_id, request.node);
             return stream.write_all(&refusal(&why)).await;
         };
-        let Some(call) = self.ask_node_to_call(node).await else {
+        let Some(call) = self.ask_node_to_call(node, TrafficClass::Normal).await else {
             let why = format!("node {} is not responding to the controller", request.node);
             return stream.write_all(&refusal(&why)).await;
         };
         copy_both_ways(stream, call).await
+    }
+
+    /// Connects a node to the one that serves its vault at `address`.
+    async fn relay_checkpoint(&self, mut stream: UnixStream, caller: &Caller, address: &str) -> io::Result<()> {
+        let (node, _place) = match self.admit_checkpoint(caller, address) {
+            Ok(admitted) => admitted,
+            Err(why) => return stream.write_all(&refusal(&why)).await,
+        };
+        let Some(call) = self.ask_node_to_call(node, TrafficClass::Background).await else {
+            return stream.write_all(&refusal("the node is not responding")).await;
+        };
+        copy_both_ways(stream, call).await
+    }
+
+    fn admit_checkpoint(&self, caller: &Caller, address: &str) -> Result<(NodeId, ConnectionPermit), String> {
+        let applied = self.store.view();
+        let place = self.checkpoints.admit(&applied.view, caller)?;
+        Ok((node_at(&applied.view, &self.volatile, address)?, place))
     }
 
     /// Returns the requested node if the job runs on it and the caller may enter the job.
@@ -73,9 +102,9 @@ impl RelayService {
         job.run.as_ref()?.holds(node).then_some(node)
     }
 
-    async fn ask_node_to_call(&self, node: NodeId) -> Option<RelayCall> {
+    async fn ask_node_to_call(&self, node: NodeId, class: TrafficClass) -> Option<RelayCall> {
         let (waiter, call) = oneshot::channel();
-        self.events.send(LoopEvent::Relay { node, waiter }).await.ok()?;
+        self.events.send(LoopEvent::Relay { node, class, waiter }).await.ok()?;
         timeout(CALL_BACK_TIMEOUT, call).await.ok()?.ok()
     }
 }

@@ -50,7 +50,8 @@ pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str])
         return Ok(files);
     }
     let upload = NamedUpload { spec, base, trees, files: &files };
-    match try_connected(|| spec.open_depot(), |depot| upload.send_lacking(depot))? {
+    let open_depot = || Depot::for_checkpoint(&spec.depot, spec.job_id, spec.attempt);
+    match try_connected(open_depot, |depot| upload.send_lacking(depot))? {
         Some(lacking) => files.retain(|_, (content, _)| !lacking.contains(content)),
         None => files.clear(),
     }

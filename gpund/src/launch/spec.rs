@@ -481,6 +481,9 @@ pub struct VaultLocation {
     /// trusted.
     #[serde(default, rename = "vault_slot")]
     pub slot: Option<Slot>,
+    /// The controller's socket for relays, through which the vault of a node behind a firewall is reached.
+    #[serde(default, rename = "vault_relay", skip_serializing_if = "Option::is_none")]
+    pub relay: Option<PathBuf>,
 }
 
 /// A limit on the rate of a node's traffic with the vault.

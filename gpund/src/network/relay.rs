@@ -1,10 +1,11 @@
 //! Connects an srun to this node's steps when it cannot dial the node. The node dials the controller instead, and both
-//! forward the bytes of their end of the connection.
+//! forward the bytes of their end of the connection. Another node reaches this one's checkpoints in the same way.
 
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use gpun_proto::background::TrafficClass;
 use gpun_proto::client::connect_link;
 use gpun_proto::pb::{OpenRelay, Relayed};
 use gpun_proto::relay;
@@ -29,9 +30,13 @@ pub async fn carry(controller: String, tls: Tls, request: OpenRelay, steps_at: S
         Ok(step) => step,
         Err(error) => return tracing::warn!(%error, "cannot connect to the socket of this node's steps"),
     };
-    if let Err(error) = relay_both_ways(&controller, &tls, request, &mut step).await {
+    let class = if request.is_for_checkpoint { TrafficClass::Background } else { TrafficClass::Normal };
+    if let Err(error) = relay_both_ways(&controller, &tls.with_class(class), request, &mut step).await {
         tracing::debug!(%error, "a relay connection failed");
-        sleep(RECONNECT_WAIT).await;
+        // A node that fetches a checkpoint begins anew on its next connection.
+        if class == TrafficClass::Normal {
+            sleep(RECONNECT_WAIT).await;
+        }
     }
     // From here on, closing the connection is an orderly end.
     let _ = setsockopt(&step, Linger, &libc::linger { l_onoff: 0, l_linger: 0 });

@@ -144,14 +144,14 @@ async fn read_remote_request(
     // The TCP socket only takes the type of a Unix stream, so that steps need one kind of connection.
     let mut stream = UnixStream::from_std(from_tcp(stream.into_std()?)?)?;
     let nonce: [u8; 32] = rand::random();
-    let challenge = from_step::Message::Challenge(StepChallenge { nonce: nonce.to_vec() });
+    let challenge = from_step::Message::Challenge(StepChallenge { nonce: nonce.to_vec(), answers_series: true });
     stream.write_all(&frame(&FromStep { message: Some(challenge) })).await?;
     match (first_frame::<ToStep>(&mut stream, HELLO_MAX_BYTES).await?.message, desk) {
         (Some(to_step::Message::Hello(hello)), _) => to_request(hello, stream, pass, Some(nonce)).map(Some),
         (Some(to_step::Message::Object(object)), Some(desk)) => {
             // The transfer may take longer than `HELLO_WAIT`.
             tokio::spawn(async move {
-                if let Err(error) = desk.answer(&object, &mut stream).await {
+                if let Err(error) = desk.serve(object, stream).await {
                     tracing::debug!(%error, "cannot send a checkpoint to another node");
                 }
                 drop(pass);

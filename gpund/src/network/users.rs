@@ -12,13 +12,14 @@ use futures_util::TryFutureExt;
 use gpun_core::JobId;
 use gpun_core::command::Identity;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionPermit};
+use gpun_proto::background::{TrafficClass, background_socket};
 use gpun_proto::caller::sealed_job_as_user;
 use gpun_proto::errand::{Errand, NodeUser, dial_any};
 use gpun_proto::known::{User, local_name};
 use gpun_proto::step::RELAY_SOCKET;
 use gpun_proto::trust::Tls;
 use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, quick};
-use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch::Receiver;
@@ -87,6 +88,9 @@ pub(super) const SOCKETS: [ClusterSocket; 4] = [
     ClusterSocket { name: REST_SOCKET, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal },
 ];
 
+/// The sockets through which checkpoints pass. Each has a [`background_socket`] for them.
+const CHECKPOINT_SOCKETS: [&str; 2] = [RELAY_SOCKET, DEPOT_SOCKET];
+
 /// Opens the sockets that a controller would have in the cluster's folder, and serves them in the background.
 pub fn serve(dir: &Path, gate: &ConnectionLimiter, route: &ControllerRoute) -> io::Result<()> {
     for socket in SOCKETS {
@@ -94,8 +98,12 @@ pub fn serve(dir: &Path, gate: &ConnectionLimiter, route: &ControllerRoute) -> i
         if route.apart && socket.name == REST_SOCKET {
             continue;
         }
-        let listener = steps::open(&dir.join(socket.name))?;
-        tokio::spawn(accept(listener, gate.clone(), route.clone(), socket.for_persons()));
+        let path = dir.join(socket.name);
+        tokio::spawn(accept(steps::open(&path)?, gate.clone(), route.clone(), socket.for_persons()));
+        if CHECKPOINT_SOCKETS.contains(&socket.name) {
+            let route = ControllerRoute { tls: route.tls.with_class(TrafficClass::Background), ..route.clone() };
+            tokio::spawn(accept(steps::open(&background_socket(&path))?, gate.clone(), route, socket.for_persons()));
+        }
     }
     Ok(())
 }
@@ -194,8 +202,9 @@ pub(super) async fn forward(
                 let is_leader = controllers.first() == Some(address);
                 let mut updates = route.controllers.clone();
                 let replaced = updates.wait_for(|current| is_leader && current.first() != Some(address));
+                let buffer_bytes = route.tls.class().buffer_bytes();
                 tokio::select! {
-                    _ = copy_bidirectional(&mut stream, &mut upstream) => {}
+                    _ = copy_bidirectional_with_sizes(&mut stream, &mut upstream, buffer_bytes, buffer_bytes) => {}
                     Ok(()) = replaced.map_ok(drop) => {}
                 }
                 return;

@@ -13,7 +13,7 @@ use rustls::{
     crypto::{CryptoProvider, ring},
     version::TLS13,
 };
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional, copy_bidirectional_with_sizes};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -22,10 +22,15 @@ use webpki::EndEntityCert;
 
 use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
 use super::{MachineIdentity, PublicKey, Role};
+use crate::background::TrafficClass;
 use crate::step::enable_keepalive;
 
 /// How long connecting and the TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The name in ALPN for [`Purpose::Peer`] with [`TrafficClass::Background`]. A client offers the plain name too, which a
+/// controller of an earlier version chooses.
+const BACKGROUND_PEER: &[u8] = b"gpun-peer-background";
 
 /// A connection to another machine.
 pub type RemoteStream = TlsStream<TcpStream>;
@@ -78,7 +83,11 @@ impl TrustedKeys {
 
 /// A machine's TLS configuration. Clones share it, so [`Tls::replace`] affects all of them.
 #[derive(Clone)]
-pub struct Tls(watch::Sender<TlsConfigs>);
+pub struct Tls {
+    configs: watch::Sender<TlsConfigs>,
+    /// The class of the connections that this clone dials.
+    class: TrafficClass,
+}
 
 #[derive(Clone)]
 struct TlsConfigs {
@@ -109,7 +118,9 @@ impl ServerSide {
             .with_client_cert_verifier(client_verifier(provider, &all_keys)?)
             .with_single_cert(chain, key)
             .map_err(io::Error::other)?;
-        config.alpn_protocols = Purpose::ALL.map(|purpose| purpose.alpn_name().to_vec()).into();
+        // rustls chooses the first of these names that the client offers.
+        config.alpn_protocols = vec![BACKGROUND_PEER.to_vec()];
+        config.alpn_protocols.extend(Purpose::ALL.map(|purpose| purpose.alpn_name().to_vec()));
         let controller_verifier = client_verifier(provider, &keys.present)?;
         Ok(Self { acceptor: TlsAcceptor::from(Arc::new(config)), controller_verifier })
     }
@@ -158,20 +169,30 @@ impl Tls {
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
         let client = client.map_err(io::Error::other)?.with_root_certificates(root_store(&keys.present));
         let Some((chain, key)) = badge else {
-            return Ok(Self(watch::Sender::new(TlsConfigs {
-                client: Arc::new(client.with_no_client_auth()),
-                server: None,
-            })));
+            return Ok(Self::of(TlsConfigs { client: Arc::new(client.with_no_client_auth()), server: None }));
         };
         let client = client.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(io::Error::other)?;
         let server = Some(ServerSide::new(&provider, keys, chain, key)?);
-        Ok(Self(watch::Sender::new(TlsConfigs { client: Arc::new(client), server })))
+        Ok(Self::of(TlsConfigs { client: Arc::new(client), server }))
+    }
+
+    fn of(configs: TlsConfigs) -> Self {
+        Self { configs: watch::Sender::new(configs), class: TrafficClass::Normal }
+    }
+
+    /// Returns a clone that dials connections of this class. For [`Purpose::Peer`], the controller applies it too.
+    pub fn with_class(&self, class: TrafficClass) -> Self {
+        Self { configs: self.configs.clone(), class }
+    }
+
+    pub fn class(&self) -> TrafficClass {
+        self.class
     }
 
     /// Makes new connections use the configuration of `other`.
     pub fn replace(&self, other: &Self) {
-        let configs = other.0.borrow().clone();
-        self.0.send_replace(configs);
+        let configs = other.configs.borrow().clone();
+        self.configs.send_replace(configs);
     }
 
     /// Returns a future that completes at the next [`Tls::replace`].
@@ -179,7 +200,7 @@ impl Tls {
     /// TLS checks a certificate only in the handshake, so controllers use this to drop their connections to each other
     /// after a change of the cluster's key.
     pub fn replaced(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut configs = self.0.subscribe();
+        let mut configs = self.configs.subscribe();
         async move {
             // An error means that all clones are dropped, so no replacement can come.
             if configs.changed().await.is_err() {
@@ -190,13 +211,17 @@ impl Tls {
 
     /// Dials a controller. Fails with `PermissionDenied` if the server is not a controller of this cluster.
     pub async fn dial(&self, address: &str, purpose: Purpose) -> io::Result<RemoteStream> {
-        let mut config = ClientConfig::clone(&self.0.borrow().client);
+        let mut config = ClientConfig::clone(&self.configs.borrow().client);
         config.alpn_protocols = vec![purpose.alpn_name().to_vec()];
+        if purpose == Purpose::Peer && self.class == TrafficClass::Background {
+            config.alpn_protocols.push(BACKGROUND_PEER.to_vec());
+        }
         let name = ServerName::try_from(CONTROLLER_DNS_NAME).map_err(io::Error::other)?;
         within_handshake_timeout(async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             enable_keepalive(&stream)?;
+            self.class.apply_to(&stream);
             TlsConnector::from(Arc::new(config))
                 .connect(name, stream)
                 .await
@@ -209,13 +234,20 @@ impl Tls {
     /// Performs the server's side of the handshake, and identifies the peer. Fails if the peer's purpose is unknown, or
     /// if it does not belong to the cluster and is not asking to join.
     pub async fn welcome(&self, stream: TcpStream) -> io::Result<(RemoteStream, Peer)> {
-        let server = self.0.borrow().server.clone();
+        let server = self.configs.borrow().server.clone();
         let server = server.ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let stream = within_handshake_timeout(server.acceptor.accept(stream)).await?;
-        let (_, session) = stream.get_ref();
-        let purpose = Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.alpn_name()));
+        let (socket, session) = stream.get_ref();
+        let class = class_named(session.alpn_protocol());
+        class.apply_to(socket);
+        let purpose = match class {
+            TrafficClass::Background => Some(Purpose::Peer),
+            TrafficClass::Normal => {
+                Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.alpn_name()))
+            }
+        };
         let purpose = purpose.ok_or_else(|| io::Error::other("the peer names no known purpose for its connection"))?;
         let who = session.peer_certificates().and_then(|chain| server.identify(chain));
         if who.is_none() && purpose != Purpose::Join {
@@ -223,6 +255,16 @@ impl Tls {
         }
         Ok((TlsStream::Server(stream), Peer { purpose, who }))
     }
+}
+
+/// Returns the class that a name in ALPN stands for.
+fn class_named(alpn_name: Option<&[u8]>) -> TrafficClass {
+    if alpn_name == Some(BACKGROUND_PEER) { TrafficClass::Background } else { TrafficClass::Normal }
+}
+
+/// Returns the class on which both sides of a connection have agreed.
+pub fn agreed_class(stream: &RemoteStream) -> TrafficClass {
+    class_named(stream.get_ref().1.alpn_protocol())
 }
 
 /// Returns the identity in a certificate, which must have been verified already.
@@ -256,14 +298,24 @@ pub fn bridge(far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::
 
 /// Works like [`bridge`], but breaks the connection when `end` completes.
 pub fn carry_until(
+    far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    end: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<UnixStream> {
+    carry_as(TrafficClass::Normal, far, end)
+}
+
+/// Works like [`carry_until`], with the buffers that suit `class`.
+pub fn carry_as(
+    class: TrafficClass,
     mut far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<UnixStream> {
+    let buffer_bytes = class.buffer_bytes();
     let (mut near, ours) = UnixStream::pair()?;
     tokio::spawn(async move {
         // Errors are dropped, because the reader of the local stream notices that it has ended.
         tokio::select! {
-            _ = copy_bidirectional(&mut far, &mut near) => {}
+            _ = copy_bidirectional_with_sizes(&mut far, &mut near, buffer_bytes, buffer_bytes) => {}
             () = end => {}
         }
     });
@@ -296,6 +348,7 @@ pub(crate) fn dial_blocking(
 
 #[cfg(test)]
 mod tests {
+    use nix::sys::socket::{getsockopt, sockopt};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -330,6 +383,27 @@ mod tests {
         match (visited, answered) {
             (Ok(heard), Ok(peer)) if heard == "come in" => Ok(peer),
             (visited, answered) => Err(format!("{visited:?} {answered:?}")),
+        }
+    }
+
+    #[tokio::test]
+    async fn both_sides_mark_a_connection_that_is_dialled_for_the_background() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::open(&dir.path().join("key")).unwrap();
+        let controller = badge(&authority, Role::Controller, "1").0.tls().unwrap();
+        let node = badge(&authority, Role::Provider, "lab").0.tls().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        for class in [TrafficClass::Normal, TrafficClass::Background] {
+            let tls = node.with_class(class);
+            let welcome = async { controller.welcome(listener.accept().await?.0).await };
+            let (dialled, welcomed) = tokio::join!(tls.dial(&address, Purpose::Peer), welcome);
+            let (accepted, peer) = welcomed.unwrap();
+            assert_eq!(peer.purpose, Purpose::Peer);
+            for stream in [dialled.unwrap(), accepted] {
+                let is_marked = getsockopt(stream.get_ref().0, sockopt::Ipv4Tos).unwrap() != 0;
+                assert_eq!((agreed_class(&stream), is_marked), (class, class == TrafficClass::Background));
+            }
         }
     }
 

@@ -37,7 +37,9 @@ const ROUTE_ADVICE: &str = "both nodes need a free GPU of the same model and dri
                             passed; `gpun devices` shows them";
 const SUBMIT_ADVICE: &str = "run this with --from where you can submit jobs: on a controller's machine or a login \
                              node. SBATCH_PARTITION, SBATCH_ACCOUNT and SBATCH_CONTAINER_IMAGE apply to the job";
-const MOVE_ADVICE: &str = "see whether both nodes have the same CRIU and processor, and reach the same vault or depot; \
+const MOVE_ADVICE: &str = "see whether both nodes have the same CRIU and processor. If they share no vault, the \
+                           checkpoint goes from node to node, or past a firewall through the controller, unless that \
+                           is of an earlier version; \
                            `sacct -D -X -o NodeList,State,SystemComment%200` shows the job's moves";
 
 /// How long the job may take for each start, and to leave a node.

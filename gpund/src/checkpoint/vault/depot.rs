@@ -84,7 +84,7 @@ impl DepotObjects {
         let idle = self.idle_connections.lock().pop();
         match idle {
             Some(connection) => Ok(connection),
-            None => Depot::for_job(&self.socket, self.job, self.attempt),
+            None => Depot::for_checkpoint(&self.socket, self.job, self.attempt),
         }
     }
 }
