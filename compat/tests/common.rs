@@ -79,6 +79,8 @@ pub fn idle_node(id: u32, name: &str, inventory: Inventory, since: TimeMs) -> No
         departures: Vec::new(),
         watched_since: None,
         cached: Vec::new(),
+        expected_moves: Vec::new(),
+        arrivals: Vec::new(),
         reboot: None,
         fetches: Vec::new(),
     }

@@ -118,8 +118,8 @@ impl Leader {
         }
         acts.extend(self.nodes.check_liveness(state, now.ms));
         acts.extend(self.clients.cancel_abandoned(state, now.ms));
-        if state.queue_len() > 0 {
-            // A job's begin time can arrive without any new entry.
+        if crate::planning::has_work(state) {
+            // A job's begin time can arrive, and an expected move can expire, without any new entry.
             self.planning.request();
         }
         acts

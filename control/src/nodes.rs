@@ -132,8 +132,21 @@ impl NodeStreams {
 /// Compares two documents without their time stamps.
 fn has_same_content(a: &Desired, b: &Desired) -> bool {
     // Every field is named, so that a new one cannot be forgotten here.
-    let Desired { as_of: _, jobs, porters, fetches, kill_wait_s, node_down_s, is_drained, is_full, exits, reboot } = a;
+    let Desired {
+        as_of: _,
+        jobs,
+        porters,
+        fetches,
+        arrivals,
+        kill_wait_s,
+        node_down_s,
+        is_drained,
+        is_full,
+        exits,
+        reboot,
+    } = a;
     *jobs == b.jobs
+        && *arrivals == b.arrivals
         && *porters == b.porters
         && *fetches == b.fetches
         && *kill_wait_s == b.kill_wait_s

@@ -48,7 +48,7 @@ impl PlanTimer {
             return None;
         }
         self.wanted = false;
-        if state.queue_len() == 0 {
+        if !has_work(state) {
             return Some(Act::NothingToPlan);
         }
         self.count += 1;
@@ -96,6 +96,11 @@ impl PlanTimer {
         }
         Some(Act::GiveUpPlan { number: running.number })
     }
+}
+
+/// Returns true if a job waits, or a move needs a next node or is over.
+pub(crate) fn has_work(state: &State) -> bool {
+    state.queue_len() > 0 || state.nodes().any(|node| node.has_move_records())
 }
 
 #[cfg(test)]

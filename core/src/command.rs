@@ -31,7 +31,7 @@ pub use crate::former::command::*;
 /// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older
 /// build could not decode, or would apply differently, needs a new version: that is how the older build knows that it
 /// must stop.
-pub const ENTRY_VERSION: u16 = crate::version::REQUEST_RULES;
+pub const ENTRY_VERSION: u16 = crate::version::FAST_MOVES;
 
 /// An entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -200,6 +200,8 @@ impl JobReport {
             | JobEvent::Leaving { .. }
             | JobEvent::ImageFetched
             | JobEvent::Training(_)
+            | JobEvent::SlowSave(_)
+            | JobEvent::MoveExpected(_)
             | JobEvent::RunsPyTorch => {}
         }
     }
@@ -262,6 +264,12 @@ pub enum JobEvent {
     /// A process of a batch job without `--checkpoint=training` has loaded PyTorch.
     #[n(22)]
     RunsPyTorch,
+    /// Saving the job would take longer than the machine's owner allows. `None` means that this is no longer so.
+    #[n(25)]
+    SlowSave(#[n(0)] Option<crate::grace::SlowSave>),
+    /// The node saves the job so that it can move, or will soon. `false` withdraws that. See [`crate::arrival`].
+    #[n(40)]
+    MoveExpected(#[n(0)] bool),
 }
 
 /// A node's report of the end of a step.
@@ -723,6 +731,14 @@ pub enum Command {
         user: Box<crate::cron::CronUser>,
         #[n(1)]
         zone: crate::cron::ZoneOffsets,
+    },
+    /// Replaces the list of the moving jobs whose checkpoints a node fetches ahead. See [`crate::arrival`].
+    #[n(90)]
+    ExpectJobs {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        arrivals: Vec<crate::arrival::Arrival>,
     },
     /// Orders a node to fetch the image of a waiting job. See [`crate::prefetch`].
     #[n(49)]

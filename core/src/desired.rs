@@ -8,6 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     accounting::PreemptMode,
+    arrival::Arrival,
     checkpoint::CheckpointOptions,
     job::{EndOrder, ExitStatus, Job, JobState, Owner, SignalOrder},
     node::Node,
@@ -147,6 +148,9 @@ pub struct Desired {
     /// Set if the node must reboot, to the [`crate::node::Inventory::boot`] that is to end.
     #[n(23)]
     pub reboot: Option<u64>,
+    /// The moving jobs whose checkpoints the node fetches before they are placed.
+    #[cbor(n(40), default, skip_if = "Vec::is_empty")]
+    pub arrivals: Vec<Arrival>,
 }
 
 /// The results of a job so far.
@@ -184,6 +188,7 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         exits: record.into_iter().flat_map(|node| &node.taken.jobs).filter_map(|id| failed_exits(state, *id)).collect(),
         reboot: record.filter(|node| node.is_rebooting()).and_then(|node| node.inventory.boot),
         fetches: state.node(node).into_iter().flat_map(|node| node.open_fetches()).cloned().collect(),
+        arrivals: record.map(|node| state.open_arrivals(node, state.now())).unwrap_or_default(),
     }
 }
 

@@ -523,6 +523,9 @@ pub struct Job {
     /// Set once a node has seen PyTorch in a job without `--checkpoint=training`.
     #[cbor(n(60), default, skip_if = "std::ops::Not::not")]
     pub runs_pytorch: bool,
+    /// Set if the node of the current or last run does not expect to save the job within its owner's grace.
+    #[n(65)]
+    pub slow_save: Option<Box<crate::grace::SlowSave>>,
     /// The latest messages of the current or last run.
     #[cbor(n(80), default, skip_if = "Vec::is_empty")]
     pub messages: Vec<crate::message::JobMessage>,
@@ -726,6 +729,11 @@ impl Job {
     pub fn saved_run_s(&self) -> u64 {
         let may_start_again = self.gpu_wait_is_over || self.may_resume_anywhere();
         if may_start_again { 0 } else { self.checkpoint.as_ref().map_or(0, |saved| saved.ran_s) }
+    }
+
+    /// Returns true if the job has its own say in the choice of nodes, so that no node is preferred for its contents.
+    pub fn chooses_nodes(&self) -> bool {
+        !self.spec.node_list.is_empty() || self.spec.common_sets().next().is_some()
     }
 
     /// Returns the time from the run's start until `end` as a limit, or `None` unless the job is running or suspended.

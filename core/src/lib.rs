@@ -27,6 +27,7 @@
 //! | [`cpus`], [`topology`] | the cores and sockets of a node, and the switches between nodes |
 //! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`], [`prefetch`] | images and workspaces of jobs, and the images that nodes fetch ahead |
+//! | [`arrival`] | the moves that nodes expect, and the nodes that fetch their checkpoints ahead |
 //! | [`advice`] | the way to get a refused request accepted |
 //! | [`project`] | the data folders and the environment of a sealed job, and the nodes that have them |
 //! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
@@ -51,6 +52,7 @@
 pub mod accounting;
 pub mod advice;
 pub mod apply;
+pub mod arrival;
 pub mod authz;
 pub mod bounds;
 mod calendar;
@@ -71,6 +73,7 @@ mod feature;
 pub mod footprint;
 mod former;
 pub mod gpu;
+pub mod grace;
 pub mod history;
 pub mod id;
 pub mod index_set;

@@ -46,6 +46,10 @@ impl Command {
         if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
         }
+        if version < version::FAST_MOVES {
+            self.remove_save_forecasts(version);
+            self.lower_expected_moves()?;
+        }
         if version < version::TRAINING {
             self.lower_below_training(version)?;
         }
@@ -87,6 +91,14 @@ impl Command {
         if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
     }
 
+    fn remove_save_forecasts(&mut self, version: u16) {
+        match self {
+            Self::RegisterNode { inventory, .. } => inventory.saves_max = None,
+            Self::Report { reports, .. } => reports.retain(|report| report.is_readable_at(version)),
+            _ => {}
+        }
+    }
+
     /// Returns whether the command is about recurring jobs, sends a message, or changes a job's mail.
     fn uses_new_user_commands(&self) -> bool {
         match self {
@@ -106,6 +118,16 @@ impl Command {
             Self::Configure { settings, .. } => settings.session_idle_s.is_some(),
             _ => false,
         }
+    }
+
+    fn lower_expected_moves(&mut self) -> Result<(), Refusal> {
+        match self {
+            Self::ExpectJobs { .. } => return Err(Refusal::Upgrading),
+            Self::RegisterNode { inventory, .. } => inventory.expects_jobs = false,
+            Self::Report { reports, .. } => reports.retain(|report| !matches!(report.event, JobEvent::MoveExpected(_))),
+            _ => {}
+        }
+        Ok(())
     }
 
     fn lower_below_training(&mut self, version: u16) -> Result<(), Refusal> {
@@ -321,6 +343,7 @@ impl Command {
             | Self::TurnBack { .. }
             | Self::EndLogin { .. }
             | Self::FetchImage { .. }
+            | Self::ExpectJobs { .. }
             | Self::TakeLetters { .. } => false,
         };
         if needs_later_version { Err(Refusal::Upgrading) } else { Ok(()) }
@@ -387,9 +410,13 @@ fn uses_later_settings(settings: &Settings) -> bool {
 }
 
 impl JobReport {
-    /// Returns false if the report is about trainings, and a controller of `version` cannot decode it.
+    /// Returns false if the report only informs, and a controller of `version` cannot decode it.
     pub fn is_readable_at(&self, version: u16) -> bool {
-        version >= version::TRAINING || !matches!(self.event, JobEvent::Training(_) | JobEvent::RunsPyTorch)
+        match self.event {
+            JobEvent::Training(_) | JobEvent::RunsPyTorch => version >= version::TRAINING,
+            JobEvent::MoveExpected(_) | JobEvent::SlowSave(_) => version >= version::FAST_MOVES,
+            _ => true,
+        }
     }
 
     fn remove_training_of_end(&mut self) {
@@ -484,6 +511,8 @@ impl JobReport {
             | JobEvent::InEpilog(_)
             | JobEvent::Training(_)
             | JobEvent::RunsPyTorch
+            | JobEvent::SlowSave(_)
+            | JobEvent::MoveExpected(_)
             | JobEvent::Leaving { .. } => {}
         }
     }

@@ -7,6 +7,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeMs,
+    arrival::{Arrival, ExpectedMove},
     checkpoint::EvictionNotice,
     cpus::CpuLayout,
     gpu::{Gpu, SHARD},
@@ -89,7 +90,7 @@ pub struct Inventory {
     /// Set while the owner has taken back the machine or some of its GPUs.
     #[n(18)]
     pub taken_back: Option<Box<EvictionNotice>>,
-    /// The processor's capabilities, as the kernel names them, sorted.
+    /// The processor's capabilities, as the kernel names them, and [`crate::checkpoint::CUT_MEMORY`], sorted.
     #[cbor(n(19), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
     /// The detected GPUs, indexed by position. Empty if the GPUs are only configured.
@@ -131,6 +132,12 @@ pub struct Inventory {
     /// Whether the node can run jobs with `--checkpoint=training`.
     #[cbor(n(31), default, skip_if = "is_false")]
     pub saves_trainings: bool,
+    /// The most memory that a lent node expects to save of one job within its owner's grace. `None` means any.
+    #[n(35)]
+    pub saves_max: Option<MemoryMib>,
+    /// Whether the node carries out [`crate::desired::Desired::arrivals`].
+    #[cbor(n(50), default, skip_if = "is_false")]
+    pub expects_jobs: bool,
 }
 
 /// Returns the prefix of a node's messages to its users.
@@ -249,6 +256,12 @@ pub struct Node {
     /// The data folders with which jobs last started on the node, oldest first.
     #[cbor(n(99), default, skip_if = "Vec::is_empty")]
     pub cached: Vec<CachedList>,
+    /// The jobs that are about to move away from the node.
+    #[cbor(n(120), default, skip_if = "Vec::is_empty")]
+    pub expected_moves: Vec<ExpectedMove>,
+    /// The moving jobs that will probably continue on the node.
+    #[cbor(n(121), default, skip_if = "Vec::is_empty")]
+    pub arrivals: Vec<Arrival>,
     #[n(110)]
     pub reboot: Option<Box<crate::reboot::Reboot>>,
 }

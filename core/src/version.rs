@@ -144,6 +144,10 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// a job that returns to the queue end when its attempt did.
 pub const REQUEST_RULES: u16 = 29;
 
+/// A node says that a job will move, and the planner has another node expect it. See [`crate::arrival`].
+/// A lent node says how large a job it can save, and which jobs would take too long. See [`crate::grace`].
+pub const FAST_MOVES: u16 = 30;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

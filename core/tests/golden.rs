@@ -4,8 +4,10 @@
 //! When commands get new fields or variants, add a file of the next number: change [`entries`], add the name to
 //! [`FILES`], delete nothing, and run the tests with `GPUN_WRITE_GOLDEN=1`.
 
+mod arrivals;
 mod changes;
 mod departures;
+mod graces;
 mod hooks;
 mod projects;
 mod recurring;
@@ -51,7 +53,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 33] = [
+const FILES: [&str; 34] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -85,6 +87,7 @@ const FILES: [&str; 33] = [
     "entries_v31",
     "entries_v32",
     "entries_v33",
+    "entries_v34",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -145,6 +148,8 @@ fn entries() -> Vec<Entry> {
         cpu_layout: None,
         runs_projects: false,
         saves_trainings: false,
+        saves_max: None,
+        expects_jobs: false,
         data_bytes_max: None,
     };
     let full = JobSpec {
@@ -641,6 +646,8 @@ fn entries() -> Vec<Entry> {
         entry(5002, projects::commands(&act, &submit)),
         entry(5002, trainings::commands(&submit)),
         entry(5002, recurring::commands()),
+        entry(5002, graces::commands()),
+        entry(5002, arrivals::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -804,7 +811,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 21];
+    let mut seen = [false; 22];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new variant makes this match fail to compile. Add it to `entries` too.
         let position = match command {
@@ -829,10 +836,11 @@ fn every_command_is_in_it() {
             Command::FetchImage { .. } => 18,
             Command::SetCrontab(_) => 19,
             Command::RefreshCrontab { .. } => 20,
+            Command::ExpectJobs { .. } => 21,
         };
         seen[position] = true;
     }
-    assert_eq!(seen, [true; 21]);
+    assert_eq!(seen, [true; 22]);
 }
 
 /// Returns the names of the variants that a command uses and of the fields that it sets, taken from its `Debug` text.

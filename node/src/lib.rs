@@ -15,6 +15,7 @@ mod former;
 pub mod idle;
 pub mod ledger;
 pub mod memory;
+pub mod moving;
 pub mod phase;
 pub mod policy;
 pub mod reports;
@@ -450,6 +451,18 @@ impl<L> Node<L> {
     /// Reports that fetching a job's image ahead is over. If the report is lost, the next document orders it again.
     pub fn report_fetch(&mut self, job: JobId) {
         self.queue_reports(vec![JobReport { job, attempt: ATTEMPT_AHEAD, event: JobEvent::ImageFetched }]);
+    }
+
+    /// Reports that an attempt will move, or no longer will. The caller must repeat that on each new stream.
+    pub fn report_move(&mut self, key: Key, is_expected: bool) {
+        self.queue_reports(vec![key.report(JobEvent::MoveExpected(is_expected))]);
+    }
+
+    /// Lets an attempt return home whose order to do so was withheld from the last document.
+    pub fn allow_return(&mut self, key: Key) {
+        if let Some(held) = self.ledger.view.held.get_mut(&key) {
+            held.wish.returns = true;
+        }
     }
 
     fn report_attempt(&mut self, key: Key) {

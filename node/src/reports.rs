@@ -89,6 +89,8 @@ fn subject(report: &JobReport) -> Said {
         | JobEvent::ImageFetched
         | JobEvent::Training(_)
         | JobEvent::RunsPyTorch
+        | JobEvent::SlowSave(_)
+        | JobEvent::MoveExpected(_)
         | JobEvent::Idle => Said::Other(key),
     }
 }

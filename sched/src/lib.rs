@@ -28,7 +28,9 @@
 //! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
 //! | `accounting` | the limits that depend on what a job would be allocated |
 //! | `prefetch` | the images and data that nodes fetch before a job starts |
+//! | `arrival` | the likely next node of a job that is about to move |
 //! | `data` | the preference for nodes that have a job's data |
+//! | `grace` | the preference for nodes that can save a job in time |
 //! | `request`, `shape`, `cache` | a job's needs, shared between jobs that need the same |
 //! | `reserved` | the nodes that reservations and owners' terms close to a job |
 //! | `table`, `level`, `view`, `timeline` | free resources now and in the future |
@@ -39,12 +41,14 @@
 //! | `why` | [`why()`]: everything that a job waits for |
 
 mod accounting;
+mod arrival;
 mod backfill;
 mod cache;
 mod cpus;
 mod data;
 mod extend;
 mod fair;
+mod grace;
 mod het;
 mod level;
 mod limits;

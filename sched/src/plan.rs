@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::OnceLock};
 
 use gpun_core::{
     Command, JobId, NodeId, Refusal, State, TimeMs,
+    arrival::Arrival,
     command::{Placement, Preempt},
     job::{Job, JobState, Reason},
 };
@@ -23,6 +24,8 @@ pub struct Plan {
     pub preemptions: Vec<Preempt>,
     /// The waiting jobs whose image a node must fetch, each with that node.
     pub fetches: Vec<(JobId, NodeId)>,
+    /// The nodes whose records of moves must change, each with all the jobs that it expects.
+    pub arrivals: Vec<(NodeId, Vec<Arrival>)>,
     /// Starts that later plans delay only for a job that the site ranks higher. See [`crate::plan_after`].
     pub promises: BTreeMap<JobId, TimeMs>,
     /// The ranking from which this plan's priorities were computed.
@@ -88,7 +91,9 @@ impl Plan {
         let together = self.together.drain(..).map(Command::PlaceTogether);
         let preemptions = self.preemptions.drain(..).map(Command::Preempt);
         let fetches = self.fetches.drain(..).map(|(job, node)| Command::FetchImage { job, node });
-        self.placements.drain(..).map(Command::Place).chain(together).chain(preemptions).chain(fetches).collect()
+        let arrivals = self.arrivals.drain(..).map(|(node, arrivals)| Command::ExpectJobs { node, arrivals });
+        let starts = self.placements.drain(..).map(Command::Place).chain(together);
+        starts.chain(preemptions).chain(fetches).chain(arrivals).collect()
     }
 
     /// Records that the state has refused a job's placement, so that the job has a reason to show.

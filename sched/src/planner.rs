@@ -35,11 +35,13 @@ use gpun_core::{
     JobId, State, TimeMs,
     accounting::{ExceededLimit, policy::PlannedUsage},
     job::{ArrayRole, Job, JobState, Reason},
+    node::Node,
     partition::Partition,
 };
 
 use crate::{
     Plan, PlanLimits, Ranking, Verdict,
+    arrival::expecting_nodes,
     cache::ViewKey,
     data::DataHolders,
     fair::FairTree,
@@ -150,8 +152,11 @@ pub(crate) struct Planner<'a> {
     pub(crate) contested: Vec<usize>,
     pub(crate) preemptions: Preemptions<'a>,
     pub(crate) fetches: Fetches<'a>,
+    pub(crate) expecting_nodes: BTreeMap<JobId, &'a Node>,
     /// Built at first use.
     pub(crate) data_holders: Option<DataHolders>,
+    /// See [`crate::grace::saved_everywhere`].
+    pub(crate) saved_everywhere: Option<gpun_core::MemoryMib>,
 
     /// The users' ranks, including the jobs that this plan starts.
     tree: FairTree,
@@ -210,7 +215,9 @@ impl<'a> Planner<'a> {
             contested: Vec::new(),
             preemptions: Preemptions::default(),
             fetches: Fetches::new(state, now),
+            expecting_nodes: expecting_nodes(state, now),
             data_holders: None,
+            saved_everywhere: crate::grace::saved_everywhere(state),
             tree: ranking.tree.clone(),
             started: BTreeMap::new(),
             array_started: BTreeMap::new(),
@@ -243,6 +250,9 @@ impl<'a> Planner<'a> {
         self.start_evicted_jobs_at_home();
         if !self.plan.unfinished {
             self.pass(promised, PassScope::Cluster);
+        }
+        if !self.plan.unfinished {
+            self.plan_arrivals();
         }
         Plan { tests: self.work.done(), ..self.plan }
     }

@@ -50,8 +50,7 @@ impl<'a> Fetches<'a> {
     /// of nodes has none, and neither has an array, which uses all nodes that are free.
     pub fn node_of(&self, job: &Job) -> Option<&'a Node> {
         let node = *self.nodes.get(&job.id)?;
-        let chooses = !job.spec.node_list.is_empty() || job.spec.common_sets().next().is_some();
-        if chooses || job.array.is_some() { None } else { Some(node) }
+        if job.chooses_nodes() || job.array.is_some() { None } else { Some(node) }
     }
 }
 

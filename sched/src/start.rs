@@ -56,6 +56,7 @@ impl<'a> Planner<'a> {
             }
             let fit = self
                 .pick_at_home(job, part, until)
+                .or_else(|| self.pick_where_expected(job, part, until))
                 .or_else(|| self.pick_where_fetched(job, part, until))
                 .or_else(|| self.pick_preferred(job, part, until));
             let Some(fit) = fit else { continue };
@@ -99,7 +100,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Picks nodes for the best of the job's preferences that can be met.
-    fn pick_preferred(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<Fit> {
+    pub(crate) fn pick_preferred(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<Fit> {
         // Continuing from memory spares the job the start of its script and the loading of its data.
         if job.may_resume_anywhere()
             && let Some(fit) = self.pick_best(job, part, until, Preference { restores: true, ..Preference::default() })
@@ -113,18 +114,33 @@ impl<'a> Planner<'a> {
     fn pick_best(&mut self, job: &'a Job, part: usize, until: TimeMs, base: Preference<'a>) -> Option<Fit> {
         let feature_choices: &[&'a [String]] =
             if job.spec.prefer.is_empty() { &[&[]] } else { &[&job.spec.prefer, &[]] };
+        let size_to_save = self.size_to_save(job, part);
+        for &features in feature_choices {
+            let preference = Preference { features, ..base };
+            if size_to_save.is_some()
+                && let Some(fit) = self.pick_machine(job, part, until, Preference { to_save: size_to_save, ..preference })
+            {
+                return Some(fit);
+            }
+            if let Some(fit) = self.pick_machine(job, part, until, preference) {
+                return Some(fit);
+            }
+        }
+        None
+    }
+
+    /// Picks nodes that meet `base`, of the kind and with the GPUs that other jobs miss least.
+    fn pick_machine(&mut self, job: &'a Job, part: usize, until: TimeMs, base: Preference<'a>) -> Option<Fit> {
         // A sealed job leaves the shared machines to the jobs that need them.
         let apart_choices: &[bool] = if job.spec.is_sealed() { &[true, false] } else { &[false] };
         let gpu_memory_caps = self.gpu_memory_caps(job);
-        for &features in feature_choices {
-            for &only_apart in apart_choices {
-                for &gpu_memory_max in &gpu_memory_caps {
-                    for set in feature_sets_of(job) {
-                        let preference = Preference { features, gpu_memory_max, only_apart, ..base };
-                        let shape = self.shape_with(job, part, preference, set);
-                        if let Some(fit) = self.pick_for_shape(part, shape, until) {
-                            return Some(self.move_to_data(job, part, fit, until));
-                        }
+        for &only_apart in apart_choices {
+            for &gpu_memory_max in &gpu_memory_caps {
+                for set in feature_sets_of(job) {
+                    let preference = Preference { gpu_memory_max, only_apart, ..base };
+                    let shape = self.shape_with(job, part, preference, set);
+                    if let Some(fit) = self.pick_for_shape(part, shape, until) {
+                        return Some(self.move_to_data(job, part, fit, until));
                     }
                 }
             }
@@ -145,7 +161,7 @@ impl<'a> Planner<'a> {
         caps
     }
 
-    fn pick_for_shape(&mut self, part: usize, shape: usize, until: TimeMs) -> Option<Fit> {
+    pub(crate) fn pick_for_shape(&mut self, part: usize, shape: usize, until: TimeMs) -> Option<Fit> {
         let view = self.view_of(part);
         let nodes = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], until, &mut self.work)?;
         Some(Fit { shape, nodes })
@@ -166,10 +182,7 @@ impl<'a> Planner<'a> {
         for (&NodeTasks { slot, tasks }, mut share) in fit.nodes.iter().zip(shares) {
             allocs.push(self.table.allocate(slot, tasks, &mut share));
             self.table.start(slot, share, end);
-            // Partitions and labs can share nodes, so any view may contain this one.
-            for view in &mut self.views {
-                view.update(&self.table, slot);
-            }
+            self.update_views(slot);
         }
         self.count_licenses(job);
         let partition = self.parts[part].partition;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
 
+mod arrival;
 mod backfill;
 mod budget;
 mod build;
@@ -9,6 +10,7 @@ mod cpus;
 mod data;
 mod extend;
 mod fit;
+mod grace;
 mod het;
 mod hostile;
 mod idle;

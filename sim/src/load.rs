@@ -118,6 +118,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
         has_depot: true,
         seals: true,
         fetches_ahead: true,
+        expects_jobs: true,
         runs_projects: true,
         saves_trainings: true,
         ..Inventory::default()

@@ -585,6 +585,7 @@ impl SimNode {
                 }
             }
             ShimCommand::Release { within_s } if within_s > 0 => {
+                self.node.report_move(key, true);
                 let seed = self.seed;
                 if let Some(process) = self.processes.get_mut(&key).filter(|process| process.leaving.is_none()) {
                     let (fate, duration) = leave::fate(seed, key, now);
@@ -595,6 +596,7 @@ impl SimNode {
                 }
             }
             ShimCommand::Stay => {
+                self.node.report_move(key, false);
                 if let Some(process) = self.processes.get_mut(&key)
                     && process.leaving.take().is_some()
                 {

@@ -416,6 +416,8 @@ mod tests {
             departures: Vec::new(),
             watched_since: None,
             cached: Vec::new(),
+            expected_moves: Vec::new(),
+            arrivals: Vec::new(),
             reboot: None,
             fetches: Vec::new(),
         }

@@ -54,6 +54,8 @@ fn node(name: &str, cpus: u32, memory_mib: u64) -> Node {
         departures: Vec::new(),
         watched_since: None,
         cached: Vec::new(),
+        expected_moves: Vec::new(),
+        arrivals: Vec::new(),
         reboot: None,
         fetches: Vec::new(),
     }
@@ -239,6 +241,16 @@ fn a_job_that_is_root_in_its_image_is_told_that_it_is_not_saved() {
             describe_running(&answer(Job { spec: Shared::new(spec), ..gpun_core::testing::job() }), &TimeZone::UTC);
         assert_eq!(text.contains("restart elsewhere: it runs with --container-remap-root"), is_told, "{text}");
     }
+}
+
+#[test]
+fn a_job_that_is_too_large_for_the_grace_is_told_so() {
+    let slow = gpun_core::grace::SlowSave { memory: MemoryMib(40_000), takes_s: 85, allowed_s: 59, grace_s: 60 };
+    let job = Job { slow_save: Some(Box::new(slow)), ..gpun_core::testing::job() };
+    let text = describe_running(&answer(job), &TimeZone::UTC);
+    let expected = "it is unlikely to be saved: its 40000 MiB of memory take about 85 s to save, but the owner's grace \
+        of 60 s leaves 59 s for that.";
+    assert!(text.ends_with(expected), "{text}");
 }
 
 fn running_job(checkpoint: CheckpointOptions) -> Job {

@@ -127,6 +127,8 @@ impl Applier<'_> {
             departures: Vec::new(),
             watched_since: None,
             cached: Vec::new(),
+            expected_moves: Vec::new(),
+            arrivals: Vec::new(),
             fetches: Vec::new(),
             reboot: None,
         };

@@ -19,6 +19,7 @@
 mod accounting;
 mod act;
 mod admit;
+mod arrival;
 mod budget;
 mod clock;
 mod configure;
@@ -154,6 +155,7 @@ impl Applier<'_> {
             Command::PlaceTogether(placements) => self.place_together(placements).map(done),
             Command::Preempt(order) => self.preempt(&order).map(done),
             Command::FetchImage { job, node } => self.order_fetch(job, node).map(done),
+            Command::ExpectJobs { node, arrivals } => self.expect_jobs(node, arrivals).map(done),
             Command::Report { node, reports } => self.apply_reports(node, reports).map(done),
             Command::RegisterNode { name, inventory } => {
                 self.register_node(name, *inventory).map(|node| Outcome::Registered { node })

@@ -13,6 +13,7 @@ use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
     checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
     command::{EndKind, JobEvent, JobReport, PartEndReport},
+    grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
     moves::{NOT_BACK_ON_GPU, ProgressAtExit},
     node::NodeMark,
@@ -81,6 +82,8 @@ impl Applier<'_> {
                 JobEvent::Leaving { warning_s } => self.begin_departure(id, warning_s),
                 JobEvent::Training(part) => self.apply_training(id, node, *part),
                 JobEvent::RunsPyTorch => self.apply_runs_pytorch(id),
+                JobEvent::SlowSave(slow) => self.apply_slow_save(id, slow),
+                JobEvent::MoveExpected(is_expected) => self.expect_move(id, node, is_expected),
                 JobEvent::StepEnded(ended) => self.apply_step_ended(id, node, &ended),
             }
         }
@@ -160,6 +163,10 @@ impl Applier<'_> {
         });
         // The job's checkpoint interval changes, and the leader sends new documents only to nodes that have changed.
         self.change_node(node, |_| {});
+    }
+
+    fn apply_slow_save(&mut self, id: JobId, slow: Option<SlowSave>) {
+        self.change_job_unindexed(id, |job| job.slow_save = slow.map(Box::new));
     }
 
     /// Orders an idle session to be saved, unless a step has started in it meanwhile.

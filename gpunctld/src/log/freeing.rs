@@ -60,6 +60,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::PlaceTogether(_)
         | Command::Preempt(_)
         | Command::FetchImage { .. }
+        | Command::ExpectJobs { .. }
         | Command::Configure { .. }
         | Command::TakeLetters { .. }
         | Command::CreateStep { .. } => false,

@@ -163,6 +163,8 @@ impl NodeSession {
                 Some(from_node::Message::Health(health)) => LoopEvent::Health { node, health },
                 Some(from_node::Message::Measured(measured)) => LoopEvent::Measured { node, measured },
                 Some(from_node::Message::Answer(answer)) => LoopEvent::Answered { node, answer },
+                Some(from_node::Message::AskChunkNames(request)) => LoopEvent::AskChunkNames { node, request },
+                Some(from_node::Message::ChunkNames(answer)) => LoopEvent::ChunkNames { node, answer },
                 _ => continue,
             };
             send_event(&self.events, event).await?;

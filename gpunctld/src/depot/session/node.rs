@@ -87,6 +87,18 @@ impl Session<'_> {
         None
     }
 
+    /// Returns the job of the connection, if that names no attempt and the caller's machine expects the job. The
+    /// machine may then read the encrypted chunks of the job's checkpoints.
+    pub(super) fn expected_job(&self, state: &State) -> Option<Shared<Job>> {
+        let SessionScope::Running(about) = self.scope else { return None };
+        if about.attempt != ATTEMPT_AHEAD.0 {
+            return None;
+        }
+        let job = state.job(JobId(about.job_id)).filter(|job| job.spec.is_sealed())?;
+        let node = state.nodes().find(|node| node.arrival_of(job.id).is_some() && self.speaks_for(state, &node.name))?;
+        state.open_arrival(node.id, job.id).map(|_| job.clone())
+    }
+
     /// Returns the job whose image the connection may read, if it is the one with this digest.
     fn reader_of_image(&self, state: &State, digest: Digest) -> Result<Shared<Job>, DepotError> {
         match self.fetched_ahead(state) {
@@ -132,9 +144,11 @@ impl Session<'_> {
         if about.attempt == ATTEMPT_AHEAD.0 {
             let state = self.await_state("the order", |state| {
                 let Some(job) = state.job(JobId(about.job_id)) else { return false };
-                job.state.is_final() || state.nodes().flat_map(|node| &node.fetches).any(|fetch| fetch.job == job.id)
+                job.state.is_final()
+                    || state.nodes().flat_map(|node| &node.fetches).any(|fetch| fetch.job == job.id)
+                    || state.nodes().any(|node| node.arrival_of(job.id).is_some())
             })?;
-            if self.fetched_ahead(&state).is_none() {
+            if self.fetched_ahead(&state).is_none() && self.expected_job(&state).is_none() {
                 return Err(denied("this machine has no order to fetch the job's image"));
             }
             return Ok(());

@@ -43,9 +43,13 @@ impl Session<'_> {
     }
 
     /// Returns the connection's job, and its folder for objects of this kind. Fails unless the job runs on the caller's
-    /// machine.
+    /// machine, or that expects the job and reads a chunk.
     fn kind_folder(&self, object: &DepotObject) -> Result<(JobKey, PathBuf), DepotError> {
-        let key = JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?);
+        let state = self.depot.cluster.state();
+        let key = match self.expected_job(&state) {
+            Some(job) if object.act() == Act::Get && object.kind == "chunks" => JobKey::of(&job),
+            _ => JobKey::of(&*self.running_sealed(&state)?),
+        };
         // The node chooses the kind, and it becomes a folder's name, so it must not contain `/` or `..`.
         if !(1..=16).contains(&object.kind.len()) || !object.kind.bytes().all(|byte| byte.is_ascii_lowercase()) {
             return Err(DepotError::Invalid("the kind of an object must be 1 to 16 lower-case letters".to_owned()));

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use gpun_core::checkpoint::with_cut_memory;
 use gpun_core::cpus::{CpuLayout, CpuPlace, CpuShape};
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_core::{MemoryMib, TimeMs};
@@ -126,6 +127,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         has_depot: false,
         seals: false,
         saves_trainings: true,
+        saves_max: None,
         apart: false,
         terms: None,
         sockets: shape.sockets,
@@ -145,11 +147,12 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         daemon_start: now(),
         stated: stated.has_cpus(),
         taken_back: None,
-        processor: processor::features(),
+        processor: with_cut_memory(&processor::features()),
         gpu_problem: None,
         gpus: Vec::new(),
         lab: None,
         fetches_ahead: true,
+        expects_jobs: true,
         runs_projects: true,
         data_bytes_max: None,
         boot: None,
