@@ -126,6 +126,9 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
         } else {
             let _ = write!(out, "\n  If its machine is taken back, it will restart elsewhere: {why}.");
         }
+    } else if let Some(slow) = &job.slow_save {
+        let subject = if job.spec.saves_training() { "its memory" } else { "it" };
+        let _ = write!(out, "\n  If its machine is taken back, {subject} is unlikely to be saved: {slow}.");
     }
     out
 }

@@ -48,6 +48,7 @@ pub fn job() -> Job {
         shortage: None,
         training: None,
         runs_pytorch: false,
+        slow_save: None,
         messages: Vec::new(),
         has_default_qos: false,
         was_throttled: false,

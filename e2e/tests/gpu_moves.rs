@@ -208,14 +208,15 @@ impl<'a> GpuJob<'a> {
         self.world.until(&["why", &self.id.to_string()], words)
     }
 
-    /// Drains the job's node, and resumes it once the job has left.
-    fn drain(&self, grace: &str) {
+    /// Drains the job's node, and resumes it once the job has left. Returns what the drain has printed.
+    fn drain(&self, grace: &str) -> String {
         // A job can print before its node knows that it runs. A drain at that moment would end it without saving it.
         let cluster = &self.world.cluster;
         cluster.wait("the node reports the job's start", || (!self.why().contains("has not started")).then_some(()));
         let node = cluster.field(self.id, "%N").unwrap();
-        self.world.gpun(&["drain", "--now", "--grace", grace, "--node", &node]);
+        let printed = self.world.gpun(&["drain", "--now", "--grace", grace, "--node", &node]);
         self.world.gpun(&["resume", "--node", &node]);
+        printed
     }
 
     fn cancel(self) {
@@ -428,6 +429,26 @@ fn a_good_dump_outlasts_a_drain_and_a_full_gpu() {
     job.wait_for_step_on(&uuid(0));
     job.assert_no_step_lost();
     assert_eq!(count_calls(&world, "restore"), restores + 1);
+}
+
+#[test]
+fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
+    let world = start_certified_world(&["n1"]);
+    // CRIU cannot save the descriptor of a message queue.
+    let line = "python3 -c 'import ctypes, os; ctypes.CDLL(None).mq_open(b\"/queue\", os.O_CREAT, 0o600, None); \
+        os.system(\"program 1\")'";
+    // A job that has asked for a last signal needs its GPU to act on it.
+    for (options, is_released) in [(&["--gpus=1"][..], true), (&["--gpus=1", "--signal=B:USR1"][..], false)] {
+        let job = GpuJob::start(&world, options, line);
+        let restores = count_calls(&world, "restore");
+        let printed = job.drain(LONG_GRACE);
+        assert_eq!(printed.starts_with("GPU 0 of n1 is yours after "), is_released, "{printed}");
+        assert_eq!(count_calls(&world, "restore") == restores, is_released);
+        let why = job.wait_for_why("starts again from its beginning");
+        assert!(why.contains("cannot be saved"), "{why}");
+        job.wait_for_step();
+        job.cancel();
+    }
 }
 
 #[test]

@@ -373,3 +373,26 @@ fn guests_leave_when_memory_is_short_and_are_the_kernels_first_choice() {
     assert_eq!(cluster.sh(ALICE, &print_oom_score), "1000\n");
     finish_counters(&cluster, &[job]);
 }
+
+#[test]
+fn a_job_that_is_too_slow_to_save_is_told_once_and_so_is_the_owner() {
+    let cluster = start_cluster();
+    set_policy(&cluster, "grace = \"30s\"");
+    let job = start_counter_on_n1(&cluster, &[]);
+    let status = || cluster.run(User::Root, "gpun", &["status"]).out;
+    let is_slow = || cluster.run(ALICE, "gpun", &["why", &job.to_string()]).out.contains("grace of 30 s leaves 29 s");
+    let warnings = || cluster.read(&format!("slurm-{job}.out")).matches("unlikely to be saved").count();
+    let speed_file = cluster.dir().join("nodes/n1/dump-speed.json");
+    cluster.wait("the drain is forecast", || status().contains("would take about ").then_some(()));
+
+    for _ in 0..2 {
+        fs::write(&speed_file, "10").unwrap();
+        cluster.wait("the job is found to be too slow", || (is_slow() && warnings() > 0).then_some(()));
+        let shown = status();
+        assert!(shown.contains("would take up to 60 s") && shown.contains("which is too long"), "{shown}");
+        fs::remove_file(&speed_file).unwrap();
+        cluster.wait("the job fits again", || (!is_slow()).then_some(()));
+    }
+    assert_eq!(warnings(), 1);
+    finish_counters(&cluster, &[job]);
+}

@@ -26,6 +26,8 @@ pub(crate) struct Preference<'a> {
     pub only_apart: bool,
     /// Use only nodes that can restore the checkpoint of a job that may also resume its training elsewhere.
     pub restores: bool,
+    /// Use only a node that can save this much memory within its owner's grace.
+    pub to_save: Option<MemoryMib>,
 }
 
 impl<'a> Planner<'a> {
@@ -53,7 +55,7 @@ impl<'a> Planner<'a> {
         self.views.len() - 1
     }
 
-    fn request_of(&self, job: &'a Job, part: usize) -> ResourceRequest<'a> {
+    pub(crate) fn request_of(&self, job: &'a Job, part: usize) -> ResourceRequest<'a> {
         let access = self.reserved.access(self.state, job, self.now).unwrap_or_default();
         let barred = self.reserved.barred(self.state, job, self.now);
         ResourceRequest::new(self.state, job, self.parts[part].partition, self.now).restricted(access, barred)
@@ -83,6 +85,11 @@ impl<'a> Planner<'a> {
         if preference.restores {
             request.demand.need = request.demand.need.with_checkpoint_of(job);
             request.nodes_wanted = request.nodes_min;
+        }
+        if let Some(to_save) = preference.to_save {
+            request.to_save = to_save;
+            // A job that is spread over several nodes cannot be saved at all.
+            request.nodes_max = request.nodes_max.min(1);
         }
         request.prefer = preference.features;
         request.demand.need.gpus.memory_max = preference.gpu_memory_max;

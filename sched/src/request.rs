@@ -1,7 +1,7 @@
 //! A job's needs in numbers: how many nodes, which ones, and what it takes of each.
 
 use gpun_core::{
-    NodeId, State, TimeMs,
+    MemoryMib, NodeId, State, TimeMs,
     demand::{NodeDemand, NodeRole},
     job::Job,
     need::MemoryNeed,
@@ -28,6 +28,8 @@ pub(crate) struct ResourceRequest<'a> {
     pub spread: bool,
     /// Further features that the nodes must have in this try. See [`crate::cache::Preference`].
     pub prefer: &'a [String],
+    /// The memory that the node must be able to save within its owner's grace in this try.
+    pub to_save: MemoryMib,
     /// Nodes that must all be used.
     pub node_list: &'a [String],
     /// The nodes to choose from. Empty means all.
@@ -67,6 +69,7 @@ impl<'a> ResourceRequest<'a> {
             partition_cpus: PartitionCpus::of(state, partition),
             spread: spec.spread,
             prefer: &[],
+            to_save: MemoryMib(0),
             node_list,
             choice,
             exclude: &spec.exclude,
@@ -111,6 +114,7 @@ impl<'a> ResourceRequest<'a> {
             && !self.other_user.contains(&node.id)
             && !self.failed_on.contains(&node.id)
             && !self.short_on.contains(&node.id)
+            && node.inventory.saves_max.is_none_or(|max| self.to_save <= max)
             && self.prefer.iter().all(|feature| node.inventory.has_feature(feature))
     }
 

@@ -118,7 +118,8 @@ impl<'a> Planner<'a> {
         for &features in feature_choices {
             let preference = Preference { features, ..base };
             if size_to_save.is_some()
-                && let Some(fit) = self.pick_machine(job, part, until, Preference { to_save: size_to_save, ..preference })
+                && let Some(fit) =
+                    self.pick_machine(job, part, until, Preference { to_save: size_to_save, ..preference })
             {
                 return Some(fit);
             }

@@ -12,7 +12,7 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask}
 use crate::{
     catalog::examples,
     machine::{
-        eviction::{GRACE_S, WhichNode, drain_end_line, follow, wait_while},
+        eviction::{GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, wait_with_progress},
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
     out::Out,
@@ -80,7 +80,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let probe = ReachProbe::start();
     let mut state = node.ask(Ask::Drain(request))?;
     let affected: Vec<Guest> = state.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
-    let subject = describe_taken(&state);
+    let subject = describe_gpus(&state.node, &state.gpus);
 
     if leave == OwnerLeave::Stay {
         let verb = if state.gpus.len() > 1 { "take" } else { "takes" };
@@ -93,7 +93,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
 
-    wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
+    wait_with_progress(&mut node, &mut state, started, out)?;
     let verb = if state.gpus.len() > 1 { "are" } else { "is" };
     let elapsed_s = started.elapsed().as_secs_f32();
     out.line(&match affected.len() {
@@ -133,16 +133,6 @@ pub(super) fn parse_gpu_list(value: Option<&str>) -> anyhow::Result<Vec<u32>> {
         // The parser is that of `--array`, which also accepts a limit such as `%2`. That means nothing for GPUs.
         Ok(list) if list.max_running.is_none() => Ok(list.tasks.iter().take(GPUS_MAX).collect()),
         _ => bail!("--gpu={text}: expected GPU numbers counted from 0, such as 0,2-3"),
-    }
-}
-
-/// Names what the owner has taken back, such as `n1` or `GPUs 0,2 of n1`.
-fn describe_taken(state: &OwnerAnswer) -> String {
-    let list = array::show(&state.gpus.iter().copied().collect());
-    match state.gpus.len() {
-        0 => state.node.clone(),
-        1 => format!("GPU {list} of {}", state.node),
-        _ => format!("GPUs {list} of {}", state.node),
     }
 }
 

@@ -84,6 +84,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
         status["depot"] = copy.as_ref().map_or(Value::Null, depot_copy::json);
+        status["drains"] = eviction::local_nodes().iter().map(drain_json).collect();
         out.line(&status.to_string());
         return Ok(0);
     }
@@ -233,6 +234,11 @@ fn status_json(cluster: &ClusterView, nodes: &[NodeView], counts: &JobCounts, no
         "nodes": nodes,
         "history": { "bytes": cluster.history.bytes, "oldest_ms": cluster.history.oldest.map(|at| at.0) },
     })
+}
+
+/// Describes how long a drain of a node on this machine would take.
+fn drain_json(answer: &pb::OwnerAnswer) -> Value {
+    json!({ "node": answer.node, "ms": answer.drain_ms, "is_limit": answer.is_drain_ms_a_limit })
 }
 
 fn node_json(view: &NodeView) -> Value {

@@ -21,9 +21,9 @@ use crate::{
 
 /// Take this machine back, run a command, and lend it again.
 ///
-/// The jobs are saved and continue elsewhere, as with `gpun drain --now`. The command starts when they have left, and
-/// `gpun take` exits with its exit code. The machine stays yours if it was already taken back, or if `gpun take` is
-/// killed.
+/// The jobs are saved and continue elsewhere, as with `gpun drain --now`. The command starts when they have left, or
+/// with --gpu when those GPUs are free, and `gpun take` exits with its exit code. The machine stays yours if it was
+/// already taken back, or if `gpun take` is killed.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun take -- python train.py", "the whole machine for this program"),
@@ -55,7 +55,11 @@ pub fn run(args: &Options, _: &mut Out) -> anyhow::Result<u8> {
     if state.guests.iter().any(|guest| guest.in_the_way) {
         complain("gpun take: saving the jobs");
     }
-    wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
+    if requested_gpus.is_empty() {
+        wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone)?;
+    } else {
+        wait_while(&mut node, &mut state, |guest| guest.in_the_way && !guest.gone && !guest.has_released_gpus)?;
+    }
 
     let mut command = Command::new(program);
     command.args(arguments).envs(gpu_variables(&requested_gpus, &state.gpu_uuids));

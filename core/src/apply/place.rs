@@ -158,6 +158,7 @@ impl Job {
         self.gpu_wait_is_over = false;
         self.saves = 0;
         self.unsaved = None;
+        self.slow_save = None;
         // A restored job keeps its run time, so it would otherwise repeat its letters about the time limit at once.
         if self.checkpoint.is_none() || version < version::RESTORED_MAIL {
             self.post.told = None;

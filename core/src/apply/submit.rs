@@ -155,6 +155,7 @@ impl Applier<'_> {
             shortage: None,
             training: None,
             runs_pytorch: false,
+            slow_save: None,
             messages: Vec::new(),
             has_default_qos,
             was_throttled: false,

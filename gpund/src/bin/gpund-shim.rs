@@ -115,6 +115,7 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         ShimMode::Gpu => match args.text()?.as_str() {
             "off" => checkpoint::gpu::run_take_off(&args.job_dir()?)?,
             "on" => checkpoint::gpu::run_put_on(&args.job_dir()?)?,
+            "thaw" => checkpoint::gpu::run_thaw_briefly(&args.job_dir()?)?,
             "park" => checkpoint::gpu::run_park(&args.job_dir()?, args.number()?.try_into()?)?,
             task => gpu::run(task, args.word()?.as_ref())?,
         },
@@ -126,6 +127,7 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         ShimMode::Keep => checkpoint::keep_and_log(&args.job_dir()?, args.seconds()?, log_line)?,
         ShimMode::Save => checkpoint::save(&args.job_dir()?, args.number()?)?,
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
+        ShimMode::Replicate => replicate(&args.job_dir()?)?,
         ShimMode::Courier => {
             workspace::courier(&args.job_dir()?, |why| eprintln!("cannot send the job's output yet: {why}"))?
         }
@@ -227,6 +229,11 @@ fn fetch(dir: &JobDir) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(Shortage(error.to_string()).into()),
         other => Ok(other?),
     }
+}
+
+fn replicate(dir: &JobDir) -> Result<()> {
+    HelperGroup::Large.join(dir)?;
+    checkpoint::replicate(dir).context("cannot copy the job's last checkpoint into this node's vault")
 }
 
 fn send_training(dir: &JobDir) -> Result<()> {

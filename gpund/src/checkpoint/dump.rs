@@ -16,6 +16,7 @@ use nix::unistd::Pid;
 
 use super::gpu::MoveError;
 use super::room::{self, Reservation};
+use super::stages::{Stage, StageTimer, Volume};
 use super::unsavable::ObstacleRemover;
 use super::vault::Vault;
 use super::view::ContainerView;
@@ -33,7 +34,7 @@ use crate::sys::{self, Linux, ProcessHandle, Sys};
 const DUMP_TRIES: u32 = 3;
 
 /// How long the job runs between two tries.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long one try looks for a moment at which no process is in `vfork`.
 const VFORK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -88,6 +89,7 @@ pub(super) fn dump_into(
     within: Duration,
     purpose: DumpPurpose,
 ) -> io::Result<PausedSteps> {
+    let timer = StageTimer::start();
     let deadline = Instant::now() + within;
     let is_periodic = purpose == DumpPurpose::Periodic;
     let spec = dir.read_launch()?;
@@ -134,7 +136,8 @@ pub(super) fn dump_into(
     let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     // The first check used an estimate. This one has the real size, and comes while the job can still run on.
-    vault.expect(image_bytes(dir)?, is_periodic).map_err(|error| vault_failure(&spec, &error))?;
+    let stays = is_periodic && !gpu::is_released(dir);
+    vault.expect(image_bytes(dir)?, stays).map_err(|error| vault_failure(&spec, &error))?;
     Ok(paused_steps)
 }
 
@@ -149,6 +152,11 @@ fn vault_failure(spec: &LaunchSpec, error: &io::Error) -> io::Error {
 pub(super) fn image_bytes(dir: &JobDir) -> io::Result<u64> {
     let files = fs::read_dir(dir.images())?.flatten();
     Ok(files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum())
+}
+
+/// Returns how much a dump that is under way has written.
+pub(crate) fn dumped_bytes(dir: &JobDir) -> u64 {
+    if handover::is_under_way(dir) { image_bytes(dir).unwrap_or(0) } else { 0 }
 }
 
 /// The facts that all tries of one dump share.
@@ -176,14 +184,17 @@ impl Dumper<'_> {
             let has_own_namespaces = !obstacles.processes_in_other_namespaces()?.is_empty();
             let dumped = if has_own_namespaces {
                 Err(io::Error::other(WHY_OWN_NAMESPACES))
+            } else if gpu::is_released(self.dir) {
+                self.freeze_and_dump(paused_steps)
             } else {
                 match gpu::take_off(self.dir, self.spec, self.cgroups, self.purpose, self.deadline) {
                     Ok(()) => {
                         self.reserve_for_gpu_memory()?;
-                        if gpu::is_off(self.dir) {
+                        let dumped = self.freeze_and_dump(paused_steps);
+                        if gpu::is_off(self.dir) && !gpu::is_released(self.dir) {
                             tries_left = tries_left.min(self.retries_after_a_copy());
                         }
-                        self.freeze_and_dump(paused_steps)
+                        dumped
                     }
                     Err(error @ MoveError::MoverKilled(_)) => Err(io::Error::other(error)),
                     Err(MoveError::Failed(error)) => {
@@ -194,10 +205,16 @@ impl Dumper<'_> {
                 }
             };
             let Err(error) = dumped else { return Ok(()) };
-            // The dump of a job that has to leave may do more, so a periodic one makes way for it.
-            let makes_way = handover::leaving_deadline(self.dir).is_some();
+            let is_released = gpu::is_released(self.dir);
+            // The dump of a job that has to leave may do more, so a periodic one makes way for it. But no other dump
+            // can begin once the GPUs are released.
+            let makes_way = handover::leaving_deadline(self.dir).is_some() && !is_released;
             if tries_left == 0 || makes_way || Instant::now() + RETRY_INTERVAL >= self.deadline {
                 return Err(cannot_save(error));
+            }
+            if is_released {
+                gpu::thaw_briefly(self.dir, self.deadline).map_err(cannot_save)?;
+                continue;
             }
             gpu::put_on(self.dir, self.deadline).map_err(cannot_save)?;
             self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)?;
@@ -205,6 +222,15 @@ impl Dumper<'_> {
             if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
                 tries_left = DUMP_TRIES;
             }
+        }
+    }
+
+    /// Gives the job's GPUs to an owner who waits for them. A session keeps them, because it must be able to run while
+    /// the processes that are in the way are ended.
+    fn release_gpus(&self) {
+        let has_to_leave = self.purpose == DumpPurpose::Leaving || handover::leaving_deadline(self.dir).is_some();
+        if has_to_leave && self.spec.gpus.is_some() && !self.spec.moves.session {
+            gpu::release_if_claimed(self.dir);
         }
     }
 
@@ -245,7 +271,9 @@ impl Dumper<'_> {
             gpu::add_record_to_dump(self.dir)?;
         }
         let pids = self.cgroups.processes(&Linux, &self.spec.cgroup());
-        notes::record(self.dir, self.spec, &pids, self.purpose, self.deadline)?;
+        // A job whose GPUs are released does not run on, so nothing that only a rollback needs may fail its dump.
+        let purpose = if gpu::is_released(self.dir) { DumpPurpose::Leaving } else { self.purpose };
+        notes::record(self.dir, self.spec, &pids, purpose, self.deadline)?;
         // The process that restores the job reads the images without root's privileges.
         make_readable(&self.dir.images())
     }
@@ -272,6 +300,8 @@ impl Dumper<'_> {
         } else {
             (self.runtime_command(), None)
         };
+        let started = Instant::now();
+        let was_alone = !room::has_other_dumps(self.dir);
         let mut child = command.process_group(0).spawn()?;
         let Some(status) = self.wait_for_criu(&mut child)? else {
             // The whole group is killed, because CRIU would outlive the runtime for a while.
@@ -282,6 +312,9 @@ impl Dumper<'_> {
         // Only the exit status says whether the images are complete.
         if !status.success() {
             return Err(io::Error::other(criu::explain_failure(self.dir, criu::DUMP_LOG)));
+        }
+        if was_alone && !room::has_other_dumps(self.dir) {
+            timing::record_dump(self.spec, image_bytes(self.dir)?, started.elapsed());
         }
         Ok(())
     }
@@ -299,6 +332,8 @@ impl Dumper<'_> {
             if now >= self.deadline || leaving_deadline.is_some_and(|deadline| deadline <= expected_end.max(now)) {
                 return Ok(None);
             }
+            // A drain may begin at any moment of a periodic dump.
+            self.release_gpus();
             std::thread::sleep(Duration::from_millis(2));
         }
     }

@@ -13,7 +13,8 @@
 //!   the node's disk, and it is thawed before the slow work of storing the copy begins.
 //! - A job is restored in four steps. `fetch` downloads the checkpoint, `install_private_folders` moves the private
 //!   folders into place, `prepare_restore` completes the prepared container, and `restore()` adapts the images to this
-//!   machine and executes the OCI runtime.
+//!   machine and executes the OCI runtime. If the checkpoint came from another node, `replicate` then copies it into
+//!   this node's vault while the job runs.
 //!
 //! Dumping, storing, fetching and restoring each run in a short-lived process. It is a child of the job's supervisor,
 //! because the container's mounts exist only in the supervisor's mount namespace.
@@ -25,6 +26,7 @@
 //! - A dump begins only if the node's disk and the vault have room for it, and if it can be written in time.
 //! - A periodic dump is not lost if the job has to leave meanwhile, or cannot return to its GPUs for lack of memory.
 //!   The job then leaves with that dump (`handover`).
+//! - A job whose GPUs the machine's owner has been given is not resumed. It is killed if its dump fails.
 //! - Processes are ended to make a dump possible only if the job has to leave anyway (`unsavable`).
 //! - Files that the job shares with its machine are opened with the rights of the job's user (`view`).
 //! - A job does not continue without the folders of a local disk in which it has written (`local_writes`).
@@ -41,6 +43,7 @@ mod connections;
 mod criu;
 mod dump;
 mod entry_watch;
+pub(crate) mod forecast;
 mod foreign;
 pub mod gpu;
 pub(crate) mod handover;
@@ -57,9 +60,11 @@ mod optional;
 mod ports;
 mod restore;
 pub(crate) mod room;
+mod salt;
 mod save;
+pub(crate) mod stages;
 mod swrk;
-mod timing;
+pub(crate) mod timing;
 mod unsavable;
 pub mod vault;
 mod view;
@@ -68,10 +73,11 @@ pub(crate) mod write_watch;
 mod written;
 
 pub(crate) use cached_files::JobContents;
-pub(crate) use dump::dump_time;
 pub use dump::{dump, resume_after_dump};
+pub(crate) use dump::{dump_time, dumped_bytes};
+pub(crate) use restore::needs_replica;
 pub use restore::{
-    EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, restore, restore_problem,
+    EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, replicate, restore, restore_problem,
     stream_lengths, unmount_remains,
 };
 pub use save::{

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::PRIVATE_FOLDERS;
 use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::sys::tree::{self, DiskUsage};
@@ -106,6 +107,13 @@ fn reserved_bytes(dir: &JobDir) -> Option<u64> {
     Some(u64::from_le_bytes(bytes))
 }
 
+/// Returns whether another job of the node is being dumped.
+pub(super) fn has_other_dumps(dir: &JobDir) -> bool {
+    let Some(Ok(entries)) = dir.path().parent().map(fs::read_dir) else { return false };
+    let mut jobs = entries.flatten().map(|entry| JobDir::new(entry.path()));
+    jobs.any(|job| job != *dir && reserved_bytes(&job).is_some())
+}
+
 /// Returns the bytes that a dump in progress takes on the disk.
 ///
 /// They will be free again soon, so the node ends no job to regain them.
@@ -113,9 +121,18 @@ pub(crate) fn dump_bytes_on_disk(dir: &JobDir) -> u64 {
     if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 }
 }
 
+/// Returns the size of the files that a checkpoint of the job holds besides its memory.
+pub(crate) fn private_bytes(dir: &JobDir) -> u64 {
+    bytes_of_folders(dir, &PRIVATE_FOLDERS)
+}
+
+fn bytes_of_folders(dir: &JobDir, folders: &[&str]) -> u64 {
+    folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add)
+}
+
 /// Returns the bytes that a copy of these folders of a job would take on the disk.
 pub(super) fn copy_bytes(dir: &JobDir, folders: &[&str]) -> u64 {
-    let bytes = folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add);
+    let bytes = bytes_of_folders(dir, folders);
     // The scratch folder is usually on another disk, with which the copy shares nothing.
     if shares_blocks(dir) { bytes_below(&dir.path().join(scratch_folder::FOLDER)) } else { bytes }
 }
@@ -166,6 +183,7 @@ mod tests {
         assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));
         reservation.reserve(9000).unwrap();
         assert_eq!(reserved_bytes(&dir), Some(9000));
+        assert!(has_other_dumps(&JobDir::new(jobs.path().join("8.1"))) && !has_other_dumps(&dir));
         assert!(dump_bytes_on_disk(&dir) >= 8192);
         drop(reservation);
         assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));

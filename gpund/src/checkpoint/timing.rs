@@ -1,15 +1,17 @@
 //! Estimates how long a dump takes to write. One that cannot be complete in time is not begun, so that the job can use
 //! that time to save its own work.
 //!
-//! The disk is measured only for a dump that the page cache cannot take. The node remembers the best result, because
-//! other writers can make a disk look slower than it is, but never faster.
+//! The node remembers two speeds. That of its disk is the best that a trial or a dump has shown, because other writers
+//! can make a disk look slower than it is, but never faster. Only this one refuses a dump. That of its dumps follows the
+//! large ones that it has taken, and serves forecasts.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::gpu;
+use super::forecast::SaveSpeed;
+use super::{gpu, room};
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::probe;
@@ -19,6 +21,12 @@ const TRIAL_MIB: u64 = 128;
 
 /// The speed of a disk that has not been measured, where too low a guess does no harm.
 const SLOW_DISK_BYTES_S: u64 = 100 << 20;
+
+/// The speed of dumps on a node that has taken no large one, which is that of the development machine.
+const USUAL_DUMP_BYTES_S: u64 = 500_000_000;
+
+/// A smaller dump says nothing about speed, because most of its time is not spent on memory.
+const TELLING_DUMP_BYTES: u64 = 256 << 20;
 
 /// The longest time for which a periodic checkpoint may freeze a job.
 const PERIODIC_TIME_MAX: Duration = Duration::from_secs(900);
@@ -33,10 +41,10 @@ struct WriteSpeed {
 }
 
 impl WriteSpeed {
-    fn remembered(spec: &LaunchSpec) -> Self {
+    fn remembered(node_dir: &Path) -> Self {
         // By default, the kernel begins to write back at a tenth of the available memory.
         let cached_bytes = (probe::health().memory_unused_mib << 20) / 10;
-        Self { cached_bytes, bytes_s: read_json(&speed_file(spec)).unwrap_or(0) }
+        Self { cached_bytes, bytes_s: read_json(&speed_file(node_dir)).unwrap_or(0) }
     }
 
     /// Returns how long writing takes, in whole seconds. An unknown speed counts as no time.
@@ -57,13 +65,63 @@ impl WriteSpeed {
     }
 }
 
-fn speed_file(spec: &LaunchSpec) -> PathBuf {
-    spec.node_dir().join("disk-speed.json")
+fn speed_file(node_dir: &Path) -> PathBuf {
+    node_dir.join("disk-speed.json")
 }
 
-/// Returns how many bytes a second the disk of the job's folder takes now.
-fn measure_disk(dir: &JobDir) -> io::Result<u64> {
-    let path = dir.path().join("disk.trial");
+fn dump_speed_file(node_dir: &Path) -> PathBuf {
+    node_dir.join("dump-speed.json")
+}
+
+/// Returns what a node knows about the speed at which it saves jobs.
+pub(crate) fn save_speed(node_dir: &Path) -> SaveSpeed {
+    let disk = WriteSpeed::remembered(node_dir);
+    let dump_bytes_s = read_json(&dump_speed_file(node_dir)).unwrap_or(USUAL_DUMP_BYTES_S);
+    SaveSpeed { cached_bytes: disk.cached_bytes, disk_bytes_s: disk.bytes_s, dump_bytes_s }
+}
+
+/// Refines the node's speeds by a dump that had the disk to itself. Errors are ignored, because the dump is whole.
+pub(super) fn record_dump(spec: &LaunchSpec, bytes: u64, took: Duration) {
+    if bytes < TELLING_DUMP_BYTES {
+        return;
+    }
+    let node_dir = spec.node_dir();
+    let measured = bytes_per_second(bytes, took);
+    let dump_bytes_s = match read_json::<u64>(&dump_speed_file(node_dir)) {
+        Ok(earlier) => earlier.midpoint(measured),
+        Err(_) => measured,
+    };
+    let _ = write_json(&dump_speed_file(node_dir), &dump_bytes_s, false);
+
+    // What the page cache may hold says nothing about the disk. By default, writers wait at twice `cached_bytes`.
+    let disk = WriteSpeed::remembered(node_dir);
+    let proven_bytes_s = bytes_per_second(bytes.saturating_sub(disk.cached_bytes * 2), took);
+    if disk.bytes_s > 0 && proven_bytes_s > disk.bytes_s {
+        let _ = write_json(&speed_file(node_dir), &proven_bytes_s, false);
+    }
+}
+
+fn bytes_per_second(bytes: u64, time: Duration) -> u64 {
+    bytes.saturating_mul(1000) / time.as_millis().max(1) as u64
+}
+
+/// Measures the disk of a node that has not measured it yet. The trial takes none of the space that is kept free.
+pub(crate) fn measure_unknown_disk(node_dir: &Path) -> io::Result<()> {
+    if WriteSpeed::remembered(node_dir).bytes_s > 0 {
+        return Ok(());
+    }
+    let disk = nix::sys::statvfs::statvfs(node_dir)?;
+    let size = disk.blocks().saturating_mul(disk.fragment_size());
+    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    if free.saturating_sub(room::kept_free(size)) < TRIAL_MIB << 20 {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    write_json(&speed_file(node_dir), &measure_disk(node_dir)?, false)
+}
+
+/// Returns how many bytes a second the disk of this folder takes now.
+fn measure_disk(folder: &Path) -> io::Result<u64> {
+    let path = folder.join("disk.trial");
     let mut file = File::create(&path)?;
     fs::remove_file(path)?;
     // The bytes are random, because a file system may compress.
@@ -73,27 +131,27 @@ fn measure_disk(dir: &JobDir) -> io::Result<u64> {
         file.write_all(&block)?;
     }
     file.sync_data()?;
-    Ok((TRIAL_MIB << 20) * 1000 / started.elapsed().as_millis().max(1) as u64)
+    Ok(bytes_per_second(TRIAL_MIB << 20, started.elapsed()))
 }
 
 /// Returns how long a dump of this size takes to write, as far as the node knows.
 pub(super) fn write_time(spec: &LaunchSpec, bytes: u64) -> Duration {
-    WriteSpeed::remembered(spec).time_for(bytes)
+    WriteSpeed::remembered(spec.node_dir()).time_for(bytes)
 }
 
 /// Fails with a reason for the job's user if a dump of this size cannot be written within `time`. The disk is measured
 /// again before a dump is refused.
 pub(super) fn check_write_time(dir: &JobDir, spec: &LaunchSpec, bytes: u64, time: Duration) -> Result<(), String> {
-    let mut speed = WriteSpeed::remembered(spec);
+    let mut speed = WriteSpeed::remembered(spec.node_dir());
     let is_in_doubt = speed.bytes_s == 0 || speed.check(bytes, time).is_err();
     if bytes > speed.cached_bytes
         && is_in_doubt
-        && let Ok(bytes_s) = measure_disk(dir)
+        && let Ok(bytes_s) = measure_disk(dir.path())
         && bytes_s > speed.bytes_s
     {
         speed.bytes_s = bytes_s;
         // Without the file, the next large dump measures again.
-        let _ = write_json(&speed_file(spec), &bytes_s, false);
+        let _ = write_json(&speed_file(spec.node_dir()), &bytes_s, false);
     }
     speed.check(bytes, time)
 }
@@ -102,7 +160,7 @@ pub(super) fn check_write_time(dir: &JobDir, spec: &LaunchSpec, bytes: u64, time
 /// that its memory and that of its GPUs would take.
 pub(super) fn periodic_time(spec: &LaunchSpec, memory_bytes: u64, base: Duration) -> Duration {
     let (gpu_bytes, copy_time) = gpu::largest_copy(spec);
-    let mut speed = WriteSpeed::remembered(spec);
+    let mut speed = WriteSpeed::remembered(spec.node_dir());
     if speed.bytes_s == 0 {
         speed.bytes_s = SLOW_DISK_BYTES_S;
     }
@@ -140,10 +198,28 @@ mod tests {
         let spec = LaunchSpec { share: node.path().join("share"), ..crate::launch::testing::spec() };
         let minute = Duration::from_secs(60);
         assert_eq!(check_write_time(&dir, &spec, 1, minute), Ok(()));
-        assert!(!speed_file(&spec).exists());
+        assert!(!speed_file(spec.node_dir()).exists());
         assert!(check_write_time(&dir, &spec, 1 << 60, minute).is_err());
-        assert!(WriteSpeed::remembered(&spec).bytes_s > 0);
+        assert!(WriteSpeed::remembered(spec.node_dir()).bytes_s > 0);
         assert_eq!(periodic_time(&spec, 1, minute), minute);
         assert_eq!(periodic_time(&spec, 1 << 60, minute), PERIODIC_TIME_MAX);
+    }
+
+    #[test]
+    fn a_disk_is_measured_once_and_large_dumps_refine_the_speeds() {
+        let node = tempfile::tempdir().unwrap();
+        let spec = LaunchSpec { share: node.path().join("share"), ..crate::launch::testing::spec() };
+        let node_dir = spec.node_dir();
+        write_json(&speed_file(node_dir), &7_u64, false).unwrap();
+        measure_unknown_disk(node_dir).unwrap();
+        assert_eq!(save_speed(node_dir).disk_bytes_s, 7);
+
+        // Each row has a dump's bytes and seconds, and the speed of dumps after it.
+        for (bytes, seconds, expected) in [(1000, 1, USUAL_DUMP_BYTES_S), (GB, 1, GB), (GB, 2, GB / 4 * 3)] {
+            record_dump(&spec, bytes, Duration::from_secs(seconds));
+            assert_eq!(save_speed(node_dir).dump_bytes_s, expected, "{bytes} bytes in {seconds} s");
+        }
+        record_dump(&spec, 100_000 * GB, Duration::from_secs(1000));
+        assert!(save_speed(node_dir).disk_bytes_s > GB);
     }
 }

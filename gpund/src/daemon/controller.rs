@@ -33,6 +33,7 @@ impl Daemon {
                 self.link = Some(link);
                 // Ends of steps that were sent on the last stream may have been lost with it.
                 self.steps.nothing_taken();
+                self.grace.forget_reports();
                 self.tell_node(NodeEvent::Linked);
             }
             LinkEvent::Down => {

@@ -81,7 +81,7 @@ impl Daemon {
     }
 
     /// Sends a command, unless the supervisor has exited. In that case the job's end is on its way to the loop.
-    fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
+    pub(super) fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
         if let Some(supervisor) = self.supervisors.get(&key) {
             let _ = supervisor.send(command);
         }

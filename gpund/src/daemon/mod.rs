@@ -14,6 +14,8 @@
 //! | `images` | images that are fetched before their jobs are placed |
 //! | `owner` | requests of the machine's owner |
 //! | `policy` | the owner's standing policy |
+//! | `grace` | how long saving the jobs would take, and those for which that is too long |
+//! | `gpu_claims` | the GPUs for which the owner waits |
 //! | `cache_cap` | the owner's cap on images and data that are here already |
 //! | `sessions` | jobs in which people work |
 //! | `pytorch` | jobs that train without `--checkpoint=training` |
@@ -24,6 +26,8 @@ mod cache_cap;
 mod cleanup;
 mod controller;
 mod former_guests;
+mod gpu_claims;
+mod grace;
 mod images;
 mod jobs;
 mod owner;
@@ -126,6 +130,8 @@ pub struct Daemon {
     cache_use: DiskUse,
     cache_cap: cache_cap::CacheCap,
     upkeep: upkeep::Upkeep,
+    grace: grace::GraceWatch,
+    gpu_claims: gpu_claims::GpuClaims,
 }
 
 impl Daemon {
@@ -175,6 +181,8 @@ impl Daemon {
             cache_use: DiskUse::default(),
             cache_cap: cache_cap::CacheCap::default(),
             upkeep: upkeep::Upkeep::default(),
+            grace: grace::GraceWatch::new(),
+            gpu_claims: gpu_claims::GpuClaims::default(),
         };
         daemon.node.ledger.processor = processor::features();
         // The lease continues from the stored time, because a restart of the daemon is not an answer from a controller.
@@ -263,6 +271,7 @@ impl Daemon {
             self.run_agent(),
             self.check_sessions(),
             self.check_pytorch(),
+            self.check_grace(),
             self.check_steps(),
             self.send_reports(),
             self.update_sleep_lock(),

@@ -9,6 +9,7 @@ use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
 use super::{Daemon, gpu_count};
+use crate::checkpoint::{dumped_bytes, gpu};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;
@@ -122,6 +123,7 @@ impl Daemon {
             answer.gpus = order.gpus.iter().copied().collect();
         }
         self.lender.describe(&mut answer);
+        self.describe_drain(&mut answer);
         answer
     }
 
@@ -143,9 +145,10 @@ impl Daemon {
 
     fn guest(&self, key: Key, held: &Held) -> Option<Guest> {
         let gpus = &held.wish.gpus;
-        let spec = self.disk.job_dir(key).read_launch().ok()?;
+        let dir = self.disk.job_dir(key);
+        let spec = dir.read_launch().ok()?;
         let started = self.started(key);
-        let in_epilog = self.disk.job_dir(key).before_epilog().exists();
+        let in_epilog = dir.before_epilog().exists();
         let gone = in_epilog || (started.is_some() && self.has_vacated(&spec));
         let order = self.eviction_order.as_ref();
         Some(Guest {
@@ -165,6 +168,10 @@ impl Daemon {
                 .training
                 .as_ref()
                 .is_some_and(|status| status.is_leaving() && status.answer.is_none()),
+            gpus: gpus.iter().copied().collect(),
+            has_released_gpus: gpu::is_released(&dir),
+            dumped_bytes: if held.done.released_ms.is_some() { dumped_bytes(&dir) } else { 0 },
+            ..Guest::default()
         })
     }
 

@@ -18,6 +18,7 @@ impl Daemon {
         self.lender.name_gpu_work(self.site.gpus.work_of_others());
         self.node.ledger.view.sent_away.clone_from(self.lender.leaving());
         self.node.ledger.view.policy_grace_s = Some(self.lender.grace_s());
+        self.update_gpu_claims();
 
         let ordered = self.eviction_order.as_ref().map(EvictionOrder::taken_back);
         publish(&self.taken_back, self.lender.notice(ordered));

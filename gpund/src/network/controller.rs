@@ -33,6 +33,7 @@ use tonic::Streaming;
 
 use super::leaders::{self, Leader};
 use super::relay;
+use super::save_limit::SaveLimit;
 use crate::event::{Event, LinkEvent};
 use crate::gpu::NodeGpus;
 use crate::launch::attempts::write_dialled;
@@ -264,9 +265,11 @@ impl ControllerLink {
             offer: self.offer.borrow_and_update().clone(),
         };
         let (policy, closes) = &terms.offer;
+        let save_limit = SaveLimit::read(self.node_dir(), policy, self.inventory.apart);
         let inventory = Inventory {
             gpus: gpus.borrow_and_update().clone(),
             seals: *seals.borrow_and_update(),
+            saves_max: save_limit.registered,
             taken_back: terms.taken_back.clone().map(Box::new),
             ..policy.offered(&self.inventory, *closes)
         };
@@ -296,6 +299,8 @@ impl ControllerLink {
             end = self.exchange_messages(address, inbound, &out, beat) => end,
             () = wait_for_gpu_news(&mut gpus, &inventory.gpus, held_memory_due) => Err(LinkError::Changed),
             Ok(()) = seals.changed() => Err(LinkError::Changed),
+            // A drained node registers again when it is resumed, and its stream may carry checkpoints until then.
+            () = save_limit.outdated(), if inventory.taken_back.is_none() => Err(LinkError::Changed),
         };
         self.notify(LinkEvent::Down)?;
         end

@@ -2,7 +2,7 @@
 //!
 //! | module | duty |
 //! | --- | --- |
-//! | [`controller`], `leaders` | the node's stream to the leading controller |
+//! | [`controller`], `leaders`, `save_limit` | the node's stream to the leading controller |
 //! | [`dashboard`] | requests that the controller passes on from the dashboard |
 //! | [`steps`], [`relay`] | connections from `srun`, direct or through a controller |
 //! | [`owner`] | the socket of the machine's owner |
@@ -13,6 +13,7 @@ pub mod dashboard;
 mod leaders;
 pub mod owner;
 pub mod relay;
+mod save_limit;
 mod stand_in;
 pub mod steps;
 pub mod users;

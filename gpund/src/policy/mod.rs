@@ -19,6 +19,7 @@ use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
 use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide, grace_s};
+use gpun_proto::folders::JOINED_FILE;
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
@@ -45,6 +46,12 @@ pub fn read(node_dir: &Path) -> io::Result<ActivePolicy> {
         Ok(bytes) => gpun_proto::decode(&bytes)
             .map_err(|error| io::Error::other(format!("{} is damaged: {error}", policy_file(node_dir).display()))),
     }
+}
+
+/// Returns whether a node has an owner who may take it back: its machine has joined the cluster, or has a policy.
+pub(crate) fn is_lent(node_dir: &Path, policy: &LendingPolicy) -> bool {
+    let has_joined = node_dir.ancestors().nth(2).is_some_and(|cluster_dir| cluster_dir.join(JOINED_FILE).exists());
+    has_joined || *policy != LendingPolicy::default()
 }
 
 /// A node's policy, with the facts on which it is applied and the last decision.
@@ -226,6 +233,10 @@ impl Lender {
                 self.sight.computed.insert(gpu, now);
             }
         }
+    }
+
+    pub(crate) fn policy(&self) -> &LendingPolicy {
+        &self.in_force.policy
     }
 
     pub(crate) fn has_policy(&self) -> bool {

@@ -92,7 +92,8 @@ impl Key {
         Self { job, attempt: Attempt(0) }..=Self { job, attempt: Attempt(u32::MAX) }
     }
 
-    pub(crate) fn report(self, event: JobEvent) -> JobReport {
+    /// Returns the report of an event in this attempt.
+    pub fn report(self, event: JobEvent) -> JobReport {
         JobReport { job: self.job, attempt: self.attempt, event }
     }
 }
@@ -440,7 +441,7 @@ impl Held {
     }
 
     /// Returns how much of a grace a dump may take. A job with a warning keeps up to a third, in case the dump fails.
-    fn dump_s(&self, grace_s: u64) -> u64 {
+    pub fn dump_s(&self, grace_s: u64) -> u64 {
         let warning_s = self.warning.map_or(0, |warning| u64::from(warning.before_s));
         grace_s - warning_s.min(grace_s / 3)
     }
@@ -500,11 +501,15 @@ impl View {
         }
     }
 
+    /// Returns whether the command of the machine's owner evicts an attempt with these instructions.
+    pub fn is_ordered_to_leave(&self, wish: &Instructions) -> bool {
+        self.leave.is_some() && (self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus))
+    }
+
     /// Returns the eviction that is asked of an attempt: by the owner's command, or else by the owner's policy, or else
     /// by the controller.
     fn eviction_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
-        let is_affected = self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus);
-        if self.leave.is_some() && is_affected {
+        if self.is_ordered_to_leave(wish) {
             return self.leave;
         }
         if self.sent_away.contains(&key) {

@@ -2,9 +2,10 @@
 //!
 //! The requests go straight to the node daemons on this machine, through [`NodeSocket`], so they work without a
 //! controller. This file drains a node and waits until nothing that its guests need is left on it. `fate` reports where
-//! the guests have gone, and `status` describes a node's current state.
+//! the guests have gone, `progress` how far a drain is, and `status` describes a node's current state.
 
 mod fate;
+mod progress;
 mod socket;
 mod status;
 
@@ -20,6 +21,7 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask}
 
 pub(crate) use self::{
     fate::follow,
+    progress::{describe_gpus, wait_with_progress},
     socket::{NodeSocket, local_nodes, look},
     status::{drain_end_line, in_force, policy_lines, resume_lines},
 };

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_proto::{
-    core::lending::ActivePolicy,
+    core::lending::{ActivePolicy, GRACE_MAX_S},
     folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer},
 };
@@ -111,6 +111,7 @@ fn local_time(unix_ms: u64, format: &str) -> Option<String> {
 fn node_table(answer: &OwnerAnswer) -> String {
     let mut lines = vec![format!("{} on this machine, {}", answer.node, lending_state(answer))];
     lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
+    lines.extend(forecast_lines(answer).iter().map(|line| format!("  {line}")));
     if let Some(bytes) = answer.disk_bytes {
         lines.push(format!(
             "  The node's folder, with guests' files and images, took {} when it was last measured.",
@@ -132,6 +133,28 @@ fn node_table(answer: &OwnerAnswer) -> String {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     lines.extend(answer.guests.iter().map(|guest| guest_row(guest, now_ms)));
     lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
+}
+
+/// Returns sentences about how long a drain would take. There are none while a drain dumps jobs.
+fn forecast_lines(answer: &OwnerAnswer) -> Vec<String> {
+    let Some(drain_ms) = answer.drain_ms.filter(|ms| *ms > 0) else { return Vec::new() };
+    if answer.guests.iter().any(|guest| guest.has_released_gpus || guest.dumped_bytes > 0) {
+        return Vec::new();
+    }
+    let bound = if answer.is_drain_ms_a_limit { "up to" } else { "about" };
+    let mut lines = vec![format!("`gpun drain --now` would take {bound} {} s.", drain_ms.div_ceil(1000))];
+    let file_bytes: u64 = answer.guests.iter().map(|guest| guest.file_bytes).sum();
+    if file_bytes >= 1 << 30 {
+        lines.push(format!("After that, {} of the jobs' files would be stored.", gpun_depot::size(file_bytes)));
+    }
+    for guest in answer.guests.iter().filter(|guest| guest.exceeds_grace) {
+        let save_s = guest.save_ms.unwrap_or(0).div_ceil(1000);
+        let grace_s = save_s.saturating_mul(2);
+        let advice = if grace_s <= GRACE_MAX_S { format!("; add `--grace {grace_s}s`") } else { String::new() };
+        let Guest { job_id, user, .. } = guest;
+        lines.push(format!("Job {job_id} of {user} needs about {save_s} s to be saved, which is too long{advice}."));
+    }
+    lines
 }
 
 /// Says whether the node is lent, or which part of it the owner has taken back and why.
@@ -174,6 +197,30 @@ mod tests {
         assert_eq!(resume_lines(&answer), ["n1 is lent again."]);
         answer.withheld = "GPU 1".to_owned();
         assert_eq!(resume_lines(&answer), ["n1 is no longer drained, but the policy withholds GPU 1."]);
+    }
+
+    #[test]
+    fn the_owner_is_told_how_long_a_drain_would_take() {
+        let mut answer = OwnerAnswer::default();
+        assert!(forecast_lines(&answer).is_empty(), "an earlier node makes no forecast");
+        answer.drain_ms = Some(2100);
+        assert_eq!(forecast_lines(&answer), ["`gpun drain --now` would take about 3 s."]);
+
+        let large = Guest {
+            job_id: 7,
+            user: "alice".to_owned(),
+            save_ms: Some(80_000),
+            exceeds_grace: true,
+            file_bytes: 2 << 30,
+            ..Guest::default()
+        };
+        let answer = OwnerAnswer { drain_ms: Some(60_000), is_drain_ms_a_limit: true, guests: vec![large], ..answer };
+        let expected = [
+            "`gpun drain --now` would take up to 60 s.",
+            "After that, 2.0 GiB of the jobs' files would be stored.",
+            "Job 7 of alice needs about 80 s to be saved, which is too long; add `--grace 160s`.",
+        ];
+        assert_eq!(forecast_lines(&answer), expected);
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! - The mover may be killed at any moment. It writes each stage into `gpu.json` in the job's folder before it begins
 //!   that stage, so that the next mover knows what to undo.
 //! - While that record exists the job is frozen or held, and only [`run_put_on`] lets it run.
+//! - A job does not return to GPUs that the machine's owner has been given (`release`).
 //! - Only its deadline or the job's end kills a mover. With some drivers, the answer to an interrupted call goes to the
 //!   next caller.
 //!
@@ -24,6 +25,7 @@ mod hold;
 mod memory;
 mod mover;
 mod obstacle;
+mod release;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -48,6 +50,8 @@ use mover::Mover;
 use obstacle::GpuHolder;
 
 pub(crate) use obstacle::is_stopped;
+pub(super) use release::release_if_claimed;
+pub(crate) use release::{claim, is_released, withdraw_claim};
 
 #[doc(hidden)]
 pub use crate::former::checkpoint::gpu::*;
@@ -130,6 +134,9 @@ struct MoveRecord {
     spare_mib: u64,
     /// The bytes of the job's own memory that CRIU has to restore. Set only for [`MoveStage::Arriving`].
     arriving_bytes: u64,
+    /// No process of the job has one of its GPUs open, or memory on it. Set only for [`MoveStage::Off`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_vacated: bool,
 }
 
 impl MoveRecord {
@@ -239,6 +246,12 @@ pub(super) fn put_on(dir: &JobDir, deadline: Instant) -> io::Result<()> {
     }
 }
 
+/// Runs [`run_thaw_briefly`] in a mover.
+pub(super) fn thaw_briefly(dir: &JobDir, deadline: Instant) -> io::Result<()> {
+    let time = deadline.saturating_duration_since(Instant::now());
+    Ok(run_mover(dir, &mut mover_command(dir, "thaw", time), time)?)
+}
+
 /// Returns whether the job has programs that the driver has restored, and that can be asked to leave their GPUs.
 pub(crate) fn can_park(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> bool {
     // A frozen job may run on another node by now, so it is not thawed for this.
@@ -341,6 +354,11 @@ fn find_holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &GpuSet) -> Vec<Gpu
 /// Takes the job off its GPUs, and leaves it frozen. Runs in the mover.
 pub fn run_take_off(dir: &JobDir) -> io::Result<()> {
     Mover::run(dir, Mover::take_off).inspect_err(|error| note_shortage(dir, error))
+}
+
+/// Lets a job that is off its GPUs run for a moment without its CUDA programs, and leaves it frozen. Runs in the mover.
+pub fn run_thaw_briefly(dir: &JobDir) -> io::Result<()> {
+    Mover::run(dir, Mover::thaw_briefly)
 }
 
 /// Returns the file that exists once a mover of the job has failed for a lack of memory. `gpun doctor --gpu` looks for

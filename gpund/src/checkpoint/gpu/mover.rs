@@ -11,7 +11,7 @@ use super::{
     MoveRecord, MoveStage, RESTORED_FILE, STAYS_VARIABLE, callers_time, driver_share, find_holders, is_off, log_file,
     memory, pair_gpus, record_file,
 };
-use crate::checkpoint::dump::{freeze, has_own_files};
+use crate::checkpoint::dump::{RETRY_INTERVAL, freeze, has_own_files};
 use crate::checkpoint::{DumpPurpose, handover, timing};
 use crate::container::gpus::kept_libraries;
 use crate::gpu::{Sampler, account, nvidia};
@@ -179,6 +179,30 @@ impl<'a> Mover<'a> {
             }
         }
         record.enter(MoveStage::Off, self.dir)?;
+        self.freeze()?;
+        record.is_vacated = self.has_vacated_gpus();
+        record.enter(MoveStage::Off, self.dir)
+    }
+
+    /// Returns whether both the kernel and the driver show nothing of the frozen job on its GPUs. A process may have
+    /// opened one since the move was planned.
+    fn has_vacated_gpus(&self) -> bool {
+        if !find_holders(&self.cgroups, &self.spec, &self.given.found).is_empty() {
+            return false;
+        }
+        let Ok(sampler) = Sampler::open(&self.driver) else { return false };
+        let members = self.members();
+        sampler.sample().iter().all(|sample| account::job_share(sample, &members).memory.0 == 0)
+    }
+
+    /// Lets all processes except the CUDA programs run between two tries of a dump.
+    pub(super) fn thaw_briefly(&self) -> io::Result<()> {
+        let record: MoveRecord = read_json(&record_file(self.dir))?;
+        self.cgroups.freeze_and_wait(&Linux, &self.spec.cgroup())?;
+        let mut programs = self.members();
+        programs.retain(|pid| pid_in_job(*pid).is_some_and(|job_pid| record.programs.contains(&job_pid)));
+        self.hold_and_thaw(&programs, &RestoreThreads::new())?;
+        std::thread::sleep(RETRY_INTERVAL);
         self.freeze()
     }
 
@@ -224,6 +248,7 @@ impl<'a> Mover<'a> {
             limits: self.cgroups.memory_limits(&Linux, &group),
             spare_mib: used_gpus.filter_map(|(sample, _)| sample.free_mib).min().unwrap_or(0),
             arriving_bytes: 0,
+            is_vacated: false,
         };
 
         let (with_cuda, without_cuda): (Vec<&GpuHolder>, Vec<&GpuHolder>) =

@@ -174,8 +174,15 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Lets the job run again. If it is off its GPUs, that happens only after it has been put back on them.
+    /// Lets the job run again. If it is off its GPUs, that happens only after it has been put back on them. If
+    /// the machine's owner has them by now, the job is ended instead.
     pub(super) fn resume_after_dump(&mut self) {
+        if gpu::is_released(&self.dir) {
+            let why = self.unsaved_reason.take().unwrap_or_else(|| self.last_log_line());
+            // Processes that do not die are named in the exit record.
+            let _ = self.evict_for_gpus(Leaving::Lost, why);
+            return;
+        }
         self.lease.on_resumed_after_dump();
         if gpu::is_off(&self.dir) {
             return self.start_gpu_move(0);
