@@ -51,6 +51,10 @@ pub enum LinkEvent {
     Measure(u64, JobId),
     /// The controller passes on a request from the dashboard.
     Asked(pb::NodeAsk),
+    /// The node that expects one of this node's jobs asks which chunks are stored.
+    AskChunkNames(pb::AskChunkNames),
+    /// The source of a job that this node expects says which chunks are stored.
+    ChunkNames(pb::ChunkNames),
     /// The stream has closed.
     Down,
     /// These jobs are on the last document, but their launches come later.

@@ -37,6 +37,7 @@
 //! A job that runs on several nodes is not saved. Connections that lead out of the job are reset by a restore. The code
 //! that edits images depends on the file formats of CRIU 4. ADR 0011 explains the reasons.
 
+mod ahead;
 mod cached_files;
 mod carried;
 mod connections;
@@ -51,6 +52,7 @@ mod held;
 mod images;
 mod in_depot;
 mod labels;
+mod live_memory;
 mod local_writes;
 mod lost_folders;
 mod mounts;
@@ -72,6 +74,8 @@ mod watches;
 pub(crate) mod write_watch;
 mod written;
 
+pub(crate) use ahead::announce_last_checkpoint;
+pub use ahead::copy_ahead;
 pub(crate) use cached_files::JobContents;
 pub use dump::{dump, resume_after_dump};
 pub(crate) use dump::{dump_time, dumped_bytes};

@@ -11,7 +11,10 @@ use gpun_node::phase::Leaving;
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
 use super::room::Reservation;
-use super::vault::Vault;
+use super::salt::job_salt;
+use super::stages::{Stage, StageTimer, Volume};
+use super::vault::journal::Journal;
+use super::vault::{StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
 use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, gpu, handover, in_depot, named_files, timing};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
@@ -25,18 +28,30 @@ pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
 /// How much of the complaints of `cp` is passed on.
 const COPY_MESSAGE_BYTES_MAX: u64 = 4096;
 
+/// Whether a dump may be needed again if storing it fails or is interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DumpUse {
+    Again,
+    /// The dump is destroyed while it is stored.
+    Last,
+}
+
 /// Stores a dumped job in the vault. No process of the job may be left. [`last_saved`] returns the result.
+///
+/// The dump cannot be used afterwards, even if this fails.
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let copy = copy_folder(dir);
     let base = if has_own_files(dir) { copy.as_path() } else { dir.path() };
     let spec = dir.read_launch()?;
-    let mut stored = store(dir, base, at_ms);
+    // Only the depot can make room for a second try.
+    let dump_use = if in_depot::uses_depot(&spec) { DumpUse::Again } else { DumpUse::Last };
+    let mut stored = store(dir, base, at_ms, dump_use);
     // Each earlier checkpoint may keep its own version of a large file, and this one is worth more than the older.
     if stored.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::QuotaExceeded)
         && base.join(IMAGES_FOLDER).is_dir()
         && Vault::open(&spec.means.vault).and_then(|vault| in_depot::give_up_older(dir, &spec, &vault)).unwrap_or(false)
     {
-        stored = store(dir, base, at_ms);
+        stored = store(dir, base, at_ms, DumpUse::Last);
     }
     // The depot is pruned after a failure too: the chunks of the failed try would take the room of the job's files.
     in_depot::prune(dir, &spec);
@@ -97,7 +112,7 @@ fn take_periodic_checkpoint(
         return Err(io::Error::other("the job has to leave, and has run since this dump"));
     }
 
-    let stored = store(dir, &copy, at_ms);
+    let stored = store(dir, &copy, at_ms, DumpUse::Again);
     in_depot::prune(dir, &spec);
     stored?;
     in_depot::deposit_files(dir, &spec, &copy, save_count, log);
@@ -140,23 +155,45 @@ fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static str> {
 }
 
 /// Stores the images and the private folders that lie in `base`, removes the images, and writes the result file.
-fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
+fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse) -> io::Result<()> {
+    let timer = StageTimer::start();
     sys::raw::keep_freed_memory();
     let mut names = vec![IMAGES_FOLDER];
     names.extend(private_folders_in(base));
     let spec = dir.read_launch()?;
     let named = named_files::send(dir, &spec, base, &names)?;
-    let previous = periodic_checkpoints(dir).into_iter().filter_map(manifest_of).next_back().or(spec.resume);
+    let previous = previous_manifest(dir, &spec);
     let images = base.join(IMAGES_FOLDER);
     let steps = away::saved_steps(&images);
     let required = gpu::required_gpus(&images);
     let gpu_mib = required.as_ref().map(|required| required.mib);
     let gpus = required.map(|required| Box::new((required.chip, required.count)));
-    let stored =
-        Vault::open(&spec.means.vault)?
-            .store_with_cleanup(base, &names, previous.as_deref(), &named, || sys::tree::remove(&images))?;
-    let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps, gpus, gpu_mib };
+
+    let before = previous.as_deref();
+    let mut request = StoreRequest { before, named, ..StoreRequest::new(base, &names, job_salt(dir)?) };
+    if spec.moves.cuts_memory {
+        request.cuts = cut_by_address(&images);
+    }
+    if dump_use == DumpUse::Last {
+        request.consumed = pages_files(&images);
+    }
+    let vault = Vault::open(&spec.means.vault)?;
+    let journal = Journal::begin(dir.path());
+    let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name))?;
+    sys::tree::remove(&images)?;
+    timer.record(&spec, Stage::Store, Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() });
+
+    let timer = StageTimer::start();
+    let StoredCheckpoint { manifest, bytes } = vault.commit(&pending)?;
+    timer.record(&spec, Stage::Sync, Volume::default());
+    let has_cut_memory = pending.has_cut_memory();
+    let saved = Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, has_cut_memory };
     write_json(&result_file(dir), &saved, false)
+}
+
+/// Returns the attempt's last periodic checkpoint, or else the one from which it was restored.
+pub(super) fn previous_manifest(dir: &JobDir, spec: &LaunchSpec) -> Option<String> {
+    periodic_checkpoints(dir).into_iter().filter_map(manifest_of).next_back().or_else(|| spec.resume.clone())
 }
 
 /// Returns the checkpoint's name in the vault, or `None` if the job was not saved.

@@ -35,6 +35,7 @@ impl Daemon {
                 self.steps.nothing_taken();
                 self.grace.forget_reports();
                 self.tell_node(NodeEvent::Linked);
+                self.repeat_moves();
             }
             LinkEvent::Down => {
                 if self.link.take().is_some() {
@@ -46,6 +47,8 @@ impl Daemon {
             LinkEvent::Taken(number) => self.tell_node(NodeEvent::Taken(number)),
             LinkEvent::Measure(number, job) => self.answer_measurement(number, job),
             LinkEvent::Asked(request) => self.answer_dashboard(request),
+            LinkEvent::AskChunkNames(request) => self.answer_chunk_names(&request),
+            LinkEvent::ChunkNames(answer) => self.on_chunk_names(&answer),
             LinkEvent::Deferred(jobs) => self.node.ledger.defer(&jobs),
             LinkEvent::Sync(desired, launches) => self.on_desired(desired, launches),
         }
@@ -55,16 +58,19 @@ impl Daemon {
         }
     }
 
-    fn on_desired(&mut self, desired: Desired, launches: Vec<pb::Launch>) {
+    fn on_desired(&mut self, mut desired: Desired, launches: Vec<pb::Launch>) {
         let as_of = desired.as_of;
         publish(&self.porters, desired.porters.clone());
         let fetches = desired.fetches.clone();
+        let arrivals = desired.arrivals.clone();
+        self.delay_returns(&mut desired);
         self.tell_node(NodeEvent::Sync(desired, launches.into_iter().map(to_arrived).collect()));
         if self.node.desired().is_none_or(|current| current.as_of != as_of) {
             tracing::warn!(as_of = as_of.0, "ignoring a document that is older than the last one applied");
             return;
         }
         self.update_fetches(&fetches);
+        self.update_arrivals(&arrivals);
     }
 
     fn answer_dashboard(&self, request: pb::NodeAsk) {

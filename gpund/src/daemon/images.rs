@@ -43,7 +43,7 @@ impl Daemon {
             let command = self.fetch_command(fetch);
             let events = self.events();
             let task = tokio::spawn(async move {
-                if let Err(error) = run_fetch(command).await {
+                if let Err(error) = run_helper(command).await {
                     tracing::warn!(job = job.0, %error, "cannot fetch an image ahead; the job's launch tries again");
                 }
                 let _ = events.send(Event::ImageFetched(job));
@@ -54,10 +54,13 @@ impl Daemon {
 
     /// Ends all fetches if the owner has taken the whole machine back. The controller may be slow to say so, or away.
     pub(super) fn end_fetches_if_taken_back(&mut self) {
-        let is_taken_back = self.taken_back.borrow().as_ref().is_some_and(|notice| notice.gpus.is_empty());
-        if is_taken_back {
+        if self.is_taken_back_whole() {
             self.update_fetches(&[]);
         }
+    }
+
+    pub(super) fn is_taken_back_whole(&self) -> bool {
+        self.taken_back.borrow().as_ref().is_some_and(|notice| notice.gpus.is_empty())
     }
 
     pub(super) fn on_image_fetched(&mut self, job: JobId) {
@@ -86,7 +89,8 @@ impl Daemon {
     }
 }
 
-async fn run_fetch(command: io::Result<std::process::Command>) -> anyhow::Result<()> {
+/// Runs a child to its end. Dropping the future kills it.
+pub(super) async fn run_helper(command: io::Result<std::process::Command>) -> anyhow::Result<()> {
     let output = tokio::process::Command::from(command?).kill_on_drop(true).output().await?;
     ensure!(output.status.success(), "{}: {}", output.status, last_line(&String::from_utf8_lossy(&output.stderr)));
     Ok(())

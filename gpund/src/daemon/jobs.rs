@@ -75,7 +75,10 @@ impl Daemon {
             Act::Order(key, ShimCommand::Notice { text }) => {
                 self.send_to_supervisor(key, ShimCommand::Notice { text: notice::expand(&text) });
             }
-            Act::Order(key, command) => self.send_to_supervisor(key, command),
+            Act::Order(key, command) => {
+                self.note_order(key, &command);
+                self.send_to_supervisor(key, command);
+            }
             Act::Forget(key, as_of) => self.forget(key, as_of),
         }
     }

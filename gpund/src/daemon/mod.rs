@@ -12,6 +12,7 @@
 //! | `controller` | messages from and to the controller |
 //! | `jobs` | the node's actions, and what supervisors report |
 //! | `images` | images that are fetched before their jobs are placed |
+//! | `departures`, `arrivals` | the work of both nodes ahead of a move |
 //! | `owner` | requests of the machine's owner |
 //! | `policy` | the owner's standing policy |
 //! | `grace` | how long saving the jobs would take, and those for which that is too long |
@@ -22,9 +23,11 @@
 //! | `upkeep` | the owner's programs that check and reboot the machine |
 //! | `cleanup` | leftovers of attempts that are over |
 
+mod arrivals;
 mod cache_cap;
 mod cleanup;
 mod controller;
+mod departures;
 mod former_guests;
 mod gpu_claims;
 mod grace;
@@ -55,6 +58,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use crate::checkpoint::vault::spool::SPOOLS_FOLDER;
 use crate::container::helpers::{self, HelperLimits};
 use crate::disk_use::DiskUse;
 use crate::eviction::{self, EvictionOrder};
@@ -115,6 +119,8 @@ pub struct Daemon {
     /// The users for whom a porter must run.
     porters: watch::Sender<Vec<Owner>>,
     fetches: images::RunningFetches,
+    departures: departures::Departures,
+    arrivals: arrivals::Arrivals,
 
     /// The owner's order, while the machine or some of its GPUs are not lent.
     eviction_order: Option<EvictionOrder>,
@@ -171,6 +177,8 @@ impl Daemon {
             reports_sent: None,
             porters: watch::Sender::default(),
             fetches: BTreeMap::new(),
+            departures: departures::Departures::default(),
+            arrivals: arrivals::Arrivals::default(),
             eviction_order: None,
             taken_back: watch::Sender::new(None),
             offer: watch::Sender::default(),
@@ -193,6 +201,8 @@ impl Daemon {
         let trash = daemon.disk.trash();
         // The loop does not wait for this, because a job may have left very many files.
         spawn_blocking(move || cleanup::empty_trash(&trash));
+        let spools = daemon.site.node_dir.join(SPOOLS_FOLDER);
+        spawn_blocking(move || arrivals::remove_spools(&spools));
         for key in unfinished {
             daemon.adopt(key);
         }
@@ -268,7 +278,9 @@ impl Daemon {
         self.expire_eviction_order();
         let waits = [
             self.apply_policy(),
+            self.check_departures(),
             self.run_agent(),
+            self.check_arrivals(),
             self.check_sessions(),
             self.check_pytorch(),
             self.check_grace(),

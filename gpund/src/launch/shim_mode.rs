@@ -25,8 +25,12 @@ pub enum ShimMode {
     Keep,
     /// `FOLDER TIME`: puts a dump into the vault.
     Save,
+    /// Stores the memory of a running job that will soon move.
+    CopyAhead,
     /// Fetches the job's checkpoint from the vault, or a sealed job's workspace from the depot.
     Fetch,
+    /// Copies the checkpoint from which the job was restored into this node's vault.
+    Replicate,
     /// Sends a sealed job's output to the depot while it runs.
     Courier,
     /// Sends a sealed job's output and its files to the depot, as they are now.

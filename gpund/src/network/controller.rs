@@ -358,6 +358,8 @@ impl ControllerLink {
             Message::Beat(beat) => self.notify(LinkEvent::Answered(beat.said))?,
             Message::Measure(request) => self.notify(LinkEvent::Measure(request.number, JobId(request.job_id)))?,
             Message::Ask(request) => self.notify(LinkEvent::Asked(request))?,
+            Message::AskChunkNames(request) => self.notify(LinkEvent::AskChunkNames(request))?,
+            Message::ChunkNames(answer) => self.notify(LinkEvent::ChunkNames(answer))?,
             Message::Relay(request) => {
                 if let Some(steps_at) = self.steps_at {
                     tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), request, steps_at));

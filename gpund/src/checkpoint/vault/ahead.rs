@@ -1,0 +1,206 @@
+//! Fetches the chunks that another node announces into a [`Spool`], without being able to read them.
+
+use std::collections::{HashSet, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use blake3::Hash;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use gpun_node::moving::PieceUse;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::direct::VaultPeer;
+use super::spool::Spool;
+use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking};
+
+/// How many chunks are requested at once.
+const REQUESTS_MAX: usize = 12;
+
+/// The least room that a file takes on a disk.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Names that the source has announced.
+#[derive(Debug)]
+pub(crate) struct Announcement {
+    pub(crate) usage: PieceUse,
+    pub(crate) names: Vec<Hash>,
+}
+
+/// The fetch for one expected job.
+#[derive(Debug)]
+pub(crate) struct AheadFetch {
+    pub(crate) place: VaultLocation,
+    /// Whether the vault is a folder on a disk of this machine. What is there already needs no copy.
+    pub(crate) is_vault_local: bool,
+    /// The address of the source, which has what a folder lacks.
+    pub(crate) source: Option<SocketAddr>,
+    pub(crate) spool: Spool,
+    pub(crate) room: SpoolRoom,
+    /// Set while no announced chunk remains to be fetched.
+    pub(crate) is_idle: Arc<AtomicBool>,
+}
+
+/// The disk space of one spool, which is given back when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct SpoolRoom {
+    bytes: AtomicU64,
+    bytes_max: u64,
+    all_bytes: Arc<AtomicU64>,
+    all_bytes_max: u64,
+}
+
+impl SpoolRoom {
+    /// `all_bytes` counts the bytes in all spools of the node.
+    pub(crate) fn new(bytes_max: u64, all_bytes: Arc<AtomicU64>, all_bytes_max: u64) -> Self {
+        Self { bytes: AtomicU64::new(0), bytes_max, all_bytes, all_bytes_max }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn claim(&self, bytes: u64) -> io::Result<()> {
+        let all_bytes = self.all_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if all_bytes > self.all_bytes_max || self.bytes() + bytes > self.bytes_max {
+            self.all_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, "the room for chunks fetched ahead is used up"));
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Drop for SpoolRoom {
+    fn drop(&mut self) {
+        self.all_bytes.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
+impl AheadFetch {
+    /// Fetches what is announced, until the channel is closed or a chunk cannot be fetched or kept. It blocks.
+    pub(crate) fn run(&self, announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
+        let vault = Vault::open(&self.place)?;
+        self.spool.create()?;
+        vault.runtime.block_on(self.fetch_all(&vault, announcements))
+    }
+
+    async fn fetch_all(&self, vault: &Vault, mut announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
+        let peer = self.source.map(|source| VaultPeer::new(source, self.place.relay.as_deref()));
+        let mut waiting = VecDeque::new();
+        let mut requested = HashSet::new();
+        let mut running = FuturesUnordered::new();
+        loop {
+            while running.len() < REQUESTS_MAX
+                && let Some(name) = waiting.pop_front()
+            {
+                if requested.insert(name) {
+                    running.push(self.fetch_chunk(vault, peer.as_ref(), name));
+                }
+            }
+            self.is_idle.store(running.is_empty() && announcements.is_empty(), Ordering::Relaxed);
+            tokio::select! {
+                received = announcements.recv() => {
+                    let Some(announcement) = received else { return Ok(()) };
+                    if announcement.usage == PieceUse::Replace {
+                        waiting.clear();
+                    }
+                    waiting.extend(announcement.names);
+                }
+                Some(fetched) = running.next() => fetched?,
+            }
+        }
+    }
+
+    async fn fetch_chunk(&self, vault: &Vault, peer: Option<&VaultPeer>, name: Hash) -> io::Result<()> {
+        if self.spool.has(&name) || (self.is_vault_local && vault.backend.written_at(CHUNKS, &name).await?.is_some()) {
+            return Ok(());
+        }
+        let object = match read_object(vault, peer, &name).await {
+            // A list also refers to names that are no chunks, and old chunks may have been removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            read => read?,
+        };
+        self.room.claim((object.len() as u64).max(BLOCK_BYTES))?;
+        let spool = self.spool.clone();
+        run_blocking(move || spool.put(&name, &object)).await
+    }
+}
+
+async fn read_object(vault: &Vault, peer: Option<&VaultPeer>, name: &Hash) -> io::Result<Vec<u8>> {
+    match (vault.backend.get(CHUNKS, name, object_limit(CHUNKS)).await, peer) {
+        (Err(_), Some(peer)) if vault.backend.is_folder() => {
+            let object = peer.get(CHUNKS, name).await?;
+            vault.backend.throttle(object.len()).await?;
+            Ok(object)
+        }
+        (read, _) => read,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use tokio::sync::mpsc::unbounded_channel;
+
+    use super::*;
+
+    const OBJECT_BYTES: u64 = 2 * BLOCK_BYTES;
+
+    fn name(byte: u8) -> Hash {
+        Hash::from_bytes([byte; 32])
+    }
+
+    /// Returns a fetch from a vault that has the chunks 1, 2 and 3.
+    fn fetch_in(dir: &Path, is_vault_local: bool, room: SpoolRoom) -> AheadFetch {
+        let place = VaultLocation::folder(dir.join("vault"));
+        let vault = Vault::open(&place).unwrap();
+        for byte in 1..=3 {
+            vault.runtime.block_on(vault.backend.put(CHUNKS, &name(byte), vec![byte; OBJECT_BYTES as usize])).unwrap();
+        }
+        AheadFetch { place, is_vault_local, source: None, spool: Spool::of(dir, 7), room, is_idle: Arc::default() }
+    }
+
+    /// Announces the three chunks, one of them twice, and one that does not exist. Returns when the fetch is idle.
+    fn announce_and_wait(fetch: &AheadFetch) -> io::Result<()> {
+        let (sender, receiver) = unbounded_channel();
+        sender.send(Announcement { usage: PieceUse::Replace, names: [1, 9, 2, 1, 3].map(name).into() }).unwrap();
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| fetch.run(receiver));
+            while !fetch.is_idle.load(Ordering::Relaxed) && !running.is_finished() {
+                std::thread::yield_now();
+            }
+            drop(sender);
+            running.join().unwrap()
+        })
+    }
+
+    #[test]
+    fn announced_chunks_are_spooled_unless_they_are_on_this_machine() {
+        for is_vault_local in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let fetch = fetch_in(dir.path(), is_vault_local, SpoolRoom::new(u64::MAX, Arc::default(), u64::MAX));
+            announce_and_wait(&fetch).unwrap();
+            assert_eq!(fetch.room.bytes(), if is_vault_local { 0 } else { 3 * OBJECT_BYTES });
+            assert_eq!(fetch.spool.take(&name(2)), (!is_vault_local).then(|| vec![2; OBJECT_BYTES as usize]));
+            assert_eq!(fetch.spool.take(&name(2)), None);
+        }
+    }
+
+    #[test]
+    fn a_spool_keeps_to_its_own_limit_and_to_that_of_the_node() {
+        for (bytes_max, all_bytes_max) in [(2 * OBJECT_BYTES, u64::MAX), (u64::MAX, 2 * OBJECT_BYTES + 5)] {
+            let dir = tempfile::tempdir().unwrap();
+            let all_bytes = Arc::new(AtomicU64::new(5));
+            let fetch = fetch_in(dir.path(), false, SpoolRoom::new(bytes_max, all_bytes.clone(), all_bytes_max));
+            assert_eq!(announce_and_wait(&fetch).unwrap_err().kind(), io::ErrorKind::QuotaExceeded);
+            assert!(fs::read_dir(fetch.spool.path()).unwrap().count() <= 2);
+            drop(fetch);
+            assert_eq!(all_bytes.load(Ordering::Relaxed), 5);
+        }
+    }
+}
