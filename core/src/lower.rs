@@ -124,7 +124,6 @@ impl Command {
         match self {
             Self::ExpectJobs { .. } => return Err(Refusal::Upgrading),
             Self::RegisterNode { inventory, .. } => inventory.expects_jobs = false,
-            Self::Report { reports, .. } => reports.retain(|report| !matches!(report.event, JobEvent::MoveExpected(_))),
             _ => {}
         }
         Ok(())

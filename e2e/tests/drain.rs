@@ -657,6 +657,10 @@ fn a_job_returns_when_its_machine_is_lent_again() {
         "{attempts:?}"
     );
     assert!(attempts[1].starts_with("n2|it returned to the machine from which it came; 0 s"), "{attempts:?}");
+
+    // The return waited until the running job's memory was stored, which `n1` asked for through the controller.
+    let logs = fs::read_dir(cluster.dir().join("log")).unwrap().map(|log| fs::read_to_string(log.unwrap().path()));
+    assert!(logs.flatten().any(|log| log.contains("copied memory ahead")));
 }
 
 /// Submits a small job that sleeps until the test ends.

@@ -19,7 +19,7 @@ const LEAD_MIN_S: u64 = 20;
 const COPY_BYTES_PER_S: u64 = 50 << 20;
 
 /// How long a job's return waits for a next node that does not ask.
-const SILENCE_MAX_MS: u64 = 3_000;
+const SILENCE_MAX_MS: u64 = 10_000;
 
 /// A name counts as this many bytes against an arrival's limit, because chunks may be small.
 const BYTES_PER_NAME: u64 = 64 << 10;
@@ -171,14 +171,14 @@ mod tests {
 
     #[test]
     fn a_return_waits_for_the_copy_but_not_for_ever() {
-        let mut outgoing = OutgoingMove::new(MoveCause::Return { until_ms: 10_000 }, 0);
+        let mut outgoing = OutgoingMove::new(MoveCause::Return { until_ms: 20_000 }, 0);
         assert!(outgoing.delays_return(SILENCE_MAX_MS - 1) && !outgoing.delays_return(SILENCE_MAX_MS));
         outgoing.on_request(true, 1_000);
         outgoing.on_request(true, 2_000);
         outgoing.on_copy_stored();
-        outgoing.on_request(false, 9_000);
-        assert!(outgoing.delays_return(9_999) && !outgoing.delays_return(10_000));
-        outgoing.on_request(true, 9_500);
-        assert!(!outgoing.delays_return(9_500));
+        outgoing.on_request(false, 19_000);
+        assert!(outgoing.delays_return(19_999) && !outgoing.delays_return(20_000));
+        outgoing.on_request(true, 19_500);
+        assert!(!outgoing.delays_return(19_500));
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use gpun_core::{
     Command, Digest, MemoryMib,
-    command::EndKind,
+    command::{EndKind, JobEvent},
     node::{GresInventory, Inventory},
     prefetch::{AHEAD_BYTES_MIN, ATTEMPT_AHEAD},
     spec::{GresRequest, JobSpec},
@@ -13,7 +13,7 @@ use gpun_depot::{
     attempt::SealedAttempt,
     client::{Depot as Client, Source},
 };
-use gpun_proto::pb::{DepotAppend, DepotOccasion, depot_ask::Ask};
+use gpun_proto::pb::{DepotAppend, DepotObject, DepotOccasion, depot_ask::Ask, depot_object::Act};
 
 use super::world::{World, write};
 
@@ -94,6 +94,44 @@ fn a_machine_that_fetches_ahead_gets_only_the_image_and_only_on_an_order() {
     }
     assert_eq!(world.place(), [job]);
     assert!(!readable("lab", "the image"));
+}
+
+#[test]
+fn a_machine_that_expects_a_job_only_reads_its_chunks() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    let lab = Inventory { cpus: 8, memory: MemoryMib(100), has_depot: true, seals: true, ..Inventory::default() };
+    let inventory = Box::new(Inventory { expects_jobs: true, ..lab });
+    world.apply(Command::RegisterNode { name: "another".to_owned(), inventory });
+    let is_allowed = |machine, number, act: Act, kind: &str| {
+        let bytes: &[u8] = if act == Act::Put { b"object" } else { b"" };
+        let object =
+            DepotObject { act: act.into(), kind: kind.to_owned(), name: vec![1; 32], size: bytes.len() as u64 };
+        world.with_depot_for(Some(machine), || {
+            let Ok(mut client) = Client::for_job(&world.socket(), job.0, number) else { return false };
+            client.ask_with(Ask::Object(object), bytes).and_then(|answer| client.body(&answer, 100)).is_ok()
+        })
+    };
+    for kind in ["chunks", "lists"] {
+        assert!(is_allowed("lab", attempt.number, Act::Put, kind));
+    }
+    world.report(&attempt, JobEvent::MoveExpected(true));
+    world.place();
+
+    let rows = [
+        ("another", Act::Put, "chunks", false),
+        ("another", Act::Delete, "chunks", false),
+        ("another", Act::List, "chunks", false),
+        ("another", Act::Get, "lists", false),
+        ("lab", Act::Get, "chunks", false),
+        ("another", Act::Get, "chunks", true),
+    ];
+    for (machine, act, kind, expected) in rows {
+        assert_eq!(is_allowed(machine, ATTEMPT_AHEAD.0, act, kind), expected, "{machine} {act:?} {kind}");
+    }
+    world.report(&attempt, JobEvent::MoveExpected(false));
+    assert!(!is_allowed("another", ATTEMPT_AHEAD.0, Act::Get, "chunks"));
 }
 
 #[test]
