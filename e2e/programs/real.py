@@ -188,35 +188,6 @@ def mpi() -> object:
     return total if world.rank == 0 else None
 
 
-def longest_pause() -> float:
-    """Take steps until the file `stop` exists, and measure by the date: the other clocks stand still with the job."""
-    last, longest = time.time(), 0.0
-    while True:
-        before, last = last, time.time()
-        longest = max(longest, last - before)
-        if Path("stop").exists():
-            return max(longest, time.time() - last)
-        print("step of", os.getpid(), flush=True)
-        time.sleep(0.01)
-
-
-def memory() -> object:
-    """Hold 1 GB that cannot be compressed, as a model's weights hardly can."""
-    held = os.urandom(1 << 30)
-    return held and longest_pause()
-
-
-def one_file() -> object:
-    Path("/tmp/file").write_bytes(os.urandom(10_000 * 10_000))
-    return longest_pause()
-
-
-def many_files() -> object:
-    for number in range(10_000):
-        Path(f"/tmp/{number}").write_bytes(os.urandom(10_000))
-    return longest_pause()
-
-
 if __name__ == "__main__":
     result = globals()[sys.argv[1]]()
     if result is not None:

@@ -2,19 +2,24 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`project`] and [`training`].
+//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`project`], [`proof`] and [`training`].
 
 mod bench;
 mod chain;
 mod containers;
 mod gpu_cluster;
+mod linked_cluster;
+mod machine;
+mod pages_job;
 mod project;
+mod proof;
+mod sampler;
 mod training;
 mod training_job;
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::os::unix::{fs::chown, process::CommandExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -32,7 +37,8 @@ use crate::rocksdb::Archive;
 #[derive(Args)]
 pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
-    /// `project` for a project in a conda environment, `training` for `--checkpoint=training`
+    /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
+    /// moves of a job that checks its memory, `fault` for moves during which something fails
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -41,6 +47,11 @@ pub struct Options {
     /// The cargo profile; the times mean something only with an optimised one
     #[arg(long, default_value = "soak")]
     profile: String,
+    /// Build nothing, and use the programs in this folder, which may be of another version
+    #[arg(long, value_name = "DIR", conflicts_with = "profile")]
+    programs: Option<PathBuf>,
+    #[command(flatten)]
+    bench: bench::Selection,
 }
 
 /// The uid and gid of `nobody`, who runs the jobs.
@@ -165,13 +176,21 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_project = project::DESCRIPTION.contains(filter);
     let training_rows = training::select(filter);
     let has_training = !training_rows.is_empty();
-    let uses_cluster = has_programs || has_bench || has_training;
-    ensure!(uses_cluster || has_chain || has_project, "no program has `{filter}` in its description");
+    let uses_cluster = has_programs || has_training;
+    let trials = proof::select(filter);
+    let uses_links = has_bench || !trials.is_empty();
+    ensure!(uses_cluster || uses_links || has_chain || has_project, "no program has `{filter}` in its description");
 
-    setup::for_tests(context, Archive::Quick)?;
     let dir = std::path::absolute(&options.dir)?;
     let programs = context.root.join("e2e/programs");
-    let cluster = Cluster::build(context, &options.profile, &dir.join("cluster"))?;
+    let cluster = if let Some(folder) = &options.programs {
+        let gpun = std::path::absolute(folder)?.join("gpun");
+        ensure!(gpun.is_file(), "--programs: {} does not exist", gpun.display());
+        Cluster { gpun, dir: dir.join("cluster") }
+    } else {
+        setup::for_tests(context, Archive::Quick)?;
+        Cluster::build(context, &options.profile, &dir.join("cluster"))?
+    };
     let site = TestSite {
         cluster,
         packages: dir.join("packages"),
@@ -197,13 +216,17 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         if has_programs {
             result = site.run_programs(filter);
         }
-        if has_bench {
-            result = result.and(bench::run(&site));
-        }
         if has_training {
             result = result.and(training::run(&site, &context.root, &training_rows));
         }
         site.cluster.down()?;
+    }
+    if uses_links {
+        let move_site = linked_cluster::MoveSite::prepare(&site.cluster.gpun, &programs, &dir.join("moves"))?;
+        if has_bench {
+            result = result.and(bench::run(&move_site, &options.bench));
+        }
+        result = result.and(proof::run(&move_site, &trials));
     }
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
@@ -295,17 +318,9 @@ impl TestSite {
 
     /// Drains a node, and then resumes it.
     fn drain_node(&self, node: &str) -> Result<DrainReport> {
-        let started = Instant::now();
-        let mut printed = String::new();
-        let mut drain =
-            self.cluster.command(&["gpun", "drain", "--now", "--node", node])?.stdout(Stdio::piped()).spawn()?;
-        let mut lines = BufReader::new(drain.stdout.take().context("its output is a pipe")?);
-        lines.read_line(&mut printed)?;
-        let free_s = started.elapsed().as_secs_f64();
-        lines.read_to_string(&mut printed)?;
-        ensure!(drain.wait()?.success(), "gpun drain has failed: {printed}");
+        let report = DrainReport::of(&mut self.cluster.command(&["gpun", "drain", "--now", "--node", node])?)?;
         context::read(&mut self.cluster.command(&["gpun", "resume", "--node", node])?)?;
-        Ok(DrainReport { printed, free_s })
+        Ok(report)
     }
 
     /// Checks that `gpun why` warns of the container that the only job runs.
@@ -367,8 +382,30 @@ impl TestSite {
 struct DrainReport {
     /// The output of `gpun drain`.
     printed: String,
-    /// Seconds until its first line, which is taken as the moment at which the machine is free.
+    /// Seconds until it said that the machine is free.
     free_s: f64,
+}
+
+impl DrainReport {
+    /// Runs `gpun drain` to its end.
+    fn of(drain: &mut Command) -> Result<Self> {
+        let started = Instant::now();
+        let mut drain = drain.stdout(Stdio::piped()).spawn()?;
+        let mut printed = String::new();
+        let mut free_s = None;
+        for line in BufReader::new(drain.stdout.take().context("its output is a pipe")?).lines() {
+            let line = line?;
+            // The line begins with the node's name. One about its GPUs may come earlier.
+            if free_s.is_none() && line.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("is yours")) {
+                free_s = Some(started.elapsed().as_secs_f64());
+            }
+            printed += &line;
+            printed.push('\n');
+        }
+        ensure!(drain.wait()?.success(), "gpun drain has failed: {printed}");
+        let free_s = free_s.with_context(|| format!("gpun drain did not say that the machine is free: {printed}"))?;
+        Ok(Self { printed, free_s })
+    }
 }
 
 /// The effect of a drain on a program.
