@@ -19,6 +19,23 @@ pub const WHY_MAX: usize = 256;
 /// The most steps that a checkpoint may hold. A job with more is told to end instead.
 pub const STEPS_MAX: usize = 64;
 
+/// A capability that nodes list beside those of their processors: they can read a checkpoint whose memory is cut by
+/// address. Such a checkpoint lists it too, so that controllers of every version place it on no other node.
+pub const CUT_MEMORY: &str = "gpunion_cut_memory";
+
+/// Returns a processor's capabilities together with [`CUT_MEMORY`], sorted.
+pub fn with_cut_memory(processor: &[String]) -> Vec<String> {
+    let mut capabilities = processor.to_vec();
+    capabilities.push(CUT_MEMORY.to_owned());
+    capabilities.sort();
+    capabilities
+}
+
+/// Returns whether a node with these sorted capabilities has [`CUT_MEMORY`].
+pub fn reads_cut_memory(capabilities: &[String]) -> bool {
+    capabilities.binary_search_by(|name| name.as_str().cmp(CUT_MEMORY)).is_ok()
+}
+
 /// The description of one checkpoint of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]

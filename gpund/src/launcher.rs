@@ -312,6 +312,7 @@ impl NodeSettings {
                 by_itself: false,
                 first_node: launch.first_node.clone(),
                 session: launch.session,
+                cuts_memory: launch.cuts_memory,
             },
             hosts: launch
                 .hosts

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::bounds::shorten;
-use gpun_core::checkpoint::Checkpoint;
+use gpun_core::checkpoint::{Checkpoint, with_cut_memory};
 use gpun_core::command::{EndKind, JobEvent, JobReport, PartEndReport};
 use gpun_core::desired::Desired;
 use gpun_core::gpu::{GpuUsage, SavedGpus};
@@ -450,7 +450,7 @@ impl<L> Ledger<L> {
 
 /// Builds the report of a checkpoint. Returns `None` if the job was not saved or the manifest's digest is invalid.
 pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
-    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib } = saved else { return None };
+    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, has_cut_memory } = saved else { return None };
     Some(Checkpoint {
         manifest: Digest::from_hex(manifest)?,
         at: TimeMs(*at_ms),
@@ -464,11 +464,11 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         before: None,
         took_ms: None,
         is_outdated: false,
-        processor: processor.to_vec(),
+        processor: if *has_cut_memory { with_cut_memory(processor) } else { processor.to_vec() },
         gpus: gpus.as_deref().map(|(chip, count)| SavedGpus {
             model: chip.into(),
             count: *count,
-            memory: gpu_mib.map(MemoryMib),
+            memory: gpu_mib.map(|mib| MemoryMib(mib.into())),
         }),
     })
 }
@@ -538,6 +538,20 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_checkpoint_with_cut_memory_needs_a_node_that_reads_it() {
+        let processor = ["avx".to_owned(), "sse4_2".to_owned()];
+        for has_cut_memory in [false, true] {
+            let manifest = "0".repeat(64);
+            let steps = Vec::new();
+            let saved =
+                Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps, gpus: None, gpu_mib: None, has_cut_memory };
+            let needed = checkpoint(&saved, 0, &processor).unwrap().processor;
+            assert_eq!(gpun_core::checkpoint::reads_cut_memory(&needed), has_cut_memory);
+            assert!(processor.iter().all(|name| needed.contains(name)));
+        }
+    }
 
     #[test]
     fn how_it_ended_follows_from_the_record_and_the_cause() {

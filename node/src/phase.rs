@@ -107,7 +107,10 @@ pub enum Leaving {
         gpus: Option<Box<(Chip, u32)>>,
         /// The memory that those programs held on the GPU where they held the most, in MiB.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        gpu_mib: Option<u64>,
+        gpu_mib: Option<u32>,
+        /// Only a node with [`gpun_core::checkpoint::CUT_MEMORY`] can read the checkpoint.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_cut_memory: bool,
     },
     /// The job could not be saved. [`ExitRecord::reason`] says why.
     Lost,

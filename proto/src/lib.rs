@@ -92,6 +92,9 @@ pub const CONTROLLER_SOCKET: &str = "ctl.sock";
 /// The Unix socket that leads to the depot, below a cluster's folder.
 pub const DEPOT_SOCKET: &str = "depot.sock";
 
+/// The file in a node's folder that is written whenever another node asks for a part of a checkpoint.
+pub const VAULT_ASKED_FILE: &str = "vault-asked";
+
 /// The Unix socket of the REST interface, below a cluster's folder.
 pub const REST_SOCKET: &str = "rest.sock";
 

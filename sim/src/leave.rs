@@ -43,7 +43,15 @@ impl Progress {
     /// Returns the supervisor's report that this checkpoint was taken at `at_ms`.
     pub fn saved(self, at_ms: u64) -> Leaving {
         let name = self.digest().to_string();
-        Leaving::Saved { manifest: name, bytes: 1, at_ms, steps: Vec::new(), gpus: None, gpu_mib: None }
+        Leaving::Saved {
+            manifest: name,
+            bytes: 1,
+            at_ms,
+            steps: Vec::new(),
+            gpus: None,
+            gpu_mib: None,
+            has_cut_memory: false,
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use gpun_compat::{
 };
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, State,
+    checkpoint::reads_cut_memory,
     gpu::SHARD,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
@@ -193,11 +194,12 @@ fn node_count(job: &Job) -> u32 {
     job.run.as_ref().map_or(0, |run| run.allocs.len() as u32)
 }
 
-/// Tells the node to restore the job from its checkpoint, if it has one.
+/// Tells the node to restore the job from its checkpoint, if it has one, and in which format to store new ones.
 fn add_checkpoint(launch: &mut pb::Launch, state: &State, job: &Job) {
     launch.resume = checkpoint_manifest(job, 0);
     launch.resume_before = checkpoint_manifest(job, 1);
     launch.resume_is_latest = job.continues();
+    launch.cuts_memory = state.nodes().all(|node| reads_cut_memory(&node.inventory.processor));
     // Restored processes still believe that they are on the node where they first started, so its name is needed.
     if job.checkpoint.is_some()
         && let Some(moved) = &job.moved

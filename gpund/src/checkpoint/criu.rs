@@ -3,9 +3,13 @@
 //! The OCI runtime runs the first `criu` in its `PATH`. That is a wrapper script in the job's folder, which starts the
 //! node's CRIU with `gpun-preload`, so that files which are closed to root are opened as the job's user.
 
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::Path;
-use std::{fs, io};
 
+use nix::fcntl::{FallocateFlags, fallocate};
+
+use crate::container::bundle::CRIU_OPTIONS;
 use crate::container::runtime_error;
 use crate::launch::folder::JobDir;
 use crate::sys::Sys;
@@ -48,6 +52,17 @@ pub fn folder_arguments(dir: &JobDir) -> [String; 4] {
         "--work-path".to_owned(),
         dir.checkpoint().join("work").to_string_lossy().into_owned(),
     ]
+}
+
+/// Has the next restore punch holes into the images where it has read them, so that the job is not in memory twice. The
+/// images then serve for one try only. On a file system without holes nothing changes, because CRIU would fail there.
+pub fn free_pages_while_restoring(dir: &JobDir) -> io::Result<()> {
+    let trial = File::create(dir.checkpoint().join("work/hole.trial"))?;
+    if fallocate(&trial, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, 4096).is_err() {
+        return Ok(());
+    }
+    // Only the bundle's options override those that the runtime sends. Each dump writes that file anew.
+    File::options().append(true).open(dir.bundle().join(CRIU_OPTIONS))?.write_all(b"auto-dedup\n")
 }
 
 /// Returns the text of [`DUMP_LOG`] or [`RESTORE_LOG`], which is empty if CRIU wrote none.

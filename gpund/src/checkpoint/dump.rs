@@ -137,7 +137,9 @@ pub(super) fn dump_into(
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     // The first check used an estimate. This one has the real size, and comes while the job can still run on.
     let stays = is_periodic && !gpu::is_released(dir);
-    vault.expect(image_bytes(dir)?, stays).map_err(|error| vault_failure(&spec, &error))?;
+    let bytes = image_bytes(dir)?;
+    vault.expect(bytes, stays).map_err(|error| vault_failure(&spec, &error))?;
+    timer.record(&spec, Stage::Dump, Volume { bytes, transferred_bytes: 0 });
     Ok(paused_steps)
 }
 

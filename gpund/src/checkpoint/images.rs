@@ -1,4 +1,4 @@
-//! Reads and edits CRIU's image files, as far as a restore needs them changed.
+//! Reads and edits CRIU's image files, as far as a restore needs them changed and the vault needs to know them.
 //!
 //! The format is that of CRIU 4: a header of eight bytes that identifies the file, then protobuf records, each preceded
 //! by its length. Fields that are not known here are copied as they are. The submodules name the known field numbers.
@@ -63,6 +63,17 @@ pub mod remap {
     pub const LINKED: u64 = 0;
     /// The file's content is in CRIU's images.
     pub const GHOST: u64 = 1;
+}
+
+/// Fields of the records of `pagemap-*.img`. The first names the file of pages, and each other is a run of pages.
+pub mod pagemap {
+    pub const PAGES_ID: u64 = 1;
+    pub const ADDRESS: u64 = 1;
+    pub const PAGES_BEFORE_4_2: u64 = 2;
+    pub const FLAGS: u64 = 4;
+    pub const PAGES: u64 = 5;
+    /// The bit of [`FLAGS`] that says that the run is in the file of pages.
+    pub const PRESENT: u64 = 4;
 }
 
 const HEADER_BYTES: usize = 8;

@@ -1,9 +1,10 @@
 //! Restores a job from its checkpoint.
 //!
-//! The steps are `fetch`, `install_private_folders`, `prepare_restore` and `restore`, in this order.
+//! The steps are `fetch`, `install_private_folders`, `prepare_restore` and `restore`, in this order. `replicate` may
+//! follow while the job runs.
 
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
@@ -13,7 +14,10 @@ use std::time::{Duration, Instant};
 
 use gpun_init::door;
 
-use super::vault::{Vault, is_unreachable};
+use super::salt::propose_salt;
+use super::stages::{Stage, StageTimer, Volume};
+use super::vault::spool::Spool;
+use super::vault::{FetchRequest, Vault, is_unreachable};
 use super::written::FilesChanged;
 use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes};
 use crate::container::hosts::RESOLVER_COPY;
@@ -34,6 +38,9 @@ pub const EXIT_OUTDATED: i32 = 67;
 /// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
 const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, door::STAY, gpun_init::KEPT_TMP_FILE];
 
+/// The file in the checkpoint's folder by which [`fetch`] asks for [`replicate`].
+const REPLICA_MARK: &str = "needs-replica";
+
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
 /// reports a [`Shortage`] if it stays so.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
@@ -42,27 +49,57 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     sys::raw::keep_freed_memory();
     let folder = dir.checkpoint();
     let fetched = fetched_folder(dir);
-    let started = Instant::now();
-    loop {
+    let timer = StageTimer::start();
+    let vault = Vault::open(&spec.means.vault)?;
+    let spool = Spool::of(spec.node_dir(), spec.job_id);
+    let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool);
+    let unpacked = retry_while_unreachable(|| {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         sys::tree::remove(&folder)?;
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
-        let vault = Vault::open(&spec.means.vault)?;
-        match vault
-            .fetch_with_named(manifest, &fetched, spec.resume_at, |named| Ok(named_files::receive(&spec, named)?))
-        {
-            Ok(()) => break,
-            Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
-                std::thread::sleep(Duration::from_secs(1));
-            }
-            Err(error) if is_unreachable(&error) => return Err(Shortage(error.to_string()).into()),
-            Err(error) => return Err(error),
-        }
+        vault.unpack(&request, |named| Ok(named_files::receive(&spec, named)?))
+    })?;
+    propose_salt(dir, unpacked.salt)?;
+    if unpacked.needs_replica {
+        File::create(folder.join(REPLICA_MARK))?;
     }
     in_depot::prune(dir, &spec);
     scratch_folder::receive(&Linux, dir, &spec)?;
     fs::rename(fetched.join(IMAGES_FOLDER), folder.join("img"))?;
-    DirBuilder::new().mode(0o700).create(folder.join("work"))
+    DirBuilder::new().mode(0o700).create(folder.join("work"))?;
+    timer.record(&spec, Stage::Fetch, Volume { bytes: unpacked.bytes, transferred_bytes: vault.transferred_bytes() });
+    Ok(())
+}
+
+fn retry_while_unreachable<T>(mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let started = Instant::now();
+    loop {
+        match act() {
+            Err(error) if is_unreachable(&error) && started.elapsed() < UNREACHABLE_TIMEOUT => {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            Err(error) if is_unreachable(&error) => return Err(Shortage(error.to_string()).into()),
+            result => return result,
+        }
+    }
+}
+
+/// Returns whether the fetched checkpoint came from another node, so that [`replicate`] should follow the restore.
+pub(crate) fn needs_replica(sys: &dyn Sys, dir: &JobDir) -> bool {
+    sys.kind(&dir.checkpoint().join(REPLICA_MARK)).is_ok()
+}
+
+/// Gives this node a durable copy of the checkpoint from which the job was restored. The job can then roll back here
+/// without the node that saved it, and its next checkpoint stores only what has changed.
+pub fn replicate(dir: &JobDir) -> io::Result<()> {
+    let spec = dir.read_launch()?;
+    let Some(manifest) = &spec.resume else { return Ok(()) };
+    sys::raw::keep_freed_memory();
+    let timer = StageTimer::start();
+    let vault = Vault::open(&spec.means.vault)?;
+    retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
+    timer.record(&spec, Stage::Replicate, Volume { bytes: 0, transferred_bytes: vault.transferred_bytes() });
+    Ok(())
 }
 
 /// Returns the lengths of a sealed job's output streams in the fetched checkpoint, in the order of [`STREAMS`].
@@ -161,6 +198,7 @@ pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32,
 fn prepare_runtime(dir: &JobDir) -> io::Result<Command> {
     let spec = dir.read_launch()?;
     notes::apply(dir, &spec)?;
+    criu::free_pages_while_restoring(dir)?;
     let (uid, gid) = spec.user();
     let mut runtime = Command::new(&spec.runc);
     runtime.env("CRIU_CONFIG_FILE", notes::restore_options_file(dir));

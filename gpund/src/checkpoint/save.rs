@@ -166,7 +166,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse) -> io::Result
     let images = base.join(IMAGES_FOLDER);
     let steps = away::saved_steps(&images);
     let required = gpu::required_gpus(&images);
-    let gpu_mib = required.as_ref().map(|required| required.mib);
+    let gpu_mib = required.as_ref().map(|required| u32::try_from(required.mib).unwrap_or(u32::MAX));
     let gpus = required.map(|required| Box::new((required.chip, required.count)));
 
     let before = previous.as_deref();

@@ -166,6 +166,8 @@ pub struct MoveFacts {
     pub first_node: String,
     /// The job is a session: the parts that cannot be saved are ended, and the rest moves.
     pub session: bool,
+    /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
+    pub cuts_memory: bool,
 }
 
 /// The script's standard streams. They are opened inside the container, as the user.

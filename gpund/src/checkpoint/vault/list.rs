@@ -1,11 +1,15 @@
 //! The list of a checkpoint's contents, and the way from its chunks back into files.
 
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use gpun_core::Digest;
 use gpun_depot::attempt::ContentHold;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::tree::{self, Entry, EntryKind};
@@ -22,6 +26,19 @@ pub struct ContentList {
 }
 
 impl ContentList {
+    /// Appends a chunk to the file with the index `entry`, or to the packs.
+    pub fn add_chunk(&mut self, entry: Option<usize>, name: String) {
+        match entry.and_then(|index| self.entries.get_mut(index)).map(|entry| &mut entry.kind) {
+            Some(EntryKind::File { chunks, .. } | EntryKind::Memory { chunks, .. }) => chunks.push(name),
+            _ => self.packs.push(name),
+        }
+    }
+
+    /// Returns the size of all files together.
+    pub fn content_bytes(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.kind.size()).fold(0, u64::saturating_add)
+    }
+
     /// Returns the names of all chunks that are stored.
     pub fn chunk_names(&self) -> impl Iterator<Item = &str> {
         let names = self.entries.iter().flat_map(Entry::chunk_names).chain(&self.packs);
@@ -49,24 +66,48 @@ impl ContentList {
         Ok(targets)
     }
 
-    /// Returns the name of each stored chunk, and where its bytes have to be written. `files` has an element for each
-    /// entry: the path of the regular file that was created for it, if any.
-    pub fn chunk_targets(&self, files: &[Option<PathBuf>]) -> Vec<(&str, Vec<ChunkTarget>)> {
-        let mut chunks: Vec<_> = self.packs.iter().map(|name| (name.as_str(), Vec::new())).collect();
+    /// Returns the name of each stored chunk once, and where its bytes have to be written. `files` has an element for
+    /// each entry: the path of the regular file that was created for it, if any.
+    pub fn chunk_targets(&self, files: &[Option<PathBuf>]) -> io::Result<Vec<(&str, Vec<ChunkTarget>)>> {
+        let mut placed = Vec::new();
         for (entry, file) in self.entries.iter().zip(files) {
             let Some(file) = file else { continue };
-            if let EntryKind::Packed { pack, at, size } = entry.kind
-                && let Some((_, targets)) = chunks[..self.packs.len()].get_mut(pack)
-            {
-                targets.push(ChunkTarget { file: file.clone(), index: 0, range: Some(at..at.saturating_add(size)) });
+            let file = Arc::new(Mutex::new(file.clone()));
+            if let EntryKind::Packed { pack, at, size } = entry.kind {
+                let name = self.packs.get(pack).ok_or_else(list_damaged)?;
+                let part = ChunkPart::Packed(at..at.saturating_add(size));
+                placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset: 0, part }));
             }
-            for (index, name) in entry.chunk_names().iter().enumerate() {
-                chunks.push((name.as_str(), vec![ChunkTarget { file: file.clone(), index, range: None }]));
+            let mut offset = 0;
+            for (name, length) in entry.chunk_names().iter().zip(entry.kind.chunk_lengths()) {
+                let part = ChunkPart::Whole { length };
+                placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset, part }));
+                offset += length as u64;
             }
         }
-        chunks.retain(|(name, _)| !name.is_empty());
-        chunks
+        Ok(group_by_chunk(placed))
     }
+}
+
+/// Gathers the targets of each chunk, in the order in which the chunks first occur. Chunks of zeros are left out.
+fn group_by_chunk(placed: Vec<(&str, ChunkTarget)>) -> Vec<(&str, Vec<ChunkTarget>)> {
+    let mut chunks: Vec<(&str, Vec<ChunkTarget>)> = Vec::new();
+    let mut positions = HashMap::new();
+    for (name, target) in placed {
+        if name.is_empty() {
+            continue;
+        }
+        let position = *positions.entry(name).or_insert(chunks.len());
+        if position == chunks.len() {
+            chunks.push((name, Vec::new()));
+        }
+        chunks[position].1.push(target);
+    }
+    chunks
+}
+
+fn list_damaged() -> io::Error {
+    io::Error::other("its list is damaged")
 }
 
 /// The created files whose contents a checkpoint only names. Another machine has chosen those names.
@@ -79,19 +120,26 @@ pub(crate) struct NamedTargets<'a> {
 
 /// A part of a file that is filled from a chunk.
 pub struct ChunkTarget {
-    file: PathBuf,
-    /// The position in the file, counted in chunks.
-    index: usize,
-    /// The bytes of a pack that belong to the file. `None` means the whole chunk.
-    range: Option<Range<usize>>,
+    /// Writers of one file take turns. They would have to in the kernel too, where they spin while they wait.
+    file: Arc<Mutex<PathBuf>>,
+    offset: u64,
+    part: ChunkPart,
+}
+
+/// The bytes of a chunk that belong to a file.
+enum ChunkPart {
+    Whole { length: usize },
+    Packed(Range<usize>),
 }
 
 impl ChunkTarget {
     pub fn write(&self, chunk: &[u8]) -> io::Result<()> {
-        let bytes = match &self.range {
-            Some(range) => chunk.get(range.clone()).ok_or_else(|| io::Error::other("its list is damaged"))?,
-            None => chunk,
+        let bytes = match &self.part {
+            ChunkPart::Whole { length } => (chunk.len() == *length).then_some(chunk),
+            ChunkPart::Packed(range) => chunk.get(range.clone()),
         };
-        tree::write_chunk(&self.file, self.index, bytes)
+        let bytes = bytes.ok_or_else(list_damaged)?;
+        let path = self.file.lock();
+        tree::open_created(&path)?.write_all_at(bytes, self.offset)
     }
 }

@@ -125,7 +125,13 @@ impl Vault {
     pub fn open(place: &VaultLocation) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let backend = VaultBackend::open(place)?;
-        Ok(Self { backend, runtime, slot: place.slot, relay: place.relay.clone(), transferred_bytes: AtomicU64::new(0) })
+        Ok(Self {
+            backend,
+            runtime,
+            slot: place.slot,
+            relay: place.relay.clone(),
+            transferred_bytes: AtomicU64::new(0),
+        })
     }
 
     /// Checks that the vault works and has room for `bytes`, before a job depends on it. With `spare`, a part of the

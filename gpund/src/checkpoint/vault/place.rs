@@ -2,7 +2,8 @@
 //! depot.
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Read};
+use std::num::NonZero;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,6 +23,9 @@ use super::depot::DepotObjects;
 use super::error::Unreachable;
 use crate::launch::spec::{VaultLocation, VaultRateLimit};
 use crate::sys::ignore_not_found;
+
+/// Each object that is being worked on takes up to 2 MiB of memory.
+const OBJECTS_AT_ONCE_MAX: usize = 64;
 
 impl VaultLocation {
     /// Returns the location of a vault in this folder.
@@ -72,9 +76,15 @@ impl VaultBackend {
         self.folder.is_some()
     }
 
-    /// Returns how many objects are worth transferring at once.
+    /// Returns how many objects are worth working on at once: enough for all cores, and to hide the store's latency.
     pub fn concurrency(&self) -> usize {
-        if self.folder.is_some() || matches!(self.store, Storage::Depot(_)) { 8 } else { 32 }
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        match (&self.folder, &self.store) {
+            (Some(_), _) => (2 * cores).clamp(8, OBJECTS_AT_ONCE_MAX),
+            // Each object takes one of the depot's connections.
+            (None, Storage::Depot(_)) => cores.clamp(8, 16),
+            (None, Storage::Objects(_)) => (2 * cores).clamp(32, OBJECTS_AT_ONCE_MAX),
+        }
     }
 
     /// Returns when an object was written, or `None` if it does not exist.
@@ -97,6 +107,11 @@ impl VaultBackend {
     /// Writes an object, or replaces it. It is durable only after [`VaultBackend::flush`].
     pub async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         self.throttle(bytes.len()).await?;
+        self.put_unpaced(kind, name, bytes).await
+    }
+
+    /// Works like [`VaultBackend::put`], for an object that the rate limit has already counted when it arrived.
+    pub async fn put_unpaced(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         match &self.store {
             Storage::Objects(store) => {
                 store.put(&object_path(kind, name), bytes.into()).await.map_err(to_io_error)?;
@@ -110,8 +125,8 @@ impl VaultBackend {
     }
 
     /// Tells the kernel that an object in a folder need not stay in the page cache. One that was just written is sent
-    /// to the disk now, while the next ones are prepared. One that was read leaves its memory to the job.
-    async fn drop_from_cache(&self, kind: &str, name: &Hash) {
+    /// to the disk now, while the next ones are prepared, and leaves the cache only at a later call.
+    pub async fn drop_from_cache(&self, kind: &str, name: &Hash) {
         let Some(folder) = &self.folder else { return };
         let file = folder.join(object_path(kind, name).as_ref());
         let _ = super::run_blocking(move || {
@@ -122,6 +137,12 @@ impl VaultBackend {
 
     /// Reads an object. Fails if it is missing, or longer than `limit` bytes.
     pub async fn get(&self, kind: &str, name: &Hash, limit: u64) -> io::Result<Vec<u8>> {
+        if let Some(folder) = &self.folder {
+            let file = folder.join(object_path(kind, name).as_ref());
+            let object = super::run_blocking(move || read_uncached(&file, limit)).await?;
+            self.throttle(object.len()).await?;
+            return Ok(object);
+        }
         let found = match &self.store {
             Storage::Objects(store) => store.get(&object_path(kind, name)).await.map_err(to_io_error)?,
             Storage::Depot(depot) => {
@@ -131,12 +152,10 @@ impl VaultBackend {
             }
         };
         if found.meta.size > limit {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is larger than allowed"));
+            return Err(too_large());
         }
         self.throttle(usize::try_from(found.meta.size).unwrap_or(usize::MAX)).await?;
-        let bytes = found.bytes().await.map_err(to_io_error)?;
-        self.drop_from_cache(kind, name).await;
-        Ok(bytes.into())
+        Ok(found.bytes().await.map_err(to_io_error)?.into())
     }
 
     /// Removes an object, if it exists.
@@ -204,6 +223,23 @@ impl VaultBackend {
         }
         Ok(())
     }
+}
+
+/// Reads a file of at most `limit` bytes, and drops it from the page cache, whose memory the job needs.
+fn read_uncached(path: &std::path::Path, limit: u64) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let size = file.metadata()?.len();
+    if size > limit {
+        return Err(too_large());
+    }
+    let mut bytes = Vec::with_capacity(size as usize);
+    (&file).take(size).read_to_end(&mut bytes)?;
+    let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    Ok(bytes)
+}
+
+fn too_large() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it is larger than allowed")
 }
 
 /// Returns the path of an object. The first two digits of its name spread the objects over 256 folders.

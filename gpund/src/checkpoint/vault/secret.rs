@@ -3,12 +3,12 @@
 //! All machines of a cluster may see the vault, and each belongs to somebody. So what a job had in memory must be
 //! readable only with the checkpoint's secret name, which only the nodes that save and restore the job are told.
 
-use std::io::{self, Read};
+use std::io;
 
 use blake3::Hash;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 
-use super::damaged;
+use super::{compression, damaged};
 
 /// The secret name of an object: a keyed hash of its contents. Its public name and its key are derived from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +49,9 @@ impl SecretName {
         // A key encrypts only a few messages, so a random nonce does not repeat.
         let nonce: [u8; NONCE_LEN] = rand::random();
         out.extend(nonce);
-        out.reserve(zstd::zstd_safe::compress_bound(bytes.len()) + MAX_TAG_LEN);
+        out.reserve(compression::frame_bound(bytes.len()) + MAX_TAG_LEN);
         let start = out.len();
-        let mut cursor = io::Cursor::new(out);
-        cursor.set_position(start as u64);
-        zstd::bulk::Compressor::new(1)?.compress_to_buffer(bytes, &mut cursor)?;
-        let mut out = cursor.into_inner();
+        compression::append_frame(&mut out, bytes)?;
         let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = self.key()?.seal_in_place_separate_tag(nonce, Aad::empty(), &mut out[start..]);
         out.extend(tag.map_err(io::Error::other)?.as_ref());
@@ -66,14 +63,7 @@ impl SecretName {
         let (nonce, encrypted) = encrypted.split_first_chunk_mut::<NONCE_LEN>().ok_or_else(damaged)?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let compressed = self.key()?.open_in_place(nonce, Aad::empty(), encrypted).map_err(|_| damaged())?;
-        let mut bytes = Vec::with_capacity(super::CHUNK_BYTES);
-        // Contents that fit into a chunk are decompressed in one call, which saves a copy.
-        if zstd::bulk::Decompressor::new()?.decompress_to_buffer(compressed, &mut bytes).is_err() {
-            bytes.clear();
-            zstd::stream::read::Decoder::new(&*compressed)?.take(limit).read_to_end(&mut bytes)?;
-        }
-        bytes.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-        Ok(bytes)
+        compression::read_frame(compressed, limit)
     }
 }
 

@@ -4,10 +4,10 @@
 //! recreates each of its files. Owners, modes, times of modification, hard links and an overlay's markers are kept.
 //! Sockets, devices and other extended attributes are not.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
@@ -17,16 +17,17 @@ use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 
+use super::pagemap::MemoryCuts;
 use crate::container::data::CHANGES_FOLDER;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 use crate::sys::{has_xattr, set_xattr};
 
-/// Files are cut into chunks at multiples of this size.
+/// The size of the longest chunk. Files are cut at multiples of it, and so are the addresses of memory.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
-const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
+pub const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
 
 /// The extended attribute that marks an overlay's folder as hiding the lower layers.
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
@@ -75,6 +76,13 @@ pub enum EntryKind {
         /// The names of its chunks in order. A chunk of zeros has an empty name.
         chunks: Vec<String>,
     },
+    /// A regular file with a process's memory, which is cut by address. Earlier versions refuse a list with one.
+    Memory {
+        size: u64,
+        /// The length of each of `chunks`.
+        lengths: Vec<u32>,
+        chunks: Vec<String>,
+    },
     /// A small regular file in one of the list's packs.
     Packed {
         /// The index of the pack.
@@ -100,8 +108,42 @@ impl EntryKind {
     }
 
     fn has_contents(&self) -> bool {
-        matches!(self, Self::File { .. } | Self::Packed { .. } | Self::Named { .. })
+        matches!(self, Self::File { .. } | Self::Memory { .. } | Self::Packed { .. } | Self::Named { .. })
     }
+
+    /// Returns the size of a regular file, and otherwise 0.
+    pub fn size(&self) -> u64 {
+        match self {
+            Self::File { size, .. } | Self::Memory { size, .. } | Self::Named { size, .. } => *size,
+            Self::Packed { size, .. } => *size as u64,
+            Self::Folder | Self::Link(_) | Self::Fifo | Self::Whiteout | Self::HardLink(_) => 0,
+        }
+    }
+
+    /// Returns whether a file's own chunks cover it exactly. What they left out would be restored as zeros.
+    fn is_covered(&self) -> bool {
+        match self {
+            Self::File { size, chunks } => chunks.len() as u64 == size.div_ceil(CHUNK_BYTES as u64),
+            Self::Memory { size, lengths, chunks } => lengths.len() == chunks.len() && is_cut_of(lengths, *size),
+            _ => true,
+        }
+    }
+
+    /// Returns the lengths of a file's own chunks. A fetched entry must have passed [`sanitize`].
+    pub fn chunk_lengths(&self) -> Vec<usize> {
+        match self {
+            Self::File { size, .. } => {
+                (0..*size).step_by(CHUNK_BYTES).map(|offset| (size - offset).min(CHUNK_BYTES as u64) as usize).collect()
+            }
+            Self::Memory { lengths, .. } => lengths.iter().map(|length| *length as usize).collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn is_cut_of(lengths: &[u32], size: u64) -> bool {
+    lengths.iter().all(|length| (1..=CHUNK_BYTES).contains(&(*length as usize)))
+        && lengths.iter().copied().map(u64::from).sum::<u64>() == size
 }
 
 /// Checks a fetched list, which another machine has written and root will unpack. Fails at the first entry that
@@ -114,11 +156,14 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
     let mut is_folder_by_path: BTreeMap<PathBuf, bool> = BTreeMap::new();
     let mut link_targets = BTreeSet::new();
     for entry in entries {
+        if !entry.kind.is_covered() {
+            return Err(super::damaged());
+        }
         let path = entry.path.as_path();
         let is_folder = entry.kind.is_folder();
         let belongs_to_node = slot.is_some() && is_in_node_folder(path);
         let is_allowed = match &entry.kind {
-            EntryKind::Folder | EntryKind::File { .. } | EntryKind::Packed { .. } => true,
+            EntryKind::Folder | EntryKind::File { .. } | EntryKind::Memory { .. } | EntryKind::Packed { .. } => true,
             // The streams of a step's tasks are pipes that the node makes there.
             EntryKind::Fifo => !belongs_to_node || path.starts_with("run/steps"),
             EntryKind::Link(_) | EntryKind::Whiteout | EntryKind::Named { .. } => !belongs_to_node,
@@ -156,14 +201,14 @@ fn leads_outside(path: &RawText) -> io::Error {
 }
 
 /// The places on disk from which one chunk is read: a part of a large file, or several small files.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ChunkSource {
     /// The index of the large file in the list, or `None` for a pack.
     pub entry: Option<usize>,
     ranges: Vec<FileRange>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct FileRange {
     path: PathBuf,
     offset: u64,
@@ -171,9 +216,23 @@ struct FileRange {
 }
 
 impl ChunkSource {
+    pub fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.length as u64).sum()
+    }
+
+    /// Returns whether the chunk is no pack, and its file is among `files`.
+    pub fn is_part_of_any(&self, files: &HashSet<PathBuf>) -> bool {
+        self.entry.is_some() && self.ranges.iter().all(|range| files.contains(&range.path))
+    }
+
+    /// Removes the chunk from its file, with all that follows it.
+    pub fn cut_off(&self) -> io::Result<()> {
+        self.ranges.iter().try_for_each(|range| open_created(&range.path)?.set_len(range.offset))
+    }
+
     /// Reads the chunk. Fails if a file has become shorter since it was scanned.
     pub fn read(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(self.ranges.iter().map(|range| range.length).sum());
+        let mut bytes = Vec::with_capacity(self.bytes() as usize);
         // Root reads a job's files here, so it follows no link and waits for no pipe.
         for FileRange { path, offset, length } in &self.ranges {
             let mut file =
@@ -206,6 +265,7 @@ impl ChunkPlan {
         path: &Path,
         metadata: &Metadata,
         named: &NamedFiles,
+        cuts: &MemoryCuts,
     ) -> EntryKind {
         let inode = (metadata.dev(), metadata.ino());
         if let Some(first_name) = self.first_names.get(&inode) {
@@ -219,12 +279,19 @@ impl ChunkPlan {
         if size > 0 && size < PACKED_BELOW {
             return self.add_to_pack(path, size as usize);
         }
-        for offset in (0..size).step_by(CHUNK_BYTES) {
-            let length = (size - offset).min(CHUNK_BYTES as u64) as usize;
+        let kind = match cuts.get(path) {
+            Some(lengths) if is_cut_of(lengths, size) => {
+                EntryKind::Memory { size, lengths: lengths.clone(), chunks: Vec::new() }
+            }
+            _ => EntryKind::File { size, chunks: Vec::new() },
+        };
+        let mut offset = 0;
+        for length in kind.chunk_lengths() {
             let ranges = vec![FileRange { path: path.to_owned(), offset, length }];
             self.file_chunks.push(ChunkSource { entry: Some(index), ranges });
+            offset += length as u64;
         }
-        EntryKind::File { size, chunks: Vec::new() }
+        kind
     }
 
     fn add_to_pack(&mut self, path: &Path, size: usize) -> EntryKind {
@@ -247,15 +314,12 @@ impl ChunkPlan {
 
 /// Returns whether a chunk holds only zeros. Such a chunk is not stored, and becomes a hole in the restored file.
 pub fn is_all_zeros(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
+    // Slices are compared many bytes at a time, which a loop over bytes is not.
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|part| part == &ZEROS[..part.len()])
 }
 
-/// Writes the chunk with this index into a file that [`Entry::create`] has made.
-pub fn write_chunk(path: &Path, index: usize, bytes: &[u8]) -> io::Result<()> {
-    open_created(path)?.write_all_at(bytes, (index * CHUNK_BYTES) as u64)
-}
-
-/// Opens a file that [`Entry::create`] has made, to write its contents.
+/// Opens an existing file, such as one that [`Entry::create`] has made, to write its contents.
 pub(crate) fn open_created(path: &Path) -> io::Result<fs::File> {
     OpenOptions::new().write(true).custom_flags(libc::O_NOFOLLOW).open(path)
 }
@@ -267,6 +331,7 @@ pub fn scan(
     names: &[&str],
     slot: Option<Slot>,
     named: &NamedFiles,
+    cuts: &MemoryCuts,
 ) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
@@ -285,7 +350,7 @@ pub fn scan(
         } else if file_type.is_fifo() {
             EntryKind::Fifo
         } else if file_type.is_file() {
-            plan.add_file(entries.len(), &name, &path, &metadata, named)
+            plan.add_file(entries.len(), &name, &path, &metadata, named, cuts)
         } else if file_type.is_char_device() && metadata.rdev() == 0 {
             EntryKind::Whiteout
         } else {
@@ -316,7 +381,7 @@ fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
 impl Entry {
     /// Returns the names of the chunks that hold only this file.
     pub fn chunk_names(&self) -> &[String] {
-        if let EntryKind::File { chunks, .. } = &self.kind { chunks } else { &[] }
+        if let EntryKind::File { chunks, .. } | EntryKind::Memory { chunks, .. } = &self.kind { chunks } else { &[] }
     }
 
     /// Returns the name and size of the contents, if the entry only names them.
@@ -363,8 +428,9 @@ impl Entry {
                 fs::hard_link(join_inside(base, target)?, &path)?;
                 return Ok(None);
             }
-            EntryKind::File { size, .. } | EntryKind::Named { size, .. } => create_file(&path, *size)?,
-            EntryKind::Packed { size, .. } => create_file(&path, *size as u64)?,
+            EntryKind::File { .. } | EntryKind::Memory { .. } | EntryKind::Named { .. } | EntryKind::Packed { .. } => {
+                create_file(&path, self.kind.size())?;
+            }
         }
         std::os::unix::fs::lchown(&path, Some(self.uid), Some(self.gid))?;
         if self.opaque {

@@ -19,8 +19,8 @@
 //!
 //! # Invariants
 //!
-//! - At most one child works on the job at a time. The helpers of a sealed job run beside it, and so does the
-//!   child that takes restored programs off their GPUs before SIGTERM.
+//! - At most one child works on the job at a time. The helpers of a sealed job run beside it, and so do the
+//!   children that replicate a restored job's checkpoint, and that take its programs off their GPUs before SIGTERM.
 //! - The supervisor is a subreaper, so the container's process 1 becomes its child. That pid cannot be reused before
 //!   the supervisor has collected it, which makes signals to it safe.
 //! - The job's processes and cgroups are removed, and `exit.json` is written, before [`Phase::Ended`] is reported. A
@@ -127,6 +127,8 @@ pub struct Supervisor<'a> {
     lease: lease::Lease,
     sidecars: sealed::Sidecars,
     parking: Option<gpus::Parking>,
+    /// The pid of the child that copies a restored job's checkpoint into this node's vault.
+    replicator: Option<i32>,
     /// Set while a job with `--checkpoint=training` runs.
     trainings: Option<training::Trainings>,
     /// The ranks of such a job on this node have all reported the end of their fits.
@@ -198,6 +200,7 @@ impl<'a> Supervisor<'a> {
             lease: lease::Lease::default(),
             sidecars: sealed::Sidecars::default(),
             parking: None,
+            replicator: None,
             trainings: None,
             have_fits_finished: false,
             prologs: VecDeque::new(),
@@ -267,6 +270,9 @@ impl<'a> Supervisor<'a> {
         }
         if let Some(parking) = self.parking.take_if(|parking| parking.pid == child.pid) {
             self.complete_parking(&parking);
+            return false;
+        }
+        if self.replicator.take_if(|pid| *pid == child.pid).is_some() {
             return false;
         }
         if self.sidecars.forget(child.pid) || self.on_delivery_exit(&child) {

@@ -9,6 +9,7 @@ use gpun_node::phase::{Leaving, Phase, Running};
 
 use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::write_watch::WriteWatch;
 use crate::checkpoint::{self, gpu};
 use crate::container::{self, data, direct, image, runtime_error, training};
@@ -216,6 +217,9 @@ impl Supervisor<'_> {
                 return self.fail_start(PrepareError::node(format!("the OCI runtime left no pid file: {error}")));
             }
         };
+        if self.is_restore() {
+            StageTimer { start_ms: self.runtime_started_ms }.record(&self.spec, Stage::Restore, Volume::default());
+        }
         if gpu::is_off(&self.dir) {
             self.restored = Some(running);
             return self.start_gpu_move(0);
@@ -261,6 +265,16 @@ impl Supervisor<'_> {
         }
     }
 
+    fn start_replicator(&mut self) {
+        if !checkpoint::needs_replica(self.sys, &self.dir) {
+            return;
+        }
+        match self.spawn_shim(ShimMode::Replicate, &[]) {
+            Ok(pid) => self.replicator = Some(pid),
+            Err(error) => log(&format!("the job's last checkpoint stays on the node that saved it: {}", error.reason)),
+        }
+    }
+
     /// Enters [`Phase::Running`], and catches up on what happened while the container was created.
     pub(super) fn enter_running(&mut self, running: Running) {
         let init_pid = running.init_pid;
@@ -285,6 +299,7 @@ impl Supervisor<'_> {
         }
         if self.is_restore() {
             self.raise_oom_scores();
+            self.start_replicator();
             // The job may have been saved while process 1 was open to inspection.
             self.queued_orders.push_front(Order::Open(false));
             self.queued_orders.push_front(Order::Notice);

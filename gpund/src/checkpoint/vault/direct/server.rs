@@ -1,6 +1,7 @@
 //! Answers other nodes' requests for the objects in this node's vault.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,13 +32,23 @@ type Lookup = JoinHandle<io::Result<Option<Vec<u8>>>>;
 
 /// Serves the objects in a node's vault to other nodes.
 #[derive(Clone, Debug)]
-pub struct VaultServer(Arc<VaultBackend>);
+pub struct VaultServer {
+    backend: Arc<VaultBackend>,
+    /// See [`gpun_proto::VAULT_ASKED_FILE`].
+    asked_file: Option<PathBuf>,
+}
 
 impl VaultServer {
     /// Opens the vault for serving. Returns `None` if it is not a folder, because then every node reaches it.
     pub fn open(place: &VaultLocation) -> io::Result<Option<Self>> {
         let backend = VaultBackend::open(place)?;
-        Ok(backend.is_folder().then(|| Self(Arc::new(backend))))
+        Ok(backend.is_folder().then(|| Self { backend: Arc::new(backend), asked_file: None }))
+    }
+
+    /// Has the server show in the node's folder when it was last asked, so that `gpun leave` can wait for a copy.
+    #[must_use]
+    pub fn noting_requests_in(self, node_dir: &Path) -> Self {
+        Self { asked_file: Some(node_dir.join(gpun_proto::VAULT_ASKED_FILE)), ..self }
     }
 
     /// Answers the first request of a connection, and the further ones if it begins a series.
@@ -87,14 +98,17 @@ impl VaultServer {
         let name: [u8; 32] = request.name.as_slice().try_into().map_err(io::Error::other)?;
         let name = Hash::from_bytes(name);
         let kind = if request.list { LISTS } else { CHUNKS };
-        let Ok(mut object) = self.0.get(kind, &name, object_limit(kind)).await else { return Ok(None) };
+        let Ok(mut object) = self.backend.get(kind, &name, object_limit(kind)).await else { return Ok(None) };
         if request.forget.is_empty() {
+            if let Some(file) = &self.asked_file {
+                let _ = tokio::fs::write(file, b"").await;
+            }
             return Ok(Some(object));
         }
         // A list refers to the hash of its own removal token.
         let has_token = ObjectParts::split(&mut object)?.references.contains(&blake3::hash(&request.forget));
         if request.list && has_token {
-            self.0.delete(kind, &name).await?;
+            self.backend.delete(kind, &name).await?;
         }
         Ok(None)
     }

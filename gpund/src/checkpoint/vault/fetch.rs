@@ -1,0 +1,228 @@
+//! Reads a checkpoint back into files.
+//!
+//! The job waits for [`Vault::unpack`], which flushes nothing. If the checkpoint came from another node,
+//! [`Vault::replicate`] gives this node its own durable copy afterwards. The other node keeps its copy all the while.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use blake3::Hash;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+
+use super::direct::VaultPeer;
+use super::error::object_error;
+use super::list::{ChunkTarget, ContentList, NamedTargets};
+use super::object::decode_object;
+use super::secret::SecretName;
+use super::spool::Spool;
+use super::sweep::is_safe_from_sweep;
+use super::{CHUNKS, LISTS, Vault, run_blocking, tree};
+
+/// This many requests wait for another node beside the chunks that are being decrypted, so that the link stays busy.
+const REQUESTS_AHEAD: usize = 8;
+
+/// Up to this rate the link is the limit, and there is time to write chunks into the vault as they arrive. That saves
+/// sending them again for [`Vault::replicate`]. The rate is a little above 1 Gbit/s.
+const SLOW_LINK_BYTES_S: u128 = 150_000_000;
+
+/// A chunk that was written into the vault has usually reached the disk when this many more have been.
+const CHUNKS_IN_CACHE: usize = 16;
+
+/// Which checkpoint to unpack, and where.
+pub(crate) struct FetchRequest<'a> {
+    manifest: &'a str,
+    /// An empty folder.
+    into: &'a Path,
+    /// The node that saved the checkpoint. It is asked for what a vault that is a folder lacks.
+    from: Option<SocketAddr>,
+    /// The chunks that this node has fetched ahead.
+    spool: Option<Spool>,
+}
+
+impl<'a> FetchRequest<'a> {
+    pub(crate) fn new(manifest: &'a str, into: &'a Path, from: Option<SocketAddr>) -> Self {
+        Self { manifest, into, from, spool: None }
+    }
+
+    pub(crate) fn with_spool(self, spool: Spool) -> Self {
+        Self { spool: Some(spool), ..self }
+    }
+}
+
+/// What is known about a checkpoint that has been unpacked.
+pub(crate) struct UnpackedCheckpoint {
+    pub(crate) salt: [u8; 32],
+    /// The size of its files together.
+    pub(crate) bytes: u64,
+    /// Some of it came from another node, so this node's vault may lack it.
+    pub(crate) needs_replica: bool,
+}
+
+/// The facts that the chunks of one fetch share.
+struct ChunkReader<'a> {
+    vault: &'a Vault,
+    salt: [u8; 32],
+    peer: Option<&'a VaultPeer>,
+    spool: Option<&'a Spool>,
+    began: Instant,
+    /// The chunks that were last written into the vault, and are still in the page cache.
+    cached: Mutex<VecDeque<Hash>>,
+}
+
+impl ChunkReader<'_> {
+    async fn fill(&self, name: &str, targets: Vec<ChunkTarget>) -> io::Result<()> {
+        let secret = SecretName::parse(name)?;
+        let contents = self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?;
+        run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents))).await
+    }
+
+    /// Returns the verified contents of a chunk from the nearest place that has them.
+    async fn read(&self, secret: SecretName) -> io::Result<Vec<u8>> {
+        if let Some(contents) = self.take_from_spool(secret).await {
+            return Ok(contents);
+        }
+        match (self.vault.read_local_object(CHUNKS, self.salt, secret).await, self.peer) {
+            (Err(_), Some(peer)) => self.read_from_peer(peer, secret).await,
+            (local, _) => local,
+        }
+    }
+
+    async fn take_from_spool(&self, secret: SecretName) -> Option<Vec<u8>> {
+        let spool = self.spool?.clone();
+        let object = run_blocking(move || Ok(spool.take(&secret.public_name()))).await.ok()??;
+        decode_object(CHUNKS, self.salt, secret, object).await.ok()
+    }
+
+    async fn read_from_peer(&self, peer: &VaultPeer, secret: SecretName) -> io::Result<Vec<u8>> {
+        let object = self.vault.ask_peer(peer, CHUNKS, secret).await?;
+        let copy = is_slow_link(self.vault.transferred_bytes(), self.began.elapsed()).then(|| object.clone());
+        let contents = decode_object(CHUNKS, self.salt, secret, object).await?;
+        if let Some(copy) = copy {
+            self.keep(secret.public_name(), copy).await;
+        }
+        Ok(contents)
+    }
+
+    /// Writes a verified chunk into the vault. A failure is ignored, because the restore does not need that copy.
+    async fn keep(&self, public_name: Hash, object: Vec<u8>) {
+        let _ = self.vault.backend.put_unpaced(CHUNKS, &public_name, object).await;
+        let oldest = {
+            let mut cached = self.cached.lock();
+            cached.push_back(public_name);
+            if cached.len() > CHUNKS_IN_CACHE { cached.pop_front() } else { None }
+        };
+        if let Some(oldest) = oldest {
+            self.vault.backend.drop_from_cache(CHUNKS, &oldest).await;
+        }
+    }
+}
+
+fn is_slow_link(received_bytes: u64, elapsed: Duration) -> bool {
+    u128::from(received_bytes) * 1000 <= SLOW_LINK_BYTES_S * elapsed.as_millis()
+}
+
+impl Vault {
+    /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
+    /// the node that saved the checkpoint, at `from`, and stored here too.
+    ///
+    /// # Errors
+    /// An error of kind `TimedOut` means that the vault or that node is unreachable. Another try may succeed.
+    pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
+        let unpacked = self.unpack(&FetchRequest::new(manifest, into, from), |_| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "it names files that only the depot has"))
+        })?;
+        if unpacked.needs_replica { self.replicate(manifest, from) } else { Ok(()) }
+    }
+
+    /// Unpacks a checkpoint, and has `write_named` fill the files whose contents it only names. Errors are those of
+    /// [`Vault::fetch`].
+    pub(crate) fn unpack(
+        &self,
+        request: &FetchRequest<'_>,
+        write_named: impl FnOnce(&NamedTargets<'_>) -> io::Result<()>,
+    ) -> io::Result<UnpackedCheckpoint> {
+        let bytes_before = self.transferred_bytes();
+        let peer = self.peer(request.from);
+        let mut list = self.runtime.block_on(self.read_list(request.manifest, peer.as_ref()))?;
+        tree::sanitize(&mut list.entries, self.slot)?;
+        let files = list.entries.iter().map(|entry| entry.create(request.into)).collect::<io::Result<Vec<_>>>()?;
+        let named = list.named_targets(&files)?;
+        if !named.paths.is_empty() {
+            write_named(&named)?;
+        }
+        let reader = ChunkReader {
+            vault: self,
+            salt: list.salt,
+            peer: peer.as_ref(),
+            spool: request.spool.as_ref(),
+            began: Instant::now(),
+            cached: Mutex::default(),
+        };
+        let fills = stream::iter(list.chunk_targets(&files)?).map(|(name, targets)| reader.fill(name, targets));
+        let at_once = self.backend.concurrency() + if peer.is_some() { REQUESTS_AHEAD } else { 0 };
+        self.runtime.block_on(fills.buffer_unordered(at_once).try_collect::<()>())?;
+        for entry in &list.entries {
+            entry.restore_modified_time(request.into)?;
+        }
+        let needs_replica = peer.is_some() && self.transferred_bytes() > bytes_before;
+        Ok(UnpackedCheckpoint { salt: list.salt, bytes: list.content_bytes(), needs_replica })
+    }
+
+    /// Completes this vault's copy of a checkpoint from the node at `from`, and makes it durable. Errors are those of
+    /// [`Vault::fetch`].
+    pub(crate) fn replicate(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
+        let Some(peer) = self.peer(from) else { return Ok(()) };
+        // The text is stored as it came, because the manifest is its hash.
+        let json = self.runtime.block_on(self.read_list_text(manifest, Some(&peer)))?;
+        let list: ContentList = serde_json::from_slice(&json)?;
+        let now = self.time()?;
+        let public_name = SecretName::parse(manifest)?.public_name();
+        let is_listed = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
+        let unlisted_at = if is_listed { None } else { Some(now) };
+        let names: BTreeSet<&str> = list.chunk_names().collect();
+        let copies = stream::iter(names).map(|name| self.replicate_chunk(&peer, list.salt, name, unlisted_at));
+        self.runtime.block_on(copies.buffer_unordered(REQUESTS_AHEAD).try_collect::<()>())?;
+        self.commit_list(&list, json, now).map(drop)
+    }
+
+    /// `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.
+    async fn replicate_chunk(
+        &self,
+        peer: &VaultPeer,
+        salt: [u8; 32],
+        name: &str,
+        unlisted_at: Option<SystemTime>,
+    ) -> io::Result<()> {
+        let secret = SecretName::parse(name)?;
+        let public_name = secret.public_name();
+        if let Some(written) = self.backend.written_at(CHUNKS, &public_name).await? {
+            if unlisted_at.is_none_or(|now| is_safe_from_sweep(written, now)) {
+                return Ok(());
+            }
+            // An old chunk that an earlier checkpoint has left here could be swept before the list refers to it.
+            if let Ok(contents) = self.read_local_object(CHUNKS, salt, secret).await {
+                return self.write_object(CHUNKS, secret, contents, &[]).await;
+            }
+        }
+        let name_error = |error: io::Error| object_error(CHUNKS, &public_name, &error);
+        let object = self.ask_peer(peer, CHUNKS, secret).await.map_err(name_error)?;
+        decode_object(CHUNKS, salt, secret, object.clone()).await.map_err(name_error)?;
+        self.backend.put_unpaced(CHUNKS, &public_name, object).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_are_written_twice_only_while_the_link_is_the_limit() {
+        for (megabytes, is_slow) in [(12, true), (117, true), (290, false), (1170, false)] {
+            assert_eq!(is_slow_link(megabytes * 1_000_000, Duration::from_secs(1)), is_slow, "{megabytes} MB/s");
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Writes a checkpoint: first its chunks, on all cores, and then the list that makes it one.
+//!
+//! Only as many chunks are in memory as are being worked on, whatever the size of the job.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::ops::{ControlFlow, Range};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use blake3::Hash;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use gpun_depot::attempt::HOLDS;
+
+use super::list::ContentList;
+use super::object::LIST_SALT;
+use super::pagemap::{self, MemoryCuts};
+use super::secret::SecretName;
+use super::sweep::is_safe_from_sweep;
+use super::tree::{self, ChunkSource, NamedFiles};
+use super::{CHUNKS, LISTS, StoredCheckpoint, Vault, run_blocking};
+
+/// A file that is consumed is shortened whenever this much of it has been stored.
+const CONSUME_STEP_BYTES: u64 = 16 << 20;
+
+/// What to store, and how.
+pub(crate) struct StoreRequest<'a> {
+    /// The folder in which the trees with `names` lie.
+    pub(crate) base: &'a Path,
+    pub(crate) names: &'a [&'a str],
+    pub(crate) salt: [u8; 32],
+    /// The manifest of the job's previous checkpoint, whose chunks are not stored again however old they are.
+    pub(crate) before: Option<&'a str>,
+    /// Of these files, only the names of their contents are stored.
+    pub(crate) named: NamedFiles,
+    /// The files that are not cut at fixed offsets. Earlier versions refuse a list with such a file.
+    pub(crate) cuts: MemoryCuts,
+    /// Files that are destroyed: they are read from their ends, and shortened meanwhile. The kernel then reuses their
+    /// memory for the objects, and need not write them to the disk.
+    pub(crate) consumed: HashSet<PathBuf>,
+}
+
+impl<'a> StoreRequest<'a> {
+    pub(crate) fn new(base: &'a Path, names: &'a [&'a str], salt: [u8; 32]) -> Self {
+        let (named, cuts, consumed) = Default::default();
+        Self { base, names, salt, before: None, named, cuts, consumed }
+    }
+}
+
+/// A checkpoint whose chunks are written, but not durable. It does not count before [`Vault::commit`].
+pub(crate) struct PendingCheckpoint {
+    list: ContentList,
+    /// The vault's time before the first chunk was written.
+    began: SystemTime,
+    /// See [`StoredCheckpoint::bytes`].
+    pub(crate) bytes: u64,
+}
+
+impl PendingCheckpoint {
+    /// Returns whether only nodes with [`gpun_core::checkpoint::CUT_MEMORY`] can read it.
+    pub(crate) fn has_cut_memory(&self) -> bool {
+        self.list.entries.iter().any(|entry| matches!(entry.kind, tree::EntryKind::Memory { .. }))
+    }
+}
+
+/// The facts that the chunks of one checkpoint share.
+struct ChunkWriter<'a> {
+    vault: &'a Vault,
+    salt: [u8; 32],
+    /// The chunks of the previous checkpoint. They stay as long as it does, which is until this one has replaced it.
+    referenced: HashSet<&'a str>,
+    began: SystemTime,
+}
+
+impl ChunkWriter<'_> {
+    /// Stores the chunks, and returns each with its name. `on_stored` is called for them in their order.
+    async fn store_all(
+        &self,
+        sources: Vec<ChunkSource>,
+        mut on_stored: impl FnMut(&ChunkSource, Option<SecretName>) -> io::Result<()>,
+    ) -> io::Result<Vec<StoredChunk>> {
+        let mut chunks = Vec::with_capacity(sources.len());
+        let stores = stream::iter(sources).map(|source| self.store_source(source));
+        let mut stored = stores.buffered(self.vault.backend.concurrency());
+        while let Some((source, name)) = stored.try_next().await? {
+            on_stored(&source, name)?;
+            chunks.push(StoredChunk { entry: source.entry, name });
+        }
+        Ok(chunks)
+    }
+
+    async fn store_source(&self, source: ChunkSource) -> io::Result<(ChunkSource, Option<SecretName>)> {
+        let reader = source.clone();
+        let name = self.store(move || reader.read()).await?;
+        Ok((source, name))
+    }
+
+    /// Stores the bytes that `read` returns, unless the vault has them, and returns their name. Zeros have none.
+    async fn store(
+        &self,
+        read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
+    ) -> io::Result<Option<SecretName>> {
+        let salt = self.salt;
+        let named = run_blocking(move || {
+            let contents = read()?;
+            Ok(if tree::is_all_zeros(&contents) { None } else { Some((SecretName::of(&salt, &contents), contents)) })
+        });
+        let Some((secret, contents)) = named.await? else { return Ok(None) };
+        let is_referenced = self.referenced.contains(secret.to_hex().as_str());
+        let written = self.vault.backend.written_at(CHUNKS, &secret.public_name()).await?;
+        if !written.is_some_and(|written| is_referenced || is_safe_from_sweep(written, self.began)) {
+            self.vault.write_object(CHUNKS, secret, contents, &[]).await?;
+        }
+        Ok(Some(secret))
+    }
+}
+
+struct StoredChunk {
+    /// The index of its file in the list, or `None` for a pack.
+    entry: Option<usize>,
+    /// `None` for a chunk of zeros, which is not stored.
+    name: Option<SecretName>,
+}
+
+impl Vault {
+    /// Stores the trees with these names in the folder `base`. What the job's checkpoint `before` holds is not stored
+    /// again. Once this returns, the checkpoint survives a power cut.
+    pub fn store(&self, base: &Path, names: &[&str], before: Option<&str>) -> io::Result<StoredCheckpoint> {
+        let salt = self.previous_list(before).map_or_else(rand::random, |list| list.salt);
+        let request = StoreRequest { before, ..StoreRequest::new(base, names, salt) };
+        self.commit(&self.store_checkpoint(&request, &mut |_| {})?)
+    }
+
+    /// An error is ignored, because without the list some chunks are merely stored again.
+    fn previous_list(&self, manifest: Option<&str>) -> Option<ContentList> {
+        self.runtime.block_on(self.read_list(manifest?, None)).ok()
+    }
+
+    /// Writes the chunks of a checkpoint. `on_chunk` gets the public name of each as soon as the vault has it.
+    pub(crate) fn store_checkpoint(
+        &self,
+        request: &StoreRequest<'_>,
+        on_chunk: &mut dyn FnMut(Hash),
+    ) -> io::Result<PendingCheckpoint> {
+        let previous = self.previous_list(request.before);
+        let referenced = previous.iter().flat_map(ContentList::chunk_names).collect();
+        let (entries, sources) = tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts)?;
+        let writer = ChunkWriter { vault: self, salt: request.salt, referenced, began: self.time()? };
+        let mut announce = |name: Option<SecretName>| {
+            if let Some(name) = name {
+                on_chunk(name.public_name());
+            }
+        };
+
+        let (mut consumed, preserved): (Vec<_>, Vec<_>) =
+            sources.into_iter().partition(|source| source.is_part_of_any(&request.consumed));
+        consumed.reverse();
+        let mut unreleased_bytes = 0;
+        let mut chunks = self.runtime.block_on(writer.store_all(consumed, |source, name| {
+            announce(name);
+            unreleased_bytes += source.bytes();
+            if unreleased_bytes >= CONSUME_STEP_BYTES {
+                unreleased_bytes = 0;
+                source.cut_off()?;
+            }
+            Ok(())
+        }))?;
+        chunks.reverse();
+        chunks.extend(self.runtime.block_on(writer.store_all(preserved, |_, name| {
+            announce(name);
+            Ok(())
+        }))?);
+
+        let mut list = ContentList { salt: request.salt, entries, packs: Vec::new() };
+        for chunk in chunks {
+            list.add_chunk(chunk.entry, chunk.name.map(SecretName::to_hex).unwrap_or_default());
+        }
+        Ok(PendingCheckpoint { bytes: list.content_bytes(), list, began: writer.began })
+    }
+
+    /// Makes a checkpoint durable. Files that are no longer needed should be removed before: if they lie on the vault's
+    /// disk, they are flushed too.
+    pub(crate) fn commit(&self, pending: &PendingCheckpoint) -> io::Result<StoredCheckpoint> {
+        let manifest = self.commit_list(&pending.list, serde_json::to_vec(&pending.list)?, pending.began)?;
+        Ok(StoredCheckpoint { manifest, bytes: pending.bytes })
+    }
+
+    /// Stores memory of a running process, so that the next checkpoint finds the chunks that have not changed since.
+    /// Returns the bytes that were written. Nothing is flushed.
+    ///
+    /// `memory` is its `/proc/PID/mem`, and `present` are the ascending ranges of addresses that a dump would hold.
+    /// `on_chunk` gets the public name of each chunk, and may end the work.
+    pub(crate) fn store_memory(
+        &self,
+        salt: [u8; 32],
+        memory: File,
+        present: &[Range<u64>],
+        on_chunk: &mut dyn FnMut(Hash) -> ControlFlow<()>,
+    ) -> io::Result<u64> {
+        let writer = ChunkWriter { vault: self, salt, referenced: HashSet::new(), began: self.time()? };
+        let memory = Arc::new(memory);
+        let bytes_before = self.transferred_bytes();
+        let stores = stream::iter(pagemap::cut(present)).map(|ranges| {
+            let memory = Arc::clone(&memory);
+            // The process may have unmapped the memory meanwhile. No bytes count as zeros, and are not stored.
+            writer.store(move || Ok(read_memory(&memory, &ranges).unwrap_or_default()))
+        });
+        let mut stored = stores.buffer_unordered(self.backend.concurrency());
+        while let Some(name) = self.runtime.block_on(stored.try_next())? {
+            if name.is_some_and(|name| on_chunk(name.public_name()).is_break()) {
+                break;
+            }
+        }
+        Ok(self.transferred_bytes() - bytes_before)
+    }
+
+    /// Durably stores a list whose chunks have been written, and returns its manifest. `json` is its text, and
+    /// `now` the vault's time.
+    pub(super) fn commit_list(&self, list: &ContentList, json: Vec<u8>, now: SystemTime) -> io::Result<String> {
+        let mut chunks = HashSet::new();
+        for name in list.chunk_names() {
+            chunks.insert(SecretName::parse(name)?.public_name());
+        }
+        let secret = SecretName::of(&LIST_SALT, &json);
+        let mut references: Vec<Hash> = chunks.into_iter().collect();
+        references.extend(self.runtime.block_on(self.store_hold(list))?);
+        // This reference names no chunk. By it, `direct` recognises who may remove the list.
+        references.push(blake3::hash(&secret.removal_token()));
+        // No list may refer to a chunk that a power cut can still destroy.
+        self.backend.flush()?;
+        let written = self.runtime.block_on(self.backend.written_at(LISTS, &secret.public_name()))?;
+        if !written.is_some_and(|written| is_safe_from_sweep(written, now)) {
+            self.runtime.block_on(self.write_object(LISTS, secret, json, &references))?;
+        }
+        self.backend.flush()?;
+        Ok(secret.to_hex())
+    }
+
+    /// Stores the hold of a list that names contents, unless the vault has it, and returns its name.
+    async fn store_hold(&self, list: &ContentList) -> io::Result<Option<Hash>> {
+        let Some(hold) = list.hold()? else { return Ok(None) };
+        let name = Hash::from_bytes(hold.name().0);
+        if self.backend.written_at(HOLDS, &name).await?.is_none() {
+            self.backend.put(HOLDS, &name, hold.into_bytes()).await?;
+        }
+        Ok(Some(name))
+    }
+}
+
+fn read_memory(memory: &File, ranges: &[Range<u64>]) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; pagemap::total_bytes(ranges) as usize];
+    let mut filled = 0;
+    for range in ranges {
+        let end = filled + (range.end - range.start) as usize;
+        memory.read_exact_at(&mut bytes[filled..end], range.start)?;
+        filled = end;
+    }
+    Ok(bytes)
+}
