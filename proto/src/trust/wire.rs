@@ -28,8 +28,8 @@ use crate::step::enable_keepalive;
 /// How long connecting and the TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The name in ALPN for [`Purpose::Peer`] with [`TrafficClass::Background`]. A client offers the plain name too, which a
-/// controller of an earlier version chooses.
+/// The name in ALPN for [`Purpose::Peer`] with [`TrafficClass::Background`]. A client offers the plain name too, which
+/// a controller of an earlier version chooses.
 const BACKGROUND_PEER: &[u8] = b"gpun-peer-background";
 
 /// A connection to another machine.

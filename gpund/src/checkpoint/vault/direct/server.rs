@@ -3,12 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::first_frame;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -27,6 +28,9 @@ const READ_AHEAD_MAX: usize = 3;
 /// How long a series may go without a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The shortest time between two writes of [`gpun_proto::VAULT_ASKED_FILE`].
+const NOTE_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A request that is being carried out. It yields the object to send, if there is one.
 type Lookup = JoinHandle<io::Result<Option<Vec<u8>>>>;
 
@@ -36,13 +40,14 @@ pub struct VaultServer {
     backend: Arc<VaultBackend>,
     /// See [`gpun_proto::VAULT_ASKED_FILE`].
     asked_file: Option<PathBuf>,
+    noted_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl VaultServer {
     /// Opens the vault for serving. Returns `None` if it is not a folder, because then every node reaches it.
     pub fn open(place: &VaultLocation) -> io::Result<Option<Self>> {
         let backend = VaultBackend::open(place)?;
-        Ok(backend.is_folder().then(|| Self { backend: Arc::new(backend), asked_file: None }))
+        Ok(backend.is_folder().then(|| Self { backend: Arc::new(backend), asked_file: None, noted_at: Arc::default() }))
     }
 
     /// Has the server show in the node's folder when it was last asked, so that `gpun leave` can wait for a copy.
@@ -100,9 +105,7 @@ impl VaultServer {
         let kind = if request.list { LISTS } else { CHUNKS };
         let Ok(mut object) = self.backend.get(kind, &name, object_limit(kind)).await else { return Ok(None) };
         if request.forget.is_empty() {
-            if let Some(file) = &self.asked_file {
-                let _ = tokio::fs::write(file, b"").await;
-            }
+            self.note_request();
             return Ok(Some(object));
         }
         // A list refers to the hash of its own removal token.
@@ -111,6 +114,16 @@ impl VaultServer {
             self.backend.delete(kind, &name).await?;
         }
         Ok(None)
+    }
+
+    /// Writes the file that shows the last request. No answer waits for that, because the disk may be busy.
+    fn note_request(&self) {
+        let Some(file) = &self.asked_file else { return };
+        let mut noted_at = self.noted_at.lock();
+        if noted_at.is_none_or(|at| at.elapsed() >= NOTE_INTERVAL) {
+            *noted_at = Some(Instant::now());
+            tokio::spawn(tokio::fs::write(file.clone(), b""));
+        }
     }
 }
 
