@@ -170,7 +170,9 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse) -> io::Result
     let gpus = required.map(|required| Box::new((required.chip, required.count)));
 
     let before = previous.as_deref();
-    let mut request = StoreRequest { before, named, ..StoreRequest::new(base, &names, job_salt(dir)?) };
+    // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
+    let salt = job_salt(dir).unwrap_or_else(|_| rand::random());
+    let mut request = StoreRequest { before, named, ..StoreRequest::new(base, &names, salt) };
     if spec.moves.cuts_memory {
         request.cuts = cut_by_address(&images);
     }
