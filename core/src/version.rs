@@ -155,6 +155,10 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A job can keep other users' jobs off its nodes. A step's record has the generic resources requested for each node.
 pub const REQUEST_RULES: u16 = 29;
 
+/// A node says that a job will move, and the planner has another node expect it. See [`crate::arrival`].
+/// A lent node says how large a job it can save, and which jobs would take too long. See [`crate::grace`].
+pub const FAST_MOVES: u16 = 30;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -75,13 +75,16 @@ impl Daemon {
             Act::Order(key, ShimCommand::Notice { text }) => {
                 self.send_to_supervisor(key, ShimCommand::Notice { text: notice::expand(&text) });
             }
-            Act::Order(key, command) => self.send_to_supervisor(key, command),
+            Act::Order(key, command) => {
+                self.note_order(key, &command);
+                self.send_to_supervisor(key, command);
+            }
             Act::Forget(key, as_of) => self.forget(key, as_of),
         }
     }
 
     /// Sends a command, unless the supervisor has exited. In that case the job's end is on its way to the loop.
-    fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
+    pub(super) fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
         if let Some(supervisor) = self.supervisors.get(&key) {
             let _ = supervisor.send(command);
         }

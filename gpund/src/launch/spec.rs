@@ -166,6 +166,8 @@ pub struct MoveFacts {
     pub first_node: String,
     /// The job is a session: the parts that cannot be saved are ended, and the rest moves.
     pub session: bool,
+    /// At the launch, all nodes could read a checkpoint whose memory is cut by address.
+    pub cuts_memory: bool,
 }
 
 /// The script's standard streams. They are opened inside the container, as the user.
@@ -481,6 +483,9 @@ pub struct VaultLocation {
     /// trusted.
     #[serde(default, rename = "vault_slot")]
     pub slot: Option<Slot>,
+    /// The controller's socket for relays, through which the vault of a node behind a firewall is reached.
+    #[serde(default, rename = "vault_relay", skip_serializing_if = "Option::is_none")]
+    pub relay: Option<PathBuf>,
 }
 
 /// A limit on the rate of a node's traffic with the vault.
