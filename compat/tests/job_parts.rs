@@ -145,6 +145,7 @@ fn requests_are_shown_as_slurm_shows_them() {
             &["gres/gpu=2\n", "Socks/Node=2 ", "\n   TresPerSocket=gres/gpu:1\n"],
         ),
         ("--ntasks-per-gpu=2 -G2", &["NumCPUs=4 NumTasks=4", "\n   TresPerJob=gres/gpu:2\n   NtasksPerTRES=2\n"]),
+        ("-N2 -n4 --gpus-per-node=2 --gpus-per-task=1", &["billing=4,gres/gpu=4\n"]),
         ("-c1", &["\n   TresPerTask=cpu=1\n"]),
         ("-n1 --ntasks-per-node=4", &["MinCPUsNode=1 "]),
         ("-O -c2 --ntasks-per-node=2", &["MinCPUsNode=2 "]),

@@ -274,6 +274,13 @@ impl Inventory {
     }
 }
 
+impl JobSpec {
+    /// Returns [`JobSpec::gres_of_job`], with each resource once even if several options name it.
+    pub fn merged_gres_of_job(&self) -> Vec<Counted<'_>> {
+        largest_of_each(&self.gres_of_job())
+    }
+}
+
 /// Keeps the largest request for each name and type, and the first of equal ones. Options that name the same resource
 /// apply at once rather than adding up.
 fn largest_of_each<'a>(requests: &[Counted<'a>]) -> Vec<Counted<'a>> {

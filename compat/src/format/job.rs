@@ -222,7 +222,7 @@ impl<'a> JobRow<'a> {
                 out.add_gres(&gres.name, gres.indexes.len());
             }
         } else {
-            for (name, _, count) in self.job().spec.gres_of_job().iter().filter(|(_, _, count)| *count > 0) {
+            for (name, _, count) in self.job().spec.merged_gres_of_job().iter().filter(|(_, _, count)| *count > 0) {
                 out.add_gres(name, u64::from(*count));
             }
         }

@@ -24,7 +24,7 @@ const LIST_MAX: usize = 8192;
 impl CpuBind {
     pub(super) fn parse(value: &str) -> Result<Self, ValueError> {
         Self::parse_words(value)
-            .ok_or_else(|| ValueError::Text(format!("unrecognized --cpu-bind argument \"{value}\"")))
+            .ok_or_else(|| ValueError::Plain(format!("unrecognized --cpu-bind argument \"{value}\"")))
     }
 
     fn parse_words(value: &str) -> Option<Self> {

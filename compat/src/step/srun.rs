@@ -822,7 +822,7 @@ mod tests {
     fn what_is_not_there_is_refused() {
         for (args, text, status) in [
             (&["--bad"][..], "srun: unrecognized option '--bad'\nTry \"srun --help\" for more information\n", 255),
-            (&["--cpu-bind=q,boards", "x"], "srun: error: unrecognized --cpu-bind argument \"q,boards\"\n", 255),
+            (&["--cpu-bind=q,boards", "x"], "srun: error: unrecognized --cpu-bind argument \"q,boards\"\n", 1),
             (&["--jobid=x", "y"], "srun: error: Invalid --jobid specification\n", 255),
             (
                 &["--het-group=0,x", "y"],
