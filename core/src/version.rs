@@ -140,7 +140,7 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A time limit that a job has from one of its partitions is shortened to the maximum of the one in which it starts.
 ///
 /// A node must have the generic resources for all tasks that a job requests on each node. A job that changes its
-/// partition keeps a default time limit, up to the new maximum.
+/// partition keeps a default time limit, up to the new maximum. Limits count a resource once that several options name.
 ///
 /// A saved job needs only the rest of its limit before its deadline, and neither a placement nor an update gives it
 /// several nodes.

@@ -6,13 +6,13 @@ use gpun_core::{
     JobId, Refusal, TimeLimit,
     accounting::{
         AdminLevel, AssociationChange, Change, ExceededLimit, Limit, QosChange, QosFlag, QosListChange, Rule, Tres,
-        TresClass, UsageGroup, change::AssociationKey, limit::LimitEdit,
+        TresClass, UsageGroup, change::AssociationKey, limit::LimitEdit, usage::requested_tres,
     },
     command::{Act, Identity, JobChange},
     job::Owner,
     partition::Partition,
     settings::{Enforce, Settings},
-    spec::JobSpec,
+    spec::{GresRequest, JobSpec},
 };
 
 const CAROL: Identity = Identity { uid: 1003, gid: 1003 };
@@ -418,6 +418,21 @@ fn lists_of_qualities_of_service_follow_the_account_above() {
         let actual: Vec<&str> = ids.iter().filter_map(|id| book.qos(*id)).map(|qos| qos.name.as_str()).collect();
         assert_eq!(actual, expected, "{changes:?}");
     }
+}
+
+#[test]
+fn limits_count_a_gpu_once_that_several_options_request() {
+    let gpus = |count| vec![GresRequest { name: "gpu".to_owned(), kind: None, count, bare: false }];
+    let spec = JobSpec {
+        nodes_min: Some(2),
+        ntasks: Some(4),
+        gres: gpus(2),
+        gres_total: gpus(4),
+        gres_per_task: gpus(1),
+        ..JobSpec::default()
+    };
+    let requested = requested_tres(&World::new().state, &spec);
+    assert_eq!(requested.get(&Tres::Gres { name: "gpu".to_owned(), kind: None }), Some(&4));
 }
 
 #[test]

@@ -286,14 +286,21 @@ pub fn requested_tres(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     let mut gpus = 0;
     let gres_options =
         [(&spec.gres, nodes), (&spec.gres_total, 1), (&spec.gres_per_task, tasks), (&spec.gres_per_socket, nodes)];
+    // Options that name the same resource apply at once. Earlier versions added them up.
+    let counts_once = state.entry_version() >= version::REQUEST_RULES;
+    let mut counts: BTreeMap<(&str, Option<&str>), u64> = BTreeMap::new();
     for (requests, factor) in gres_options {
         for request in requests {
             let count = u64::from(request.count).saturating_mul(factor);
-            if request.name == GPU {
-                gpus += count;
-            }
-            sum.add_gres(&request.name, request.kind.as_deref(), count);
+            let known = counts.entry((request.name.as_str(), request.kind.as_deref())).or_default();
+            *known = if counts_once { count.max(*known) } else { count.saturating_add(*known) };
         }
+    }
+    for ((name, kind), count) in counts {
+        if name == GPU {
+            gpus += count;
+        }
+        sum.add_gres(name, kind, count);
     }
     let memory = match spec.memory {
         MemoryRequest::PerNode(MemoryMib(mib)) => mib.saturating_mul(nodes),
