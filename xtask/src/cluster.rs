@@ -11,7 +11,7 @@ use crate::parts::seconds;
 
 /// The packages that a cluster needs. Building the rest of the workspace would take two minutes more.
 const PACKAGES: &[&str] = &["gpun-cli", "gpund", "gpunctld", "gpun-init"];
-const WAIT_LIMIT: Duration = Duration::from_secs(300);
+pub const WAIT_LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cluster on this machine, identified by its folder and controlled through the program `gpun`.

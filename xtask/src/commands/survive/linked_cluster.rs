@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 
 use super::machine::{LinkSpeed, Machine, Network};
@@ -154,11 +154,7 @@ impl LinkedCluster<'_> {
         let output = self.gpun(machine, arguments).output()?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(
-            output.status.success(),
-            "gpun {arguments:?} has failed on {}: {printed}{errors}",
-            machine.name
-        );
+        ensure!(output.status.success(), "gpun {arguments:?} has failed on {}: {printed}{errors}", machine.name);
         Ok(printed)
     }
 

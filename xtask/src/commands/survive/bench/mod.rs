@@ -8,8 +8,9 @@ mod measure;
 mod plan;
 mod report;
 
-use anyhow::{Context as _, Result};
 use std::process::Command;
+
+use anyhow::{Context as _, Result};
 
 use self::report::{CaseResults, SeriesResults};
 use super::linked_cluster::MoveSite;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-use crate::cluster::wait_until;
+use crate::cluster::{WAIT_LIMIT, wait_until};
 use crate::commands::survive::linked_cluster::{JobKind, LinkedCluster, running};
 use crate::commands::survive::machine::Machine;
 use crate::commands::survive::pages_job::PagesJob;
@@ -23,6 +23,7 @@ const OUTAGE: Duration = Duration::from_secs(5);
 const DELAYS_MS: [u64; 4] = [100, 20, 0, 0];
 
 const SEARCH_INTERVAL: Duration = Duration::from_millis(2);
+const SEARCH_AFTER_CLIENT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -31,6 +32,8 @@ enum Stage {
     Store,
     Fetch,
     Restore,
+    /// After the restore, the destination of a plain job stores its own copy of the checkpoint.
+    Replicate,
 }
 
 impl Stage {
@@ -41,6 +44,7 @@ impl Stage {
             Self::Store => "store",
             Self::Fetch => "fetch",
             Self::Restore => "restore",
+            Self::Replicate => "replicate",
         }
     }
 
@@ -49,14 +53,14 @@ impl Stage {
         match self {
             Self::Periodic => "keep",
             Self::Store => "save",
-            Self::Dump | Self::Fetch | Self::Restore => self.label(),
+            Self::Dump | Self::Fetch | Self::Restore | Self::Replicate => self.label(),
         }
     }
 
     fn place(self) -> Place {
         match self {
             Self::Periodic | Self::Dump | Self::Store => Place::Source,
-            Self::Fetch | Self::Restore => Place::Destination,
+            Self::Fetch | Self::Restore | Self::Replicate => Place::Destination,
         }
     }
 }
@@ -123,7 +127,11 @@ impl fmt::Display for Fault {
 impl Fault {
     pub fn all(kind: JobKind) -> Vec<Self> {
         let mut faults = Vec::new();
-        for stage in [Stage::Periodic, Stage::Dump, Stage::Store, Stage::Fetch, Stage::Restore] {
+        let mut stages = vec![Stage::Periodic, Stage::Dump, Stage::Store, Stage::Fetch, Stage::Restore];
+        if kind == JobKind::Plain {
+            stages.push(Stage::Replicate);
+        }
+        for stage in stages {
             let mut victims = vec![Victim::Worker, Victim::Supervisor, Victim::Controller];
             let places: &[Place] =
                 if stage == Stage::Periodic { &[Place::Source] } else { &[Place::Source, Place::Destination] };
@@ -170,11 +178,15 @@ impl Fault {
     }
 
     /// Stops the worker and its descendants `delay` after its start, and returns their pids. Returns `None` if it has
-    /// ended by then, or if `client` exits first.
+    /// ended by then, or if it has not begun soon after the exit of `client`.
     fn stop_worker(self, machine: &Machine, client: &mut Child, delay: Duration) -> Result<Option<Vec<u32>>> {
         let started = Instant::now();
-        while client.try_wait()?.is_none() {
-            ensure!(started.elapsed() < Duration::from_secs(300), "the {} does not begin", self.stage.label());
+        let mut client_seen = started;
+        while client_seen.elapsed() < SEARCH_AFTER_CLIENT {
+            ensure!(started.elapsed() < WAIT_LIMIT, "the stage `{}` does not begin", self.stage.label());
+            if client.try_wait()?.is_none() {
+                client_seen = Instant::now();
+            }
             let Some(worker) = machine.pids().into_iter().find(|pid| self.is_worker(*pid)) else {
                 thread::sleep(SEARCH_INTERVAL);
                 continue;

@@ -8,7 +8,7 @@ mod fault;
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 
 use self::fault::Fault;
@@ -99,7 +99,7 @@ impl Trial {
             None => "runs on",
             Some("goes_back") => "rolls back",
             Some("continues") => "continues",
-            Some(course) => anyhow::bail!("the job has kept its memory, but gpun why says `{course}`"),
+            Some(course) => bail!("the job has kept its memory, but gpun why says `{course}`"),
         })
     }
 }
