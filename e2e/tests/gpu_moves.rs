@@ -437,8 +437,14 @@ fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
     // CRIU cannot save the descriptor of a message queue.
     let line = "python3 -c 'import ctypes, os; ctypes.CDLL(None).mq_open(b\"/queue\", os.O_CREAT, 0o600, None); \
         os.system(\"program 1\")'";
-    // A job that has asked for a last signal needs its GPU to act on it.
-    for (options, is_released) in [(&["--gpus=1"][..], true), (&["--gpus=1", "--signal=B:USR1"][..], false)] {
+    let trapping = format!("trap 'exit 1' TERM; {line}");
+    // A job that has asked for a last signal, or that handles SIGTERM, needs its GPU to act on it.
+    let rows = [
+        (&["--gpus=1"][..], line, true),
+        (&["--gpus=1", "--signal=B:USR1"][..], line, false),
+        (&["--gpus=1"][..], trapping.as_str(), false),
+    ];
+    for (options, line, is_released) in rows {
         let job = GpuJob::start(&world, options, line);
         let restores = count_calls(&world, "restore");
         let printed = job.drain(LONG_GRACE);

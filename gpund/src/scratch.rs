@@ -16,7 +16,7 @@ use gpun_core::MemoryMib;
 use gpun_node::shimlink::{Event, ShimCommand};
 
 use crate::checkpoint::room;
-use crate::launch::folder::{CHECKPOINT, DOORS, JobDir};
+use crate::launch::folder::{CHECKPOINT, DOORS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
@@ -300,6 +300,7 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
 fn is_written_by_node(folder: &Path) -> bool {
     let is_of_step = folder.starts_with(own_container::FOLDER) && folder.iter().count() == 3;
     folder == Path::new(CHECKPOINT)
+        || folder == Path::new(FALLBACK)
         || folder == Path::new(DOORS)
         || folder == Path::new(OWNED_LAYERS)
         || (is_of_step && folder.ends_with(OWNED_LAYERS))

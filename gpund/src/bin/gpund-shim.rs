@@ -126,6 +126,7 @@ fn run_mode(mut args: ModeArguments) -> Result<()> {
         }
         ShimMode::Keep => checkpoint::keep_and_log(&args.job_dir()?, args.seconds()?, log_line)?,
         ShimMode::Save => checkpoint::save(&args.job_dir()?, args.number()?)?,
+        ShimMode::SaveFallback => checkpoint::save_fallback(&args.job_dir()?)?,
         ShimMode::CopyAhead => checkpoint::copy_ahead(&args.job_dir()?)?,
         ShimMode::Fetch => fetch(&args.job_dir()?)?,
         ShimMode::Replicate => replicate(&args.job_dir()?)?,

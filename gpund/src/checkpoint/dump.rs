@@ -20,7 +20,9 @@ use super::stages::{Stage, StageTimer, Volume};
 use super::unsavable::ObstacleRemover;
 use super::vault::Vault;
 use super::view::ContainerView;
-use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, gpu, handover, in_depot, mounts, notes, swrk, timing};
+use super::{
+    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes, swrk, timing,
+};
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -76,6 +78,7 @@ pub(super) fn has_own_files(dir: &JobDir) -> bool {
 
 /// Frees the disk space of a dump that has failed. CRIU's log stays.
 pub(super) fn discard_failed_dump(dir: &JobDir) {
+    let _ = fallback::unmark(&copy_folder(dir));
     for folder in [dir.images(), copy_folder(dir)] {
         // The next dump removes whatever is left.
         let _ = sys::tree::remove(&folder);
@@ -119,9 +122,9 @@ pub(super) fn dump_into(
     // A job that leaves is killed before its private folders are stored, so they need no copy.
     let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
     let total_bytes = memory_bytes.saturating_add(copy_bytes);
-    reservation.reserve(total_bytes).map_err(cannot_save)?;
     let time_left = deadline.saturating_duration_since(Instant::now());
     timing::check_write_time(dir, &spec, memory_bytes, time_left).map_err(cannot_save)?;
+    reserve_disk(reservation, dir, total_bytes)?;
     vault.expect(memory_bytes, is_periodic).map_err(|error| vault_failure(&spec, &error))?;
     if is_periodic {
         in_depot::make_room(dir, &spec, &vault, total_bytes).map_err(cannot_save)?;
@@ -141,6 +144,15 @@ pub(super) fn dump_into(
     vault.expect(bytes, stays).map_err(|error| vault_failure(&spec, &error))?;
     timer.record(&spec, Stage::Dump, Volume { bytes, transferred_bytes: 0 });
     Ok(paused_steps)
+}
+
+/// Claims disk space for a dump. An earlier one that is set aside must not take the room that this one needs, also
+/// in a vault on the same disk.
+fn reserve_disk(reservation: &Reservation<'_>, dir: &JobDir, bytes: u64) -> io::Result<()> {
+    if fallback::exists(dir) && reservation.reserve(bytes.saturating_mul(2)).is_err() {
+        fallback::discard(dir);
+    }
+    reservation.reserve(bytes).map_err(cannot_save)
 }
 
 fn cannot_save(why: impl Display) -> io::Error {
@@ -262,7 +274,7 @@ impl Dumper<'_> {
             return Ok(());
         }
         let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
-        self.reservation.reserve(memory_bytes.saturating_add(self.copy_bytes)).map_err(cannot_save)
+        reserve_disk(self.reservation, self.dir, memory_bytes.saturating_add(self.copy_bytes))
     }
 
     fn freeze_and_dump(&self, paused_steps: &mut PausedSteps) -> io::Result<()> {
@@ -283,6 +295,7 @@ impl Dumper<'_> {
     /// Replaces the job's checkpoint folder by one that holds the state of the steps and what CRIU needs to run.
     fn prepare_folders(&self, paused_steps: &mut PausedSteps) -> io::Result<()> {
         let folder = self.dir.checkpoint();
+        fallback::unmark(&copy_folder(self.dir))?;
         sys::tree::remove(&folder)?;
         for name in ["img", "work"] {
             DirBuilder::new().recursive(true).mode(0o700).create(folder.join(name))?;

@@ -25,7 +25,7 @@
 //!   resumes it. It does not run before its private folders are copied.
 //! - A dump begins only if the node's disk and the vault have room for it, and if it can be written in time.
 //! - A periodic dump is not lost if the job has to leave meanwhile, or cannot return to its GPUs for lack of memory.
-//!   The job then leaves with that dump (`handover`).
+//!   The job then leaves with that dump (`handover`). If it has run since, the dump serves when no newer one does (`fallback`).
 //! - A job whose GPUs the machine's owner has been given is not resumed. It is killed if its dump fails.
 //! - Processes are ended to make a dump possible only if the job has to leave anyway (`unsavable`).
 //! - Files that the job shares with its machine are opened with the rights of the job's user (`view`).
@@ -44,6 +44,7 @@ mod connections;
 mod criu;
 mod dump;
 mod entry_watch;
+pub(crate) mod fallback;
 pub(crate) mod forecast;
 mod foreign;
 pub mod gpu;
@@ -85,7 +86,8 @@ pub use restore::{
     restore_problem, stream_lengths, unmount_remains,
 };
 pub use save::{
-    PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, take_periodic,
+    PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
+    take_periodic,
 };
 pub(crate) use unsavable::ended_processes;
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::PRIVATE_FOLDERS;
+use super::{PRIVATE_FOLDERS, fallback};
 use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::sys::tree::{self, DiskUsage};
@@ -114,11 +114,12 @@ pub(super) fn has_other_dumps(dir: &JobDir) -> bool {
     jobs.any(|job| job != *dir && reserved_bytes(&job).is_some())
 }
 
-/// Returns the bytes that a dump in progress takes on the disk.
+/// Returns the bytes that a dump in progress, and one that is set aside, take on the disk.
 ///
 /// They will be free again soon, so the node ends no job to regain them.
 pub(crate) fn dump_bytes_on_disk(dir: &JobDir) -> u64 {
-    if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 }
+    let in_progress = if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 };
+    in_progress.saturating_add(bytes_below(&fallback::folder(dir)))
 }
 
 /// Returns the size of the files that a checkpoint of the job holds besides its memory.

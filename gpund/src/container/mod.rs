@@ -73,7 +73,7 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
 /// The folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_FOLDERS: [&str; 16] = [
+const TEMPORARY_FOLDERS: [&str; 17] = [
     "tmp",
     "vartmp",
     runtime_folder::FOLDER,
@@ -89,6 +89,7 @@ const TEMPORARY_FOLDERS: [&str; 16] = [
     "run",
     "bundle",
     "checkpoint",
+    crate::launch::folder::FALLBACK,
     PARCEL_FOLDER,
 ];
 

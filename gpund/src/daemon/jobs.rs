@@ -15,6 +15,7 @@ use gpun_proto::pb;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::{Daemon, NodeEvent, cleanup, now};
+use crate::checkpoint::fallback;
 use crate::container::pids;
 use crate::event::ShimEvent;
 use crate::launch::error::is_shortage;
@@ -251,6 +252,11 @@ impl Daemon {
         }
         // A sealed job may have left files in the outbox.
         self.job_ended.notify_one();
+        if let Some(saved) = fallback::read_result(&self.disk.job_dir(key))
+            && let Some(checkpoint) = ledger::checkpoint(&saved, exit.started_ms, &self.node.ledger.processor)
+        {
+            self.tell_node(NodeEvent::Kept(key, JobEvent::Saved(checkpoint)));
+        }
         // The controller ignores the end of a step that is reported after the end of its job.
         self.steps.attempt_ended(key, &self.disk.job_dir(key));
         self.check_steps();

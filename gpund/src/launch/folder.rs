@@ -265,6 +265,8 @@ impl JobDir {
 
 /// The name of [`JobDir::checkpoint`].
 pub(crate) const CHECKPOINT: &str = "checkpoint";
+/// The folder of a periodic dump that a drain has set aside.
+pub(crate) const FALLBACK: &str = "fallback";
 
 /// The subfolder with the sockets, and for a sealed job the commands, that the node gives to the job.
 pub(crate) const DOORS: &str = "doors";

@@ -25,6 +25,8 @@ pub enum ShimMode {
     Keep,
     /// `FOLDER TIME`: puts a dump into the vault.
     Save,
+    /// Puts the periodic dump that a drain has set aside into the vault.
+    SaveFallback,
     /// Stores the memory of a running job that will soon move.
     CopyAhead,
     /// Fetches the job's checkpoint from the vault, or a sealed job's workspace from the depot.

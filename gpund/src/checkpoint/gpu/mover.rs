@@ -249,6 +249,9 @@ impl<'a> Mover<'a> {
             spare_mib: used_gpus.filter_map(|(sample, _)| sample.free_mib).min().unwrap_or(0),
             arriving_bytes: 0,
             is_vacated: false,
+            uses_last_signal: members
+                .iter()
+                .any(|pid| pid_in_job(*pid) != Some(1) && obstacle::uses_last_signal(&read_status(*pid))),
         };
 
         let (with_cuda, without_cuda): (Vec<&GpuHolder>, Vec<&GpuHolder>) =

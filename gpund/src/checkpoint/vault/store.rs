@@ -51,6 +51,7 @@ impl<'a> StoreRequest<'a> {
 }
 
 /// A checkpoint whose chunks are written, but not durable. It does not count before [`Vault::commit`].
+#[derive(serde::Serialize, serde::Deserialize)]
 pub(crate) struct PendingCheckpoint {
     list: ContentList,
     /// The vault's time before the first chunk was written.

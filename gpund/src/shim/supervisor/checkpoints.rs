@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use gpun_node::phase::{Leaving, Phase};
+use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::Event;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
-use crate::checkpoint::{self, gpu, handover};
+use crate::checkpoint::{self, fallback, gpu, handover};
 use crate::container::runtime_error::last_line;
 use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
@@ -53,10 +53,11 @@ impl Supervisor<'_> {
                 return Ok(());
             }
         }
-        // A checkpoint that has not frozen the job yet, or has resumed it already, is of no use. The job is resumed
-        // first, because its steps have to run in order to get ready for the next dump.
+        // A checkpoint that has not frozen the job yet, or has resumed it already, makes way for a new dump. The job is
+        // resumed first, because its steps have to run in order to get ready for that.
         if let Some(dump) = self.abandon_dump() {
             self.sys.kill(dump.pid, libc::SIGKILL).map_err(|error| error.to_string())?;
+            self.keep_interrupted_checkpoint();
             self.resume_after_dump();
         }
         if self.is_moving_to_gpus() {
@@ -64,6 +65,15 @@ impl Supervisor<'_> {
             return Ok(());
         }
         self.start_dump(DumpPurpose::Eviction, within_s)
+    }
+
+    /// Keeps what the killed child of a checkpoint has achieved: a stored checkpoint, or a whole dump.
+    fn keep_interrupted_checkpoint(&mut self) {
+        match checkpoint::last_saved(self.sys, &self.dir).filter(|saved| !self.checkpoints.contains(saved)) {
+            // No older one is removed now, because that could make the owner wait for the network.
+            Some(saved) => self.record_checkpoint(saved),
+            None => fallback::set_aside(&self.dir),
+        }
     }
 
     /// Starts the eviction that had to wait for a child, unless it has been withdrawn.
@@ -138,12 +148,16 @@ impl Supervisor<'_> {
             return self.resume_after_dump();
         };
         self.lease.on_resumed_after_dump();
-        self.checkpoints.push_back(saved.clone());
-        while self.checkpoints.len() > CHECKPOINTS_KEPT {
+        while self.checkpoints.len() >= CHECKPOINTS_KEPT {
             if let Some(Leaving::Saved { manifest, .. }) = self.checkpoints.pop_front() {
                 checkpoint::forget(&self.spec, &manifest);
             }
         }
+        self.record_checkpoint(saved);
+    }
+
+    fn record_checkpoint(&mut self, saved: Leaving) {
+        self.checkpoints.push_back(saved.clone());
         // gpund reads this list after the attempt's end, to remove these checkpoints from the vault.
         let _ = write_json(&self.dir.path().join(checkpoint::PERIODIC_CHECKPOINTS_FILE), &self.checkpoints, false);
         self.pending_events.push(Event::Saved(saved));
@@ -151,7 +165,8 @@ impl Supervisor<'_> {
 
     fn complete_eviction(&mut self, child: &ReapedChild) {
         if self.is_eviction_withdrawn && !self.is_too_late_to_stay() {
-            return self.resume_after_dump();
+            self.resume_after_dump();
+            return fallback::discard(&self.dir);
         }
         if !has_succeeded(child) {
             self.unsaved_reason = Some(self.last_log_line());
@@ -194,9 +209,30 @@ impl Supervisor<'_> {
 
     /// Moves the dump of an evicted job into the vault, and waits for that. No process of the job may be left.
     pub(super) fn save_dump(&self, dumped_ms: u64) -> Result<Leaving, String> {
-        let arguments = [ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()];
+        self.run_saver(&[ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()])
+    }
+
+    /// Stores the periodic dump that an eviction has set aside, if the job has left without a newer one.
+    pub(super) fn save_fallback(&mut self, record: &ExitRecord) {
+        let has_newer = matches!(record.leaving, Some(Leaving::Saved { .. }));
+        let was_sent_away = (self.is_killed || self.unsaved_reason.is_some()) && !self.is_eviction_withdrawn;
+        if has_newer || !was_sent_away || !fallback::exists(&self.dir) {
+            return;
+        }
+        match self.run_saver(&[ShimMode::SaveFallback.word(), self.folder_argument()]) {
+            Ok(saved) => {
+                if let Err(error) = fallback::write_result(&self.dir, &saved) {
+                    log(&format!("cannot record the job's last periodic checkpoint: {error}"));
+                }
+                self.record_checkpoint(saved);
+            }
+            Err(why) => log(&format!("cannot store the job's last periodic checkpoint: {why}")),
+        }
+    }
+
+    fn run_saver(&self, arguments: &[String]) -> Result<Leaving, String> {
         let (has_succeeded, output) =
-            self.sys.run(Path::new(OWN_PROGRAM), &arguments).map_err(|error| error.to_string())?;
+            self.sys.run(Path::new(OWN_PROGRAM), arguments).map_err(|error| error.to_string())?;
         if !has_succeeded {
             return Err(last_line(&output).to_owned());
         }

@@ -59,6 +59,7 @@ impl Supervisor<'_> {
         let is_unsaved = self.dumped_ms.is_none() && !self.is_eviction_withdrawn;
         let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));
         self.record_leaving(&mut record);
+        self.save_fallback(&record);
         if self.spec.has_depot() {
             self.hand_over_files(&mut record);
         }
