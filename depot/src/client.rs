@@ -12,7 +12,7 @@ use std::{
 
 use gpun_core::Digest;
 use gpun_proto::{
-    background::background_socket,
+    background::{TrafficClass, background_socket},
     pb::{DepotAnswer, DepotAsk, DepotContent, DepotJob, DepotNothing, DepotSize, DepotTerms, depot_ask::Ask},
     step::{FRAME_MAX_BYTES, frame, with_short_path},
 };
@@ -150,9 +150,14 @@ impl Depot {
         Self::connect(socket)?.open_job(job_id, attempt)
     }
 
-    /// Works like [`Depot::for_job`], for a connection that yields to the machine's other traffic where it can.
-    pub fn for_checkpoint(socket: &Path, job_id: u32, attempt: u32) -> io::Result<Self> {
-        Self::connect(&background_socket(socket)).or_else(|_| Self::connect(socket))?.open_job(job_id, attempt)
+    /// Works like [`Depot::for_job`], for a connection of this class where the machine offers it.
+    pub fn for_checkpoint(socket: &Path, job_id: u32, attempt: u32, class: TrafficClass) -> io::Result<Self> {
+        if class == TrafficClass::Background
+            && let Ok(depot) = Self::connect(&background_socket(socket))
+        {
+            return depot.open_job(job_id, attempt);
+        }
+        Self::for_job(socket, job_id, attempt)
     }
 
     fn open_job(mut self, job_id: u32, attempt: u32) -> io::Result<Self> {

@@ -270,7 +270,7 @@ fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
     let site = NodeSettings { gpus, ..NodeSettings::new(&machine, dir, &args.node, &inventory)? };
     inventory.data_bytes_max = site.image_cache;
     watch_gpus(&site, &machine, &shim, dir)?;
-    let desk = open_desk(&site.means.vault)?.map(|desk| desk.noting_requests_in(node_dir));
+    let desk = open_desk(&site.means.vault)?.map(|desk| desk.awaiting_copies_in(node_dir));
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);
     tracing::info!(
         node = args.node,

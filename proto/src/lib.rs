@@ -11,6 +11,7 @@
 //! | [`trust`] | keys, certificates and TLS between machines |
 //! | [`errand`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
 //! | [`background`] | makes the connections that carry checkpoints yield to other traffic |
+//! | [`awaited_copies`] | the checkpoints for which `gpun leave` waits |
 //! | [`known`] | a stream together with the identity of its peer |
 //! | [`admission`], [`meter`] | limits on each user's connections and memory |
 //! | [`step`] | frames between `srun` and a step's node |
@@ -22,6 +23,7 @@
 //! | [`mod@file`], [`log`], [`gres`], [`mountinfo`] | helpers that daemons and commands share |
 
 pub mod admission;
+pub mod awaited_copies;
 pub mod background;
 pub mod caller;
 pub mod client;
@@ -91,9 +93,6 @@ pub const CONTROLLER_SOCKET: &str = "ctl.sock";
 
 /// The Unix socket that leads to the depot, below a cluster's folder.
 pub const DEPOT_SOCKET: &str = "depot.sock";
-
-/// The file in a node's folder that is written whenever another node asks for a part of a checkpoint.
-pub const VAULT_ASKED_FILE: &str = "vault-asked";
 
 /// The Unix socket of the REST interface, below a cluster's folder.
 pub const REST_SOCKET: &str = "rest.sock";

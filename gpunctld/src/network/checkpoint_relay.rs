@@ -1,21 +1,29 @@
 //! Decides which relays for checkpoints the leader opens. A node asks for one when a firewall keeps it from the node
 //! that has a job's checkpoint.
 //!
-//! The relay leads to that node's port for steps, where an object is given only for its name, and is encrypted.
+//! The relay leads to that node's port for steps, and passes on only a request for objects. An object is given only
+//! for its name, and is encrypted.
 
-use std::net::SocketAddr;
+use std::{io, net::SocketAddr};
 
 use gpun_core::{
     NodeId, State,
     authz::{Call, Caller, Subject, authorize},
 };
-use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use gpun_proto::{
+    admission::{ConnectionLimiter, ConnectionLimits, ConnectionPermit},
+    pb::{ToStep, to_step},
+    step::{first_frame, frame},
+};
+use tokio::io::AsyncRead;
 
 use crate::leader::volatile::VolatileState;
 
 /// Most such relays at a time, for one machine and for all. A fetch needs one, or four from a node of an earlier
 /// version. The limits keep connections, memory and processor time for the controller's other work.
 const LIMITS: ConnectionLimits = ConnectionLimits { per_user: 8, total: 24, reserve: 0 };
+
+const REQUEST_MAX_BYTES: usize = 1024;
 
 /// Admits relays for checkpoints, and counts those that are open.
 pub struct CheckpointRelays {
@@ -61,11 +69,33 @@ pub(super) fn node_at(state: &State, volatile: &VolatileState, address: &str) ->
     }
 }
 
+/// Reads the caller's first frame for the node, and returns it if it asks for an object. After such a frame, a node
+/// serves nothing else on that connection.
+pub(super) async fn read_object_request(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let request: ToStep = first_frame(from, REQUEST_MAX_BYTES).await?;
+    match request.message {
+        Some(to_step::Message::Object(_)) => Ok(frame(&request)),
+        _ => Err(io::Error::other("a relay for checkpoints was asked for something else")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use gpun_core::command::Identity;
+    use gpun_proto::pb::{StepHello, StepObject};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_relay_for_checkpoints_leads_to_no_step() {
+        let object = to_step::Message::Object(StepObject { list: true, ..StepObject::default() });
+        let hello = to_step::Message::Hello(StepHello::default());
+        for (message, is_passed) in [(Some(object), true), (Some(hello), false), (None, false)] {
+            let sent = frame(&ToStep { message });
+            let passed = read_object_request(&mut sent.as_slice()).await.ok();
+            assert_eq!(passed, is_passed.then_some(sent));
+        }
+    }
 
     #[test]
     fn only_root_of_a_member_gets_relays_and_only_a_few() {

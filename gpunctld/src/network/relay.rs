@@ -20,14 +20,14 @@ use gpun_proto::{
 };
 use gpun_raft_store::Store;
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
     sync::{mpsc, oneshot},
     time::timeout,
 };
 use tonic::{Status, Streaming};
 
-use super::checkpoint_relay::{CheckpointRelays, node_at};
+use super::checkpoint_relay::{CheckpointRelays, node_at, read_object_request};
 use crate::{
     leader::{event::LoopEvent, volatile::VolatileState},
     log::app::StateMachine,
@@ -71,7 +71,7 @@ impl RelayService {
             let why = format!("node {} is not responding to the controller", request.node);
             return stream.write_all(&refusal(&why)).await;
         };
-        copy_both_ways(stream, call).await
+        copy_both_ways(stream, call, RelayUse::Step).await
     }
 
     /// Connects a node to the one that serves its vault at `address`.
@@ -83,7 +83,7 @@ impl RelayService {
         let Some(call) = self.ask_node_to_call(node, TrafficClass::Background).await else {
             return stream.write_all(&refusal("the node is not responding")).await;
         };
-        copy_both_ways(stream, call).await
+        copy_both_ways(stream, call, RelayUse::Checkpoint).await
     }
 
     fn admit_checkpoint(&self, caller: &Caller, address: &str) -> Result<(NodeId, ConnectionPermit), String> {
@@ -114,17 +114,31 @@ pub fn refusal(why: &str) -> Vec<u8> {
     frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
 }
 
+/// What the caller of a relay may ask the node for.
+#[derive(Clone, Copy)]
+enum RelayUse {
+    Step,
+    Checkpoint,
+}
+
 /// Copies bytes until `srun` closes its connection, or the node's call breaks.
-async fn copy_both_ways(mut stream: UnixStream, call: RelayCall) -> io::Result<()> {
+async fn copy_both_ways(mut stream: UnixStream, call: RelayCall, usage: RelayUse) -> io::Result<()> {
     let RelayCall { mut from_node, to_node } = call;
-    let (from_srun, to_srun) = stream.split();
+    let (mut from_srun, to_srun) = stream.split();
+    let srun_to_node = async {
+        let checked = match usage {
+            RelayUse::Step => Vec::new(),
+            RelayUse::Checkpoint => read_object_request(&mut from_srun).await?,
+        };
+        relay::send(AsyncReadExt::chain(checked.as_slice(), from_srun), to_node, Ok).await
+    };
     let node_to_srun = async {
         relay::receive(&mut from_node, to_srun).await?;
         // The node has finished cleanly, but `srun` may still have something to send.
         std::future::pending().await
     };
     tokio::select! {
-        result = relay::send(from_srun, to_node, Ok) => result,
+        result = srun_to_node => result,
         result = node_to_srun => result,
     }
 }

@@ -7,6 +7,8 @@
 use std::io;
 use std::ops::ControlFlow;
 
+use gpun_proto::background::TrafficClass;
+
 use super::live_memory::LiveMemory;
 use super::salt::job_salt;
 use super::save::previous_manifest;
@@ -41,7 +43,7 @@ pub fn copy_ahead(dir: &JobDir) -> io::Result<()> {
     let cgroups = Cgroups::detect(&Linux)?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     let room_bytes = memory_bytes.saturating_mul(ROOM_FACTOR);
-    let vault = Vault::open(&spec.means.vault)?;
+    let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
     vault.expect(room_bytes, true)?;
     if in_depot::uses_depot(&spec) && in_depot::spare_room(&spec, room_bytes)? < room_bytes {
         return Err(io::ErrorKind::QuotaExceeded.into());

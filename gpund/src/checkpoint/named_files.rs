@@ -17,6 +17,7 @@ use gpun_depot::error::DepotError;
 use gpun_depot::list::BLOCK_BYTES;
 use gpun_depot::walk::open_plain;
 use gpun_depot::{file_count, unpack};
+use gpun_proto::background::TrafficClass;
 use nix::unistd::{Whence, lseek};
 
 use super::cached_files::{JobContents, PacedReader};
@@ -31,7 +32,13 @@ const CONNECTIONS_MAX: usize = 5;
 
 /// Returns the files that a checkpoint of the trees `trees` in `base` can name, once the depot has their contents. No
 /// process may be able to change those trees. Fails only if the depot is unreachable.
-pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str]) -> io::Result<NamedFiles> {
+pub(super) fn send(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    base: &Path,
+    trees: &[&str],
+    class: TrafficClass,
+) -> io::Result<NamedFiles> {
     if !in_depot::uses_depot(spec) {
         return Ok(NamedFiles::new());
     }
@@ -50,7 +57,7 @@ pub(super) fn send(dir: &JobDir, spec: &LaunchSpec, base: &Path, trees: &[&str])
         return Ok(files);
     }
     let upload = NamedUpload { spec, base, trees, files: &files };
-    let open_depot = || Depot::for_checkpoint(&spec.depot, spec.job_id, spec.attempt);
+    let open_depot = || Depot::for_checkpoint(&spec.depot, spec.job_id, spec.attempt, class);
     match try_connected(open_depot, |depot| upload.send_lacking(depot))? {
         Some(lacking) => files.retain(|_, (content, _)| !lacking.contains(content)),
         None => files.clear(),

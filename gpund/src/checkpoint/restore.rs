@@ -13,6 +13,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use gpun_init::door;
+use gpun_proto::background::TrafficClass;
 
 use super::salt::propose_salt;
 use super::stages::{Stage, StageTimer, Volume};
@@ -50,7 +51,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let folder = dir.checkpoint();
     let fetched = fetched_folder(dir);
     let timer = StageTimer::start();
-    let vault = Vault::open(&spec.means.vault)?;
+    let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
     let spool = Spool::of(spec.node_dir(), spec.job_id);
     let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool);
     let unpacked = retry_while_unreachable(|| {
@@ -61,7 +62,11 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     })?;
     propose_salt(dir, unpacked.salt)?;
     if unpacked.needs_replica {
-        File::create(folder.join(REPLICA_MARK))?;
+        if vault.postpone_replica(manifest, spec.resume_at, spec.job_id)? {
+            File::create(folder.join(REPLICA_MARK))?;
+        } else {
+            retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
+        }
     }
     in_depot::prune(dir, &spec);
     scratch_folder::receive(&Linux, dir, &spec)?;
@@ -98,6 +103,7 @@ pub fn replicate(dir: &JobDir) -> io::Result<()> {
     let timer = StageTimer::start();
     let vault = Vault::open(&spec.means.vault)?;
     retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
+    retry_while_unreachable(|| vault.confirm_replica(manifest, spec.resume_at))?;
     timer.record(&spec, Stage::Replicate, Volume { bytes: 0, transferred_bytes: vault.transferred_bytes() });
     Ok(())
 }

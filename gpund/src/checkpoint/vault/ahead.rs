@@ -5,14 +5,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use gpun_node::moving::PieceUse;
+use gpun_proto::background::TrafficClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::direct::VaultPeer;
+use super::fetch::is_slow_link;
 use super::spool::Spool;
 use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking};
 
@@ -82,7 +85,7 @@ impl Drop for SpoolRoom {
 impl AheadFetch {
     /// Fetches what is announced, until the channel is closed or a chunk cannot be fetched or kept. It blocks.
     pub(crate) fn run(&self, announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
-        let vault = Vault::open(&self.place)?;
+        let vault = Vault::open_as(&self.place, TrafficClass::Background)?;
         self.spool.create()?;
         vault.runtime.block_on(self.fetch_all(&vault, announcements))
     }
@@ -92,6 +95,8 @@ impl AheadFetch {
         let mut waiting = VecDeque::new();
         let mut requested = HashSet::new();
         let mut running = FuturesUnordered::new();
+        let mut busy_time = Duration::ZERO;
+        let mut was_slow = false;
         loop {
             while running.len() < REQUESTS_MAX
                 && let Some(name) = waiting.pop_front()
@@ -101,6 +106,7 @@ impl AheadFetch {
                 }
             }
             self.is_idle.store(running.is_empty() && announcements.is_empty(), Ordering::Relaxed);
+            let busy_since = (!running.is_empty()).then(Instant::now);
             tokio::select! {
                 received = announcements.recv() => {
                     let Some(announcement) = received else { return Ok(()) };
@@ -110,6 +116,13 @@ impl AheadFetch {
                     waiting.extend(announcement.names);
                 }
                 Some(fetched) = running.next() => fetched?,
+            }
+            busy_time += busy_since.map_or(Duration::ZERO, |since| since.elapsed());
+            let received_bytes = vault.transferred_bytes();
+            let is_slow = vault.backend.is_folder() && received_bytes > 0 && is_slow_link(received_bytes, busy_time);
+            if is_slow != was_slow {
+                self.spool.set_from_slow_link(is_slow);
+                was_slow = is_slow;
             }
         }
     }
@@ -133,6 +146,7 @@ async fn read_object(vault: &Vault, peer: Option<&VaultPeer>, name: &Hash) -> io
     match (vault.backend.get(CHUNKS, name, object_limit(CHUNKS)).await, peer) {
         (Err(_), Some(peer)) if vault.backend.is_folder() => {
             let object = peer.get(CHUNKS, name).await?;
+            vault.count_transfer(&object);
             vault.backend.throttle(object.len()).await?;
             Ok(object)
         }

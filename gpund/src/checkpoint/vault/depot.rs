@@ -8,6 +8,7 @@ use std::time::Duration;
 use blake3::Hash;
 use gpun_depot::client::{Depot, patiently};
 use gpun_depot::error::DepotError;
+use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::depot_object::Act;
 use gpun_proto::pb::{DepotAnswer, DepotObject, depot_ask::Ask};
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ pub struct DepotObjects {
     socket: PathBuf,
     job: u32,
     attempt: u32,
+    class: TrafficClass,
     idle_connections: Arc<Mutex<Vec<Depot>>>,
 }
 
@@ -34,8 +36,8 @@ pub struct DepotReply {
 
 impl DepotObjects {
     /// Creates a client without connecting yet.
-    pub fn new(socket: PathBuf, job: u32, attempt: u32) -> Self {
-        Self { socket, job, attempt, idle_connections: Arc::default() }
+    pub fn new(socket: PathBuf, job: u32, attempt: u32, class: TrafficClass) -> Self {
+        Self { socket, job, attempt, class, idle_connections: Arc::default() }
     }
 
     /// Sends a request followed by `bytes`, and returns a reply whose body has at most `limit` bytes.
@@ -84,7 +86,7 @@ impl DepotObjects {
         let idle = self.idle_connections.lock().pop();
         match idle {
             Some(connection) => Ok(connection),
-            None => Depot::for_checkpoint(&self.socket, self.job, self.attempt),
+            None => Depot::for_checkpoint(&self.socket, self.job, self.attempt, self.class),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Reads a checkpoint back into files.
 //!
 //! The job waits for [`Vault::unpack`], which flushes nothing. If the checkpoint came from another node,
-//! [`Vault::replicate`] gives this node its own durable copy afterwards. The other node keeps its copy all the while.
+//! [`Vault::replicate`] gives this node its own durable copy afterwards. The other node keeps its copy all the while,
+//! and does not leave the cluster before [`Vault::confirm_replica`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -68,6 +69,8 @@ struct ChunkReader<'a> {
     salt: [u8; 32],
     peer: Option<&'a VaultPeer>,
     spool: Option<&'a Spool>,
+    /// The spool was filled from `peer` over a slow link, which its chunks should not cross again.
+    keeps_spooled: bool,
     began: Instant,
     /// The chunks that were last written into the vault, and are still in the page cache.
     cached: Mutex<VecDeque<Hash>>,
@@ -94,12 +97,17 @@ impl ChunkReader<'_> {
     async fn take_from_spool(&self, secret: SecretName) -> Option<Vec<u8>> {
         let spool = self.spool?.clone();
         let object = run_blocking(move || Ok(spool.take(&secret.public_name()))).await.ok()??;
-        decode_object(CHUNKS, self.salt, secret, object).await.ok()
+        self.decode(secret, object, self.keeps_spooled).await.ok()
     }
 
     async fn read_from_peer(&self, peer: &VaultPeer, secret: SecretName) -> io::Result<Vec<u8>> {
         let object = self.vault.ask_peer(peer, CHUNKS, secret).await?;
-        let copy = is_slow_link(self.vault.transferred_bytes(), self.began.elapsed()).then(|| object.clone());
+        self.decode(secret, object, is_slow_link(self.vault.transferred_bytes(), self.began.elapsed())).await
+    }
+
+    /// Returns the verified contents of a chunk from another node. With `is_kept`, it also goes into the vault.
+    async fn decode(&self, secret: SecretName, object: Vec<u8>, is_kept: bool) -> io::Result<Vec<u8>> {
+        let copy = is_kept.then(|| object.clone());
         let contents = decode_object(CHUNKS, self.salt, secret, object).await?;
         if let Some(copy) = copy {
             self.keep(secret.public_name(), copy).await;
@@ -121,7 +129,7 @@ impl ChunkReader<'_> {
     }
 }
 
-fn is_slow_link(received_bytes: u64, elapsed: Duration) -> bool {
+pub(super) fn is_slow_link(received_bytes: u64, elapsed: Duration) -> bool {
     u128::from(received_bytes) * 1000 <= SLOW_LINK_BYTES_S * elapsed.as_millis()
 }
 
@@ -159,6 +167,7 @@ impl Vault {
             salt: list.salt,
             peer: peer.as_ref(),
             spool: request.spool.as_ref(),
+            keeps_spooled: peer.is_some() && request.spool.as_ref().is_some_and(Spool::is_from_slow_link),
             began: Instant::now(),
             cached: Mutex::default(),
         };
@@ -187,6 +196,19 @@ impl Vault {
         let copies = stream::iter(names).map(|name| self.replicate_chunk(&peer, list.salt, name, unlisted_at));
         self.runtime.block_on(copies.buffer_unordered(REQUESTS_AHEAD).try_collect::<()>())?;
         self.commit_list(&list, json, now).map(drop)
+    }
+
+    /// Returns whether [`Vault::replicate`] may wait until `job` runs, because the node at `from` has agreed to stay
+    /// for it. A node of an earlier version leaves as soon as the job runs.
+    pub(crate) fn postpone_replica(&self, manifest: &str, from: Option<SocketAddr>, job: u32) -> io::Result<bool> {
+        let list = SecretName::parse(manifest)?;
+        Ok(self.peer(from).is_some_and(|peer| self.runtime.block_on(peer.announce_copy(&list, job))))
+    }
+
+    /// Releases the node at `from` after a postponed [`Vault::replicate`] has succeeded.
+    pub(crate) fn confirm_replica(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
+        let Some(peer) = self.peer(from) else { return Ok(()) };
+        self.runtime.block_on(peer.confirm_copy(&SecretName::parse(manifest)?))
     }
 
     /// `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.

@@ -66,6 +66,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use blake3::Hash;
+use gpun_proto::background::TrafficClass;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -79,7 +80,7 @@ pub(crate) use self::error::is_unreachable;
 pub(crate) use self::fetch::FetchRequest;
 pub(crate) use self::list::NamedTargets;
 pub(crate) use self::pagemap::{cut_by_address, pages_files};
-pub(crate) use self::store::StoreRequest;
+pub(crate) use self::store::{PendingCheckpoint, StoreRequest};
 pub(crate) use self::tree::{NamedFiles, open_created};
 pub use crate::launch::spec::VaultLocation;
 pub use crate::launch::spec::VaultRateLimit;
@@ -123,8 +124,14 @@ pub struct Vault {
 impl Vault {
     /// Opens the vault at `place`, and creates it if it is a folder. An S3 service or the depot is not contacted yet.
     pub fn open(place: &VaultLocation) -> io::Result<Self> {
+        Self::open_as(place, TrafficClass::Normal)
+    }
+
+    /// Works like [`Vault::open`], with connections to the depot of this class. Traffic that yields can be starved, so
+    /// no job's work may depend on it within a deadline.
+    pub(crate) fn open_as(place: &VaultLocation, class: TrafficClass) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let backend = VaultBackend::open(place)?;
+        let backend = VaultBackend::open_as(place, class)?;
         Ok(Self {
             backend,
             runtime,

@@ -13,6 +13,7 @@ use blake3::Hash;
 use futures_util::TryStreamExt;
 use gpun_depot::bucket::{self, S3_SCHEME};
 use gpun_depot::client::names;
+use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::depot_object::Act;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use object_store::local::LocalFileSystem;
@@ -52,9 +53,14 @@ enum Storage {
 impl VaultBackend {
     /// Creates the folder or checks the address. An S3 service or the depot is not contacted yet.
     pub fn open(place: &VaultLocation) -> io::Result<Self> {
+        Self::open_as(place, TrafficClass::Normal)
+    }
+
+    /// Works like [`VaultBackend::open`], with connections to the depot of this class.
+    pub fn open_as(place: &VaultLocation, class: TrafficClass) -> io::Result<Self> {
         let pace = place.pace.clone();
         if let Some((job, attempt)) = place.job {
-            let depot = DepotObjects::new(place.at.clone().into(), job, attempt);
+            let depot = DepotObjects::new(place.at.clone().into(), job, attempt, class);
             return Ok(Self { store: Storage::Depot(depot), folder: None, pace });
         }
         if place.at.starts_with(S3_SCHEME) {

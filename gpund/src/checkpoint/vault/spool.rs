@@ -13,6 +13,9 @@ use blake3::Hash;
 /// The folder in a node's folder that holds the spools of all jobs.
 pub(crate) const SPOOLS_FOLDER: &str = "arrivals";
 
+/// The file in a spool that exists while its chunks come from another node over a slow link.
+const SLOW_LINK_MARK: &str = "slow-link";
+
 /// The spool of one job. Its folder need not exist.
 #[derive(Clone, Debug)]
 pub(crate) struct Spool(PathBuf);
@@ -48,6 +51,16 @@ impl Spool {
         // The daemon removes whatever is left.
         let _ = fs::remove_file(file);
         Some(object)
+    }
+
+    /// Failure is ignored, because the mark only saves traffic.
+    pub(super) fn set_from_slow_link(&self, is_slow: bool) {
+        let mark = self.0.join(SLOW_LINK_MARK);
+        let _ = if is_slow { fs::write(mark, "") } else { fs::remove_file(mark) };
+    }
+
+    pub(super) fn is_from_slow_link(&self) -> bool {
+        self.0.join(SLOW_LINK_MARK).exists()
     }
 
     fn file_of(&self, public_name: &Hash) -> PathBuf {

@@ -89,15 +89,29 @@ impl VaultPeer {
                 let why = format!("the node that saved it, at {at}, no longer has it");
                 Err(io::Error::new(io::ErrorKind::NotFound, why))
             }
-            Err(why) => Err(Unreachable(format!("the node that saved it, at {at}: {why}")).into()),
+            Err(why) => Err(self.unreachable(&why)),
         }
     }
 
     /// Tells the node to remove a list that nobody needs any more.
     pub(crate) async fn forget(&self, list: &SecretName) -> io::Result<()> {
-        let name = list.public_name().as_bytes().to_vec();
-        let request = StepObject { name, list: true, forget: list.removal_token().to_vec(), begins_series: false };
-        self.exchange(request).await.map(drop)
+        self.exchange(StepObject { forget: list.removal_token().to_vec(), ..list_request(list) }).await.map(drop)
+    }
+
+    /// Asks the node to stay until [`VaultPeer::confirm_copy`]. Returns false unless it has agreed.
+    pub(crate) async fn announce_copy(&self, list: &SecretName, job: u32) -> bool {
+        let answer = self.exchange(StepObject { copied_later_for: job, ..list_request(list) }).await;
+        matches!(answer, Ok(Some(object)) if object.is_empty())
+    }
+
+    /// Tells the node that this one has a durable copy of a checkpoint.
+    pub(crate) async fn confirm_copy(&self, list: &SecretName) -> io::Result<()> {
+        let answer = self.exchange(StepObject { is_copied: true, ..list_request(list) }).await;
+        answer.map(drop).map_err(|why| self.unreachable(&why))
+    }
+
+    fn unreachable(&self, why: &io::Error) -> io::Error {
+        Unreachable(format!("the node that saved it, at {}: {why}", self.at)).into()
     }
 
     /// Sends a request and returns its answer. If the connection breaks, tries once more on a new one.
@@ -258,6 +272,10 @@ async fn read_at_most(from: &mut (impl AsyncRead + Unpin), size: u64) -> io::Res
 
 async fn within_object_timeout(answer: impl Future<Output = io::Result<Answer>>) -> io::Result<Answer> {
     timeout(OBJECT_TIMEOUT, answer).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+fn list_request(list: &SecretName) -> StepObject {
+    StepObject { name: list.public_name().as_bytes().to_vec(), list: true, ..StepObject::default() }
 }
 
 fn request_frame(request: StepObject) -> Vec<u8> {

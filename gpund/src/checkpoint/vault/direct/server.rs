@@ -1,15 +1,15 @@
 //! Answers other nodes' requests for the objects in this node's vault.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blake3::Hash;
+use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::{StepObject, ToStep, to_step};
 use gpun_proto::step::first_frame;
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -28,9 +28,6 @@ const READ_AHEAD_MAX: usize = 3;
 /// How long a series may go without a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shortest time between two writes of [`gpun_proto::VAULT_ASKED_FILE`].
-const NOTE_INTERVAL: Duration = Duration::from_millis(250);
-
 /// A request that is being carried out. It yields the object to send, if there is one.
 type Lookup = JoinHandle<io::Result<Option<Vec<u8>>>>;
 
@@ -38,22 +35,20 @@ type Lookup = JoinHandle<io::Result<Option<Vec<u8>>>>;
 #[derive(Clone, Debug)]
 pub struct VaultServer {
     backend: Arc<VaultBackend>,
-    /// See [`gpun_proto::VAULT_ASKED_FILE`].
-    asked_file: Option<PathBuf>,
-    noted_at: Arc<Mutex<Option<Instant>>>,
+    awaited: Option<AwaitedCopies>,
 }
 
 impl VaultServer {
     /// Opens the vault for serving. Returns `None` if it is not a folder, because then every node reaches it.
     pub fn open(place: &VaultLocation) -> io::Result<Option<Self>> {
         let backend = VaultBackend::open(place)?;
-        Ok(backend.is_folder().then(|| Self { backend: Arc::new(backend), asked_file: None, noted_at: Arc::default() }))
+        Ok(backend.is_folder().then(|| Self { backend: Arc::new(backend), awaited: None }))
     }
 
-    /// Has the server show in the node's folder when it was last asked, so that `gpun leave` can wait for a copy.
+    /// Lets other nodes restore a job before they have their own copy, for which `gpun leave` then waits.
     #[must_use]
-    pub fn noting_requests_in(self, node_dir: &Path) -> Self {
-        Self { asked_file: Some(node_dir.join(gpun_proto::VAULT_ASKED_FILE)), ..self }
+    pub fn awaiting_copies_in(self, node_dir: &Path) -> Self {
+        Self { awaited: Some(AwaitedCopies::of(node_dir)), ..self }
     }
 
     /// Answers the first request of a connection, and the further ones if it begins a series.
@@ -103,26 +98,35 @@ impl VaultServer {
         let name: [u8; 32] = request.name.as_slice().try_into().map_err(io::Error::other)?;
         let name = Hash::from_bytes(name);
         let kind = if request.list { LISTS } else { CHUNKS };
+        if request.list && request.is_copied {
+            self.stop_awaiting(&name);
+            return Ok(None);
+        }
+        if request.list && request.copied_later_for != 0 {
+            return Ok(self.await_copy(&name, request.copied_later_for).await.then(Vec::new));
+        }
         let Ok(mut object) = self.backend.get(kind, &name, object_limit(kind)).await else { return Ok(None) };
         if request.forget.is_empty() {
-            self.note_request();
             return Ok(Some(object));
         }
         // A list refers to the hash of its own removal token.
         let has_token = ObjectParts::split(&mut object)?.references.contains(&blake3::hash(&request.forget));
         if request.list && has_token {
             self.backend.delete(kind, &name).await?;
+            self.stop_awaiting(&name);
         }
         Ok(None)
     }
 
-    /// Writes the file that shows the last request. No answer waits for that, because the disk may be busy.
-    fn note_request(&self) {
-        let Some(file) = &self.asked_file else { return };
-        let mut noted_at = self.noted_at.lock();
-        if noted_at.is_none_or(|at| at.elapsed() >= NOTE_INTERVAL) {
-            *noted_at = Some(Instant::now());
-            tokio::spawn(tokio::fs::write(file.clone(), b""));
+    /// Records that another node has yet to copy one of this vault's lists. Returns false if that is not possible.
+    async fn await_copy(&self, list: &Hash, job: u32) -> bool {
+        let Some(awaited) = &self.awaited else { return false };
+        matches!(self.backend.written_at(LISTS, list).await, Ok(Some(_))) && awaited.add(&list.to_hex(), job).is_ok()
+    }
+
+    fn stop_awaiting(&self, list: &Hash) {
+        if let Some(awaited) = &self.awaited {
+            awaited.remove(&list.to_hex());
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits};
+use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::pb::{FromStep, RelayTo, StepChallenge, StepObject, ToStep, from_step, to_step};
 use gpun_proto::step::{first_frame, frame, from_tcp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,7 +16,8 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
 use crate::checkpoint::vault::place::VaultBackend;
-use crate::checkpoint::vault::{CHUNKS, Vault, VaultLocation, is_unreachable, object_limit};
+use crate::checkpoint::vault::spool::Spool;
+use crate::checkpoint::vault::{CHUNKS, FetchRequest, Vault, VaultLocation, is_unreachable, object_limit};
 use crate::network::steps::serve_network;
 
 /// The number of chunks in a test's vault. It exceeds all queues of a series.
@@ -160,6 +162,69 @@ async fn a_silent_node_is_reached_through_the_controller() {
     }
 }
 
+/// Stores a checkpoint of one chunk in the vault `there` below `dir`, and returns its manifest.
+fn store_there(dir: &Path) -> (VaultLocation, String) {
+    let there = VaultLocation::folder(dir.join("there"));
+    fs::create_dir_all(dir.join("from/tmp")).unwrap();
+    fs::write(dir.join("from/tmp/data"), "data").unwrap();
+    let saved = Vault::open(&there).unwrap().store(&dir.join("from"), &["tmp"], None).unwrap();
+    (there, saved.manifest)
+}
+
+#[test]
+fn a_copy_is_postponed_only_if_the_source_waits_for_its_confirmation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (there, saved) = store_there(dir.path());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listen = |node: MockNode| Some(runtime.block_on(node.listen()).0);
+    let server = VaultServer::open(&there).unwrap().unwrap();
+    let ours = Vault::open(&VaultLocation::folder(dir.path().join("here"))).unwrap();
+    let awaited = AwaitedCopies::of(dir.path());
+
+    let sends_the_list = MockNode::Sending([&[OBJECT_FOLLOWS][..], &4_u64.to_le_bytes()[..], &b"list"[..]].concat());
+    for node in [sends_the_list, MockNode::Sending(Vec::new()), MockNode::Present(server.clone())] {
+        assert!(!ours.postpone_replica(&saved, listen(node), 7).unwrap());
+    }
+    let source = listen(MockNode::Present(server.awaiting_copies_in(dir.path())));
+    assert!(!ours.postpone_replica(&"0".repeat(64), source, 7).unwrap(), "the source has no such list");
+    assert!(!awaited.has_job(7));
+
+    let postpone = || assert!(ours.postpone_replica(&saved, source, 7).unwrap() && awaited.has_job(7));
+    postpone();
+    ours.replicate(&saved, source).unwrap();
+    awaited.remove_job(8);
+    assert!(awaited.has_job(7) && !awaited.has_job(8));
+    ours.confirm_replica(&saved, source).unwrap();
+    assert!(!awaited.has_job(7));
+    postpone();
+    awaited.remove_job(7);
+    assert!(!awaited.has_job(7));
+    postpone();
+    ours.forget(&saved, source).unwrap();
+    assert!(!awaited.has_job(7));
+}
+
+#[test]
+fn a_chunk_that_came_ahead_over_a_slow_link_is_kept() {
+    for is_slow in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (there, saved) = store_there(dir.path());
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let (source, _) = runtime.block_on(MockNode::Present(VaultServer::open(&there).unwrap().unwrap()).listen());
+        let (name, _) = runtime.block_on(VaultBackend::open(&there).unwrap().list(CHUNKS)).unwrap()[0];
+        let spool = Spool::of(dir.path(), 7);
+        spool.create().unwrap();
+        spool.put(&name, &runtime.block_on(ask(source, CHUNKS, &name)).unwrap()).unwrap();
+        spool.set_from_slow_link(is_slow);
+
+        let ours = Vault::open(&VaultLocation::folder(dir.path().join("here"))).unwrap();
+        let into = tempfile::tempdir().unwrap();
+        ours.unpack(&FetchRequest::new(&saved, into.path(), Some(source)).with_spool(spool), |_| Ok(())).unwrap();
+        assert_eq!(fs::read(into.path().join("tmp/data")).unwrap(), b"data");
+        assert_eq!(runtime.block_on(ours.backend.written_at(CHUNKS, &name)).unwrap().is_some(), is_slow);
+    }
+}
+
 #[test]
 fn a_checkpoint_comes_from_the_node_that_has_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -199,7 +264,7 @@ fn a_checkpoint_comes_from_the_node_that_has_it() {
     let list = SecretName::parse(&saved).unwrap();
     let name = list.public_name().as_bytes().to_vec();
     for forget in [name.clone(), vec![0; 32], vec![0]] {
-        let request = StepObject { name: name.clone(), list: true, forget, begins_series: false };
+        let request = StepObject { name: name.clone(), list: true, forget, ..StepObject::default() };
         assert_eq!(runtime.block_on(VaultPeer::new(node, None).exchange(request)).unwrap(), None);
     }
     assert_eq!(fetch(&theirs, "third", None).unwrap(), data, "only who can read it gives it back");

@@ -1,0 +1,48 @@
+//! Records which of a node's checkpoints another node has restored a job from, and has not yet stored itself.
+//!
+//! The node's daemon writes the records, and `gpun leave` waits for them. Each is a file that has the public name of
+//! the checkpoint's list, and holds the job's id. So there are no more records than lists.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+/// The records of one node.
+#[derive(Clone, Debug)]
+pub struct AwaitedCopies {
+    folder: PathBuf,
+}
+
+impl AwaitedCopies {
+    pub fn of(node_dir: &Path) -> Self {
+        Self { folder: node_dir.join("awaited-copies") }
+    }
+
+    /// `list` is the public name of a list in this node's vault, in hexadecimal.
+    pub fn add(&self, list: &str, job: u32) -> io::Result<()> {
+        fs::create_dir_all(&self.folder)?;
+        fs::write(self.folder.join(list), job.to_string())
+    }
+
+    /// Failure is ignored, because a record that stays only makes `gpun leave` wait.
+    pub fn remove(&self, list: &str) {
+        let _ = fs::remove_file(self.folder.join(list));
+    }
+
+    /// Removes the records of a job that has a newer checkpoint. Failure is ignored as in [`AwaitedCopies::remove`].
+    pub fn remove_job(&self, job: u32) {
+        for file in self.files_of(job) {
+            let _ = fs::remove_file(file);
+        }
+    }
+
+    pub fn has_job(&self, job: u32) -> bool {
+        !self.files_of(job).is_empty()
+    }
+
+    fn files_of(&self, job: u32) -> Vec<PathBuf> {
+        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        files.filter(|file| fs::read_to_string(file).is_ok_and(|text| text.parse() == Ok(job))).collect()
+    }
+}
