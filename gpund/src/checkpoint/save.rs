@@ -7,16 +7,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use gpun_node::phase::Leaving;
+use gpun_node::phase::{Chip, Leaving};
+use gpun_proto::awaited_copies::AwaitedCopies;
+use gpun_proto::background::TrafficClass;
+use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
 use super::room::Reservation;
 use super::salt::job_salt;
 use super::stages::{Stage, StageTimer, Volume};
 use super::vault::journal::Journal;
-use super::vault::{StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
-use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, gpu, handover, in_depot, named_files, timing};
-use crate::launch::folder::{JobDir, write_json};
+use super::vault::{PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
+use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, timing};
+use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
 use crate::sys::cgroup::Cgroups;
@@ -36,6 +39,47 @@ enum DumpUse {
     Last,
 }
 
+/// The file beside a periodic dump that takes the place of its images once their chunks are written.
+const WRITTEN_DUMP_FILE: &str = "written.json";
+
+/// A dump whose chunks are in the vault, but whose list is not.
+#[derive(Serialize, Deserialize)]
+struct WrittenDump {
+    pending: PendingCheckpoint,
+    at_ms: u64,
+    steps: Vec<u32>,
+    gpus: Option<Box<(Chip, u32)>>,
+    gpu_mib: Option<u32>,
+}
+
+impl WrittenDump {
+    /// Makes the dump a checkpoint, and writes the result file.
+    fn commit(self, dir: &JobDir, spec: &LaunchSpec, vault: &Vault) -> io::Result<()> {
+        let Self { pending, at_ms, steps, gpus, gpu_mib } = self;
+        let timer = StageTimer::start();
+        let StoredCheckpoint { manifest, bytes } = vault.commit(&pending)?;
+        timer.record(spec, Stage::Sync, Volume::default());
+        AwaitedCopies::of(spec.node_dir()).remove_job(spec.job_id);
+        let has_cut_memory = pending.has_cut_memory();
+        let saved = Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, has_cut_memory };
+        write_json(&result_file(dir), &saved, false)
+    }
+}
+
+/// Finishes storing the periodic dump that a drain has set aside. [`last_saved`] returns the result.
+pub fn save_fallback(dir: &JobDir) -> io::Result<()> {
+    let base = fallback::folder(dir);
+    let at_ms = fallback::taken_ms(&base).ok_or_else(|| io::Error::other("no periodic dump has been set aside"))?;
+    let spec = dir.read_launch()?;
+    let written_file = base.join(WRITTEN_DUMP_FILE);
+    if written_file.exists() {
+        return read_json::<WrittenDump>(&written_file)?.commit(dir, &spec, &Vault::open(&spec.means.vault)?);
+    }
+    let stored = store(dir, &base, at_ms, DumpUse::Last, TrafficClass::Normal);
+    in_depot::prune(dir, &spec);
+    stored
+}
+
 /// Stores a dumped job in the vault. No process of the job may be left. [`last_saved`] returns the result.
 ///
 /// The dump cannot be used afterwards, even if this fails.
@@ -45,13 +89,14 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let spec = dir.read_launch()?;
     // Only the depot can make room for a second try.
     let dump_use = if in_depot::uses_depot(&spec) { DumpUse::Again } else { DumpUse::Last };
-    let mut stored = store(dir, base, at_ms, dump_use);
+    // The job's work is lost if this takes too long, so it does not yield to other traffic.
+    let mut stored = store(dir, base, at_ms, dump_use, TrafficClass::Normal);
     // Each earlier checkpoint may keep its own version of a large file, and this one is worth more than the older.
     if stored.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::QuotaExceeded)
         && base.join(IMAGES_FOLDER).is_dir()
         && Vault::open(&spec.means.vault).and_then(|vault| in_depot::give_up_older(dir, &spec, &vault)).unwrap_or(false)
     {
-        stored = store(dir, base, at_ms, DumpUse::Last);
+        stored = store(dir, base, at_ms, DumpUse::Last, TrafficClass::Normal);
     }
     // The depot is pruned after a failure too: the chunks of the failed try would take the room of the job's files.
     in_depot::prune(dir, &spec);
@@ -89,6 +134,7 @@ fn take_periodic_checkpoint(
     let copy = copy_folder(dir);
     let save_count = in_depot::training_save_count(dir, &spec);
     let cgroups = Cgroups::detect(&Linux)?;
+    fallback::discard(dir);
     let within = timing::periodic_time(&spec, cgroups.anonymous_bytes(&Linux, &spec.cgroup()), within);
 
     let paused_steps = dump_into(reservation, dir, within, DumpPurpose::Periodic)?;
@@ -100,6 +146,7 @@ fn take_periodic_checkpoint(
     // With the images, the copy has the layout of a job's folder.
     DirBuilder::new().mode(0o700).create(copy.join("checkpoint"))?;
     fs::rename(dir.checkpoint().join("img"), copy.join(IMAGES_FOLDER))?;
+    fallback::mark(&copy, at_ms);
     // The mark comes first, because the job may die on its way back.
     handover::mark_whole(dir)?;
     if let Err(error) = gpu::put_on(dir, Instant::now() + within) {
@@ -109,10 +156,11 @@ fn take_periodic_checkpoint(
     resume_after_dump(&Linux, dir, &spec, &cgroups)?;
     drop(paused_steps);
     if has_to_leave(dir) {
+        fallback::set_aside(dir);
         return Err(io::Error::other("the job has to leave, and has run since this dump"));
     }
 
-    let stored = store(dir, &copy, at_ms, DumpUse::Again);
+    let stored = store(dir, &copy, at_ms, DumpUse::Again, TrafficClass::Background);
     in_depot::prune(dir, &spec);
     stored?;
     in_depot::deposit_files(dir, &spec, &copy, save_count, log);
@@ -155,13 +203,13 @@ fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static str> {
 }
 
 /// Stores the images and the private folders that lie in `base`, removes the images, and writes the result file.
-fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse) -> io::Result<()> {
+fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: TrafficClass) -> io::Result<()> {
     let timer = StageTimer::start();
     sys::raw::keep_freed_memory();
     let mut names = vec![IMAGES_FOLDER];
     names.extend(private_folders_in(base));
     let spec = dir.read_launch()?;
-    let named = named_files::send(dir, &spec, base, &names)?;
+    let named = named_files::send(dir, &spec, base, &names, class)?;
     let previous = previous_manifest(dir, &spec);
     let images = base.join(IMAGES_FOLDER);
     let steps = away::saved_steps(&images);
@@ -179,18 +227,31 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse) -> io::Result
     if dump_use == DumpUse::Last {
         request.consumed = pages_files(&images);
     }
-    let vault = Vault::open(&spec.means.vault)?;
+    let vault = Vault::open_as(&spec.means.vault, class)?;
     let journal = Journal::begin(dir.path());
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name))?;
-    sys::tree::remove(&images)?;
-    timer.record(&spec, Stage::Store, Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() });
+    let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
+    let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib };
+    remove_images_before_commit(&spec, base, &written)?;
+    timer.record(&spec, Stage::Store, volume);
 
-    let timer = StageTimer::start();
-    let StoredCheckpoint { manifest, bytes } = vault.commit(&pending)?;
-    timer.record(&spec, Stage::Sync, Volume::default());
-    let has_cut_memory = pending.has_cut_memory();
-    let saved = Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, has_cut_memory };
-    write_json(&result_file(dir), &saved, false)
+    written.commit(dir, &spec, &vault)?;
+    fallback::unmark(base)?;
+    sys::tree::remove(&images)
+}
+
+/// Spares the commit the flushing of the images. A periodic dump stays fit for [`save_fallback`].
+fn remove_images_before_commit(spec: &LaunchSpec, base: &Path, written: &WrittenDump) -> io::Result<()> {
+    if fallback::taken_ms(base).is_some() {
+        // Pruning the depot removes chunks without a list, and a commit there flushes nothing on this node.
+        if in_depot::uses_depot(spec) {
+            return Ok(());
+        }
+        if write_json(&base.join(WRITTEN_DUMP_FILE), written, false).is_err() {
+            fallback::unmark(base)?;
+        }
+    }
+    sys::tree::remove(&base.join(IMAGES_FOLDER))
 }
 
 /// Returns the attempt's last periodic checkpoint, or else the one from which it was restored.
