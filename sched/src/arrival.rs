@@ -87,7 +87,7 @@ impl<'a> Planner<'a> {
             && let Some(alloc) = job.run.as_ref().and_then(|run| run.allocs.first())
             && let Some(slot) = self.table.slot_of(node)
         {
-            self.table.set_aside(slot, alloc);
+            self.table.set_aside(slot, alloc, self.state.tenant_of(job));
             self.update_views(slot);
         }
     }
