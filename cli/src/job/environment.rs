@@ -247,7 +247,8 @@ mod tests {
     #[test]
     fn a_job_without_the_callers_variables_gets_those_of_a_login_unless_it_is_sealed() {
         for (is_sealed, path) in [(false, "/opt/site/bin"), (true, LOGIN_PATH)] {
-            let mut submission = Submission { export: Export::parse("NONE"), ..Submission::default() };
+            let mut submission = Submission::default();
+            submission.export = Export::parse("NONE");
             submission.spec.workspace = is_sealed.then(Box::default);
             let user_env = vec![("PATH".into(), "/opt/site/bin".into())];
             let caller = Caller { variables: Vec::new(), dir: Path::new("/w"), host: "vm", user_env };
