@@ -282,7 +282,7 @@ fn a_waiting_job_shows_the_nodes_that_its_tasks_need() {
 }
 
 prop_compose! {
-    /// Generates a node with GPUs of the kinds `a` and `b`, and maybe with shards. Only discovered GPUs have a known memory.
+    /// Generates a node with GPUs of the kinds `a` and `b`, and maybe shards. Only discovered GPUs have a known memory.
     fn inventory()(
         (sockets, cores_per_socket, threads_per_core) in (1..3_u32, 1..4_u32, 1..3_u32),
         (memory, tmp_disk, weight) in (4..40_u64, 0..10_u64, 0..3_u32),
@@ -530,7 +530,8 @@ proptest! {
         (nodes_min, nodes_max, cpus_per_gpu) in (1..3_u32, 2..5_u32, 0..3_u32),
     ) {
         let names: Vec<String> = (1..=nodes.len()).map(|number| format!("n{number}")).collect();
-        let inventories = nodes.iter().map(|&(cpus, a_count, b_count)| gpu_node(cpus, &[("a", a_count), ("b", b_count)]));
+        let inventories =
+            nodes.iter().map(|&(cpus, a_count, b_count)| gpu_node(cpus, &[("a", a_count), ("b", b_count)]));
         let mut cluster = Cluster::with_nodes(names.iter().map(String::as_str).zip(inventories).collect());
         let (tasks, a_total, b_total) = job;
         let spec = JobSpec {
