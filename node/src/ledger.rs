@@ -596,7 +596,15 @@ mod tests {
 
     fn saved() -> Option<Leaving> {
         let manifest = String::new();
-        Some(Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps: Vec::new(), gpus: None, gpu_mib: None, has_cut_memory: false })
+        Some(Leaving::Saved {
+            manifest,
+            bytes: 1,
+            at_ms: 1,
+            steps: Vec::new(),
+            gpus: None,
+            gpu_mib: None,
+            has_cut_memory: false,
+        })
     }
 
     #[test]

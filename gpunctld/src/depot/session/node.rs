@@ -95,7 +95,8 @@ impl Session<'_> {
             return None;
         }
         let job = state.job(JobId(about.job_id)).filter(|job| job.spec.is_sealed())?;
-        let node = state.nodes().find(|node| node.arrival_of(job.id).is_some() && self.speaks_for(state, &node.name))?;
+        let node =
+            state.nodes().find(|node| node.arrival_of(job.id).is_some() && self.speaks_for(state, &node.name))?;
         state.open_arrival(node.id, job.id).map(|_| job.clone())
     }
 
