@@ -164,8 +164,9 @@ fn the_environment_wins_over_the_script_and_gives_way_to_the_command_line() {
 #[test]
 fn the_callers_environment_goes_along() {
     let cluster = MockCluster::start();
+    // A list of names implies a login. The short limit keeps a slow profile from delaying the test.
     let output = cluster
-        .command(&["sbatch", "-H", "--export=FOO,A=1", "--wrap", "true"])
+        .command(&["sbatch", "-H", "--export=FOO,A=1", "--get-user-env=1", "--wrap", "true"])
         .env("FOO", "x y")
         .env("BAR", "z")
         .output();

@@ -50,12 +50,7 @@ fn sbatch_spec(line: &str) -> Result<JobSpec, OptionError> {
 /// Formats an answer as `sizes.txt` does.
 fn answer(result: Result<JobSpec, OptionError>) -> String {
     match result {
-        Ok(spec) => {
-            let without_tasks = JobSpec { gres_per_task: Vec::new(), ..spec.clone() };
-            let without_nodes = JobSpec { gres: Vec::new(), ..spec.clone() };
-            let gpus = without_tasks.gpus_of_job().max(without_nodes.gpus_of_job());
-            format!("{} {} {gpus}", spec.nodes_min(), spec.tasks())
-        }
+        Ok(spec) => format!("{} {} {}", spec.nodes_min(), spec.tasks(), spec.gpus_of_job()),
         Err(error) => error.text.lines().next().unwrap().splitn(3, ": ").last().unwrap().to_owned(),
     }
 }

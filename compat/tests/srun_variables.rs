@@ -1,6 +1,6 @@
 //! Tests the variables that `srun` reads as options, and how a step's options combine with its job's variables.
 
-use gpun_compat::step::srun::{self, Options, ROWS};
+use gpun_compat::step::srun::{self, Options, ROWS, StepScope};
 use gpun_core::spec::GresRequest;
 
 use crate::common::{option_context, words};
@@ -115,6 +115,20 @@ fn each_variable_of_the_manual_requests_what_its_option_does() {
         let by_variable = parse(&format!("{variable}={value}"), "").map(|options| options.job.spec);
         // The refusal of a combination may name the variable instead of the option.
         assert_eq!(by_variable.ok(), by_option.ok(), "{variable}");
+    }
+}
+
+#[test]
+fn a_part_of_a_step_is_warned_only_of_nodes_that_it_names() {
+    let lookup = |name: &str| matches!(name, "SLURM_JOB_ID" | "SLURM_JOB_NUM_NODES").then(|| "2".to_owned());
+    let rows = [
+        ("-n1 true", StepScope::WholeJob, true),
+        ("-n1 true", StepScope::PartOfJob, false),
+        ("-N2 -n1 true", StepScope::PartOfJob, true),
+    ];
+    for (args, scope, warns) in rows {
+        let line = srun::parse_in_scope(&words(args), &lookup, &option_context(0), None, scope).unwrap();
+        assert_eq!((line.options.nodes, !line.warning.is_empty()), (Some(1), warns), "{args} {scope:?}");
     }
 }
 

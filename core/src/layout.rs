@@ -5,6 +5,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     node::Inventory,
     spec::{GresRequest, JobSpec},
+    version,
 };
 
 /// The sockets, cores and threads that a node must have, and the most tasks that may share them.
@@ -72,6 +73,10 @@ pub(crate) fn multiplied<'a>(requests: &'a [GresRequest], factor: u32) -> impl I
         .map(move |request| (request.name.as_str(), request.kind.as_deref(), request.count.saturating_mul(factor)))
 }
 
+fn count_gpus(requests: &[Counted<'_>]) -> u64 {
+    requests.iter().filter(|(name, _, _)| *name == GPU).map(|(_, _, count)| u64::from(*count)).sum()
+}
+
 impl JobSpec {
     /// Returns the generic resources that a node with `tasks` tasks needs. `gres_total` is not included.
     pub fn gres_of_node(&self, tasks: u32) -> impl Iterator<Item = Counted<'_>> {
@@ -96,12 +101,23 @@ impl JobSpec {
 
     /// Returns the number of GPUs of the whole job, assuming that it gets its fewest nodes.
     pub fn gpus_of_job(&self) -> u64 {
-        self.gres_of_job().iter().filter(|(name, _, _)| *name == GPU).map(|(_, _, count)| u64::from(*count)).sum()
+        count_gpus(&self.merged_gres_of_job())
+    }
+
+    /// Returns [`JobSpec::gpus_of_job`] by the rule of an entry's version. Earlier versions added the options up.
+    pub(crate) fn gpus_at_version(&self, entry_version: u16) -> u64 {
+        if entry_version >= version::REQUEST_RULES { self.gpus_of_job() } else { count_gpus(&self.gres_of_job()) }
     }
 
     /// Returns the number of CPUs of the whole job, assuming that it gets its fewest nodes.
     pub fn cpus_of_job(&self) -> u64 {
-        let by_gpus = self.cpus_per_gpu.map_or(0, |each| u64::from(each).saturating_mul(self.gpus_of_job()));
+        self.cpus_at_version(version::REQUEST_RULES)
+    }
+
+    /// Returns [`JobSpec::cpus_of_job`] by the rule of an entry's version.
+    pub(crate) fn cpus_at_version(&self, entry_version: u16) -> u64 {
+        let by_gpus =
+            self.cpus_per_gpu.map_or(0, |each| u64::from(each).saturating_mul(self.gpus_at_version(entry_version)));
         let by_tasks = if self.overcommit {
             u64::from(self.nodes_min())
         } else {

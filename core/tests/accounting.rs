@@ -433,6 +433,9 @@ fn limits_count_a_gpu_once_that_several_options_request() {
     };
     let requested = requested_tres(&World::new().state, &spec);
     assert_eq!(requested.get(&Tres::Gres { name: "gpu".to_owned(), kind: None }), Some(&4));
+
+    let without_total = JobSpec { gres_total: Vec::new(), cpus_per_gpu: Some(3), ..spec };
+    assert_eq!((without_total.gpus_of_job(), without_total.cpus_of_job()), (4, 12));
 }
 
 #[test]

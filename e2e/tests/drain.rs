@@ -142,14 +142,15 @@ fn finish_counter(cluster: &Cluster, job: u32, file: &str) -> String {
 #[test]
 fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
     let cluster = start_two_nodes(TOML);
-    let job = submit_counter(&cluster, &["--mem=500", "-o", "count.out"]);
+    let script = COUNTER.replacen("number = 0\n", &format!("{SIGNAL_HANDLER}number = 0\n"), 1);
+    let job = cluster.sbatch_script(ALICE, &["--mem=500", "-o", "count.out"], script.as_bytes());
     let refused = cluster.run(ALICE, "gpun", &["drain", "--now", "--node", "n1"]);
     assert!(refused.code == 1 && refused.err.contains("only root"), "{refused:?}");
     wait_lines(&cluster, "count.out", 20);
     assert_eq!(count_runc_containers(&cluster, &wait_for_node(&cluster, job)), 1, "runc starts jobs by default");
 
     // Each drain moves the job to the other node.
-    for turn in 0..4 {
+    for turn in 0..3 {
         let before = count_lines(&cluster, "count.out");
         let node = wait_for_node(&cluster, job);
         let printed = gpun(&cluster, &["drain", "--now", "--node", &node, "--reason", "lecture"]);
@@ -163,12 +164,40 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
         gpun(&cluster, &["resume", "--node", &node]);
     }
 
+    signal_during_a_move(&cluster, job);
+
     // The job has lost nothing, and its history has a record of each attempt.
     assert_whole(&cluster, job, "count.out");
+    assert_eq!(cluster.read("signalled"), "USR1\n");
     cluster.wait_clean();
     let history = cluster.run(ALICE, "sacct", &["-D", "-X", "-n", "-o", "state", "-j", &job.to_string()]);
     let states: Vec<&str> = history.out.split_whitespace().collect();
     assert_eq!(states, ["PREEMPTED", "PREEMPTED", "PREEMPTED", "PREEMPTED", "COMPLETED"]);
+}
+
+/// Lines for [`COUNTER`] that note each SIGUSR1 in the file `signalled`.
+const SIGNAL_HANDLER: &str = r"import signal
+def note(*_):
+    with open('signalled', 'a') as signalled:
+        signalled.write('USR1\n')
+signal.signal(signal.SIGUSR1, note)
+";
+
+/// Drains a job's node, sends SIGUSR1 as soon as the drain has begun, and waits until the job has handled it.
+///
+/// The job is usually being saved then. If it waits for its next node already, `scancel` fails and is repeated.
+fn signal_during_a_move(cluster: &Cluster, job: u32) {
+    let node = wait_for_node(cluster, job);
+    let mut drain = spawn_drain(cluster, &["--node", &node, "--reason", "exam"]);
+    cluster.wait("the drain begins", || {
+        cluster.run(User::Root, "sinfo", &["-h", "-n", &node, "-o", "%E"]).out.contains("exam").then_some(())
+    });
+    cluster.wait("the signal is accepted", || {
+        (cluster.run(ALICE, "scancel", &["--batch", "-s", "USR1", &job.to_string()]).code == 0).then_some(())
+    });
+    assert!(drain.wait().expect("gpun drain ends").success());
+    wait_lines(cluster, "signalled", 0);
+    gpun(cluster, &["resume", "--node", &node]);
 }
 
 #[test]

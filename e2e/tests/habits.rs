@@ -103,6 +103,7 @@ fn srun_runs_the_steps_that_slurm_runs() {
     let rows = [
         ("-N2 --ntasks-per-node=2", "srun -N1 echo a", "a\na\n".to_owned()),
         ("-N2", "srun -l -N1 echo a : -N1 printenv SLURMD_NODENAME | sort", "0: a\n1: n2\n".to_owned()),
+        ("-N2", "srun -l -n1 echo a : -n1 echo b | sort", "0: a\n1: b\n".to_owned()),
         ("-n1", "case $0 in *slurmd*) echo spooled; esac", "spooled\n".to_owned()),
         ("-N2 -n4", "srun -N1 --ntasks-per-node=1 echo a", "a\n".to_owned()),
         ("-N1 -c4 --ntasks-per-node=1", "srun -n4 -c1 echo a", format!("{ignored}a\na\na\na\n")),

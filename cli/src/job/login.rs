@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     fs,
-    io::{self, Read},
+    io::{self, BufRead, BufReader, Read},
     os::unix::{ffi::OsStringExt, process::CommandExt},
     path::Path,
     process::{Command, Stdio},
@@ -57,9 +57,7 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     // The output is read on a thread, because a read from a pipe has no timeout.
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        let mut bytes = Vec::new();
-        let result = stdout.take(BYTES_MAX).read_to_end(&mut bytes);
-        let _ = sender.send(result.map(|_| bytes));
+        let _ = sender.send(read_login_output(stdout));
     });
     let output = receiver.recv_timeout(limit);
     // The shell has either printed everything or run out of time.
@@ -79,6 +77,19 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     Ok(variables)
 }
 
+/// Reads up to the empty entry that follows the variables. A program that a profile has started in the background may
+/// keep the pipe open for much longer.
+fn read_login_output(output: impl Read) -> io::Result<Vec<u8>> {
+    let mut output = BufReader::new(output.take(BYTES_MAX));
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(b"\0\0") {
+        if output.read_until(0, &mut bytes)? == 0 {
+            break;
+        }
+    }
+    Ok(bytes)
+}
+
 /// Parses what the login shell has printed. Greetings of its profiles end at the first NUL.
 fn parse_login_output(bytes: &[u8]) -> Variables {
     bytes.split(|byte| *byte == 0).skip(1).filter_map(parse_entry).collect()
@@ -91,7 +102,7 @@ fn login_command(shell: &str, person: &Person) -> Command {
     // A leading dash in its name makes a shell read the login profiles.
     command
         .arg0(format!("-{name}"))
-        .args(["-c", r"printf '\0'; env -0"])
+        .args(["-c", r"printf '\0'; env -0; printf '\0'"])
         .env_clear()
         .env("HOME", &person.home)
         .env("LOGNAME", &person.name)
@@ -126,6 +137,12 @@ mod tests {
     #[test]
     fn a_profiles_greeting_is_no_variable() {
         assert_eq!(parse_login_output(b"Welcome\nquota=90%\n\0A=1\0"), pairs(&[("A", "1")]));
+    }
+
+    #[test]
+    fn a_login_does_not_wait_for_a_program_that_keeps_its_output_open() {
+        let output = b"Welcome\n\0A=1\0\0".as_slice().chain(io::repeat(b'x'));
+        assert_eq!(read_login_output(output).unwrap(), b"Welcome\n\0A=1\0\0");
     }
 
     #[test]

@@ -14,8 +14,8 @@ use nix::unistd::{AccessFlags, access};
 use super::{signals, variables};
 use crate::out::complain;
 
-/// The longest that a task's epilog may run, in seconds. It is Slurm's default for `KillWait`.
-const TASK_EPILOG_MAX_S: &str = "30";
+/// The longest that a task's epilog may run, in seconds. Slurm too kills it after a few seconds.
+const TASK_EPILOG_MAX_S: &str = "5";
 
 /// The surroundings of `--prolog` and `--epilog`, which run on this machine once the job has nodes.
 pub(super) struct LocalHooks<'a> {

@@ -626,6 +626,25 @@ pub fn parse_with_files(
     context: &Context<'_>,
     read_file: Option<ReadFile<'_>>,
 ) -> Result<Line, OptionError> {
+    parse_in_scope(args, env, context, read_file, StepScope::WholeJob)
+}
+
+/// How much of its job a step can expect to get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepScope {
+    WholeJob,
+    /// The step is a part of `srun A : B` in a job without components, and shares the nodes with the other parts.
+    PartOfJob,
+}
+
+/// Does what [`parse_with_files`] does, for a step in `scope`.
+pub fn parse_in_scope(
+    args: &[String],
+    env: VariableLookup<'_>,
+    context: &Context<'_>,
+    read_file: Option<ReadFile<'_>>,
+    scope: StepScope,
+) -> Result<Line, OptionError> {
     let parsed = COMMAND.split(args)?;
     let plane_size = env("SLURM_DIST_PLANESIZE").and_then(|size| size.parse().ok());
     let mut options = Options { plane_size, ..Options::default() };
@@ -649,7 +668,7 @@ pub fn parse_with_files(
     let mut warning = if options.job_id.is_some() {
         options.gres_said = given.has_gres() || variables.has_gres() || variables.reduces_gpus(&options.job.spec);
         size::of_arbitrary_step(&mut options, &given, env).map_err(|error| COMMAND.report_combination(error))?;
-        finish_step(&mut options, &given)?
+        finish_step(&mut options, &given, scope)?
     } else {
         finish_allocation(&mut options, env)?
     };
@@ -674,7 +693,7 @@ fn finish_allocation(options: &mut Options, env: &dyn Fn(&str) -> Option<String>
 
 /// Completes the options for a step in an existing job, by reconciling the command line with the job's variables.
 /// Returns the warnings.
-fn finish_step(options: &mut Options, given: &GivenOptions<'_>) -> Result<String, OptionError> {
+fn finish_step(options: &mut Options, given: &GivenOptions<'_>, scope: StepScope) -> Result<String, OptionError> {
     if let Some(long) = NOT_FOR_STEPS.iter().find(|long| given.has(long)) {
         let text = format!(
             "--{long} is not supported: srun starts steps inside an existing job; pass the option to sbatch or salloc"
@@ -700,6 +719,10 @@ fn finish_step(options: &mut Options, given: &GivenOptions<'_>) -> Result<String
 
     let mut warning = String::new();
     fit_nodes_to_tasks(options, &mut warning);
+    if scope == StepScope::PartOfJob && !given.has("nodes") {
+        // The count was the job's, and a part is expected to take fewer.
+        warning.clear();
+    }
     if options.external_launcher {
         configure_external_launcher(options);
     }

@@ -232,11 +232,11 @@ fn least_in(
     let is_exclusive = spec.exclusive || partition.exclusive;
     let whole_node = if is_exclusive { least_of_whole_node(state, spec, partition) } else { WholeNode::default() };
     let cpus_per_node = spec.mincpus.unwrap_or(1).max(whole_node.cpus);
-    let cpus = spec.cpus_of_job().max(u64::from(cpus_per_node) * nodes);
+    let cpus = spec.cpus_at_version(state.entry_version()).max(u64::from(cpus_per_node) * nodes);
     let memory = match MemoryNeed::new(spec.memory, partition.default_memory(&state.settings)) {
         MemoryNeed::PerNode(mib) => mib.saturating_mul(nodes),
         MemoryNeed::PerCpu(mib) => mib.saturating_mul(cpus),
-        MemoryNeed::PerGpu(mib) => mib.saturating_mul(spec.gpus_of_job()),
+        MemoryNeed::PerGpu(mib) => mib.saturating_mul(spec.gpus_at_version(state.entry_version())),
         // Only the placement tells how much that is.
         MemoryNeed::Whole => 0,
     };

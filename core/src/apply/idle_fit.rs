@@ -23,6 +23,9 @@ use crate::{
     topology::networks,
 };
 
+/// The nodes that a search tries first, beyond twice the job's fewest.
+const FIRST_NODES: usize = 64;
+
 /// Returns true if some of the partition's nodes could run the request. Alternative feature sets that all nodes must
 /// share are for the caller to try.
 pub(super) fn fits_when_idle(state: &State, spec: &JobSpec, partition: &Partition) -> bool {
@@ -133,6 +136,17 @@ impl<'a> IdleFit<'a> {
         }
         if !self.demand.has_competing_amounts() && self.fits_by_capacity(&nodes) {
             return true;
+        }
+        // Listing a node's parts is slow, and most requests fit on the first few nodes of a large partition.
+        let first_count = self.nodes_min.saturating_mul(2).saturating_add(FIRST_NODES);
+        let candidates = || nodes().filter(|node| self.capacity_of(node).is_some());
+        if candidates().nth(first_count).is_some() {
+            let first_others = candidates().filter(|node| !self.is_required(node)).take(first_count);
+            let required = nodes().filter(|node| self.is_required(node)).take(self.required.len());
+            // The clone has its own steps, so this try takes none from the full search.
+            if self.clone().fits_by_search(required.chain(first_others)) {
+                return true;
+            }
         }
         self.fits_by_search(nodes())
     }

@@ -331,8 +331,9 @@ impl State {
         }
         let Some(partition) = self.partitions_of(job).next() else { return MemoryMib(0) };
         let nodes = u64::from(job.spec.nodes_min());
-        let cpus = u32::try_from(job.spec.cpus_of_job().div_ceil(nodes)).unwrap_or(u32::MAX);
-        let gpus = u32::try_from(job.spec.gpus_of_job().div_ceil(nodes)).unwrap_or(u32::MAX);
+        let version = self.entry_version();
+        let cpus = u32::try_from(job.spec.cpus_at_version(version).div_ceil(nodes)).unwrap_or(u32::MAX);
+        let gpus = u32::try_from(job.spec.gpus_at_version(version).div_ceil(nodes)).unwrap_or(u32::MAX);
         let node = self.nodes_of(partition).next();
         node.map(|node| self.memory_on(job, partition, node, cpus, gpus)).unwrap_or_default()
     }

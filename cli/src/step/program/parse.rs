@@ -6,7 +6,7 @@ use gpun_compat::{
     option::{OptionError, VariableLookup},
     step::{
         multi_prog,
-        srun::{self, COMMAND, Options},
+        srun::{self, COMMAND, Options, StepScope},
     },
 };
 use jiff::tz::TimeZone;
@@ -54,19 +54,21 @@ enum ParsedPart {
 pub fn prepare(args: &[String], variable: VariableLookup<'_>) -> Result<Prepared, OptionError> {
     let mut parts = Vec::new();
     let mut names_components = false;
-    for (part_args, position) in COMMAND.components(args, true)?.iter().zip(0..) {
+    let args_by_part = COMMAND.components(args, true)?;
+    let has_components = variable("SLURM_HET_SIZE").is_some();
+    let scope = if args_by_part.len() > 1 && !has_components { StepScope::PartOfJob } else { StepScope::WholeJob };
+    for (part_args, position) in args_by_part.iter().zip(0..) {
         let named = srun::het_group(part_args)?;
         names_components |= named.is_some();
         for component in named.unwrap_or_else(|| vec![position]) {
-            match parse_part(part_args, args, component, variable)? {
+            match parse_part(part_args, args, component, scope, variable)? {
                 ParsedPart::Part(part) => parts.push(*part),
                 ParsedPart::Shown(status) => return Ok(Prepared::Show(status)),
             }
         }
     }
     // Several parts in a job without components each get nodes of their own.
-    let is_in_plain_job =
-        variable("SLURM_HET_SIZE").is_none() && parts.iter().all(|part| part.options.job_id.is_some());
+    let is_in_plain_job = !has_components && parts.iter().all(|part| part.options.job_id.is_some());
     let divides_job = parts.len() > 1 && is_in_plain_job && !names_components;
     if divides_job {
         check_parts_fit(&parts, variable)?;
@@ -101,9 +103,10 @@ fn parse_part(
     part_args: &[String],
     all_args: &[String],
     component: u32,
+    scope: StepScope,
     variable: VariableLookup<'_>,
 ) -> Result<ParsedPart, OptionError> {
-    let line = parse_in_local_zone(part_args, &|name| component_variable(variable, component, name))
+    let line = parse_in_local_zone(part_args, scope, &|name| component_variable(variable, component, name))
         .map_err(|error| allocation::reworded(error, REFUSAL_PREFIX))?;
     let mut options = line.options;
     if let Some(status) = print_requested_text(&options) {
@@ -154,15 +157,19 @@ fn parse_part(
 }
 
 /// Calls [`srun::parse`], and reads the times of `--begin` and `--deadline` in the local zone.
-fn parse_in_local_zone(args: &[String], variable: VariableLookup<'_>) -> Result<srun::Line, OptionError> {
+fn parse_in_local_zone(
+    args: &[String],
+    scope: StepScope,
+    variable: VariableLookup<'_>,
+) -> Result<srun::Line, OptionError> {
     // Loading the zone is slow and most lines name no time, so the first pass uses UTC.
-    let line = srun::parse_with_files(args, variable, &slurm::context(&TimeZone::UTC), Some(&read_node_file))?;
+    let line = srun::parse_in_scope(args, variable, &slurm::context(&TimeZone::UTC), Some(&read_node_file), scope)?;
     let spec = &line.options.job.spec;
     if spec.begin.is_none() && spec.deadline.is_none() {
         return Ok(line);
     }
     let zone = crate::zone::local();
-    srun::parse_with_files(args, variable, &slurm::context(&zone), Some(&read_node_file))
+    srun::parse_in_scope(args, variable, &slurm::context(&zone), Some(&read_node_file), scope)
 }
 
 /// Returns the value that a variable has for one component of a heterogeneous job.
