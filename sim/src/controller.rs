@@ -202,7 +202,9 @@ impl Controller {
         let origin = job.array_id().unwrap_or(job.id);
         let key = Key { job: job.id, attempt };
         let resume = if runs_script { job.checkpoint.as_ref().map(|saved| saved.manifest) } else { None };
-        Some(Launch { resume, key, cpus: alloc.cpus.clone(), task: job.array_task().unwrap_or(0), origin, held })
+        let task = job.array_task().unwrap_or(0);
+        let has_several_nodes = run.allocs.len() > 1;
+        Some(Launch { resume, key, cpus: alloc.cpus.clone(), task, origin, held, has_several_nodes })
     }
 }
 

@@ -34,6 +34,8 @@ pub struct Launch {
     pub held: Option<NodeId>,
     /// The checkpoint from which the attempt resumes.
     pub resume: Option<Digest>,
+    /// Whether the attempt has other nodes too. A supervisor refuses to save such an attempt.
+    pub has_several_nodes: bool,
 }
 
 /// A message from a node to the controller.

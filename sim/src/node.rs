@@ -69,6 +69,8 @@ pub struct Process {
     killed_while_frozen: bool,
     /// The progress from which this attempt resumed.
     resumed_from: Progress,
+    /// False if the job's client is outside, or other nodes have a part of the job.
+    can_be_saved: bool,
     /// The outcome of the save that is in progress, and when that is done.
     leaving: Option<(SaveOutcome, Ms)>,
     /// Whether a save has failed and the daemon has not been told yet.
@@ -590,8 +592,7 @@ impl SimNode {
                 let seed = self.seed;
                 if let Some(process) = self.processes.get_mut(&key).filter(|process| process.leaving.is_none()) {
                     let (fate, duration) = leave::fate(seed, key, now);
-                    // A held container cannot be saved: its client is outside, or other nodes have a part of the job.
-                    let fate = if process.script.held { SaveOutcome::Refused } else { fate };
+                    let fate = if process.can_be_saved { fate } else { SaveOutcome::Refused };
                     process.freeze(true, now);
                     process.leaving = Some((fate, if fate == SaveOutcome::Stuck { Ms::MAX } else { now + duration }));
                 }
@@ -648,7 +649,10 @@ impl SimNode {
     fn take_checkpoint(&mut self, key: Key, now: Ms) {
         let started = self.folders.get(&key).and_then(|folder| folder.started).map_or(0, |at| at.0);
         let wall = self.wall(now);
-        let Some(process) = self.processes.get(&key).filter(|process| process.is_live(now)) else { return };
+        let Some(process) = self.processes.get(&key) else { return };
+        if !process.can_be_saved || !process.is_live(now) {
+            return;
+        }
         let saved = gpun_node::ledger::checkpoint(&process.progress(now).saved(wall.0), started, &[]);
         if let Some(event) = saved.map(JobEvent::Saved) {
             self.handle(Event::Kept(key, event), now);
@@ -677,6 +681,7 @@ impl SimNode {
             _ => (starts + script.runs.max(1).saturating_sub(resumed_from.ran), ExitKind::Exited),
         };
         let cpus = launch.cpus.clone();
+        let can_be_saved = !script.held && !launch.has_several_nodes;
         let fits = record.wish.training.is_some().then(|| Fits::new(self.seed, !script.held, starts - self.booted));
         self.folders.insert(key, AttemptFolder { record, started: None, exit: None, launch: Some(launch) });
         self.processes.insert(
@@ -692,6 +697,7 @@ impl SimNode {
                 frozen: None,
                 killed_while_frozen: false,
                 resumed_from,
+                can_be_saved,
                 leaving: None,
                 save_failed: false,
                 restore_fails,
