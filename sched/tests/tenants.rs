@@ -49,7 +49,8 @@ fn others_are_backfilled_only_until_the_reserved_start() {
     let running = cluster.submit_as(BOB, task_job(1, 600));
     cluster.run_plan();
     cluster.launch(running);
-    let waiting = cluster.submit_as(ALICE, for_user(task_job(1, 600)));
+    // Without a fixed priority, fair share would put Carol first as soon as another job of Alice's runs.
+    let waiting = cluster.submit_as(ALICE, JobSpec { priority: Some(1_000_000), ..for_user(task_job(1, 600)) });
     cluster.submit_as(CAROL, task_job(1, 900));
     let short = cluster.submit_as(CAROL, task_job(1, 60));
     let own = cluster.submit_as(ALICE, task_job(1, 900));
