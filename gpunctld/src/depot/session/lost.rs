@@ -36,7 +36,12 @@ impl Session<'_> {
     /// Reads a lost object of a checkpoint from the copy, for a job that is being restored. While the copy cannot be
     /// read the node is told to wait, or the job would start again from its beginning.
     pub(super) fn recall_object(&self, path: &Path) -> Result<(), DepotError> {
-        let job = self.running_sealed(&self.depot.cluster.state())?;
+        let state = self.depot.cluster.state();
+        // A machine that only expects the job does not wait for the copy. The launch fetches what it lacks.
+        if self.expected_job(&state).is_some() {
+            return Ok(());
+        }
+        let job = self.running_sealed(&state)?;
         let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
         if has_launched { Ok(()) } else { self.depot.store.recall_lost(path) }
     }
