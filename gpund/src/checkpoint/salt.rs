@@ -7,9 +7,7 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use crate::launch::folder::JobDir;
-
-const SALT_FILE: &str = "salt";
+use crate::launch::folder::{JobDir, SALT};
 
 pub(super) fn job_salt(dir: &JobDir) -> io::Result<[u8; 32]> {
     propose_salt(dir, rand::random())
@@ -17,7 +15,7 @@ pub(super) fn job_salt(dir: &JobDir) -> io::Result<[u8; 32]> {
 
 /// Makes `proposed` the attempt's salt unless it has one already, and returns the one that it has now.
 pub(super) fn propose_salt(dir: &JobDir, proposed: [u8; 32]) -> io::Result<[u8; 32]> {
-    let path = dir.path().join(SALT_FILE);
+    let path = dir.path().join(SALT);
     let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path)?;
     file.lock()?;
     let mut salt = [0; 32];

@@ -49,7 +49,7 @@ use std::path::{Component, Path, PathBuf};
 use gpun_init::{END_FILE_SIZE, Task};
 
 use crate::launch::error::{self, PrepareError};
-use crate::launch::folder::JobDir;
+use crate::launch::folder::{JobDir, SALT};
 use crate::launch::parcel::PARCEL_FOLDER;
 use crate::launch::spec::{LaunchSpec, Mount, OpenMode, Root};
 use crate::sys::cgroup::Cgroups;
@@ -72,8 +72,9 @@ pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 /// Folders that the container provides itself. Nothing that a user names may be mounted in them.
 const RESERVED_FOLDERS: [&str; 4] = ["/proc", "/sys", "/dev", "/.gpun"];
 
-/// The folders in a job's folder that [`remove_files`] removes.
-const TEMPORARY_FOLDERS: [&str; 17] = [
+/// The files and folders in a job's folder that [`remove_files`] removes.
+const TEMPORARY_ENTRIES: [&str; 18] = [
+    SALT,
     "tmp",
     "vartmp",
     runtime_folder::FOLDER,
@@ -208,7 +209,7 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         image::remove_remains(sys, spec)?;
     }
     scratch_folder::remove(sys, dir)?;
-    for name in TEMPORARY_FOLDERS {
+    for name in TEMPORARY_ENTRIES {
         sys.remove_tree(&dir.path().join(name))?;
     }
     // A supervisor that was killed may have left the record of the running job under a temporary name.

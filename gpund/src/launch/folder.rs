@@ -32,6 +32,7 @@ use super::spec::LaunchSpec;
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
+/// | `salt` | the secret salt of the names of the job's chunks |
 /// | `parcel/` | see [`super::parcel`] |
 /// | `phase.json` | [`Running`] |
 /// | `before-epilog.json` | [`ExitRecord`], only on a node with an epilog |
@@ -267,6 +268,8 @@ impl JobDir {
 pub(crate) const CHECKPOINT: &str = "checkpoint";
 /// The folder of a periodic dump that a drain has set aside.
 pub(crate) const FALLBACK: &str = "fallback";
+/// The file with the secret salt of the names of the job's chunks.
+pub(crate) const SALT: &str = "salt";
 
 /// The subfolder with the sockets, and for a sealed job the commands, that the node gives to the job.
 pub(crate) const DOORS: &str = "doors";
