@@ -302,6 +302,7 @@ fn a_steps_variable_and_options_are_compared_with_its_job() {
     use gpun_core::{MemoryMib, spec::MemoryRequest::PerNode};
 
     let mut world = World::new();
+    world.register("n1", Inventory { memory: MemoryMib(1000), ..cpus(4) });
     let job = world.start_job(JobSpec { memory: PerNode(MemoryMib(500)), ..tasks(2) });
     for (mib, own) in [(100, Some(MemoryMib(100))), (500, None)] {
         let spec = StepSpec { overlap: true, inherited_memory: Some(PerNode(MemoryMib(mib))), ..named_step("a") };
