@@ -14,6 +14,7 @@ mod recurring;
 mod shares;
 mod shortages;
 mod sites;
+mod steps;
 mod trainings;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf};
@@ -53,7 +54,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 34] = [
+const FILES: [&str; 33] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -87,7 +88,6 @@ const FILES: [&str; 34] = [
     "entries_v31",
     "entries_v32",
     "entries_v33",
-    "entries_v34",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -651,6 +651,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, projects::commands(&act, &submit)),
         entry(5002, trainings::commands(&submit)),
         entry(5002, recurring::commands()),
+        entry(5002, steps::commands()),
         entry(5002, graces::commands()),
         entry(5002, arrivals::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
