@@ -213,6 +213,21 @@ fn a_steps_options_override_the_gpus_of_its_job() {
 }
 
 #[test]
+fn a_step_with_whole_nodes_of_its_own_takes_the_cpus_of_the_tasks_that_it_counts() {
+    let rows = [
+        ("--exclusive -n2", true),
+        ("--exclusive --ntasks-per-node=1", true),
+        ("--exclusive -N1", false),
+        ("--exclusive -c2", false),
+        ("--exclusive -n1 -G1 --cpus-per-gpu=2", false),
+        ("-n2", false),
+    ];
+    for (options, expected) in rows {
+        assert_eq!(parse("", options).unwrap().is_exact_in_own_job, expected, "{options}");
+    }
+}
+
+#[test]
 fn options_about_threads_and_cores_imply_a_binding() {
     let in_job = "SLURM_JOB_ID=7 SLURM_HINT=compute_bound SLURM_THREADS_PER_CORE=1";
     let rows = [

@@ -94,6 +94,9 @@ fn sbatch_variables(submission: &Submission, dir: &Path, host: &str) -> Vec<(&'s
         ("SLURM_SUBMIT_DIR", dir.to_string_lossy().into_owned()),
         ("SLURM_SUBMIT_HOST", host.to_owned()),
     ];
+    if let Some(text) = &submission.dependency_text {
+        variables.push(("SLURM_JOB_DEPENDENCY", text.clone()));
+    }
     if let Some(text) = &submission.export_text {
         variables.push(("SLURM_EXPORT_ENV", text.clone()));
     }
@@ -234,6 +237,12 @@ mod tests {
             expected.sort_unstable();
             assert_eq!(got, expected, "{export:?}");
         }
+    }
+
+    #[test]
+    fn a_dependency_is_sent_as_it_was_typed() {
+        let got = build_entries(None, |submission| submission.dependency_text = Some("7".to_owned()));
+        assert!(got.contains(&"SLURM_JOB_DEPENDENCY=7".to_owned()));
     }
 
     #[test]

@@ -33,6 +33,12 @@ type Variable = (Vec<u8>, Vec<u8>);
 const KEPT_FROM_CALLER: [&str; 7] =
     ["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR", "SLURM_SUBMIT_HOST", "HOSTNAME"];
 
+/// Inside the step's job, srun's own value of these variables takes precedence over the job's.
+const KEPT_INSIDE_JOB: [&str; 2] = ["SLURM_JOB_NAME", "SLURM_JOB_DEPENDENCY"];
+
+/// The same holds for these, unless the command line requests memory.
+const MEMORY_VARIABLES: [&str; 3] = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU", "SLURM_MEM_PER_GPU"];
+
 /// With `--preserve-env`, srun's own value of these variables takes precedence over the step's.
 const KEPT_BY_PRESERVE_ENV: [&str; 4] = ["SLURM_NNODES", "SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
 
@@ -52,6 +58,13 @@ impl Environment {
 
     fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(existing, _)| existing == name.as_bytes())
+    }
+
+    /// Returns whether these variables are those of the step's job, and not of another job or component.
+    fn describes_job_of(&self, step: &StepMade) -> bool {
+        let Some((_, id)) = self.0.iter().find(|(name, _)| name == b"SLURM_JOB_ID") else { return false };
+        let entry = [b"SLURM_JOB_ID=".as_slice(), id.as_slice()].concat();
+        step.environment.contains(&entry) && !self.contains("SLURM_HET_SIZE")
     }
 
     /// Returns whether the variable has a size of `mib` already, perhaps with a unit as in `1G`.
@@ -95,7 +108,14 @@ pub fn for_all_tasks(
 
 /// Sets the variables that the controller has sent for the job.
 fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &Options, is_own_job: bool) {
-    let kept: Vec<&str> = KEPT_FROM_CALLER.into_iter().filter(|name| environment.contains(name)).collect();
+    let mut kept = KEPT_FROM_CALLER.to_vec();
+    if environment.describes_job_of(step) {
+        kept.extend(KEPT_INSIDE_JOB);
+        if !options.memory_said {
+            kept.extend(MEMORY_VARIABLES);
+        }
+    }
+    kept.retain(|name| environment.contains(name));
     let asks_for_memory = !matches!(options.job.spec.memory, MemoryRequest::Default);
     for entry in &step.environment {
         let Some((name, value)) = split_entry(entry) else { continue };
@@ -112,8 +132,10 @@ fn set_job_variables(environment: &mut Environment, step: &StepMade, options: &O
             environment.set(name, value);
         }
     }
-    // A step is not told of a request for all memory.
-    environment.0.retain(|(name, value)| name != b"SLURM_MEM_PER_NODE" || value != b"0");
+    // A step is not told of its job's request for all memory.
+    if !kept.contains(&"SLURM_MEM_PER_NODE") {
+        environment.0.retain(|(name, value)| name != b"SLURM_MEM_PER_NODE" || value != b"0");
+    }
 }
 
 /// Sets the variables that every step has.
@@ -176,6 +198,9 @@ fn set_option_variables(environment: &mut Environment, step: &StepMade, options:
             _ => environment.set(name, value),
         }
     }
+    if let Some(threads) = options.job.spec.layout.threads_per_core {
+        environment.set("SLURM_THREADS_PER_CORE", threads.to_string());
+    }
     if options.job.spec.overcommit {
         environment.set("SLURM_OVERCOMMIT", "1");
     }
@@ -209,7 +234,10 @@ fn distribution_name(step: &StepMade, options: &Options, is_own_job: bool) -> Op
         Distribution::Block => {
             let fills_nodes =
                 options.cpus_per_task.is_some() && options.ntasks.is_none() && spec.ntasks_per_node.is_none();
-            Some(if fills_nodes || step.nodes.iter().any(|node| node.tasks > 1) { "block" } else { "cyclic" })
+            // Slurm compares the tasks with the lower end of a range of nodes.
+            let exceeds_minimum = !is_own_job && options.nodes.is_some_and(|least| step.nodes.len() > least as usize);
+            let shares_nodes = step.nodes.iter().any(|node| node.tasks > 1);
+            Some(if fills_nodes || exceeds_minimum || shares_nodes { "block" } else { "cyclic" })
         }
         Distribution::Cyclic => Some("cyclic"),
         Distribution::Plane(_) => Some("plane"),
@@ -382,6 +410,45 @@ mod tests {
             let mut seen: Vec<String> = all.into_iter().map(|entry| String::from_utf8(entry).unwrap()).collect();
             seen.retain(|entry| entry.starts_with("SLURM_MEM_") || entry.starts_with("SLURM_DIST"));
             assert_eq!(seen.join(" "), expected, "{caller:?} {mib}");
+        }
+    }
+
+    #[test]
+    fn the_callers_variables_hold_only_inside_the_steps_job() {
+        // The columns are the caller's job, whether the command line requests memory, the caller's variable, and what
+        // the tasks see.
+        let rows = [
+            ("7", false, "SLURM_JOB_NAME", "mine", "mine"),
+            ("8", false, "SLURM_JOB_NAME", "mine", "train"),
+            ("7", false, "SLURM_JOB_DEPENDENCY", "5", "5"),
+            ("7", false, "SLURM_MEM_PER_NODE", "500M", "500M"),
+            ("7", false, "SLURM_MEM_PER_NODE", "0", "0"),
+            ("7", true, "SLURM_MEM_PER_NODE", "500M", "1024"),
+            ("8", false, "SLURM_MEM_PER_NODE", "500M", "1024"),
+        ];
+        let job =
+            ["SLURM_JOB_ID=7", "SLURM_JOB_NAME=train", "SLURM_JOB_DEPENDENCY=afterany:5", "SLURM_MEM_PER_NODE=1024"];
+        let step = StepMade { environment: job.map(Vec::from).into(), ..StepMade::default() };
+        for (id, memory_said, name, value, expected) in rows {
+            let exported = vec![(b"SLURM_JOB_ID".to_vec(), Vec::from(id)), (Vec::from(name), Vec::from(value))];
+            let mut options = Options::default();
+            options.memory_said = memory_said;
+            let all = for_all_tasks(exported, &step, &options, 0, false);
+            assert!(all.contains(&format!("{name}={expected}").into_bytes()), "{id} {memory_said} {name}={value}");
+        }
+    }
+
+    #[test]
+    fn a_step_is_told_its_threads_and_the_distribution_of_its_range_of_nodes() {
+        let node = StepNode { tasks: 1, ..StepNode::default() };
+        let step = StepMade { nodes: vec![node; 2], ..StepMade::default() };
+        for (least_nodes, expected) in [(1, "SLURM_DISTRIBUTION=block"), (2, "SLURM_DISTRIBUTION=cyclic")] {
+            let mut options = Options::default();
+            options.nodes = Some(least_nodes);
+            options.job.spec.layout.threads_per_core = Some(1);
+            let all = for_all_tasks(Vec::new(), &step, &options, 0, false);
+            assert!(all.contains(&expected.as_bytes().to_vec()), "{least_nodes}");
+            assert!(all.contains(&b"SLURM_THREADS_PER_CORE=1".to_vec()));
         }
     }
 

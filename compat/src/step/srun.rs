@@ -79,6 +79,8 @@ pub struct Options {
     pub preserve_env: bool,
     /// Take only the CPUs that the tasks need.
     pub exact: bool,
+    /// Take only those CPUs even in a job that was allocated for the step.
+    pub is_exact_in_own_job: bool,
     /// Share CPUs with other steps.
     pub overlap: bool,
     /// Begin each line of output with its task's number.
@@ -681,6 +683,9 @@ pub fn parse_in_scope(
 /// Completes the options for a new allocation. Returns the warnings.
 fn finish_allocation(options: &mut Options, env: &dyn Fn(&str) -> Option<String>) -> Result<String, OptionError> {
     options.job.spec.exclusive |= options.exclusive && !options.job.spec.exclusive_user;
+    let spec = &options.job.spec;
+    let counts_tasks = spec.ntasks.is_some() || spec.ntasks_per_node.is_some();
+    options.is_exact_in_own_job = spec.exclusive && counts_tasks && spec.cpus_per_gpu.is_none();
     // This variable is not in the table: inside a job it holds the job's name, but a step is named after its program.
     if let Some(name) = env("SLURM_JOB_NAME")
         && options.name.is_none()

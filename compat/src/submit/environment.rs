@@ -87,6 +87,11 @@ pub fn environment(facts: &AllocationFacts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
         slurm_variables(facts).into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     generated.extend(component_variables(facts.components));
     generated.retain(|(name, _)| !(SUBMITTER_OVERRIDES.contains(&name.as_str()) && contains_variable(user, name)));
+    if let Some((_, value)) = generated.iter_mut().find(|(name, _)| name == "SLURM_JOB_DEPENDENCY")
+        && let Some(typed) = typed_dependency(user, value)
+    {
+        typed.clone_into(value);
+    }
 
     let mut entries = Vec::new();
     for entry in user.split(|byte| *byte == 0) {
@@ -136,6 +141,15 @@ pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<
         variables.extend(masks::variables(&masks::of_job(&of_node), &positions));
     }
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
+}
+
+/// Returns the submitter's spelling of the dependency `actual`, such as `7` for `afterany:7`. There is none if the
+/// dependency has been changed since.
+fn typed_dependency<'a>(user: &'a [u8], actual: &str) -> Option<&'a str> {
+    let typed = user.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"SLURM_JOB_DEPENDENCY="))?;
+    let typed = std::str::from_utf8(typed).ok()?;
+    let meaning = dependency::text(&dependency::parse(typed).ok()?);
+    (meaning == actual).then_some(typed)
 }
 
 fn describes_allocation(name: &[u8]) -> bool {
@@ -704,5 +718,13 @@ mod tests {
             vec![GresAlloc { name: "gpu".into(), kind: Some("a100".into()), indexes: [1, 3].into_iter().collect() }];
         let present = ["CUDA_VISIBLE_DEVICES=0,1", "SLURM_JOB_GPUS=1,3", "SLURM_GPUS_ON_NODE=2"];
         check(&job(JobSpec::default(), vec![place]), b"", &present, &[]);
+    }
+
+    #[test]
+    fn a_dependency_keeps_its_spelling_unless_it_was_changed() {
+        let spec = JobSpec { dependency: dependency::parse("7").ok(), ..JobSpec::default() };
+        let job = job(spec, vec![alloc(1, 1, 1)]);
+        check(&job, b"SLURM_JOB_DEPENDENCY=7\0", &["SLURM_JOB_DEPENDENCY=7"], &[]);
+        check(&job, b"SLURM_JOB_DEPENDENCY=8\0", &["SLURM_JOB_DEPENDENCY=afterany:7"], &[]);
     }
 }

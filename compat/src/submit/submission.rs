@@ -134,6 +134,8 @@ pub struct Submission {
     pub export: Export,
     /// The value of `--export`, which the job sees in `SLURM_EXPORT_ENV`. `None` if it is absent, empty or just `ALL`.
     pub export_text: Option<String>,
+    /// The value of `--dependency` as it was typed, which a batch script sees in `SLURM_JOB_DEPENDENCY`.
+    pub dependency_text: Option<String>,
     /// Whether `--export` was given a value. `ALL` is the default only for jobs that are not sealed.
     pub has_export: bool,
     /// Names and values of the variables that tell the job which options were given.
@@ -159,6 +161,8 @@ pub struct Submission {
     nodes_given: bool,
     /// Whether `--exclusive` was given as an option or a directive, and not only by its variable.
     has_exclusive_option: bool,
+    /// Whether `--threads-per-core` was given as an option or a directive, and not only by its variable.
+    pub(super) has_threads_option: bool,
     /// Whether `--extra-node-info` was given.
     pub(super) node_info_given: bool,
     /// Messages about ignored options, for standard error.
@@ -377,6 +381,7 @@ pub(crate) mod set {
         } else {
             Some(dependency::parse(given.value).map_err(submission_failed)?)
         };
+        submission.dependency_text = non_empty(given);
         Ok(())
     }
 

@@ -157,8 +157,9 @@ impl ProgramPart {
             spec.node_list.clone_from(&job_spec.node_list);
             spec.tasks_on_nodes = tasks_on_nodes(&job_spec.node_list, &options.task_hosts);
         }
-        // The step takes the whole of a job that was allocated for it. The options below have shaped that job already.
+        // The options below have already shaped a job that was allocated for the step.
         if request.is_own_job {
+            spec.exact = options.is_exact_in_own_job;
             return spec;
         }
         spec.exact = options.exact;

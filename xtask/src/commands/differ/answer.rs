@@ -116,7 +116,7 @@ impl Answer {
                 Some(suffix) if lists(ARBITRARY_VARIABLES, suffix) => "set".to_owned(),
                 Some("JOB_DEPENDENCY") => mask_numbers(value),
                 Some(_) => value.to_owned(),
-                None if name == "CUDA_VISIBLE_DEVICES" => format!("{} devices", value.split(',').count()),
+                None if name == "CUDA_VISIBLE_DEVICES" => format!("{} devices", value.split_terminator(',').count()),
                 None if lists("SIGNALLED_SCRIPT SIGNALLED_TASK CHILD_LIVED", name) => value.to_owned(),
                 None => continue,
             };
