@@ -145,6 +145,27 @@ fn an_arbitrary_distribution_has_a_task_for_each_name() {
 }
 
 #[test]
+fn overcommitted_tasks_share_the_cpus_of_one_task() {
+    let rows = [("-O -n4", None), ("-c4", None), ("-O -c4 -n2 -N1-2", Some(4)), ("-O -c2 --mincpus=3", Some(3))];
+    for (line, expected) in rows {
+        assert_eq!(sbatch_spec(line).unwrap().mincpus, expected, "{line}");
+    }
+}
+
+#[test]
+fn threads_per_core_holds_against_a_hint() {
+    let rows = [
+        ("--threads-per-core=2 --hint=nomultithread", Some(2)),
+        ("--hint=nomultithread --threads-per-core=2", Some(2)),
+        ("--threads-per-core=1 --hint=multithread", Some(1)),
+        ("--hint=nomultithread --hint=multithread", None),
+    ];
+    for (line, expected) in rows {
+        assert_eq!(sbatch_spec(line).unwrap().layout.threads_per_core, expected, "{line}");
+    }
+}
+
+#[test]
 fn variables_of_flags_can_turn_them_off() {
     for (value, is_on) in [("", true), ("yes", true), ("2", true), ("0", false), ("no", false), ("x", false)] {
         let submission = run_sbatch(&format!("SBATCH_OVERCOMMIT={value}")).unwrap().submission;

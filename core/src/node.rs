@@ -425,6 +425,13 @@ impl Node {
         self.liveness == Liveness::Down && (self.silent || self.down.is_none())
     }
 
+    /// Returns true if the node is down and has been silent for the `node_down_s` of the settings, where 0 means never.
+    ///
+    /// The log does not record the silence of a node that was set down and has no jobs, so listings ask this.
+    pub fn is_down_and_unheard(&self, silence_s: u64, node_down_s: u64) -> bool {
+        self.liveness == Liveness::Down && node_down_s > 0 && silence_s >= node_down_s
+    }
+
     /// Returns the number of generic resources with this name and type. A `kind` of `None` means any type.
     pub fn gres_count(&self, name: &str, kind: Option<&str>) -> u32 {
         self.gres_positions(name, kind).len() as u32

@@ -453,3 +453,22 @@ fn deny_on_limit_counts_the_default_time_of_the_partition() {
         assert_eq!(submit_as(&mut world, &ALICE, "alice", spec).map(|_| ()), expected, "{default_minutes:?}");
     }
 }
+
+#[test]
+fn a_job_without_any_time_limit_gets_max_wall() {
+    let minutes = |count: u64| TimeLimit::Seconds(count * 60);
+    // The columns are the job's own limit, the partition's default and maximum, and the limit that the job gets.
+    let rows = [(None, None, 60, 5), (None, None, 3, 3), (None, Some(10), 60, 10), (Some(8), None, 60, 8)];
+    for (own, default, max, expected) in rows {
+        let mut world = world_with_accounts();
+        let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
+        let default_time = default.map(minutes);
+        let partition = Partition { default_time, max_time: minutes(max), ..Partition::all_nodes("timed") };
+        world.configure(Settings { enforce, ..settings() }, vec![partition]);
+        manage(&mut world, &ROOT, vec![limit_qos("low", &[(Rule::MaxWallMin, None, 5)], &[])]).unwrap();
+        let time_limit = own.map(minutes);
+        let spec = JobSpec { time_limit, partitions: strings(&["timed"]), ..charged_to(None, Some("low")) };
+        let job = submit_as(&mut world, &ALICE, "alice", spec).unwrap();
+        assert_eq!(world.job(job).time_limit, minutes(expected), "{own:?} {default:?} {max}");
+    }
+}

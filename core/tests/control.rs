@@ -477,6 +477,18 @@ fn the_events_and_the_recipient_of_mail_change_separately() {
 }
 
 #[test]
+fn gpus_that_an_update_adds_count_after_a_total_of_none() {
+    let per_node = JobChange { gres: Some(gpus(1)), ..no_change() };
+    let per_task = JobChange { gres_per_task: Some(gpus(1)), ..no_change() };
+    for change in [per_node, per_task] {
+        let mut world = world_with_gpus();
+        let job = world.submit(JobSpec { gres_total: gpus(0), ..tasks(1) });
+        world.act(&ALICE, update(job, change)).unwrap();
+        assert_eq!(world.job(job).spec.gpus_of_job(), 1);
+    }
+}
+
+#[test]
 fn a_total_of_cpus_adds_room_and_no_tasks() {
     // The columns are the job's tasks, the CPUs of each, the new total, and the CPUs that the job then needs.
     let rows = [(None, None, 2, 2), (None, Some(2), 3, 4), (None, Some(4), 2, 4), (Some(2), None, 4, 2)];

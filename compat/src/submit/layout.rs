@@ -3,7 +3,7 @@
 
 use super::submission::{Submission, non_empty, positive_number, submission_failed};
 use crate::{
-    option::{GivenOption, SetResult, ValueError, list},
+    option::{GivenOption, SetResult, Source, ValueError, list},
     text::constraint::is_feature_char,
 };
 
@@ -59,16 +59,20 @@ fn parse_features(value: &str) -> Option<Vec<String>> {
 
 pub(crate) fn hint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     let layout = &mut submission.spec.layout;
-    match given.value {
-        "nomultithread" | "compute_bound" => layout.threads_per_core = Some(1),
+    let threads = match given.value {
+        "nomultithread" | "compute_bound" => Some(1),
         "memory_bound" => {
             layout.cores_per_socket = Some(1);
-            layout.threads_per_core = Some(1);
+            Some(1)
         }
-        "multithread" => layout.threads_per_core = None,
+        "multithread" => None,
         other => {
             return Err(ValueError::Plain(format!("unrecognized --hint argument \"{other}\", see --hint=help")));
         }
+    };
+    // As in Slurm, `--threads-per-core` holds in whichever order the two are given.
+    if !submission.has_threads_option {
+        layout.threads_per_core = threads;
     }
     submission.set_variable("SLURM_HINT", given.value);
     Ok(())
@@ -86,6 +90,7 @@ pub(crate) fn cores_per_socket(submission: &mut Submission, given: &GivenOption<
 
 pub(crate) fn threads_per_core(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     submission.spec.layout.threads_per_core = Some(positive_number(given)?);
+    submission.has_threads_option |= given.source != Source::Environment;
     Ok(())
 }
 

@@ -151,6 +151,10 @@ pub(super) fn derive(spec: &mut JobSpec, options: SizeOptions) -> Result<Option<
     fit_node_range(spec)?;
     check_options_per_gpu(spec)?;
     bind_gpus(spec);
+    // Overcommitted tasks share the CPUs of one task on each node.
+    if spec.overcommit && spec.cpus_per_task() > 1 {
+        spec.mincpus = spec.mincpus.max(spec.cpus_per_task);
+    }
     // Slurm lists a request for no GPUs with the job.
     if !requests_resource(spec, GPU) {
         spec.gres.extend(empty_per_node);

@@ -297,6 +297,12 @@ impl<'a> ApplicableLimits<'a> {
         replacements.iter().flat_map(|rule| qos.limits.of(*rule)).any(|(limited, _)| limited == tres)
     }
 
+    /// Returns the longest time limit that a job may have, in minutes.
+    fn max_wall_minutes(&self) -> Option<u64> {
+        let of_qos = self.qos.and_then(|qos| qos.limits.plain(Rule::MaxWallMin));
+        of_qos.or_else(|| self.association_limits.plain(Rule::MaxWallMin))
+    }
+
     /// Returns the first limit on a number of jobs that the increase would exceed.
     fn exceeded_job_count(&self, increase: &UsageIncrease<'_>, count: JobCount) -> Option<ExceededLimit> {
         if let Some(qos) = self.qos {
@@ -464,6 +470,24 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Shortens `limit` to `MaxWall` if neither the request nor its first partition's default names a time limit. The
+    /// job would otherwise never start.
+    pub(crate) fn within_max_wall(&self, limit: TimeLimit, charge: Charge, uid: u32, spec: &JobSpec) -> TimeLimit {
+        let partition = self.requested_partitions(spec).next().map(|partition| &**partition);
+        let is_named = spec.time_limit.is_some() || partition.is_some_and(|first| first.default_time.is_some());
+        if is_named || !self.settings.enforce.limits || self.entry_version() < version::REQUEST_RULES {
+            return limit;
+        }
+        let mut shortest = limit;
+        for charge in self.charges(charge, partition.into_iter()) {
+            let max_wall = ApplicableLimits::new(self, charge, uid).max_wall_minutes();
+            if let Some(minutes) = max_wall.filter(|minutes| *minutes > 0) {
+                shortest = shortest.min(TimeLimit::Seconds(minutes.saturating_mul(60)));
+            }
+        }
+        shortest
     }
 
     fn exceeded_at_submission(

@@ -63,10 +63,9 @@ impl State {
         if let Some(check) = self.settings.enforce_partition_limits {
             admit_partition_limits(self, owner, spec, charged.as_ref(), check)?;
         }
-        if let Some(charged) = charged {
-            self.admit_charge(charged.charge, owner, spec, new_jobs)?;
-        }
-        Ok(limit)
+        let Some(charged) = charged else { return Ok(limit) };
+        self.admit_charge(charged.charge, owner, spec, new_jobs)?;
+        Ok(self.within_max_wall(limit, charged.charge, owner.uid, spec))
     }
 }
 

@@ -44,6 +44,7 @@ impl Applier<'_> {
         if self.version >= version::REQUEST_RULES {
             follow_tasks_per_node(&job.spec, change, changed.make_mut());
             change_total_cpus(changed.make_mut().spec.make_mut(), change);
+            drop_empty_totals(changed.make_mut().spec.make_mut(), change);
             if change.partitions.is_some() {
                 drop_closed_partitions(self.state, changed.make_mut().spec.make_mut());
             }
@@ -163,6 +164,13 @@ fn change_total_cpus(spec: &mut JobSpec, change: &JobChange) {
     let changes_tasks = change.ntasks.is_some() || change.ntasks_per_node.is_some() || change.cpus_per_task.is_some();
     if change.cpus.is_some() || changes_tasks {
         spec.cpus_total = change.cpus.filter(|cpus| *cpus > 0);
+    }
+}
+
+/// Removes a total such as `--gpus=0` when generic resources are changed. It would hide them from limits and listings.
+fn drop_empty_totals(spec: &mut JobSpec, change: &JobChange) {
+    if change.gres.is_some() || change.gres_per_task.is_some() {
+        spec.gres_total.retain(|request| request.count > 0);
     }
 }
 

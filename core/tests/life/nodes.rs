@@ -176,3 +176,14 @@ fn a_machine_that_its_owner_has_takes_no_jobs() {
     world.register("n1", cpus(4));
     assert!(world.node("n1").takes_jobs());
 }
+
+#[test]
+fn a_node_that_was_set_down_counts_as_unheard_after_the_timeout() {
+    let mut world = World::new();
+    world.set_down("n1");
+    let rows = [("n1", 29, 30, false), ("n1", 30, 30, true), ("n1", 999, 0, false), ("n2", 30, 30, false)];
+    for (name, silence_s, node_down_s, expected) in rows {
+        let node = world.state.node_named(name).expect("the node exists");
+        assert_eq!(node.is_down_and_unheard(silence_s, node_down_s), expected, "{name} {silence_s} {node_down_s}");
+    }
+}

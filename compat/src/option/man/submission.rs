@@ -117,7 +117,7 @@ pub const SUBMISSION: Texts = &[
     ("open-mode", "Default: truncate. A job that was put back into the queue and starts again follows the same rule."),
     ("output", "A pattern: `%j` is the job's number, `%A` and `%a` an array's and the task's, `%x` the name, `%u` the user, `%N` the host, `%%` a \
         percent sign. Folders have to be there. `none` is /dev/null. Arrays write slurm-%A_%a.out if not given."),
-    ("overcommit", "Room is needed for one CPU a node only. Default: each task has its CPUs."),
+    ("overcommit", "Each node needs room for the CPUs of one task only. Default: each task has its CPUs."),
     ("oversubscribe", "It is kept with the job and shown."),
     ("parsable", "Default: a whole sentence."),
     ("partition", "Several with commas between: the job starts in the one where it can first. Default: the cluster's default partition."),

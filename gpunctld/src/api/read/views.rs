@@ -97,6 +97,9 @@ pub fn node_view(
 ) -> NodeView {
     let health = volatile.health_of(node.id);
     let jobs = node.taken.jobs.iter().filter_map(|id| state.job(*id));
+    let silence_s = clock_now().since_s(health.last_contact);
+    let mut shown_node = node.clone();
+    shown_node.silent |= node.is_down_and_unheard(silence_s, state.settings().node_down_s);
     NodeView {
         cpus_taken: node.taken.cpus.len() as u32,
         memory_taken: node.taken.memory,
@@ -112,7 +115,7 @@ pub fn node_view(
         planned,
         reservation: reservation.map(|reservation| reservation.name.clone()),
         maint: reservation.is_some_and(|reservation| reservation.has(ReservationFlag::Maint)),
-        node: node.clone(),
+        node: shown_node,
     }
 }
 
