@@ -465,6 +465,12 @@ impl<L> Node<L> {
 
     /// Lets an attempt return home whose order to do so was withheld from the last document.
     pub fn allow_return(&mut self, key: Key) {
+        // The agent follows the document while there is one, and the ledger's copy after a restart.
+        if let Some(desired) = &mut self.desired
+            && let Some(job) = desired.jobs.iter_mut().find(|job| Key::of(job) == key)
+        {
+            job.returns = true;
+        }
         if let Some(held) = self.ledger.view.held.get_mut(&key) {
             held.wish.returns = true;
         }

@@ -64,6 +64,10 @@ impl Daemon {
 
     fn note_saving(&mut self, key: Key) {
         if let Some(announced) = self.departures.moves.get_mut(&key) {
+            // An eviction ends the wait too. No further document may come that repeats the withheld order.
+            if matches!(announced.progress.cause, MoveCause::Return { .. }) {
+                self.node.allow_return(key);
+            }
             announced.progress.cause = MoveCause::Saving;
             announced.copy = None;
         } else if self.movable_bytes(key).is_some() {

@@ -737,6 +737,19 @@ fn a_job_is_saved_to_return_or_stays() {
     assert!(held.done.stays && held.done.released_ms.is_none());
 }
 
+#[test]
+fn a_withheld_return_begins_without_another_document() {
+    let now = crate::Now { boot_ms: NOW_MS, wall: TimeMs(1) };
+    let mut node = crate::Node::<()>::new(1, TimeMs(0), Vec::new(), 1);
+    node.ledger.view = view([(KEY, at(RUNNING))]);
+    node.on(crate::Event::Sync(document(vec![job(KEY)]), Vec::new()), now);
+    assert!(step(node.desired(), &node.ledger.view, NOW_MS).acts.is_empty());
+
+    node.allow_return(KEY);
+    let release = AgentAction::Release { key: KEY, within_s: 120 };
+    assert_eq!(step(node.desired(), &node.ledger.view, NOW_MS).acts, [release]);
+}
+
 /// Returns what a part of a job on several nodes is sent, and in which second. `leave` and `document_at` take the second.
 fn departure_of(
     warning: Option<Warning>,
