@@ -231,7 +231,8 @@ fn wait_for_nodes(
         }
         for name in &late {
             let daemon = Daemon::node(dir, name);
-            if daemon.pid().is_none() {
+            // A child was checked above. `pid` misses it while the kernel is still loading its program.
+            if !was_started(&started, dir, name) && daemon.pid().is_none() {
                 bail!("the daemon of node {name} died: run `gpun up` to start it again; {}", daemon.log_tail());
             }
         }
