@@ -450,8 +450,9 @@ fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
         let printed = job.drain(LONG_GRACE);
         assert_eq!(printed.starts_with("GPU 0 of n1 is yours after "), is_released, "{printed}");
         assert_eq!(count_calls(&world, "restore") == restores, is_released);
-        let why = job.wait_for_why("starts again from its beginning");
-        assert!(why.contains("cannot be saved"), "{why}");
+        // A job with a last signal may have saved its own work, so it is not said to start from its beginning.
+        let why = job.wait_for_why("Last move");
+        assert!(why.contains("cannot be saved") && why.contains("starts again"), "{why}");
         job.wait_for_step();
         job.cancel();
     }
