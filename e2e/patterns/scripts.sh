@@ -229,7 +229,7 @@ id=$(sbatch --parsable train.py); over $id; cat out
 #= python train.py
 
 #: a job that is cancelled says so
-id=$(sbatch --parsable -o out --wrap 'sleep 100'); until squeue -h -j $id -t R | grep -q .; do sleep 0.2; done; sleep 0.5
+id=$(sbatch --parsable -o out --wrap 'touch started; sleep 100'); until [ -e started ]; do sleep 0.2; done
 scancel $id; over $id | sed "s/by $(id -u)/by me/"; grep -c CANCELLED out
 #= CANCELLED by me|0:0
 #= 1

@@ -262,10 +262,8 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     }
     let user = resolve_id("--uid", submission.run_as.as_deref(), people::uid_of)?;
     let group = resolve_id("--gid", submission.run_as_group.as_deref(), people::gid_of)?;
-    let login_variables = match submission.login_limit_s() {
-        Some(limit_s) => read_login_variables(user.unwrap_or_else(|| nix::unistd::Uid::current().as_raw()), limit_s),
-        None => Vec::new(),
-    };
+    let login_variables =
+        read_login_variables(&submission, user.unwrap_or_else(|| nix::unistd::Uid::current().as_raw()));
     let variables = match &submission.export_file {
         None => std::env::vars_os().collect(),
         Some(file) => login::from_file(file)
@@ -315,10 +313,14 @@ fn find_user(uid: u32) -> Option<Person> {
     People::default().find(uid).cloned()
 }
 
-/// Returns the environment of a login. As in Slurm, a failure is reported and the job is submitted without it.
-fn read_login_variables(uid: u32, limit_s: u64) -> Variables {
+/// Returns the environment of a login, if the job needs one. As in Slurm, a failure is reported and the job is
+/// submitted without it.
+fn read_login_variables(submission: &Submission, uid: u32) -> Variables {
+    let Some(limit_s) = submission.login_limit_s() else { return Vec::new() };
     let result = match find_user(uid) {
         Some(person) => login::of_login(&person, Duration::from_secs(limit_s)),
+        // A uid without an account has no profile. That is an error only if `--get-user-env` has asked for one.
+        None if submission.user_env_s.is_none() => Ok(Vec::new()),
         None => Err("the user is not known".to_owned()),
     };
     result.unwrap_or_else(|reason| {
