@@ -94,7 +94,7 @@ impl JobSpec {
 
     /// Returns a lower bound on the nodes that the job's tasks need if no node has more than `cpus` CPUs.
     ///
-    /// It is Slurm's estimate for listings, which rounds down for tasks with several CPUs.
+    /// The bound is Slurm's estimate for listings, which rounds down for tasks with several CPUs.
     pub fn nodes_needed(&self, cpus: u32) -> u32 {
         let Some(tasks) = self.task_slots() else { return self.nodes_min() };
         if self.overcommit || cpus == 0 {

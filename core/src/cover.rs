@@ -134,7 +134,7 @@ pub fn find_cover(
         }
         let node = nodes[place];
         *steps_left = steps_left.checked_sub(node.parts.len() as u64 + 1)?;
-        // Equal nodes can stand in for each other, so those that follow an unused one are not used either.
+        // Equal nodes are interchangeable, so those that follow an unused one are not used either.
         if !node.is_required {
             stack.push((Progress { place: rests[place].first_unlike, ..progress.clone() }, last_choice));
         }
@@ -174,7 +174,7 @@ struct Choice<'a> {
     previous: Option<usize>,
 }
 
-/// What is known of the nodes from some place on. The lists have a number for each of [`JobPart::amounts`].
+/// A summary of the nodes from some place on. The lists have a number for each of [`JobPart::amounts`].
 #[derive(Clone)]
 struct Rest {
     /// The most that one node holds.

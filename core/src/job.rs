@@ -535,7 +535,8 @@ pub struct Job {
     /// Whether the job has waited because its array ran as many tasks as it may.
     #[cbor(n(71), default, skip_if = "std::ops::Not::not")]
     pub was_throttled: bool,
-    /// What the last attempt has received, from its first node's report of the end until the next attempt begins.
+    /// The last signal and message that the last attempt received. Kept from its first node's report of the end until
+    /// the next attempt begins.
     #[n(81)]
     pub delivered: Option<crate::delivery::Delivered>,
 }

@@ -4,7 +4,7 @@
 
 use crate::{JobId, State, job::Job, node::Node};
 
-/// What decides with which other jobs a job may share a node.
+/// The properties of a job that decide with which other jobs it may share a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Tenant {
     /// `None` for all users who have no job with `--exclusive=user`. The rule treats them alike, so the planner can

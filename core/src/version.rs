@@ -145,7 +145,7 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A job that has no time limit of its own and no default gets at most `MaxWall`. An update of generic resources
 /// removes a total of 0.
 ///
-/// A saved job needs only the rest of its limit before its deadline, and neither a placement nor an update gives it
+/// A saved job needs only the rest of its limit before its deadline, and neither a placement nor an update assigns it
 /// several nodes.
 ///
 /// A node says whether the job's time limit ended a step, and a job of `srun` then counts as timed out. The steps of

@@ -38,7 +38,7 @@ impl<'a> Planner<'a> {
         self.pick_for_shape(part, shape, until)
     }
 
-    /// Gives a next node to each expected move that has none, and removes the records that are over.
+    /// Chooses a next node for each expected move that has none, and removes the records that are over.
     pub(crate) fn plan_arrivals(&mut self) {
         let state = self.state;
         let involved: Vec<&Node> = state.nodes().filter(|node| node.has_move_records()).map(|node| &**node).collect();

@@ -439,7 +439,7 @@ impl NodePicker<'_, '_> {
         if suffices { Some(chosen) } else { None }
     }
 
-    /// Returns true if filling these nodes in order gives the job the generic resources that it asks for in total.
+    /// Returns true if filling these nodes in order provides the generic resources that the job asks for in total.
     fn has_gres_total(&self, chosen: &[NodeTasks]) -> bool {
         let request = &self.shape.request;
         request.demand.gres_total.is_empty()

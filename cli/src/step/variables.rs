@@ -36,7 +36,8 @@ const KEPT_FROM_CALLER: [&str; 7] =
 /// Inside the step's job, srun's own value of these variables takes precedence over the job's.
 const KEPT_INSIDE_JOB: [&str; 2] = ["SLURM_JOB_NAME", "SLURM_JOB_DEPENDENCY"];
 
-/// The same holds for these, unless the command line requests memory.
+/// Inside the step's job, srun's own value of these variables takes precedence too, unless the command line requests
+/// memory.
 const MEMORY_VARIABLES: [&str; 3] = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU", "SLURM_MEM_PER_GPU"];
 
 /// With `--preserve-env`, srun's own value of these variables takes precedence over the step's.

@@ -143,7 +143,7 @@ pub fn hook_variables(facts: &AllocationFacts<'_>, (node, alloc): AllocatedNode<
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// Returns the submitter's spelling of the dependency `actual`, such as `7` for `afterany:7`. There is none if the
+/// Returns the submitter's spelling of the dependency `actual`, such as `7` for `afterany:7`. Returns `None` if the
 /// dependency has been changed since.
 fn typed_dependency<'a>(user: &'a [u8], actual: &str) -> Option<&'a str> {
     let typed = user.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"SLURM_JOB_DEPENDENCY="))?;

@@ -96,7 +96,7 @@ struct IdleFit<'a> {
     /// The nodes to choose from. Empty means all.
     choice: BTreeSet<&'a str>,
     excluded: BTreeSet<&'a str>,
-    /// What remains of [`COVER_STEPS_MAX`].
+    /// The unused part of [`COVER_STEPS_MAX`].
     steps_left: Cell<u64>,
 }
 

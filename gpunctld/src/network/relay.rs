@@ -114,7 +114,7 @@ pub fn refusal(why: &str) -> Vec<u8> {
     frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
 }
 
-/// What the caller of a relay may ask the node for.
+/// The kind of request that the caller of a relay may send to the node.
 #[derive(Clone, Copy)]
 enum RelayUse {
     Step,

@@ -239,8 +239,8 @@ impl Dumper<'_> {
         }
     }
 
-    /// Gives the job's GPUs to an owner who waits for them. A session keeps them, because it must be able to run while
-    /// the processes that are in the way are ended.
+    /// Releases the job's GPUs to an owner who waits for them. A session keeps them, because it must be able to run
+    /// while the processes that are in the way are ended.
     fn release_gpus(&self) {
         let has_to_leave = self.purpose == DumpPurpose::Leaving || handover::leaving_deadline(self.dir).is_some();
         if has_to_leave && self.spec.gpus.is_some() && !self.spec.moves.session {

@@ -14,7 +14,7 @@ use super::dump::copy_folder;
 use crate::launch::folder::{FALLBACK, JobDir, read_json, write_json};
 use crate::sys::{ignore_not_found, tree};
 
-/// Holds the time of the dump in whose folder it lies, in Unix milliseconds.
+/// This file in a dump's folder holds the time of the dump, in Unix milliseconds.
 const MARK_FILE: &str = "taken.json";
 
 /// Holds the checkpoint that the dump has become.

@@ -12,7 +12,7 @@ use super::dump_time;
 /// The time of a dump that has hardly any memory to write.
 const SMALL_DUMP_TIME: Duration = Duration::from_millis(500);
 
-/// What a job needs to be dumped.
+/// The figures of a job from which the size and duration of its dump are estimated.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SaveNeed {
     pub memory_bytes: u64,

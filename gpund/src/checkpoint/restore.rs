@@ -94,8 +94,8 @@ pub(crate) fn needs_replica(sys: &dyn Sys, dir: &JobDir) -> bool {
     sys.kind(&dir.checkpoint().join(REPLICA_MARK)).is_ok()
 }
 
-/// Gives this node a durable copy of the checkpoint from which the job was restored. The job can then roll back here
-/// without the node that saved it, and its next checkpoint stores only what has changed.
+/// Stores on this node a durable copy of the checkpoint from which the job was restored. The job can then roll back
+/// here without the node that saved it, and its next checkpoint stores only what has changed.
 pub fn replicate(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let Some(manifest) = &spec.resume else { return Ok(()) };

@@ -75,7 +75,7 @@ fn append(node_dir: &Path, record: &StageRecord) -> io::Result<()> {
     }
     let mut line = serde_json::to_vec(record)?;
     line.push(b'\n');
-    // One write keeps the lines of several processes apart.
+    // The line is written in one call, so that the lines of several processes do not mix.
     OpenOptions::new().create(true).append(true).mode(0o600).open(path)?.write_all(&line)
 }
 

@@ -93,7 +93,7 @@ pub(super) fn record_dump(spec: &LaunchSpec, bytes: u64, took: Duration) {
     };
     let _ = write_json(&dump_speed_file(node_dir), &dump_bytes_s, false);
 
-    // What the page cache may hold says nothing about the disk. By default, writers wait at twice `cached_bytes`.
+    // Bytes that may be in the page cache say nothing about the disk. By default, writers wait at twice `cached_bytes`.
     let disk = WriteSpeed::remembered(node_dir);
     let proven_bytes_s = bytes_per_second(bytes.saturating_sub(disk.cached_bytes * 2), took);
     if disk.bytes_s > 0 && proven_bytes_s > disk.bytes_s {

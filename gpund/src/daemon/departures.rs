@@ -1,7 +1,7 @@
 //! Announces the jobs that are about to move, tells their next nodes which chunks are stored, and copies their memory
 //! ahead where there is time. [`gpun_node::moving`] has the rules.
 //!
-//! Nothing is stored. After a restart of the daemon, a move that has begun goes on without this help.
+//! Nothing is stored. After a restart of the daemon, a move that has begun continues without this help.
 
 use std::collections::BTreeMap;
 use std::io;

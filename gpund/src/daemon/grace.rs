@@ -27,10 +27,10 @@ use crate::{notice, policy};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An unknown disk is measured when the daemon has run for so long, and the machine's boot is over.
+/// An unknown disk is measured after the daemon has run for this time, when the machine's boot is over.
 const TRIAL_DELAY: Duration = Duration::from_secs(300);
 
-/// It is measured earlier if the jobs hold this much memory.
+/// An unknown disk is measured earlier if the jobs hold this much memory.
 const TRIAL_MEMORY_BYTES: u64 = 1 << 30;
 
 const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -43,7 +43,7 @@ pub(super) struct GraceWatch {
     surveyed: Instant,
     disk_tried: Option<Instant>,
     private_files: BTreeMap<Key, DiskUse>,
-    /// What the controller has been told on the current stream. `None` means that the job fits again.
+    /// Each job's last report to the controller on the current stream. `None` means that the job fits again.
     reported: BTreeMap<Key, Option<SlowSave>>,
 }
 

@@ -1,4 +1,4 @@
-//! Gives turns to the requests that measure jobs.
+//! Makes the requests that measure jobs take turns.
 //!
 //! Jobs are measured one at a time, so that a user who keeps asking occupies at most one CPU. But reading `/proc` waits
 //! for as long as a process hangs in `exec`. Such a measurement loses the node's turn, and holds up only its own job.

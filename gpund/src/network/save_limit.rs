@@ -29,7 +29,7 @@ impl SaveLimit {
         Self { node_dir: node_dir.to_owned(), grace, registered }
     }
 
-    /// Returns when measurements have changed the limit so much that the node should register again.
+    /// Returns when measurements have changed the limit enough that the node should register again.
     pub(super) async fn outdated(&self) {
         let Some(registered) = self.registered else { return std::future::pending().await };
         loop {

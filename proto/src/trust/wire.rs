@@ -257,7 +257,7 @@ impl Tls {
     }
 }
 
-/// Returns the class that a name in ALPN stands for.
+/// Returns the class that a name in ALPN selects.
 fn class_named(alpn_name: Option<&[u8]>) -> TrafficClass {
     if alpn_name == Some(BACKGROUND_PEER) { TrafficClass::Background } else { TrafficClass::Normal }
 }

@@ -1,4 +1,4 @@
-//! Gives a job's GPUs to the machine's owner as soon as its memory has left them, while its dump is still written.
+//! Releases a job's GPUs to the machine's owner as soon as its memory has left them, while its dump is still written.
 //!
 //! The daemon *claims* the GPUs by creating a file in the job's folder. The dumper *releases* them by renaming that
 //! file, so a claim that was withdrawn cannot be released. Only the daemon removes either file.

@@ -1,7 +1,7 @@
 //! Reads a checkpoint back into files.
 //!
 //! The job waits for [`Vault::unpack`], which flushes nothing. If the checkpoint came from another node,
-//! [`Vault::replicate`] gives this node its own durable copy afterwards. The other node keeps its copy all the while,
+//! [`Vault::replicate`] stores a durable copy on this node afterwards. The other node keeps its copy all the while,
 //! and does not leave the cluster before [`Vault::confirm_replica`].
 
 use std::collections::{BTreeSet, VecDeque};
@@ -54,7 +54,7 @@ impl<'a> FetchRequest<'a> {
     }
 }
 
-/// What is known about a checkpoint that has been unpacked.
+/// The result of unpacking a checkpoint.
 pub(crate) struct UnpackedCheckpoint {
     pub(crate) salt: [u8; 32],
     /// The size of its files together.
@@ -137,8 +137,7 @@ impl Vault {
     /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
     /// the node that saved the checkpoint, at `from`, and stored here too.
     ///
-    /// # Errors
-    /// An error of kind `TimedOut` means that the vault or that node is unreachable. Another try may succeed.
+    /// Fails with `TimedOut` if the vault or that node is unreachable. Another try may succeed.
     pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
         let unpacked = self.unpack(&FetchRequest::new(manifest, into, from), |_| {
             Err(io::Error::new(io::ErrorKind::InvalidData, "it names files that only the depot has"))

@@ -1,7 +1,7 @@
 //! The journal: a file in a job's folder with the public names of the chunks that were last stored for the job.
 //!
 //! The daemon passes them to the node that expects the job. The file holds the number of its round, and then the names.
-//! It is only advice, so errors are ignored and nothing is synced.
+//! The journal is only advice, so errors are ignored and nothing is synced.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,7 +1,7 @@
 //! Cuts the memory in CRIU's images into chunks by its addresses.
 //!
 //! A file `pages-N.img` holds a process's pages without gaps, so one new page shifts all that follow. The process's
-//! `pagemap-*.img` gives their addresses. A chunk is what is present of one aligned MiB of addresses, a *window*, and
+//! `pagemap-*.img` lists their addresses. A chunk is what is present of one aligned MiB of addresses, a *window*, and
 //! so stays the same whatever happens elsewhere.
 //!
 //! A pagemap only chooses where a file is cut. If it is misread, the file is still stored whole.
@@ -75,7 +75,7 @@ pub(super) fn total_bytes(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
-/// What is present of one window, or of several that are nearly empty.
+/// The present memory of one window, or of several that are nearly empty.
 struct Window {
     /// The address at which the first window begins.
     start: u64,

@@ -26,7 +26,7 @@ use super::{CHUNKS, LISTS, StoredCheckpoint, Vault, run_blocking};
 /// A file that is consumed is shortened whenever this much of it has been stored.
 const CONSUME_STEP_BYTES: u64 = 16 << 20;
 
-/// What to store, and how.
+/// The trees to store as a checkpoint, and the options for storing them.
 pub(crate) struct StoreRequest<'a> {
     /// The folder in which the trees with `names` lie.
     pub(crate) base: &'a Path,

@@ -18,7 +18,7 @@ use crate::{context, processes};
 /// The folders in which a machine keeps jobs and checkpoints.
 const STORAGE_FOLDERS: &str = "nodes vault depot";
 
-/// The owner's grace. It is so long that a slow move is measured and not cut short.
+/// The owner's grace. It is long enough that a slow move is measured and not cut short.
 const GRACE: &str = "1800s";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

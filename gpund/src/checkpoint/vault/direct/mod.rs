@@ -4,8 +4,8 @@
 //! object's public name may fetch it, because it can be read only with its secret name.
 //!
 //! Requests are sent as a *series*: on one connection, without waiting for the answers, which come in the same order.
-//! One connection fills a link, and takes less of a busy one than several would. A node of an earlier version answers
-//! one request on each connection.
+//! A single connection fills a link, and takes less of a busy one than several would. A node of an earlier version
+//! answers one request on each connection.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -47,8 +47,7 @@ const NO_OBJECT: u8 = 0;
 
 /// Fetches one object from the node at `at`, on a direct connection of its own.
 ///
-/// # Errors
-/// `NotFound` means that the node does not have it. `TimedOut` means that it does not answer, but may later.
+/// Fails with `NotFound` if the node does not have it, and with `TimedOut` if the node does not answer but may later.
 pub async fn ask(at: SocketAddr, kind: &str, name: &Hash) -> io::Result<Vec<u8>> {
     VaultPeer::new(at, None).get(kind, name).await
 }

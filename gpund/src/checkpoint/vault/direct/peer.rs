@@ -32,7 +32,7 @@ const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
 /// Most connections at a time to a node that answers no series.
 const DIRECT_CONNECTIONS_MAX: usize = 8;
 
-/// The same through the controller, which allows each machine only a few.
+/// Most connections at a time to such a node through the controller, which allows each machine only a few.
 const RELAYED_CONNECTIONS_MAX: usize = 4;
 
 /// The object that a node has sent, or `None` if it has answered without one.
@@ -78,8 +78,8 @@ impl VaultPeer {
 
     /// Fetches an object as it is stored, without verifying it.
     ///
-    /// # Errors
-    /// `NotFound` means that the node does not have it. `TimedOut` means that it does not answer, but may later.
+    /// Fails with `NotFound` if the node does not have it, and with `TimedOut` if the node does not answer but may
+    /// later.
     pub(crate) async fn get(&self, kind: &str, name: &Hash) -> io::Result<Vec<u8>> {
         let request = StepObject { name: name.as_bytes().to_vec(), list: kind == LISTS, ..StepObject::default() };
         let at = self.at;
@@ -125,7 +125,7 @@ impl VaultPeer {
         }
     }
 
-    /// Returns the transport, after connecting if there is none that works.
+    /// Returns the open transport, or else connects. A recent failure to connect is returned without another try.
     async fn transport(&self) -> io::Result<Transport> {
         let mut state = self.state.lock().await;
         match &*state {

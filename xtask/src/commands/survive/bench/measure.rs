@@ -52,7 +52,8 @@ pub(super) struct PeriodicCost {
 pub(super) struct MemoryPeak {
     /// The anonymous memory of its processes, and what was added to file systems in memory.
     pub unreclaimable: u64,
-    /// The same plus the job's unpacked files, which the restore reads from the page cache if they fit there.
+    /// The sum of `unreclaimable` and the job's unpacked files, which the restore reads from the page cache if they fit
+    /// there.
     pub with_images: u64,
 }
 

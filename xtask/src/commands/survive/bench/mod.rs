@@ -22,7 +22,7 @@ pub(super) use self::plan::Selection;
 pub(super) fn run(site: &MoveSite, selection: &Selection) -> Result<()> {
     let mut results = Vec::new();
     let measured = measure_all(site, selection, &mut results);
-    // What was measured before a failure is printed too.
+    // The results from before a failure are printed too.
     print!("{}", report::tables(&results));
     measured?;
     if selection.includes_files() {

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum, value_parser};
 use crate::commands::survive::linked_cluster::JobKind;
 use crate::commands::survive::machine::LinkSpeed;
 
-/// Jobs of this size and more take so long that they get fewer cases and rounds.
+/// Jobs of at least this size are slow, so they get fewer cases and rounds.
 const LARGE_MIB: u64 = 8192;
 const DEFAULT_MIB: [u64; 2] = [1024, LARGE_MIB];
 const DEFAULT_PERCENTS: [u64; 3] = [0, 10, 100];

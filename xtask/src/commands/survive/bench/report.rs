@@ -47,7 +47,7 @@ impl Unit {
     }
 }
 
-/// What a figure is divided by.
+/// The reference value by which a figure is divided.
 struct Baseline {
     name: String,
     value: f64,

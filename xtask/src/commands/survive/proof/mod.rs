@@ -28,7 +28,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 pub(super) struct Trial {
     kind: JobKind,
-    /// `None` stands for [`MOVES`] undisturbed moves.
+    /// `None` means [`MOVES`] undisturbed moves.
     fault: Option<Fault>,
 }
 
