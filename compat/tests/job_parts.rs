@@ -163,6 +163,21 @@ fn requests_are_shown_as_slurm_shows_them() {
 }
 
 #[test]
+fn a_held_job_shows_the_range_of_nodes_that_its_tasks_need() {
+    let rows = [
+        ("-N1 -n12", Some(2), "NumNodes=2-2 "),
+        ("-N1-4 -n12", Some(2), "NumNodes=2-4 "),
+        ("-w n1,n2 -n3", None, "NumNodes=2-2 "),
+        ("-w n1,n2 -n3 -c2", None, "NumNodes=2 "),
+    ];
+    for (line, nodes_needed, fragment) in rows {
+        let spec = JobSpec { hold: true, ..sbatch_spec(line) };
+        let held = JobView { nodes_needed, ..view(Job { hold: Hold::User, ..pending_job(spec) }) };
+        assert_contains_all(line, &job::show(&held, Detail::default(), &format_context()), &[fragment]);
+    }
+}
+
+#[test]
 fn a_changed_total_of_cpus_is_shown_beside_the_tasks() {
     let text = show_job(pending_job(JobSpec { cpus_total: Some(4), ..sbatch_spec("-n2") }));
     assert_contains_all("NumCPUs=4", &text, &["NumCPUs=4 NumTasks=2 ", "ReqTRES=cpu=4,mem=400M,"]);

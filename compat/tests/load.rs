@@ -65,6 +65,21 @@ fn a_condition_that_does_not_apply_deletes_nothing() {
     }
 }
 
+#[test]
+fn a_repeated_list_of_qos_adds_to_the_first() {
+    let mut context = lab_context();
+    load_and_apply(&mut context, QOS);
+    let changes = |line: &str| modify(&context, &words(line)).unwrap().changes;
+    let rows = [
+        ("account lab set QOS=normal,low QOS=high", "account lab set QOS=normal,low,high"),
+        ("account lab set QOS=low QOS=low", "account lab set QOS=low"),
+        ("qos high set Preempt=low Preempt=normal", "qos high set Preempt=low,normal"),
+    ];
+    for (repeated, joined) in rows {
+        assert_eq!(changes(repeated), changes(joined), "{repeated}");
+    }
+}
+
 /// Returns a context with the account `lab`, its user `ann`, and the user `ben` outside it.
 fn lab_context() -> AccountingContext {
     let mut context = empty_context();

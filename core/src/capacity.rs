@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::{partition::Partition, spec::JobSpec};
+use crate::{layout::GPU, partition::Partition, spec::JobSpec};
 
 /// The tasks and devices of a job that nodes can hold, or that the job needs in total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -96,15 +96,45 @@ impl JobSpec {
     ///
     /// The bound is Slurm's estimate for listings, which rounds down for tasks with several CPUs.
     pub fn nodes_needed(&self, cpus: u32) -> u32 {
-        let Some(tasks) = self.task_slots() else { return self.nodes_min() };
-        if self.overcommit || cpus == 0 {
-            return self.nodes_min();
+        match self.task_slots() {
+            Some(tasks) if !self.overcommit => self.within_node_range(self.nodes_for_tasks(tasks, cpus)),
+            _ => self.nodes_min(),
         }
-        let nodes = match self.ntasks_per_node {
+    }
+
+    /// Returns what Slurm lists in place of [`Self::nodes_needed`] for a job that has been held since its submission.
+    ///
+    /// That estimate ignores `overcommit` and `cpus_total`, and for plain tasks also the job's most nodes.
+    pub fn nodes_needed_while_held(&self, cpus: u32) -> u32 {
+        let nodes = self.nodes_for_tasks(self.ntasks.unwrap_or(0), cpus);
+        if self.has_plain_tasks() { nodes.max(self.nodes_min()) } else { self.within_node_range(nodes) }
+    }
+
+    /// Returns true if each task has one CPU, and the job does not limit the tasks of a node or a core.
+    pub fn has_plain_tasks(&self) -> bool {
+        self.cpus_per_task() == 1 && self.ntasks_per_node.is_none() && self.layout.ntasks_per_core.is_none()
+    }
+
+    /// Returns true if the job has GPUs for each task, and too few tasks to give one node all of `ntasks_per_node` and
+    /// each other node one. Slurm refuses such a job unless it takes whole nodes.
+    pub fn has_too_few_gpu_tasks(&self) -> bool {
+        let (Some(tasks), Some(per_node @ 2..)) = (self.ntasks, self.ntasks_per_node) else { return false };
+        let has_gpus_per_task = self.gres_per_task.iter().any(|request| request.name == GPU && request.count > 0);
+        has_gpus_per_task && !self.exclusive && tasks < self.nodes_min().saturating_add(per_node - 1)
+    }
+
+    fn nodes_for_tasks(&self, tasks: u32, cpus: u32) -> u32 {
+        if cpus == 0 {
+            return 0;
+        }
+        match self.ntasks_per_node {
             Some(per_node) => tasks.div_ceil(per_node.max(1)),
             None if self.cpus_per_task() == 1 => tasks.div_ceil(cpus),
             None => tasks / (cpus / self.cpus_per_task()).max(1),
-        };
+        }
+    }
+
+    fn within_node_range(&self, nodes: u32) -> u32 {
         nodes.min(self.nodes_max.unwrap_or(u32::MAX)).max(self.nodes_min())
     }
 }
@@ -144,5 +174,41 @@ mod tests {
         }
         let spec = JobSpec { ntasks: Some(12), cpus_per_task: Some(2), ntasks_per_node: Some(8), ..JobSpec::default() };
         assert_eq!(spec.nodes_needed(8), 2);
+    }
+
+    #[test]
+    fn held_jobs_need_as_many_nodes_as_slurm_shows() {
+        let twelve = || JobSpec { ntasks: Some(12), ..JobSpec::default() };
+        let on_one_node = |spec: JobSpec| JobSpec { nodes_min: Some(1), nodes_max: Some(1), ..spec };
+        let rows = [
+            ("-N1 -n12", on_one_node(twelve()), 2),
+            ("-N1 -n12 -c2", on_one_node(JobSpec { cpus_per_task: Some(2), ..twelve() }), 1),
+            ("-N1 -n12 --ntasks-per-node=4", on_one_node(JobSpec { ntasks_per_node: Some(4), ..twelve() }), 1),
+            ("-O -n12", JobSpec { overcommit: true, ..twelve() }, 2),
+            ("-O -n12 -c2", JobSpec { overcommit: true, cpus_per_task: Some(2), ..twelve() }, 3),
+            ("NumCPUs=12", JobSpec { cpus_total: Some(12), ..JobSpec::default() }, 1),
+        ];
+        for (case, spec, nodes) in rows {
+            assert_eq!(spec.nodes_needed_while_held(8), nodes, "{case}");
+        }
+    }
+
+    #[test]
+    fn gpu_tasks_must_fill_one_node_as_in_slurm() {
+        // Each row has `-N`, `-n`, `--ntasks-per-node`, and whether Slurm refuses them beside `--gpus-per-task=1`.
+        let rows =
+            [(1, 1, 2, true), (1, 2, 2, false), (2, 4, 4, true), (2, 5, 4, false), (3, 3, 2, true), (3, 4, 2, false)];
+        for (nodes, tasks, per_node, is_refused) in rows {
+            let gpu = crate::spec::GresRequest { name: GPU.to_owned(), kind: None, count: 1, bare: false };
+            let spec = JobSpec {
+                nodes_min: Some(nodes),
+                ntasks: Some(tasks),
+                ntasks_per_node: Some(per_node),
+                gres_per_task: vec![gpu],
+                ..JobSpec::default()
+            };
+            assert_eq!(spec.has_too_few_gpu_tasks(), is_refused, "-N{nodes} -n{tasks} --ntasks-per-node={per_node}");
+            assert!(!JobSpec { exclusive: true, ..spec }.has_too_few_gpu_tasks());
+        }
     }
 }

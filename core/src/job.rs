@@ -615,6 +615,11 @@ impl Job {
         self.run.as_ref().is_some_and(|run| !run.released)
     }
 
+    /// Returns true if the job was submitted with a hold, is held now, and has never started.
+    pub fn is_held_since_submission(&self) -> bool {
+        self.spec.hold && self.hold != Hold::None && self.attempt.0 == 0
+    }
+
     /// Returns true if the job has a final state, but its nodes have not released it or its files are still being
     /// delivered.
     pub fn is_completing(&self) -> bool {

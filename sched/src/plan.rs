@@ -108,7 +108,11 @@ impl Plan {
         }
         let cpus_max = self.node_cpus_max.get_or_init(|| node_cpus_max(state));
         let cpus = state.partitions_of(job).filter_map(|partition| cpus_max.get(&partition.name)).max()?;
-        let needed = job.spec.nodes_needed(*cpus);
+        let needed = if job.is_held_since_submission() {
+            job.spec.nodes_needed_while_held(*cpus)
+        } else {
+            job.spec.nodes_needed(*cpus)
+        };
         if needed > job.spec.nodes_min() { Some(needed) } else { None }
     }
 

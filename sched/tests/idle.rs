@@ -118,6 +118,10 @@ fn requests_get_what_slurm_gives_them() {
             "-n4 --ntasks-per-node=4 --gpus-per-task=2",
             JobSpec { ntasks_per_node: Some(4), gres_per_task: gpus(2), ..task_job(4, 60) },
         ),
+        (
+            "-n1 --ntasks-per-node=2 --gpus-per-task=2",
+            JobSpec { ntasks_per_node: Some(2), gres_per_task: gpus(2), ..task_job(1, 60) },
+        ),
         ("-w with a GPU", with_gpus(on_nodes(any(), &["n4"]), None, 1)),
         ("-w with a feature", JobSpec { features: strings(&["a100"]), ..on_nodes(any(), &["n4"]) }),
         ("-w and -x", JobSpec { exclude: strings(&["n1"]), ..on_nodes(any(), &["n1"]) }),
@@ -277,6 +281,10 @@ fn a_waiting_job_shows_the_nodes_that_its_tasks_need() {
     let mut cluster = unlike_nodes();
     for (tasks, expected) in [(8, None), (20, Some(3))] {
         let job = cluster.submit(JobSpec { hold: true, ..task_job(tasks, 60) });
+        assert_eq!(cluster.plan().nodes_needed(&cluster.state, cluster.job(job)), expected);
+    }
+    for (hold, expected) in [(true, Some(2)), (false, None)] {
+        let job = cluster.submit(JobSpec { hold, overcommit: true, ..task_job(12, 60) });
         assert_eq!(cluster.plan().nodes_needed(&cluster.state, cluster.job(job)), expected);
     }
 }

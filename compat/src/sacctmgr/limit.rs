@@ -191,15 +191,19 @@ fn parse_tres_edit(rule: Rule, tres: Tres, amount: &str) -> Option<LimitEdit> {
     Some(LimitEdit { limit: Limit { rule, tres: Some(tres) }, value })
 }
 
-/// Formats a limit on resources, as in `cpu=10,mem=1G`.
+/// Formats a limit on resources in the order of their ids, as `sshare` does: `cpu=10,mem=1G,gres/gpu=2`.
 pub fn show_tres(limits: &Limits, rule: Rule) -> String {
+    tres_parts(limits, rule).join(",")
+}
+
+fn tres_parts(limits: &Limits, rule: Rule) -> Vec<String> {
     let mut parts = Vec::new();
     for (tres, value) in limits.of(rule) {
         let Some(tres) = tres else { continue };
         let value = if is_size(tres) { memory::exact(value) } else { value.to_string() };
         parts.push(format!("{}={value}", tres_name(tres)));
     }
-    parts.join(",")
+    parts
 }
 
 /// Formats a limit that is a single number or time. The result is empty if the limit is not set.
@@ -211,9 +215,14 @@ pub fn show_plain(limits: &Limits, rule: Rule) -> String {
     }
 }
 
-/// Formats a limit of either kind.
+/// Formats a limit of either kind as `sacctmgr` does, with resources in the order of their names.
 pub fn show(limits: &Limits, rule: Rule) -> String {
-    if rule.of_tres() { show_tres(limits, rule) } else { show_plain(limits, rule) }
+    if !rule.of_tres() {
+        return show_plain(limits, rule);
+    }
+    let mut parts = tres_parts(limits, rule);
+    parts.sort_unstable();
+    parts.join(",")
 }
 
 #[cfg(test)]
@@ -235,6 +244,8 @@ mod tests {
         let rows: &[Case<'_>] = &[
             (ASSOCIATION, &[("grptres", "cpu=10,mem=1G")], Rule::GrpTres, "cpu=10,mem=1G"),
             (ASSOCIATION, &[("grptres", "cpu=10,mem=1G"), ("grptres", "cpu=-1")], Rule::GrpTres, "mem=1G"),
+            (ASSOCIATION, &[("grptres", "mem=2G"), ("grptres", "gres/gpu=2")], Rule::GrpTres, "gres/gpu=2,mem=2G"),
+            (ASSOCIATION, &[("grptres", "node=2,cpu=3,billing=4")], Rule::GrpTres, "billing=4,cpu=3,node=2"),
             (ASSOCIATION, &[("grptres", "cpu=10"), ("grptres", "-1")], Rule::GrpTres, ""),
             (ASSOCIATION, &[("grpcpus", "4")], Rule::GrpTres, "cpu=4"),
             (ASSOCIATION, &[("maxwall", "1:00:00")], Rule::MaxWallMin, "01:00:00"),

@@ -87,11 +87,20 @@ fn existing_qos_names(book: &Book, word: &Word) -> Result<Vec<String>, String> {
     }
 }
 
-/// Parses `qos=`, `qos+=` or `qos-=`. Each name may carry its own sign, as in `qos=+x,-y`. Additions and removals are
-/// appended to those in `before`.
+/// Parses `qos=`, `qos+=` or `qos-=`. Each name may carry its own sign, as in `qos=+x,-y`. The names are appended to
+/// those of the same kind in `before`, so `qos=x qos=y` means `qos=x,y`.
 fn parse_qos_list(book: &Book, word: &Word, before: &QosListChange) -> Result<QosListChange, String> {
     if word.sign == Sign::Is && !word.value.starts_with(['+', '-']) {
-        return Ok(QosListChange::Exactly(existing_qos_names(book, word)?));
+        let mut names = match before {
+            QosListChange::Exactly(names) => names.clone(),
+            _ => Vec::new(),
+        };
+        for name in existing_qos_names(book, word)? {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        return Ok(QosListChange::Exactly(names));
     }
     let (mut add, mut remove) = match before {
         QosListChange::Differ { add, remove } => (add.clone(), remove.clone()),

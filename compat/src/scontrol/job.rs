@@ -3,7 +3,7 @@
 use gpun_core::{
     IndexSet,
     depot::{DataAccess, EnvironmentKind, Workspace},
-    job::{ArrayRole, GresAlloc, Hold, Job, JobState, NodeAlloc},
+    job::{ArrayRole, GresAlloc, Job, JobState, NodeAlloc},
     view::JobView,
 };
 
@@ -180,16 +180,6 @@ fn hosts_or_null(nodes: &[String]) -> String {
     or_null(Some(&hostlist::compress(nodes)))
 }
 
-/// Returns whether the job has been held since its submission and has no option that makes Slurm count its CPUs.
-fn is_never_evaluated(job: &Job) -> bool {
-    let spec = &job.spec;
-    let held_from_the_start = spec.hold && job.hold != Hold::None && job.attempt.0 == 0;
-    held_from_the_start
-        && spec.cpus_per_task() == 1
-        && spec.ntasks_per_node.is_none()
-        && spec.layout.ntasks_per_core.is_none()
-}
-
 fn node_range(row: &JobRow<'_>) -> String {
     let job = &row.view.job;
     let spec = &job.spec;
@@ -198,9 +188,9 @@ fn node_range(row: &JobRow<'_>) -> String {
     }
     let min = row.expected_node_count();
     match spec.nodes_max {
-        Some(max) => format!("{min}-{max}"),
-        // Until the scheduler evaluates a job, Slurm shows the range that follows from its single task.
-        None if is_never_evaluated(job) && spec.nodes_min() == 1 => format!("{min}-{min}"),
+        Some(max) => format!("{min}-{}", max.max(min)),
+        // Until the scheduler evaluates a job, Slurm shows the range that follows from its plain tasks.
+        None if job.is_held_since_submission() && spec.has_plain_tasks() => format!("{min}-{min}"),
         None => min.to_string(),
     }
 }

@@ -188,6 +188,23 @@ fn a_row_excuses_only_its_kind_of_request_and_its_messages() {
 }
 
 #[test]
+fn missing_gpus_are_excused_only_if_none_were_requested() {
+    let rows = deliberate::rows().unwrap();
+    let is_excused = |options: &[(&'static str, &str)], slurm: &str, gpunion: &str| {
+        let fact = "allocated.gres/gpu".to_owned();
+        let difference = Difference { fact, slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
+        rows.iter().any(|row| row.excuses(&request(SRUN, options), &difference, &Default::default()))
+    };
+    assert!(is_excused(&[("exclusive", "")], "2", "unset"));
+    assert!(is_excused(&[("exclusive", ""), ("gres", "gpu:0")], "2", "unset"));
+    assert!(!is_excused(&[("exclusive", "")], "2", "1"));
+    assert!(!is_excused(&[("exclusive", ""), ("gres", "gpu:1")], "2", "unset"));
+    assert!(!is_excused(&[("exclusive", ""), ("gpus-per-node", "a100:1")], "2", "unset"));
+    assert!(is_excused(&[("ntasks", "1"), ("ntasks-per-gpu", "2")], "unset", "1"));
+    assert!(!is_excused(&[("ntasks", "2"), ("ntasks-per-gpu", "2")], "unset", "1"));
+}
+
+#[test]
 fn a_trial_counts_the_verdicts_and_groups_equal_differences() {
     let ask = |request: &Request| {
         let is_refused = request.has("tmp") || request.items.iter().any(|item| item.value == "-5");
