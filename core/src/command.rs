@@ -308,6 +308,9 @@ pub struct StepEnded {
     /// Whether the step's user has aborted it with Ctrl-C.
     #[cbor(n(22), default, skip_if = "is_false")]
     pub interrupted: bool,
+    /// Whether the node has an earlier dump of the job that it may still report as a checkpoint.
+    #[cbor(n(23), default, skip_if = "is_false")]
+    pub precedes_checkpoint: bool,
 }
 
 /// A node's report of the end of its part of an attempt.

@@ -27,6 +27,7 @@ impl Command {
             for report in reports {
                 report.lower_departure(version);
                 report.lower_task_usage(version);
+                report.lower_step_end(version);
             }
         }
         if version < version::REQUEST_RULES
@@ -455,6 +456,15 @@ impl JobReport {
         }
     }
 
+    /// An earlier version keeps no ended step, and so drops a later checkpoint that holds one.
+    fn lower_step_end(&mut self, version: u16) {
+        if version < version::FAST_MOVES
+            && let JobEvent::StepEnded(ended) = &mut self.event
+        {
+            ended.precedes_checkpoint = false;
+        }
+    }
+
     fn lower_task_usage(&mut self, version: u16) {
         if version >= version::REQUEST_RULES {
             return;
@@ -478,6 +488,7 @@ impl JobReport {
     pub fn lower_to(&mut self, version: u16) {
         self.lower_task_usage(version);
         self.lower_departure(version);
+        self.lower_step_end(version);
         if version < version::TRAINING {
             self.remove_training_of_end();
         }

@@ -63,6 +63,10 @@ pub struct Run {
     /// The batch script's usage without its steps, if its node has reported it.
     #[n(30)]
     pub script_usage: Option<Box<crate::task_usage::TaskUsage>>,
+    /// Steps that have ended, as they were while they ran, for a checkpoint that is still to be reported. See
+    /// [`crate::command::StepEnded::precedes_checkpoint`].
+    #[cbor(n(31), default, skip_if = "Vec::is_empty")]
+    pub steps_for_checkpoint: Vec<crate::step::Step>,
 }
 
 /// The state of a run on one of its nodes.

@@ -142,6 +142,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A node must have the generic resources for all tasks that a job requests on each node. A job that changes its
 /// partition keeps a default time limit, up to the new maximum. Limits count a resource once that several options name.
 ///
+/// A job with GPUs for each task must have enough tasks to give one node all that it requests on each node.
+///
 /// A job that has no time limit of its own and no default gets at most `MaxWall`. An update of generic resources
 /// removes a total of 0.
 ///
@@ -160,6 +162,7 @@ pub const REQUEST_RULES: u16 = 29;
 
 /// A node says that a job will move, and the planner has another node expect it. See [`crate::arrival`].
 /// A lent node says how large a job it can save, and which jobs would take too long. See [`crate::grace`].
+/// A checkpoint may hold steps that have ended, if the node said at their ends that it was still to come.
 pub const FAST_MOVES: u16 = 30;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

@@ -417,6 +417,11 @@ pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     if !job.messages.is_empty() {
         shown.make_mut().messages.clear();
     }
+    if job.run.as_ref().is_some_and(|run| !run.steps_for_checkpoint.is_empty())
+        && let Some(run) = &mut shown.make_mut().run
+    {
+        run.steps_for_checkpoint.clear();
+    }
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();
         while let Some(checkpoint) = next {

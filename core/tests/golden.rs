@@ -280,6 +280,7 @@ fn entries() -> Vec<Entry> {
         task_usage: Some(Box::new(task_usage.clone())),
         job_timed_out: false,
         interrupted: false,
+        precedes_checkpoint: false,
     };
     let change = JobChange {
         name: text("renamed"),

@@ -4,7 +4,7 @@ use crate::build::*;
 use gpun_core::{
     Command, Entry, JobId, Outcome, Refusal, RequestId, TimeMs,
     checkpoint::Checkpoint,
-    command::{ENTRY_VERSION, EndKind, JobEvent, JobReport},
+    command::{ENTRY_VERSION, EndKind, JobEvent, JobReport, StepEnded},
     history::{AttemptEnd, AttemptRecord, RecordDeletion, RecordKey, STEPS_KEPT, StepId, StepRecord},
     job::JobState,
     mirror::{MirrorSink, Table, decode},
@@ -277,6 +277,32 @@ fn steps_go_on_with_their_job() {
         stored_step(0, "a", JobState::Completed),
     ];
     assert_eq!(stored_steps(&world.mirror), expected);
+}
+
+/// A drain ends the step, and only then is the dump stored that was taken before the drain.
+#[test]
+fn a_checkpoint_that_was_announced_at_a_steps_end_continues_that_step() {
+    for precedes_checkpoint in [true, false] {
+        let mut world = World::new();
+        let job = world.start_job(tasks(2));
+        assert_eq!(create_step(&mut world, job, named_step("a")), Ok(0));
+        let step_end = StepEnded { cancelled: true, precedes_checkpoint, ..step_ended(0, world.now, EXIT_OK) };
+        world.report("n1", job, 1, JobEvent::StepEnded(step_end));
+
+        // The script can use the step's CPUs at once, and no user is shown the step's token.
+        assert_eq!(create_step(&mut world, job, named_step("b")), Ok(1));
+        let shown = gpun_core::view::shown(&gpun_core::Shared::new(world.job(job).clone()));
+        assert!(shown.run.as_ref().unwrap().steps_for_checkpoint.is_empty());
+
+        world.report("n1", job, 1, JobEvent::Saved(checkpoint_with_steps(&[0])));
+        world.report("n1", job, 1, JobEvent::Ended(ended(world.now, EndKind::Released, EXIT_OK)));
+        assert_eq!(world.job(job).checkpoint.is_some(), precedes_checkpoint);
+
+        world.place(job, &["n2"]);
+        world.launch("n2", job, 2);
+        let steps: Vec<_> = world.state.steps_of(job).map(|step| (step.number, step.is_live())).collect();
+        assert_eq!(steps, if precedes_checkpoint { vec![(0, true)] } else { Vec::new() });
+    }
 }
 
 #[test]

@@ -314,6 +314,44 @@ fn a_job_that_cannot_be_saved_saves_itself_and_starts_again() {
     assert_eq!(cluster.read("log"), "start\nsaved\nstart 1\n");
 }
 
+/// A program that opens a message queue, which CRIU cannot save, once the file `obstruct` exists.
+const OBSTACLE: &str = r#"
+import ctypes, os, time
+while not os.path.exists("obstruct"):
+    time.sleep(0.05)
+ctypes.CDLL(None).mq_open(b"/queue", os.O_CREAT, 0o600, None)
+open("obstructed", "w").close()
+time.sleep(1000)
+"#;
+
+#[test]
+fn a_step_goes_back_to_the_checkpoint_that_a_failed_drain_has_interrupted() {
+    let cluster = start_two_nodes(TOML);
+    let counter = scaled_counter();
+    let script = format!(
+        "#!/bin/bash\ncat > counter.py <<'END'\n{counter}END\npython3 -c '{OBSTACLE}' &\nsrun python3 counter.py\n"
+    );
+    let job = cluster.sbatch_script(ALICE, &["--mem=500", "-o", "count.out"], script.as_bytes());
+    wait_lines(&cluster, "count.out", 10);
+    let node = wait_for_node(&cluster, job);
+    let folder = cluster.dir().join(format!("nodes/{node}/jobs/{job}.1"));
+
+    // The job is dumped and runs on, but the dump cannot be stored while its salt is locked.
+    let salt = fs::File::create(folder.join("salt")).unwrap();
+    salt.lock().unwrap();
+    gpun(&cluster, &["checkpoint", &job.to_string()]);
+    cluster.wait("the job is dumped", || folder.join("checkpoint/all/taken.json").exists().then_some(()));
+    cluster.touch("obstruct");
+    cluster.wait("the job cannot be saved any more", || cluster.read_if("obstructed"));
+    cluster.wait_more_lines("count.out", 5);
+
+    let mut drain = spawn_drain(&cluster, &["--node", &node]);
+    cluster.wait("the dump is set aside", || folder.join("fallback").exists().then_some(()));
+    salt.unlock().unwrap();
+    assert!(drain.wait().expect("gpun drain ends").success(), "{}", cluster.logs());
+    assert_whole_after_going_back(&cluster, job, "count.out");
+}
+
 /// A task that logs each SIGUSR1. All tasks exit with 0 once one has received SIGTERM, as MPI ranks do when a
 /// collective operation fails.
 const RANK: &str = r"#!/bin/bash

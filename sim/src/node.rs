@@ -517,6 +517,7 @@ impl SimNode {
                 task_usage: None,
                 job_timed_out: false,
                 interrupted: false,
+                precedes_checkpoint: false,
             })
         });
         if !reports.is_empty() {

@@ -340,6 +340,7 @@ impl Job {
         let Some(run) = &mut self.run else { return };
         let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
         run.apply_event(node, PartEvent::Ended(end, ended.ran_ms), now);
+        run.steps_for_checkpoint = Vec::new();
         if run.script_node() == Some(node)
             && let Some(usage) = &ended.script_usage
         {

@@ -150,6 +150,9 @@ impl Applier<'_> {
     /// Applies a node's report that none of a step's tasks is left there.
     pub(super) fn apply_step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
         let StepEnded { step, at, ran_ms, exit, usage, cancelled, oom, timed_out, .. } = *ended;
+        if ended.precedes_checkpoint && self.version >= version::FAST_MOVES && self.is_script_node(id, node) {
+            self.keep_step_for_checkpoint(id, step);
+        }
         if let Some(reported) = &ended.task_usage {
             self.add_step_usage(id, step, node, reported);
         }
@@ -159,6 +162,24 @@ impl Applier<'_> {
         let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
         let is_interrupted = ended.interrupted && self.version >= version::REQUEST_RULES;
         self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms, is_interrupted });
+    }
+
+    /// Copies a step that is about to end, so that a checkpoint from before that end can still be used.
+    fn keep_step_for_checkpoint(&mut self, id: JobId, number: u32) {
+        let Some(step) = self.live_step(id, number).map(copy_for_checkpoint) else { return };
+        // The `srun` of a batch script goes back with the job. A client outside the job has seen the end for good.
+        if !self.state.job(id).is_some_and(|job| job.has_batch_script()) {
+            return;
+        }
+        self.change_job_unindexed(id, |job| {
+            let Some(run) = &mut job.run else { return };
+            let steps = &mut run.steps_for_checkpoint;
+            if let Err(position) = steps.binary_search_by_key(&number, |kept| kept.number) {
+                steps.insert(position, step);
+                // The steps that began after the dump have the highest numbers.
+                steps.truncate(STEPS_MAX);
+            }
+        });
     }
 
     pub(super) fn add_step_usage(&mut self, id: JobId, number: u32, node: NodeId, usage: &TaskUsage) {
@@ -268,16 +289,18 @@ impl Applier<'_> {
 
     /// Copies the steps whose tasks are in a checkpoint into it.
     ///
-    /// Returns `false` if the checkpoint is unusable: it has too many steps, or one has ended meanwhile, so that its
-    /// `srun` could not continue from there.
+    /// Returns `false` if the checkpoint is unusable: it has too many steps, or one has ended meanwhile and was not
+    /// kept in [`Run::steps_for_checkpoint`].
     pub(super) fn attach_steps(&self, id: JobId, saved: &mut Checkpoint) -> bool {
         if saved.steps.len() > STEPS_MAX {
             return false;
         }
+        let run = self.state.job(id).and_then(|job| job.run.as_ref());
         let mut kept = Vec::new();
         for &number in &saved.steps {
-            let Some(step) = self.live_step(id, number) else { return false };
-            kept.push(Step { record: without_texts(&step.record), ..step.clone() });
+            let ended = run.and_then(|run| run.steps_for_checkpoint.iter().find(|step| step.number == number));
+            let Some(step) = self.live_step(id, number).or(ended) else { return false };
+            kept.push(copy_for_checkpoint(step));
         }
         saved.kept = kept;
         true
@@ -384,6 +407,10 @@ impl Applier<'_> {
 /// Returns the leader of a heterogeneous job whose components number their steps together.
 fn counting_leader(job: &Job) -> Option<JobId> {
     job.het.filter(|het| het.holds).map(|het| het.leader)
+}
+
+fn copy_for_checkpoint(step: &Step) -> Step {
+    Step { record: without_texts(&step.record), ..step.clone() }
 }
 
 fn without_texts(record: &StepRecord) -> StepRecord {

@@ -384,6 +384,7 @@ pub fn step_ended(step: u32, at: TimeMs, exit: ExitStatus) -> StepEnded {
         task_usage: None,
         job_timed_out: false,
         interrupted: false,
+        precedes_checkpoint: false,
     }
 }
 

@@ -50,6 +50,12 @@ pub(crate) fn exists(dir: &JobDir) -> bool {
     taken_ms(&folder(dir)).is_some()
 }
 
+/// Returns whether a dump that was set aside may still become the job's checkpoint. Unlike [`exists`], this stays true
+/// between its storing and its report.
+pub(crate) fn may_be_reported(dir: &JobDir) -> bool {
+    folder(dir).exists()
+}
+
 /// Frees the disk space of the dump that is set aside. What cannot be removed goes with the job's folder.
 pub(crate) fn discard(dir: &JobDir) {
     let folder = folder(dir);
@@ -90,6 +96,9 @@ mod tests {
                 }
             }
             assert_eq!((exists(&dir), folder(&dir).join("tmp").exists()), (expected, expected), "{events}");
+            // Storing the dump removes its mark.
+            unmark(&folder(&dir)).unwrap();
+            assert_eq!(may_be_reported(&dir), expected, "{events}");
         }
     }
 }

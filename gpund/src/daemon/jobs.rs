@@ -185,7 +185,13 @@ impl Daemon {
             shim: &self.shim,
             node: &self.site.node_name,
         };
-        let (reports, wait) = self.steps.look(self.node.desired(), &context, &self.events);
+        let (mut reports, wait) = self.steps.look(self.node.desired(), &context, &self.events);
+        for report in &mut reports {
+            if let JobEvent::StepEnded(ended) = &mut report.event {
+                let key = Key { job: report.job, attempt: report.attempt };
+                ended.precedes_checkpoint = fallback::may_be_reported(&self.disk.job_dir(key));
+            }
+        }
         for (key, step) in self.steps.take_broken() {
             self.send_to_supervisor(key, ShimCommand::Signal { signal: libc::SIGKILL, to: Target::Step(step) });
         }

@@ -349,5 +349,7 @@ fn to_report(step: u32, end: &StepEnd) -> StepEnded {
         task_usage: gpun_node::usage::summarize(&end.tasks),
         job_timed_out: end.job_timed_out,
         interrupted: end.interrupted,
+        // The daemon fills this in.
+        precedes_checkpoint: false,
     }
 }
