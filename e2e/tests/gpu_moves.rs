@@ -438,9 +438,11 @@ fn a_job_whose_dump_fails_does_not_return_to_a_gpu_that_the_owner_was_given() {
     let line = "python3 -c 'import ctypes, os; ctypes.CDLL(None).mq_open(b\"/queue\", os.O_CREAT, 0o600, None); \
         os.system(\"program 1\")'";
     let trapping = format!("trap 'exit 1' TERM; {line}");
-    // A job that has asked for a last signal, or that handles SIGTERM, needs its GPU to act on it.
+    let with_worker = line.replace("program 1", "(trap exit TERM; sleep 1000 & wait) & exec program 1");
+    // A job that has asked for a last signal, or whose script handles SIGTERM, needs its GPU to act on it. A handler in
+    // a child of the GPU program does not count.
     let rows = [
-        (&["--gpus=1"][..], line, true),
+        (&["--gpus=1"][..], with_worker.as_str(), true),
         (&["--gpus=1", "--signal=B:USR1"][..], line, false),
         (&["--gpus=1"][..], trapping.as_str(), false),
     ];

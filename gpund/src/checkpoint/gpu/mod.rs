@@ -137,7 +137,7 @@ struct MoveRecord {
     /// No process of the job has one of its GPUs open, or memory on it. Set only for [`MoveStage::Off`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_vacated: bool,
-    /// A process of the job would act on the SIGTERM that follows a failed dump.
+    /// The job could save its own work on the SIGTERM that follows a failed dump.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     uses_last_signal: bool,
 }

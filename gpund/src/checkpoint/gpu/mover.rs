@@ -239,6 +239,9 @@ impl<'a> Mover<'a> {
         let used_bytes: Vec<u64> =
             samples.iter().map(|sample| account::job_share(sample, &members).memory.0 << 20).collect();
         let used_gpus = samples.iter().zip(&used_bytes).filter(|(_, bytes)| **bytes > 0);
+        let without_init = members.iter().filter(|pid| pid_in_job(**pid) != Some(1));
+        let statuses: BTreeMap<i32, String> = without_init.map(|&pid| (pid, read_status(pid))).collect();
+        let cuda_pids: Vec<i32> = threads.keys().copied().collect();
         let record = MoveRecord {
             stage: MoveStage::Locking,
             programs: threads.keys().filter_map(|pid| pid_in_job(*pid)).collect(),
@@ -249,9 +252,7 @@ impl<'a> Mover<'a> {
             spare_mib: used_gpus.filter_map(|(sample, _)| sample.free_mib).min().unwrap_or(0),
             arriving_bytes: 0,
             is_vacated: false,
-            uses_last_signal: members
-                .iter()
-                .any(|pid| pid_in_job(*pid) != Some(1) && obstacle::uses_last_signal(&read_status(*pid))),
+            uses_last_signal: super::release::uses_last_signal(&statuses, &cuda_pids),
         };
 
         let (with_cuda, without_cuda): (Vec<&GpuHolder>, Vec<&GpuHolder>) =

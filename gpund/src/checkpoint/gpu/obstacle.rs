@@ -136,11 +136,6 @@ pub(super) fn heeds_warnings(status: &str) -> bool {
     [libc::SIGTERM, libc::SIGUSR1, libc::SIGUSR2].into_iter().any(|signal| !dies_of(status, signal))
 }
 
-/// Returns whether a process could save its own work after SIGTERM. `srun` only passes the signal on to its tasks.
-pub(super) fn uses_last_signal(status: &str) -> bool {
-    !dies_of(status, libc::SIGTERM) && !status.starts_with("Name:\tsrun\n")
-}
-
 /// Whether a job has managed memory, in which case an attempt to save it kills its program. The evidence is uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ManagedMemory {
@@ -280,8 +275,6 @@ mod tests {
             assert_eq!(dies_of(&status, libc::SIGTERM), dies, "{line}");
             assert!(dies_of(&status, libc::SIGKILL));
             assert_eq!(heeds_warnings(&status), !dies, "{line}");
-            assert_eq!(uses_last_signal(&status), !dies, "{line}");
-            assert!(!uses_last_signal(&status.replace("python", "srun")));
         }
     }
 
