@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::{layout::GPU, partition::Partition, spec::JobSpec};
+use crate::{partition::Partition, spec::JobSpec};
 
 /// The tasks and devices of a job that nodes can hold, or that the job needs in total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -115,14 +115,6 @@ impl JobSpec {
         self.cpus_per_task() == 1 && self.ntasks_per_node.is_none() && self.layout.ntasks_per_core.is_none()
     }
 
-    /// Returns true if the job has GPUs for each task, and too few tasks to give one node all of `ntasks_per_node` and
-    /// each other node one. Slurm refuses such a job unless it takes whole nodes.
-    pub fn has_too_few_gpu_tasks(&self) -> bool {
-        let (Some(tasks), Some(per_node @ 2..)) = (self.ntasks, self.ntasks_per_node) else { return false };
-        let has_gpus_per_task = self.gres_per_task.iter().any(|request| request.name == GPU && request.count > 0);
-        has_gpus_per_task && !self.exclusive && tasks < self.nodes_min().saturating_add(per_node - 1)
-    }
-
     fn nodes_for_tasks(&self, tasks: u32, cpus: u32) -> u32 {
         if cpus == 0 {
             return 0;
@@ -190,25 +182,6 @@ mod tests {
         ];
         for (case, spec, nodes) in rows {
             assert_eq!(spec.nodes_needed_while_held(8), nodes, "{case}");
-        }
-    }
-
-    #[test]
-    fn gpu_tasks_must_fill_one_node_as_in_slurm() {
-        // Each row has `-N`, `-n`, `--ntasks-per-node`, and whether Slurm refuses them beside `--gpus-per-task=1`.
-        let rows =
-            [(1, 1, 2, true), (1, 2, 2, false), (2, 4, 4, true), (2, 5, 4, false), (3, 3, 2, true), (3, 4, 2, false)];
-        for (nodes, tasks, per_node, is_refused) in rows {
-            let gpu = crate::spec::GresRequest { name: GPU.to_owned(), kind: None, count: 1, bare: false };
-            let spec = JobSpec {
-                nodes_min: Some(nodes),
-                ntasks: Some(tasks),
-                ntasks_per_node: Some(per_node),
-                gres_per_task: vec![gpu],
-                ..JobSpec::default()
-            };
-            assert_eq!(spec.has_too_few_gpu_tasks(), is_refused, "-N{nodes} -n{tasks} --ntasks-per-node={per_node}");
-            assert!(!JobSpec { exclusive: true, ..spec }.has_too_few_gpu_tasks());
         }
     }
 }

@@ -142,8 +142,6 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// A node must have the generic resources for all tasks that a job requests on each node. A job that changes its
 /// partition keeps a default time limit, up to the new maximum. Limits count a resource once that several options name.
 ///
-/// A job with GPUs for each task must have enough tasks to give one node all that it requests on each node.
-///
 /// A job that has no time limit of its own and no default gets at most `MaxWall`. An update of generic resources
 /// removes a total of 0.
 ///

@@ -118,10 +118,6 @@ fn requests_get_what_slurm_gives_them() {
             "-n4 --ntasks-per-node=4 --gpus-per-task=2",
             JobSpec { ntasks_per_node: Some(4), gres_per_task: gpus(2), ..task_job(4, 60) },
         ),
-        (
-            "-n1 --ntasks-per-node=2 --gpus-per-task=2",
-            JobSpec { ntasks_per_node: Some(2), gres_per_task: gpus(2), ..task_job(1, 60) },
-        ),
         ("-w with a GPU", with_gpus(on_nodes(any(), &["n4"]), None, 1)),
         ("-w with a feature", JobSpec { features: strings(&["a100"]), ..on_nodes(any(), &["n4"]) }),
         ("-w and -x", JobSpec { exclude: strings(&["n1"]), ..on_nodes(any(), &["n1"]) }),

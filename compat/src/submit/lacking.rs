@@ -25,7 +25,6 @@ pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
         .or_else(|| missing_tmp_disk(spec, nodes))
         .or_else(|| missing_nodes(spec, nodes))
         .or_else(|| missing_total_cpus(spec, nodes))
-        .or_else(|| missing_tasks(spec))
 }
 
 /// Describes how the `MaxCPUsPerNode` of `partition` rules out each of its nodes among `nodes`, if it does.
@@ -186,11 +185,6 @@ fn missing_total_cpus(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
     let requested = u64::from(spec.tasks()) * u64::from(spec.cpus_per_task());
     let total: u64 = nodes.iter().map(|node| u64::from(node.inventory.cpus)).sum();
     (requested > total && !spec.overcommit).then(|| format!("all nodes together have {total} CPUs, not {requested}"))
-}
-
-fn missing_tasks(spec: &JobSpec) -> Option<String> {
-    let hint = "with GPUs for each task, one node must get all tasks of --ntasks-per-node: lower it, or raise --ntasks";
-    spec.has_too_few_gpu_tasks().then(|| hint.to_owned())
 }
 
 /// Returns `there are a, b`, sorted and without duplicates.

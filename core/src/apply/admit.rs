@@ -257,8 +257,7 @@ fn admit_to_nodes(state: &State, spec: &JobSpec, partition: &Partition) -> Resul
     admit_amounts(state, spec, partition)?;
     let must_fit =
         state.entry_version() >= version::REQUEST_RULES && !spec.hold && state.nodes_of(partition).next().is_some();
-    let lacks_tasks = spec.has_too_few_gpu_tasks() && !partition.exclusive;
-    if must_fit && (lacks_tasks || !fits_when_idle(state, spec, partition)) {
+    if must_fit && !fits_when_idle(state, spec, partition) {
         return Err(Refusal::NodeConfigUnavailable);
     }
     Ok(())
