@@ -13,6 +13,10 @@ pub use crate::former::checkpoint::*;
 /// beginning.
 pub const RESTORES_MAX: u32 = 2;
 
+/// An interrupted restore counts as failed only if this many have not succeeded since the job last ran. By then the
+/// checkpoint itself may be what gets the processes killed.
+pub(crate) const UNCOUNTED_RESTORES_MAX: usize = 3;
+
 /// The most characters that are kept of the reason why a job could not be saved.
 pub const WHY_MAX: usize = 256;
 

@@ -21,6 +21,9 @@ const DETAIL_MAX: usize = 512;
 /// The beginning of a node's explanation if a saved job could not be put on its GPUs, after its dump or at a restore.
 pub const NOT_BACK_ON_GPU: &str = "it could not return to its GPU";
 
+/// The beginning of a node's explanation if a process of a restore was killed.
+pub const RESTORE_INTERRUPTED: &str = "its restore was interrupted";
+
 /// The point from which a job's next run begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]

@@ -21,6 +21,9 @@ const COPY_BYTES_PER_S: u64 = 50 << 20;
 /// How long a job's return waits for a next node that does not ask.
 const SILENCE_MAX_MS: u64 = 10_000;
 
+/// How long a job's return waits for a copy that makes no progress.
+const STALL_MAX_MS: u64 = 30_000;
+
 /// A name counts as this many bytes against an arrival's limit, because chunks may be small.
 const BYTES_PER_NAME: u64 = 64 << 10;
 
@@ -61,11 +64,14 @@ pub struct OutgoingMove {
     copy: CopyProgress,
     /// When the next node last asked for names, or else when the move was announced.
     heard_ms: u64,
+    /// The last value for [`OutgoingMove::on_work_reported`], and when that first came.
+    work: u64,
+    work_changed_ms: u64,
 }
 
 impl OutgoingMove {
     pub fn new(cause: MoveCause, now_ms: u64) -> Self {
-        Self { cause, copy: CopyProgress::NotBegun, heard_ms: now_ms }
+        Self { cause, copy: CopyProgress::NotBegun, heard_ms: now_ms, work: 0, work_changed_ms: now_ms }
     }
 
     /// Notes a request of the next node. Returns true if the copy of the job's memory must begin now.
@@ -80,6 +86,14 @@ impl OutgoingMove {
         begins
     }
 
+    /// Notes a number that changes whenever the next node has learnt of a stored chunk, or has fetched one.
+    pub fn on_work_reported(&mut self, work: u64, now_ms: u64) {
+        if work != self.work {
+            self.work = work;
+            self.work_changed_ms = now_ms;
+        }
+    }
+
     pub fn on_copy_stored(&mut self) {
         self.copy = CopyProgress::Stored;
     }
@@ -87,7 +101,8 @@ impl OutgoingMove {
     /// Returns true while the job's return home has to wait.
     pub fn delays_return(&self, now_ms: u64) -> bool {
         let MoveCause::Return { until_ms } = self.cause else { return false };
-        self.copy != CopyProgress::Fetched && now_ms < until_ms.min(self.heard_ms + SILENCE_MAX_MS)
+        let given_up_ms = (self.heard_ms + SILENCE_MAX_MS).min(self.work_changed_ms + STALL_MAX_MS);
+        self.copy != CopyProgress::Fetched && now_ms < until_ms.min(given_up_ms)
     }
 }
 
@@ -166,6 +181,18 @@ mod tests {
             let mut outgoing = OutgoingMove::new(cause, 0);
             assert_eq!([outgoing.on_request(true, 1), outgoing.on_request(true, 2)], [copies, false]);
             assert!(!outgoing.delays_return(2));
+        }
+    }
+
+    #[test]
+    fn a_return_waits_only_while_the_copy_makes_progress() {
+        for hangs_at_ms in [0, 100_000] {
+            let mut outgoing = OutgoingMove::new(MoveCause::Return { until_ms: LEAD_MAX_S * 1000 }, 0);
+            for now_ms in (0..=hangs_at_ms + STALL_MAX_MS).step_by(500) {
+                outgoing.on_work_reported(now_ms.min(hangs_at_ms), now_ms);
+                outgoing.on_request(false, now_ms);
+                assert_eq!(outgoing.delays_return(now_ms), now_ms < hangs_at_ms + STALL_MAX_MS, "{now_ms}");
+            }
         }
     }
 

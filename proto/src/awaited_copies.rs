@@ -4,7 +4,8 @@
 //! the checkpoint's list, and holds the job's id. So there are no more records than lists.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io::{self, Write},
     path::{Path, PathBuf},
 };
 
@@ -19,10 +20,17 @@ impl AwaitedCopies {
         Self { folder: node_dir.join("awaited-copies") }
     }
 
-    /// `list` is the public name of a list in this node's vault, in hexadecimal.
+    /// `list` is the public name of a list in this node's vault, in hexadecimal. The record is synced, so this blocks.
     pub fn add(&self, list: &str, job: u32) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
-        fs::write(self.folder.join(list), job.to_string())
+        let mut file = File::create(self.folder.join(list))?;
+        file.write_all(job.to_string().as_bytes())?;
+        file.sync_all()?;
+        // The folder of the records may be new too.
+        for folder in self.folder.ancestors().take(2) {
+            File::open(folder)?.sync_all()?;
+        }
+        Ok(())
     }
 
     /// Failure is ignored, because a record that stays only makes `gpun leave` wait.

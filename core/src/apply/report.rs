@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
-    checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
+    checkpoint::{Checkpoint, RESTORES_MAX, UNCOUNTED_RESTORES_MAX, WHY_MAX},
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{NOT_BACK_ON_GPU, ProgressAtExit},
+    moves::{NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
@@ -54,6 +54,8 @@ struct ReportingNode {
     is_lent: bool,
     /// Whether the part has ended because it could not be put on its GPUs, and not by an order of the owner.
     is_off_gpu: bool,
+    /// Whether a process of the part's restore was killed, which says nothing about the checkpoint.
+    was_interrupted: bool,
 }
 
 impl Applier<'_> {
@@ -300,7 +302,10 @@ impl Applier<'_> {
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let is_off_gpu = self.version >= version::SHORTAGES
             && ended.text.as_ref().is_some_and(|text| text.starts_with(NOT_BACK_ON_GPU));
-        let reporter = ReportingNode { id: node, is_lent: self.state.machines.is_lent(&name), name, is_off_gpu };
+        let was_interrupted = self.version >= version::FAST_MOVES
+            && ended.text.as_ref().is_some_and(|text| text.starts_with(RESTORE_INTERRUPTED));
+        let is_lent = self.state.machines.is_lent(&name);
+        let reporter = ReportingNode { id: node, name, is_lent, is_off_gpu, was_interrupted };
 
         let record = attempt.make_mut();
         record.store_part_end(node, now, ended);
@@ -384,6 +389,10 @@ impl Job {
 
     /// Counts a failed restore, and falls back to the previous checkpoint after [`RESTORES_MAX`] of them.
     fn count_failed_restore(&mut self, node: &ReportingNode) {
+        let earlier_tries = self.moved.as_ref().map_or(0, |moved| moved.failed_on.len());
+        if node.was_interrupted && earlier_tries < UNCOUNTED_RESTORES_MAX {
+            return;
+        }
         let Some(checkpoint) = &mut self.checkpoint else { return };
         checkpoint.failed += 1;
         if checkpoint.failed >= RESTORES_MAX {

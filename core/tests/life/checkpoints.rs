@@ -4,10 +4,10 @@ use gpun_core::{
     Digest, JobId, Refusal, TimeLimit,
     checkpoint::{Checkpoint, CheckpointOptions},
     client::Client,
-    command::{Act, EndKind, JobEvent},
+    command::{Act, EndKind, JobEvent, PartEndReport},
     desired::desired,
     job::{Hold, Job, JobState},
-    moves::Course,
+    moves::{Course, RESTORE_INTERRUPTED},
     partition::Partition,
     settings::Settings,
     spec::{JobSpec, WarnSignal},
@@ -136,6 +136,29 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
     world.place(job, &["n1"]);
     world.end("n1", job, 6, EndKind::RestoreFailed, BY_SIGKILL);
     assert_eq!((world.job(job).state, world.job(job).checkpoint.is_none()), (JobState::Preempted, true));
+}
+
+#[test]
+fn interrupted_restores_drop_a_checkpoint_later_than_failed_ones() {
+    // Columns: the entries' version, the node's explanation, and the number of tries that the checkpoint gets.
+    let rows = [
+        (version::FAST_MOVES, RESTORE_INTERRUPTED, 5),
+        (version::FAST_MOVES, "CRIU failed", 2),
+        (version::FAST_MOVES - 1, RESTORE_INTERRUPTED, 2),
+    ];
+    for (entry_version, text, tries) in rows {
+        let mut world = World::new();
+        let job = world.start_job(tasks(1));
+        world.report("n1", job, 1, released_with(world.now, small_checkpoint()));
+        for number in 0..tries {
+            assert!(world.job(job).continues(), "{entry_version} {text} {number}");
+            world.place(job, &["n1"]);
+            let end = ended(world.now, EndKind::RestoreFailed, EXIT_OK);
+            let end = PartEndReport { text: Some(text.to_owned()), ..end };
+            world.report_as_of(entry_version, "n1", job, JobEvent::Ended(end));
+        }
+        assert!(world.job(job).checkpoint.is_none(), "{entry_version} {text}");
+    }
 }
 
 /// Returns the manifests of a job's latest checkpoint and of the one before.

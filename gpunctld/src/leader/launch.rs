@@ -2,6 +2,8 @@
 //!
 //! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
+use std::cell::OnceCell;
+
 use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment, hook_variables},
     text::{array, hostlist, mount::Mount, pattern},
@@ -43,17 +45,35 @@ pub enum AssembleError {
     BlobMissing(JobId),
 }
 
+/// The state from which several launches are assembled. What they have in common is computed at most once.
+pub struct LaunchRound<'a> {
+    pub state: &'a State,
+    cuts_memory: OnceCell<bool>,
+}
+
+impl<'a> LaunchRound<'a> {
+    pub fn new(state: &'a State) -> Self {
+        Self { state, cuts_memory: OnceCell::new() }
+    }
+
+    /// Returns true if all nodes can read checkpoints whose memory is cut by address.
+    fn cuts_memory(&self) -> bool {
+        *self.cuts_memory.get_or_init(|| self.state.nodes().all(|node| reads_cut_memory(&node.inventory.processor)))
+    }
+}
+
 /// Returns the launch of a job's current attempt on one of its nodes.
 ///
 /// The job's first node runs the script, if there is one. The other nodes only hold a container of the same kind, in
 /// which steps can run.
 pub fn assemble(
-    state: &State,
+    round: &LaunchRound<'_>,
     id: JobId,
     node_id: NodeId,
     blobs: &dyn MirrorRead,
     cluster_dir: &str,
 ) -> Result<pb::Launch, AssembleError> {
+    let state = round.state;
     let job = state.job(id).ok_or(AssembleError::NotPlaced(id))?;
     let run = job.run.as_ref().ok_or(AssembleError::NotPlaced(id))?;
     let (node, alloc) = place_on(state, run, node_id).ok_or(AssembleError::NotPlaced(id))?;
@@ -83,7 +103,7 @@ pub fn assemble(
         container.hook_variables.extend(streams.map(|(stream, path)| format!("SLURM_JOB_{stream}={path}")));
     }
     if is_first_node {
-        add_checkpoint(&mut container, state, job);
+        add_checkpoint(&mut container, round, job);
     }
     if !is_first_node || !job.has_batch_script() {
         // The job's output files belong to the script, and steps bring an environment of their own.
@@ -195,16 +215,16 @@ fn node_count(job: &Job) -> u32 {
 }
 
 /// Tells the node to restore the job from its checkpoint, if it has one, and in which format to store new ones.
-fn add_checkpoint(launch: &mut pb::Launch, state: &State, job: &Job) {
+fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
     launch.resume = checkpoint_manifest(job, 0);
     launch.resume_before = checkpoint_manifest(job, 1);
     launch.resume_is_latest = job.continues();
-    launch.cuts_memory = state.nodes().all(|node| reads_cut_memory(&node.inventory.processor));
+    launch.cuts_memory = round.cuts_memory();
     // Restored processes still believe that they are on the node where they first started, so its name is needed.
     if job.checkpoint.is_some()
         && let Some(moved) = &job.moved
         && let Some(first_id) = moved.first_node
-        && let Some(first_node) = state.node(first_id)
+        && let Some(first_node) = round.state.node(first_id)
     {
         launch.first_node = first_node.name.clone();
     }
@@ -517,6 +537,22 @@ mod tests {
         let why_unsaved = Some("no space".to_owned());
         let training = Some(gpun_core::training::MovedTraining { why_unsaved, ..Default::default() });
         assert_eq!(cause_of(&Move { training, ..plain }), "taken back: the last save of its training failed: no space");
+    }
+
+    #[test]
+    fn only_the_first_launch_of_a_round_looks_at_all_nodes() {
+        let state = State::default();
+        let job = gpun_core::testing::job();
+        let mut launch = pb::Launch::default();
+        let mut round = LaunchRound::new(&state);
+        assert_eq!(round.cuts_memory.get(), None);
+        add_checkpoint(&mut launch, &round, &job);
+        assert!(launch.cuts_memory);
+
+        // Another look at the nodes would give true again.
+        *round.cuts_memory.get_mut().unwrap() = false;
+        add_checkpoint(&mut launch, &round, &job);
+        assert!(!launch.cuts_memory);
     }
 
     #[test]

@@ -33,7 +33,7 @@ use super::{
     chunk_names,
     event::{LoopEvent, MeasurementSender},
     feed::{NodeFeed, attempt_of},
-    launch,
+    launch::{self, LaunchRound},
     mail::{self, Mail},
     pending::PendingRequests,
     placements,
@@ -240,12 +240,14 @@ impl Shell {
         }
         let step = self.leader.step(&state, event, now);
         self.wake_at = step.wake_ms.map(|ms| self.started + Duration::from_millis(ms));
+        let round = LaunchRound::new(&state);
         for act in step.acts {
-            self.carry_out(&state, act);
+            self.carry_out(&round, act);
         }
     }
 
-    fn carry_out(&mut self, state: &State, act: Act) {
+    fn carry_out(&mut self, round: &LaunchRound<'_>, act: Act) {
+        let state = round.state;
         match act {
             Act::Propose(command) => {
                 warn_if_notable(state, &command);
@@ -260,7 +262,7 @@ impl Shell {
                     && let Some(feed) = self.feeds.get_mut(&node)
                 {
                     feed.update(state, *document, &launches);
-                    self.sync_node(state, node);
+                    self.sync_node(round, node);
                 }
             }
         }
@@ -511,10 +513,10 @@ impl Shell {
     ///
     /// Documents and beats share one queue. A beat that overtook a document would let the node resume a job that runs
     /// elsewhere.
-    fn sync_node(&mut self, state: &State, node: NodeId) {
+    fn sync_node(&mut self, round: &LaunchRound<'_>, node: NodeId) {
         let Some(outlet) = self.outlets.get(&node).cloned() else { return };
         let Some(mut feed) = self.feeds.remove(&node) else { return };
-        let launches = feed.take_launches(state, |(job, _)| self.assemble_launch(state, job, node));
+        let launches = feed.take_launches(round.state, |(job, _)| self.assemble_launch(round, job, node));
         for launch in &launches {
             // A node that was restarted may lose an inherited attempt, which must not count as a failed start.
             if !feed.is_inherited(attempt_of(launch)) {
@@ -544,14 +546,16 @@ impl Shell {
         let waiting = self.feeds.iter().filter(|(_, feed)| feed.has_waiting_launches());
         let nodes: Vec<NodeId> = waiting.map(|(node, _)| *node).collect();
         let applied = self.store.view();
+        let round = LaunchRound::new(&applied.view);
         for node in nodes {
-            self.sync_node(&applied.view, node);
+            self.sync_node(&round, node);
         }
     }
 
     /// Assembles a launch, and adds the nodes' addresses, which are not in the replicated state.
-    fn assemble_launch(&self, state: &State, job: JobId, node: NodeId) -> Option<pb::Launch> {
-        match launch::assemble(state, job, node, &*self.store.mirror(), &self.cluster_dir) {
+    fn assemble_launch(&self, round: &LaunchRound<'_>, job: JobId, node: NodeId) -> Option<pb::Launch> {
+        let state = round.state;
+        match launch::assemble(round, job, node, &*self.store.mirror(), &self.cluster_dir) {
             Ok(launch) => Some(pb::Launch {
                 hosts: self.hosts_of(state, job),
                 resume_at: self.checkpoint_source(state, job, node).map(|at| at.to_string()).unwrap_or_default(),

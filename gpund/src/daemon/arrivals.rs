@@ -58,7 +58,7 @@ struct ExpectedJob {
 struct FetchThread {
     /// `None` ends the fetch, and keeps the spool.
     announcements: Option<UnboundedSender<Announcement>>,
-    is_idle: Arc<AtomicBool>,
+    fetch: Arc<AheadFetch>,
     _keeps_spool: mpsc::Sender<()>,
 }
 
@@ -77,8 +77,10 @@ impl ExpectedJob {
 
     fn request(&self) -> pb::AskChunkNames {
         let JournalPosition { round, index } = self.reader.next_position();
-        let is_idle = self.thread.as_ref().is_none_or(|thread| thread.is_idle.load(Ordering::Relaxed));
-        pb::AskChunkNames { job_id: self.order.expected.job.0, round, index, is_idle, ..pb::AskChunkNames::default() }
+        let is_idle = self.thread.as_ref().is_none_or(|thread| thread.fetch.is_idle.load(Ordering::Relaxed));
+        let fetched_bytes = self.thread.as_ref().map_or(0, |thread| thread.fetch.room.bytes());
+        let job_id = self.order.expected.job.0;
+        pb::AskChunkNames { job_id, round, index, is_idle, fetched_bytes, ..pb::AskChunkNames::default() }
     }
 }
 
@@ -157,19 +159,19 @@ impl Daemon {
         let free_share = disk.blocks_available().saturating_mul(disk.fragment_size()) / FREE_SPACE_DIVISOR;
         let all_bytes_max = self.owners_disk_cap().map_or(free_share, |cap| cap.min(free_share));
         let place = self.vault_of(order);
-        let is_idle = Arc::new(AtomicBool::new(false));
-        let fetch = AheadFetch {
+        let fetch = Arc::new(AheadFetch {
             is_vault_local: !order.is_sealed && is_on_local_disk(Path::new(&place.at)),
             place,
             source,
             spool: Spool::of(&self.site.node_dir, job.0),
             room: SpoolRoom::new(order.bytes_max, self.arrivals.spooled_bytes.clone(), all_bytes_max),
-            is_idle: is_idle.clone(),
-        };
+            is_idle: Arc::new(AtomicBool::new(false)),
+        });
+        let shared = Arc::clone(&fetch);
         let (sender, announcements) = unbounded_channel();
         let (keeps_spool, released) = mpsc::channel();
-        std::thread::Builder::new().spawn(move || fetch_and_clean_up(job, &fetch, announcements, &released))?;
-        Ok(FetchThread { announcements: Some(sender), is_idle, _keeps_spool: keeps_spool })
+        std::thread::Builder::new().spawn(move || fetch_and_clean_up(job, &shared, announcements, &released))?;
+        Ok(FetchThread { announcements: Some(sender), fetch, _keeps_spool: keeps_spool })
     }
 
     fn vault_of(&self, order: &Arrival) -> VaultLocation {

@@ -193,6 +193,7 @@ impl Daemon {
         }
         let wanted = JournalPosition { round: request.round, index: request.index };
         let piece = JournalPiece::read(self.disk.job_dir(key).path(), wanted).unwrap_or_default();
+        announced.progress.on_work_reported(request.index.wrapping_add(request.fetched_bytes), clock::boot_ms());
         let is_saving = announced.progress.cause == MoveCause::Saving;
         if announced.progress.on_request(request.is_idle && piece.names.is_empty(), clock::boot_ms()) {
             let task = CopyTask(tokio::spawn(run_copy(key, self.copy_command(key))));

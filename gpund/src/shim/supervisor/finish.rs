@@ -38,10 +38,7 @@ impl Supervisor<'_> {
     /// Removes the job's processes and cgroups, and enters [`Phase::Ended`], which must not be reported before
     /// [`Supervisor::conclude`]. The job's files are left for [`Supervisor::remove_files`].
     pub(super) fn finish(&mut self, outcome: Outcome) {
-        // A list that it stored after the attempt's end would not be released.
-        if let Some(replicator) = self.replicator.take() {
-            let _ = self.sys.kill(replicator, libc::SIGKILL);
-        }
+        self.end_replication();
         let mut record = self.build_record(outcome);
         self.vacate_gpus(&mut record);
         if let Err(error) = release_resources(self.sys, &self.spec, &self.cgroups) {

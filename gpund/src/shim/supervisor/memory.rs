@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_node::phase::{ExitKind, ExitRecord};
 
 use super::Supervisor;
@@ -56,7 +57,8 @@ impl Supervisor<'_> {
         record.kind = ExitKind::NodeFailed;
         // The flag would tell the user that the job has exceeded its own limit.
         record.oom = false;
-        record.reason =
-            Some(format!("{} ran out of memory, although the job was within its limit", self.spec.node_name));
+        let reason = format!("{} ran out of memory, although the job was within its limit", self.spec.node_name);
+        let was_restoring = self.is_restore() && record.started_ms == 0;
+        record.reason = Some(if was_restoring { format!("{RESTORE_INTERRUPTED}: {reason}") } else { reason });
     }
 }

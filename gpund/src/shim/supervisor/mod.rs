@@ -40,6 +40,7 @@ mod finish;
 mod gpus;
 mod lease;
 mod memory;
+mod replicator;
 mod sealed;
 mod start;
 mod training;
@@ -127,8 +128,7 @@ pub struct Supervisor<'a> {
     lease: lease::Lease,
     sidecars: sealed::Sidecars,
     parking: Option<gpus::Parking>,
-    /// The pid of the child that copies a restored job's checkpoint into this node's vault.
-    replicator: Option<i32>,
+    replication: replicator::Replication,
     /// Set while a job with `--checkpoint=training` runs.
     trainings: Option<training::Trainings>,
     /// The ranks of such a job on this node have all reported the end of their fits.
@@ -200,7 +200,7 @@ impl<'a> Supervisor<'a> {
             lease: lease::Lease::default(),
             sidecars: sealed::Sidecars::default(),
             parking: None,
-            replicator: None,
+            replication: replicator::Replication::NotNeeded,
             trainings: None,
             have_fits_finished: false,
             prologs: VecDeque::new(),
@@ -272,10 +272,7 @@ impl<'a> Supervisor<'a> {
             self.complete_parking(&parking);
             return false;
         }
-        if self.replicator.take_if(|pid| *pid == child.pid).is_some() {
-            return false;
-        }
-        if self.sidecars.forget(child.pid) || self.on_delivery_exit(&child) {
+        if self.on_replicator_exit(&child) || self.sidecars.forget(child.pid) || self.on_delivery_exit(&child) {
             return false;
         }
         match &self.phase {

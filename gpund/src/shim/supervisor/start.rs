@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use gpun_core::moves::RESTORE_INTERRUPTED;
 use gpun_init::Order;
 use gpun_node::phase::{Leaving, Phase, Running};
 
@@ -18,8 +19,8 @@ use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::shim::hooks;
-use crate::sys::ReapedChild;
 use crate::sys::process::start_ticks;
+use crate::sys::{ReapedChild, Sys};
 
 impl Supervisor<'_> {
     /// Begins the launch. If that fails, the attempt is cleaned up and ends. `log_start` is the log's present length.
@@ -114,9 +115,7 @@ impl Supervisor<'_> {
             // A Rust program aborts when an allocation fails or a stack overflows.
             (_, libc::SIGABRT) => PrepareError::request("the image is damaged, or unpacking it needs too much memory"),
             (_, 0) => PrepareError::node(self.last_log_line()),
-            (_, signal) => {
-                PrepareError::node(format!("the process that unpacks the image was killed by signal {signal}"))
-            }
+            (_, signal) => self.interruption("the process that unpacks the image", signal),
         };
         self.fail_start(error);
     }
@@ -135,9 +134,19 @@ impl Supervisor<'_> {
             return self.create_container();
         }
         let what = if self.is_restore() { "checkpoint" } else { "workspace" };
+        let (_, signal) = child.code_signal();
+        if signal != 0 {
+            return self.fail_start(self.interruption(&format!("the process that fetches its {what}"), signal));
+        }
         let reason = format!("cannot read its {what}: {}", self.last_log_line());
         let is_short = child.code_signal() == (EXIT_SHORTAGE, 0);
         self.fail_start(if is_short { PrepareError::shortage(reason) } else { PrepareError::node(reason) });
+    }
+
+    /// Returns the error for a child that was killed, which says nothing about the job's checkpoint.
+    fn interruption(&self, child_name: &str, signal: i32) -> PrepareError {
+        let reason = format!("{child_name} was killed by signal {signal}");
+        PrepareError::node(if self.is_restore() { format!("{RESTORE_INTERRUPTED}: {reason}") } else { reason })
     }
 
     /// Returns true if this attempt continues from a checkpoint.
@@ -205,9 +214,8 @@ impl Supervisor<'_> {
         if !has_succeeded(child) {
             self.restore_failure = match child.code_signal() {
                 (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
-                (_, 0) => Some(Leaving::NotRestored),
-                // The runtime was killed, so the job may have run for a moment.
-                _ => None,
+                (_, signal) if signal != 0 && may_have_resumed(self.sys, &self.spec) => None,
+                _ => Some(Leaving::NotRestored),
             };
             return self.fail_start(self.explain_runtime_failure(child));
         }
@@ -230,7 +238,7 @@ impl Supervisor<'_> {
     fn explain_runtime_failure(&self, child: &ReapedChild) -> PrepareError {
         let (code, signal) = child.code_signal();
         if signal != 0 {
-            return PrepareError::node(format!("the OCI runtime was killed by signal {signal}"));
+            return self.interruption("the OCI runtime", signal);
         }
         if self.is_restore() && code == EXIT_SHORTAGE {
             return PrepareError::shortage(self.last_log_line());
@@ -265,16 +273,6 @@ impl Supervisor<'_> {
         }
     }
 
-    fn start_replicator(&mut self) {
-        if !checkpoint::needs_replica(self.sys, &self.dir) {
-            return;
-        }
-        match self.spawn_shim(ShimMode::Replicate, &[]) {
-            Ok(pid) => self.replicator = Some(pid),
-            Err(error) => log(&format!("the job's last checkpoint stays on the node that saved it: {}", error.reason)),
-        }
-    }
-
     /// Enters [`Phase::Running`], and catches up on what happened while the container was created.
     pub(super) fn enter_running(&mut self, running: Running) {
         let init_pid = running.init_pid;
@@ -299,7 +297,7 @@ impl Supervisor<'_> {
         }
         if self.is_restore() {
             self.raise_oom_scores();
-            self.start_replicator();
+            self.begin_replication();
             // The job may have been saved while process 1 was open to inspection.
             self.queued_orders.push_front(Order::Open(false));
             self.queued_orders.push_front(Order::Notice);
@@ -307,5 +305,39 @@ impl Supervisor<'_> {
         while let Some(order) = self.queued_orders.pop_front() {
             let _ = self.sys.order(init_pid, order);
         }
+    }
+}
+
+/// Returns whether a job may have run for a moment although the runtime that restored it was killed.
+///
+/// CRIU resumes the processes only on runc's answer, and runc writes `state.json` before it answers. Nothing is known
+/// of other runtimes.
+fn may_have_resumed(sys: &dyn Sys, spec: &LaunchSpec) -> bool {
+    let state_file = spec.runc_root.join(spec.container_id()).join("state.json");
+    let has_no_state = sys.kind(&state_file).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    !(spec.runc.ends_with("runc") && has_no_state)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::launch::testing;
+    use crate::sys::Linux;
+
+    #[test]
+    fn a_job_has_not_run_if_runc_was_killed_before_it_wrote_its_state() {
+        let root = tempfile::tempdir().unwrap();
+        let with_runtime =
+            |program: &str| LaunchSpec { runc: program.into(), runc_root: root.path().into(), ..testing::spec() };
+        let runc = with_runtime("/usr/sbin/runc");
+        assert!(!may_have_resumed(&Linux, &runc));
+        assert!(may_have_resumed(&Linux, &with_runtime("/usr/bin/crun")));
+
+        let folder = root.path().join(runc.container_id());
+        fs::create_dir(&folder).unwrap();
+        fs::write(folder.join("state.json"), "{}").unwrap();
+        assert!(may_have_resumed(&Linux, &runc));
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::{FRAME_MAX_BYTES, NO_OBJECT, OBJECT_FOLLOWS, OBJECT_TIMEOUT};
 use crate::checkpoint::vault::place::VaultBackend;
-use crate::checkpoint::vault::{CHUNKS, LISTS, ObjectParts, object_limit};
+use crate::checkpoint::vault::{CHUNKS, LISTS, ObjectParts, object_limit, run_blocking};
 use crate::launch::spec::VaultLocation;
 
 /// Most objects of a series that are read from the disk while one is being sent. This bounds the memory that a peer
@@ -120,8 +120,10 @@ impl VaultServer {
 
     /// Records that another node has yet to copy one of this vault's lists. Returns false if that is not possible.
     async fn await_copy(&self, list: &Hash, job: u32) -> bool {
-        let Some(awaited) = &self.awaited else { return false };
-        matches!(self.backend.written_at(LISTS, list).await, Ok(Some(_))) && awaited.add(&list.to_hex(), job).is_ok()
+        let Some(awaited) = self.awaited.clone() else { return false };
+        let name = list.to_hex();
+        let is_stored = matches!(self.backend.written_at(LISTS, list).await, Ok(Some(_)));
+        is_stored && run_blocking(move || awaited.add(&name, job)).await.is_ok()
     }
 
     fn stop_awaiting(&self, list: &Hash) {
