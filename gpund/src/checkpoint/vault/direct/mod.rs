@@ -12,7 +12,9 @@
 //! | `server` | answers requests |
 //! | `peer` | keeps the connection to another node, and sends requests on it |
 //! | `route` | opens that connection, directly or through the controller |
+//! | `error` | names the failures of `peer` and `route` |
 
+mod error;
 mod peer;
 mod route;
 mod server;

@@ -14,6 +14,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
+use super::error::PeerError;
 use super::route::{Route, open_any};
 use super::{NO_OBJECT, OBJECT_FOLLOWS, OBJECT_TIMEOUT};
 use crate::checkpoint::vault::error::Unreachable;
@@ -131,7 +132,7 @@ impl VaultPeer {
         match &*state {
             PeerState::Connected(transport) if transport.is_open() => return Ok(transport.clone()),
             PeerState::Failed { at, why } if at.elapsed() < FAILURE_LIFETIME => {
-                return Err(io::Error::other(why.clone()));
+                return Err(PeerError::FailedRecently(why.clone()).into());
             }
             _ => {}
         }
@@ -171,12 +172,12 @@ impl Transport {
         match self {
             Self::Series(queue) => {
                 let (waiter, answer) = oneshot::channel();
-                queue.send(QueuedRequest { request, waiter }).await.map_err(|_| connection_broke())?;
+                queue.send(QueuedRequest { request, waiter }).await.map_err(|_| PeerError::ConnectionBroke)?;
                 let answer = tokio::select! {
                     biased;
-                    answer = answer => answer.unwrap_or_else(|_| Err(connection_broke())),
+                    answer = answer => answer.unwrap_or_else(|_| Err(PeerError::ConnectionBroke.into())),
                     // A request that is queued just as the task ends is neither answered nor dropped.
-                    () = queue.closed() => Err(connection_broke()),
+                    () = queue.closed() => Err(PeerError::ConnectionBroke.into()),
                 };
                 if answer.is_err() {
                     // The task is about to end, and a second try must not find its queue.
@@ -185,7 +186,7 @@ impl Transport {
                 answer
             }
             Self::OneByOne { route, connections } => {
-                let _place = connections.acquire().await.map_err(|_| connection_broke())?;
+                let _place = connections.acquire().await.map_err(|_| PeerError::ConnectionBroke)?;
                 let answer = within_object_timeout(exchange_alone(route.clone(), at, request)).await;
                 answer.inspect_err(|_| connections.close())
             }
@@ -234,12 +235,12 @@ async fn read_answer(from: &mut (impl AsyncRead + Unpin), limit: u64) -> io::Res
     if !read_has_object(from).await? {
         return Ok(None);
     }
-    let size = from.read_u64_le().await.map_err(|_| connection_broke())?;
+    let size = from.read_u64_le().await.map_err(|_| PeerError::ConnectionBroke)?;
     if size > limit {
-        return Err(too_large());
+        return Err(PeerError::ObjectTooLarge.into());
     }
     let object = read_at_most(from, size).await?;
-    if (object.len() as u64) < size { Err(connection_broke()) } else { Ok(Some(object)) }
+    if (object.len() as u64) < size { Err(PeerError::ConnectionBroke.into()) } else { Ok(Some(object)) }
 }
 
 /// Sends a request on a connection of its own, whose end is the end of the answer.
@@ -251,15 +252,15 @@ async fn exchange_alone(route: Route, at: SocketAddr, request: StepObject) -> io
         return Ok(None);
     }
     let object = read_at_most(&mut stream, limit + 1).await?;
-    if object.len() as u64 > limit { Err(too_large()) } else { Ok(Some(object)) }
+    if object.len() as u64 > limit { Err(PeerError::ObjectTooLarge.into()) } else { Ok(Some(object)) }
 }
 
 /// Reads the first byte of an answer.
 async fn read_has_object(from: &mut (impl AsyncRead + Unpin)) -> io::Result<bool> {
-    match from.read_u8().await.map_err(|_| connection_broke())? {
+    match from.read_u8().await.map_err(|_| PeerError::ConnectionBroke)? {
         OBJECT_FOLLOWS => Ok(true),
         NO_OBJECT => Ok(false),
-        _ => Err(io::Error::other("its answer is not valid")),
+        _ => Err(PeerError::InvalidAnswer.into()),
     }
 }
 
@@ -285,12 +286,4 @@ fn request_frame(request: StepObject) -> Vec<u8> {
 /// Returns the size of the longest object that may answer a request.
 fn size_limit(request: &StepObject) -> u64 {
     if request.forget.is_empty() { object_limit(if request.list { LISTS } else { CHUNKS }) } else { 0 }
-}
-
-fn connection_broke() -> io::Error {
-    io::Error::other("the connection broke")
-}
-
-fn too_large() -> io::Error {
-    io::Error::other("it sends an object that is larger than allowed")
 }

@@ -16,6 +16,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::FRAME_MAX_BYTES;
+use super::error::PeerError;
 
 /// How long the direct route is tried alone. A firewall that drops packets shows only by its silence.
 const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
@@ -58,10 +59,10 @@ impl Route {
                 Ok(OpenConnection { stream, route: self, answers_series: challenge.answers_series })
             }
             Some(from_step::Message::Busy(why)) if why.starts_with(EARLIER_CONTROLLERS_REFUSAL) => {
-                Err(io::Error::other("its version does not relay checkpoints"))
+                Err(PeerError::RelayUnsupported.into())
             }
-            Some(from_step::Message::Busy(why)) => Err(io::Error::other(why)),
-            _ => Err(io::Error::other("it is not a node, or runs another version")),
+            Some(from_step::Message::Busy(why)) => Err(PeerError::Refused(why).into()),
+            _ => Err(PeerError::NotANode.into()),
         }
     }
 }
@@ -74,18 +75,18 @@ pub(super) async fn open_any(at: SocketAddr, relay: Option<&Path>) -> io::Result
     if let Ok(opened) = timeout(DIRECT_HEAD_START, &mut direct).await {
         return match opened {
             Ok(connection) => Ok(connection),
-            Err(direct_error) => relayed.await.map_err(|error| no_route(&direct_error, &error)),
+            Err(direct_error) => relayed.await.map_err(|error| no_route(direct_error, error)),
         };
     }
     tokio::select! {
         biased;
         opened = &mut direct => match opened {
             Ok(connection) => Ok(connection),
-            Err(direct_error) => relayed.await.map_err(|error| no_route(&direct_error, &error)),
+            Err(direct_error) => relayed.await.map_err(|error| no_route(direct_error, error)),
         },
         opened = &mut relayed => match opened {
             Ok(connection) => Ok(connection),
-            Err(relay_error) => direct.await.map_err(|error| no_route(&error, &relay_error)),
+            Err(relay_error) => direct.await.map_err(|error| no_route(error, relay_error)),
         },
     }
 }
@@ -101,9 +102,9 @@ async fn request_relay(socket: &Path, at: SocketAddr) -> io::Result<UnixStream> 
 
 /// A node that has too many connections closes a new one without a word.
 fn explain_early_end(error: io::Error) -> io::Error {
-    if error.kind() == io::ErrorKind::UnexpectedEof { io::Error::other("it closed the connection") } else { error }
+    if error.kind() == io::ErrorKind::UnexpectedEof { PeerError::ClosedBeforeChallenge.into() } else { error }
 }
 
-fn no_route(direct: &io::Error, relayed: &io::Error) -> io::Error {
-    io::Error::other(format!("{direct}; through the controller: {relayed}"))
+fn no_route(direct: io::Error, relayed: io::Error) -> io::Error {
+    PeerError::NoRoute { direct, relayed }.into()
 }
