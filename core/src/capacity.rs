@@ -104,7 +104,7 @@ impl JobSpec {
 
     /// Returns what Slurm lists in place of [`Self::nodes_needed`] for a job that has been held since its submission.
     ///
-    /// That estimate ignores `overcommit` and `cpus_total`, and for plain tasks also the job's most nodes.
+    /// Slurm's estimate then ignores `overcommit` and `cpus_total`, and for plain tasks also the job's most nodes.
     pub fn nodes_needed_while_held(&self, cpus: u32) -> u32 {
         let nodes = self.nodes_for_tasks(self.ntasks.unwrap_or(0), cpus);
         if self.has_plain_tasks() { nodes.max(self.nodes_min()) } else { self.within_node_range(nodes) }

@@ -691,16 +691,16 @@ impl<L> Node<L> {
 }
 
 fn signal_commands(signal: i32, scope: SignalScope) -> Vec<ShimCommand> {
-    let send = |to| ShimCommand::Signal { signal, to };
-    match scope {
+    let targets = match scope {
         // `Kill` also reaches the processes that are forked meanwhile.
-        SignalScope::All if signal == SIGKILL => vec![ShimCommand::Kill],
-        SignalScope::All if signal == SIGSTOP || signal == SIGCONT => vec![send(Target::All)],
+        SignalScope::All if signal == SIGKILL => return vec![ShimCommand::Kill],
+        SignalScope::All if signal == SIGSTOP || signal == SIGCONT => vec![Target::All],
         // As in Slurm, the children of a step's tasks are spared.
-        SignalScope::All => vec![send(Target::Steps), send(Target::Group)],
-        SignalScope::Batch => vec![send(Target::Script)],
-        SignalScope::Steps => vec![send(Target::Steps)],
-    }
+        SignalScope::All => vec![Target::Steps, Target::Group],
+        SignalScope::Batch => vec![Target::Script],
+        SignalScope::Steps => vec![Target::Steps],
+    };
+    targets.into_iter().map(|to| ShimCommand::Signal { signal, to }).collect()
 }
 
 #[cfg(test)]

@@ -11,17 +11,22 @@ use crate::{
     timeline::{NEVER, TimeWindow},
 };
 
+impl NodeShare {
+    fn excludes(&self, tenant: Tenant) -> bool {
+        // A share that counts no job is only a part of one, such as the CPUs that a suspended job lends.
+        self.jobs > 0 && self.tenant.excludes(tenant)
+    }
+}
+
 impl NodeTable<'_> {
     /// Returns true if a job that must not share a node with `tenant` is on it at some time in a window.
     pub fn is_excluded(&self, tenant: Tenant, slot: u32, window: TimeWindow<'_>) -> bool {
         if !self.has_exclusive_users || window.from == NEVER {
             return false;
         }
-        // A share that counts no job is only a part of one, such as the CPUs that a suspended job lends.
-        let excludes = |share: &NodeShare| share.jobs > 0 && share.tenant.excludes(tenant);
         for hold in self.holds_on(slot) {
             let begins_within = window.from < hold.start && hold.start < window.until;
-            if (begins_within || hold.covers(window.from)) && excludes(&hold.share) {
+            if (begins_within || hold.covers(window.from)) && hold.share.excludes(tenant) {
                 return true;
             }
         }
@@ -30,7 +35,7 @@ impl NodeTable<'_> {
         }
         let running = self.releases_on(slot).filter(|release| !release.has_happened(window.from, window.gone));
         let victims = window.gone.and_then(|gone| gone.get(&slot)).into_iter().flatten();
-        let preempted = victims.filter(|release| window.from < release.end && excludes(&release.share)).count();
-        running.filter(|release| excludes(&release.share)).count() > preempted
+        let preempted = victims.filter(|release| window.from < release.end && release.share.excludes(tenant)).count();
+        running.filter(|release| release.share.excludes(tenant)).count() > preempted
     }
 }

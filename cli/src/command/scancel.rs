@@ -268,11 +268,11 @@ fn report_waiting_tasks(client: &mut BlockingClient, options: &Options, targets:
     for target in targets.iter().filter(|target| matches!(target.act(options), Act::Signal { .. })) {
         // The signal's own reply reports a job that cannot be looked up.
         let Ok(listed) = controller::list_jobs(client, &controller::request_jobs([&target.jobs])) else { continue };
-        let tasks = || listed.jobs.iter().filter(|view| view.job.array.is_some());
-        if !tasks().any(|view| view.job.state != JobState::Pending && !view.job.state.is_final()) {
+        let tasks: Vec<_> = listed.jobs.iter().filter(|view| view.job.array.is_some()).collect();
+        if !tasks.iter().any(|view| view.job.state != JobState::Pending && !view.job.state.is_final()) {
             continue;
         }
-        for view in tasks().filter(|view| view.job.state == JobState::Pending) {
+        for view in tasks.iter().filter(|view| view.job.state == JobState::Pending) {
             complain(&format!("scancel: error: Kill job error on job id {}: {TRY_AGAIN}", shown_id(&view.job)));
             status = TRY_AGAIN_STATUS;
         }

@@ -70,9 +70,12 @@ impl Environment {
 
     /// Returns whether the variable has a size of `mib` already, perhaps with a unit as in `1G`.
     fn has_size(&self, name: &[u8], mib: &[u8]) -> bool {
-        let parse = |size: &[u8]| memory::parse_mib(&String::from_utf8_lossy(size)).ok();
-        self.0.iter().any(|(existing, size)| existing == name && parse(size) == parse(mib))
+        self.0.iter().any(|(existing, size)| existing == name && parse_size_mib(size) == parse_size_mib(mib))
     }
+}
+
+fn parse_size_mib(size: &[u8]) -> Option<u64> {
+    memory::parse_mib(&String::from_utf8_lossy(size)).ok()
 }
 
 /// Returns the `NAME=value` entries that all tasks of a step share.

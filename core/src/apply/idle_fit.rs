@@ -139,9 +139,8 @@ impl<'a> IdleFit<'a> {
         }
         // Listing a node's parts is slow, and most requests fit on the first few nodes of a large partition.
         let first_count = self.nodes_min.saturating_mul(2).saturating_add(FIRST_NODES);
-        let candidates = || nodes().filter(|node| self.capacity_of(node).is_some());
-        if candidates().nth(first_count).is_some() {
-            let first_others = candidates().filter(|node| !self.is_required(node)).take(first_count);
+        if nodes().filter(|node| self.is_usable(node)).nth(first_count).is_some() {
+            let first_others = nodes().filter(|node| self.is_usable(node) && !self.is_required(node)).take(first_count);
             let required = nodes().filter(|node| self.is_required(node)).take(self.required.len());
             // The clone has its own steps, so this try takes none from the full search.
             if self.clone().fits_by_search(required.chain(first_others)) {
@@ -216,7 +215,7 @@ impl<'a> IdleFit<'a> {
         nodes.sort_by(|a, b| {
             a.inventory.weight.cmp(&b.inventory.weight).then_with(|| natural::compare(&a.name, &b.name))
         });
-        nodes.split(|node| self.capacity_of(node).is_none()).map(<[_]>::to_vec).collect()
+        nodes.split(|node| !self.is_usable(node)).map(<[_]>::to_vec).collect()
     }
 
     /// Returns true if the job fits on a stretch of `run`.
@@ -243,6 +242,10 @@ impl<'a> IdleFit<'a> {
 
     fn is_required(&self, node: &Node) -> bool {
         self.required.contains(node.name.as_str())
+    }
+
+    fn is_usable(&self, node: &Node) -> bool {
+        self.capacity_of(node).is_some()
     }
 
     /// Returns what an idle node can hold of the job, or `None` if it cannot be one of the job's nodes.

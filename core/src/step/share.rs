@@ -221,16 +221,21 @@ impl StepSpec {
         // A default for each CPU can add up to more than the job has, and so can one from before a move.
         let is_exact = matches!(inherited, MemoryRequest::PerNode(_)) || job.spec.memory != MemoryRequest::Default;
         let refuses_more = is_exact && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none());
-        let differs_from = |alloc: &NodeAlloc| {
-            let mib = own_memory(inherited, alloc.cpus.len(), gpu_count(&alloc.gres)).unwrap_or(0);
-            let has_mib = alloc.memory.0;
-            mib > 0 && has_mib > 0 && (mib < has_mib || (mib > has_mib && refuses_more))
-        };
-        if self.memory == MemoryRequest::Default && !may_be_jobs && allocs.iter().all(differs_from) {
+        if self.memory == MemoryRequest::Default
+            && !may_be_jobs
+            && allocs.iter().all(|alloc| memory_differs(inherited, alloc, refuses_more))
+        {
             self.memory = inherited;
         }
         Ok(())
     }
+}
+
+/// Returns true if `request` is for less memory than the job has on a node. More counts only with `refuses_more`.
+fn memory_differs(request: MemoryRequest, alloc: &NodeAlloc, refuses_more: bool) -> bool {
+    let mib = own_memory(request, alloc.cpus.len(), gpu_count(&alloc.gres)).unwrap_or(0);
+    let has_mib = alloc.memory.0;
+    mib > 0 && has_mib > 0 && (mib < has_mib || (mib > has_mib && refuses_more))
 }
 
 /// Returns a step's own memory in MiB on a node where it has these CPUs and GPUs. `None` means that it shares the job's.

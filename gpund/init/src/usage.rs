@@ -20,11 +20,8 @@ pub struct ResourceUsage {
 impl ResourceUsage {
     /// Raises the bytes to those in the text of `/proc/PID/io`.
     pub fn add_io_counters(&mut self, text: &str) {
-        let counter = |label: &str| -> u64 {
-            text.lines().find_map(|line| line.strip_prefix(label)?.trim().parse().ok()).unwrap_or(0)
-        };
-        self.read_bytes = self.read_bytes.max(counter("rchar:"));
-        self.written_bytes = self.written_bytes.max(counter("wchar:"));
+        self.read_bytes = self.read_bytes.max(io_counter(text, "rchar:"));
+        self.written_bytes = self.written_bytes.max(io_counter(text, "wchar:"));
     }
 
     /// Returns the fields in their order, separated by blanks.
@@ -40,6 +37,10 @@ impl ResourceUsage {
         };
         Some(Self { max_rss_kib, user_us, system_us, major_faults, read_bytes, written_bytes })
     }
+}
+
+fn io_counter(text: &str, label: &str) -> u64 {
+    text.lines().find_map(|line| line.strip_prefix(label)?.trim().parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

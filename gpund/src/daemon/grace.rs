@@ -154,8 +154,11 @@ impl Daemon {
         }
         let all: Vec<SaveNeed> = needs.values().copied().collect();
         let speed = timing::save_speed(&self.site.node_dir);
-        let forecast = |need: SaveNeed| DumpForecast { bytes: need.bytes(), time: speed.time_for(need, &all) };
-        needs.into_iter().map(|(key, need)| (key, forecast(need))).collect()
+        let mut forecasts = BTreeMap::new();
+        for (key, need) in needs {
+            forecasts.insert(key, DumpForecast { bytes: need.bytes(), time: speed.time_for(need, &all) });
+        }
+        forecasts
     }
 
     /// Returns `None` for a job that does not run, or that is known not to be dumped.
@@ -190,7 +193,10 @@ impl Daemon {
         let mut limit = Duration::ZERO;
         for guest in answer.guests.iter_mut().filter(|guest| !guest.gone) {
             let key = Key::new(guest.job_id, guest.attempt);
-            let Some(held) = self.node.ledger.view.held.get(&key).filter(|_| self.node.runs(key)) else { continue };
+            if !self.node.runs(key) {
+                continue;
+            }
+            let Some(held) = self.node.ledger.view.held.get(&key) else { continue };
             let forecast = forecasts.get(&key);
             if let Some(forecast) = forecast {
                 guest.save_ms = Some(forecast.time.as_millis() as u64);

@@ -62,12 +62,16 @@ fn is_leaving(guest: &Guest) -> bool {
 
 /// Returns the drained GPUs that a job has released, and that no other job shares.
 fn released_gpus(state: &OwnerAnswer) -> BTreeSet<u32> {
-    let is_occupied = |gpu: &u32| {
-        state.guests.iter().any(|guest| guest.gpus.contains(gpu) && !guest.gone && !guest.has_released_gpus)
-    };
-    let is_drained = |gpu: &u32| state.gpus.is_empty() || state.gpus.contains(gpu);
     let released = state.guests.iter().filter(|guest| guest.has_released_gpus).flat_map(|guest| &guest.gpus);
-    released.copied().filter(|gpu| is_drained(gpu) && !is_occupied(gpu)).collect()
+    released.copied().filter(|&gpu| is_drained(state, gpu) && !is_occupied(state, gpu)).collect()
+}
+
+fn is_drained(state: &OwnerAnswer, gpu: u32) -> bool {
+    state.gpus.is_empty() || state.gpus.contains(&gpu)
+}
+
+fn is_occupied(state: &OwnerAnswer, gpu: u32) -> bool {
+    state.guests.iter().any(|guest| guest.gpus.contains(&gpu) && !guest.gone && !guest.has_released_gpus)
 }
 
 fn release_line(node: &str, gpus: &[u32], elapsed: Duration) -> String {

@@ -74,9 +74,13 @@ pub(super) fn uses_last_signal(statuses: &BTreeMap<i32, String>, cuda_pids: &[i3
 }
 
 fn descends_from(pid: i32, ancestors: &[i32], statuses: &BTreeMap<i32, String>) -> bool {
-    let parent_of = |child: &i32| -> Option<i32> { status_field(statuses.get(child)?, "PPid:")?.parse().ok() };
+    let lineage = std::iter::successors(parent_of(pid, statuses), |&child| parent_of(child, statuses));
     // The job ran while the statuses were read, so a reused pid can make a cycle.
-    std::iter::successors(parent_of(&pid), parent_of).take(statuses.len()).any(|parent| ancestors.contains(&parent))
+    lineage.take(statuses.len()).any(|parent| ancestors.contains(&parent))
+}
+
+fn parent_of(pid: i32, statuses: &BTreeMap<i32, String>) -> Option<i32> {
+    status_field(statuses.get(&pid)?, "PPid:")?.parse().ok()
 }
 
 fn status_field<'a>(status: &'a str, label: &str) -> Option<&'a str> {
@@ -91,7 +95,7 @@ mod tests {
     #[test]
     fn only_a_handler_that_could_save_work_keeps_the_gpus() {
         // Each word is a process, which is the child of the one before, or of the first if it begins with `+`.
-        // Those named `cuda` use CUDA, and those that end with `!` handle SIGTERM.
+        // Processes named `cuda` use CUDA, and those that end with `!` handle SIGTERM.
         let rows = [
             ("bash cuda", false),
             ("bash cuda worker!", false),
