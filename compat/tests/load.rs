@@ -69,14 +69,14 @@ fn a_condition_that_does_not_apply_deletes_nothing() {
 fn a_repeated_list_of_qos_adds_to_the_first() {
     let mut context = lab_context();
     load_and_apply(&mut context, QOS);
-    let changes = |line: &str| modify(&context, &words(line)).unwrap().changes;
     let rows = [
         ("account lab set QOS=normal,low QOS=high", "account lab set QOS=normal,low,high"),
         ("account lab set QOS=low QOS=low", "account lab set QOS=low"),
         ("qos high set Preempt=low Preempt=normal", "qos high set Preempt=low,normal"),
     ];
     for (repeated, joined) in rows {
-        assert_eq!(changes(repeated), changes(joined), "{repeated}");
+        let expected = modify(&context, &words(joined)).unwrap().changes;
+        assert_eq!(modify(&context, &words(repeated)).unwrap().changes, expected, "{repeated}");
     }
 }
 

@@ -118,16 +118,19 @@ fn each_variable_of_the_manual_requests_what_its_option_does() {
     }
 }
 
+fn two_node_job_variable(name: &str) -> Option<String> {
+    matches!(name, "SLURM_JOB_ID" | "SLURM_JOB_NUM_NODES").then(|| "2".to_owned())
+}
+
 #[test]
 fn a_part_of_a_step_is_warned_only_of_nodes_that_it_names() {
-    let lookup = |name: &str| matches!(name, "SLURM_JOB_ID" | "SLURM_JOB_NUM_NODES").then(|| "2".to_owned());
     let rows = [
         ("-n1 true", StepScope::WholeJob, true),
         ("-n1 true", StepScope::PartOfJob, false),
         ("-N2 -n1 true", StepScope::PartOfJob, true),
     ];
     for (args, scope, warns) in rows {
-        let line = srun::parse_in_scope(&words(args), &lookup, &option_context(0), None, scope).unwrap();
+        let line = srun::parse_in_scope(&words(args), &two_node_job_variable, &option_context(0), None, scope).unwrap();
         assert_eq!((line.options.nodes, !line.warning.is_empty()), (Some(1), warns), "{args} {scope:?}");
     }
 }

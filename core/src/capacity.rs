@@ -168,16 +168,22 @@ mod tests {
         assert_eq!(spec.nodes_needed(8), 2);
     }
 
+    fn twelve_tasks() -> JobSpec {
+        JobSpec { ntasks: Some(12), ..JobSpec::default() }
+    }
+
+    fn on_one_node(spec: JobSpec) -> JobSpec {
+        JobSpec { nodes_min: Some(1), nodes_max: Some(1), ..spec }
+    }
+
     #[test]
     fn held_jobs_need_as_many_nodes_as_slurm_shows() {
-        let twelve = || JobSpec { ntasks: Some(12), ..JobSpec::default() };
-        let on_one_node = |spec: JobSpec| JobSpec { nodes_min: Some(1), nodes_max: Some(1), ..spec };
         let rows = [
-            ("-N1 -n12", on_one_node(twelve()), 2),
-            ("-N1 -n12 -c2", on_one_node(JobSpec { cpus_per_task: Some(2), ..twelve() }), 1),
-            ("-N1 -n12 --ntasks-per-node=4", on_one_node(JobSpec { ntasks_per_node: Some(4), ..twelve() }), 1),
-            ("-O -n12", JobSpec { overcommit: true, ..twelve() }, 2),
-            ("-O -n12 -c2", JobSpec { overcommit: true, cpus_per_task: Some(2), ..twelve() }, 3),
+            ("-N1 -n12", on_one_node(twelve_tasks()), 2),
+            ("-N1 -n12 -c2", on_one_node(JobSpec { cpus_per_task: Some(2), ..twelve_tasks() }), 1),
+            ("-N1 -n12 --ntasks-per-node=4", on_one_node(JobSpec { ntasks_per_node: Some(4), ..twelve_tasks() }), 1),
+            ("-O -n12", JobSpec { overcommit: true, ..twelve_tasks() }, 2),
+            ("-O -n12 -c2", JobSpec { overcommit: true, cpus_per_task: Some(2), ..twelve_tasks() }, 3),
             ("NumCPUs=12", JobSpec { cpus_total: Some(12), ..JobSpec::default() }, 1),
         ];
         for (case, spec, nodes) in rows {

@@ -12,7 +12,7 @@ use gpun_core::{
     job::Owner,
     partition::Partition,
     settings::{Enforce, Settings},
-    spec::{GresRequest, JobSpec},
+    spec::JobSpec,
 };
 
 const CAROL: Identity = Identity { uid: 1003, gid: 1003 };
@@ -422,7 +422,6 @@ fn lists_of_qualities_of_service_follow_the_account_above() {
 
 #[test]
 fn limits_count_a_gpu_once_that_several_options_request() {
-    let gpus = |count| vec![GresRequest { name: "gpu".to_owned(), kind: None, count, bare: false }];
     let spec = JobSpec {
         nodes_min: Some(2),
         ntasks: Some(4),
@@ -443,7 +442,7 @@ fn deny_on_limit_counts_the_default_time_of_the_partition() {
     let too_long = Err(Refusal::Policy(over_qos(Rule::MaxWallMin, None)));
     for (default_minutes, expected) in [(None, Ok(())), (Some(5), Ok(())), (Some(10), too_long)] {
         let mut world = world_with_accounts();
-        let default_time = default_minutes.map(|minutes: u64| TimeLimit::Seconds(minutes * 60));
+        let default_time = default_minutes.map(minutes);
         let enforce = Enforce { associations: true, limits: true, qos: true, safe: false };
         let partition = Partition { default_time, ..Partition::all_nodes("timed") };
         world.configure(Settings { enforce, ..settings() }, vec![partition]);
@@ -456,7 +455,6 @@ fn deny_on_limit_counts_the_default_time_of_the_partition() {
 
 #[test]
 fn a_job_without_any_time_limit_gets_max_wall() {
-    let minutes = |count: u64| TimeLimit::Seconds(count * 60);
     // The columns are the job's own limit, the partition's default and maximum, and the limit that the job gets.
     let rows = [(None, None, 60, 5), (None, None, 3, 3), (None, Some(10), 60, 10), (Some(8), None, 60, 8)];
     for (own, default, max, expected) in rows {

@@ -11,10 +11,6 @@ use gpun_core::{
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
-fn gpus(count: u32) -> Vec<GresRequest> {
-    vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }]
-}
-
 /// Returns a cluster whose `n1` has two GPUs and the features `fast` and `ib`.
 fn world_with_gpus() -> World {
     let mut world = World::new();
@@ -501,18 +497,20 @@ fn a_total_of_cpus_adds_room_and_no_tasks() {
     }
 }
 
-#[test]
-fn a_job_that_changes_its_partition_keeps_its_default_limit_up_to_the_maximum() {
-    let minutes = |count: u64| TimeLimit::Seconds(count * 60);
-    let partition = |name: &str, default: u64, max: u64| Partition {
-        default_time: Some(minutes(default)),
-        max_time: minutes(max),
+fn timed_partition(name: &str, default_minutes: u64, max_minutes: u64) -> Partition {
+    Partition {
+        default_time: Some(minutes(default_minutes)),
+        max_time: minutes(max_minutes),
         is_default: name == "short",
         ..Partition::all_nodes(name)
-    };
+    }
+}
+
+#[test]
+fn a_job_that_changes_its_partition_keeps_its_default_limit_up_to_the_maximum() {
     for (from, to, expected) in [("short", "long", 10), ("long", "short", 60)] {
         let mut world = world_with_gpus();
-        world.configure(settings(), vec![partition("short", 10, 60), partition("long", 120, 600)]);
+        world.configure(settings(), vec![timed_partition("short", 10, 60), timed_partition("long", 120, 600)]);
         let job = world.submit(JobSpec { partitions: strings(&[from]), time_limit: None, ..tasks(1) });
         world.act(&ALICE, update(job, JobChange { partitions: Some(strings(&[to])), ..no_change() })).unwrap();
         assert_eq!(world.job(job).time_limit, minutes(expected), "from {from} to {to}");

@@ -11,10 +11,17 @@ use gpun_core::{
 
 use crate::build::*;
 
+fn node_that_saves(mib: Option<u64>) -> Inventory {
+    Inventory { memory: MemoryMib(1000), saves_max: mib.map(MemoryMib), ..cpu_node(1) }
+}
+
 /// Returns a cluster whose nodes have one CPU each, and can save this many MiB.
 fn cluster_that_saves(limits: [Option<u64>; 2]) -> Cluster {
-    let node = |mib: Option<u64>| Inventory { memory: MemoryMib(1000), saves_max: mib.map(MemoryMib), ..cpu_node(1) };
-    Cluster::with_nodes(vec![("n1", node(limits[0])), ("n2", node(limits[1]))])
+    Cluster::with_nodes(vec![("n1", node_that_saves(limits[0])), ("n2", node_that_saves(limits[1]))])
+}
+
+fn large_job() -> JobSpec {
+    with_memory(task_job(1, 60), 500)
 }
 
 fn next_nodes(cluster: &mut Cluster) -> Vec<String> {
@@ -24,15 +31,14 @@ fn next_nodes(cluster: &mut Cluster) -> Vec<String> {
 
 #[test]
 fn a_large_job_prefers_a_node_that_can_save_it_but_does_not_wait_for_one() {
-    let large = || with_memory(task_job(1, 60), 500);
     let checkpoint = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
     let rows: [([Option<u64>; 2], Vec<JobSpec>, &[&str]); 6] = [
-        ([Some(100), Some(500)], vec![large()], &["n2"]),
-        ([Some(100), None], vec![large()], &["n2"]),
-        ([Some(100), Some(499)], vec![large()], &["n1"]),
-        ([Some(100), None], vec![large(), large()], &["n2", "n1"]),
+        ([Some(100), Some(500)], vec![large_job()], &["n2"]),
+        ([Some(100), None], vec![large_job()], &["n2"]),
+        ([Some(100), Some(499)], vec![large_job()], &["n1"]),
+        ([Some(100), None], vec![large_job(), large_job()], &["n2", "n1"]),
         ([Some(100), None], vec![with_memory(task_job(1, 60), 100)], &["n1"]),
-        ([Some(100), None], vec![JobSpec { checkpoint, ..large() }], &["n1"]),
+        ([Some(100), None], vec![JobSpec { checkpoint, ..large_job() }], &["n1"]),
     ];
     for (limits, specs, expected) in rows {
         let mut cluster = cluster_that_saves(limits);

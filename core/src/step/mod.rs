@@ -346,9 +346,12 @@ impl StepSpec {
 mod tests {
     use super::*;
 
+    fn gpus(count: u32) -> Vec<GresRequest> {
+        vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }]
+    }
+
     #[test]
     fn a_step_without_a_request_has_its_jobs_for_each_node() {
-        let gpus = |count| vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }];
         let rows = [
             (StepSpec::default(), gpus(2)),
             (StepSpec { gres: gpus(1), ..StepSpec::default() }, gpus(1)),

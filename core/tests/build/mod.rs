@@ -21,7 +21,7 @@ use gpun_core::{
     node::{Inventory, Node},
     partition::Partition,
     settings::Settings,
-    spec::{ArrayRequest, JobSpec},
+    spec::{ArrayRequest, GresRequest, JobSpec},
     step::{NewStep, StepSpec},
 };
 
@@ -455,6 +455,14 @@ pub fn taken_back_by(uid: u32) -> Inventory {
 /// Returns a request for `count` tasks and one minute.
 pub fn tasks(count: u32) -> JobSpec {
     JobSpec { ntasks: Some(count), time_limit: Some(TimeLimit::Seconds(60)), ..JobSpec::default() }
+}
+
+pub fn gpus(count: u32) -> Vec<GresRequest> {
+    vec![GresRequest { name: "gpu".into(), kind: None, count, bare: false }]
+}
+
+pub fn minutes(count: u64) -> TimeLimit {
+    TimeLimit::Seconds(count * 60)
 }
 
 /// Returns a request for an array with the tasks `first..=last`.

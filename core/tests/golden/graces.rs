@@ -12,11 +12,8 @@ use crate::build::{EXIT_OK, START, cpus, step_ended};
 pub fn commands() -> Vec<Command> {
     let inventory = Box::new(Inventory { saves_max: Some(MemoryMib(5)), ..cpus(4) });
     let slow = SlowSave { memory: MemoryMib(1), takes_s: 4, allowed_s: 2, grace_s: 3 };
-    let report = |slow| JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::SlowSave(slow) };
-    let event = JobEvent::StepEnded(StepEnded { precedes_checkpoint: true, ..step_ended(0, START, EXIT_OK) });
-    let step_end = JobReport { job: JobId(1), attempt: Attempt(1), event };
-    vec![
-        Command::RegisterNode { name: "n35".into(), inventory },
-        Command::Report { node: NodeId(1), reports: vec![report(Some(slow)), report(None), step_end] },
-    ]
+    let step_end = StepEnded { precedes_checkpoint: true, ..step_ended(0, START, EXIT_OK) };
+    let events = [JobEvent::SlowSave(Some(slow)), JobEvent::SlowSave(None), JobEvent::StepEnded(step_end)];
+    let reports = events.into_iter().map(|event| JobReport { job: JobId(1), attempt: Attempt(1), event }).collect();
+    vec![Command::RegisterNode { name: "n35".into(), inventory }, Command::Report { node: NodeId(1), reports }]
 }

@@ -99,6 +99,10 @@ mod tests {
         Guest { gpus: gpus.to_vec(), has_released_gpus, in_the_way: true, ..Guest::default() }
     }
 
+    fn dumping(dumped_gib: u64, gib: u64) -> Guest {
+        Guest { dumped_bytes: dumped_gib << 30, save_bytes: gib << 30, ..guest(&[], false) }
+    }
+
     #[test]
     fn a_gpu_is_the_owners_once_it_is_drained_and_every_job_has_released_it() {
         let rows: [(Vec<Guest>, &[u32], &[u32]); 5] = [
@@ -116,11 +120,6 @@ mod tests {
 
     #[test]
     fn progress_counts_the_leaving_jobs_and_never_exceeds_their_size() {
-        let dumping = |dumped_gib: u64, gib: u64| Guest {
-            dumped_bytes: dumped_gib << 30,
-            save_bytes: gib << 30,
-            ..guest(&[], false)
-        };
         let guests = vec![dumping(1, 4), dumping(3, 2), Guest { in_the_way: false, ..dumping(0, 9) }];
         let line = progress_line(&OwnerAnswer { guests, ..OwnerAnswer::default() });
         assert_eq!(line.as_deref(), Some("Saving: 3.0 GiB of 6.0 GiB written."));

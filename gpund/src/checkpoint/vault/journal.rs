@@ -77,10 +77,13 @@ impl JournalPiece {
 mod tests {
     use super::*;
 
+    fn name(byte: u8) -> Hash {
+        Hash::from_bytes([byte; 32])
+    }
+
     #[test]
     fn a_new_round_outdates_the_last_and_its_writer() {
         let dir = tempfile::tempdir().unwrap();
-        let name = |byte| Hash::from_bytes([byte; 32]);
         let read = |wanted| JournalPiece::read(dir.path(), wanted).unwrap();
         let first = Journal::begin_first(dir.path()).unwrap();
         assert!(Journal::begin_first(dir.path()).is_none());

@@ -195,15 +195,16 @@ mod tests {
         }
     }
 
+    fn message_with(fields: &[(u64, u64)]) -> Message {
+        let mut message = Message::default();
+        for (field, value) in fields {
+            message.set_numbers(*field, [*value]);
+        }
+        message
+    }
+
     #[test]
     fn a_pagemap_must_add_up_to_its_file() {
-        let run = |fields: &[(u64, u64)]| {
-            let mut run = Message::default();
-            for (field, value) in fields {
-                run.set_numbers(*field, [*value]);
-            }
-            run
-        };
         let rows: [(&str, &[(u64, u64)], Option<u64>); 7] = [
             ("CRIU 4.1", &[(1, PAGE), (2, 2), (4, 4)], Some(2 * PAGE)),
             ("CRIU 4.2", &[(1, PAGE), (2, 0), (4, 6), (5, 2)], Some(2 * PAGE)),
@@ -214,7 +215,11 @@ mod tests {
             ("beyond the last address", &[(1, u64::MAX), (2, 2), (4, 4)], None),
         ];
         for (what, fields, expected) in rows {
-            assert_eq!(present_ranges(&[run(fields)], 2 * PAGE).map(|ranges| total_bytes(&ranges)), expected, "{what}");
+            assert_eq!(
+                present_ranges(&[message_with(fields)], 2 * PAGE).map(|ranges| total_bytes(&ranges)),
+                expected,
+                "{what}"
+            );
         }
     }
 }

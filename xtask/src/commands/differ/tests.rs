@@ -169,39 +169,37 @@ fn a_row_excuses_only_its_own_case() {
     assert!(!is_excused(("time", "-5"), "refused", "accepted"));
 }
 
+fn is_excused(request: &Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&str; 2]) -> bool {
+    let difference = Difference { fact: fact.to_owned(), slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
+    let answers = remarks.map(|remark| Answer { remark: remark.to_owned(), ..Answer::default() }).into();
+    deliberate::rows().unwrap().iter().any(|row| row.excuses(request, &difference, &answers))
+}
+
 #[test]
 fn a_row_excuses_only_its_kind_of_request_and_its_messages() {
-    let rows = deliberate::rows().unwrap();
-    let is_excused = |request: Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&str; 2]| {
-        let difference = Difference { fact: fact.to_owned(), slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
-        let answers = remarks.map(|remark| Answer { remark: remark.to_owned(), ..Answer::default() }).into();
-        rows.iter().any(|row| row.excuses(&request, &difference, &answers))
-    };
     let tasks = [("ntasks", "1"), ("ntasks-per-node", "2")];
-    assert!(is_excused(request(Kind::Update, &tasks), ["NumTasks", "2", "1"], ["", ""]));
-    assert!(!is_excused(request(Kind::Hold, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+    assert!(is_excused(&request(Kind::Update, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+    assert!(!is_excused(&request(Kind::Hold, &tasks), ["NumTasks", "2", "1"], ["", ""]));
 
     let refusal = [OUTCOME, "waits", "refused"];
-    let in_partition = || request(SRUN, &[("partition", "a")]);
-    assert!(is_excused(in_partition(), refusal, ["PartitionDown", "Requested node configuration is not available"]));
-    assert!(!is_excused(in_partition(), refusal, ["PartitionDown", "Invalid --time specification"]));
+    let in_partition = request(SRUN, &[("partition", "a")]);
+    assert!(is_excused(&in_partition, refusal, ["PartitionDown", "Requested node configuration is not available"]));
+    assert!(!is_excused(&in_partition, refusal, ["PartitionDown", "Invalid --time specification"]));
+}
+
+fn are_gpus_excused(options: &[(&'static str, &str)], slurm: &str, gpunion: &str) -> bool {
+    is_excused(&request(SRUN, options), ["allocated.gres/gpu", slurm, gpunion], ["", ""])
 }
 
 #[test]
 fn missing_gpus_are_excused_only_if_none_were_requested() {
-    let rows = deliberate::rows().unwrap();
-    let is_excused = |options: &[(&'static str, &str)], slurm: &str, gpunion: &str| {
-        let fact = "allocated.gres/gpu".to_owned();
-        let difference = Difference { fact, slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
-        rows.iter().any(|row| row.excuses(&request(SRUN, options), &difference, &Default::default()))
-    };
-    assert!(is_excused(&[("exclusive", "")], "2", "unset"));
-    assert!(is_excused(&[("exclusive", ""), ("gres", "gpu:0")], "2", "unset"));
-    assert!(!is_excused(&[("exclusive", "")], "2", "1"));
-    assert!(!is_excused(&[("exclusive", ""), ("gres", "gpu:1")], "2", "unset"));
-    assert!(!is_excused(&[("exclusive", ""), ("gpus-per-node", "a100:1")], "2", "unset"));
-    assert!(is_excused(&[("ntasks", "1"), ("ntasks-per-gpu", "2")], "unset", "1"));
-    assert!(!is_excused(&[("ntasks", "2"), ("ntasks-per-gpu", "2")], "unset", "1"));
+    assert!(are_gpus_excused(&[("exclusive", "")], "2", "unset"));
+    assert!(are_gpus_excused(&[("exclusive", ""), ("gres", "gpu:0")], "2", "unset"));
+    assert!(!are_gpus_excused(&[("exclusive", "")], "2", "1"));
+    assert!(!are_gpus_excused(&[("exclusive", ""), ("gres", "gpu:1")], "2", "unset"));
+    assert!(!are_gpus_excused(&[("exclusive", ""), ("gpus-per-node", "a100:1")], "2", "unset"));
+    assert!(are_gpus_excused(&[("ntasks", "1"), ("ntasks-per-gpu", "2")], "unset", "1"));
+    assert!(!are_gpus_excused(&[("ntasks", "2"), ("ntasks-per-gpu", "2")], "unset", "1"));
 }
 
 #[test]

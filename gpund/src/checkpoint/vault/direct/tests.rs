@@ -124,9 +124,13 @@ async fn an_earlier_node_gets_its_object_and_the_end_of_the_connection() {
     assert_eq!(answer, [vec![OBJECT_FOLLOWS], chunk(7).unwrap()].concat());
 }
 
+/// Returns an answer that announces an object of `size` bytes, and holds three.
+fn announcing(size: u64) -> Vec<u8> {
+    [&[OBJECT_FOLLOWS][..], &size.to_le_bytes()[..], &b"abc"[..]].concat()
+}
+
 #[tokio::test]
 async fn a_wrong_answer_is_neither_an_object_nor_a_missing_one() {
-    let announcing = |size: u64| [&[OBJECT_FOLLOWS][..], &size.to_le_bytes()[..], &b"abc"[..]].concat();
     let rows = [
         (Vec::new(), "the connection broke"),
         (vec![9], "not valid"),

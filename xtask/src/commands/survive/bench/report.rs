@@ -221,8 +221,8 @@ mod tests {
     use crate::commands::survive::bench::measure::MemoryPeak;
     use crate::commands::survive::linked_cluster::JobKind;
 
-    fn series(mib: u64, link: LinkSpeed, pauses: &[f64]) -> SeriesResults {
-        let round = |&pause_s: &f64| MoveRound {
+    fn round_with_pause(pause_s: f64) -> MoveRound {
+        MoveRound {
             periodic: None,
             free_s: 3.0,
             pause_s,
@@ -230,10 +230,18 @@ mod tests {
             peak: MemoryPeak::default(),
             daemon_bytes: 1,
             stages: Vec::new(),
-        };
+        }
+    }
+
+    fn series(mib: u64, link: LinkSpeed, pauses: &[f64]) -> SeriesResults {
         let case = Case { mib, link, kind: JobKind::Plain, rewritten_percent: 100 };
         let bare = vec![BareRound { checkpoint_s: 1.0, sync_s: 2.0, copy_s: 9.0, restore_s: 1.0 }];
-        SeriesResults { mib, link, bare, cases: vec![CaseResults { case, rounds: pauses.iter().map(round).collect() }] }
+        SeriesResults {
+            mib,
+            link,
+            bare,
+            cases: vec![CaseResults { case, rounds: pauses.iter().copied().map(round_with_pause).collect() }],
+        }
     }
 
     #[test]
