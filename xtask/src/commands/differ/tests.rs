@@ -169,7 +169,7 @@ fn a_row_excuses_only_its_own_case() {
     assert!(!is_excused(("time", "-5"), "refused", "accepted"));
 }
 
-fn is_excused(request: &Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&str; 2]) -> bool {
+fn has_excuse(request: &Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&str; 2]) -> bool {
     let difference = Difference { fact: fact.to_owned(), slurm: slurm.to_owned(), gpunion: gpunion.to_owned() };
     let answers = remarks.map(|remark| Answer { remark: remark.to_owned(), ..Answer::default() }).into();
     deliberate::rows().unwrap().iter().any(|row| row.excuses(request, &difference, &answers))
@@ -178,17 +178,17 @@ fn is_excused(request: &Request, [fact, slurm, gpunion]: [&str; 3], remarks: [&s
 #[test]
 fn a_row_excuses_only_its_kind_of_request_and_its_messages() {
     let tasks = [("ntasks", "1"), ("ntasks-per-node", "2")];
-    assert!(is_excused(&request(Kind::Update, &tasks), ["NumTasks", "2", "1"], ["", ""]));
-    assert!(!is_excused(&request(Kind::Hold, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+    assert!(has_excuse(&request(Kind::Update, &tasks), ["NumTasks", "2", "1"], ["", ""]));
+    assert!(!has_excuse(&request(Kind::Hold, &tasks), ["NumTasks", "2", "1"], ["", ""]));
 
     let refusal = [OUTCOME, "waits", "refused"];
     let in_partition = request(SRUN, &[("partition", "a")]);
-    assert!(is_excused(&in_partition, refusal, ["PartitionDown", "Requested node configuration is not available"]));
-    assert!(!is_excused(&in_partition, refusal, ["PartitionDown", "Invalid --time specification"]));
+    assert!(has_excuse(&in_partition, refusal, ["PartitionDown", "Requested node configuration is not available"]));
+    assert!(!has_excuse(&in_partition, refusal, ["PartitionDown", "Invalid --time specification"]));
 }
 
 fn are_gpus_excused(options: &[(&'static str, &str)], slurm: &str, gpunion: &str) -> bool {
-    is_excused(&request(SRUN, options), ["allocated.gres/gpu", slurm, gpunion], ["", ""])
+    has_excuse(&request(SRUN, options), ["allocated.gres/gpu", slurm, gpunion], ["", ""])
 }
 
 #[test]
