@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_return_waits_only_while_the_copy_makes_progress() {
-        for hangs_at_ms in [0, 100_000] {
+        for hangs_at_ms in [0_u64, 100_000] {
             let mut outgoing = OutgoingMove::new(MoveCause::Return { until_ms: LEAD_MAX_S * 1000 }, 0);
             for now_ms in (0..=hangs_at_ms + STALL_MAX_MS).step_by(500) {
                 outgoing.on_work_reported(now_ms.min(hangs_at_ms), now_ms);

@@ -80,11 +80,11 @@ pub use ahead::copy_ahead;
 pub(crate) use cached_files::JobContents;
 pub use dump::{dump, resume_after_dump};
 pub(crate) use dump::{dump_time, dumped_bytes};
-pub(crate) use restore::needs_replica;
 pub use restore::{
     EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, replicate, restore,
     restore_problem, stream_lengths, unmount_remains,
 };
+pub(crate) use restore::{may_have_resumed, needs_replica};
 pub use save::{
     PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
     take_periodic,

@@ -42,6 +42,9 @@ const NOT_RESTORED: [&str; 4] = [RESOLVER_COPY, NOTICE, door::STAY, gpun_init::K
 /// The file in the checkpoint's folder by which [`fetch`] asks for [`replicate`].
 const REPLICA_MARK: &str = "needs-replica";
 
+/// The mount point that runc keeps in a container's folder while CRIU restores that container.
+const RUNC_MOUNT: &str = "criu-root";
+
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
 /// reports a [`Shortage`] if it stays so.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
@@ -221,5 +224,54 @@ pub fn restore_problem(dir: &JobDir) -> String {
 /// Unmounts what an interrupted restore left in the runtime's folder. Call it before that folder is removed: the mount
 /// leads to the root file system that all jobs share, which would be removed with it.
 pub fn unmount_remains(sys: &dyn Sys, spec: &LaunchSpec) {
-    let _ = sys.unmount(&spec.runc_root.join(spec.container_id()).join("criu-root"));
+    let _ = sys.unmount(&spec.runc_root.join(spec.container_id()).join(RUNC_MOUNT));
+}
+
+/// Returns whether a job may have run for a moment although the runtime that restored it was killed.
+///
+/// CRIU resumes the processes only on runc's answer, and runc writes `state.json` before it answers. That file is also
+/// missing after runc has cleaned up, and if `runc` is a link to another runtime. So its absence counts only beside
+/// runc's mount point, or before CRIU has begun its log.
+pub(crate) fn may_have_resumed(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> bool {
+    let is_missing = |path: &Path| sys.kind(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    let folder = spec.runc_root.join(spec.container_id());
+    if !spec.runc.ends_with("runc") || !is_missing(&folder.join("state.json")) {
+        return true;
+    }
+    let has_criu_begun = !is_missing(&dir.checkpoint().join("work").join(criu::RESTORE_LOG));
+    has_criu_begun && sys.kind(&folder.join(RUNC_MOUNT)).is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::testing;
+
+    #[test]
+    fn a_job_has_not_run_if_runc_was_killed_before_it_wrote_its_state() {
+        // Columns: the runtime, whether CRIU has a log, the entries of the container's folder, and the answer.
+        let rows: [(&str, bool, &[&str], bool); 6] = [
+            ("runc", false, &[], false),
+            ("runc", true, &[RUNC_MOUNT], false),
+            ("runc", true, &[RUNC_MOUNT, "state.json"], true),
+            ("runc", true, &["state.json"], true),
+            ("runc", true, &[], true),
+            ("crun", false, &[], true),
+        ];
+        for (program, has_log, entries, expected) in rows {
+            let root = tempfile::tempdir().unwrap();
+            let dir = JobDir::new(root.path().join("job"));
+            let runc = Path::new("/usr/bin").join(program);
+            let spec = LaunchSpec { runc, runc_root: root.path().join("runc"), ..testing::spec() };
+            for entry in entries {
+                fs::create_dir_all(spec.runc_root.join(spec.container_id()).join(entry)).unwrap();
+            }
+            if has_log {
+                let work = dir.checkpoint().join("work");
+                fs::create_dir_all(&work).unwrap();
+                fs::write(work.join(criu::RESTORE_LOG), "").unwrap();
+            }
+            assert_eq!(may_have_resumed(&Linux, &dir, &spec), expected, "{program} {has_log} {entries:?}");
+        }
+    }
 }

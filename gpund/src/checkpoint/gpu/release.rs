@@ -53,8 +53,8 @@ pub(crate) fn is_released(dir: &JobDir) -> bool {
     release_file(dir).exists()
 }
 
-/// Returns whether a job could save its own work after SIGTERM. `statuses` has the text of `/proc/PID/status` for each of
-/// its processes except process 1, and `cuda_pids` are those that use CUDA.
+/// Returns whether a job could save its own work after SIGTERM. `statuses` has the text of `/proc/PID/status` for each
+/// of its processes except process 1, and `cuda_pids` are those that use CUDA.
 ///
 /// The processes that a CUDA program has started, such as data loader workers, have nothing to save if it dies at once.
 pub(super) fn uses_last_signal(statuses: &BTreeMap<i32, String>, cuda_pids: &[i32]) -> bool {

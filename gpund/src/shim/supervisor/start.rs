@@ -19,8 +19,8 @@ use crate::launch::folder::write_json;
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::shim::hooks;
+use crate::sys::ReapedChild;
 use crate::sys::process::start_ticks;
-use crate::sys::{ReapedChild, Sys};
 
 impl Supervisor<'_> {
     /// Begins the launch. If that fails, the attempt is cleaned up and ends. `log_start` is the log's present length.
@@ -214,7 +214,7 @@ impl Supervisor<'_> {
         if !has_succeeded(child) {
             self.restore_failure = match child.code_signal() {
                 (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
-                (_, signal) if signal != 0 && may_have_resumed(self.sys, &self.spec) => None,
+                (_, signal) if signal != 0 && checkpoint::may_have_resumed(self.sys, &self.dir, &self.spec) => None,
                 _ => Some(Leaving::NotRestored),
             };
             return self.fail_start(self.explain_runtime_failure(child));
@@ -222,6 +222,8 @@ impl Supervisor<'_> {
         let running = match self.read_init_pid() {
             Ok(pid) => self.describe_init(pid),
             Err(error) => {
+                // The runtime has succeeded, so a restored job has run.
+                self.restore_failure = None;
                 return self.fail_start(PrepareError::node(format!("the OCI runtime left no pid file: {error}")));
             }
         };
@@ -305,39 +307,5 @@ impl Supervisor<'_> {
         while let Some(order) = self.queued_orders.pop_front() {
             let _ = self.sys.order(init_pid, order);
         }
-    }
-}
-
-/// Returns whether a job may have run for a moment although the runtime that restored it was killed.
-///
-/// CRIU resumes the processes only on runc's answer, and runc writes `state.json` before it answers. Nothing is known
-/// of other runtimes.
-fn may_have_resumed(sys: &dyn Sys, spec: &LaunchSpec) -> bool {
-    let state_file = spec.runc_root.join(spec.container_id()).join("state.json");
-    let has_no_state = sys.kind(&state_file).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-    !(spec.runc.ends_with("runc") && has_no_state)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-    use crate::launch::testing;
-    use crate::sys::Linux;
-
-    #[test]
-    fn a_job_has_not_run_if_runc_was_killed_before_it_wrote_its_state() {
-        let root = tempfile::tempdir().unwrap();
-        let with_runtime =
-            |program: &str| LaunchSpec { runc: program.into(), runc_root: root.path().into(), ..testing::spec() };
-        let runc = with_runtime("/usr/sbin/runc");
-        assert!(!may_have_resumed(&Linux, &runc));
-        assert!(may_have_resumed(&Linux, &with_runtime("/usr/bin/crun")));
-
-        let folder = root.path().join(runc.container_id());
-        fs::create_dir(&folder).unwrap();
-        fs::write(folder.join("state.json"), "{}").unwrap();
-        assert!(may_have_resumed(&Linux, &runc));
     }
 }
