@@ -148,6 +148,20 @@ impl<'a> NodeDemand<'a> {
         }
     }
 
+    /// Returns how much of each entry of `gres_total` one of several nodes supplies in any case if it has `tasks`
+    /// tasks. What the job asks for each node, socket or task is a part of the total.
+    pub fn of_total_with(&self, tasks: u32) -> Vec<u32> {
+        let mut counts = self.of_total_least(NodeRole::OneOfSeveral);
+        for (name, kind, count) in self.gres_of(tasks, &[]) {
+            for (total, least) in self.gres_total.iter().zip(&mut counts) {
+                if total.name == name && total.kind.as_deref() == kind {
+                    *least = count.max(*least);
+                }
+            }
+        }
+        counts
+    }
+
     /// Returns true if the nodes' parts of each entry of `gres_total` add up to it.
     pub fn is_total_met_by(&self, counts_by_node: &[Vec<u32>]) -> bool {
         self.gres_total.iter().enumerate().all(|(entry, wanted)| {

@@ -300,13 +300,13 @@ impl<'a> NodeTable<'a> {
         let needed = request.demand.whole_job(0);
         let mut steps_left = COVER_STEPS_MAX;
         let mut parts = find_cover(&candidates, 0..=picked.len(), &needed, &mut steps_left)?;
-        // The parts are as large as possible. Each node keeps one of each type, and lighter nodes keep the rest.
+        // The parts are as large as possible. Each node keeps its least, and lighter nodes keep the rest.
         parts.sort_by_key(|(index, _)| picked[*index].slot);
-        let mut counts = vec![request.demand.of_total_least(NodeRole::OneOfSeveral); picked.len()];
+        let mut counts = least_of_total(request, picked);
         for (entry, wanted) in needed.gres.iter().enumerate() {
-            let mut missing = wanted.saturating_sub(picked.len() as u32);
+            let mut missing = wanted.saturating_sub(sum_of_entry(&counts, entry));
             for (index, part) in &parts {
-                let extra = missing.min(part.gres[entry] - counts[*index][entry]);
+                let extra = missing.min(part.gres[entry].saturating_sub(counts[*index][entry]));
                 counts[*index][entry] += extra;
                 missing -= extra;
             }
@@ -314,7 +314,7 @@ impl<'a> NodeTable<'a> {
         Some(counts)
     }
 
-    /// Returns the quick form of [`Self::distribute_gres_total`]: every node gets one of each, and then lighter nodes
+    /// Returns the quick form of [`Self::distribute_gres_total`]: every node gets its least, and then lighter nodes
     /// are filled first, with one entry after the other.
     pub fn fill_with_gres_total(
         &self,
@@ -322,16 +322,14 @@ impl<'a> NodeTable<'a> {
         picked: &[NodeTasks],
         window: TimeWindow<'_>,
     ) -> Vec<Vec<u32>> {
-        let mut counts: Vec<Vec<u32>> =
-            picked.iter().map(|_| request.demand.of_total_least(NodeRole::OneOfSeveral)).collect();
         if request.demand.gres_total.is_empty() {
-            return counts;
+            return vec![Vec::new(); picked.len()];
         }
+        let mut counts = least_of_total(request, picked);
         let mut lightest_first: Vec<usize> = (0..picked.len()).collect();
         lightest_first.sort_by_key(|&index| picked[index].slot);
         for (kind, wanted) in request.demand.gres_total.iter().enumerate() {
-            let assigned = counts.iter().fold(0, |sum: u32, on_node| sum.saturating_add(on_node[kind]));
-            let mut missing = wanted.count.saturating_sub(assigned);
+            let mut missing = wanted.count.saturating_sub(sum_of_entry(&counts, kind));
             for &index in &lightest_first {
                 let NodeTasks { slot, tasks } = picked[index];
                 let mut free = self.free_in(slot, window);
@@ -462,6 +460,15 @@ impl<'a> NodeTable<'a> {
         let cpus = alloc.cpus.len() as u32;
         self.free.take(slot, &NodeShare { cpus, jobs: 1, memory: alloc.memory.0, gres, counts_for: None, tenant });
     }
+}
+
+/// Returns for each node the least that it supplies of each of a request's totals.
+fn least_of_total(request: &ResourceRequest<'_>, picked: &[NodeTasks]) -> Vec<Vec<u32>> {
+    picked.iter().map(|node| request.demand.of_total_with(node.tasks)).collect()
+}
+
+fn sum_of_entry(counts_by_node: &[Vec<u32>], entry: usize) -> u32 {
+    counts_by_node.iter().map(|counts| counts[entry]).fold(0, u32::saturating_add)
 }
 
 /// Returns when a node accepts jobs again whose owner has taken all of it back.
