@@ -362,6 +362,8 @@ fn a_refusal_names_the_deadline_that_cannot_be_met() {
         assert_eq!(reason.is_some(), expected.is_some(), "{options} {seconds}");
         assert!(reason.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{reason:?}");
     }
+    let without_time = JobSpec { begin: Some(at(60)), deadline: Some(at(60)), ..JobSpec::default() };
+    assert!(missed_deadline(&without_time, at(0)).unwrap().starts_with("there is no time between --begin"));
 }
 
 #[test]

@@ -30,6 +30,10 @@ use crate::{
     spec::JobSpec,
 };
 
+/// The seconds after its earliest start in which a job may start even if its limit then ends after its deadline.
+/// Admission allows no time for planning, so `--time=1 --deadline=now+60` would otherwise never start.
+const START_ALLOWANCE_S: u64 = 5;
+
 /// The user who owns a job. The ids come from the kernel, and the names are resolved once, at submission.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
@@ -713,8 +717,8 @@ impl Job {
 
     /// Returns the time after which the job misses its deadline.
     ///
-    /// For a pending job, this is the latest start that lets it end in time. Returns `None` if the job has no deadline
-    /// or is already ending.
+    /// For a pending job, this is the latest start that lets it end in time, but a job that was accepted with no time
+    /// to spare has a few seconds to start. Returns `None` if the job has no deadline or is already ending.
     pub fn deadline_due(&self) -> Option<TimeMs> {
         self.deadline_due_under(crate::version::REQUEST_RULES)
     }
@@ -728,9 +732,14 @@ impl Job {
         if self.state != JobState::Pending {
             return if self.end_order.is_none() { Some(deadline) } else { None };
         }
-        let done_s = if version >= crate::version::REQUEST_RULES { self.saved_run_s() } else { 0 };
-        let needed_s = self.shortest_limit().seconds().unwrap_or(0).saturating_sub(done_s);
-        Some(TimeMs(deadline.0.saturating_sub(needed_s.saturating_mul(1000))))
+        let latest_start_for = |needed_s: u64| TimeMs(deadline.0.saturating_sub(needed_s.saturating_mul(1000)));
+        let limit_s = self.shortest_limit().seconds().unwrap_or(0);
+        if version < crate::version::REQUEST_RULES {
+            return Some(latest_start_for(limit_s));
+        }
+        let latest = latest_start_for(limit_s.saturating_sub(self.saved_run_s()));
+        let earliest = self.spec.begin.map_or(self.submitted, |begin| begin.max(self.submitted));
+        Some(earliest.min(latest).plus_s(START_ALLOWANCE_S).max(latest).min(deadline))
     }
 
     /// Returns the time that the job ran before its checkpoint, which counts towards its limit. It is 0 if the job may

@@ -155,6 +155,8 @@ pub(crate) const LATE_FAILURES: u16 = TRAINING;
 /// reports the usage of saved steps, and whether Ctrl-C ended a step. A step may take its own amount of memory from a
 /// variable, and is refused if it has options for each GPU in a job without GPUs.
 ///
+/// A job whose limit only just fits before its deadline has a few seconds to start.
+///
 /// A job can keep other users' jobs off its nodes. A step's record has the generic resources requested for each node.
 pub const REQUEST_RULES: u16 = 29;
 

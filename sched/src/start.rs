@@ -79,7 +79,9 @@ impl<'a> Planner<'a> {
         let mut limit = wanted.unwrap_or(job.time_limit).min(partition.max_time);
         if let Some(deadline) = job.spec.deadline {
             let seconds = deadline.since_s(self.now).saturating_add(job.saved_run_s());
-            limit = limit.min(TimeLimit::Seconds(seconds / 60 * 60).max(time_min));
+            // Limits are whole minutes, as in Slurm, except for a job that accepts less than a minute.
+            let usable_s = if time_min < TimeLimit::Seconds(60) { seconds } else { seconds / 60 * 60 };
+            limit = limit.min(TimeLimit::Seconds(usable_s).max(time_min));
         }
         if limit < job.time_limit { Some(limit) } else { None }
     }

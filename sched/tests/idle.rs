@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use gpun_core::{
-    Command, IndexSet, MemoryMib, Outcome, Refusal, TimeLimit,
+    Command, IndexSet, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
     command::{Act, JobChange, NodeChange, Placement},
     cpus::CpuUnit,
     gpu::Gpu,
-    job::{JobState, Reason},
+    job::{JobState, NodeAlloc, Reason},
     layout::Layout,
     node::{GresInventory, Inventory},
     partition::{Partition, PartitionState},
@@ -131,6 +131,29 @@ fn requests_get_what_slurm_gives_them() {
 }
 
 #[test]
+fn gpus_for_each_task_or_node_are_a_part_of_the_total() {
+    let total = |count, tasks| JobSpec { gres_total: gpus(count), ..task_job(tasks, 60) };
+    let per_task = |each, tasks| JobSpec { gres_per_task: gpus(each), ..total(each * tasks, tasks) };
+    let two_nodes = |spec| with_node_count(2, spec);
+    let rows = [
+        ("-N2 --ntasks-per-node=2", two_nodes(JobSpec { ntasks_per_node: Some(2), ..per_task(1, 4) }), [2, 2]),
+        ("-n4 -c6", JobSpec { cpus_per_task: Some(6), ..per_task(1, 4) }, [2, 2]),
+        ("-N2 --gpus=4 --gpus-per-task=2", two_nodes(per_task(2, 2)), [2, 2]),
+        ("--gpus=6 --gpus-per-task=3", per_task(3, 2), [3, 3]),
+        ("--gpus=6 --gpus-per-task=2", per_task(2, 3), [4, 2]),
+        ("--gpus=4 --gpus-per-node=2", two_nodes(JobSpec { gres: gpus(2), ..total(4, 2) }), [2, 2]),
+        // As in Slurm, each node gives a GPU even if that exceeds the total.
+        ("-n20 --gpus=1", total(1, 20), [1, 1]),
+    ];
+    for (case, spec, expected) in rows {
+        let mut cluster = Cluster::uniform(2, gpu_node(16, &[("a100", 4)]));
+        cluster.submit(spec);
+        let found: Vec<u32> = cluster.run_plan().placements[0].allocs.iter().map(NodeAlloc::gpus).collect();
+        assert_eq!(found, expected, "{case}");
+    }
+}
+
+#[test]
 fn a_total_of_gpus_without_nodes_or_tasks_stays_on_one_node() {
     assert_eq!(allocation_of(JobSpec { gres_total: gpus(4), ..JobSpec::default() }).as_deref(), Ok("n1:1/4/1"));
 }
@@ -211,6 +234,39 @@ fn limits_fit_deadlines_and_partitions() {
             other => panic!("unexpected outcome of a submission: {other:?}"),
         };
         assert_eq!(found, expected.map(minutes), "row {row}");
+    }
+}
+
+#[test]
+fn a_job_with_a_close_deadline_starts_or_is_refused() {
+    // Columns, in seconds: --time, --deadline, the delay of the first plan, and the limit of the run if there is one.
+    let rows = [
+        (None, 30, 1, Ok(Some(28))),
+        (None, 60, 1, Ok(Some(58))),
+        (None, 90, 1, Ok(Some(88))),
+        (None, 150, 1, Ok(Some(120))),
+        (None, 30, 30, Ok(None)),
+        (None, 0, 1, Err(Refusal::TimeLimit)),
+        (Some(60), 60, 1, Ok(Some(60))),
+        (Some(60), 60, 5, Ok(None)),
+        (Some(60), 59, 1, Err(Refusal::TimeLimit)),
+    ];
+    for (row, (limit_s, deadline_s, delay_s, expected)) in rows.into_iter().enumerate() {
+        let mut cluster = unlike_nodes();
+        // Clients state deadlines in whole seconds, while the controller's clock is between two of them.
+        cluster.now = TimeMs(START.0 + 400);
+        let deadline = Some(START.plus_s(deadline_s));
+        let spec = JobSpec { time_limit: limit_s.map(TimeLimit::Seconds), deadline, ..JobSpec::default() };
+        let found = match cluster.try_submit(spec) {
+            Outcome::Submitted { job } => {
+                cluster.advance(delay_s);
+                let has_started = placed_jobs(&cluster.run_plan()).contains(&job);
+                Ok(cluster.job(job).time_limit.seconds().filter(|_| has_started))
+            }
+            Outcome::Refused(refusal) => Err(refusal),
+            other => panic!("unexpected outcome of a submission: {other:?}"),
+        };
+        assert_eq!(found, expected, "row {row}");
     }
 }
 
@@ -399,10 +455,14 @@ fn typed_gpus(a_count: u32, b_count: u32) -> Vec<GresRequest> {
     requests.into_iter().filter(|request| request.count > 0).collect()
 }
 
+fn doubled(requests: &[GresRequest]) -> Vec<GresRequest> {
+    requests.iter().map(|request| GresRequest { count: request.count * 2, ..request.clone() }).collect()
+}
+
 prop_compose! {
     /// Generates a request for no GPUs, or for some on each node, in total, for each task or in two of these ways.
     fn gpu_request()(
-        form in 0..9_u32,
+        form in 0..11_u32,
         (few, many) in (gres_list(2), gres_list(6)),
         (cpus_per_gpu, vram) in (optional(1..4_u32), optional(prop_oneof![Just(10_240_u64), Just(20_480)])),
     ) -> JobSpec {
@@ -413,6 +473,8 @@ prop_compose! {
             2..=4 => JobSpec { gres_total: many, ..base },
             5 => JobSpec { gres_total: many, gres: few, ..base },
             6 => JobSpec { gres_total: many, gres_per_task: few, ..base },
+            7 => JobSpec { gres_total: doubled(&few), gres_per_task: few, ..base },
+            8 => JobSpec { gres_total: doubled(&few), gres: few, ..base },
             _ => JobSpec::default(),
         }
     }
@@ -465,6 +527,23 @@ prop_compose! {
     }
 }
 
+/// Returns the most GPUs that a request implies for these nodes. Each node gives one of each type in a total, or what
+/// the job asks for that node and its tasks. Only what the total then lacks comes on top.
+fn gpus_implied(spec: &JobSpec, allocs: &[NodeAlloc]) -> u32 {
+    let mut implied = 0;
+    for kind in [None, Some("a"), Some("b")] {
+        let count_in = |list: &[GresRequest]| -> u32 {
+            list.iter().filter(|gres| gres.name == "gpu" && gres.kind.as_deref() == kind).map(|gres| gres.count).sum()
+        };
+        let total = count_in(&spec.gres_total);
+        let per_node = count_in(&spec.gres).max(total.min(1));
+        let per_task = count_in(&spec.gres_per_task);
+        let by_nodes: u32 = allocs.iter().map(|alloc| per_node.max(per_task * alloc.tasks)).sum();
+        implied += total.max(by_nodes);
+    }
+    implied
+}
+
 /// Checks one request on a cluster without running jobs, and leaves the cluster idle again.
 fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseError> {
     let idle = cluster.state.clone();
@@ -483,6 +562,11 @@ fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseErr
     for placement in &plan.placements {
         let outcome = cluster.apply(Command::Place(placement.clone()));
         prop_assert_eq!(outcome, Outcome::Done { count: 1 }, "{:?} for {:?}", placement, spec);
+        // A job with whole nodes gets all of their GPUs.
+        if !spec.exclusive && cluster.state.partition(&placement.partition).is_some_and(|part| !part.exclusive) {
+            let given: u32 = placement.allocs.iter().map(NodeAlloc::gpus).sum();
+            prop_assert!(given <= gpus_implied(&spec, &placement.allocs), "{:?} for {:?}", placement, spec);
+        }
     }
     let record = cluster.job(job);
     if record.state == JobState::Running {

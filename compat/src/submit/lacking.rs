@@ -48,10 +48,13 @@ pub fn missed_deadline(spec: &JobSpec, now: TimeMs) -> Option<&'static str> {
     if deadline.as_s() <= now.as_s() {
         return Some("the time of --deadline has passed: name a later one");
     }
+    let start = spec.begin.map_or(now, |begin| begin.max(now));
+    if deadline.as_s() <= start.as_s() {
+        return Some("there is no time between --begin and --deadline: name a later deadline");
+    }
     let Some(limit) = spec.time_min.or(spec.time_limit) else {
         return Some("the partition's default time limit would end after --deadline: request less with --time");
     };
-    let start = spec.begin.map_or(now, |begin| begin.max(now));
     let is_late = limit.end_after(start).is_none_or(|end| end.as_s() > deadline.as_s());
     is_late.then_some("the time limit would end after --deadline: request less time, or name a later deadline")
 }

@@ -264,8 +264,14 @@ pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
     let Some(partition) = partition else { return };
     // A job without any time limit gets the time until its deadline.
     let has_no_limit = spec.time_limit.or(partition.default_time).is_none();
-    if spec.deadline.is_some() && has_no_limit && state.entry_version() >= version::REQUEST_RULES {
-        spec.time_min.get_or_insert(TimeLimit::Seconds(60).min(partition.max_time));
+    if let Some(deadline) = spec.deadline
+        && has_no_limit
+        && state.entry_version() >= version::REQUEST_RULES
+    {
+        let start = spec.begin.map_or(state.now(), |begin| begin.max(state.now()));
+        // Slurm's minimum of one minute would rule out a close deadline, or lose much of the time until it.
+        let least_s = if deadline.since_s(start) < 120 { 1 } else { 60 };
+        spec.time_min.get_or_insert(TimeLimit::Seconds(least_s).min(partition.max_time));
     }
     if spec.gpus_of_job() == 0 {
         return;
