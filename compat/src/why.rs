@@ -374,6 +374,8 @@ fn shortage_sentence(what: &str, affected: u32, considered: u32, names: &str) ->
             let run = if is_singular { "runs" } else { "run" };
             format!("{subject} {run} other jobs, and it needs whole nodes.")
         }
+        "room that no other user keeps" => format!("{subject} {are} kept by another user's job with --exclusive=user."),
+        "room without other users" => format!("It has --exclusive=user, and jobs of other users run on {nodes}."),
         "kept for jobs before it" => format!("The free resources on {nodes} are reserved for jobs ahead of it."),
         gres if gres.starts_with("gres/") => format!("Not enough {gres} is free on {lacking}."),
         other => {

@@ -14,6 +14,11 @@ pub struct Tenant {
 }
 
 impl Tenant {
+    /// Returns true if the job has `--exclusive=user`.
+    pub fn is_exclusive(self) -> bool {
+        self.is_exclusive
+    }
+
     /// Returns true if the two jobs must not be on the same node.
     pub fn excludes(self, other: Self) -> bool {
         (self.is_exclusive || other.is_exclusive) && self.user != other.user

@@ -75,8 +75,10 @@ pub enum Shortage {
     Training,
     /// The node's GPUs have less memory than the job's training has used on one GPU, which is this much.
     UsedGpuMemory(MemoryMib),
-    /// Another user's job is on the node, and that job or this one has `--exclusive=user`.
+    /// Another user's job with `--exclusive=user` is on the node.
     ExclusiveUser,
+    /// Jobs of other users are on the node, and this job has `--exclusive=user`.
+    SharedWithOtherUsers,
 }
 
 /// Everything that a job waits for.
@@ -256,7 +258,8 @@ fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Opt
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
     }
     if table.is_excluded(shape.request.tenant, slot, TimeWindow::new(table.now, table.now)) {
-        return Some(Shortage::ExclusiveUser);
+        let is_exclusive = shape.request.tenant.is_exclusive();
+        return Some(if is_exclusive { Shortage::SharedWithOtherUsers } else { Shortage::ExclusiveUser });
     }
     let mut free = table.free.of(slot);
     if let Some(shortage) = resource_shortage(node, &shape.request, &free) {

@@ -7,6 +7,7 @@ use gpun_core::{
     preempt::{PreemptRules, PreemptType},
     spec::JobSpec,
 };
+use gpun_sched::Shortage;
 
 const ALICE: u32 = 1;
 const BOB: u32 = 2;
@@ -40,6 +41,24 @@ fn only_jobs_of_the_same_user_share_the_node() {
             let case = (is_first_exclusive, user, is_second_exclusive, is_first_running);
             assert_eq!(cluster.starts(&plan).last().unwrap(), expected, "{case:?}");
         }
+    }
+}
+
+#[test]
+fn a_waiting_job_is_told_which_job_has_the_option() {
+    // Each row has whether the running job is exclusive, whether the waiting one is, and the latter's shortage.
+    let rows = [
+        (true, false, Shortage::ExclusiveUser),
+        (false, true, Shortage::SharedWithOtherUsers),
+        (true, true, Shortage::SharedWithOtherUsers),
+    ];
+    for (is_first_exclusive, is_second_exclusive, expected) in rows {
+        let mut cluster = Cluster::uniform(1, cpu_node(4));
+        cluster.submit_as(ALICE, JobSpec { exclusive_user: is_first_exclusive, ..task_job(1, 60) });
+        cluster.run_plan();
+        let waiting = cluster.submit_as(BOB, JobSpec { exclusive_user: is_second_exclusive, ..task_job(1, 60) });
+        let why = gpun_sched::why(&cluster.state, &cluster.plan(), waiting).unwrap();
+        assert_eq!(why.shortages[0].0, expected);
     }
 }
 

@@ -87,6 +87,14 @@ fn each_cause_is_a_sentence() {
         (short("size", 2, 4), "2 of 4 nodes are too small for it."),
         (Cause::Short { what: "down".into(), nodes: 1, of: 1, names: "m5".into() }, "m5 is down."),
         (short("memory", 1, 1), "Not enough memory is free on the only node."),
+        (
+            short("room that no other user keeps", 1, 2),
+            "1 of 2 nodes is kept by another user's job with --exclusive=user.",
+        ),
+        (
+            short("room without other users", 2, 2),
+            "It has --exclusive=user, and jobs of other users run on all 2 nodes.",
+        ),
         (short("drained", 1, 4), "1 of 4 nodes is drained."),
         (short("features", 4, 4), "All 4 nodes lack the features that it asks for."),
         (Cause::Limit { what: "the partition is down".into() }, "The partition is down."),
