@@ -152,7 +152,7 @@ impl SupervisorWatcher {
             if exit.oom && !self.oom_notice.is_empty() {
                 self.append_notice(self.oom_notice.clone()).await;
             }
-            if let Some(text) = attempts::eviction_notice(&self.dir, exit) {
+            if let Some(text) = attempts::end_notice(&self.dir, exit) {
                 // The machine's owner must not wait for a file server that hangs.
                 let _ = timeout(EVICTION_NOTICE_WAIT, self.append_notice(text)).await;
             }

@@ -60,6 +60,16 @@ impl Notices {
         };
         if text.is_empty() { None } else { Some(text) }
     }
+
+    /// Returns the message for an end whose reason the controller has given. It takes precedence over [`Notices::of`].
+    pub(crate) fn of_order(&self, wish: &Instructions) -> Option<&str> {
+        let reasons = [
+            (wish.is_over_budget, &self.over_budget),
+            (wish.is_past_deadline, &self.deadline),
+            (wish.is_preempted, &self.preempted),
+        ];
+        reasons.into_iter().find(|(applies, text)| *applies && !text.is_empty()).map(|(_, text)| text.as_str())
+    }
 }
 
 /// The agent's state for one attempt, as stored in `agent.json`.
@@ -72,6 +82,26 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the message that the job's standard error still lacks when the attempt has ended.
+    pub fn end_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        self.eviction_notice(exit).or_else(|| self.kill_notice(exit))
+    }
+
+    /// Returns the message for an ordered end without the SIGTERM that it usually comes with. A job that has to leave
+    /// its node is killed at once, and may be frozen until then.
+    fn kill_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        let Self { wish, notices, done, .. } = self;
+        let cause = done.cause?;
+        let plain_notice = notices.of(cause)?;
+        // Only the node of a batch script is given `taken_back`.
+        let has_output = exit.started_ms > 0 && !notices.taken_back.is_empty();
+        let may_continue = matches!(exit.leaving, Some(Leaving::Saved { .. })) && cause != Cause::Cancelled;
+        if done.term_ms.is_some() || !wish.ends_without_saving() || !has_output || may_continue {
+            return None;
+        }
+        Some(notices.of_order(wish).unwrap_or(plain_notice))
+    }
+
     /// Returns the message for an attempt that was evicted without a checkpoint. It is written after the end, because
     /// such an attempt may be killed at once.
     pub fn eviction_notice(&self, exit: &ExitRecord) -> Option<&str> {
@@ -581,7 +611,9 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
 fn delivered(exit: &ExitRecord, done: &Sent) -> Delivered {
     match (&exit.leaving, done.before_release) {
         (Some(Leaving::Saved { .. }), Some((signal, message))) => Delivered { signal, message },
-        _ => Delivered { signal: done.signals, message: done.message.unwrap_or(0) },
+        // The next attempt usually overwrites the output at once, so it repeats the messages of the eviction's grace.
+        (_, Some((_, message))) => Delivered { signal: done.signals, message },
+        (_, None) => Delivered { signal: done.signals, message: done.message.unwrap_or(0) },
     }
 }
 
@@ -611,7 +643,52 @@ mod tests {
     fn what_is_sent_after_a_release_is_not_in_its_checkpoint() {
         let done = Sent { signals: 3, message: Some(2), before_release: Some((1, 0)), ..Sent::default() };
         assert_eq!(delivered(&end_with(saved()), &done), Delivered { signal: 1, message: 0 });
-        assert_eq!(delivered(&end_with(None), &done), Delivered { signal: 3, message: 2 });
+    }
+
+    #[test]
+    fn a_message_during_an_eviction_without_a_checkpoint_is_repeated() {
+        for (before_release, message) in [(Some((1, 1)), 1), (None, 2)] {
+            let done = Sent { signals: 3, message: Some(2), before_release, ..Sent::default() };
+            assert_eq!(delivered(&end_with(None), &done), Delivered { signal: 3, message });
+        }
+    }
+
+    #[test]
+    fn an_ordered_end_without_sigterm_is_explained_afterwards() {
+        let notices = Notices {
+            cancelled: "cancelled".into(),
+            requeued: "requeued".into(),
+            deadline: "deadline".into(),
+            taken_back: "owner".into(),
+            ..Notices::default()
+        };
+        let killed_for = |cause: Cause| Record {
+            wish: Instructions { end: Some(cause), ..Instructions::default() },
+            warning: None,
+            notices: notices.clone(),
+            done: Sent { cause: Some(cause), kill_ms: Some(2), released_ms: Some(1), ..Sent::default() },
+        };
+        let cancelled = killed_for(Cause::Cancelled);
+        let mut past_deadline = cancelled.clone();
+        past_deadline.wish.is_past_deadline = true;
+        let mut terminated = cancelled.clone();
+        terminated.done.term_ms = Some(1);
+        let mut without_script = cancelled.clone();
+        without_script.notices.taken_back.clear();
+        let rows = [
+            (cancelled.clone(), end_with(None), Some("cancelled")),
+            (cancelled.clone(), end_with(saved()), Some("cancelled")),
+            (cancelled, ExitRecord { started_ms: 0, ..end_with(None) }, None),
+            (past_deadline, end_with(None), Some("deadline")),
+            (terminated, end_with(None), None),
+            (without_script, end_with(None), None),
+            (killed_for(Cause::Requeued), end_with(None), Some("requeued")),
+            (killed_for(Cause::Requeued), end_with(saved()), None),
+            (killed_for(Cause::Unwanted), end_with(None), None),
+        ];
+        for (record, exit, expected) in rows {
+            assert_eq!(record.end_notice(&exit), expected, "{record:?} {exit:?}");
+        }
     }
 
     #[test]

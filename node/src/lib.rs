@@ -670,16 +670,7 @@ impl<L> Node<L> {
     fn termination_notice(&self, key: Key, cause: Cause) -> Option<&str> {
         let notices = &self.ledger.entry(key)?.notices;
         let held = self.ledger.view.held.get(&key);
-        if held.is_some_and(|held| held.wish.is_over_budget) && !notices.over_budget.is_empty() {
-            return Some(&notices.over_budget);
-        }
-        if held.is_some_and(|held| held.wish.is_past_deadline) && !notices.deadline.is_empty() {
-            return Some(&notices.deadline);
-        }
-        if held.is_some_and(|held| held.wish.is_preempted) && !notices.preempted.is_empty() {
-            return Some(&notices.preempted);
-        }
-        notices.of(cause)
+        held.and_then(|held| notices.of_order(&held.wish)).or_else(|| notices.of(cause))
     }
 
     fn give_up(&mut self, key: Key, cause: Option<Cause>, kind: ExitKind, reason: String, now: Now) -> Vec<Act<L>> {

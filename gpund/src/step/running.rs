@@ -32,7 +32,7 @@ use super::terminal::Terminal;
 use super::x11::{self, Display};
 use super::{grant, task};
 use crate::launch::attempts;
-use crate::sys::{raw, wait_for_orders};
+use crate::sys::{clock, raw, wait_for_orders};
 
 /// How long tasks may take to get ready, from the order to start them.
 const READY_WAIT: Duration = Duration::from_secs(60);
@@ -372,17 +372,20 @@ impl RunningStep<'_> {
         task.input = None;
         let number = task.number;
         self.end.tasks.insert(number, self.placement.usage_of_ended(number, task.usage));
-        let job_end = attempts::job_end_cause(&self.placement.job_dir);
-        self.end.job_timed_out = job_end == Some(Cause::TimeLimit);
+        let job_end = attempts::job_end(&self.placement.job_dir);
+        let end_cause = job_end.map(|end| end.cause);
+        let term_ms = job_end.and_then(|end| end.term_ms);
+        self.end.job_timed_out = end_cause == Some(Cause::TimeLimit);
         self.send(ToSrun::Ended(TaskEnded {
             task: number,
             code: exit.code.into(),
             signal: exit.signal.into(),
             out_of_memory,
             sent_away: !self.began_after_sending_away && self.placement.is_sent_away(),
-            job_cancelled: job_end == Some(Cause::Cancelled),
+            job_cancelled: end_cause == Some(Cause::Cancelled),
             job_timed_out: self.end.job_timed_out,
             step_cancelled: exit.signal == SIGKILL && self.files.killed().exists(),
+            job_ending_ms: term_ms.map_or(0, |term_ms| clock::boot_ms().saturating_sub(term_ms)),
         }));
         if let Some(pmi) = &self.pmi {
             pmi.ended(number);

@@ -51,7 +51,7 @@ impl Grace {
 impl Instructions {
     /// True if the controller has ordered an end that leaves no work to save. The order that follows the end of a departure's first
     /// part is not one: the other parts may still be saving.
-    pub(super) fn ends_without_saving(&self) -> bool {
+    pub(crate) fn ends_without_saving(&self) -> bool {
         match self.end {
             None => false,
             Some(Cause::Cancelled) => true,

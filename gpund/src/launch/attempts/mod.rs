@@ -182,9 +182,18 @@ pub fn is_ending(dir: &JobDir) -> bool {
     enclosing_record(dir).is_some_and(|record| record.done.term_ms.is_some())
 }
 
-/// Works like [`end_cause`], but `dir` may also be the folder of a step's container.
-pub(crate) fn job_end_cause(dir: &JobDir) -> Option<Cause> {
-    enclosing_record(dir)?.done.cause
+/// The daemon's decision to end a job.
+#[derive(Clone, Copy)]
+pub(crate) struct JobEnd {
+    pub cause: Cause,
+    /// When the job got SIGTERM, by the boot clock. `None` if it was killed without.
+    pub term_ms: Option<u64>,
+}
+
+/// Returns why and when the daemon has ended a job, if it has. `dir` may also be the folder of a step's container.
+pub(crate) fn job_end(dir: &JobDir) -> Option<JobEnd> {
+    let done = enclosing_record(dir)?.done;
+    Some(JobEnd { cause: done.cause?, term_ms: done.term_ms })
 }
 
 fn enclosing_record(dir: &JobDir) -> Option<Record> {
@@ -196,9 +205,9 @@ pub(crate) fn end_cause(dir: &JobDir) -> Option<Cause> {
     read_record(dir)?.done.cause
 }
 
-/// Returns the line that tells a job's user of an eviction without a checkpoint, if `exit` is one.
-pub(crate) fn eviction_notice(dir: &JobDir, exit: &gpun_node::phase::ExitRecord) -> Option<String> {
-    read_record(dir)?.eviction_notice(exit).map(str::to_owned)
+/// Returns the line that tells a job's user why an attempt has ended, unless it has been written or none is needed.
+pub(crate) fn end_notice(dir: &JobDir, exit: &gpun_node::phase::ExitRecord) -> Option<String> {
+    read_record(dir)?.end_notice(exit).map(str::to_owned)
 }
 
 /// Returns whether the controller has asked an attempt to make room for another job.
