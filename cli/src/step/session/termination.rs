@@ -171,9 +171,9 @@ impl Session {
         }
         state.is_revoked = true;
         if allocation.is_timed_out() {
-            self.report_job_end(state, DUE_TO_TIME_LIMIT);
+            self.report_job_end(state, DUE_TO_TIME_LIMIT, slurm::now_s());
         } else if state.exits.count() == 0 {
-            self.report_job_end(state, "");
+            self.report_job_end(state, "", slurm::now_s());
         }
     }
 
@@ -184,21 +184,22 @@ impl Session {
         }
         // When the job ends, an srun inside it reports the SIGTERM that it receives itself.
         let is_outside_job = !self.options.is_in_its_job;
+        let cancelled_s = cancellation_time_s(ended, slurm::now_s());
         if is_outside_job && ended.job_timed_out {
-            self.report_job_end(state, DUE_TO_TIME_LIMIT);
+            self.report_job_end(state, DUE_TO_TIME_LIMIT, cancelled_s);
         } else if ended.step_cancelled || (is_outside_job && ended.job_cancelled) {
-            self.report_job_end(state, "");
+            self.report_job_end(state, "", cancelled_s);
         }
     }
 
     /// Prints Slurm's lines for a step that is ended from outside, unless the step's end has been explained already.
-    fn report_job_end(&self, state: &mut SessionState, cause: &str) {
+    fn report_job_end(&self, state: &mut SessionState, cause: &str, cancelled_s: i64) {
         if state.is_job_end_reported || state.is_forced || state.terminated_at.is_some() {
             return;
         }
         state.is_job_end_reported = true;
         self.print_aborted();
-        self.print_cancelled(cause);
+        self.print_cancelled_at(cause, cancelled_s);
     }
 
     /// Terminates an MPI program, which cannot continue without one of its tasks.
@@ -272,10 +273,13 @@ impl Session {
         complain(&format!("srun: Job step aborted: Waiting up to {seconds} seconds for job step to finish."));
     }
 
-    /// Prints, for each node, the line that Slurm's nodes write into the output of a step that is ended from outside.
     fn print_cancelled(&self, cause: &str) {
-        let now = slurm::now_s();
-        let time = moment::show(now, now, &crate::zone::local(), &moment::Style::Standard);
+        self.print_cancelled_at(cause, slurm::now_s());
+    }
+
+    /// Prints, for each node, the line that Slurm's nodes write into the output of a step that is ended from outside.
+    fn print_cancelled_at(&self, cause: &str, cancelled_s: i64) {
+        let time = moment::show(cancelled_s, slurm::now_s(), &crate::zone::local(), &moment::Style::Standard);
         let step = self.options.step.trim_start_matches("StepId=");
         for (node_id, link) in self.links.iter().enumerate() {
             if self.options.cancelled_line_node.is_some_and(|only| only != node_id) {
@@ -288,6 +292,12 @@ impl Session {
     }
 }
 
+/// Returns when a task that has just ended was told to, in Unix seconds. It may have saved its work since.
+fn cancellation_time_s(ended: &TaskEnded, now_s: i64) -> i64 {
+    let ending_s = u32::try_from(ended.job_ending_ms / 1000).unwrap_or(0);
+    now_s - i64::from(ending_s)
+}
+
 /// Returns a signal that also reaches the tasks' children.
 fn for_groups(signal: i32) -> StepSignal {
     StepSignal { signal, to_group: true, ..StepSignal::default() }
@@ -295,4 +305,17 @@ fn for_groups(signal: i32) -> StepSignal {
 
 fn has_passed(deadline: Option<Instant>, now: Instant) -> bool {
     deadline.is_some_and(|deadline| now >= deadline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_was_cancelled_when_its_job_got_sigterm() {
+        for (job_ending_ms, expected) in [(0, 1000), (2050, 998), (u64::MAX, 1000)] {
+            let ended = TaskEnded { job_ending_ms, ..TaskEnded::default() };
+            assert_eq!(cancellation_time_s(&ended, 1000), expected, "{job_ending_ms}");
+        }
+    }
 }
