@@ -324,9 +324,16 @@ fn read_login_variables(submission: &Submission, uid: u32) -> Variables {
         None => Err("the user is not known".to_owned()),
     };
     result.unwrap_or_else(|reason| {
-        complain(&format!("sbatch: error: Failed to load the user's environment: {reason}"));
+        complain(&login_warning(&reason));
         Vec::new()
     })
+}
+
+fn login_warning(reason: &str) -> String {
+    format!(
+        "sbatch: warning: Failed to load the user's environment: {reason}\n\
+         sbatch: warning: the job will lack the variables of the login profiles; set those that it needs in its script"
+    )
 }
 
 fn wrap_script(command: &str) -> Script {
@@ -497,6 +504,13 @@ fn exit_code(job: &Job) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_login_is_a_warning_that_names_its_consequence() {
+        let warning = login_warning("the user is not known");
+        assert!(warning.lines().all(|line| line.starts_with("sbatch: warning: ")), "{warning}");
+        assert!(warning.contains("the user is not known\n") && warning.contains("the job will lack"), "{warning}");
+    }
 
     #[test]
     fn the_errors_of_a_session_do_not_name_sbatch() {

@@ -72,7 +72,11 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
     // The shell had no terminal, so its type says nothing about the job's.
     variables.retain(|(name, _)| name != "TERM");
     if variables.is_empty() {
-        return Err(format!("the login shell of {} printed no environment", person.name));
+        return Err(format!(
+            "the login shell of {} printed no environment; if a profile runs `exec` or `exit`, limit that to \
+             interactive shells",
+            person.name
+        ));
     }
     Ok(variables)
 }
@@ -172,6 +176,13 @@ mod tests {
         fs::write(home.path().join(".profile"), "exec sleep 600\n").unwrap();
         let error = of_login(&person("/bin/sh"), Duration::from_millis(200)).unwrap_err();
         assert!(error.contains("took longer"), "{error}");
+        for profile in ["exec sh\n", "exit 1\n"] {
+            fs::write(home.path().join(".profile"), profile).unwrap();
+            let error = of_login(&person("/bin/sh"), GENEROUS_TIMEOUT).unwrap_err();
+            assert!(error.contains("limit that to interactive shells"), "{profile}: {error}");
+        }
+        fs::write(home.path().join(".profile"), "case $- in *i*) exec sh;; esac\n").unwrap();
+        assert!(of_login(&person("/bin/sh"), GENEROUS_TIMEOUT).is_ok());
     }
 
     #[test]
