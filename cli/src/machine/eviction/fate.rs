@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_compat::text::printable::printable;
+use gpun_compat::text::{jobid::shown_id, printable::printable};
 use gpun_proto::{
     core::{
         JobId,
@@ -48,6 +48,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
     let started = Instant::now();
     let mut pending_since = BTreeMap::new();
     let mut epilog_since = BTreeMap::new();
+    let mut shown_ids = BTreeMap::new();
     let mut client = match reach {
         Reach::Answers => controller::connect_to(&node.dir, Duration::ZERO).ok(),
         Reach::Silent => None,
@@ -56,6 +57,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
     let is_cut_off = reach == Reach::Silent && node.dir.join(JOINED_FILE).exists();
     while !unreported.is_empty() && started.elapsed() < FOLLOW_TIMEOUT {
         let views = fetch_jobs(&mut client, &unreported);
+        shown_ids.extend(views.iter().map(|view| (view.job.id.0, shown_id(&view.job))));
         let node_state = node.look()?;
         for guest in std::mem::take(&mut unreported) {
             let fate = match views.iter().find(|view| view.job.id.0 == guest.job_id) {
@@ -63,7 +65,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
                 None => fate_on_node(guest, &node_state),
             };
             match fate.or_else(|| fate_in_epilog(guest, &node_state, &mut epilog_since)) {
-                Some(fate) => print_fate(guest, &fate, out),
+                Some(fate) => out.line(&fate_line(guest, &shown_ids, &fate)),
                 None => unreported.push(guest),
             }
         }
@@ -79,7 +81,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out:
         "is still being moved"
     };
     for guest in unreported {
-        print_fate(guest, fate, out);
+        out.line(&fate_line(guest, &shown_ids, fate));
     }
     if reach == Reach::Silent {
         out.line(NOT_HEARD);
@@ -101,8 +103,10 @@ fn fetch_jobs(client: &mut Option<BlockingClient>, guests: &[&Guest]) -> Vec<Job
     }
 }
 
-fn print_fate(guest: &Guest, fate: &str, out: &mut Out) {
-    out.line(&printable(&format!("Job {} of {} {fate}.", guest.job_id, guest.user)));
+/// Returns the line about a guest. Only the controller knows ids such as `17_3`, which `shown_ids` has by raw id.
+fn fate_line(guest: &Guest, shown_ids: &BTreeMap<u32, String>, fate: &str) -> String {
+    let id = shown_ids.get(&guest.job_id).cloned().unwrap_or_else(|| guest.job_id.to_string());
+    printable(&format!("Job {id} of {} {fate}.", guest.user)).into_owned()
 }
 
 /// Describes a guest whose epilog is slow. `epilog_since` records when each job was first seen in its epilog.
@@ -249,6 +253,14 @@ mod tests {
         for (former, expected) in rows {
             assert_eq!(fate_of_former(&former), expected);
         }
+    }
+
+    #[test]
+    fn an_array_task_is_named_as_in_squeue_if_the_controller_has_answered() {
+        let guest = Guest { job_id: 156, user: "alice".to_owned(), ..Guest::default() };
+        let shown_ids = BTreeMap::from([(156, "155_0".to_owned())]);
+        assert_eq!(fate_line(&guest, &shown_ids, "has ended"), "Job 155_0 of alice has ended.");
+        assert_eq!(fate_line(&guest, &BTreeMap::new(), "has ended"), "Job 156 of alice has ended.");
     }
 
     #[test]
