@@ -54,9 +54,12 @@ fn a_job_is_told_and_its_processes_are_listed() {
         assert_eq!(cluster.run(BOB, "scontrol", args).code, 1, "{args:?}");
     }
 
+    let controller_log = || std::fs::read_to_string(cluster.dir().join("log/gpunctld.log")).unwrap();
+    cluster.sh(User::Root, "scontrol setdebug debug");
     assert_eq!(cluster.run(ALICE, "scontrol", &["notify", &id, "at", "{time}\x1b"]).code, 0);
     cluster.wait("the message", || cluster.read("out").contains(": error: at {time}\\u001b\n").then_some(()));
     cluster.sh(ALICE, &format!("scancel {job}"));
+    assert!(controller_log().contains(&format!("Cancel job {job} by uid 61001")), "{}", cluster.logs());
 
     let line =
         "salloc sh -c 'scontrol notify $SLURM_JOB_ID hello; until grep -q hello told; do sleep 0.1; done' 2>told";

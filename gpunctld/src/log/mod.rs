@@ -1,6 +1,7 @@
 //! Connects the cluster's state to the Raft log: [`propose`] writes commands into it, and [`app`] applies its entries.
 
 pub mod app;
+mod debug;
 pub mod freeing;
 pub mod long;
 pub mod propose;

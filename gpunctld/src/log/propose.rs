@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::{
     app::{StateMachine, version_to_write},
+    debug::log_applied,
     freeing::frees_resources,
 };
 
@@ -213,6 +214,9 @@ async fn write_entry(store: &Store<StateMachine>, clock: &SharedLogClock, batch:
     };
     match written {
         Ok((_, outcomes)) => {
+            if tracing::enabled!(tracing::Level::DEBUG) {
+                log_applied(&store.view().view, &entry.commands, &outcomes);
+            }
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
                 let _ = reply.send(Ok(outcome));
             }
