@@ -1,6 +1,7 @@
 //! Tests of whole checkpoints in a vault that is a folder.
 
 mod memory;
+mod released;
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
