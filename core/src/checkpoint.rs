@@ -24,7 +24,8 @@ pub const WHY_MAX: usize = 256;
 pub const STEPS_MAX: usize = 64;
 
 /// A capability that nodes list beside those of their processors: they can read a checkpoint whose memory is cut by
-/// address. Such a checkpoint lists it too, so that controllers of every version place it on no other node.
+/// address. Such a checkpoint lists it too, so that controllers of every version place it on no other node. So does a
+/// checkpoint with mounts that only these nodes supply.
 pub const CUT_MEMORY: &str = "gpunion_cut_memory";
 
 /// Returns a processor's capabilities together with [`CUT_MEMORY`], sorted.

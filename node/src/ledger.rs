@@ -512,7 +512,9 @@ impl<L> Ledger<L> {
 
 /// Builds the report of a checkpoint. Returns `None` if the job was not saved or the manifest's digest is invalid.
 pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
-    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, has_cut_memory } = saved else { return None };
+    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, needs_upgraded_node } = saved else {
+        return None;
+    };
     Some(Checkpoint {
         manifest: Digest::from_hex(manifest)?,
         at: TimeMs(*at_ms),
@@ -526,7 +528,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         before: None,
         took_ms: None,
         is_outdated: false,
-        processor: if *has_cut_memory { with_cut_memory(processor) } else { processor.to_vec() },
+        processor: if *needs_upgraded_node { with_cut_memory(processor) } else { processor.to_vec() },
         gpus: gpus.as_deref().map(|(chip, count)| SavedGpus {
             model: chip.into(),
             count: *count,
@@ -635,7 +637,7 @@ mod tests {
             steps: Vec::new(),
             gpus: None,
             gpu_mib: None,
-            has_cut_memory: false,
+            needs_upgraded_node: false,
         })
     }
 
@@ -710,15 +712,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_checkpoint_with_cut_memory_needs_a_node_that_reads_it() {
+    fn only_a_checkpoint_that_needs_an_upgraded_node_lists_the_capability() {
         let processor = ["avx".to_owned(), "sse4_2".to_owned()];
-        for has_cut_memory in [false, true] {
+        for needs_upgraded_node in [false, true] {
             let manifest = "0".repeat(64);
             let steps = Vec::new();
             let saved =
-                Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps, gpus: None, gpu_mib: None, has_cut_memory };
+                Leaving::Saved { manifest, bytes: 1, at_ms: 1, steps, gpus: None, gpu_mib: None, needs_upgraded_node };
             let needed = checkpoint(&saved, 0, &processor).unwrap().processor;
-            assert_eq!(gpun_core::checkpoint::reads_cut_memory(&needed), has_cut_memory);
+            assert_eq!(gpun_core::checkpoint::reads_cut_memory(&needed), needs_upgraded_node);
             assert!(processor.iter().all(|name| needed.contains(name)));
         }
     }

@@ -108,9 +108,9 @@ pub enum Leaving {
         /// The memory that those programs held on the GPU where they held the most, in MiB.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpu_mib: Option<u32>,
-        /// Only a node with [`gpun_core::checkpoint::CUT_MEMORY`] can read the checkpoint.
+        /// Only a node with [`gpun_core::checkpoint::CUT_MEMORY`] can restore the checkpoint.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        has_cut_memory: bool,
+        needs_upgraded_node: bool,
     },
     /// The job could not be saved. [`ExitRecord::reason`] says why.
     Lost,

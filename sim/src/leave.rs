@@ -50,7 +50,7 @@ impl Progress {
             steps: Vec::new(),
             gpus: None,
             gpu_mib: None,
-            has_cut_memory: false,
+            needs_upgraded_node: false,
         }
     }
 }

@@ -43,6 +43,7 @@ mod carried;
 mod connections;
 mod criu;
 mod dump;
+mod earlier_nodes;
 mod entry_watch;
 pub(crate) mod fallback;
 pub(crate) mod forecast;
