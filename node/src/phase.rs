@@ -109,7 +109,7 @@ pub enum Leaving {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpu_mib: Option<u32>,
         /// Only a node with [`gpun_core::checkpoint::CUT_MEMORY`] can restore the checkpoint.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        #[serde(default, alias = "has_cut_memory", skip_serializing_if = "std::ops::Not::not")]
         needs_upgraded_node: bool,
     },
     /// The job could not be saved. [`ExitRecord::reason`] says why.

@@ -13,7 +13,7 @@ use gpun_proto::background::TrafficClass;
 use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
-use super::earlier_nodes::has_later_mounts;
+use super::earlier_nodes;
 use super::room::Reservation;
 use super::salt::job_salt;
 use super::stages::{Stage, StageTimer, Volume};
@@ -52,17 +52,18 @@ struct WrittenDump {
     gpus: Option<Box<(Chip, u32)>>,
     gpu_mib: Option<u32>,
     #[serde(default)]
-    needs_upgraded_node: bool,
+    has_later_mounts: bool,
 }
 
 impl WrittenDump {
     /// Makes the dump a checkpoint, and writes the result file.
     fn commit(self, dir: &JobDir, spec: &LaunchSpec, vault: &Vault) -> io::Result<()> {
-        let Self { pending, at_ms, steps, gpus, gpu_mib, needs_upgraded_node } = self;
+        let Self { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts } = self;
         let timer = StageTimer::start();
         let StoredCheckpoint { manifest, bytes } = vault.commit(&pending)?;
         timer.record(spec, Stage::Sync, Volume::default());
         AwaitedCopies::of(spec.node_dir()).remove_job(spec.job_id);
+        let needs_upgraded_node = pending.has_cut_memory() || has_later_mounts;
         let saved = Leaving::Saved { manifest, bytes, at_ms, steps, gpus, gpu_mib, needs_upgraded_node };
         write_json(&result_file(dir), &saved, false)
     }
@@ -233,8 +234,8 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
     let journal = Journal::begin(dir.path());
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name))?;
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
-    let needs_upgraded_node = pending.has_cut_memory() || has_later_mounts(&images, &names, &spec);
-    let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, needs_upgraded_node };
+    let has_later_mounts = earlier_nodes::has_later_mounts(&images, &names, &spec);
+    let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts };
     remove_images_before_commit(&spec, base, &written)?;
     timer.record(&spec, Stage::Store, volume);
 

@@ -475,7 +475,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::UsedGpuMemory(used) => format!("a GPU with the {} MiB that its training has used", used.0),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) if name == gpun_core::checkpoint::CUT_MEMORY => {
-            "a version of gpunion that can read its checkpoint".to_owned()
+            "a version of gpunion that can restore its checkpoint".to_owned()
         }
         Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
         Shortage::SavedGpus => "GPUs of its checkpoint".to_owned(),
