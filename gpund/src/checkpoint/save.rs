@@ -244,7 +244,8 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
     sys::tree::remove(&images)
 }
 
-/// Spares the commit the flushing of the images. A periodic dump stays fit for [`save_fallback`].
+/// Removes the images before the kernel writes them to the disk, which the commit needs.
+/// A periodic dump stays fit for [`save_fallback`].
 fn remove_images_before_commit(spec: &LaunchSpec, base: &Path, written: &WrittenDump) -> io::Result<()> {
     if fallback::taken_ms(base).is_some() {
         // Pruning the depot removes chunks without a list, and a commit there flushes nothing on this node.

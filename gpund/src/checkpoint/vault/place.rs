@@ -1,6 +1,7 @@
 //! Reads and writes the vault's raw objects, wherever they lie: in a folder, in a bucket of an S3 service, or in the
 //! depot.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
 use std::num::NonZero;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::bucket::{self, S3_SCHEME};
 use gpun_depot::client::names;
 use gpun_proto::background::TrafficClass;
@@ -27,6 +28,9 @@ use crate::sys::ignore_not_found;
 
 /// Each object that is being worked on takes up to 2 MiB of memory.
 const OBJECTS_AT_ONCE_MAX: usize = 64;
+
+/// Files that are flushed at the same time share a commit of the journal and a flush of the disk's cache.
+const FLUSHES_AT_ONCE: usize = 32;
 
 impl VaultLocation {
     /// Returns the location of a vault in this folder.
@@ -197,6 +201,19 @@ impl VaultBackend {
         }
     }
 
+    /// Works like [`VaultBackend::flush`], but in a folder only for these objects. The disk may have gigabytes of other
+    /// unwritten data, such as the dumps of other jobs, for which this job should not wait.
+    pub(super) async fn flush_objects(&self, kind: &str, names: &[Hash]) -> io::Result<()> {
+        let Some(folder) = &self.folder else { return self.flush() };
+        let mut paths: BTreeSet<PathBuf> = BTreeSet::new();
+        for name in names {
+            let file = folder.join(object_path(kind, name).as_ref());
+            paths.extend(file.ancestors().take_while(|path| path.starts_with(folder)).map(PathBuf::from));
+        }
+        let flushes = stream::iter(paths).map(|path| super::run_blocking(move || flush_path(&path)));
+        flushes.buffer_unordered(FLUSHES_AT_ONCE).try_collect().await
+    }
+
     /// Returns the free space, which is known only for a folder.
     pub fn free_bytes(&self) -> io::Result<Option<u64>> {
         let Some(folder) = &self.folder else { return Ok(None) };
@@ -242,6 +259,14 @@ fn read_uncached(path: &std::path::Path, limit: u64) -> io::Result<Vec<u8>> {
     (&file).take(size).read_to_end(&mut bytes)?;
     let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     Ok(bytes)
+}
+
+fn flush_path(path: &std::path::Path) -> io::Result<()> {
+    match File::open(path)?.sync_all() {
+        // Some network file systems cannot flush a folder, and need not.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput && path.is_dir() => Ok(()),
+        flushed => flushed,
+    }
 }
 
 fn too_large() -> io::Error {

@@ -182,8 +182,7 @@ impl Vault {
         Ok(PendingCheckpoint { bytes: list.content_bytes(), list, began: writer.began })
     }
 
-    /// Makes a checkpoint durable. Files that are no longer needed should be removed before: if they lie on the vault's
-    /// disk, they are flushed too.
+    /// Makes a checkpoint durable.
     pub(crate) fn commit(&self, pending: &PendingCheckpoint) -> io::Result<StoredCheckpoint> {
         let manifest = self.commit_list(&pending.list, serde_json::to_vec(&pending.list)?, pending.began)?;
         Ok(StoredCheckpoint { manifest, bytes: pending.bytes })
@@ -227,16 +226,17 @@ impl Vault {
         }
         let secret = SecretName::of(&LIST_SALT, &json);
         let mut references: Vec<Hash> = chunks.into_iter().collect();
-        references.extend(self.runtime.block_on(self.store_hold(list))?);
+        let hold = self.runtime.block_on(self.store_hold(list))?;
+        // No list may refer to a chunk that a power cut can still destroy.
+        self.runtime.block_on(self.backend.flush_objects(CHUNKS, &references))?;
+        references.extend(hold);
         // This reference names no chunk. By it, `direct` recognises who may remove the list.
         references.push(blake3::hash(&secret.removal_token()));
-        // No list may refer to a chunk that a power cut can still destroy.
-        self.backend.flush()?;
         let written = self.runtime.block_on(self.backend.written_at(LISTS, &secret.public_name()))?;
         if !written.is_some_and(|written| is_safe_from_sweep(written, now)) {
             self.runtime.block_on(self.write_object(LISTS, secret, json, &references))?;
         }
-        self.backend.flush()?;
+        self.runtime.block_on(self.backend.flush_objects(LISTS, &[secret.public_name()]))?;
         Ok(secret.to_hex())
     }
 
