@@ -23,6 +23,9 @@ const BULK_PRIORITY: i32 = 2;
 /// The congestion controls that slow down when the delay grows, the preferred one first.
 const YIELDING_CONTROLS: [&str; 2] = ["lp", "cdg"];
 
+pub(crate) const SMALL_BUFFER_BYTES: usize = 8 << 10;
+const LARGE_BUFFER_BYTES: usize = 256 << 10;
+
 const LOADED_CONTROLS_FILE: &str = "/proc/sys/net/ipv4/tcp_available_congestion_control";
 
 /// The precedence of a connection's bytes on the network.
@@ -50,12 +53,10 @@ impl TrafficClass {
         }
     }
 
-    /// Returns the size of the buffer with which one direction of such a connection is copied.
-    pub fn buffer_bytes(self) -> usize {
-        match self {
-            Self::Normal => 8 << 10,
-            Self::Background => 256 << 10,
-        }
+    /// Returns the size of the buffer with which one direction of such a connection is copied. One to the depot carries
+    /// many bytes in either class.
+    pub fn buffer_bytes(self, is_for_depot: bool) -> usize {
+        if self == Self::Background || is_for_depot { LARGE_BUFFER_BYTES } else { SMALL_BUFFER_BYTES }
     }
 }
 

@@ -29,6 +29,7 @@ use gpun_depot::{
     list,
 };
 use gpun_proto::{file::ignore_not_found, pb::FileList};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 
 use super::{copy::Recall, quota::Quota};
@@ -62,6 +63,12 @@ pub struct NewFile {
 }
 
 impl NewFile {
+    /// Has the kernel begin to write the file to the disk, so that a later flush has less to wait for.
+    pub(super) fn start_writeback(&self) {
+        // The advice only saves time.
+        let _ = posix_fadvise(&self.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    }
+
     /// Moves the file to its final path. This does not flush it.
     pub fn keep(self, at: &Path) -> io::Result<()> {
         in_folder(at, || fs::rename(&self.path, at))

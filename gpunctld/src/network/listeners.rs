@@ -31,7 +31,7 @@ use gpun_proto::{
     errand::{Errand, NodeUser},
     known::{IdentifiedStream, Node, NodeStream, local_name},
     quick,
-    trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_as},
+    trust::{MachineIdentity, Purpose, RemoteStream, Role, agreed_class, carry_buffered},
 };
 use gpun_raft_store::Store;
 use parking_lot::Mutex;
@@ -294,9 +294,12 @@ impl Listeners {
             return deny(stream, &answer).await;
         }
         let is_controller = machine.role == Role::Controller;
-        let class = agreed_class(&stream);
-        let stream =
-            if is_controller { carry_as(class, stream, key_outdated)? } else { carry_as(class, stream, pending())? };
+        let buffer_bytes = agreed_class(&stream).buffer_bytes(destination.protocol() == UserSocket::Depot);
+        let stream = if is_controller {
+            carry_buffered(buffer_bytes, stream, key_outdated)?
+        } else {
+            carry_buffered(buffer_bytes, stream, pending())?
+        };
         match counted {
             Ok(pass) => {
                 // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.

@@ -202,7 +202,7 @@ pub(super) async fn forward(
                 let is_leader = controllers.first() == Some(address);
                 let mut updates = route.controllers.clone();
                 let replaced = updates.wait_for(|current| is_leader && current.first() != Some(address));
-                let buffer_bytes = route.tls.class().buffer_bytes();
+                let buffer_bytes = route.tls.class().buffer_bytes(matches!(errand, Errand::Depot(_)));
                 tokio::select! {
                     _ = copy_bidirectional_with_sizes(&mut stream, &mut upstream, buffer_bytes, buffer_bytes) => {}
                     Ok(()) = replaced.map_ok(drop) => {}

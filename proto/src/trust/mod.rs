@@ -14,7 +14,7 @@ mod wire;
 pub use authority::{Authority, PublicKey};
 pub use badge::{Badge, MachineKey};
 pub use gpun_core::machine::Role;
-pub use wire::{Peer, Purpose, RemoteStream, Tls, agreed_class, bridge, carry_as, carry_until, dial_to_join};
+pub use wire::{Peer, Purpose, RemoteStream, Tls, agreed_class, bridge, carry_buffered, carry_until, dial_to_join};
 
 pub(crate) use wire::dial_blocking;
 

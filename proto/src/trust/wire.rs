@@ -22,7 +22,7 @@ use webpki::EndEntityCert;
 
 use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
 use super::{MachineIdentity, PublicKey, Role};
-use crate::background::TrafficClass;
+use crate::background::{SMALL_BUFFER_BYTES, TrafficClass};
 use crate::step::enable_keepalive;
 
 /// How long connecting and the TLS handshake may take.
@@ -301,16 +301,15 @@ pub fn carry_until(
     far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<UnixStream> {
-    carry_as(TrafficClass::Normal, far, end)
+    carry_buffered(SMALL_BUFFER_BYTES, far, end)
 }
 
-/// Works like [`carry_until`], with the buffers that suit `class`.
-pub fn carry_as(
-    class: TrafficClass,
+/// Works like [`carry_until`], with a buffer of this size for each direction.
+pub fn carry_buffered(
+    buffer_bytes: usize,
     mut far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<UnixStream> {
-    let buffer_bytes = class.buffer_bytes();
     let (mut near, ours) = UnixStream::pair()?;
     tokio::spawn(async move {
         // Errors are dropped, because the reader of the local stream notices that it has ended.

@@ -200,7 +200,10 @@ fn store_upload(
 ) -> Result<StoredFile, DepotError> {
     let (new, name) = store.receive(body, size)?;
     let path = match upload {
-        Upload::Object(path) => path,
+        Upload::Object(path) => {
+            new.start_writeback();
+            path
+        }
         Upload::File | Upload::List => folder.join(format!("files/{name}")),
     };
     new.keep(&path)?;
