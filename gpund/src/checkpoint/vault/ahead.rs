@@ -1,6 +1,6 @@
 //! Fetches the chunks that another node announces into a [`Spool`], without being able to read them.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -92,14 +92,15 @@ impl AheadFetch {
 
     async fn fetch_all(&self, vault: &Vault, mut announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
         let peer = self.source.map(|source| VaultPeer::new(source, self.place.relay.as_deref()));
-        let mut waiting = VecDeque::new();
+        // The newest names come first, because the job may have overwritten what its last checkpoint holds.
+        let mut waiting = Vec::new();
         let mut requested = HashSet::new();
         let mut running = FuturesUnordered::new();
         let mut busy_time = Duration::ZERO;
         let mut was_slow = false;
         loop {
             while running.len() < REQUESTS_MAX
-                && let Some(name) = waiting.pop_front()
+                && let Some(name) = waiting.pop()
             {
                 if requested.insert(name) {
                     running.push(self.fetch_chunk(vault, peer.as_ref(), name));

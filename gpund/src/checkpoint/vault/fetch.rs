@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use blake3::Hash;
+use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
@@ -77,6 +78,16 @@ struct ChunkReader<'a> {
 }
 
 impl ChunkReader<'_> {
+    fn is_spooled(&self, name: &str) -> bool {
+        let (Some(spool), Ok(secret)) = (self.spool, SecretName::parse(name)) else { return false };
+        spool.has(&secret.public_name())
+    }
+
+    async fn fill_all(&self, chunks: Vec<(&str, Vec<ChunkTarget>)>, at_once: usize) -> io::Result<()> {
+        let fills = stream::iter(chunks).map(|(name, targets)| self.fill(name, targets));
+        fills.buffer_unordered(at_once).try_collect().await
+    }
+
     async fn fill(&self, name: &str, targets: Vec<ChunkTarget>) -> io::Result<()> {
         let secret = SecretName::parse(name)?;
         let contents = self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?;
@@ -170,9 +181,13 @@ impl Vault {
             began: Instant::now(),
             cached: Mutex::default(),
         };
-        let fills = stream::iter(list.chunk_targets(&files)?).map(|(name, targets)| reader.fill(name, targets));
-        let at_once = self.backend.concurrency() + if peer.is_some() { REQUESTS_AHEAD } else { 0 };
-        self.runtime.block_on(fills.buffer_unordered(at_once).try_collect::<()>())?;
+        // The spooled chunks need only the cores, so they are unpacked while the others keep the link busy.
+        let chunks = list.chunk_targets(&files)?;
+        let (spooled, others): (Vec<_>, Vec<_>) = chunks.into_iter().partition(|(name, _)| reader.is_spooled(name));
+        let at_once = self.backend.concurrency();
+        let requests_ahead = if peer.is_some() { REQUESTS_AHEAD } else { 0 };
+        let fills = try_join(reader.fill_all(spooled, at_once), reader.fill_all(others, at_once + requests_ahead));
+        self.runtime.block_on(fills)?;
         for entry in &list.entries {
             entry.restore_modified_time(request.into)?;
         }
