@@ -109,6 +109,8 @@ impl<'a> GresChoice<'a> {
     /// Takes all that is left of that name, for a job that has the node to itself. A job that was saved gets only as
     /// many GPUs as it had, because its checkpoint cannot be restored on any other number.
     pub fn take_rest(&mut self, name: &str) {
+        // The planner's preference for small GPUs would leave the large ones to nobody.
+        self.need.memory_max = None;
         let lots_max = match self.need.saved {
             Some(saved) if name == GPU => saved.count.saturating_sub(self.gpus_taken()) as usize,
             _ => usize::MAX,

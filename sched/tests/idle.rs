@@ -154,6 +154,17 @@ fn gpus_for_each_task_or_node_are_a_part_of_the_total() {
 }
 
 #[test]
+fn an_exclusive_job_with_vram_gets_the_larger_gpus_too() {
+    let mut node = gpu_node(4, &[("a", 1), ("b", 2)]);
+    for mib in [20_480, 10_240, 10_240] {
+        node.gpus.push(Gpu { memory: Some(MemoryMib(mib)), ..Gpu::default() });
+    }
+    let mut cluster = Cluster::uniform(1, node);
+    cluster.submit(JobSpec { exclusive: true, gres: gpus(1), vram: Some(MemoryMib(10_240)), ..JobSpec::default() });
+    assert_eq!(cluster.run_plan().placements[0].allocs[0].gpus(), 3);
+}
+
+#[test]
 fn a_total_of_gpus_without_nodes_or_tasks_stays_on_one_node() {
     assert_eq!(allocation_of(JobSpec { gres_total: gpus(4), ..JobSpec::default() }).as_deref(), Ok("n1:1/4/1"));
 }
