@@ -586,7 +586,10 @@ fn check_on_idle(cluster: &mut Cluster, spec: JobSpec) -> Result<(), TestCaseErr
         prop_assert!(is_on_time, "{:?} for {:?}", record.time_limit, spec);
         // As in Slurm, all tasks of `--ntasks-per-node` must fit on a node, although `--ntasks` lets it have fewer.
         let may_have_fewer_tasks = spec.ntasks.is_some() && spec.ntasks_per_node.is_some_and(|tasks| tasks > 1);
-        if !may_have_fewer_tasks {
+        // Admission counts the GPUs of one task on every node, as Slurm does. The planner may add a node without tasks.
+        let mut allocs = plan.placements.iter().flat_map(|placement| &placement.allocs);
+        let has_node_without_tasks = !spec.gres_per_task.is_empty() && allocs.any(|alloc| alloc.tasks == 0);
+        if !may_have_fewer_tasks && !has_node_without_tasks {
             prop_assert_ne!(refusal, Some(Outcome::Refused(Refusal::NodeConfigUnavailable)), "{:?} fits", spec);
         }
     } else if refusal.is_none() {
