@@ -142,7 +142,7 @@ fn gpus_for_each_task_or_node_are_a_part_of_the_total() {
         ("--gpus=6 --gpus-per-task=3", per_task(3, 2), [3, 3]),
         ("--gpus=6 --gpus-per-task=2", per_task(2, 3), [4, 2]),
         ("--gpus=4 --gpus-per-node=2", two_nodes(JobSpec { gres: gpus(2), ..total(4, 2) }), [2, 2]),
-        // As in Slurm, each node gives a GPU even if that exceeds the total.
+        // As in Slurm, each node supplies a GPU even if that exceeds the total.
         ("-n20 --gpus=1", total(1, 20), [1, 1]),
     ];
     for (case, spec, expected) in rows {
@@ -538,7 +538,7 @@ prop_compose! {
     }
 }
 
-/// Returns the most GPUs that a request implies for these nodes. Each node gives one of each type in a total, or what
+/// Returns how many GPUs a request implies at most on these nodes. Each has one of each type in a total, or what
 /// the job asks for that node and its tasks. Only what the total then lacks comes on top.
 fn gpus_implied(spec: &JobSpec, allocs: &[NodeAlloc]) -> u32 {
     let mut implied = 0;
