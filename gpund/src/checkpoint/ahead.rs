@@ -16,6 +16,7 @@ use super::vault::Vault;
 use super::vault::journal::Journal;
 use super::{handover, in_depot};
 use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 
@@ -34,6 +35,16 @@ pub(crate) fn announce_last_checkpoint(dir: &JobDir) -> io::Result<()> {
     Ok(())
 }
 
+/// Fails unless the vault has room to spare for chunks of this much memory, which no list may ever refer to.
+pub(super) fn check_room_ahead(spec: &LaunchSpec, vault: &Vault, memory_bytes: u64) -> io::Result<()> {
+    let room_bytes = memory_bytes.saturating_mul(ROOM_FACTOR);
+    vault.expect(room_bytes, true)?;
+    if in_depot::uses_depot(spec) && in_depot::spare_room(spec, room_bytes)? < room_bytes {
+        return Err(io::ErrorKind::QuotaExceeded.into());
+    }
+    Ok(())
+}
+
 /// Stores the memory of a running job as the chunks that its dump would have. Stops when a dump begins.
 pub fn copy_ahead(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
@@ -42,12 +53,8 @@ pub fn copy_ahead(dir: &JobDir) -> io::Result<()> {
     }
     let cgroups = Cgroups::detect(&Linux)?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
-    let room_bytes = memory_bytes.saturating_mul(ROOM_FACTOR);
     let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
-    vault.expect(room_bytes, true)?;
-    if in_depot::uses_depot(&spec) && in_depot::spare_room(&spec, room_bytes)? < room_bytes {
-        return Err(io::ErrorKind::QuotaExceeded.into());
-    }
+    check_room_ahead(&spec, &vault, memory_bytes)?;
 
     let salt = job_salt(dir)?;
     let journal = Journal::resume(dir.path());

@@ -61,8 +61,12 @@ pub fn free_pages_while_restoring(dir: &JobDir) -> io::Result<()> {
     if fallocate(&trial, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, 4096).is_err() {
         return Ok(());
     }
-    // Only the bundle's options override those that the runtime sends. Each dump writes that file anew.
-    File::options().append(true).open(dir.bundle().join(CRIU_OPTIONS))?.write_all(b"auto-dedup\n")
+    add_options(dir, "auto-dedup\n")
+}
+
+/// Adds lines to the bundle's options, which alone override those that the runtime sends. Each dump writes them anew.
+pub(super) fn add_options(dir: &JobDir, lines: &str) -> io::Result<()> {
+    File::options().append(true).open(dir.bundle().join(CRIU_OPTIONS))?.write_all(lines.as_bytes())
 }
 
 /// Returns the text of [`DUMP_LOG`] or [`RESTORE_LOG`], which is empty if CRIU wrote none.

@@ -1,7 +1,8 @@
 //! Freezes a job and has CRIU write the images of its processes.
 
+use std::cell::Cell;
 use std::fmt::Display;
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, DirBuilder, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -15,10 +16,11 @@ use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 
 use super::gpu::MoveError;
+use super::page_server::{self, PageServer};
 use super::room::{self, Reservation};
 use super::stages::{Stage, StageTimer, Volume};
 use super::unsavable::ObstacleRemover;
-use super::vault::Vault;
+use super::vault::{Vault, received};
 use super::view::ContainerView;
 use super::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes, swrk, timing,
@@ -136,13 +138,24 @@ pub(super) fn dump_into(
         PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
             .map_err(cannot_save)?;
     handover::mark_under_way(dir)?;
-    let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
+    let has_page_server_failed = Cell::new(false);
+    let dumper = Dumper {
+        dir,
+        spec: &spec,
+        cgroups: &cgroups,
+        criu,
+        reservation,
+        copy_bytes,
+        purpose,
+        deadline,
+        has_page_server_failed,
+    };
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     // The first check used an estimate. This one has the real size, and comes while the job can still run on.
     let stays = is_periodic && !gpu::is_released(dir);
-    let bytes = image_bytes(dir)?;
-    vault.expect(bytes, stays).map_err(|error| vault_failure(&spec, &error))?;
-    timer.record(&spec, Stage::Dump, Volume { bytes, transferred_bytes: 0 });
+    let written_bytes = written_bytes(dir)?;
+    vault.expect(written_bytes, stays).map_err(|error| vault_failure(&spec, &error))?;
+    timer.record(&spec, Stage::Dump, Volume { bytes: image_bytes(dir)?, transferred_bytes: written_bytes });
     Ok(paused_steps)
 }
 
@@ -163,9 +176,19 @@ fn vault_failure(spec: &LaunchSpec, error: &io::Error) -> io::Error {
     cannot_save(format!("the vault {}: {error}", spec.means.vault.at))
 }
 
+/// Returns the size of the images, as a restore finds them.
 pub(super) fn image_bytes(dir: &JobDir) -> io::Result<u64> {
-    let files = fs::read_dir(dir.images())?.flatten();
-    Ok(files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum())
+    Ok(bytes_of_files(&dir.images())? + received::arrived_bytes(&dir.images()))
+}
+
+/// Returns the size of the dump on the disk, which lacks the memory that the vault has already.
+fn written_bytes(dir: &JobDir) -> io::Result<u64> {
+    Ok(bytes_of_files(&dir.images())? + bytes_of_files(&received::folder_in(&dir.images())).unwrap_or(0))
+}
+
+fn bytes_of_files(folder: &Path) -> io::Result<u64> {
+    let entries = fs::read_dir(folder)?.flatten().filter_map(|entry| entry.metadata().ok());
+    Ok(entries.filter(Metadata::is_file).map(|metadata| metadata.len()).sum())
 }
 
 /// Returns how much a dump that is under way has written.
@@ -185,6 +208,8 @@ struct Dumper<'a> {
     copy_bytes: u64,
     purpose: DumpPurpose,
     deadline: Instant,
+    /// Once this is set, CRIU writes files of pages.
+    has_page_server_failed: Cell<bool>,
 }
 
 impl Dumper<'_> {
@@ -194,6 +219,7 @@ impl Dumper<'_> {
         let mut tries_left = DUMP_TRIES;
         loop {
             tries_left -= 1;
+            let had_page_server_failed = self.has_page_server_failed.get();
             // CRIU would refuse the job, and only after it has been copied off its GPUs and frozen.
             let has_own_namespaces = !obstacles.processes_in_other_namespaces()?.is_empty();
             let dumped = if has_own_namespaces {
@@ -219,6 +245,11 @@ impl Dumper<'_> {
                 }
             };
             let Err(error) = dumped else { return Ok(()) };
+            // The page server only saves time, so its failure costs no try.
+            if self.has_page_server_failed.get() && !had_page_server_failed {
+                eprintln!("cannot receive the job's memory, so CRIU writes it to files: {error}");
+                tries_left += 1;
+            }
             let is_released = gpu::is_released(self.dir);
             // The dump of a job that has to leave may do more, so a periodic one makes way for it. But no other dump
             // can begin once the GPUs are released.
@@ -280,7 +311,12 @@ impl Dumper<'_> {
     fn freeze_and_dump(&self, paused_steps: &mut PausedSteps) -> io::Result<()> {
         freeze(self.cgroups, &self.spec.cgroup())?;
         self.prepare_folders(paused_steps)?;
-        self.run_criu()?;
+        let started = Instant::now();
+        let was_alone = !room::has_other_dumps(self.dir);
+        self.dump_processes()?;
+        if was_alone && !room::has_other_dumps(self.dir) {
+            timing::record_dump(self.spec, image_bytes(self.dir)?, written_bytes(self.dir)?, started.elapsed());
+        }
         if self.spec.equipped().is_some() {
             gpu::add_record_to_dump(self.dir)?;
         }
@@ -307,6 +343,22 @@ impl Dumper<'_> {
         fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), format!("{}{automounts}", bundle::CRIU_OPTIONS_TEXT))
     }
 
+    /// Runs CRIU, with a page server if one suits the job.
+    fn dump_processes(&self) -> io::Result<()> {
+        let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
+        if self.has_page_server_failed.get() || !page_server::is_suitable(self.spec, self.criu, memory_bytes) {
+            return self.run_criu();
+        }
+        let blame_server = |_: &io::Error| self.has_page_server_failed.set(true);
+        let server = PageServer::start(self.dir, self.spec, self.purpose, memory_bytes).inspect_err(blame_server)?;
+        let dumped = self.run_criu();
+        let received = server.finish();
+        match dumped {
+            Err(error) if !page_server::is_blamed_by(&error) => Err(error),
+            dumped => received.and(dumped).inspect_err(blame_server),
+        }
+    }
+
     /// Runs CRIU on the frozen job: through the OCI runtime if that started the job, otherwise directly.
     fn run_criu(&self) -> io::Result<()> {
         let (mut command, _open_files) = if direct::was_used(self.spec) {
@@ -315,8 +367,6 @@ impl Dumper<'_> {
         } else {
             (self.runtime_command(), None)
         };
-        let started = Instant::now();
-        let was_alone = !room::has_other_dumps(self.dir);
         let mut child = command.process_group(0).spawn()?;
         let Some(status) = self.wait_for_criu(&mut child)? else {
             // The whole group is killed, because CRIU would outlive the runtime for a while.
@@ -327,9 +377,6 @@ impl Dumper<'_> {
         // Only the exit status says whether the images are complete.
         if !status.success() {
             return Err(io::Error::other(criu::explain_failure(self.dir, criu::DUMP_LOG)));
-        }
-        if was_alone && !room::has_other_dumps(self.dir) {
-            timing::record_dump(self.spec, image_bytes(self.dir)?, started.elapsed());
         }
         Ok(())
     }
@@ -444,7 +491,10 @@ fn is_owned_by(path: &str, uid: u32) -> bool {
 fn make_readable(folder: &Path) -> io::Result<()> {
     fs::set_permissions(folder, Permissions::from_mode(0o755))?;
     for entry in fs::read_dir(folder)? {
-        fs::set_permissions(entry?.path(), Permissions::from_mode(0o644))?;
+        let path = entry?.path();
+        if path != received::folder_in(folder) {
+            fs::set_permissions(path, Permissions::from_mode(0o644))?;
+        }
     }
     Ok(())
 }

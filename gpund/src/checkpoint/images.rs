@@ -67,6 +67,8 @@ pub mod remap {
 
 /// Fields of the records of `pagemap-*.img`. The first names the file of pages, and each other is a run of pages.
 pub mod pagemap {
+    /// The two magic numbers with which the file begins.
+    pub const HEADER: [u32; 2] = [0x5456_4319, 0x5608_4025];
     pub const PAGES_ID: u64 = 1;
     pub const ADDRESS: u64 = 1;
     pub const PAGES_BEFORE_4_2: u64 = 2;
@@ -126,9 +128,8 @@ impl Image {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = self.header.clone();
-        for record in self.records.iter().map(Message::encode) {
-            out.extend((record.len() as u32).to_le_bytes());
-            out.extend(record);
+        for record in &self.records {
+            record.append_as_record(&mut out);
         }
         out
     }
@@ -202,6 +203,13 @@ impl Message {
             }
         }
         out
+    }
+
+    /// Appends the message to the contents of an image file.
+    pub(crate) fn append_as_record(&self, image: &mut Vec<u8>) {
+        let record = self.encode();
+        image.extend((record.len() as u32).to_le_bytes());
+        image.extend(record);
     }
 
     fn values(&self, field: u64) -> impl Iterator<Item = &FieldValue> {

@@ -32,7 +32,7 @@ impl LiveMemory {
         let contents = File::open(format!("/proc/{pid}/mem"))?;
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let maps = BufReader::new(File::open(format!("/proc/{pid}/maps"))?);
-        let page_bytes = sysconf(SysconfVar::PAGE_SIZE)?.map_or(4096, |bytes| bytes as u64);
+        let page_bytes = page_bytes()?;
         let mut present = Vec::new();
         let mut bytes_left = SEARCHED_BYTES_MAX;
         for line in maps.split(b'\n') {
@@ -45,6 +45,10 @@ impl LiveMemory {
         }
         Ok(Self { contents, present })
     }
+}
+
+pub(super) fn page_bytes() -> io::Result<u64> {
+    Ok(sysconf(SysconfVar::PAGE_SIZE)?.map_or(4096, |bytes| bytes as u64))
 }
 
 /// Returns the addresses in a line of `/proc/PID/maps`, if it describes private, writable memory without a file.

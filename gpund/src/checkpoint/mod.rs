@@ -9,6 +9,7 @@
 //! - A job that leaves its node is dumped by [`dump()`]: its steps are paused, its CUDA programs are taken off their
 //!   GPUs ([`gpu`]), its control group is frozen, and CRIU writes the images. The supervisor kills the frozen job, and
 //!   [`save()`] stores the images and the private folders.
+//! - CRIU sends a large job's memory to the dumper (`page_server`), which writes only what the last checkpoint lacks.
 //! - A job that runs on is saved by `take_periodic`: it is dumped in the same way, its private folders are copied on
 //!   the node's disk, and it is thawed before the slow work of storing the copy begins.
 //! - A job is restored in four steps. `fetch` downloads the checkpoint, `install_private_folders` moves the private
@@ -53,6 +54,7 @@ pub(crate) mod handover;
 mod held;
 mod images;
 mod in_depot;
+mod injected_code;
 mod labels;
 mod live_memory;
 mod local_writes;
@@ -61,6 +63,8 @@ mod mounts;
 mod named_files;
 mod notes;
 mod optional;
+mod page_server;
+mod page_stream;
 mod ports;
 mod restore;
 pub(crate) mod room;

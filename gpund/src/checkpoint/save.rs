@@ -18,6 +18,7 @@ use super::room::Reservation;
 use super::salt::job_salt;
 use super::stages::{Stage, StageTimer, Volume};
 use super::vault::journal::Journal;
+use super::vault::received::ReceivedMemory;
 use super::vault::{PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
 use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, timing};
 use crate::launch::folder::{JobDir, read_json, write_json};
@@ -221,9 +222,13 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
     let gpus = required.map(|required| Box::new((required.chip, required.count)));
 
     let before = previous.as_deref();
-    // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
-    let salt = job_salt(dir).unwrap_or_else(|_| rand::random());
-    let mut request = StoreRequest { before, named, ..StoreRequest::new(base, &names, salt) };
+    let received = ReceivedMemory::read(&images)?;
+    let salt = match &received {
+        Some(received) => received.salt(),
+        // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
+        None => job_salt(dir).unwrap_or_else(|_| rand::random()),
+    };
+    let mut request = StoreRequest { before, named, received, ..StoreRequest::new(base, &names, salt) };
     if spec.moves.cuts_memory {
         request.cuts = cut_by_address(&images);
     }

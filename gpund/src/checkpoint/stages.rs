@@ -33,7 +33,7 @@ pub(crate) enum Stage {
 pub(crate) struct Volume {
     /// The size of the images or files, before compression.
     pub(crate) bytes: u64,
-    /// See [`super::vault::Vault::transferred_bytes`].
+    /// See [`super::vault::Vault::transferred_bytes`]. For a dump, it is what was written to the node's disk.
     pub(crate) transferred_bytes: u64,
 }
 

@@ -81,8 +81,11 @@ pub(crate) fn save_speed(node_dir: &Path) -> SaveSpeed {
 }
 
 /// Refines the node's speeds by a dump that had the disk to itself. Errors are ignored, because the dump is whole.
-pub(super) fn record_dump(spec: &LaunchSpec, bytes: u64, took: Duration) {
-    if bytes < TELLING_DUMP_BYTES {
+///
+/// Of its `image_bytes`, the dump has written `bytes`. If that is much less, it says nothing about a job that has
+/// rewritten all its memory, which is what a forecast must assume.
+pub(super) fn record_dump(spec: &LaunchSpec, image_bytes: u64, bytes: u64, took: Duration) {
+    if bytes < TELLING_DUMP_BYTES || bytes < image_bytes / 2 {
         return;
     }
     let node_dir = spec.node_dir();
@@ -216,10 +219,10 @@ mod tests {
 
         // Each row has a dump's bytes and seconds, and the speed of dumps after it.
         for (bytes, seconds, expected) in [(1000, 1, USUAL_DUMP_BYTES_S), (GB, 1, GB), (GB, 2, GB / 4 * 3)] {
-            record_dump(&spec, bytes, Duration::from_secs(seconds));
+            record_dump(&spec, bytes, bytes, Duration::from_secs(seconds));
             assert_eq!(save_speed(node_dir).dump_bytes_s, expected, "{bytes} bytes in {seconds} s");
         }
-        record_dump(&spec, 100_000 * GB, Duration::from_secs(1000));
+        record_dump(&spec, 100_000 * GB, 100_000 * GB, Duration::from_secs(1000));
         assert!(save_speed(node_dir).disk_bytes_s > GB);
     }
 }

@@ -20,9 +20,7 @@ use crate::config::{MachineConfig, locate_program};
 use crate::container::{allows_user_namespaces, network};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
-
-/// A major and a minor version.
-type Version = (u32, u32);
+use crate::sys::version::{Version, find_version};
 
 /// The first kernel with `mount_setattr`.
 const KERNEL_MIN: Version = (5, 12);
@@ -291,16 +289,6 @@ fn check_sealing_tools(machine: &MachineConfig) -> Finding {
     } else {
         Finding::passed(CHECK, found)
     }
-}
-
-/// Returns the first word that looks like a version, and its first two numbers.
-fn find_version(text: &str) -> Option<(&str, Version)> {
-    text.split_whitespace().find_map(|word| {
-        let mut numbers = word.split(|c: char| !c.is_ascii_digit());
-        let major = numbers.next()?.parse().ok()?;
-        let minor = numbers.next()?.parse().ok()?;
-        Some((word, (major, minor)))
-    })
 }
 
 #[cfg(test)]

@@ -47,6 +47,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, wait_until};
 use mover::Mover;
+pub(super) use mover::pid_in_job;
 use obstacle::GpuHolder;
 
 pub(crate) use obstacle::is_stopped;

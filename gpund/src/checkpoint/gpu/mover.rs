@@ -470,7 +470,7 @@ fn read_status(pid: i32) -> String {
 }
 
 /// Translates a pid of the machine into the job's PID namespace.
-fn pid_in_job(pid: i32) -> Option<i32> {
+pub(in crate::checkpoint) fn pid_in_job(pid: i32) -> Option<i32> {
     // `NSpid` lists the pid in each nested namespace, beginning with the machine's.
     read_status(pid).lines().find_map(|line| line.strip_prefix("NSpid:")?.split_whitespace().nth(1)?.parse().ok())
 }

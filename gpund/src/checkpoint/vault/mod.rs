@@ -22,6 +22,7 @@
 //! | --- | --- |
 //! | `store`, `fetch`, `sweep` | write a checkpoint, read it, and remove what nobody needs |
 //! | `tree`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
+//! | `received` | keep the new chunks of memory that CRIU sends, until they are stored |
 //! | `object`, `secret`, `compression` | the format of one object |
 //! | `journal`, `ahead`, `spool` | let the next node fetch chunks before the job is placed there |
 //! | `place`, `depot`, `direct`, `pace` | move objects |
@@ -51,6 +52,7 @@ mod object;
 mod pace;
 mod pagemap;
 mod place;
+pub(crate) mod received;
 mod secret;
 pub(crate) mod spool;
 mod store;
@@ -79,7 +81,7 @@ pub(crate) use self::depot::RETRY_TIMEOUT;
 pub(crate) use self::error::is_unreachable;
 pub(crate) use self::fetch::FetchRequest;
 pub(crate) use self::list::NamedTargets;
-pub(crate) use self::pagemap::{cut_by_address, pages_files};
+pub(crate) use self::pagemap::{MemoryCutter, cut_by_address, pages_files};
 pub(crate) use self::store::{PendingCheckpoint, StoreRequest};
 pub(crate) use self::tree::{NamedFiles, open_created};
 pub use crate::launch::spec::VaultLocation;

@@ -29,6 +29,15 @@ pub(super) fn object_limit(kind: &str) -> u64 {
     contents_limit(kind) + OVERHEAD_BYTES
 }
 
+/// Returns the unencrypted beginning of an object that refers to these public names.
+pub(super) fn object_header(references: &[Hash]) -> io::Result<Vec<u8>> {
+    let mut header = u32::try_from(references.len()).map_err(io::Error::other)?.to_le_bytes().to_vec();
+    for reference in references {
+        header.extend_from_slice(reference.as_bytes());
+    }
+    Ok(header)
+}
+
 impl Vault {
     /// Encrypts `contents`, and stores them behind the public names of the chunks that they refer to.
     pub(super) async fn write_object(
@@ -38,10 +47,7 @@ impl Vault {
         contents: Vec<u8>,
         references: &[Hash],
     ) -> io::Result<()> {
-        let mut header = u32::try_from(references.len()).map_err(io::Error::other)?.to_le_bytes().to_vec();
-        for reference in references {
-            header.extend_from_slice(reference.as_bytes());
-        }
+        let header = object_header(references)?;
         let object = run_blocking(move || secret.encrypt(header, &contents)).await?;
         self.count_transfer(&object);
         self.backend.put(kind, &secret.public_name(), object).await

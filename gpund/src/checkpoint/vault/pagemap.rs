@@ -6,7 +6,7 @@
 //!
 //! A pagemap only chooses where a file is cut. If it is misread, the file is still stored whole.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -75,61 +75,95 @@ pub(super) fn total_bytes(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
+/// Divides ranges of addresses into chunks, and returns the ranges of each. Their order is kept.
+pub(super) fn cut(present: &[Range<u64>]) -> Vec<Vec<Range<u64>>> {
+    let mut cutter = MemoryCutter::default();
+    for range in present {
+        let mut rest = range.clone();
+        while !rest.is_empty() {
+            cutter.add_start_of(&mut rest, |part, ranges| ranges.push(part));
+        }
+    }
+    cutter.finish();
+    cutter.chunks.into()
+}
+
 /// The present memory of one window, or of several that are nearly empty.
-struct Window {
+struct Window<T> {
     /// The address at which the first window begins.
     start: u64,
     bytes: u64,
-    ranges: Vec<Range<u64>>,
+    items: Vec<T>,
 }
 
-/// Divides ranges of addresses into chunks, and returns the ranges of each. Their order is kept.
-pub(super) fn cut(present: &[Range<u64>]) -> Vec<Vec<Range<u64>>> {
-    let mut chunks: Vec<Vec<Range<u64>>> = Vec::new();
-    let mut shared: Option<Window> = None;
-    for mut window in windows(present) {
+/// Gathers a process's memory into chunks as it arrives. A chunk is a list of `T`: its bytes, or their addresses.
+#[derive(Default)]
+pub(crate) struct MemoryCutter<T> {
+    /// The window to which the last part belongs.
+    open: Option<Window<T>>,
+    /// The nearly empty windows before it, which further ones may join.
+    shared: Option<Window<T>>,
+    chunks: VecDeque<Vec<T>>,
+}
+
+impl<T> MemoryCutter<T> {
+    /// Removes from `range` the part that lies in its first window, and has `fill` append that part's items.
+    pub(crate) fn add_start_of<R>(
+        &mut self,
+        range: &mut Range<u64>,
+        fill: impl FnOnce(Range<u64>, &mut Vec<T>) -> R,
+    ) -> R {
+        let start = range.start - range.start % WINDOW_BYTES;
+        let part = range.start..range.end.min(start.saturating_add(WINDOW_BYTES));
+        let bytes = part.end - part.start;
+        range.start = part.end;
+        // Only ranges that overlap could fill a window beyond its size.
+        if self.open.as_ref().is_some_and(|open| open.start != start || open.bytes + bytes > WINDOW_BYTES) {
+            self.close_window();
+        }
+        let window = self.open.get_or_insert_with(|| Window { start, bytes: 0, items: Vec::new() });
+        window.bytes += bytes;
+        let filled = fill(part, &mut window.items);
+        if window.bytes == WINDOW_BYTES {
+            self.close_window();
+        }
+        filled
+    }
+
+    /// Completes the last chunks of a process.
+    pub(crate) fn finish(&mut self) {
+        self.close_window();
+        self.close_shared();
+    }
+
+    /// Removes the first complete chunk, and returns it.
+    pub(crate) fn take_chunk(&mut self) -> Option<Vec<T>> {
+        self.chunks.pop_front()
+    }
+
+    fn close_window(&mut self) {
+        let Some(mut window) = self.open.take() else { return };
         let is_small = window.bytes < PACKED_BELOW;
-        if let Some(open) = &mut shared
+        if let Some(shared) = &mut self.shared
             && is_small
-            && open.start / REGION_BYTES == window.start / REGION_BYTES
-            && open.bytes + window.bytes <= WINDOW_BYTES
+            && shared.start / REGION_BYTES == window.start / REGION_BYTES
+            && shared.bytes + window.bytes <= WINDOW_BYTES
         {
-            open.bytes += window.bytes;
-            open.ranges.append(&mut window.ranges);
-            continue;
+            shared.bytes += window.bytes;
+            shared.items.append(&mut window.items);
+            return;
         }
-        chunks.extend(shared.take().map(|open| open.ranges));
+        self.close_shared();
         if is_small {
-            shared = Some(window);
+            self.shared = Some(window);
         } else {
-            chunks.push(window.ranges);
+            self.chunks.push_back(window.items);
         }
     }
-    chunks.extend(shared.map(|open| open.ranges));
-    chunks
-}
 
-fn windows(present: &[Range<u64>]) -> Vec<Window> {
-    let mut windows: Vec<Window> = Vec::new();
-    for range in present {
-        let mut address = range.start;
-        while address < range.end {
-            let start = address - address % WINDOW_BYTES;
-            let end = range.end.min(start.saturating_add(WINDOW_BYTES));
-            let bytes = end - address;
-            let part = address..end;
-            match windows.last_mut() {
-                // Only ranges that overlap could fill a window beyond its size.
-                Some(last) if last.start == start && last.bytes + bytes <= WINDOW_BYTES => {
-                    last.bytes += bytes;
-                    last.ranges.push(part);
-                }
-                _ => windows.push(Window { start, bytes, ranges: vec![part] }),
-            }
-            address = end;
-        }
+    fn close_shared(&mut self) {
+        self.chunks.extend(self.shared.take().map(|shared| shared.items));
     }
-    windows
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ use gpun_depot::client::names;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::depot_object::Act;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::sys::stat::futimens;
+use nix::sys::time::TimeSpec;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -36,6 +38,10 @@ impl VaultLocation {
     /// Returns the location of a vault in this folder.
     pub fn folder(path: impl Into<PathBuf>) -> Self {
         Self { at: path.into().to_string_lossy().into_owned(), ..Self::default() }
+    }
+
+    pub(crate) fn is_folder(&self) -> bool {
+        self.job.is_none() && !self.at.starts_with(S3_SCHEME)
     }
 }
 
@@ -132,6 +138,24 @@ impl VaultBackend {
         }
         self.drop_from_cache(kind, name).await;
         Ok(())
+    }
+
+    /// Works like [`VaultBackend::put`], for an object that is in a file, and returns its size. A folder on the same file
+    /// system gets a hard link, so nobody may change that file afterwards.
+    pub(super) async fn put_file(&self, kind: &str, name: &Hash, file: PathBuf) -> io::Result<u64> {
+        let size = fs::metadata(&file)?.len();
+        self.throttle(size as usize).await?;
+        if let Some(folder) = &self.folder {
+            let source = file.clone();
+            let target = folder.join(object_path(kind, name).as_ref());
+            if super::run_blocking(move || link_as_new(&source, &target)).await.is_ok() {
+                self.drop_from_cache(kind, name).await;
+                return Ok(size);
+            }
+        }
+        let bytes = super::run_blocking(move || fs::read(file)).await?;
+        self.put_unpaced(kind, name, bytes).await?;
+        Ok(size)
     }
 
     /// Tells the kernel that an object in a folder need not stay in the page cache. One that was just written is sent
@@ -259,6 +283,15 @@ fn read_uncached(path: &std::path::Path, limit: u64) -> io::Result<Vec<u8>> {
     (&file).take(size).read_to_end(&mut bytes)?;
     let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     Ok(bytes)
+}
+
+/// Gives a file a second name, and the present time, by which a sweep judges it.
+fn link_as_new(source: &std::path::Path, target: &std::path::Path) -> io::Result<()> {
+    futimens(File::open(source)?, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW)?;
+    if let Some(parent) = target.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    fs::hard_link(source, target)
 }
 
 fn flush_path(path: &std::path::Path) -> io::Result<()> {

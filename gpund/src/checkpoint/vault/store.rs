@@ -9,6 +9,7 @@ use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use blake3::Hash;
@@ -18,6 +19,7 @@ use gpun_depot::attempt::HOLDS;
 use super::list::ContentList;
 use super::object::LIST_SALT;
 use super::pagemap::{self, MemoryCuts};
+use super::received::{self, ReceivedMemory};
 use super::secret::SecretName;
 use super::sweep::is_safe_from_sweep;
 use super::tree::{self, ChunkSource, NamedFiles};
@@ -41,12 +43,14 @@ pub(crate) struct StoreRequest<'a> {
     /// Files that are destroyed: they are read from their ends, and shortened meanwhile. The kernel then reuses their
     /// memory for the objects, and need not write them to the disk.
     pub(crate) consumed: HashSet<PathBuf>,
+    /// The memory that CRIU has sent instead of writing files of pages. `salt` must be its salt.
+    pub(crate) received: Option<ReceivedMemory>,
 }
 
 impl<'a> StoreRequest<'a> {
     pub(crate) fn new(base: &'a Path, names: &'a [&'a str], salt: [u8; 32]) -> Self {
         let (named, cuts, consumed) = Default::default();
-        Self { base, names, salt, before: None, named, cuts, consumed }
+        Self { base, names, salt, before: None, named, cuts, consumed, received: None }
     }
 }
 
@@ -68,7 +72,7 @@ impl PendingCheckpoint {
 }
 
 /// The facts that the chunks of one checkpoint share.
-struct ChunkWriter<'a> {
+pub(super) struct ChunkWriter<'a> {
     vault: &'a Vault,
     salt: [u8; 32],
     /// The chunks of the previous checkpoint. They stay as long as it does, which is until this one has replaced it.
@@ -76,7 +80,12 @@ struct ChunkWriter<'a> {
     began: SystemTime,
 }
 
-impl ChunkWriter<'_> {
+impl<'a> ChunkWriter<'a> {
+    /// Returns a writer of chunks that no list refers to yet.
+    pub(super) fn ahead_of_list(vault: &'a Vault, salt: [u8; 32]) -> io::Result<Self> {
+        Ok(Self { vault, salt, referenced: HashSet::new(), began: vault.time()? })
+    }
+
     /// Stores the chunks, and returns each with its name. `on_stored` is called for them in their order.
     async fn store_all(
         &self,
@@ -110,12 +119,47 @@ impl ChunkWriter<'_> {
             Ok(if tree::is_all_zeros(&contents) { None } else { Some((SecretName::of(&salt, &contents), contents)) })
         });
         let Some((secret, contents)) = named.await? else { return Ok(None) };
-        let is_referenced = self.referenced.contains(secret.to_hex().as_str());
-        let written = self.vault.backend.written_at(CHUNKS, &secret.public_name()).await?;
-        if !written.is_some_and(|written| is_referenced || is_safe_from_sweep(written, self.began)) {
+        if !self.can_rely_on(secret).await? {
             self.vault.write_object(CHUNKS, secret, contents, &[]).await?;
         }
         Ok(Some(secret))
+    }
+
+    /// Returns whether the vault has a chunk, and keeps it until the new list refers to it.
+    async fn can_rely_on(&self, secret: SecretName) -> io::Result<bool> {
+        let is_referenced = self.referenced.contains(secret.to_hex().as_str());
+        let written = self.vault.backend.written_at(CHUNKS, &secret.public_name()).await?;
+        Ok(written.is_some_and(|written| is_referenced || is_safe_from_sweep(written, self.began)))
+    }
+
+    /// Stores a chunk of received memory from the `folder` of its objects, unless the vault has it.
+    pub(super) async fn store_received(&self, folder: &Path, secret: SecretName) -> io::Result<SecretName> {
+        if self.can_rely_on(secret).await? {
+            return Ok(secret);
+        }
+        let public_name = secret.public_name();
+        let file = received::object_file(folder, &public_name);
+        if !file.exists() {
+            let why = "a part of its last checkpoint, on which the dump relies, has been removed from the vault";
+            return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        }
+        let size = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;
+        self.vault.transferred_bytes.fetch_add(size, Ordering::Relaxed);
+        Ok(secret)
+    }
+
+    async fn store_all_received(
+        &self,
+        received: &ReceivedMemory,
+        mut on_stored: impl FnMut(SecretName),
+    ) -> io::Result<()> {
+        let names = stream::iter(received.distinct_names()?);
+        let stores = names.map(|secret| self.store_received(received.folder(), secret));
+        let mut stored = stores.buffer_unordered(self.vault.backend.concurrency());
+        while let Some(secret) = stored.try_next().await? {
+            on_stored(secret);
+        }
+        Ok(())
     }
 }
 
@@ -136,7 +180,7 @@ impl Vault {
     }
 
     /// An error is ignored, because without the list some chunks are merely stored again.
-    fn previous_list(&self, manifest: Option<&str>) -> Option<ContentList> {
+    pub(super) fn previous_list(&self, manifest: Option<&str>) -> Option<ContentList> {
         self.runtime.block_on(self.read_list(manifest?, None)).ok()
     }
 
@@ -148,7 +192,9 @@ impl Vault {
     ) -> io::Result<PendingCheckpoint> {
         let previous = self.previous_list(request.before);
         let referenced = previous.iter().flat_map(ContentList::chunk_names).collect();
-        let (entries, sources) = tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts)?;
+        let received = request.received.as_ref();
+        let (entries, sources) =
+            tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts, received)?;
         let writer = ChunkWriter { vault: self, salt: request.salt, referenced, began: self.time()? };
         let mut announce = |name: Option<SecretName>| {
             if let Some(name) = name {
@@ -156,6 +202,9 @@ impl Vault {
             }
         };
 
+        if let Some(received) = received {
+            self.runtime.block_on(writer.store_all_received(received, |name| announce(Some(name))))?;
+        }
         let (mut consumed, preserved): (Vec<_>, Vec<_>) =
             sources.into_iter().partition(|source| source.is_part_of_any(&request.consumed));
         consumed.reverse();
@@ -200,7 +249,7 @@ impl Vault {
         present: &[Range<u64>],
         on_chunk: &mut dyn FnMut(Hash) -> ControlFlow<()>,
     ) -> io::Result<u64> {
-        let writer = ChunkWriter { vault: self, salt, referenced: HashSet::new(), began: self.time()? };
+        let writer = ChunkWriter::ahead_of_list(self, salt)?;
         let memory = Arc::new(memory);
         let bytes_before = self.transferred_bytes();
         let stores = stream::iter(pagemap::cut(present)).map(|ranges| {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::attempt::HOLDS;
 
 use super::object::{LIST_BYTES_MAX, ObjectParts};
@@ -97,14 +98,11 @@ impl Vault {
         referenced: &HashSet<Hash>,
         may_remove: impl Fn(SystemTime) -> bool,
     ) -> io::Result<usize> {
-        let mut removed = 0;
-        for (object, written) in self.backend.list(kind).await? {
-            if !referenced.contains(&object) && may_remove(written) {
-                self.backend.delete(kind, &object).await?;
-                removed += 1;
-            }
-        }
-        Ok(removed)
+        let mut objects = self.backend.list(kind).await?;
+        objects.retain(|(object, written)| !referenced.contains(object) && may_remove(*written));
+        let removals = stream::iter(&objects).map(|(object, _)| self.backend.delete(kind, object));
+        removals.buffer_unordered(self.backend.concurrency()).try_collect::<()>().await?;
+        Ok(objects.len())
     }
 }
 

@@ -18,6 +18,7 @@ use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 
 use super::pagemap::MemoryCuts;
+use super::received::{ReceivedFile, ReceivedMemory};
 use crate::container::data::CHANGES_FOLDER;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
@@ -325,13 +326,15 @@ pub(crate) fn open_created(path: &Path) -> io::Result<fs::File> {
 }
 
 /// Lists the trees with these names in `base`. Returns their entries, which name no chunks yet, and the chunks to read,
-/// in the order in which their names belong into the list. The files in `named` get no chunks.
+/// in the order in which their names belong into the list. The files in `named` get no chunks. In place of the folder
+/// of `received`, its files of pages are listed, with their chunks.
 pub fn scan(
     base: &Path,
     names: &[&str],
     slot: Option<Slot>,
     named: &NamedFiles,
     cuts: &MemoryCuts,
+    received: Option<&ReceivedMemory>,
 ) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
@@ -339,6 +342,10 @@ pub fn scan(
     while let Some(path) = pending.pop() {
         let metadata = fs::symlink_metadata(&path)?;
         let name = RawText::from(path.strip_prefix(base).map_err(io::Error::other)?);
+        if let Some(received) = received.filter(|received| received.folder() == path) {
+            entries.extend(received.files().iter().map(|file| received_entry(file, &name, &metadata, slot)));
+            continue;
+        }
         let file_type = metadata.file_type();
         let kind = if file_type.is_dir() {
             for child in fs::read_dir(&path)? {
@@ -363,6 +370,21 @@ pub fn scan(
         entries.push(Entry { path: name, mode: metadata.mode(), uid, gid, opaque, modified, kind });
     }
     Ok((entries, plan.into_sources()))
+}
+
+/// Returns the entry of a file of pages. It lies beside the `folder` of the received memory, and has its owner.
+fn received_entry(file: &ReceivedFile, folder: &RawText, metadata: &Metadata, slot: Option<Slot>) -> Entry {
+    let size = file.lengths.iter().copied().map(u64::from).sum();
+    let (uid, gid) = listed_owner(metadata, slot);
+    Entry {
+        path: RawText::from(folder.as_path().with_file_name(&file.name).as_path()),
+        mode: libc::S_IFREG | 0o644,
+        uid,
+        gid,
+        opaque: false,
+        modified: listed_time(metadata),
+        kind: EntryKind::Memory { size, lengths: file.lengths.clone(), chunks: file.chunks.clone() },
+    }
 }
 
 /// Returns a file's user and group as the list stores them.

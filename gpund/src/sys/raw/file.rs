@@ -34,6 +34,12 @@ pub(super) fn open_at(dir: &File, path: &Path, flags: libc::c_int, resolve: u64)
     }
 }
 
+/// Returns a copy of a descriptor that all children inherit, with a number of at least `lowest`.
+pub(crate) fn inheritable_copy(fd: &impl AsRawFd, lowest: libc::c_int) -> io::Result<File> {
+    // SAFETY: all arguments are integers; the descriptor is new.
+    unsafe { Ok(File::from_raw_fd(check(libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD, lowest))?)) }
+}
+
 /// Opens a path below `dir` with `O_PATH`. Fails if it contains a link or leads out of `dir`.
 pub fn open_below(dir: &File, path: &Path, flags: libc::c_int) -> io::Result<File> {
     open_at(dir, path, flags | libc::O_PATH, THROUGH_NO_LINK)

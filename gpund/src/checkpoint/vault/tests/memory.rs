@@ -42,9 +42,8 @@ impl Scene {
             pages.extend_from_slice(&memory[range.start as usize..range.end as usize]);
         }
         let mut image = b"headhead".to_vec();
-        for record in records.iter().map(Message::encode) {
-            image.extend((record.len() as u32).to_le_bytes());
-            image.extend(record);
+        for record in &records {
+            record.append_as_record(&mut image);
         }
         fs::write(self.dir.path().join("img/pagemap-9.img"), image).unwrap();
         fs::write(self.pages_path(), &pages).unwrap();
