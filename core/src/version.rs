@@ -164,6 +164,7 @@ pub const REQUEST_RULES: u16 = 29;
 /// A lent node says how large a job it can save, and which jobs would take too long. See [`crate::grace`].
 /// A checkpoint may hold steps that have ended, if the node said at their ends that it was still to come.
 /// The first interrupted restores do not count against a checkpoint.
+/// A training's save counts in a restored job that has run for less than a second.
 pub const FAST_MOVES: u16 = 30;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

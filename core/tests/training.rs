@@ -437,6 +437,25 @@ fn a_checkpoint_that_the_user_has_chosen_is_not_a_mere_preference() {
 }
 
 #[test]
+fn a_save_in_the_first_second_of_a_restored_job_replaces_that_of_its_departure() {
+    for (version, step) in [(version::REQUEST_RULES, 3), (version::FAST_MOVES, 7)] {
+        let mut world = world_for_trainings();
+        let job = world.start_job(training_job());
+        let training = Some(Box::new(left(saved(3, 0), LeaveAnswer::Saved)));
+        let checkpoint = Some(Checkpoint { ran_s: 0, ..small_checkpoint() });
+        let end = PartEndReport { training, checkpoint, ..ended(world.now, EndKind::Released, BY_SIGKILL) };
+        world.report_now("n1", job, JobEvent::Ended(end));
+        world.start_again("n2", job);
+        assert_eq!(world.job(job).run.as_ref().unwrap().resumed_s, Some(0));
+
+        world.act(&ALICE, Act::Save(one(job))).unwrap();
+        let answer = PartTraining { answered_saves: 1, ..saved(7, 0) };
+        world.report_as_of(version, "n2", job, JobEvent::Training(Box::new(answer)));
+        assert_eq!(world.job(job).training_answer(), SaveAnswer::Saved(saved(step, 1).saved.unwrap()), "{version}");
+    }
+}
+
+#[test]
 fn only_a_new_step_spares_a_job_the_hold_after_three_crashes() {
     for (steps, hold) in [([10, 20, 30], Hold::None), ([10, 10, 10], Hold::User)] {
         let mut world = world_for_trainings();

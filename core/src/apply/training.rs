@@ -7,6 +7,7 @@ use crate::{
     job::Job,
     run::{PartState, Run},
     training::{FitId, JobTraining, MovedTraining, PartTraining, TrainingSave, seed_of},
+    version,
 };
 
 /// The [`crate::moves::Move::detail`] of a job that had a checkpoint of its memory and starts again without it.
@@ -18,6 +19,10 @@ impl Applier<'_> {
         let Some(job) = self.state.job(id).filter(|job| job.training.is_some()) else { return };
         if let Some(save) = &mut part.saved {
             save.ran_s = self.state.run_time_of_job_s(job, node, save.ran_s);
+            // The save that a restored run inherits counts as at least 1 s, and must not seem newer than this one.
+            if self.version >= version::FAST_MOVES && job.run.as_ref().is_some_and(|run| run.resumed_s.is_some()) {
+                save.ran_s = save.ran_s.max(1);
+            }
         }
         let orders_before = self.state.desired_training(job);
         self.change_job_unindexed(id, |job| job.note_gpu_memory(part.gpu_memory));
