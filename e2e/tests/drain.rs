@@ -552,6 +552,36 @@ fn vault_chunks(cluster: &Cluster) -> BTreeSet<PathBuf> {
     chunks
 }
 
+/// Returns the size of the images of each dump on a node, and how much of that was written to its disk.
+fn dump_volumes(cluster: &Cluster, node: &str) -> Vec<(u64, u64)> {
+    let text = fs::read_to_string(cluster.dir().join(format!("nodes/{node}/stages.jsonl"))).unwrap();
+    let stages = text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    let dumps = stages.filter(|stage| stage["stage"] == "dump");
+    dumps.map(|dump| (dump["bytes"].as_u64().unwrap(), dump["transferred_bytes"].as_u64().unwrap())).collect()
+}
+
+#[test]
+fn a_dump_writes_only_the_memory_that_the_last_checkpoint_lacks() {
+    let cluster = start_two_nodes(TOML);
+    let incompressible = COUNTER.replace("bytearray(os.urandom(1 << 20)) * 64", "bytearray(os.urandom(64 << 20))");
+    let job = cluster.sbatch_script(ALICE, &["--mem=500", "-o", "count.out"], incompressible.as_bytes());
+    let first_node = wait_for_node(&cluster, job);
+    for lines in [10, 30] {
+        wait_lines(&cluster, "count.out", lines);
+        gpun(&cluster, &["checkpoint", "--wait", &job.to_string()]);
+    }
+    gpun(&cluster, &["drain", "--now", "--node", &first_node]);
+    cluster.wait("the job runs on the other node", || {
+        (cluster.state(job) == "RUNNING" && cluster.field(job, "%N")? != first_node).then_some(())
+    });
+    assert_whole(&cluster, job, "count.out");
+
+    let dumps = dump_volumes(&cluster, &first_node);
+    assert_eq!(dumps.len(), 3, "{dumps:?}");
+    assert!(dumps[0].1 >= 64 << 20, "the first dump must write all memory: {dumps:?}");
+    assert!(dumps[1..].iter().all(|&(bytes, written)| written < bytes / 4), "{dumps:?}\n{}", cluster.logs());
+}
+
 /// `gpun restore` takes a job back to its newest checkpoint, or to an older one if the newest is damaged.
 #[test]
 fn soak_a_job_goes_back_to_a_checkpoint_and_past_a_damaged_one() {
