@@ -337,7 +337,8 @@ fn a_step_goes_back_to_the_checkpoint_that_a_failed_drain_has_interrupted() {
     let folder = cluster.dir().join(format!("nodes/{node}/jobs/{job}.1"));
 
     // The job is dumped and runs on, but the dump cannot be stored while its salt is locked.
-    let salt = fs::File::create(folder.join("salt")).unwrap();
+    fs::write(folder.join("salt"), [7; 32]).unwrap();
+    let salt = fs::File::open(folder.join("salt")).unwrap();
     salt.lock().unwrap();
     gpun(&cluster, &["checkpoint", &job.to_string()]);
     cluster.wait("the job is dumped", || folder.join("checkpoint/all/taken.json").exists().then_some(()));

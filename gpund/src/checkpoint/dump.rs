@@ -1,6 +1,5 @@
 //! Freezes a job and has CRIU write the images of its processes.
 
-use std::cell::Cell;
 use std::fmt::Display;
 use std::fs::{self, DirBuilder, Metadata, Permissions};
 use std::io;
@@ -16,14 +15,15 @@ use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 
 use super::gpu::MoveError;
-use super::page_server::{self, PageServer};
 use super::room::{self, Reservation};
 use super::stages::{Stage, StageTimer, Volume};
+use super::timing::DumpSize;
 use super::unsavable::ObstacleRemover;
 use super::vault::{Vault, received};
 use super::view::ContainerView;
 use super::{
-    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes, swrk, timing,
+    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes, page_server,
+    swrk, timing,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
@@ -138,18 +138,7 @@ pub(super) fn dump_into(
         PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
             .map_err(cannot_save)?;
     handover::mark_under_way(dir)?;
-    let has_page_server_failed = Cell::new(false);
-    let dumper = Dumper {
-        dir,
-        spec: &spec,
-        cgroups: &cgroups,
-        criu,
-        reservation,
-        copy_bytes,
-        purpose,
-        deadline,
-        has_page_server_failed,
-    };
+    let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
     // The first check used an estimate. This one has the real size, and comes while the job can still run on.
     let stays = is_periodic && !gpu::is_released(dir);
@@ -178,7 +167,7 @@ fn vault_failure(spec: &LaunchSpec, error: &io::Error) -> io::Error {
 
 /// Returns the size of the images, as a restore finds them.
 pub(super) fn image_bytes(dir: &JobDir) -> io::Result<u64> {
-    Ok(bytes_of_files(&dir.images())? + received::arrived_bytes(&dir.images()))
+    Ok(bytes_of_files(&dir.images())? + received::progress(&dir.images()).bytes)
 }
 
 /// Returns the size of the dump on the disk, which lacks the memory that the vault has already.
@@ -208,8 +197,6 @@ struct Dumper<'a> {
     copy_bytes: u64,
     purpose: DumpPurpose,
     deadline: Instant,
-    /// Once this is set, CRIU writes files of pages.
-    has_page_server_failed: Cell<bool>,
 }
 
 impl Dumper<'_> {
@@ -219,7 +206,7 @@ impl Dumper<'_> {
         let mut tries_left = DUMP_TRIES;
         loop {
             tries_left -= 1;
-            let had_page_server_failed = self.has_page_server_failed.get();
+            let had_page_server_failed = page_server::has_failed(self.dir);
             // CRIU would refuse the job, and only after it has been copied off its GPUs and frozen.
             let has_own_namespaces = !obstacles.processes_in_other_namespaces()?.is_empty();
             let dumped = if has_own_namespaces {
@@ -246,7 +233,7 @@ impl Dumper<'_> {
             };
             let Err(error) = dumped else { return Ok(()) };
             // The page server only saves time, so its failure costs no try.
-            if self.has_page_server_failed.get() && !had_page_server_failed {
+            if page_server::has_failed(self.dir) && !had_page_server_failed {
                 eprintln!("cannot receive the job's memory, so CRIU writes it to files: {error}");
                 tries_left += 1;
             }
@@ -315,7 +302,12 @@ impl Dumper<'_> {
         let was_alone = !room::has_other_dumps(self.dir);
         self.dump_processes()?;
         if was_alone && !room::has_other_dumps(self.dir) {
-            timing::record_dump(self.spec, image_bytes(self.dir)?, written_bytes(self.dir)?, started.elapsed());
+            let size = DumpSize {
+                bytes: image_bytes(self.dir)?,
+                unchanged_bytes: received::progress(&self.dir.images()).unchanged_bytes,
+                written_bytes: written_bytes(self.dir)?,
+            };
+            timing::record_dump(self.spec, size, started.elapsed());
         }
         if self.spec.equipped().is_some() {
             gpu::add_record_to_dump(self.dir)?;
@@ -346,17 +338,10 @@ impl Dumper<'_> {
     /// Runs CRIU, with a page server if one suits the job.
     fn dump_processes(&self) -> io::Result<()> {
         let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
-        if self.has_page_server_failed.get() || !page_server::is_suitable(self.spec, self.criu, memory_bytes) {
+        if !page_server::is_suitable(self.dir, self.spec, self.criu, memory_bytes) {
             return self.run_criu();
         }
-        let blame_server = |_: &io::Error| self.has_page_server_failed.set(true);
-        let server = PageServer::start(self.dir, self.spec, self.purpose, memory_bytes).inspect_err(blame_server)?;
-        let dumped = self.run_criu();
-        let received = server.finish();
-        match dumped {
-            Err(error) if !page_server::is_blamed_by(&error) => Err(error),
-            dumped => received.and(dumped).inspect_err(blame_server),
-        }
+        page_server::receive_during(self.dir, self.spec, self.purpose, memory_bytes, || self.run_criu())
     }
 
     /// Runs CRIU on the frozen job: through the OCI runtime if that started the job, otherwise directly.

@@ -22,7 +22,7 @@ pub(super) fn uses_depot(spec: &LaunchSpec) -> bool {
 }
 
 /// Returns the manifests of the job's last checkpoints, at most `count`, the newest last.
-fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
+pub(super) fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
     let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
     for manifest in periodic_checkpoints(dir).into_iter().chain(last_saved(&Linux, dir)).filter_map(manifest_of) {
         manifests.retain(|known| *known != manifest);
@@ -56,6 +56,11 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u
         return Ok(());
     }
     let mut room = spare_room(spec, bytes)?;
+    if room < bytes {
+        // A drain that was withdrawn may have left chunks that no list refers to.
+        prune(dir, spec);
+        room = spare_room(spec, bytes)?;
+    }
     if room < bytes && give_up_older(dir, spec, vault)? {
         room = spare_room(spec, bytes)?;
     }

@@ -1,8 +1,8 @@
 //! Receives a job's memory from CRIU, in place of the files of pages that CRIU would write.
 //!
 //! The memory is hashed on all cores while CRIU sends it, and only what has changed since the last checkpoint reaches
-//! the disk (`vault::received`). If the job has to leave, those chunks also go into the vault at once, from where its
-//! next node fetches them. The dump never waits for the vault.
+//! the disk (`vault::received`). If the job has to leave, those chunks also go into the vault as soon as a processor is
+//! idle, and its next node fetches them from there. The dump never waits for the vault.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::ahead::check_room_ahead;
 use super::injected_code::{FrozenJob, KNOWS_PROCESSOR, ProcessMemory};
 use super::page_stream::PageStream;
-use super::salt::job_salt;
+use super::salt::salt_of_frozen_job;
 use super::save::previous_manifest;
 use super::vault::Vault;
 use super::vault::journal::Journal;
@@ -29,14 +29,17 @@ use super::vault::received::{ArrivingChunks, ChunkIntake, KnownChunks, ReceivedF
 use super::{DumpPurpose, criu, live_memory};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::raw;
 use crate::sys::version::{Version, find_version};
+use crate::sys::{probe, raw};
 
 /// A smaller job is dumped into files, which are packed into fewer objects.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
 
 /// The versions of CRIU whose protocol `page_stream` knows.
 const KNOWN_VERSIONS: RangeInclusive<Version> = (4, 0)..=(4, 2);
+
+/// This file in a job's folder has CRIU write files of pages.
+const FAILURE_MARK: &str = "page-server.failed";
 
 /// The least number of the descriptor that CRIU inherits. runc reuses low numbers when it starts a program.
 const SOCKET_NUMBER_MIN: i32 = 200;
@@ -51,8 +54,8 @@ const WORKERS_MAX: usize = 16;
 const CHUNKS_PER_PROGRESS: usize = 32;
 
 /// Returns whether a page server can take the dump of a job with this much memory, and would gain anything.
-pub(super) fn is_suitable(spec: &LaunchSpec, criu: &Path, memory_bytes: u64) -> bool {
-    if !KNOWS_PROCESSOR || !spec.moves.cuts_memory || memory_bytes < MEMORY_BYTES_MIN {
+pub(super) fn is_suitable(dir: &JobDir, spec: &LaunchSpec, criu: &Path, memory_bytes: u64) -> bool {
+    if !KNOWS_PROCESSOR || !spec.moves.cuts_memory || memory_bytes < MEMORY_BYTES_MIN || has_failed(dir) {
         return false;
     }
     let answer = Command::new(criu).arg("--version").stdin(Stdio::null()).output();
@@ -63,13 +66,41 @@ fn is_known_version(answer: &str) -> bool {
     find_version(answer).is_some_and(|(_, version)| KNOWN_VERSIONS.contains(&version))
 }
 
-/// Returns whether CRIU has failed in the part of it that sends pages.
-pub(super) fn is_blamed_by(criu_failure: &io::Error) -> bool {
-    criu_failure.to_string().contains("page-xfer")
+/// Has CRIU dump the job by `run_criu`, and receives its memory. The folder of the images must exist.
+///
+/// After a failure that may be the page server's own, [`has_failed`] is true for the rest of the attempt.
+pub(super) fn receive_during(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    purpose: DumpPurpose,
+    memory_bytes: u64,
+    run_criu: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
+    let note_failure = |_: &io::Error| {
+        // Without the mark, the next try uses a page server again.
+        let _ = File::create(dir.path().join(FAILURE_MARK));
+    };
+    let server = PageServer::start(dir, spec, purpose, memory_bytes).inspect_err(note_failure)?;
+    let dumped = run_criu();
+    match (dumped, server.finish()) {
+        (Ok(()), Ok(())) => Ok(()),
+        (Err(error), received) if !is_fault_of_server(&error, &received) => Err(error),
+        (dumped, received) => received.and(dumped).inspect_err(note_failure),
+    }
+}
+
+pub(super) fn has_failed(dir: &JobDir) -> bool {
+    dir.path().join(FAILURE_MARK).exists()
+}
+
+fn is_fault_of_server(criu_failure: &io::Error, received: &io::Result<()>) -> bool {
+    // The stream ends early whenever CRIU fails. `page-xfer` is the part of CRIU that sends pages.
+    let has_server_failed = received.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof);
+    has_server_failed || criu_failure.to_string().contains("page-xfer")
 }
 
 /// The threads that receive one dump. While it exists, this process may start no program but CRIU's runtime.
-pub(super) struct PageServer {
+struct PageServer {
     /// The end that CRIU inherits.
     criu_socket: UnixStream,
     inherited: File,
@@ -77,8 +108,8 @@ pub(super) struct PageServer {
 }
 
 impl PageServer {
-    /// Starts the server, and has the next run of CRIU use it. The folder of the images must exist.
-    pub(super) fn start(dir: &JobDir, spec: &LaunchSpec, purpose: DumpPurpose, memory_bytes: u64) -> io::Result<Self> {
+    /// Starts the server, and has the next run of CRIU use it.
+    fn start(dir: &JobDir, spec: &LaunchSpec, purpose: DumpPurpose, memory_bytes: u64) -> io::Result<Self> {
         raw::keep_freed_memory();
         let (socket, criu_socket) = UnixStream::pair()?;
         // A small buffer only costs time.
@@ -88,7 +119,7 @@ impl PageServer {
 
         let images = dir.images();
         let known = KnownChunks::default();
-        let (intake, arriving) = ChunkIntake::create(&images, job_salt(dir)?, known.clone())?;
+        let (intake, arriving) = ChunkIntake::create(&images, salt_of_frozen_job(dir)?, known.clone())?;
         // Nobody waits for the threads that use the vault. The store after the dump does what they have not done.
         if let Some(manifest) = previous_manifest(dir, spec) {
             let place = spec.means.vault.clone();
@@ -105,7 +136,7 @@ impl PageServer {
     }
 
     /// Waits until the memory is on the disk. Call it when CRIU has ended.
-    pub(super) fn finish(self) -> io::Result<()> {
+    fn finish(self) -> io::Result<()> {
         drop(self.inherited);
         // A program that CRIU has started may still hold the socket.
         self.criu_socket.shutdown(Shutdown::Write)?;
@@ -114,14 +145,10 @@ impl PageServer {
 }
 
 fn store_early(dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64, arriving: ArrivingChunks) -> io::Result<()> {
-    if !spec.means.vault.is_folder() {
-        // Sending takes processor time, which the dump needs first. The vault's threads inherit this priority.
-        raw::lower_thread_priority();
-    }
     let vault = Vault::open(&spec.means.vault)?;
     check_room_ahead(spec, &vault, memory_bytes)?;
     let journal = Journal::begin(dir.path());
-    vault.store_arriving(arriving, &mut |name| journal.note(&name))
+    vault.store_arriving(arriving, probe::has_idle_processor, &mut |name| journal.note(&name))
 }
 
 fn serve(mut socket: &UnixStream, intake: ChunkIntake, images: &Path, job: &FrozenJob) -> io::Result<()> {
@@ -139,7 +166,6 @@ struct SharedStream<'a> {
     stream: PageStream<'a, &'a UnixStream>,
     /// The name of each chunk that has been read. It is empty until a worker has hashed that chunk.
     names: Vec<String>,
-    bytes: u64,
     has_failed: bool,
 }
 
@@ -151,7 +177,7 @@ pub(super) fn receive(
     processes: &dyn ProcessMemory,
 ) -> io::Result<()> {
     let stream = PageStream::new(socket, live_memory::page_bytes()?, processes);
-    let shared = Mutex::new(SharedStream { stream, names: Vec::new(), bytes: 0, has_failed: false });
+    let shared = Mutex::new(SharedStream { stream, names: Vec::new(), has_failed: false });
     let count = thread::available_parallelism().map_or(1, NonZero::get).clamp(2, WORKERS_MAX);
     thread::scope(|scope| {
         let workers: Vec<_> = (0..count).map(|_| scope.spawn(|| work(&shared, &intake))).collect();
@@ -192,10 +218,9 @@ impl SharedStream<'_> {
         self.has_failed = next.is_err();
         let Some(chunk) = next? else { return Ok(None) };
         self.names.push(String::new());
-        self.bytes += chunk.len() as u64;
         if self.names.len().is_multiple_of(CHUNKS_PER_PROGRESS) {
             // The figure is only shown to the machine's owner.
-            let _ = intake.note_progress(self.bytes);
+            let _ = intake.note_progress();
         }
         Ok(Some((self.names.len() - 1, chunk)))
     }

@@ -41,7 +41,8 @@ enum StreamError {
 
 impl From<StreamError> for io::Error {
     fn from(error: StreamError) -> Self {
-        Self::new(io::ErrorKind::InvalidData, error)
+        let is_cut_short = matches!(error, StreamError::Incomplete);
+        Self::new(if is_cut_short { io::ErrorKind::UnexpectedEof } else { io::ErrorKind::InvalidData }, error)
     }
 }
 

@@ -3,7 +3,7 @@
 //! Equal contents have equal names only under one salt. So all that an attempt stores uses the salt of the checkpoint
 //! from which it was restored, or one that is drawn when it is first needed.
 
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
@@ -11,6 +11,12 @@ use crate::launch::folder::{JobDir, SALT};
 
 pub(super) fn job_salt(dir: &JobDir) -> io::Result<[u8; 32]> {
     propose_salt(dir, rand::random())
+}
+
+/// Works like [`job_salt`], but waits for no other process if the salt exists. It never changes once it is complete.
+pub(super) fn salt_of_frozen_job(dir: &JobDir) -> io::Result<[u8; 32]> {
+    let written = fs::read(dir.path().join(SALT)).unwrap_or_default();
+    written.try_into().or_else(|_| job_salt(dir))
 }
 
 /// Makes `proposed` the attempt's salt unless it has one already, and returns the one that it has now.

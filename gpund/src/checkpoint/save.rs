@@ -223,11 +223,9 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
 
     let before = previous.as_deref();
     let received = ReceivedMemory::read(&images)?;
-    let salt = match &received {
-        Some(received) => received.salt(),
-        // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
-        None => job_salt(dir).unwrap_or_else(|_| rand::random()),
-    };
+    // The dump may have filled the node's disk. Under another salt, the checkpoint is merely larger.
+    let salt = job_salt(dir).unwrap_or_else(|_| rand::random());
+    let salt = received.as_ref().map_or(salt, ReceivedMemory::salt);
     let mut request = StoreRequest { before, named, received, ..StoreRequest::new(base, &names, salt) };
     if spec.moves.cuts_memory {
         request.cuts = cut_by_address(&images);
@@ -264,9 +262,9 @@ fn remove_images_before_commit(spec: &LaunchSpec, base: &Path, written: &Written
     sys::tree::remove(&base.join(IMAGES_FOLDER))
 }
 
-/// Returns the attempt's last periodic checkpoint, or else the one from which it was restored.
+/// Returns the attempt's last checkpoint, or else the one from which it was restored. The depot keeps this one longest.
 pub(super) fn previous_manifest(dir: &JobDir, spec: &LaunchSpec) -> Option<String> {
-    periodic_checkpoints(dir).into_iter().filter_map(manifest_of).next_back().or_else(|| spec.resume.clone())
+    in_depot::newest_manifests(dir, spec, 1).pop()
 }
 
 /// Returns the checkpoint's name in the vault, or `None` if the job was not saved.

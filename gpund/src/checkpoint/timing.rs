@@ -80,12 +80,20 @@ pub(crate) fn save_speed(node_dir: &Path) -> SaveSpeed {
     SaveSpeed { cached_bytes: disk.cached_bytes, disk_bytes_s: disk.bytes_s, dump_bytes_s }
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct DumpSize {
+    pub(super) bytes: u64,
+    /// The part of `bytes` that was only hashed, because it was stored already or held only zeros.
+    pub(super) unchanged_bytes: u64,
+    /// What the dump takes on the disk.
+    pub(super) written_bytes: u64,
+}
+
 /// Refines the node's speeds by a dump that had the disk to itself. Errors are ignored, because the dump is whole.
-///
-/// Of its `image_bytes`, the dump has written `bytes`. If that is much less, it says nothing about a job that has
-/// rewritten all its memory, which is what a forecast must assume.
-pub(super) fn record_dump(spec: &LaunchSpec, image_bytes: u64, bytes: u64, took: Duration) {
-    if bytes < TELLING_DUMP_BYTES || bytes < image_bytes / 2 {
+pub(super) fn record_dump(spec: &LaunchSpec, size: DumpSize, took: Duration) {
+    let bytes = size.bytes.saturating_sub(size.unchanged_bytes);
+    // A forecast must assume that a job has rewritten its memory, so a dump of few changes says nothing.
+    if bytes < TELLING_DUMP_BYTES || size.unchanged_bytes > size.bytes / 4 {
         return;
     }
     let node_dir = spec.node_dir();
@@ -98,7 +106,7 @@ pub(super) fn record_dump(spec: &LaunchSpec, image_bytes: u64, bytes: u64, took:
 
     // Bytes that may be in the page cache say nothing about the disk. By default, writers wait at twice `cached_bytes`.
     let disk = WriteSpeed::remembered(node_dir);
-    let proven_bytes_s = bytes_per_second(bytes.saturating_sub(disk.cached_bytes * 2), took);
+    let proven_bytes_s = bytes_per_second(size.written_bytes.saturating_sub(disk.cached_bytes * 2), took);
     if disk.bytes_s > 0 && proven_bytes_s > disk.bytes_s {
         let _ = write_json(&speed_file(node_dir), &proven_bytes_s, false);
     }
@@ -217,12 +225,16 @@ mod tests {
         measure_unknown_disk(node_dir).unwrap();
         assert_eq!(save_speed(node_dir).disk_bytes_s, 7);
 
+        let all_new = |bytes| DumpSize { bytes, unchanged_bytes: 0, written_bytes: bytes };
         // Each row has a dump's bytes and seconds, and the speed of dumps after it.
         for (bytes, seconds, expected) in [(1000, 1, USUAL_DUMP_BYTES_S), (GB, 1, GB), (GB, 2, GB / 4 * 3)] {
-            record_dump(&spec, bytes, bytes, Duration::from_secs(seconds));
+            record_dump(&spec, all_new(bytes), Duration::from_secs(seconds));
             assert_eq!(save_speed(node_dir).dump_bytes_s, expected, "{bytes} bytes in {seconds} s");
         }
-        record_dump(&spec, 100_000 * GB, 100_000 * GB, Duration::from_secs(1000));
+        let mostly_unchanged = DumpSize { bytes: 100 * GB, unchanged_bytes: 90 * GB, written_bytes: 10 * GB };
+        record_dump(&spec, mostly_unchanged, Duration::from_secs(1));
+        assert_eq!(save_speed(node_dir).dump_bytes_s, GB / 4 * 3);
+        record_dump(&spec, all_new(100_000 * GB), Duration::from_secs(1000));
         assert!(save_speed(node_dir).disk_bytes_s > GB);
     }
 }

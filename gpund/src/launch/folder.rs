@@ -32,6 +32,7 @@ use super::spec::LaunchSpec;
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
+/// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
 /// | `parcel/` | see [`super::parcel`] |
 /// | `phase.json` | [`Running`] |

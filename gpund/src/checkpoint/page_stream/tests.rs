@@ -147,7 +147,7 @@ proptest! {
         transcript.header(command::CLOSE, 0, 0, 0);
         let scene = Scene::new();
         prop_assert_eq!(scene.receive(&transcript, None).unwrap(), [0; 6]);
-        prop_assert_eq!(received::arrived_bytes(&scene.images()), files.concat().len() as u64);
+        prop_assert_eq!(received::progress(&scene.images()).bytes, files.concat().len() as u64);
         let manifest = scene.store(None).unwrap();
 
         let fetched = scene.fetch(&manifest);
@@ -177,7 +177,9 @@ fn only_chunks_that_the_vault_really_has_are_left_out() {
 
     scene.receive(&second, Some(&before)).unwrap();
     assert_eq!(scene.count_written_chunks(), 1);
-    let fetched = scene.fetch(&scene.store(Some(&before)).unwrap());
+    assert_eq!(received::progress(&scene.images()).unchanged_bytes, 3 << 20);
+    // The store does not need the last list, which it may be unable to read.
+    let fetched = scene.fetch(&scene.store(None).unwrap());
     assert!(fs::read(pages_file(fetched.path(), 0)).unwrap() == pages);
 
     fs::remove_dir_all(scene.dir.path().join("vault/chunks")).unwrap();
@@ -221,4 +223,22 @@ fn injected_code_in_a_page_is_replaced_by_what_the_process_has_there() {
     scene.receive(&transcript, None).unwrap();
     let fetched = scene.fetch(&scene.store(None).unwrap());
     assert!(fs::read(pages_file(fetched.path(), 0)).unwrap() == pages);
+}
+
+#[test]
+fn chunks_that_are_stored_early_are_announced_once_the_vault_has_them() {
+    let scene = Scene::new();
+    fs::create_dir(scene.images()).unwrap();
+    let (intake, arriving) = ChunkIntake::create(&scene.images(), SALT, KnownChunks::default()).unwrap();
+    for byte in [1, 0, 2, 1] {
+        intake.take(&[byte; 100]).unwrap();
+    }
+    drop(intake);
+    let mut found = Vec::new();
+    let mut look_up = |name: blake3::Hash| {
+        let name = name.to_hex();
+        found.push(scene.dir.path().join(format!("vault/chunks/{}/{name}", &name[..2])).is_file());
+    };
+    scene.vault.store_arriving(arriving, || true, &mut look_up).unwrap();
+    assert_eq!(found, [true, true]);
 }

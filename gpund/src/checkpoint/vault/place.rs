@@ -39,10 +39,6 @@ impl VaultLocation {
     pub fn folder(path: impl Into<PathBuf>) -> Self {
         Self { at: path.into().to_string_lossy().into_owned(), ..Self::default() }
     }
-
-    pub(crate) fn is_folder(&self) -> bool {
-        self.job.is_none() && !self.at.starts_with(S3_SCHEME)
-    }
 }
 
 /// A store of objects, each addressed by its kind and its public name.

@@ -12,6 +12,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -29,9 +30,10 @@ use crate::launch::folder::{read_json, write_json};
 
 const FOLDER: &str = "received";
 const INDEX_FILE: &str = "index.json";
+const PROGRESS_FILE: &str = "progress.json";
 
-/// Holds the number of bytes that have arrived, as text.
-const PROGRESS_FILE: &str = "bytes";
+/// How often a chunk that is to be stored early looks for an idle processor.
+const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the folder of the received memory in a folder of images. It exists only if CRIU has sent the memory.
 pub(crate) fn folder_in(images: &Path) -> PathBuf {
@@ -42,9 +44,17 @@ pub(super) fn object_file(folder: &Path, public_name: &Hash) -> PathBuf {
     folder.join(public_name.to_hex().as_str())
 }
 
-/// Returns how much memory has arrived for a folder of images, including what was not written.
-pub(crate) fn arrived_bytes(images: &Path) -> u64 {
-    read_json(&folder_in(images).join(PROGRESS_FILE)).unwrap_or(0)
+/// How much memory has arrived.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that did not have to be written.
+    pub(crate) unchanged_bytes: u64,
+}
+
+/// Returns the progress of the dump into a folder of images. It is zero if CRIU writes files of pages.
+pub(crate) fn progress(images: &Path) -> Progress {
+    read_json(&folder_in(images).join(PROGRESS_FILE)).unwrap_or_default()
 }
 
 /// A file of pages, as its chunks.
@@ -102,25 +112,12 @@ impl ReceivedMemory {
 #[derive(Clone, Default)]
 pub(crate) struct KnownChunks(Arc<Mutex<HashSet<Hash>>>);
 
-enum ArrivedChunk {
-    Known(SecretName),
-    Written(SecretName),
-}
-
-impl ArrivedChunk {
-    async fn store(self, writer: &ChunkWriter<'_>, folder: &Path) -> io::Result<SecretName> {
-        match self {
-            Self::Known(secret) => Ok(secret),
-            Self::Written(secret) => writer.store_received(folder, secret).await,
-        }
-    }
-}
-
 /// The chunks of a dump that is under way, for [`Vault::store_arriving`].
 pub(crate) struct ArrivingChunks {
     folder: PathBuf,
     salt: [u8; 32],
-    chunks: UnboundedReceiver<ArrivedChunk>,
+    known: UnboundedReceiver<SecretName>,
+    written: UnboundedReceiver<SecretName>,
 }
 
 /// Takes the chunks of one dump, from any number of threads.
@@ -130,7 +127,10 @@ pub(crate) struct ChunkIntake {
     known: KnownChunks,
     /// The public names of the chunks that have arrived. A job may hold the same contents many times.
     seen: Mutex<HashSet<Hash>>,
-    arrivals: UnboundedSender<ArrivedChunk>,
+    progress: Mutex<Progress>,
+    /// Nobody listens to these two unless the chunks are stored early.
+    known_arrivals: UnboundedSender<SecretName>,
+    written_arrivals: UnboundedSender<SecretName>,
 }
 
 impl ChunkIntake {
@@ -138,40 +138,54 @@ impl ChunkIntake {
     pub(crate) fn create(images: &Path, salt: [u8; 32], known: KnownChunks) -> io::Result<(Self, ArrivingChunks)> {
         let folder = folder_in(images);
         DirBuilder::new().mode(0o700).create(&folder)?;
-        let (arrivals, chunks) = unbounded_channel();
-        let arriving = ArrivingChunks { folder: folder.clone(), salt, chunks };
-        Ok((Self { folder, salt, known, seen: Mutex::default(), arrivals }, arriving))
+        let (known_arrivals, known_receiver) = unbounded_channel();
+        let (written_arrivals, written) = unbounded_channel();
+        let arriving = ArrivingChunks { folder: folder.clone(), salt, known: known_receiver, written };
+        let (seen, progress) = Default::default();
+        Ok((Self { folder, salt, known, seen, progress, known_arrivals, written_arrivals }, arriving))
     }
 
     /// Keeps a chunk, and returns its name for [`ReceivedFile::chunks`]. After an error, the dump cannot be used.
     pub(crate) fn take(&self, contents: &[u8]) -> io::Result<String> {
-        if tree::is_all_zeros(contents) {
-            return Ok(String::new());
+        let secret = (!tree::is_all_zeros(contents)).then(|| SecretName::of(&self.salt, contents));
+        let is_written = match secret {
+            Some(secret) => self.write_if_new(secret, contents)?,
+            None => false,
+        };
+        let mut progress = self.progress.lock();
+        progress.bytes += contents.len() as u64;
+        if !is_written {
+            progress.unchanged_bytes += contents.len() as u64;
         }
-        let secret = SecretName::of(&self.salt, contents);
-        let public_name = secret.public_name();
-        if !self.seen.lock().insert(public_name) {
-            return Ok(secret.to_hex());
-        }
-        let is_known = self.known.0.lock().contains(&public_name);
-        if !is_known {
-            let object = secret.encrypt(object_header(&[])?, contents)?;
-            // The thread that stores for an earlier try may still look for this name, and must not find half a file.
-            file::replace_unsynced(&object_file(&self.folder, &public_name), &object, 0o600)?;
-        }
-        // Nobody listens if the chunks are not stored early.
-        let _ = self.arrivals.send(if is_known { ArrivedChunk::Known(secret) } else { ArrivedChunk::Written(secret) });
-        Ok(secret.to_hex())
+        Ok(secret.map(SecretName::to_hex).unwrap_or_default())
     }
 
-    /// Sets what [`arrived_bytes`] returns.
-    pub(crate) fn note_progress(&self, bytes: u64) -> io::Result<()> {
-        write_json(&self.folder.join(PROGRESS_FILE), &bytes, false)
+    /// Returns whether the chunk had to be written.
+    fn write_if_new(&self, secret: SecretName, contents: &[u8]) -> io::Result<bool> {
+        let public_name = secret.public_name();
+        if !self.seen.lock().insert(public_name) {
+            return Ok(false);
+        }
+        if self.known.0.lock().contains(&public_name) {
+            let _ = self.known_arrivals.send(secret);
+            return Ok(false);
+        }
+        let object = secret.encrypt(object_header(&[])?, contents)?;
+        // The thread that stores for an earlier try may still look for this name, and must not find half a file.
+        file::replace_unsynced(&object_file(&self.folder, &public_name), &object, 0o600)?;
+        let _ = self.written_arrivals.send(secret);
+        Ok(true)
+    }
+
+    /// Sets what [`progress`] returns.
+    pub(crate) fn note_progress(&self) -> io::Result<()> {
+        let progress = *self.progress.lock();
+        write_json(&self.folder.join(PROGRESS_FILE), &progress, false)
     }
 
     /// Writes the index, once all chunks of these files have been taken.
     pub(crate) fn finish(self, files: Vec<ReceivedFile>) -> io::Result<()> {
-        self.note_progress(files.iter().flat_map(|file| &file.lengths).copied().map(u64::from).sum())?;
+        self.note_progress()?;
         write_json(&self.folder.join(INDEX_FILE), &Index { salt: self.salt, files }, false)
     }
 }
@@ -194,14 +208,31 @@ impl Vault {
 
     /// Stores chunks while their dump is under way, so that the job's next node can fetch them. `on_chunk` gets the
     /// public name of each as soon as the vault has it. Returns when the intake is gone and all its chunks are stored.
-    pub(crate) fn store_arriving(&self, arriving: ArrivingChunks, on_chunk: &mut dyn FnMut(Hash)) -> io::Result<()> {
-        let ArrivingChunks { folder, salt, chunks } = arriving;
+    ///
+    /// A machine's owner waits for the dump, so a new chunk is stored only at a moment when `is_idle`.
+    pub(crate) fn store_arriving(
+        &self,
+        arriving: ArrivingChunks,
+        is_idle: fn() -> bool,
+        on_chunk: &mut dyn FnMut(Hash),
+    ) -> io::Result<()> {
+        let ArrivingChunks { folder, salt, known, written } = arriving;
         let writer = ChunkWriter::ahead_of_list(self, salt)?;
-        let stores = UnboundedReceiverStream::new(chunks).map(|chunk| chunk.store(&writer, &folder));
-        let mut stored = std::pin::pin!(stores.buffer_unordered(self.backend.concurrency()));
+        let admitted = UnboundedReceiverStream::new(written).then(|secret| wait_until(is_idle, secret));
+        let stores = admitted.map(|secret| writer.store_received(&folder, secret));
+        let known = UnboundedReceiverStream::new(known).map(Ok);
+        let mut stored = std::pin::pin!(stream::select(known, stores.buffer_unordered(self.backend.concurrency())));
         while let Some(secret) = self.runtime.block_on(stored.try_next())? {
             on_chunk(secret.public_name());
         }
         Ok(())
     }
+}
+
+/// Returns `secret` as soon as `is_idle`.
+async fn wait_until(is_idle: fn() -> bool, secret: SecretName) -> SecretName {
+    while !is_idle() {
+        tokio::time::sleep(IDLE_INTERVAL).await;
+    }
+    secret
 }

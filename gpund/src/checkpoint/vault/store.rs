@@ -134,14 +134,18 @@ impl<'a> ChunkWriter<'a> {
 
     /// Stores a chunk of received memory from the `folder` of its objects, unless the vault has it.
     pub(super) async fn store_received(&self, folder: &Path, secret: SecretName) -> io::Result<SecretName> {
-        if self.can_rely_on(secret).await? {
-            return Ok(secret);
-        }
         let public_name = secret.public_name();
         let file = received::object_file(folder, &public_name);
         if !file.exists() {
+            // The dump has left the chunk out, because the last checkpoint refers to it.
+            if self.vault.backend.written_at(CHUNKS, &public_name).await?.is_some() {
+                return Ok(secret);
+            }
             let why = "a part of its last checkpoint, on which the dump relies, has been removed from the vault";
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        }
+        if self.can_rely_on(secret).await? {
+            return Ok(secret);
         }
         let size = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;
         self.vault.transferred_bytes.fetch_add(size, Ordering::Relaxed);

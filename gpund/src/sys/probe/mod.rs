@@ -19,7 +19,7 @@ use gpun_proto::gres::{self, BadGres};
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::statvfs::statvfs;
 use nix::sys::utsname::{UtsName, uname};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, SysconfVar, sysconf};
 use thiserror::Error;
 
 use super::device::Device;
@@ -194,6 +194,12 @@ pub fn health() -> Health {
     }
 }
 
+/// Returns whether the calling thread keeps no other from running at this moment.
+pub(crate) fn has_idle_processor() -> bool {
+    let processors = sysconf(SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(1);
+    runnable_threads(&read("/proc/loadavg")).is_none_or(|threads| threads <= processors)
+}
+
 /// Returns the maximum number of processes and threads on this machine: the lower of the kernel's two limits, or the
 /// kernel's default if neither can be read.
 ///
@@ -315,6 +321,11 @@ fn load_hundredths(loadavg: &str) -> Option<u32> {
     let (whole, part) = loadavg.split(' ').next()?.split_once('.')?;
     let part: u32 = format!("{part:0<2}").get(..2)?.parse().ok()?;
     whole.parse::<u32>().ok()?.checked_mul(100)?.checked_add(part)
+}
+
+fn runnable_threads(loadavg: &str) -> Option<libc::c_long> {
+    let (runnable, _all) = loadavg.split(' ').nth(3)?.split_once('/')?;
+    runnable.parse().ok()
 }
 
 /// Returns the size of the file system that holds `path`, or 0 if it is unknown.

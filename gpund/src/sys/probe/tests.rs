@@ -173,3 +173,9 @@ fn this_machine_has_something() {
     );
     assert!(health().memory_unused_mib > 0);
 }
+
+#[test]
+fn the_runnable_threads_are_those_of_this_moment() {
+    assert_eq!(runnable_threads("8.44 13.96 19.20 5/653 22834\n"), Some(5));
+    assert_eq!(runnable_threads(""), None);
+}

@@ -141,12 +141,6 @@ pub fn keep_freed_memory() {
     }
 }
 
-/// Gives the calling thread the lowest priority, which the threads that it starts inherit.
-pub(crate) fn lower_thread_priority() {
-    // SAFETY: all arguments are integers. On Linux, 0 means the thread and not its whole process.
-    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 19) };
-}
-
 /// Makes this process the parent of its orphaned descendants.
 ///
 /// The OCI runtime exits once the container runs, and the supervisor must still be able to wait for process 1.
