@@ -324,6 +324,16 @@ open("obstructed", "w").close()
 time.sleep(1000)
 "#;
 
+/// Has the job in `folder` dumped for a checkpoint. That is not stored until the returned file, its salt, is unlocked.
+fn dump_without_storing(cluster: &Cluster, job: u32, folder: &Path) -> fs::File {
+    fs::write(folder.join("salt"), [7; 32]).unwrap();
+    let salt = fs::File::open(folder.join("salt")).unwrap();
+    salt.lock().unwrap();
+    gpun(cluster, &["checkpoint", &job.to_string()]);
+    cluster.wait("the job is dumped", || folder.join("checkpoint/all/taken.json").exists().then_some(()));
+    salt
+}
+
 #[test]
 fn a_step_goes_back_to_the_checkpoint_that_a_failed_drain_has_interrupted() {
     let cluster = start_two_nodes(TOML);
@@ -336,12 +346,7 @@ fn a_step_goes_back_to_the_checkpoint_that_a_failed_drain_has_interrupted() {
     let node = wait_for_node(&cluster, job);
     let folder = cluster.dir().join(format!("nodes/{node}/jobs/{job}.1"));
 
-    // The job is dumped and runs on, but the dump cannot be stored while its salt is locked.
-    fs::write(folder.join("salt"), [7; 32]).unwrap();
-    let salt = fs::File::open(folder.join("salt")).unwrap();
-    salt.lock().unwrap();
-    gpun(&cluster, &["checkpoint", &job.to_string()]);
-    cluster.wait("the job is dumped", || folder.join("checkpoint/all/taken.json").exists().then_some(()));
+    let salt = dump_without_storing(&cluster, job, &folder);
     cluster.touch("obstruct");
     cluster.wait("the job cannot be saved any more", || cluster.read_if("obstructed"));
     cluster.wait_more_lines("count.out", 5);
@@ -540,6 +545,21 @@ fn run_time_at_checkpoint(cluster: &Cluster, job: u32, row: usize) -> Option<Str
     let table = checkpoint_table(cluster, job);
     let run_time = table.lines().nth(row)?.split_whitespace().nth(2)?;
     Some(run_time.to_owned())
+}
+
+#[test]
+fn a_checkpoint_that_is_stored_while_the_daemon_is_away_is_reported() {
+    let cluster = start_two_nodes(TOML);
+    let job = cluster.sbatch_script(ALICE, &["--mem=500", "-o", "count.out"], scaled_counter().as_bytes());
+    wait_lines(&cluster, "count.out", 10);
+    let node = wait_for_node(&cluster, job);
+    let folder = cluster.dir().join(format!("nodes/{node}/jobs/{job}.1"));
+    let salt = dump_without_storing(&cluster, job, &folder);
+    cluster.kill(&format!("nodes/{node}/gpund.pid"));
+    salt.unlock().unwrap();
+    cluster.wait("the checkpoint is stored", || folder.join("kept.json").exists().then_some(()));
+    cluster.start();
+    cluster.wait("the controller knows of it", || run_time_at_checkpoint(&cluster, job, 1));
 }
 
 /// Returns the paths of all chunks in the vault.

@@ -167,7 +167,7 @@ fn accept(listener: &UnixListener, clients: &mut Vec<Client>, supervisor: &Super
             continue;
         }
         let mut client = Client { stream, input: Vec::new() };
-        if supervisor.has_ended() || client.send_all(&supervisor.state_events()).is_ok() {
+        if supervisor.has_ended() || client.send_all(&supervisor.greeting()).is_ok() {
             clients.push(client);
         }
     }

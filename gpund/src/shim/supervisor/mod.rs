@@ -255,6 +255,14 @@ impl<'a> Supervisor<'a> {
         events
     }
 
+    /// Returns the events for a new connection. They include the last checkpoint, because gpund may have been away when
+    /// that was stored, or have died before it reported it.
+    pub(super) fn greeting(&self) -> Vec<Event> {
+        let mut events = self.state_events();
+        events.extend(self.checkpoints.back().cloned().map(Event::Saved));
+        events
+    }
+
     /// Handles the exit of any child. Returns true if the job's state may have changed.
     pub fn child_ended(&mut self, child: ReapedChild) -> bool {
         if let Some(working) = self.child.take_if(|working| working.pid == child.pid) {
