@@ -104,9 +104,15 @@ impl EvictionOrder {
         }
     }
 
+    /// Returns when the time allowed for saving ends, or `None` if the order saves no jobs.
+    pub(crate) fn grace_end(&self) -> Option<TimeMs> {
+        let Some(Eviction::Saved { within_s }) = self.leave else { return None };
+        Some(TimeMs(self.since_ms).plus_s(within_s))
+    }
+
     /// Returns true once the time allowed for saving is over.
     pub(crate) fn is_grace_over(&self, now: TimeMs) -> bool {
-        matches!(self.leave, Some(Eviction::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
+        self.grace_end().is_some_and(|end| now >= end)
     }
 
     /// Returns the order in the form that the controller receives.

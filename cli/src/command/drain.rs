@@ -2,7 +2,10 @@
 //!
 //! The request goes to the node daemon on this machine, so that it works while no controller can be reached.
 
-use std::time::Instant;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -12,10 +15,11 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask}
 use crate::{
     catalog::examples,
     machine::{
-        eviction::{GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, wait_with_progress},
+        eviction::{FOLLOW_TIMEOUT, GRACE_S, WhichNode, describe_gpus, drain_end_line, follow, wait_with_progress},
         reach::{NOT_HEARD, Reach, ReachProbe},
     },
-    out::Out,
+    out::{Out, complain, hint},
+    step::signals,
 };
 
 #[doc(hidden)]
@@ -74,11 +78,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         reason: args.reason.clone().unwrap_or_default(),
         gpus: parse_gpu_list(args.gpu.as_deref())?,
     };
+    if args.grace.is_some() && !args.now {
+        complain("gpun drain: warning: --grace has no effect without --now");
+    }
+    let drained_node = explain_interrupt()?;
     let started = Instant::now();
     let mut node = args.node.connect()?;
     // The probe starts first, before checkpoints can fill a slow network.
     let probe = ReachProbe::start();
     let mut state = node.ask(Ask::Drain(request))?;
+    drained_node.get_or_init(|| state.node.clone());
     let affected: Vec<Guest> = state.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     let subject = describe_gpus(&state.node, &state.gpus);
 
@@ -103,9 +112,27 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     });
     print_drain_end(&state, out);
     out.flush();
+    if !affected.is_empty() {
+        let limit_s = FOLLOW_TIMEOUT.as_secs();
+        hint(&format!("this command now only waits, up to {limit_s} s, to tell where the jobs go; Ctrl-C is safe"));
+    }
     let reach = node.wait_until_heard(probe)?;
     follow(&affected, &mut node, reach, out)?;
     Ok(0)
+}
+
+/// Makes Ctrl-C say that the drain goes on, once the returned cell has the name of the node that has accepted it.
+/// This must be called before any other thread starts.
+fn explain_interrupt() -> anyhow::Result<Arc<OnceLock<String>>> {
+    let drained_node: Arc<OnceLock<String>> = Arc::default();
+    let name = Arc::clone(&drained_node);
+    let explain = move || {
+        if let Some(name) = name.get() {
+            complain(&format!("gpun drain: the drain of {name} goes on; `gpun resume` withdraws it"));
+        }
+    };
+    signals::before_interrupt(explain).context("cannot watch for Ctrl-C")?;
+    Ok(drained_node)
 }
 
 /// Says when the lending resumes, if the drain ends by itself.
@@ -120,6 +147,9 @@ fn print_drain_end(state: &OwnerAnswer, out: &mut Out) {
 /// Parses the value of `option`, if it was given, as a time such as `30s`.
 fn parse_seconds(option: &str, value: Option<&str>) -> anyhow::Result<Option<u64>> {
     let Some(text) = value else { return Ok(None) };
+    if text.strip_suffix(['s', 'm', 'h', 'd']).unwrap_or(text).parse::<u64>() == Ok(0) {
+        bail!("{option}={text}: the time must be at least 1s");
+    }
     let seconds = time::span(text)
         .with_context(|| format!("{option}={text}: expected a number followed by s, m, h or d, such as 30s"))?;
     Ok(Some(seconds))
@@ -141,5 +171,19 @@ fn describe_remaining_jobs(count: usize) -> String {
         0 => "No job is running there.".to_owned(),
         1 => "1 job is still running there; use --now to move it.".to_owned(),
         _ => format!("{count} jobs are still running there; use --now to move them."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_of_zero_is_refused_for_being_zero() {
+        for (text, problem) in [("0", "at least 1s"), ("0m", "at least 1s"), ("soon", "expected a number")] {
+            let message = parse_seconds("--grace", Some(text)).unwrap_err().to_string();
+            assert!(message.contains(problem), "{message}");
+        }
+        assert_eq!(parse_seconds("--grace", Some("10s")).unwrap(), Some(10));
     }
 }

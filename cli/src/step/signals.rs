@@ -66,6 +66,20 @@ pub fn sleep_unless_ended(signals: &SignalFd, duration: Duration) -> Option<i32>
     None
 }
 
+/// Has a thread call `last_words` when SIGINT arrives. The signal then ends the process as it would have otherwise.
+pub(crate) fn before_interrupt(last_words: impl FnOnce() + Send + 'static) -> nix::Result<()> {
+    let interrupt = SigSet::from_iter([Signal::SIGINT]);
+    interrupt.thread_block()?;
+    thread::spawn(move || {
+        if interrupt.wait().is_ok() {
+            last_words();
+            let _ = interrupt.thread_unblock();
+            let _ = raise(Signal::SIGINT);
+        }
+    });
+    Ok(())
+}
+
 /// Starts `command` with no signal blocked. A child inherits the mask of the thread that starts it, so this uses a
 /// thread of its own.
 pub(crate) fn spawn_unblocked(command: &mut Command) -> io::Result<Child> {

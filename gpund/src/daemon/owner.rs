@@ -119,6 +119,7 @@ impl Daemon {
         if let Some(order) = &self.eviction_order {
             answer.taken_ms = order.since_ms;
             answer.until_ms = order.until_ms.unwrap_or(0);
+            answer.grace_end_ms = order.grace_end().map_or(0, |end| end.0);
             answer.reason = order.reason.clone();
             answer.gpus = order.gpus.iter().copied().collect();
         }

@@ -40,7 +40,7 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const EPILOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest that the command waits to see where the jobs go.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints one line for each of `guests` as soon as its fate is known, or when [`FOLLOW_TIMEOUT`] has passed.
 pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out: &mut Out) -> anyhow::Result<()> {

@@ -20,7 +20,7 @@ pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
 
 pub(crate) use self::{
-    fate::follow,
+    fate::{FOLLOW_TIMEOUT, follow},
     progress::{describe_gpus, wait_with_progress},
     socket::{NodeSocket, local_nodes, look},
     status::{drain_end_line, in_force, policy_lines, resume_lines},

@@ -109,12 +109,16 @@ fn local_time(unix_ms: u64, format: &str) -> Option<String> {
 }
 
 fn node_table(answer: &OwnerAnswer) -> String {
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let mut lines = vec![format!("{} on this machine, {}", answer.node, lending_state(answer))];
     lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
-    lines.extend(forecast_lines(answer).iter().map(|line| format!("  {line}")));
+    match saving_line(answer, now_ms) {
+        Some(line) => lines.push(format!("  {line}")),
+        None => lines.extend(forecast_lines(answer).iter().map(|line| format!("  {line}"))),
+    }
     if let Some(bytes) = answer.disk_bytes {
         lines.push(format!(
-            "  The node's folder, with guests' files and images, took {} when it was last measured.",
+            "  The node's folder, with guests' files and images but not the vault, took {} when it was last measured.",
             gpun_depot::size(bytes)
         ));
     }
@@ -130,9 +134,24 @@ fn node_table(answer: &OwnerAnswer) -> String {
             "JOB", "USER", "HERE FOR", "CPUS", "MEMORY", "DEVICES"
         ));
     }
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     lines.extend(answer.guests.iter().map(|guest| guest_row(guest, now_ms)));
     lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
+}
+
+/// Says that a drain is saving jobs, and how much of its grace is left. Returns `None` if none is.
+fn saving_line(answer: &OwnerAnswer, now_ms: u64) -> Option<String> {
+    if answer.grace_end_ms == 0 {
+        return None;
+    }
+    let jobs = match answer.guests.iter().filter(|guest| guest.in_the_way && !guest.gone).count() {
+        0 => return None,
+        1 => "1 job is".to_owned(),
+        count => format!("{count} jobs are"),
+    };
+    Some(match answer.grace_end_ms.saturating_sub(now_ms).div_ceil(1000) {
+        0 => format!("The time for saving is over, and {jobs} still leaving."),
+        left_s => format!("{jobs} being saved; a job that cannot be saved within {left_s} s is ended."),
+    })
 }
 
 /// Returns sentences about how long a drain would take. There are none while a drain dumps jobs.
@@ -221,6 +240,26 @@ mod tests {
             "Job 7 of alice needs about 80 s to be saved, which is too long; add `--grace 160s`.",
         ];
         assert_eq!(forecast_lines(&answer), expected);
+    }
+
+    #[test]
+    fn only_a_drain_that_saves_jobs_is_said_to_save_them() {
+        let leaving = Guest { in_the_way: true, ..Guest::default() };
+        let gone = Guest { gone: true, ..leaving.clone() };
+        let rows = [
+            (0, vec![leaving.clone()], None),
+            (9000, vec![gone.clone(), Guest::default()], None),
+            (
+                9000,
+                vec![leaving.clone(), leaving.clone(), gone],
+                Some("2 jobs are being saved; a job that cannot be saved within 8 s is ended."),
+            ),
+            (1000, vec![leaving], Some("The time for saving is over, and 1 job is still leaving.")),
+        ];
+        for (grace_end_ms, guests, expected) in rows {
+            let answer = OwnerAnswer { grace_end_ms, guests, ..OwnerAnswer::default() };
+            assert_eq!(saving_line(&answer, 1500).as_deref(), expected);
+        }
     }
 
     #[test]
