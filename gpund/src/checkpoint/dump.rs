@@ -180,7 +180,7 @@ fn bytes_of_files(folder: &Path) -> io::Result<u64> {
     Ok(entries.filter(Metadata::is_file).map(|metadata| metadata.len()).sum())
 }
 
-/// Returns how much a dump that is under way has written.
+/// Returns how much a dump that is under way has handled, including unchanged memory.
 pub(crate) fn dumped_bytes(dir: &JobDir) -> u64 {
     if handover::is_under_way(dir) { image_bytes(dir).unwrap_or(0) } else { 0 }
 }

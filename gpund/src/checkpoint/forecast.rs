@@ -15,6 +15,7 @@ const SMALL_DUMP_TIME: Duration = Duration::from_millis(500);
 /// The figures of a job from which the size and duration of its dump are estimated.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SaveNeed {
+    /// The memory that the dump handles, in which a page that forked processes share counts once for each.
     pub memory_bytes: u64,
     pub gpu_bytes: u64,
     /// How fast the driver copies GPU memory, in bytes per second. 0 means unknown.

@@ -50,6 +50,7 @@ pub(crate) mod fallback;
 pub(crate) mod forecast;
 mod foreign;
 pub mod gpu;
+mod handled_memory;
 pub(crate) mod handover;
 mod held;
 mod images;
@@ -85,6 +86,7 @@ pub use ahead::copy_ahead;
 pub(crate) use cached_files::JobContents;
 pub use dump::{dump, resume_after_dump};
 pub(crate) use dump::{dump_time, dumped_bytes};
+pub(crate) use handled_memory::handled_bytes;
 pub use restore::{
     EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, replicate, restore,
     restore_problem, stream_lengths, unmount_remains,

@@ -139,7 +139,7 @@ fn take_periodic_checkpoint(
     let save_count = in_depot::training_save_count(dir, &spec);
     let cgroups = Cgroups::detect(&Linux)?;
     fallback::discard(dir);
-    let within = timing::periodic_time(&spec, cgroups.anonymous_bytes(&Linux, &spec.cgroup()), within);
+    let within = timing::periodic_time(&spec, super::handled_bytes(&cgroups, &spec.cgroup()), within);
 
     let paused_steps = dump_into(reservation, dir, within, DumpPurpose::Periodic)?;
     let copied = copy_private_folders(dir, &copy);

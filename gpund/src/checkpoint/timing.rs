@@ -73,11 +73,14 @@ fn dump_speed_file(node_dir: &Path) -> PathBuf {
     node_dir.join("dump-speed.json")
 }
 
+fn dump_speed(node_dir: &Path) -> u64 {
+    read_json(&dump_speed_file(node_dir)).unwrap_or(USUAL_DUMP_BYTES_S)
+}
+
 /// Returns what a node knows about the speed at which it saves jobs.
 pub(crate) fn save_speed(node_dir: &Path) -> SaveSpeed {
     let disk = WriteSpeed::remembered(node_dir);
-    let dump_bytes_s = read_json(&dump_speed_file(node_dir)).unwrap_or(USUAL_DUMP_BYTES_S);
-    SaveSpeed { cached_bytes: disk.cached_bytes, disk_bytes_s: disk.bytes_s, dump_bytes_s }
+    SaveSpeed { cached_bytes: disk.cached_bytes, disk_bytes_s: disk.bytes_s, dump_bytes_s: dump_speed(node_dir) }
 }
 
 #[derive(Clone, Copy)]
@@ -92,17 +95,16 @@ pub(super) struct DumpSize {
 /// Refines the node's speeds by a dump that had the disk to itself. Errors are ignored, because the dump is whole.
 pub(super) fn record_dump(spec: &LaunchSpec, size: DumpSize, took: Duration) {
     let bytes = size.bytes.saturating_sub(size.unchanged_bytes);
-    // A forecast must assume that a job has rewritten its memory, so a dump of few changes says nothing.
+    let node_dir = spec.node_dir();
+    // A forecast must assume that a job has rewritten its memory, so a dump of few changes can only lower the speed.
     if bytes < TELLING_DUMP_BYTES || size.unchanged_bytes > size.bytes / 4 {
+        let measured = bytes_per_second(size.bytes, took);
+        if size.bytes >= TELLING_DUMP_BYTES && measured < dump_speed(node_dir) {
+            refine_dump_speed(node_dir, measured);
+        }
         return;
     }
-    let node_dir = spec.node_dir();
-    let measured = bytes_per_second(bytes, took);
-    let dump_bytes_s = match read_json::<u64>(&dump_speed_file(node_dir)) {
-        Ok(earlier) => earlier.midpoint(measured),
-        Err(_) => measured,
-    };
-    let _ = write_json(&dump_speed_file(node_dir), &dump_bytes_s, false);
+    refine_dump_speed(node_dir, bytes_per_second(bytes, took));
 
     // Bytes that may be in the page cache say nothing about the disk. By default, writers wait at twice `cached_bytes`.
     let disk = WriteSpeed::remembered(node_dir);
@@ -110,6 +112,14 @@ pub(super) fn record_dump(spec: &LaunchSpec, size: DumpSize, took: Duration) {
     if disk.bytes_s > 0 && proven_bytes_s > disk.bytes_s {
         let _ = write_json(&speed_file(node_dir), &proven_bytes_s, false);
     }
+}
+
+fn refine_dump_speed(node_dir: &Path, measured: u64) {
+    let dump_bytes_s = match read_json::<u64>(&dump_speed_file(node_dir)) {
+        Ok(earlier) => earlier.midpoint(measured),
+        Err(_) => measured,
+    };
+    let _ = write_json(&dump_speed_file(node_dir), &dump_bytes_s, false);
 }
 
 fn bytes_per_second(bytes: u64, time: Duration) -> u64 {
@@ -167,15 +177,17 @@ pub(super) fn check_write_time(dir: &JobDir, spec: &LaunchSpec, bytes: u64, time
     speed.check(bytes, time)
 }
 
-/// Returns how long a periodic checkpoint may freeze a job with `memory_bytes` of its own: `base`, and twice the time
-/// that its memory and that of its GPUs would take.
+/// Returns how long a periodic checkpoint may freeze a job whose dump handles `memory_bytes`: `base`, and twice the
+/// time that this memory and that of its GPUs would take.
 pub(super) fn periodic_time(spec: &LaunchSpec, memory_bytes: u64, base: Duration) -> Duration {
     let (gpu_bytes, copy_time) = gpu::largest_copy(spec);
     let mut speed = WriteSpeed::remembered(spec.node_dir());
     if speed.bytes_s == 0 {
         speed.bytes_s = SLOW_DISK_BYTES_S;
     }
-    let expected = copy_time + speed.time_for(memory_bytes.saturating_add(gpu_bytes));
+    let bytes = memory_bytes.saturating_add(gpu_bytes);
+    let handling_time = Duration::from_secs(bytes.checked_div(dump_speed(spec.node_dir())).unwrap_or(0));
+    let expected = copy_time + speed.time_for(bytes).max(handling_time);
     (base + expected * 2).min(PERIODIC_TIME_MAX).max(base)
 }
 
@@ -214,6 +226,26 @@ mod tests {
         assert!(WriteSpeed::remembered(spec.node_dir()).bytes_s > 0);
         assert_eq!(periodic_time(&spec, 1, minute), minute);
         assert_eq!(periodic_time(&spec, 1 << 60, minute), PERIODIC_TIME_MAX);
+    }
+
+    #[test]
+    fn a_dump_of_few_changes_only_lowers_the_speed() {
+        let node = tempfile::tempdir().unwrap();
+        let spec = LaunchSpec { share: node.path().join("share"), ..crate::launch::testing::spec() };
+        // Each row has a dump's bytes and seconds, and the speed of dumps after it.
+        let rows = [
+            (1000, 20, USUAL_DUMP_BYTES_S),
+            (GB, 1, USUAL_DUMP_BYTES_S),
+            (GB, 20, GB / 20),
+            (GB, 10, GB / 20),
+            (GB, 100, GB / 100 * 3),
+        ];
+        for (bytes, seconds, expected) in rows {
+            let size = DumpSize { bytes, unchanged_bytes: bytes / 10 * 9, written_bytes: bytes / 10 };
+            record_dump(&spec, size, Duration::from_secs(seconds));
+            assert_eq!(dump_speed(spec.node_dir()), expected, "{bytes} bytes in {seconds} s");
+        }
+        assert!(periodic_time(&spec, 3 * GB, Duration::ZERO) >= Duration::from_secs(200));
     }
 
     #[test]

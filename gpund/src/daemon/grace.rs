@@ -18,14 +18,16 @@ use gpun_proto::pb::OwnerAnswer;
 
 use super::{Daemon, NodeEvent};
 use crate::checkpoint::forecast::{SaveNeed, differs_notably};
-use crate::checkpoint::{dump_time, gpu, handover, room, timing};
+use crate::checkpoint::{dump_time, gpu, handled_bytes, handover, room, timing};
 use crate::container::image;
 use crate::disk_use::DiskUse;
 use crate::launch::folder::JobDir;
-use crate::sys::Linux;
 use crate::{notice, policy};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A survey that a dump delays is tried again this often, so that it fits between frequent periodic checkpoints.
+const DELAYED_SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An unknown disk is measured after the daemon has run for this time, when the machine's boot is over.
 const TRIAL_DELAY: Duration = Duration::from_secs(300);
@@ -40,7 +42,7 @@ const WARNED_FILE: &str = "slow-save.told";
 
 pub(super) struct GraceWatch {
     started: Instant,
-    surveyed: Instant,
+    next_survey: Instant,
     disk_tried: Option<Instant>,
     private_files: BTreeMap<Key, DiskUse>,
     /// Each job's last report to the controller on the current stream. `None` means that the job fits again.
@@ -52,7 +54,7 @@ impl GraceWatch {
         let now = Instant::now();
         Self {
             started: now,
-            surveyed: now,
+            next_survey: now + SURVEY_INTERVAL,
             disk_tried: None,
             private_files: BTreeMap::new(),
             reported: BTreeMap::new(),
@@ -75,13 +77,13 @@ struct DumpForecast {
 impl Daemon {
     /// Surveys the jobs of a lent node if that is due. Returns the time until the next survey.
     pub(super) fn check_grace(&mut self) -> Option<Duration> {
-        if self.grace.surveyed.elapsed() >= SURVEY_INTERVAL {
-            self.grace.surveyed = Instant::now();
+        if Instant::now() >= self.grace.next_survey {
+            self.grace.next_survey = Instant::now() + SURVEY_INTERVAL;
             if self.site.apart || policy::is_lent(&self.site.node_dir, self.lender.policy()) {
                 self.survey_jobs();
             }
         }
-        self.lender.has_guests().then(|| SURVEY_INTERVAL.saturating_sub(self.grace.surveyed.elapsed()))
+        self.lender.has_guests().then(|| self.grace.next_survey.saturating_duration_since(Instant::now()))
     }
 
     fn survey_jobs(&mut self) {
@@ -93,6 +95,7 @@ impl Daemon {
                 && (held.done.released_ms.is_some() || handover::is_under_way(&self.disk.job_dir(*key)))
         });
         if is_dumping {
+            self.grace.next_survey = Instant::now() + DELAYED_SURVEY_INTERVAL;
             return;
         }
         let forecasts = self.forecast_dumps();
@@ -171,7 +174,7 @@ impl Daemon {
         if spec.means.criu.is_none() || spec.moves.nodes > 1 || image::why_unsavable(&dir, &spec).is_some() {
             return None;
         }
-        let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &spec.cgroup());
+        let memory_bytes = handled_bytes(&self.cgroups, &spec.cgroup());
         let mut need = SaveNeed { memory_bytes, ..SaveNeed::default() };
         // Memory that has left the GPUs is in the job's own already, but the latest reading may still show it.
         if let Some(given) = &spec.gpus

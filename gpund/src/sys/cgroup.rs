@@ -335,6 +335,12 @@ impl Cgroups {
         }
     }
 
+    /// Returns the part of [`Self::anonymous_bytes`] that is shared memory, or files in memory as in `/dev/shm`.
+    pub(crate) fn shared_bytes(&self, sys: &dyn Sys, group: &str) -> u64 {
+        let key = if self.is_v2() { "shmem" } else { "total_shmem" };
+        keyed_number(&self.read_file(sys, "memory", group, "memory.stat"), key)
+    }
+
     /// Returns how many of a group's processes the kernel has killed because memory ran out.
     pub fn oom_kills(&self, sys: &dyn Sys, group: &str) -> u64 {
         let file = if self.is_v2() { "memory.events" } else { "memory.oom_control" };

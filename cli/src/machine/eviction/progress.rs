@@ -1,7 +1,7 @@
 //! Tells the owner during a drain which GPUs are free already, and how far the jobs' dumps are.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, IsTerminal},
     time::{Duration, Instant},
 };
@@ -24,14 +24,16 @@ pub(crate) fn wait_with_progress(
 ) -> anyhow::Result<()> {
     let mut announced = BTreeSet::new();
     let mut last_line = started;
+    let mut progress = DrainProgress::default();
     while state.guests.iter().any(is_leaving) {
+        progress.update(state);
         let released: Vec<u32> = released_gpus(state).difference(&announced).copied().collect();
         // Scripts read the first line for the time of the drain, so only a person gets progress before it.
         let shows_progress = !announced.is_empty() || io::stdout().is_terminal();
         let line = if !released.is_empty() {
             Some(release_line(&state.node, &released, started.elapsed()))
         } else if shows_progress && last_line.elapsed() >= PROGRESS_INTERVAL {
-            progress_line(state)
+            progress.line()
         } else {
             None
         };
@@ -80,15 +82,49 @@ fn release_line(node: &str, gpus: &[u32], elapsed: Duration) -> String {
     format!("{} {verb} yours after {seconds:.1} s; jobs are still being saved.", describe_gpus(node, gpus))
 }
 
-/// Says how much of the leaving jobs' memory is written. Returns `None` if none of them is being dumped.
-fn progress_line(state: &OwnerAnswer) -> Option<String> {
-    let mut written = 0;
-    let mut total = 0;
-    for guest in state.guests.iter().filter(|guest| is_leaving(guest)) {
-        written += guest.dumped_bytes.min(guest.save_bytes);
-        total += guest.save_bytes;
+/// The largest figures, in bytes, that the node has given for one job's dump.
+#[derive(Default)]
+struct DumpProgress {
+    done: u64,
+    total: u64,
+    has_left: bool,
+}
+
+/// The dumps of a drain, by job and attempt. A job that has left stays in the sums, so neither of them falls.
+#[derive(Default)]
+struct DrainProgress {
+    dumps: BTreeMap<(u32, u32), DumpProgress>,
+}
+
+impl DrainProgress {
+    fn update(&mut self, state: &OwnerAnswer) {
+        for dump in self.dumps.values_mut() {
+            dump.has_left = true;
+        }
+        for guest in state.guests.iter().filter(|guest| is_leaving(guest)) {
+            let dump = self.dumps.entry((guest.job_id, guest.attempt)).or_default();
+            dump.done = dump.done.max(guest.dumped_bytes);
+            dump.total = dump.total.max(guest.save_bytes).max(dump.done);
+            dump.has_left = false;
+        }
+        for dump in self.dumps.values_mut().filter(|dump| dump.has_left) {
+            dump.done = dump.total;
+        }
     }
-    (total > 0).then(|| format!("Saving: {} of {} written.", gpun_depot::size(written), gpun_depot::size(total)))
+
+    /// Says how much of the jobs' memory is done. Returns `None` if no job is being dumped.
+    fn line(&self) -> Option<String> {
+        if self.dumps.values().all(|dump| dump.has_left || dump.total == 0) {
+            return None;
+        }
+        let done = gpun_depot::size(self.dumps.values().map(|dump| dump.done).sum());
+        let total = gpun_depot::size(self.dumps.values().map(|dump| dump.total).sum());
+        // The total is an estimate, so reaching it does not mean that the dumps are complete.
+        if done == total {
+            return Some(format!("Saving: {done} so far, not finished yet."));
+        }
+        Some(format!("Saving: {done} of about {total}."))
+    }
 }
 
 #[cfg(test)]
@@ -99,8 +135,8 @@ mod tests {
         Guest { gpus: gpus.to_vec(), has_released_gpus, in_the_way: true, ..Guest::default() }
     }
 
-    fn dumping(dumped_gib: u64, gib: u64) -> Guest {
-        Guest { dumped_bytes: dumped_gib << 30, save_bytes: gib << 30, ..guest(&[], false) }
+    fn dumping(job_id: u32, dumped_gib: u64, gib: u64) -> Guest {
+        Guest { job_id, dumped_bytes: dumped_gib << 30, save_bytes: gib << 30, ..guest(&[], false) }
     }
 
     #[test]
@@ -119,10 +155,22 @@ mod tests {
     }
 
     #[test]
-    fn progress_counts_the_leaving_jobs_and_never_exceeds_their_size() {
-        let guests = vec![dumping(1, 4), dumping(3, 2), Guest { in_the_way: false, ..dumping(0, 9) }];
-        let line = progress_line(&OwnerAnswer { guests, ..OwnerAnswer::default() });
-        assert_eq!(line.as_deref(), Some("Saving: 3.0 GiB of 6.0 GiB written."));
-        assert_eq!(progress_line(&OwnerAnswer::default()), None);
+    fn progress_never_falls_and_is_not_complete_while_a_job_is_saved() {
+        let staying = Guest { in_the_way: false, ..dumping(3, 0, 9) };
+        // Each row has the guests of the next answer, and the line after it.
+        let rows = [
+            (vec![], None),
+            (vec![dumping(1, 1, 4), dumping(2, 1, 2), staying], Some("Saving: 2.0 GiB of about 6.0 GiB.")),
+            (vec![dumping(1, 0, 3), dumping(2, 1, 0)], Some("Saving: 2.0 GiB of about 6.0 GiB.")),
+            (vec![dumping(1, 2, 4)], Some("Saving: 4.0 GiB of about 6.0 GiB.")),
+            (vec![dumping(1, 4, 4)], Some("Saving: 6.0 GiB so far, not finished yet.")),
+            (vec![dumping(1, 5, 4)], Some("Saving: 7.0 GiB so far, not finished yet.")),
+            (vec![dumping(4, 0, 0)], None),
+        ];
+        let mut progress = DrainProgress::default();
+        for (nth, (guests, expected)) in rows.into_iter().enumerate() {
+            progress.update(&OwnerAnswer { guests, ..OwnerAnswer::default() });
+            assert_eq!(progress.line().as_deref(), expected, "row {nth}");
+        }
     }
 }
