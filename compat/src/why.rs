@@ -120,16 +120,41 @@ fn describe_running(answer: &WhyView, zone: &TimeZone) -> String {
     if answer.checkpoint_every_s > 0 {
         let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
     }
-    if let Some(why) = job.spec.why_never_saved().or(job.unsaved.as_deref()) {
+    if let Some(why) = job.spec.why_never_saved() {
         if job.spec.saves_training() {
             let _ = write!(out, "\n  Its memory cannot be saved: {}.", printable(why));
         } else {
             let _ = write!(out, "\n  If its machine is taken back, it will restart elsewhere: {why}.");
         }
+    } else if let Some(why) = &job.unsaved {
+        out.push_str(&describe_failed_save(job, why));
     } else if let Some(slow) = &job.slow_save {
         let subject = if job.spec.saves_training() { "its memory" } else { "it" };
         let _ = write!(out, "\n  If its machine is taken back, {subject} is unlikely to be saved: {slow}.");
     }
+    out
+}
+
+/// Returns the lines about a job that could not be saved. The cause may have passed since.
+fn describe_failed_save(job: &Job, why: &str) -> String {
+    let subject = if job.spec.saves_training() { "its memory" } else { "it" };
+    let mut out = if why == gpun_core::quota::VAULT_FULL_TEXT {
+        format!("\n  After its last checkpoint, saving {subject} was stopped: {why}.")
+    } else {
+        format!("\n  The last try to save {subject} failed: {}.", printable(why))
+    };
+    if job.spec.saves_training() {
+        return out;
+    }
+    let prefers_checkpoint = job.checkpoint.as_ref().is_some_and(|saved| !saved.is_outdated || !job.may_requeue());
+    let outcome = if prefers_checkpoint && job.spec.client.is_none() {
+        "goes back to its last checkpoint"
+    } else if job.may_requeue() {
+        "starts again"
+    } else {
+        "ends"
+    };
+    let _ = write!(out, "\n  If its machine is taken back and it cannot be saved then either, it {outcome}.");
     out
 }
 
@@ -164,7 +189,7 @@ fn describe_move(job: &Job, moved: &Move) -> String {
 fn present_outcome(moved: &Move) -> String {
     match moved.course {
         Course::Continues => "continues from the point where it stopped".to_owned(),
-        Course::GoesBack => format!("goes back to a checkpoint and repeats {} s of work", moved.lost_s),
+        Course::GoesBack => format!("goes back to a checkpoint and repeats up to {} s of work", moved.lost_s),
         Course::StartsAgain => moved.outcome(""),
     }
 }
@@ -173,7 +198,7 @@ fn present_outcome(moved: &Move) -> String {
 fn past_outcome(moved: &Move) -> String {
     match moved.course {
         Course::Continues => "continued from the point where it stopped".to_owned(),
-        Course::GoesBack => format!("went back to a checkpoint and repeated {} s of work", moved.lost_s),
+        Course::GoesBack => format!("went back to a checkpoint and repeated up to {} s of work", moved.lost_s),
         Course::StartsAgain => moved.outcome("").replacen("starts", "started", 1),
     }
 }

@@ -69,7 +69,7 @@ pub struct Checkpoint {
     /// The controller's records of these steps.
     #[cbor(n(7), default, skip_if = "Vec::is_empty")]
     pub kept: Vec<Step>,
-    /// The previous checkpoint, which is used if this one is damaged.
+    /// The checkpoint that is used if this one is damaged: the previous one, or that of [`Checkpoint::undone`].
     #[n(8)]
     pub before: Option<Box<Checkpoint>>,
     /// The [`crate::node::Inventory::processor`] of that node. The saved programs may use any of these capabilities.
@@ -94,6 +94,11 @@ impl Checkpoint {
             0 => Some(self),
             _ => self.before.as_ref()?.back(count - 1),
         }
+    }
+
+    /// Returns the newer checkpoint that `gpun restore` has passed over. It is kept until the job runs again.
+    pub(crate) fn undone(&self) -> Option<&Self> {
+        self.before.as_deref().filter(|other| (other.ran_s, other.at) > (self.ran_s, self.at))
     }
 }
 

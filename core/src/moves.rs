@@ -13,7 +13,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job, run::Run, training::MovedTraining};
+use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job, run::Run, training::MovedTraining, version};
 
 /// The most characters of [`Move::detail`].
 const DETAIL_MAX: usize = 512;
@@ -79,7 +79,7 @@ pub struct Move {
     pub detail: String,
     #[n(3)]
     pub course: Course,
-    /// The run time that the job must repeat.
+    /// The run time that the job must repeat. It includes pauses for dumps, so the lost work may be less.
     #[n(4)]
     pub lost_s: u64,
     /// The job's run time so far, including the runs that it continued.
@@ -123,7 +123,7 @@ impl Move {
         let lost_s = self.lost_s;
         match (self.course, self.lost_work()) {
             (Course::Continues, _) => format!("continues{place} where it was"),
-            (Course::GoesBack, _) => format!("goes back {lost_s} s to a checkpoint{place}"),
+            (Course::GoesBack, _) => format!("goes back up to {lost_s} s to a checkpoint{place}"),
             (Course::StartsAgain, Some(lost)) => format!("starts again{place} from its beginning, {lost}"),
             (Course::StartsAgain, None) => format!("starts again{place}"),
         }
@@ -163,11 +163,11 @@ impl Move {
 
     /// Returns the text for the history.
     pub fn summary(&self) -> String {
-        self.summary_with("")
+        self.summary_with("", version::FAST_MOVES)
     }
 
     /// Returns the text for the history, with the clause of [`Job::alternative_to_restore`].
-    pub(crate) fn summary_with(&self, alternative: &str) -> String {
+    pub(crate) fn summary_with(&self, alternative: &str, entry_version: u16) -> String {
         let next = match self.course {
             Course::Continues => "it continues where it was",
             Course::GoesBack => "it goes back to a checkpoint",
@@ -181,8 +181,10 @@ impl Move {
                 None => format!("{}; it starts again, and {training}{detail}", self.why),
             };
         }
+        let is_upper_bound = self.course == Course::GoesBack && entry_version >= version::FAST_MOVES;
+        let bound = if is_upper_bound { "up to " } else { "" };
         match self.lost_work() {
-            Some(lost) => format!("{}; {lost}; {next}{alternative}{detail}", self.why),
+            Some(lost) => format!("{}; {bound}{lost}; {next}{alternative}{detail}", self.why),
             None => format!("{}; it starts again{detail}", self.why),
         }
     }

@@ -6,7 +6,7 @@ use crate::{Refusal, State, authz::is_operator, command::Identity, job::Job, nod
 
 /// The [`Job::unsaved`] of a job whose user has reached the limit. It is stored in the state, so replay depends on its
 /// wording.
-pub(crate) const VAULT_FULL_TEXT: &str =
+pub const VAULT_FULL_TEXT: &str =
     "its user's checkpoints take as much as they may; it is saved again when some are gone";
 
 impl Job {

@@ -1,4 +1,4 @@
-//! `gpun checkpoints` lists the checkpoints of a job, newest first.
+//! `gpun checkpoints` lists the checkpoints of a job, in the order in which it would use them.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,7 +14,8 @@ use crate::{catalog::examples, job::named, out::Out};
 /// List the checkpoints of a job.
 ///
 /// The last two are kept until the job ends. For a job with `--checkpoint=training`, a last line names the newest save
-/// of its training.
+/// of its training. After `gpun restore --at 2`, the chosen checkpoint has number 1, and the newer one has number 2
+/// until the job runs again. The list does not check that a checkpoint's data is still intact.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun checkpoints 7", "list the checkpoints of job 7"),

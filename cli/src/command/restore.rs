@@ -10,6 +10,9 @@ use crate::{catalog::examples, controller, job::named, out::Out};
 ///
 /// The job's work since the checkpoint is discarded, and data that it has appended to open files is cut off. If it has
 /// changed such a file in another way, it restarts from the beginning, and `gpun why` names the file.
+///
+/// With `--at 2`, the newer checkpoint is discarded once the job runs again. If the older one cannot be restored, the
+/// job tries the newer one before it restarts, and `gpun why` says so.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun restore 7 --at 2", "go back to the older checkpoint"),
@@ -38,5 +41,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     out.line(&format!(
         "Job {id} is going back to checkpoint {number}. `gpun why {id}` shows whether its files allowed that."
     ));
+    if number > 1 {
+        out.line("Its other checkpoint is kept as a fallback until the job runs again.");
+    }
     Ok(0)
 }

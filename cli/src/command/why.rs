@@ -279,7 +279,7 @@ fn last_move_json(job: &Job) -> Value {
     json!({
         "course": course,
         "lost_s": moved.lost_s,
-        "lost_s_is_upper_bound": moved.course == Course::StartsAgain,
+        "lost_s_is_upper_bound": moved.course != Course::Continues,
         "cause": moved.cause(),
     })
 }

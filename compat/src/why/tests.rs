@@ -252,6 +252,20 @@ fn a_job_that_is_root_in_its_image_is_told_that_it_is_not_saved() {
 }
 
 #[test]
+fn a_failed_save_is_not_taken_for_the_outcome_of_a_drain() {
+    let saved = Some(gpun_core::testing::checkpoint());
+    let rows =
+        [(saved, false, "goes back to its last checkpoint"), (None, true, "starts again"), (None, false, "ends")];
+    for (checkpoint, requeue, outcome) in rows {
+        let spec = Shared::new(JobSpec { requeue: Some(requeue), ..JobSpec::default() });
+        let job = Job { spec, checkpoint, unsaved: Some("no space".to_owned()), ..gpun_core::testing::job() };
+        let text = describe_running(&answer(job), &TimeZone::UTC);
+        assert!(text.contains("The last try to save it failed: no space."), "{text}");
+        assert!(text.ends_with(&format!("it cannot be saved then either, it {outcome}.")), "{text}");
+    }
+}
+
+#[test]
 fn a_job_that_is_too_large_for_the_grace_is_told_so() {
     let slow = gpun_core::grace::SlowSave { memory: MemoryMib(40_000), takes_s: 85, allowed_s: 59, grace_s: 60 };
     let job = Job { slow_save: Some(Box::new(slow)), ..gpun_core::testing::job() };

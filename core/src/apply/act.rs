@@ -335,8 +335,16 @@ impl Applier<'_> {
         let mut saved = checkpoint_to_restore(job, back)?.clone();
         // The user has chosen the checkpoint, so it is used although the job has newer files.
         saved.is_outdated = false;
+        let keeps_newer = back > 0 && self.version >= version::FAST_MOVES;
+        if keeps_newer {
+            saved.before = job.checkpoint.clone().map(|newer| Box::new(Checkpoint { before: None, ..newer }));
+        }
         self.change_job(id, |job| {
             job.checkpoint = Some(saved);
+            // A failed restore may have truncated the job's files, so they must be checked for the newer checkpoint.
+            if keeps_newer && let Some(moved) = &mut job.moved {
+                moved.latest = None;
+            }
             job.forget_run_time_of_training();
             job.update_course();
             if job.holds_resources() {

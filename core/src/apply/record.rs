@@ -83,7 +83,7 @@ impl Applier<'_> {
         let steps_ended = if self.version >= version::REQUEST_RULES { ended } else { self.now };
         let steps = self.end_steps(ran, step_state, steps_ended);
         let reason_text = match moved {
-            Some(moved) => Some(moved.summary_with(&job.alternative_to_restore().unwrap_or_default())),
+            Some(moved) => Some(moved.summary_with(&job.alternative_to_restore().unwrap_or_default(), self.version)),
             None if job.met_shortage() => job.reason_text.clone(),
             None => describe_unnoted_move(job, ran, end, ended),
         };

@@ -74,6 +74,7 @@ impl Applier<'_> {
                 JobEvent::Launched { at } => {
                     self.apply_part_event(id, node, PartEvent::Launched(at));
                     self.note_data_on_node(id, node);
+                    self.drop_undone_checkpoint(id);
                 }
                 JobEvent::Ended(ended) => self.apply_ended(id, node, ended),
                 JobEvent::Saved(saved) => self.apply_saved(id, node, saved),
@@ -123,6 +124,28 @@ impl Applier<'_> {
         self.change_job_unindexed(id, |job| {
             if let Some(run) = &mut job.run {
                 run.apply_event(node, event, now);
+            }
+        });
+    }
+
+    /// Returns the newer checkpoint that a job keeps while it goes back to an older one.
+    fn undone_checkpoint(&self, id: JobId) -> Option<&Checkpoint> {
+        let job = self.state.job(id)?;
+        // An attempt that has been ordered to end is not the one that goes back.
+        if self.version < version::FAST_MOVES || job.end_order.is_some() {
+            return None;
+        }
+        job.checkpoint.as_ref()?.undone()
+    }
+
+    /// Drops the newer checkpoint of a job that now runs from an older one.
+    fn drop_undone_checkpoint(&mut self, id: JobId) {
+        if self.undone_checkpoint(id).is_none() {
+            return;
+        }
+        self.change_job(id, |job| {
+            if let Some(checkpoint) = &mut job.checkpoint {
+                checkpoint.before = None;
             }
         });
     }
@@ -306,6 +329,7 @@ impl Applier<'_> {
             && ended.text.as_ref().is_some_and(|text| text.starts_with(RESTORE_INTERRUPTED));
         let is_lent = self.state.machines.is_lent(&name);
         let reporter = ReportingNode { id: node, name, is_lent, is_off_gpu, was_interrupted };
+        let undone = self.undone_checkpoint(id).cloned();
 
         let record = attempt.make_mut();
         record.store_part_end(node, now, ended);
@@ -320,8 +344,15 @@ impl Applier<'_> {
             job.store_part_end(node, now, ended);
             if job.end_order.is_none() {
                 job.update_checkpoint_at_end(&reporter, ended);
+                // Files that rule out the older checkpoint may still match the newer one.
+                if ended.how == EndKind::FilesChanged && job.checkpoint.is_none() {
+                    job.checkpoint.clone_from(&undone);
+                }
                 if notes_moves {
                     job.note_reported_move(&attempt, &reporter, ended, now);
+                }
+                if let Some(newer) = &undone {
+                    job.explain_use_of_newer(newer, &reporter);
                 }
                 job.decide_outcome(&reporter, now, ended, fault_limit);
             }
@@ -399,6 +430,15 @@ impl Job {
             self.checkpoint = checkpoint.before.take().map(|before| *before);
             // A program that the driver saves but never restores would lose its work again at each checkpoint.
             self.gpu_unsavable |= node.is_off_gpu;
+        }
+    }
+
+    /// Corrects the cause of the last move if the job has fallen back to the `newer` checkpoint.
+    fn explain_use_of_newer(&mut self, newer: &Checkpoint, node: &ReportingNode) {
+        let uses_newer = self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.manifest == newer.manifest);
+        if uses_newer && let Some(moved) = &mut self.moved {
+            let name = &node.name;
+            moved.why = format!("it uses its newer checkpoint, as the one chosen with gpun restore failed on {name}");
         }
     }
 

@@ -348,6 +348,37 @@ fn a_job_knows_whether_it_continues_goes_back_or_starts_again() {
     }
 }
 
+#[test]
+fn the_newer_checkpoint_is_kept_until_the_job_runs_from_the_older() {
+    use RunEvent::{Drain, FilesChanged, Kill, RestoreFailed, Save};
+    // Each row has the events after `gpun restore --at 2`, and the only checkpoint that is left then.
+    let rows: [(&[RunEvent], u8); 3] = [(&[RestoreFailed, RestoreFailed], 2), (&[FilesChanged], 2), (&[Kill], 1)];
+    for (events, left) in rows {
+        for second in [Save, Drain] {
+            let mut world = World::new();
+            let job = world.start_job(tasks(1));
+            run_until(&mut world, job, Drain, 1);
+            run_until(&mut world, job, second, 2);
+            world.act(&ALICE, Act::Restore { jobs: one(job), back: 1 }).expect("the job has two checkpoints");
+            if second == Save {
+                // A node repeats the launch on a new stream.
+                world.launch("n1", job, 2);
+                world.end("n1", job, 2, EndKind::Ordered, BY_SIGTERM);
+            }
+            for event in events {
+                run_until(&mut world, job, *event, 3);
+            }
+
+            let checkpoint = world.job(job).checkpoint.as_ref().expect("a checkpoint is left");
+            assert_eq!((checkpoint.manifest, checkpoint.before.is_some()), (digest(left), false), "{events:?}");
+            let moved = world.job(job).moved.as_ref().expect("the move is recorded");
+            assert_eq!(moved.why.contains("uses its newer checkpoint"), left == 2, "{moved:?}");
+            assert!(moved.outcome("").starts_with("goes back up to "), "{moved:?}");
+            assert!(moved.summary().contains("; up to "), "{moved:?}");
+        }
+    }
+}
+
 /// An allocation cannot go back to a checkpoint, because its srun has already received the later output.
 #[test]
 fn an_allocation_continues_but_never_goes_back() {
