@@ -24,6 +24,14 @@ static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpu
 /// and the vault compresses it anyway. Archives that an earlier version compressed are still unpacked.
 const GZIP_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
 
+/// CRIU saves `/dev/shm` with tar, whose default format keeps only the whole seconds of a file's time.
+///
+/// The same files must give the same archive, so it holds no time of access or change. Nor does it hold tar's pid, which
+/// is in the default names of extended headers and of sparse files. If the archive is compressed after all, one changed
+/// header shifts all that follows.
+const TAR_OPTIONS: &str =
+    "--format=posix --sparse-version=0.0 --pax-option=delete=atime,delete=ctime,exthdr.name=%d/PaxHeaders/%f";
+
 /// Creates [`JobDir::criu_wrapper_dir`] with the wrapper around `criu` and its helpers. The folder must not exist yet.
 pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity) -> io::Result<()> {
     let folder = dir.criu_wrapper_dir();
@@ -33,10 +41,9 @@ pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity
     // This folder stays empty. CRIU's plugins for GPUs would thaw the job, and repeat what `gpu` has done.
     sys.make_dir(&folder.join("plugins"), 0o700, None)?;
     let ids: Vec<String> = [user.uid, user.gid].iter().chain(&user.groups).map(u32::to_string).collect();
-    // CRIU saves `/dev/shm` with tar, whose default format keeps only the whole seconds of a file's time.
     let script = format!(
         "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\" CRIU_LIBS_DIR=\"${{0%/*}}/plugins\"\n\
-         export TAR_OPTIONS=--format=posix\n\
+         export TAR_OPTIONS='{TAR_OPTIONS}'\n\
          exec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
@@ -160,6 +167,18 @@ mod tests {
         let mut criu = Command::new(dir.criu_wrapper_dir().join("criu"));
         let ran = criu.args(["-c", line]).current_dir(temp.path()).env("LC_ALL", "C").output().unwrap();
         assert_eq!(ran.stdout, b"1.123456789\n", "{ran:?}");
+    }
+
+    #[test]
+    fn unchanged_shared_memory_gives_the_same_archive() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = JobDir::new(temp.path());
+        fs::create_dir_all(dir.criu_wrapper_dir().parent().unwrap()).unwrap();
+        install_wrapper(&Linux, &dir, Path::new("/bin/sh"), &crate::container::tests::spec().identity).unwrap();
+        let line = "truncate -s 1M f && echo end >>f && tar -cSf a f && touch -a -d @1 f && tar -cSf b f && cmp a b";
+        let mut criu = Command::new(dir.criu_wrapper_dir().join("criu"));
+        let ran = criu.args(["-c", line]).current_dir(temp.path()).output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
     }
 
     #[test]

@@ -120,6 +120,7 @@ pub(super) fn dump_into(
     }
 
     let vault = Vault::open(&spec.means.vault).map_err(|error| vault_failure(&spec, &error))?;
+    vault.follow_daemon(spec.node_dir()).map_err(|error| vault_failure(&spec, &error))?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     // A job that leaves is killed before its private folders are stored, so they need no copy.
     let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };

@@ -77,7 +77,9 @@ pub fn save_fallback(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let written_file = base.join(WRITTEN_DUMP_FILE);
     if written_file.exists() {
-        return read_json::<WrittenDump>(&written_file)?.commit(dir, &spec, &Vault::open(&spec.means.vault)?);
+        let vault = Vault::open(&spec.means.vault)?;
+        vault.follow_daemon(spec.node_dir())?;
+        return read_json::<WrittenDump>(&written_file)?.commit(dir, &spec, &vault);
     }
     let stored = store(dir, &base, at_ms, DumpUse::Last, TrafficClass::Normal);
     in_depot::prune(dir, &spec);
@@ -234,6 +236,7 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
         request.consumed = pages_files(&images);
     }
     let vault = Vault::open_as(&spec.means.vault, class)?;
+    vault.follow_daemon(spec.node_dir())?;
     let journal = Journal::begin(dir.path());
     let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name))?;
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };

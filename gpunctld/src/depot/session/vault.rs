@@ -105,9 +105,13 @@ impl Session<'_> {
     }
 
     fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
-        let written = fs::metadata(self.object_path(object)?)?.modified()?;
-        let since = written.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Ok(DepotAnswer { written_ms: since.as_millis() as u64, ..DepotAnswer::default() })
+        let metadata = fs::metadata(self.object_path(object)?)?;
+        let since = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(DepotAnswer {
+            written_ms: since.as_millis() as u64,
+            lengths: vec![metadata.len()],
+            ..DepotAnswer::default()
+        })
     }
 }
 

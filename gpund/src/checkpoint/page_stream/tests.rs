@@ -193,6 +193,26 @@ fn only_chunks_that_the_vault_really_has_are_left_out() {
 }
 
 #[test]
+fn a_truncated_chunk_is_taken_from_the_memory_again() {
+    let (transcript, pages) = Transcript::of_one_process(&[(1, 2)]);
+    let scene = Scene::new();
+    scene.receive(&transcript, None).unwrap();
+    let before = scene.store(None).unwrap();
+    scene.receive(&transcript, Some(&before)).unwrap();
+    for folder in fs::read_dir(scene.dir.path().join("vault/chunks")).unwrap() {
+        for chunk in fs::read_dir(folder.unwrap().path()).unwrap() {
+            fs::write(chunk.unwrap().path(), b"short").unwrap();
+        }
+    }
+    let error = scene.store(Some(&before)).unwrap_err();
+    assert!(error.to_string().contains("is damaged"), "{error}");
+
+    scene.receive(&transcript, Some(&before)).unwrap();
+    let fetched = scene.fetch(&scene.store(Some(&before)).unwrap());
+    assert!(fs::read(pages_file(fetched.path(), 0)).unwrap() == pages);
+}
+
+#[test]
 fn a_stream_that_is_cut_short_or_changed_leaves_nothing_to_store() {
     type Damage = fn(&mut Vec<u8>);
     let rows: [(Damage, &str); 5] = [

@@ -30,6 +30,12 @@ pub(super) fn depot_cause(error: &io::Error) -> Option<&DepotError> {
     error.get_ref()?.downcast_ref()
 }
 
+/// Chooses the error to report for an object that neither this node nor the other could supply. If they share the
+/// vault, the other lacks a damaged object only because this node has just removed it.
+pub(super) fn clearer_error(local: io::Error, remote: io::Error) -> io::Error {
+    if local.kind() == io::ErrorKind::InvalidData && remote.kind() == io::ErrorKind::NotFound { local } else { remote }
+}
+
 /// Adds the object's name to an error. The result keeps the error's kind, and whether the vault was unreachable.
 pub(super) fn object_error(kind: &str, public_name: &Hash, error: &io::Error) -> io::Error {
     let text = format!("{kind} {}: {error}", public_name.to_hex());
@@ -39,6 +45,16 @@ pub(super) fn object_error(kind: &str, public_name: &Hash, error: &io::Error) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_damaged_object_is_not_reported_as_missing() {
+        use io::ErrorKind::{InvalidData, NotFound, TimedOut};
+        let rows =
+            [(InvalidData, NotFound, InvalidData), (InvalidData, TimedOut, TimedOut), (NotFound, NotFound, NotFound)];
+        for (local, remote, expected) in rows {
+            assert_eq!(clearer_error(local.into(), remote.into()).kind(), expected);
+        }
+    }
 
     #[test]
     fn only_a_vault_that_does_not_answer_counts_as_unreachable() {

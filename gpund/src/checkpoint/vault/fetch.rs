@@ -4,7 +4,7 @@
 //! [`Vault::replicate`] stores a durable copy on this node afterwards. The other node keeps its copy all the while,
 //! and does not leave the cluster before [`Vault::confirm_replica`].
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,7 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
 use super::direct::VaultPeer;
-use super::error::object_error;
+use super::error::{clearer_error, object_error};
 use super::list::{ChunkTarget, ContentList, NamedTargets};
 use super::object::decode_object;
 use super::secret::SecretName;
@@ -100,7 +100,9 @@ impl ChunkReader<'_> {
             return Ok(contents);
         }
         match (self.vault.read_local_object(CHUNKS, self.salt, secret).await, self.peer) {
-            (Err(_), Some(peer)) => self.read_from_peer(peer, secret).await,
+            (Err(local), Some(peer)) => {
+                self.read_from_peer(peer, secret).await.map_err(|remote| clearer_error(local, remote))
+            }
             (local, _) => local,
         }
     }
@@ -206,8 +208,8 @@ impl Vault {
         let public_name = SecretName::parse(manifest)?.public_name();
         let is_listed = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
         let unlisted_at = if is_listed { None } else { Some(now) };
-        let names: BTreeSet<&str> = list.chunk_names().collect();
-        let copies = stream::iter(names).map(|name| self.replicate_chunk(&peer, list.salt, name, unlisted_at));
+        let chunks = stream::iter(list.chunk_sizes());
+        let copies = chunks.map(|(name, size)| self.replicate_chunk(&peer, list.salt, name, size, unlisted_at));
         self.runtime.block_on(copies.buffer_unordered(REQUESTS_AHEAD).try_collect::<()>())?;
         self.commit_list(&list, json, now).map(drop)
     }
@@ -225,18 +227,20 @@ impl Vault {
         self.runtime.block_on(peer.confirm_copy(&SecretName::parse(manifest)?))
     }
 
-    /// `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.
+    /// `size` is what the list records. `unlisted_at` is the vault's time if the chunk's list has yet to be stored here.
     async fn replicate_chunk(
         &self,
         peer: &VaultPeer,
         salt: [u8; 32],
         name: &str,
+        size: Option<u64>,
         unlisted_at: Option<SystemTime>,
     ) -> io::Result<()> {
         let secret = SecretName::parse(name)?;
         let public_name = secret.public_name();
-        if let Some(written) = self.backend.written_at(CHUNKS, &public_name).await? {
-            if unlisted_at.is_none_or(|now| is_safe_from_sweep(written, now)) {
+        if let Some(found) = self.backend.look_up(CHUNKS, &public_name).await? {
+            let is_whole = size.is_none_or(|size| found.may_have_size(size));
+            if is_whole && unlisted_at.is_none_or(|now| is_safe_from_sweep(found.written, now)) {
                 return Ok(());
             }
             // An old chunk that an earlier checkpoint has left here could be swept before the list refers to it.

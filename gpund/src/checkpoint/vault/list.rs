@@ -23,6 +23,10 @@ pub struct ContentList {
     /// The names of the chunks that hold small files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packs: Vec<String>,
+    /// The size in the vault of each of [`ContentList::chunk_names`], or 0 if it is unknown. Earlier versions neither
+    /// write nor read this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stored_sizes: Vec<u64>,
 }
 
 impl ContentList {
@@ -43,6 +47,12 @@ impl ContentList {
     pub fn chunk_names(&self) -> impl Iterator<Item = &str> {
         let names = self.entries.iter().flat_map(Entry::chunk_names).chain(&self.packs);
         names.map(String::as_str).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the name of each stored chunk, with the size that it must have in the vault if the list records that.
+    pub fn chunk_sizes(&self) -> HashMap<&str, Option<u64>> {
+        let size_at = |index: usize| self.stored_sizes.get(index).copied().filter(|size| *size > 0);
+        self.chunk_names().enumerate().map(|(index, name)| (name, size_at(index))).collect()
     }
 
     /// Returns the hold of the contents that the list only names, or `None` if there are none.

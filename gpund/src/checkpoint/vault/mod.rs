@@ -26,6 +26,7 @@
 //! | `object`, `secret`, `compression` | the format of one object |
 //! | `journal`, `ahead`, `spool` | let the next node fetch chunks before the job is placed there |
 //! | `place`, `depot`, `direct`, `pace` | move objects |
+//! | `remount` | keep a job's view of a folder the same as the daemon's |
 //!
 //! # Invariants
 //!
@@ -33,6 +34,8 @@
 //! - A sweep removes a chunk only if no list refers to it and it is older than a day. A writer relies on an existing
 //!   chunk only if the job's previous list refers to it or it is younger than half a day. So neither needs a lock.
 //!   Both measure ages by the vault's clock, because a node's own may be wrong.
+//! - A writer relies on an existing chunk only if it has the size that the previous list records, or that of the object
+//!   which would replace it. Chunks are not read for that, so damage that keeps the size is found only by a fetch.
 //! - A fetched list is not trusted: another machine wrote it, and root creates its files (see `tree`).
 //!
 //! # Limits
@@ -53,6 +56,7 @@ mod pace;
 mod pagemap;
 mod place;
 pub(crate) mod received;
+mod remount;
 mod secret;
 pub(crate) mod spool;
 mod store;

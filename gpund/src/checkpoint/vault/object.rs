@@ -5,7 +5,7 @@ use std::io;
 use blake3::Hash;
 
 use super::direct::VaultPeer;
-use super::error::object_error;
+use super::error::{clearer_error, object_error};
 use super::list::ContentList;
 use super::secret::SecretName;
 use super::{CHUNK_BYTES, LISTS, Vault, run_blocking};
@@ -61,9 +61,9 @@ impl Vault {
     pub(super) async fn read_list_text(&self, manifest: &str, peer: Option<&VaultPeer>) -> io::Result<Vec<u8>> {
         let secret = SecretName::parse(manifest)?;
         let text = match (self.read_local_object(LISTS, LIST_SALT, secret).await, peer) {
-            (Err(_), Some(peer)) => match self.ask_peer(peer, LISTS, secret).await {
+            (Err(local), Some(peer)) => match self.ask_peer(peer, LISTS, secret).await {
                 Ok(object) => decode_object(LISTS, LIST_SALT, secret, object).await,
-                Err(error) => Err(error),
+                Err(remote) => Err(clearer_error(local, remote)),
             },
             (local, _) => local,
         };

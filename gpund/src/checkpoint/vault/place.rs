@@ -41,6 +41,21 @@ impl VaultLocation {
     }
 }
 
+/// What a lookup tells of an object.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FoundObject {
+    pub(super) written: SystemTime,
+    /// A depot of an earlier version does not tell the size.
+    pub(super) size: Option<u64>,
+}
+
+impl FoundObject {
+    /// Returns false if the object is known to have another size.
+    pub(super) fn may_have_size(&self, expected: u64) -> bool {
+        self.size.is_none_or(|size| size == expected)
+    }
+}
+
 /// A store of objects, each addressed by its kind and its public name.
 #[derive(Debug)]
 pub struct VaultBackend {
@@ -88,6 +103,10 @@ impl VaultBackend {
         self.folder.is_some()
     }
 
+    pub(super) fn folder(&self) -> Option<&std::path::Path> {
+        self.folder.as_deref()
+    }
+
     /// Returns how many objects are worth working on at once: enough for all cores, and to hide the store's latency.
     pub fn concurrency(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -101,13 +120,22 @@ impl VaultBackend {
 
     /// Returns when an object was written, or `None` if it does not exist.
     pub async fn written_at(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
+        Ok(self.look_up(kind, name).await?.map(|found| found.written))
+    }
+
+    /// Returns `None` if the object does not exist. It is not read.
+    pub(super) async fn look_up(&self, kind: &str, name: &Hash) -> io::Result<Option<FoundObject>> {
         let found = match &self.store {
             Storage::Objects(store) => {
-                store.head(&object_path(kind, name)).await.map(|meta| meta.last_modified.into()).map_err(to_io_error)
+                let meta = store.head(&object_path(kind, name)).await.map_err(to_io_error);
+                meta.map(|meta| FoundObject { written: meta.last_modified.into(), size: Some(meta.size) })
             }
             Storage::Depot(depot) => {
                 let reply = depot.call(Act::Head, kind, Some(name), Vec::new(), 0).await;
-                reply.map(|reply| SystemTime::UNIX_EPOCH + Duration::from_millis(reply.answer.written_ms))
+                reply.map(|reply| FoundObject {
+                    written: SystemTime::UNIX_EPOCH + Duration::from_millis(reply.answer.written_ms),
+                    size: reply.answer.lengths.first().copied(),
+                })
             }
         };
         match found {

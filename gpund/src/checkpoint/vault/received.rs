@@ -191,16 +191,18 @@ impl ChunkIntake {
 }
 
 impl Vault {
-    /// Adds to `known`, one by one, the chunks of the job's last checkpoint that the vault really has.
+    /// Adds to `known`, one by one, the chunks of the job's last checkpoint that the vault has in the recorded size.
     pub(crate) fn find_chunks(&self, manifest: &str, known: &KnownChunks) -> io::Result<()> {
         let Some(list) = self.previous_list(Some(manifest)) else { return Ok(()) };
-        let lookups = stream::iter(list.chunk_names()).map(|name| self.find_chunk(name, known));
+        let sizes = list.chunk_sizes();
+        let lookups = stream::iter(list.chunk_names()).map(|name| self.find_chunk(name, sizes[name], known));
         self.runtime.block_on(lookups.buffer_unordered(self.backend.concurrency()).try_collect())
     }
 
-    async fn find_chunk(&self, name: &str, known: &KnownChunks) -> io::Result<()> {
+    async fn find_chunk(&self, name: &str, size: Option<u64>, known: &KnownChunks) -> io::Result<()> {
+        let Some(size) = size else { return Ok(()) };
         let public_name = SecretName::parse(name)?.public_name();
-        if self.backend.written_at(CHUNKS, &public_name).await?.is_some() {
+        if self.backend.look_up(CHUNKS, &public_name).await?.is_some_and(|found| found.may_have_size(size)) {
             known.0.lock().insert(public_name);
         }
         Ok(())

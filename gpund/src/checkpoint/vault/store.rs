@@ -2,7 +2,7 @@
 //!
 //! Only as many chunks are in memory as are being worked on, whatever the size of the job.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -15,10 +15,12 @@ use std::time::SystemTime;
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::attempt::HOLDS;
+use parking_lot::Mutex;
 
 use super::list::ContentList;
-use super::object::LIST_SALT;
+use super::object::{LIST_SALT, object_header};
 use super::pagemap::{self, MemoryCuts};
+use super::place::FoundObject;
 use super::received::{self, ReceivedMemory};
 use super::secret::SecretName;
 use super::sweep::is_safe_from_sweep;
@@ -76,14 +78,17 @@ pub(super) struct ChunkWriter<'a> {
     vault: &'a Vault,
     salt: [u8; 32],
     /// The chunks of the previous checkpoint. They stay as long as it does, which is until this one has replaced it.
-    referenced: HashSet<&'a str>,
+    /// Each has the size that its list records.
+    referenced: HashMap<&'a str, Option<u64>>,
+    /// The size of each chunk that this writer has written or relies on, by its secret name.
+    stored_sizes: Mutex<HashMap<String, u64>>,
     began: SystemTime,
 }
 
 impl<'a> ChunkWriter<'a> {
     /// Returns a writer of chunks that no list refers to yet.
     pub(super) fn ahead_of_list(vault: &'a Vault, salt: [u8; 32]) -> io::Result<Self> {
-        Ok(Self { vault, salt, referenced: HashSet::new(), began: vault.time()? })
+        Ok(Self { vault, salt, referenced: HashMap::new(), stored_sizes: Mutex::default(), began: vault.time()? })
     }
 
     /// Stores the chunks, and returns each with its name. `on_stored` is called for them in their order.
@@ -119,17 +124,53 @@ impl<'a> ChunkWriter<'a> {
             Ok(if tree::is_all_zeros(&contents) { None } else { Some((SecretName::of(&salt, &contents), contents)) })
         });
         let Some((secret, contents)) = named.await? else { return Ok(None) };
-        if !self.can_rely_on(secret).await? {
-            self.vault.write_object(CHUNKS, secret, contents, &[]).await?;
+        if self.stored_sizes.lock().contains_key(&secret.to_hex()) {
+            return Ok(Some(secret));
         }
+        let found = self.find_lasting(secret).await?;
+        let size = match self.recorded_size(secret) {
+            Some(size) if found.is_some_and(|found| found.may_have_size(size)) => size,
+            _ => self.write_unless_found(secret, contents, found).await?,
+        };
+        self.note_size(secret, size);
         Ok(Some(secret))
     }
 
-    /// Returns whether the vault has a chunk, and keeps it until the new list refers to it.
-    async fn can_rely_on(&self, secret: SecretName) -> io::Result<bool> {
-        let is_referenced = self.referenced.contains(secret.to_hex().as_str());
-        let written = self.vault.backend.written_at(CHUNKS, &secret.public_name()).await?;
-        Ok(written.is_some_and(|written| is_referenced || is_safe_from_sweep(written, self.began)))
+    /// Encrypts a chunk, writes it unless the object that was `found` has the same size, and returns that size.
+    async fn write_unless_found(
+        &self,
+        secret: SecretName,
+        contents: Vec<u8>,
+        found: Option<FoundObject>,
+    ) -> io::Result<u64> {
+        let object = run_blocking(move || secret.encrypt(object_header(&[])?, &contents)).await?;
+        let size = object.len() as u64;
+        if !found.is_some_and(|found| found.may_have_size(size)) {
+            self.vault.count_transfer(&object);
+            self.vault.backend.put(CHUNKS, &secret.public_name(), object).await?;
+        }
+        Ok(size)
+    }
+
+    /// Looks up a chunk. Returns `None` unless the vault has it, and keeps it until the new list refers to it.
+    async fn find_lasting(&self, secret: SecretName) -> io::Result<Option<FoundObject>> {
+        let is_referenced = self.referenced.contains_key(secret.to_hex().as_str());
+        let found = self.vault.backend.look_up(CHUNKS, &secret.public_name()).await?;
+        Ok(found.filter(|found| is_referenced || is_safe_from_sweep(found.written, self.began)))
+    }
+
+    fn recorded_size(&self, secret: SecretName) -> Option<u64> {
+        self.referenced.get(secret.to_hex().as_str()).copied().flatten()
+    }
+
+    fn note_size(&self, secret: SecretName, size: u64) {
+        self.stored_sizes.lock().insert(secret.to_hex(), size);
+    }
+
+    /// Returns the value of [`ContentList::stored_sizes`] for a list of this writer's chunks.
+    fn sizes_for(&self, list: &ContentList) -> Vec<u64> {
+        let sizes = self.stored_sizes.lock();
+        list.chunk_names().map(|name| sizes.get(name).copied().unwrap_or(0)).collect()
     }
 
     /// Stores a chunk of received memory from the `folder` of its objects, unless the vault has it.
@@ -137,19 +178,30 @@ impl<'a> ChunkWriter<'a> {
         let public_name = secret.public_name();
         let file = received::object_file(folder, &public_name);
         if !file.exists() {
-            // The dump has left the chunk out, because the last checkpoint refers to it.
-            if self.vault.backend.written_at(CHUNKS, &public_name).await?.is_some() {
-                return Ok(secret);
-            }
-            let why = "a part of its last checkpoint, on which the dump relies, has been removed from the vault";
-            return Err(io::Error::new(io::ErrorKind::NotFound, why));
-        }
-        if self.can_rely_on(secret).await? {
+            self.check_left_out(secret).await?;
             return Ok(secret);
         }
-        let size = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;
-        self.vault.transferred_bytes.fetch_add(size, Ordering::Relaxed);
+        let size = file.metadata()?.len();
+        if !self.find_lasting(secret).await?.is_some_and(|found| found.may_have_size(size)) {
+            let written_bytes = self.vault.backend.put_file(CHUNKS, &public_name, file).await?;
+            self.vault.transferred_bytes.fetch_add(written_bytes, Ordering::Relaxed);
+        }
+        self.note_size(secret, size);
         Ok(secret)
+    }
+
+    /// Checks that the vault still has a chunk which the dump has left out, because the last checkpoint refers to it.
+    async fn check_left_out(&self, secret: SecretName) -> io::Result<()> {
+        const PART: &str = "a part of its last checkpoint, on which the dump relies,";
+        let Some(found) = self.vault.backend.look_up(CHUNKS, &secret.public_name()).await? else {
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("{PART} has been removed from the vault")));
+        };
+        let Some(size) = self.recorded_size(secret).or(found.size) else { return Ok(()) };
+        if !found.may_have_size(size) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{PART} is damaged in the vault")));
+        }
+        self.note_size(secret, size);
+        Ok(())
     }
 
     async fn store_all_received(
@@ -195,11 +247,11 @@ impl Vault {
         on_chunk: &mut dyn FnMut(Hash),
     ) -> io::Result<PendingCheckpoint> {
         let previous = self.previous_list(request.before);
-        let referenced = previous.iter().flat_map(ContentList::chunk_names).collect();
+        let referenced = previous.as_ref().map(ContentList::chunk_sizes).unwrap_or_default();
         let received = request.received.as_ref();
         let (entries, sources) =
             tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts, received)?;
-        let writer = ChunkWriter { vault: self, salt: request.salt, referenced, began: self.time()? };
+        let writer = ChunkWriter { referenced, ..ChunkWriter::ahead_of_list(self, request.salt)? };
         let mut announce = |name: Option<SecretName>| {
             if let Some(name) = name {
                 on_chunk(name.public_name());
@@ -228,10 +280,11 @@ impl Vault {
             Ok(())
         }))?);
 
-        let mut list = ContentList { salt: request.salt, entries, packs: Vec::new() };
+        let mut list = ContentList { salt: request.salt, entries, packs: Vec::new(), stored_sizes: Vec::new() };
         for chunk in chunks {
             list.add_chunk(chunk.entry, chunk.name.map(SecretName::to_hex).unwrap_or_default());
         }
+        list.stored_sizes = writer.sizes_for(&list);
         Ok(PendingCheckpoint { bytes: list.content_bytes(), list, began: writer.began })
     }
 

@@ -86,6 +86,28 @@ fn what_is_stored_comes_back_and_damage_is_seen() {
     assert_eq!(vault.expect(u64::MAX, false).unwrap_err().kind(), io::ErrorKind::StorageFull);
 }
 
+#[test]
+fn a_chunk_of_the_wrong_size_is_written_again_whether_or_not_a_list_refers_to_it() {
+    for is_listed in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+        let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
+        fs::create_dir_all(from.join("tmp")).and(fs::create_dir(&to)).unwrap();
+        let contents = noise(0, 2 * CHUNK_BYTES);
+        fs::write(from.join("tmp/big"), &contents).unwrap();
+        let request = || StoreRequest::new(&from, &["tmp"], [1; 32]);
+        let first = store(&vault, &request());
+        let chunk = SecretName::of(&[1; 32], &contents[..CHUNK_BYTES]).public_name();
+        vault.runtime.block_on(vault.backend.put(CHUNKS, &chunk, vec![0; 1000])).unwrap();
+
+        let bytes_before = vault.transferred_bytes();
+        let second = store(&vault, &StoreRequest { before: is_listed.then_some(first.manifest.as_str()), ..request() });
+        assert_eq!((vault.transferred_bytes() - bytes_before) / CHUNK_BYTES as u64, 1, "{is_listed}");
+        vault.fetch(&second.manifest, &to, None).unwrap();
+        assert!(fs::read(to.join("tmp/big")).unwrap() == contents, "{is_listed}");
+    }
+}
+
 /// Returns bytes that do not compress.
 pub(super) fn noise(seed: u8, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];

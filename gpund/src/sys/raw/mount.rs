@@ -48,13 +48,33 @@ struct MountAttributes {
     user_namespace: u64,
 }
 
+/// Returns a bind mount of `source` that is attached nowhere yet.
+pub(crate) fn clone_mount(source: &Path) -> io::Result<OwnedFd> {
+    const OPEN_TREE_CLONE: libc::c_uint = 1;
+    let source = c_path(source)?;
+    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as u32;
+    // SAFETY: the string lives through the call; the result is a new descriptor.
+    unsafe {
+        let tree = libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags);
+        Ok(OwnedFd::from_raw_fd(check(tree as libc::c_int)?))
+    }
+}
+
+/// Attaches a result of [`clone_mount`], which may come from another mount namespace.
+pub(crate) fn attach_mount(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
+    let target = c_path(target)?;
+    let fd = tree.as_raw_fd();
+    // SAFETY: both strings live through the call.
+    let moved = unsafe {
+        libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), MOVE_MOUNT_F_EMPTY_PATH)
+    };
+    check(moved as libc::c_int).map(drop)
+}
+
 /// Binds `source` to `target`, with the owners of its files mapped by the user namespace.
 pub fn mount_mapped(source: &Path, target: &Path, user_namespace: &OwnedFd) -> io::Result<()> {
-    const OPEN_TREE_CLONE: libc::c_uint = 1;
     const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
-    const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
-    let source = c_path(source)?;
-    let target = c_path(target)?;
     let attributes = MountAttributes {
         set: MOUNT_ATTR_IDMAP,
         clear: 0,
@@ -63,18 +83,14 @@ pub fn mount_mapped(source: &Path, target: &Path, user_namespace: &OwnedFd) -> i
     };
     let no_path = c"".as_ptr();
     let size = size_of::<MountAttributes>();
-    // SAFETY: all strings and the attributes live through the calls; the first returns a new descriptor.
-    unsafe {
-        let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as u32;
-        let tree = libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags);
-        let tree = OwnedFd::from_raw_fd(check(tree as libc::c_int)?);
-        let fd = tree.as_raw_fd();
-        let set = libc::syscall(libc::SYS_mount_setattr, fd, no_path, libc::AT_EMPTY_PATH, &raw const attributes, size);
-        check(set as libc::c_int)?;
-        let moved =
-            libc::syscall(libc::SYS_move_mount, fd, no_path, libc::AT_FDCWD, target.as_ptr(), MOVE_MOUNT_F_EMPTY_PATH);
-        check(moved as libc::c_int).map(drop)
-    }
+    let tree = clone_mount(source)?;
+    let fd = tree.as_raw_fd();
+    // SAFETY: the string and the attributes live through the call.
+    let set = unsafe {
+        libc::syscall(libc::SYS_mount_setattr, fd, no_path, libc::AT_EMPTY_PATH, &raw const attributes, size)
+    };
+    check(set as libc::c_int)?;
+    attach_mount(&tree, target)
 }
 
 /// Makes a mount private, so that no mount propagates to it.

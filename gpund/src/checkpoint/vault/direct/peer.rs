@@ -87,7 +87,8 @@ impl VaultPeer {
         match self.exchange(request).await {
             Ok(Some(object)) => Ok(object),
             Ok(None) => {
-                let why = format!("the node that saved it, at {at}, no longer has it");
+                // An earlier try may have removed a damaged object from a shared vault.
+                let why = format!("the node that saved it, at {at}, no longer has it: it was deleted, or was damaged");
                 Err(io::Error::new(io::ErrorKind::NotFound, why))
             }
             Err(why) => Err(self.unreachable(&why)),
