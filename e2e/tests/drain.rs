@@ -1,7 +1,13 @@
 //! Tests drains and checkpoints: an owner takes a machine back, and the jobs that ran on it continue elsewhere.
 
 use std::{
-    collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::PathBuf, process::Child, thread, time::Duration,
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::Child,
+    thread,
+    time::Duration,
 };
 
 use gpun_e2e::{Bucket, Cluster, Leftovers, Terminal, User, assert_safe, assert_safe_eq, processes, rounds};
