@@ -166,7 +166,7 @@ pub const REQUEST_RULES: u16 = 29;
 /// The first interrupted restores do not count against a checkpoint.
 /// A training's save counts in a restored job that has run for less than a second.
 /// A job that is sent back to its older checkpoint keeps the newer one as a fallback until it runs again.
-/// The history gives the work that a rollback repeats as an upper bound.
+/// The history states the work that a rollback repeats as an upper bound.
 pub const FAST_MOVES: u16 = 30;
 
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from

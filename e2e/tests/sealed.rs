@@ -611,7 +611,7 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
 
     // The owner sees the lab's earnings, but not the cluster's queue.
     let status = lab.sh(owner, "gpun status");
-    assert!(status.contains("Lab vision has 0.0 lent") && status.contains("files and images, took"), "{status}");
+    assert!(status.contains("Lab vision has 0.0 lent") && status.contains("but not the vault, took"), "{status}");
     assert!(!status.contains("Jobs:") && home.gpun("status").contains("Jobs: 2 running"), "{status}");
 
     // Misspelt names in a policy are reported, and only root may leave the cluster.

@@ -121,7 +121,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Makes Ctrl-C say that the drain goes on, once the returned cell has the name of the node that has accepted it.
+/// Makes Ctrl-C say that the drain continues, once the returned cell has the name of the node that has accepted it.
 /// This must be called before any other thread starts.
 fn explain_interrupt() -> anyhow::Result<Arc<OnceLock<String>>> {
     let drained_node: Arc<OnceLock<String>> = Arc::default();

@@ -13,7 +13,7 @@ use super::gpu::pid_in_job;
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 
-/// What CRIU writes on x86-64, on 32-bit x86, and on AArch64: a system call and breakpoints.
+/// The instructions that CRIU writes on x86-64, on 32-bit x86, and on AArch64: a system call and breakpoints.
 pub(super) const SYSTEM_CALLS: [[u8; 8]; 3] = [
     [0x0f, 0x05, 0xcc, 0xcc, 0xcc, 0xcc, 0xcc, 0xcc],
     [0xcd, 0x80, 0xcc, 0xcc, 0xcc, 0xcc, 0xcc, 0xcc],

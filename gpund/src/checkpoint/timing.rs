@@ -88,7 +88,7 @@ pub(super) struct DumpSize {
     pub(super) bytes: u64,
     /// The part of `bytes` that was only hashed, because it was stored already or held only zeros.
     pub(super) unchanged_bytes: u64,
-    /// What the dump takes on the disk.
+    /// The space that the dump takes on the disk.
     pub(super) written_bytes: u64,
 }
 

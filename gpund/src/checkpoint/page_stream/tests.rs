@@ -18,7 +18,7 @@ const SALT: [u8; 32] = [7; 32];
 const PROCESS: u64 = 9 << 8 | AREA_OF_PROCESS;
 const SHARED_MEMORY: u64 = 77 << 8 | AREA_OF_SHARED_MEMORY;
 
-/// What CRIU sends.
+/// The bytes that CRIU sends.
 struct Transcript {
     layout: HeaderLayout,
     bytes: Vec<u8>,

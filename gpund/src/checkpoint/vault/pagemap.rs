@@ -107,7 +107,7 @@ pub(crate) struct MemoryCutter<T> {
 }
 
 impl<T> MemoryCutter<T> {
-    /// Removes from `range` the part that lies in its first window, and has `fill` append that part's items.
+    /// Removes from `range` the part that is in its first window, and has `fill` append that part's items.
     pub(crate) fn add_start_of<R>(
         &mut self,
         range: &mut Range<u64>,

@@ -41,7 +41,7 @@ impl VaultLocation {
     }
 }
 
-/// What a lookup tells of an object.
+/// The result of looking an object up.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FoundObject {
     pub(super) written: SystemTime,
@@ -309,7 +309,7 @@ fn read_uncached(path: &std::path::Path, limit: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Gives a file a second name, and the present time, by which a sweep judges it.
+/// Creates a hard link to a file, and sets its time to now, because a sweep judges it by its age.
 fn link_as_new(source: &std::path::Path, target: &std::path::Path) -> io::Result<()> {
     futimens(File::open(source)?, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW)?;
     if let Some(parent) = target.parent() {

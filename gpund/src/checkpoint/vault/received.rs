@@ -32,7 +32,7 @@ const FOLDER: &str = "received";
 const INDEX_FILE: &str = "index.json";
 const PROGRESS_FILE: &str = "progress.json";
 
-/// How often a chunk that is to be stored early looks for an idle processor.
+/// How often a chunk that is to be stored early checks for an idle processor.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the folder of the received memory in a folder of images. It exists only if CRIU has sent the memory.

@@ -34,9 +34,9 @@ impl Vault {
 
 /// The node's running daemon.
 struct Daemon {
-    /// Its `/proc/PID/root`.
+    /// The path `/proc/PID/root` of the daemon.
     root: PathBuf,
-    /// Its mount namespace.
+    /// The daemon's mount namespace.
     mounts: File,
 }
 

@@ -372,7 +372,7 @@ pub fn scan(
     Ok((entries, plan.into_sources()))
 }
 
-/// Returns the entry of a file of pages. It lies beside the `folder` of the received memory, and has its owner.
+/// Returns the entry of a file of pages. It is beside the `folder` of the received memory, and has its owner.
 fn received_entry(file: &ReceivedFile, folder: &RawText, metadata: &Metadata, slot: Option<Slot>) -> Entry {
     let size = file.lengths.iter().copied().map(u64::from).sum();
     let (uid, gid) = listed_owner(metadata, slot);
