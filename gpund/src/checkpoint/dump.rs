@@ -235,7 +235,6 @@ impl Dumper<'_> {
             let Err(error) = dumped else { return Ok(()) };
             // The page server only saves time, so its failure costs no try.
             if page_server::has_failed(self.dir) && !had_page_server_failed {
-                eprintln!("cannot receive the job's memory, so CRIU writes it to files: {error}");
                 tries_left += 1;
             }
             let is_released = gpu::is_released(self.dir);

@@ -38,7 +38,7 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// The versions of CRIU whose protocol `page_stream` knows.
 const KNOWN_VERSIONS: RangeInclusive<Version> = (4, 0)..=(4, 2);
 
-/// This file in a job's folder has CRIU write files of pages.
+/// This file in a job's folder has CRIU write files of pages. It holds the cause, for operators.
 const FAILURE_MARK: &str = "page-server.failed";
 
 /// The least number of the descriptor that CRIU inherits. runc reuses low numbers when it starts a program.
@@ -76,9 +76,9 @@ pub(super) fn receive_during(
     memory_bytes: u64,
     run_criu: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    let note_failure = |_: &io::Error| {
+    let note_failure = |error: &io::Error| {
         // Without the mark, the next try uses a page server again.
-        let _ = File::create(dir.path().join(FAILURE_MARK));
+        let _ = fs::write(dir.path().join(FAILURE_MARK), format!("{error}\n"));
     };
     let server = PageServer::start(dir, spec, purpose, memory_bytes).inspect_err(note_failure)?;
     let dumped = run_criu();
