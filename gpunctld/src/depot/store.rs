@@ -19,6 +19,7 @@ use std::{
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
     time::{Duration, SystemTime},
 };
 
@@ -43,6 +44,12 @@ pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
 
 /// Up to this many files are flushed one by one, and more with their whole disk.
 pub const FLUSHED_SINGLY_MAX: usize = 16;
+
+/// With more files than this, [`BlobStore::flush_apart`] flushes the whole disk after all.
+const FLUSHED_APART_MAX: usize = 16_384;
+
+/// Files that are flushed at the same time share a commit of the journal and a flush of the disk's cache.
+const FLUSHES_AT_ONCE: usize = 32;
 
 /// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
@@ -289,14 +296,66 @@ impl BlobStore {
             return self.flush_all();
         }
         let folders: BTreeSet<&Path> = files.iter().filter_map(|file| file.parent()).collect();
-        for path in files.iter().map(PathBuf::as_path).chain(folders) {
-            ignore_not_found(File::open(path).and_then(|file| file.sync_all()))?;
+        files.iter().map(PathBuf::as_path).chain(folders).try_for_each(flush_path)
+    }
+
+    /// Works like [`BlobStore::flush`] for the many files of a checkpoint, and for all folders above them. A paused job
+    /// then does not wait for what others have written to the same disk.
+    pub(super) fn flush_apart(&self, files: &[PathBuf]) -> io::Result<()> {
+        if files.len() > FLUSHED_APART_MAX {
+            return self.flush_all();
         }
-        Ok(())
+        let paths = with_folders(files, &self.root);
+        thread::scope(|scope| -> io::Result<()> {
+            let mut flushers = Vec::new();
+            for share in paths.chunks(paths.len().div_ceil(FLUSHES_AT_ONCE).max(1)) {
+                let flush_share = move || share.iter().copied().try_for_each(flush_path);
+                flushers.push(thread::Builder::new().spawn_scoped(scope, flush_share)?);
+            }
+            for flusher in flushers {
+                flusher.join().map_err(|_| io::Error::other("a thread that flushes files has crashed"))??;
+            }
+            Ok(())
+        })
     }
 
     /// Flushes the whole file system of the depot.
     pub fn flush_all(&self) -> io::Result<()> {
         Ok(nix::unistd::syncfs(File::open(&self.root)?)?)
+    }
+}
+
+/// Flushes a file or a folder, unless it has been removed.
+fn flush_path(path: &Path) -> io::Result<()> {
+    ignore_not_found(File::open(path).and_then(|file| file.sync_all()))
+}
+
+/// Returns the files and the folders above them, up to `root`, each once.
+fn with_folders<'a>(files: &'a [PathBuf], root: &Path) -> Vec<&'a Path> {
+    let mut paths = BTreeSet::new();
+    for file in files {
+        paths.insert(file.as_path());
+        paths.extend(file.ancestors().take_while(|folder| folder.starts_with(root)));
+    }
+    paths.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_is_flushed_with_its_folders_and_a_failure_is_reported() {
+        let files = ["/d/job/chunks/a", "/d/job/chunks/b"].map(PathBuf::from);
+        let expected = ["/d", "/d/job", "/d/job/chunks", "/d/job/chunks/a", "/d/job/chunks/b"].map(Path::new);
+        assert_eq!(with_folders(&files, Path::new("/d")), expected);
+
+        let root = tempfile::tempdir().unwrap();
+        let store = BlobStore::new(root.path().to_owned(), 0, 0);
+        let file = root.path().join("file");
+        fs::write(&file, "bytes").unwrap();
+        store.flush_apart(&[]).unwrap();
+        store.flush_apart(&[file.clone(), root.path().join("removed")]).unwrap();
+        assert_eq!(store.flush_apart(&[file.join("below")]).unwrap_err().kind(), ErrorKind::NotADirectory);
     }
 }

@@ -56,7 +56,7 @@ impl JobFiles {
         let sent = self.sent_contents();
         let mut lacking = Vec::new();
         for (content, size) in hold.contents() {
-            let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
+            let path = self.held_path(content, &sent);
             // One lacking content makes the hold useless, so the depot's copy is not asked for any after it.
             if lacking.is_empty() {
                 let _ = self.store.recall_lost(&path);
@@ -68,20 +68,40 @@ impl JobFiles {
         Ok(lacking)
     }
 
+    /// Returns the files with the contents that the job's checkpoints name.
+    pub(crate) fn held_files(&self) -> Result<Vec<PathBuf>, DepotError> {
+        let mut held = HashSet::new();
+        self.visit_held(|content| {
+            held.insert(content);
+        })?;
+        let sent = self.sent_contents();
+        Ok(held.into_iter().map(|content| self.held_path(content, &sent)).collect())
+    }
+
+    fn held_path(&self, content: Digest, sent: &HashSet<Digest>) -> PathBuf {
+        if sent.contains(&content) { self.locate(content) } else { self.own_path(content) }
+    }
+
     /// Takes the contents that a checkpoint names out of `unneeded`.
     pub(super) fn spare_held(&self, unneeded: &mut HashSet<Digest>) -> io::Result<()> {
+        if unneeded.is_empty() {
+            return Ok(());
+        }
+        self.visit_held(|content| {
+            unneeded.remove(&content);
+        })
+    }
+
+    fn visit_held(&self, mut visit: impl FnMut(Digest)) -> io::Result<()> {
         // A folder that cannot be read must not count as empty.
         let holds = match fs::read_dir(self.holds_folder()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             listed => listed?,
         };
         for entry in holds {
-            if unneeded.is_empty() {
-                break;
-            }
             let Some(hold) = read_hold(&entry?.path())? else { continue };
             for (content, _) in hold.contents() {
-                unneeded.remove(&content);
+                visit(content);
             }
         }
         Ok(())

@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File},
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 
@@ -21,6 +21,9 @@ use crate::depot::{
     quota::bytes_below,
     store::{entries, name_of},
 };
+
+/// The kind of the objects that each describe a checkpoint.
+const LISTS: &str = "lists";
 
 impl Session<'_> {
     /// Serves a request about an object, and writes the answer. An error is the connection's.
@@ -74,9 +77,19 @@ impl Session<'_> {
     }
 
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
-        // Only the checks are needed here, because the whole disk is flushed.
-        self.kind_folder(object)?;
-        self.depot.store.flush_all()?;
+        let (key, folder) = self.kind_folder(object)?;
+        let mut files = Vec::new();
+        // A node flushes a list after all that it refers to. Any other kind stands for all that checkpoints consist of.
+        if object.kind == LISTS {
+            files.extend(paths_in(&folder)?);
+        } else {
+            for kind_folder in paths_in(&key.folder(&self.depot.store).join("vault"))? {
+                files.extend(paths_in(&kind_folder)?);
+            }
+            let job = self.running_sealed(&self.depot.cluster.state())?;
+            files.extend(self.depot.jobs.with_job(&job, |job_files| job_files.held_files())?);
+        }
+        self.depot.store.flush_apart(&files)?;
         // The depot may have moved meanwhile, and must then not confirm the checkpoint.
         self.depot.check_open()
     }
@@ -112,6 +125,14 @@ impl Session<'_> {
             lengths: vec![metadata.len()],
             ..DepotAnswer::default()
         })
+    }
+}
+
+/// Returns the paths in a folder. A missing folder counts as empty, but one that cannot be read does not.
+fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed?.map(|entry| Ok(entry?.path())).collect(),
     }
 }
 

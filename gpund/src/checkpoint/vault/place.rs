@@ -250,8 +250,12 @@ impl VaultBackend {
     }
 
     /// Works like [`VaultBackend::flush`], but in a folder only for these objects. The disk may have gigabytes of other
-    /// unwritten data, such as the dumps of other jobs, for which this job should not wait.
+    /// unwritten data, such as the dumps of other jobs, for which this job should not wait. The depot flushes the job's
+    /// lists for that kind, and otherwise all its objects and the contents that they name.
     pub(super) async fn flush_objects(&self, kind: &str, names: &[Hash]) -> io::Result<()> {
+        if let Storage::Depot(depot) = &self.store {
+            return depot.call(Act::Settle, kind, None, Vec::new(), 0).await.map(drop);
+        }
         let Some(folder) = &self.folder else { return self.flush() };
         let mut paths: BTreeSet<PathBuf> = BTreeSet::new();
         for name in names {
