@@ -22,6 +22,12 @@ use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking};
 /// How many chunks are requested at once.
 const REQUESTS_MAX: usize = 12;
 
+/// How many waiting names outlast their round until the next one has any. They fill 1 Gbit/s while CRIU starts.
+const OUTDATED_NAMES_MAX: usize = 64;
+
+/// How long the requests that are under way may finish after the fetch has been ended.
+const LAST_REQUESTS_WAIT: Duration = Duration::from_millis(500);
+
 /// The least room that a file takes on a disk.
 const BLOCK_BYTES: u64 = 4096;
 
@@ -30,6 +36,29 @@ const BLOCK_BYTES: u64 = 4096;
 pub(crate) struct Announcement {
     pub(crate) usage: PieceUse,
     pub(crate) names: Vec<Hash>,
+}
+
+/// The names that have not been requested yet.
+#[derive(Default)]
+struct WaitingNames {
+    /// The newest are last and are taken first, because the job may have overwritten what its last checkpoint holds.
+    names: Vec<Hash>,
+    /// The names are those of a round that is over.
+    are_outdated: bool,
+}
+
+impl WaitingNames {
+    fn add(&mut self, announcement: Announcement) {
+        if announcement.usage == PieceUse::Replace {
+            self.names.drain(..self.names.len().saturating_sub(OUTDATED_NAMES_MAX));
+            self.are_outdated = true;
+        }
+        if self.are_outdated && !announcement.names.is_empty() {
+            self.names.clear();
+            self.are_outdated = false;
+        }
+        self.names.extend(announcement.names);
+    }
 }
 
 /// The fetch for one expected job.
@@ -92,15 +121,14 @@ impl AheadFetch {
 
     async fn fetch_all(&self, vault: &Vault, mut announcements: UnboundedReceiver<Announcement>) -> io::Result<()> {
         let peer = self.source.map(|source| VaultPeer::new(source, self.place.relay.as_deref()));
-        // The newest names come first, because the job may have overwritten what its last checkpoint holds.
-        let mut waiting = Vec::new();
+        let mut waiting = WaitingNames::default();
         let mut requested = HashSet::new();
         let mut running = FuturesUnordered::new();
         let mut busy_time = Duration::ZERO;
         let mut was_slow = false;
         loop {
             while running.len() < REQUESTS_MAX
-                && let Some(name) = waiting.pop()
+                && let Some(name) = waiting.names.pop()
             {
                 if requested.insert(name) {
                     running.push(self.fetch_chunk(vault, peer.as_ref(), name));
@@ -110,11 +138,8 @@ impl AheadFetch {
             let busy_since = (!running.is_empty()).then(Instant::now);
             tokio::select! {
                 received = announcements.recv() => {
-                    let Some(announcement) = received else { return Ok(()) };
-                    if announcement.usage == PieceUse::Replace {
-                        waiting.clear();
-                    }
-                    waiting.extend(announcement.names);
+                    let Some(announcement) = received else { break };
+                    waiting.add(announcement);
                 }
                 Some(fetched) = running.next() => fetched?,
             }
@@ -126,6 +151,9 @@ impl AheadFetch {
                 was_slow = is_slow;
             }
         }
+        // These chunks keep the link busy while the job's launch starts, which fetches any that fail.
+        let _ = tokio::time::timeout(LAST_REQUESTS_WAIT, running.count()).await;
+        Ok(())
     }
 
     async fn fetch_chunk(&self, vault: &Vault, peer: Option<&VaultPeer>, name: Hash) -> io::Result<()> {
@@ -204,6 +232,18 @@ mod tests {
             assert_eq!(fetch.spool.take(&name(2)), (!is_vault_local).then(|| vec![2; OBJECT_BYTES as usize]));
             assert_eq!(fetch.spool.take(&name(2)), None);
         }
+    }
+
+    #[test]
+    fn a_few_outdated_names_wait_until_the_next_round_has_any() {
+        let mut waiting = WaitingNames::default();
+        waiting.add(Announcement { usage: PieceUse::Replace, names: (0..100).map(name).collect() });
+        waiting.add(Announcement { usage: PieceUse::Replace, names: Vec::new() });
+        assert_eq!((waiting.names.len(), waiting.names.last()), (OUTDATED_NAMES_MAX, Some(&name(99))));
+        for byte in [200, 201] {
+            waiting.add(Announcement { usage: PieceUse::Append, names: vec![name(byte)] });
+        }
+        assert_eq!(waiting.names, [name(200), name(201)]);
     }
 
     #[test]
