@@ -97,7 +97,7 @@ impl Checkpoint {
     }
 
     /// Returns the newer checkpoint that `gpun restore` has passed over. It is kept until the job runs again.
-    pub(crate) fn undone(&self) -> Option<&Self> {
+    pub fn undone(&self) -> Option<&Self> {
         self.before.as_deref().filter(|other| (other.ran_s, other.at) > (self.ran_s, self.at))
     }
 }

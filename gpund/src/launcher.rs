@@ -308,6 +308,7 @@ impl NodeSettings {
             moves: MoveFacts {
                 notice: launch.course.clone(),
                 is_latest: launch.resume_is_latest,
+                keeps_newer: launch.keeps_newer,
                 nodes: launch.nodes,
                 by_itself: false,
                 first_node: launch.first_node.clone(),

@@ -438,10 +438,7 @@ impl Job {
         let uses_newer = self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.manifest == newer.manifest);
         if uses_newer && let Some(moved) = &mut self.moved {
             let name = &node.name;
-            moved.why = format!(
-                "it uses its newer checkpoint, as the one chosen with gpun restore failed on {name}; its output may \
-                 lack the part between the two"
-            );
+            moved.why = format!("it uses its newer checkpoint, as the one chosen with gpun restore failed on {name}");
         }
     }
 

@@ -219,6 +219,7 @@ fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
     launch.resume = checkpoint_manifest(job, 0);
     launch.resume_before = checkpoint_manifest(job, 1);
     launch.resume_is_latest = job.continues();
+    launch.keeps_newer = job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.undone().is_some());
     launch.cuts_memory = round.cuts_memory();
     // Restored processes still believe that they are on the node where they first started, so its name is needed.
     if job.checkpoint.is_some()

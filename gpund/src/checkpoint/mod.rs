@@ -32,6 +32,7 @@
 //! - Files that the job shares with its machine are opened with the rights of the job's user (`view`).
 //! - A job does not continue without the folders of a local disk in which it has written (`local_writes`).
 //! - A user's file is never replaced by an old copy. At most, what was appended to it is cut off (`written`).
+//! - What a newer checkpoint depends on is saved before it is cut off, and put back for that checkpoint (`kept_ends`).
 //!
 //! # Limits
 //!
@@ -56,6 +57,7 @@ mod held;
 mod images;
 mod in_depot;
 mod injected_code;
+mod kept_ends;
 mod labels;
 mod live_memory;
 mod local_writes;
@@ -91,7 +93,7 @@ pub use restore::{
     EXIT_NOT_ON_THIS_NODE, EXIT_OUTDATED, fetch, install_private_folders, prepare_restore, replicate, restore,
     restore_problem, stream_lengths, unmount_remains,
 };
-pub(crate) use restore::{may_have_resumed, needs_replica};
+pub(crate) use restore::{may_have_resumed, may_have_resumed_before_error, needs_replica};
 pub use save::{
     PERIODIC_CHECKPOINTS_FILE, forget, keep_and_log, last_saved, periodic_checkpoints, save, save_fallback,
     take_periodic,

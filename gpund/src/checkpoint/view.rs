@@ -144,6 +144,39 @@ impl ContainerView {
         self.as_user(|| File::options().write(true).create_new(true).mode(0o600).open(proc_link(&folder).join(name)))
     }
 
+    /// Renames a file within a shared folder, and flushes the folder where that is possible.
+    pub(super) fn rename(&self, folder: &Path, from: &str, to: &str) -> io::Result<()> {
+        let pinned = self.pin_shared(folder)?;
+        let folder = proc_link(&pinned);
+        self.as_user(|| {
+            fs::rename(folder.join(from), folder.join(to))?;
+            let _ = File::open(&folder).and_then(|opened| opened.sync_all());
+            Ok(())
+        })
+    }
+
+    /// Removes a file from a shared folder.
+    pub(super) fn remove(&self, folder: &Path, name: &str) -> io::Result<()> {
+        let folder = self.pin_shared(folder)?;
+        self.as_user(|| fs::remove_file(proc_link(&folder).join(name)))
+    }
+
+    pub(super) fn is_owned_by_user(&self, file: &File) -> io::Result<bool> {
+        Ok(self.as_user(|| file.metadata())?.uid() == self.user.uid)
+    }
+
+    /// Returns whether the job has `path` on a read-only mount. The mount's source may still be writable.
+    pub(super) fn is_read_only(&self, path: &Path) -> bool {
+        let mount = self.mounts.iter().rfind(|mount| path.starts_with(&mount.destination));
+        mount.is_some_and(|mount| mount.options.iter().any(|option| option == "ro"))
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_shared_folder(destination: &str, source: &Path) -> Self {
+        let mounts = vec![Mount { destination: destination.into(), source: source.into(), options: Vec::new() }];
+        Self { mounts, private_sources: Vec::new(), user: crate::container::tests::spec().identity }
+    }
+
     pub fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         as_user(self.user.uid, self.user.gid, &self.user.groups, action)
     }

@@ -3,7 +3,7 @@
 //!
 //! A dump notes the size and a digest of each such file. A restore compares the file with that note, and cuts off what
 //! was only added at its end. No copy is ever put back: other jobs may have written to a database since, and a journal
-//! beside it would belong to another moment.
+//! beside it would belong to another moment. Only an end that a failed restore has cut off returns (`kept_ends`).
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DumpPurpose;
 use super::held::{FileUsage, HeldFile};
+use super::kept_ends::{KeptEnds, PlannedCut};
 use super::view::{ContainerView, FileIdentity};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
@@ -166,7 +167,7 @@ impl WrittenFile {
 }
 
 /// Hashes the head and the tail of the first `size` bytes of a file.
-fn digest_of(file: &mut File, size: u64) -> io::Result<String> {
+pub(super) fn digest_of(file: &mut File, size: u64) -> io::Result<String> {
     let head_length = size.min(DIGEST_HEAD_BYTES);
     let tail_start = size.saturating_sub(DIGEST_TAIL_BYTES).max(DIGEST_HEAD_BYTES).min(size);
     let mut hasher = blake3::Hasher::new();
@@ -183,11 +184,16 @@ fn digest_of(file: &mut File, size: u64) -> io::Result<String> {
 pub struct FilesChanged(String);
 
 /// Brings the files back to their state at the checkpoint. Changes none if any of them rules out the checkpoint.
-/// Returns a notice for the job's user if data was moved.
+/// Returns notices for the job's user about data that was moved.
 ///
 /// # Errors
 /// An error that wraps [`FilesChanged`] holds on every node. After any other, the job may continue elsewhere.
-pub fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<Option<String>> {
+pub fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<Vec<String>> {
+    let ends_for = |manifest: &str| KeptEnds::new(view, spec.work_dir.as_path(), spec.job_id, manifest);
+    let mut notices = Vec::new();
+    if let Some(manifest) = spec.resume.as_deref() {
+        notices.extend(ends_for(manifest).put_back()?);
+    }
     let mut to_cut = Vec::new();
     let mut to_move = Vec::new();
     let mut refused = Vec::new();
@@ -206,12 +212,25 @@ pub fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec)
         return Err(io::Error::other(FilesChanged(list_names(&refused))));
     }
     // The ends are copied before any file is cut, so that a failure loses no data.
-    let notice = if to_move.is_empty() { None } else { Some(preserve_ends(&to_move, view, spec)?) };
+    if spec.moves.keeps_newer
+        && let Some(newer) = spec.resume_before.as_deref()
+    {
+        let mut cuts = Vec::new();
+        for (group, has_other_writers) in [(&to_cut, false), (&to_move, true)] {
+            cuts.extend(group.iter().map(|file| PlannedCut { name: &file.name, size: file.size, has_other_writers }));
+        }
+        if !cuts.is_empty() {
+            notices.push(ends_for(newer).keep(&cuts)?);
+        }
+    }
+    if !to_move.is_empty() {
+        notices.push(preserve_ends(&to_move, view, spec)?);
+    }
     for file in to_cut.iter().chain(&to_move) {
         let opened = view.open(file.name.as_path(), File::options().write(true))?;
         view.as_user(|| opened.set_len(file.size))?;
     }
-    Ok(notice)
+    Ok(notices)
 }
 
 /// Copies what was appended to the files into a new file in the job's working folder. Returns the notice for the user.

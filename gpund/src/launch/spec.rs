@@ -158,6 +158,8 @@ pub struct MoveFacts {
     pub notice: String,
     /// The job has not run since its checkpoint.
     pub is_latest: bool,
+    /// [`LaunchSpec::resume_before`] is a newer checkpoint, to which the job falls back if the restore fails.
+    pub keeps_newer: bool,
     /// The number of the job's nodes. 0 means that the controller is of an earlier version.
     pub nodes: u32,
     /// The job saves its work itself.
