@@ -18,11 +18,11 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Daemon;
 use super::images::run_helper;
-use crate::checkpoint::announce_last_checkpoint;
 use crate::checkpoint::vault::journal::JournalPiece;
+use crate::checkpoint::{announce_last_checkpoint, handled_bytes};
 use crate::container::helpers::HelperGroup;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::{Linux, clock, probe, raw};
+use crate::sys::{clock, probe, raw};
 
 /// How often a delayed return is checked.
 const RETURN_INTERVAL: Duration = Duration::from_millis(100);
@@ -149,13 +149,13 @@ impl Daemon {
         Some(HOURS_INTERVAL)
     }
 
-    /// Returns the memory of a running attempt that may be saved, unless it is too small to be announced.
+    /// Returns the memory that a dump would handle, if the attempt runs, may be saved and is large enough to announce.
     fn movable_bytes(&self, key: Key) -> Option<u64> {
         let spec = self.disk.job_dir(key).read_launch().ok()?;
         if !self.node.runs(key) || spec.moves.by_itself || spec.moves.nodes > 1 {
             return None;
         }
-        let bytes = self.cgroups.anonymous_bytes(&Linux, &spec.cgroup());
+        let bytes = handled_bytes(&self.cgroups, &spec.cgroup());
         (bytes >= ANNOUNCED_BYTES_MIN).then_some(bytes)
     }
 
