@@ -22,6 +22,8 @@ static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpu
 
 /// A `gzip` that does not compress. CRIU has tar compress `/dev/shm` at 5 to 30 MB/s while the machine's owner waits,
 /// and the vault compresses it anyway. Archives that an earlier version compressed are still unpacked.
+///
+/// A sealed job's tar runs with the job's ids and cannot reach this script. It uses the machine's `gzip` both ways.
 const GZIP_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
 
 /// CRIU saves `/dev/shm` with tar, whose default format keeps only the whole seconds of a file's time.
