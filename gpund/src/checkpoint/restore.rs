@@ -45,6 +45,9 @@ const REPLICA_MARK: &str = "needs-replica";
 /// The mount point that runc keeps in a container's folder while CRIU restores that container.
 const RUNC_MOUNT: &str = "criu-root";
 
+/// What CRIU logs just before and just after it lets the restored processes run.
+const RESUME_LINES: [&str; 2] = ["Running pre-resume scripts", "Tasks resumed."];
+
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
 /// reports a [`Shortage`] if it stays so.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
@@ -242,10 +245,40 @@ pub(crate) fn may_have_resumed(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -
     has_criu_begun && sys.kind(&folder.join(RUNC_MOUNT)).is_err()
 }
 
+/// Returns whether a job may have run for a moment although the runtime that restored it exited with an error, as it
+/// does if it cannot write the pid file. The runtime has removed its own state by then, so only CRIU's log can tell.
+pub(crate) fn may_have_resumed_before_error(dir: &JobDir) -> bool {
+    let log = criu::read_log(dir, criu::RESTORE_LOG);
+    // A full disk cuts the log short, and does not stop CRIU.
+    let is_cut_short = !log.is_empty() && !log.ends_with('\n');
+    is_cut_short || log.lines().any(|line| RESUME_LINES.iter().any(|words| line.ends_with(words)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::launch::testing;
+
+    #[test]
+    fn crius_log_shows_whether_a_job_may_have_run_before_runc_failed() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = JobDir::new(root.path().join("job"));
+        assert!(!may_have_resumed_before_error(&dir));
+        let work = dir.checkpoint().join("work");
+        fs::create_dir_all(&work).unwrap();
+        let rows = [
+            ("", false),
+            ("(00.06) Error (criu/cr-restore.c:2419): Restoring FAILED.\n", false),
+            ("(00.06) Running pre-restore scripts\n", false),
+            ("(00.06) Running pre-resume scripts\n", true),
+            ("(00.06) Restore finished successfully. Tasks resumed.\n(00.07) Writing stats\n", true),
+            ("(00.06) Running pre-restore scripts\n(00.0", true),
+        ];
+        for (log, expected) in rows {
+            fs::write(work.join(criu::RESTORE_LOG), log).unwrap();
+            assert_eq!(may_have_resumed_before_error(&dir), expected, "{log}");
+        }
+    }
 
     #[test]
     fn a_job_has_not_run_if_runc_was_killed_before_it_wrote_its_state() {

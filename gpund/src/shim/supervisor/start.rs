@@ -215,6 +215,7 @@ impl Supervisor<'_> {
             self.restore_failure = match child.code_signal() {
                 (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
                 (_, signal) if signal != 0 && checkpoint::may_have_resumed(self.sys, &self.dir, &self.spec) => None,
+                (_, 0) if self.is_restore() && checkpoint::may_have_resumed_before_error(&self.dir) => None,
                 _ => Some(Leaving::NotRestored),
             };
             return self.fail_start(self.explain_runtime_failure(child));
