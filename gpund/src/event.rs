@@ -67,6 +67,8 @@ pub enum ShimEvent {
     Phase(Phase),
     /// The job could not be saved, for this reason. It continues to run.
     NotSaved(String),
+    /// The job's last checkpoint failed for this reason before the daemon connected. An eviction is not affected.
+    PastFailure(String),
     /// A checkpoint was taken. The job continues to run.
     Saved(Leaving),
     /// The supervisor has paused the job, at this time of the boot clock.

@@ -132,7 +132,8 @@ impl SupervisorWatcher {
         match message {
             ShimMessage::Phase(phase) => self.report_phase(phase).await,
             ShimMessage::Saved(saved) => self.report(ShimEvent::Saved(saved)),
-            ShimMessage::NotSaved { why } => {
+            ShimMessage::NotSaved { why, is_past: true } => self.report(ShimEvent::PastFailure(why)),
+            ShimMessage::NotSaved { why, is_past: false } => {
                 tracing::info!(job = %self.key, why, "cannot save the job");
                 self.report(ShimEvent::NotSaved(why));
             }

@@ -102,6 +102,9 @@ pub enum Event {
     NotSaved {
         /// The explanation for the job's user.
         why: String,
+        /// Set if a checkpoint failed before this connection. That says nothing about a [`ShimCommand::Release`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_past: bool,
     },
     /// The supervisor has paused the job, because the node's lease has ended. [`ShimCommand::Freeze`] resumes it.
     Paused {

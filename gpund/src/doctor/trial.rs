@@ -213,7 +213,7 @@ impl TrialJob {
             match self.client.next_event().context("the job's supervisor is not responding")? {
                 Some(Event::Phase(phase)) => return Ok(Some(phase)),
                 Some(Event::Saved(_)) => return Ok(None),
-                Some(Event::NotSaved { why } | Event::Done { error: Some(why), .. }) => bail!(why),
+                Some(Event::NotSaved { why, .. } | Event::Done { error: Some(why), .. }) => bail!(why),
                 Some(Event::Done { .. } | Event::Paused { .. } | Event::AwaitsEpilog { .. } | Event::Training(_)) => {}
                 None => bail!("the job's supervisor has exited: {}", self.dir.log_from(0).trim()),
             }

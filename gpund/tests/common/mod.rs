@@ -184,7 +184,7 @@ impl LaunchedJob {
         let exit = loop {
             match self.client.next_event().unwrap() {
                 Some(Event::Phase(Phase::Ended(exit))) => break exit,
-                Some(Event::Done { error: Some(why), .. } | Event::NotSaved { why }) => {
+                Some(Event::Done { error: Some(why), .. } | Event::NotSaved { why, .. }) => {
                     panic!("the supervisor refused a command: {why}")
                 }
                 Some(_) => {}

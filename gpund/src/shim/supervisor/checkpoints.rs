@@ -105,6 +105,7 @@ impl Supervisor<'_> {
         handover::reset(&self.dir).map_err(|error| format!("cannot prepare its dump: {error}"))?;
         let pid = self.in_network(|| self.spawn_shim(mode, &[within_s.to_string()])).map_err(|error| error.reason)?;
         self.child = Some(WorkingChild { pid, task: ChildTask::Dump(purpose) });
+        self.checkpoint_failure = None;
         self.dump_deadline = match purpose {
             DumpPurpose::Checkpoint => None,
             DumpPurpose::Eviction => Some(Instant::now() + checkpoint::dump_time(Duration::from_secs(within_s))),
@@ -142,7 +143,7 @@ impl Supervisor<'_> {
         let saved = if has_succeeded(child) { checkpoint::last_saved(self.sys, &self.dir) } else { None };
         let Some(saved) = saved else {
             let why = self.last_log_line();
-            self.pending_events.push(Event::NotSaved { why: why.clone() });
+            self.pending_events.push(Event::NotSaved { why: why.clone(), is_past: false });
             self.checkpoint_failure = Some(why);
             // The child may have been killed while the job was frozen.
             return self.resume_after_dump();

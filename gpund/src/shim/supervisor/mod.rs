@@ -153,7 +153,7 @@ pub struct Supervisor<'a> {
 
     /// The latest checkpoints of the running job, the newest last.
     checkpoints: VecDeque<Leaving>,
-    /// The reason why the last checkpoint of the running job failed.
+    /// The reason why the last checkpoint of the running job failed. The next dump clears it.
     checkpoint_failure: Option<String>,
     /// The deadline of an eviction that waits for a checkpoint's dump, or for [`ChildTask::PutOnGpus`].
     postponed_eviction: Option<Instant>,
@@ -247,7 +247,7 @@ impl<'a> Supervisor<'a> {
             && self.is_running()
             && !self.is_moving_to_gpus()
         {
-            events.push(Event::NotSaved { why: why.clone() });
+            events.push(Event::NotSaved { why: why.clone(), is_past: false });
         }
         if let Some(since_ms) = self.lease.paused_ms {
             events.push(Event::Paused { since_ms });
@@ -255,11 +255,12 @@ impl<'a> Supervisor<'a> {
         events
     }
 
-    /// Returns the events for a new connection. They include the last checkpoint, because gpund may have been away when
-    /// that was stored, or have died before it reported it.
+    /// Returns the events for a new connection. They include the last checkpoint and a failure after it, because gpund
+    /// may have been away at the time, or have died before it reported them.
     pub(super) fn greeting(&self) -> Vec<Event> {
         let mut events = self.state_events();
         events.extend(self.checkpoints.back().cloned().map(Event::Saved));
+        events.extend(self.checkpoint_failure.clone().map(|why| Event::NotSaved { why, is_past: true }));
         events
     }
 
@@ -335,5 +336,24 @@ impl<'a> Supervisor<'a> {
         let log = self.dir.log_from(self.log_start);
         let line = last_line(&log);
         line.strip_prefix("gpund-shim: ").unwrap_or(line).to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::testing;
+    use crate::sys::Linux;
+
+    #[test]
+    fn a_new_connection_is_told_of_a_failed_checkpoint_as_a_past_failure() {
+        let root = tempfile::tempdir().unwrap();
+        let cgroups = Cgroups::detect(&Linux).unwrap();
+        let mut supervisor = Supervisor::new(&Linux, JobDir::new(root.path()), testing::spec(), cgroups);
+        let mut expected = supervisor.greeting();
+        supervisor.checkpoint_failure = Some("no space".to_owned());
+        assert_eq!(supervisor.state_events(), expected);
+        expected.push(Event::NotSaved { why: "no space".to_owned(), is_past: true });
+        assert_eq!(supervisor.greeting(), expected);
     }
 }
