@@ -66,11 +66,12 @@ pub fn folder_arguments(dir: &JobDir) -> [String; 4] {
 /// Has the next restore punch holes into the images where it has read them, so that the job is not in memory twice. The
 /// images then serve for one try only. On a file system without holes nothing changes, because CRIU would fail there.
 pub fn free_pages_while_restoring(dir: &JobDir) -> io::Result<()> {
-    let trial = File::create(dir.checkpoint().join("work/hole.trial"))?;
-    if fallocate(&trial, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, 4096).is_err() {
-        return Ok(());
-    }
-    add_options(dir, "auto-dedup\n")
+    if can_punch_holes(&dir.checkpoint()) { add_options(dir, "auto-dedup\n") } else { Ok(()) }
+}
+
+pub(super) fn can_punch_holes(folder: &Path) -> bool {
+    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    File::create(folder.join("hole.trial")).is_ok_and(|trial| fallocate(&trial, flags, 0, 4096).is_ok())
 }
 
 /// Adds lines to the bundle's options, which alone override those that the runtime sends. Each dump writes them anew.

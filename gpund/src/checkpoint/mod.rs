@@ -68,6 +68,7 @@ mod notes;
 mod optional;
 mod page_server;
 mod page_stream;
+pub(crate) mod pages_in_memory;
 mod ports;
 mod restore;
 pub(crate) mod room;

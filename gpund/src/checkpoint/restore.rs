@@ -20,7 +20,7 @@ use super::stages::{Stage, StageTimer, Volume};
 use super::vault::spool::Spool;
 use super::vault::{FetchRequest, Vault, is_unreachable};
 use super::written::FilesChanged;
-use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes};
+use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes, pages_in_memory};
 use crate::container::hosts::RESOLVER_COPY;
 use crate::container::{fetched_folder, scratch_folder};
 use crate::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
@@ -49,7 +49,7 @@ const RUNC_MOUNT: &str = "criu-root";
 const RESUME_LINES: [&str; 2] = ["Running pre-resume scripts", "Tasks resumed."];
 
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and
-/// reports a [`Shortage`] if it stays so.
+/// reports a [`Shortage`] if it stays so. It mounts files, so it must run in the supervisor's own mount namespace.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let Some(manifest) = &spec.resume else { return Ok(()) };
@@ -59,9 +59,11 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let timer = StageTimer::start();
     let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
     let spool = Spool::of(spec.node_dir(), spec.job_id);
-    let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool);
+    let hold_pages = || pages_in_memory::hold(dir, &spec);
+    let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool).on_created(&hold_pages);
     let unpacked = retry_while_unreachable(|| {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
+        pages_in_memory::release(&Linux, dir);
         sys::tree::remove(&folder)?;
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
         vault.unpack(&request, |named| Ok(named_files::receive(&spec, named)?))

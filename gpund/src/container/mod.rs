@@ -101,8 +101,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
         let reason = format!("{} does not allow user namespaces (user.max_user_namespaces = 0)", spec.node_name);
         return Err(PrepareError::node(reason));
     }
-    // All later mounts, including the runtime's, vanish with the launch's last process, even after `kill -9`.
-    sys.private_mounts().map_err(|error| PrepareError::node(format!("cannot create a mount namespace: {error}")))?;
+    enter_mount_namespace(sys)?;
     let bundle_dir = dir.bundle();
     ensure_dir(sys, &bundle_dir, 0o755, None).map_err(error::on_node("cannot create", &bundle_dir))?;
 
@@ -186,6 +185,11 @@ pub(crate) fn allows_user_namespaces(sys: &dyn Sys) -> bool {
 /// Returns the folder where the private folders of a fetched checkpoint wait until the container is prepared.
 pub(crate) fn fetched_folder(dir: &JobDir) -> PathBuf {
     dir.checkpoint().join("from")
+}
+
+/// Has all later mounts, including the runtime's, vanish with the launch's last process, even after `kill -9`.
+pub(crate) fn enter_mount_namespace(sys: &dyn Sys) -> Result<(), PrepareError> {
+    sys.private_mounts().map_err(|error| PrepareError::node(format!("cannot create a mount namespace: {error}")))
 }
 
 /// Returns the arguments with which the runtime starts the container.

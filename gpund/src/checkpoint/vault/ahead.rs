@@ -15,9 +15,10 @@ use gpun_proto::background::TrafficClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::direct::VaultPeer;
-use super::fetch::is_slow_link;
+use super::link_speed::LinkSpeed;
 use super::spool::Spool;
 use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking};
+use crate::sys::probe;
 
 /// How many chunks are requested at once.
 const REQUESTS_MAX: usize = 12;
@@ -126,8 +127,11 @@ impl AheadFetch {
         let mut running = FuturesUnordered::new();
         let mut busy_time = Duration::ZERO;
         let mut was_slow = false;
+        let mut link = LinkSpeed::default();
         loop {
-            while running.len() < REQUESTS_MAX
+            // A fast link soon makes up for lost time, so the machine's other work gets the processors first.
+            let requests_max = if link.is_fast() && !probe::has_idle_processor() { 1 } else { REQUESTS_MAX };
+            while running.len() < requests_max
                 && let Some(name) = waiting.names.pop()
             {
                 if requested.insert(name) {
@@ -144,8 +148,8 @@ impl AheadFetch {
                 Some(fetched) = running.next() => fetched?,
             }
             busy_time += busy_since.map_or(Duration::ZERO, |since| since.elapsed());
-            let received_bytes = vault.transferred_bytes();
-            let is_slow = vault.backend.is_folder() && received_bytes > 0 && is_slow_link(received_bytes, busy_time);
+            link.note(vault.transferred_bytes(), busy_time);
+            let is_slow = vault.backend.is_folder() && link.is_slow();
             if is_slow != was_slow {
                 self.spool.set_from_slow_link(is_slow);
                 was_slow = is_slow;

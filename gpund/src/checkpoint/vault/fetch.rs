@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use blake3::Hash;
 use futures_util::future::try_join;
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::direct::VaultPeer;
 use super::error::{clearer_error, object_error};
+use super::link_speed::LinkSpeed;
 use super::list::{ChunkTarget, ContentList, NamedTargets};
 use super::object::decode_object;
 use super::secret::SecretName;
@@ -26,10 +27,6 @@ use super::{CHUNKS, LISTS, Vault, run_blocking, tree};
 
 /// This many requests wait for another node beside the chunks that are being decrypted, so that the link stays busy.
 const REQUESTS_AHEAD: usize = 8;
-
-/// Up to this rate the link is the limit, and there is time to write chunks into the vault as they arrive. That saves
-/// sending them again for [`Vault::replicate`]. The rate is a little above 1 Gbit/s.
-const SLOW_LINK_BYTES_S: u128 = 150_000_000;
 
 /// A chunk that was written into the vault has usually reached the disk when this many more have been.
 const CHUNKS_IN_CACHE: usize = 16;
@@ -43,15 +40,21 @@ pub(crate) struct FetchRequest<'a> {
     from: Option<SocketAddr>,
     /// The chunks that this node has fetched ahead.
     spool: Option<Spool>,
+    /// Is called when all files exist, and before any is filled.
+    on_created: Option<&'a dyn Fn()>,
 }
 
 impl<'a> FetchRequest<'a> {
     pub(crate) fn new(manifest: &'a str, into: &'a Path, from: Option<SocketAddr>) -> Self {
-        Self { manifest, into, from, spool: None }
+        Self { manifest, into, from, spool: None, on_created: None }
     }
 
     pub(crate) fn with_spool(self, spool: Spool) -> Self {
         Self { spool: Some(spool), ..self }
+    }
+
+    pub(crate) fn on_created(self, action: &'a dyn Fn()) -> Self {
+        Self { on_created: Some(action), ..self }
     }
 }
 
@@ -73,6 +76,7 @@ struct ChunkReader<'a> {
     /// The spool was filled from `peer` over a slow link, which its chunks should not cross again.
     keeps_spooled: bool,
     began: Instant,
+    link: Mutex<LinkSpeed>,
     /// The chunks that were last written into the vault, and are still in the page cache.
     cached: Mutex<VecDeque<Hash>>,
 }
@@ -115,7 +119,15 @@ impl ChunkReader<'_> {
 
     async fn read_from_peer(&self, peer: &VaultPeer, secret: SecretName) -> io::Result<Vec<u8>> {
         let object = self.vault.ask_peer(peer, CHUNKS, secret).await?;
-        self.decode(secret, object, is_slow_link(self.vault.transferred_bytes(), self.began.elapsed())).await
+        self.decode(secret, object, self.is_link_slow()).await
+    }
+
+    /// On a slow link there is time to write chunks into the vault as they arrive. That saves sending them again for
+    /// [`Vault::replicate`].
+    fn is_link_slow(&self) -> bool {
+        let mut link = self.link.lock();
+        link.note(self.vault.transferred_bytes(), self.began.elapsed());
+        link.is_slow()
     }
 
     /// Returns the verified contents of a chunk from another node. With `is_kept`, it also goes into the vault.
@@ -142,10 +154,6 @@ impl ChunkReader<'_> {
     }
 }
 
-pub(super) fn is_slow_link(received_bytes: u64, elapsed: Duration) -> bool {
-    u128::from(received_bytes) * 1000 <= SLOW_LINK_BYTES_S * elapsed.as_millis()
-}
-
 impl Vault {
     /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
     /// the node that saved the checkpoint, at `from`, and stored here too.
@@ -170,6 +178,9 @@ impl Vault {
         let mut list = self.runtime.block_on(self.read_list(request.manifest, peer.as_ref()))?;
         tree::sanitize(&mut list.entries, self.slot)?;
         let files = list.entries.iter().map(|entry| entry.create(request.into)).collect::<io::Result<Vec<_>>>()?;
+        if let Some(action) = request.on_created {
+            action();
+        }
         let named = list.named_targets(&files)?;
         if !named.paths.is_empty() {
             write_named(&named)?;
@@ -181,6 +192,7 @@ impl Vault {
             spool: request.spool.as_ref(),
             keeps_spooled: peer.is_some() && request.spool.as_ref().is_some_and(Spool::is_from_slow_link),
             began: Instant::now(),
+            link: Mutex::default(),
             cached: Mutex::default(),
         };
         // The spooled chunks need only the cores, so they are unpacked while the others keep the link busy.
@@ -252,17 +264,5 @@ impl Vault {
         let object = self.ask_peer(peer, CHUNKS, secret).await.map_err(name_error)?;
         decode_object(CHUNKS, salt, secret, object.clone()).await.map_err(name_error)?;
         self.backend.put_unpaced(CHUNKS, &public_name, object).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunks_are_written_twice_only_while_the_link_is_the_limit() {
-        for (megabytes, is_slow) in [(12, true), (117, true), (290, false), (1170, false)] {
-            assert_eq!(is_slow_link(megabytes * 1_000_000, Duration::from_secs(1)), is_slow, "{megabytes} MB/s");
-        }
     }
 }

@@ -12,7 +12,7 @@ use super::finish::Outcome;
 use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
 use crate::checkpoint::stages::{Stage, StageTimer, Volume};
 use crate::checkpoint::write_watch::WriteWatch;
-use crate::checkpoint::{self, gpu};
+use crate::checkpoint::{self, gpu, pages_in_memory};
 use crate::container::{self, data, direct, image, runtime_error, training};
 use crate::launch::error::{EXIT_SHORTAGE, PrepareError, is_shortage, on_node};
 use crate::launch::folder::write_json;
@@ -69,6 +69,7 @@ impl Supervisor<'_> {
 
     pub(super) fn fail_start(&mut self, error: PrepareError) {
         self.write_watch = None;
+        pages_in_memory::release(self.sys, &self.dir);
         self.finish(Outcome::NotStarted(error));
     }
 
@@ -122,6 +123,11 @@ impl Supervisor<'_> {
 
     /// Fetches the checkpoint of a job that is restored, or the workspace of a sealed job.
     fn fetch_files(&mut self) {
+        if self.is_restore()
+            && let Err(error) = container::enter_mount_namespace(self.sys)
+        {
+            return self.fail_start(error);
+        }
         if self.is_restore() || self.spec.sealed.is_some() {
             self.await_child(ChildTask::Fetch, self.spawn_shim(ShimMode::Fetch, &[]));
         } else {
@@ -211,6 +217,7 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn on_runtime_exit(&mut self, child: &ReapedChild) {
+        pages_in_memory::release(self.sys, &self.dir);
         if !has_succeeded(child) {
             self.restore_failure = match child.code_signal() {
                 (checkpoint::EXIT_OUTDATED, 0) => Some(Leaving::Outdated),
