@@ -112,7 +112,7 @@ impl<'a> KeptEnds<'a> {
     }
 
     /// Puts the ends back, if any were saved. This can be repeated after an interruption. If a file is gone or has been
-    /// changed, the ends are left to the user under another name, which the returned notice gives.
+    /// changed, the file with the ends is renamed, and the returned notice tells the user its name.
     pub fn put_back(&self) -> io::Result<Option<String>> {
         let path = self.folder.join(&self.name).display().to_string();
         let explain = |error: io::Error| io::Error::other(format!("cannot put back the data in {path}: {error}"));

@@ -45,7 +45,7 @@ const REPLICA_MARK: &str = "needs-replica";
 /// The mount point that runc keeps in a container's folder while CRIU restores that container.
 const RUNC_MOUNT: &str = "criu-root";
 
-/// What CRIU logs just before and just after it lets the restored processes run.
+/// CRIU logs these lines just before and just after it lets the restored processes run.
 const RESUME_LINES: [&str; 2] = ["Running pre-resume scripts", "Tasks resumed."];
 
 /// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable, and

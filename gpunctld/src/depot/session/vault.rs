@@ -79,7 +79,7 @@ impl Session<'_> {
     fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
         let (key, folder) = self.kind_folder(object)?;
         let mut files = Vec::new();
-        // A node flushes a list after all that it refers to. Any other kind stands for all that checkpoints consist of.
+        // A node flushes a list after all that it refers to. For any other kind, all files of checkpoints are flushed.
         if object.kind == LISTS {
             files.extend(paths_in(&folder)?);
         } else {

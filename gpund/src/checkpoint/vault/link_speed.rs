@@ -8,7 +8,7 @@ const SLOW_LINK_BYTES_S: u128 = 150_000_000;
 /// A rate is measured over this many bytes, so that those which waited in buffers hardly count.
 const WINDOW_BYTES: u64 = 128 << 20;
 
-/// What a fetch has seen of its link.
+/// Measures a fetch's link.
 ///
 /// A link that was fast once stays fast. The fetch also slows down while the disk or the processors are busy, and must
 /// not answer that with more work for them.
