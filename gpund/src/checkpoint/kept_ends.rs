@@ -1,4 +1,4 @@
-//! Keeps what a restore cuts off a job's files while the job still has a newer checkpoint, which depends on those bytes.
+//! Keeps what a restore cuts off a job's files while the job has a newer checkpoint, which depends on those bytes.
 //!
 //! The ends go into one file in the job's working folder, which is named after the newer checkpoint and is complete
 //! before anything is cut. A restore of that checkpoint puts them back first, on whichever node it runs. So nothing has
