@@ -148,8 +148,12 @@ pub struct Entry<L> {
     /// When the script started, by the wall clock.
     pub started: Option<TimeMs>,
     start_taken: bool,
-    /// The result of the last checkpoint. It is repeated on each new stream, and the controller ignores duplicates.
+    /// The last checkpoint. It is repeated on each new stream, and the controller ignores duplicates.
     last_checkpoint: Option<JobEvent>,
+    /// The failure of a later checkpoint, until the next one is ordered.
+    last_failure: Option<JobEvent>,
+    /// This daemon has ordered a checkpoint.
+    has_ordered_save: bool,
     /// The job has PyTorch loaded, although it has not asked for its trainings to be saved.
     pub runs_pytorch: bool,
     exit: Option<ExitRecord>,
@@ -166,6 +170,8 @@ impl<L> Entry<L> {
             started: None,
             start_taken: false,
             last_checkpoint: None,
+            last_failure: None,
+            has_ordered_save: false,
             runs_pytorch: false,
             exit: None,
             exit_taken: false,
@@ -294,6 +300,12 @@ impl<L> Ledger<L> {
         let changed = held.done != before;
         if let AgentAction::Warn { .. } = act {
             self.view.note_warning(key);
+        }
+        if let AgentAction::Save(_) = act
+            && let Some(entry) = self.entries.get_mut(&key)
+        {
+            entry.last_failure = None;
+            entry.has_ordered_save = true;
         }
         if matches!(act, AgentAction::Launch(_) | AgentAction::Kill { .. }) {
             self.view.mark_past(key);
@@ -442,9 +454,31 @@ impl<L> Ledger<L> {
 
     /// Records the result of an attempt's last checkpoint.
     pub fn keep(&mut self, key: Key, event: JobEvent) {
-        if let Some(entry) = self.entries.get_mut(&key) {
+        let Some(entry) = self.entries.get_mut(&key) else { return };
+        if let JobEvent::NotSaved { .. } = event {
+            entry.last_failure = Some(event);
+        } else {
             entry.last_checkpoint = Some(event);
+            entry.last_failure = None;
         }
+    }
+
+    /// Returns whether this daemon has ordered a checkpoint of an attempt.
+    pub(crate) fn has_ordered_save(&self, key: Key) -> bool {
+        self.entries.get(&key).is_some_and(|entry| entry.has_ordered_save)
+    }
+
+    /// Returns the report of a running attempt's failed checkpoint, unless the latest document requests a new one. The
+    /// controller would take the failure for the answer to that request.
+    pub(crate) fn failure_report(&self, key: Key) -> Option<JobReport> {
+        let held = self.view.held.get(&key)?;
+        let entry = self.entries.get(&key)?;
+        if entry.exit.is_some() || held.wish.saves > held.done.saves {
+            return None;
+        }
+        let mut report = key.report(entry.last_failure.clone()?);
+        shorten(&mut report);
+        Some(report)
     }
 
     /// Records that an attempt has PyTorch loaded. Returns false if that was known, or the attempt is not.
@@ -476,6 +510,7 @@ impl<L> Ledger<L> {
         }
         // The end comes last, because the controller drops reports about a part that is over.
         if let Some(exit) = &entry.exit {
+            reports.extend(entry.last_failure.clone().map(|failure| key.report(failure)));
             reports.push(key.report(JobEvent::Ended(ended(exit, &held.done, &self.processor))));
         }
         for report in &mut reports {

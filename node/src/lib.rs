@@ -11,6 +11,8 @@
 pub mod agent;
 #[cfg(test)]
 mod epilog_tests;
+#[cfg(test)]
+mod failure_tests;
 mod former;
 pub mod idle;
 pub mod ledger;
@@ -432,6 +434,11 @@ impl<L> Node<L> {
         self.note_steps(now);
         self.update_sessions(&desired);
         self.desired = Some(desired);
+        // Only a document of this stream shows whether a failed checkpoint is still the latest answer.
+        if !self.synced {
+            let failures = self.ledger.keys().into_iter().filter_map(|key| self.ledger.failure_report(key)).collect();
+            self.queue_reports(failures);
+        }
         self.synced = true;
         self.ledger.view.answered_ms = self.answered_ms.max(self.ledger.view.answered_ms);
         changed.into_iter().filter_map(|key| self.store_record(key)).collect()
@@ -461,6 +468,18 @@ impl<L> Node<L> {
     /// Reports that an attempt will move, or no longer will. The caller must repeat that on each new stream.
     pub fn report_move(&mut self, key: Key, is_expected: bool) {
         self.queue_reports(vec![key.report(JobEvent::MoveExpected(is_expected))]);
+    }
+
+    /// Reports a checkpoint that failed before this daemon connected to the supervisor, unless another has been
+    /// requested since.
+    pub fn report_past_failure(&mut self, key: Key, why: String) {
+        if self.ledger.has_ordered_save(key) {
+            return;
+        }
+        self.ledger.keep(key, JobEvent::NotSaved { why });
+        if self.synced {
+            self.queue_reports(self.ledger.failure_report(key).into_iter().collect());
+        }
     }
 
     /// Lets an attempt return home whose order to do so was withheld from the last document.

@@ -219,7 +219,7 @@ impl Daemon {
                 self.tell_node(NodeEvent::Kept(key, JobEvent::NotSaved { why }));
                 self.tell_node(NodeEvent::NotSaved(key));
             }
-            ShimEvent::PastFailure(why) => self.tell_node(NodeEvent::Kept(key, JobEvent::NotSaved { why })),
+            ShimEvent::PastFailure(why) => self.node.report_past_failure(key, why),
             ShimEvent::Training(status) => self.tell_node(NodeEvent::Training(key, status)),
             ShimEvent::Paused(since_ms) => self.tell_node(NodeEvent::Paused(key, since_ms)),
             ShimEvent::AwaitsEpilog(mut script_end) => {

@@ -725,6 +725,6 @@ fn after(start_ms: u64, seconds: u64) -> u64 {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 #[cfg(test)]
 mod training_tests;

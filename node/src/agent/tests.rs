@@ -7,7 +7,7 @@ use super::*;
 const KEY: Key = Key { job: JobId(7), attempt: Attempt(2) };
 const WAIT_S: u64 = 30;
 
-pub(super) fn job(key: Key) -> DesiredJob {
+pub(crate) fn job(key: Key) -> DesiredJob {
     DesiredJob {
         job: key.job,
         attempt: key.attempt,
@@ -33,7 +33,7 @@ pub(super) fn job(key: Key) -> DesiredJob {
     }
 }
 
-pub(super) fn document(jobs: Vec<DesiredJob>) -> Desired {
+pub(crate) fn document(jobs: Vec<DesiredJob>) -> Desired {
     Desired { as_of: TimeMs(1), kill_wait_s: WAIT_S, jobs, ..Desired::default() }
 }
 
