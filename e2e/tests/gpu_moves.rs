@@ -582,6 +582,23 @@ fn the_mover_may_be_killed_at_each_step() {
 }
 
 #[test]
+fn no_process_repeats_work_after_a_failed_return_to_the_gpu() {
+    let world = start_certified_world(&["n1", "n2", "n3"]);
+    let line = "(i=0; while sleep 0.01; do echo $((i += 1)); done > ticks) & program 1";
+    let job = GpuJob::start(&world, &["--gpus=1"], line);
+    world.fault("n2", "fail_in = restore");
+    world.gpun(&["drain", "--now", "--grace", LONG_GRACE, "--node", "n1"]);
+    job.wait_for_step_on(&uuid(4));
+    assert_eq!(count_calls(&world, "restore"), 2, "n2 must have tried first");
+    job.assert_no_step_lost();
+
+    world.cluster.wait_more_lines("ticks", 3);
+    job.cancel();
+    let ticks: Vec<usize> = world.cluster.read("ticks").lines().map(|tick| tick.parse().unwrap()).collect();
+    assert_safe_eq!(ticks, (1..=ticks.len()).collect::<Vec<_>>());
+}
+
+#[test]
 fn a_checkpoint_from_before_the_gpus_were_found_is_restored() {
     let world = World::up(&[("n1", "gres = \"gpu:1\"", gpu("A100", 128, 0, 1))], "", "find_gpus = false");
     let job = GpuJob::start(&world, &["--gpus=1"], "i=0; while sleep 0.1; do echo step $((i += 1)) GPU-none; done");

@@ -359,21 +359,17 @@ impl<'a> Mover<'a> {
             }
             self.call("Init", Cuda::init)?;
         }
-        if record.stage == MoveStage::Arriving {
-            // CRIU has left all processes stopped. They are continued while frozen, so that no parent notices.
-            for (job_pid, &host_pid) in &host_pids {
-                if !record.stopped.contains(job_pid) {
-                    ProcessHandle::open(host_pid)?.signal(libc::SIGCONT)?;
-                }
-            }
-        }
-        let pids: Vec<i32> = threads.keys().copied().collect();
-        // The job's other processes run from here on, and may change its private folders.
+        // The job's other processes are about to run, and may change its private folders.
         if !has_own_files(self.dir) {
             handover::forget_whole_dump(self.dir)?;
         }
-        self.hold_and_thaw(&pids, &threads)?;
-        self.restore_programs(&pids, &record)?;
+        let pids: Vec<i32> = threads.keys().copied().collect();
+        if record.stage == MoveStage::Arriving {
+            self.restore_before_others_run(&pids, &threads, &record)?;
+        } else {
+            self.hold_and_thaw(&pids, &threads)?;
+            self.restore_programs(&pids, &record)?;
+        }
         for (group, bytes) in &record.limits {
             // The group of a step may have been removed.
             if let Err(error) = self.cgroups.lower_memory(&Linux, group, *bytes) {
@@ -381,6 +377,25 @@ impl<'a> Mover<'a> {
             }
         }
         fs::remove_file(record_file(self.dir))
+    }
+
+    /// Puts the programs of a frozen job that CRIU has left stopped on their GPUs, and only then continues its other
+    /// processes. After a failure the job is frozen and has done no work, so its checkpoint still holds all of it.
+    fn restore_before_others_run(&self, pids: &[i32], threads: &RestoreThreads, record: &MoveRecord) -> io::Result<()> {
+        for &pid in pids {
+            ProcessHandle::open(pid)?.signal(libc::SIGCONT)?;
+        }
+        let restored = self.hold_and_thaw(pids, threads).and_then(|()| self.restore_programs(pids, record));
+        let frozen = self.cgroups.freeze_and_wait(&Linux, &self.spec.cgroup());
+        restored.and(frozen)?;
+        // The processes are continued while frozen, so that no parent notices.
+        for pid in self.members() {
+            let stays_stopped = pid_in_job(pid).is_some_and(|job_pid| record.stopped.contains(&job_pid));
+            if !stays_stopped && !pids.contains(&pid) {
+                ProcessHandle::open(pid)?.signal(libc::SIGCONT)?;
+            }
+        }
+        self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)
     }
 
     /// Copies the memory of the held programs back to the GPUs, and unlocks them. Each may be in another state.

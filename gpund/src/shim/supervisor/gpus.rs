@@ -39,13 +39,19 @@ impl Supervisor<'_> {
         if self.has_ended() {
             return;
         }
-        match child.code_signal() {
+        let (code, signal) = child.code_signal();
+        // A mover that dies releases the threads that it has held, so a restored job may have run.
+        let may_have_run = signal != 0 || deaths > 0;
+        if may_have_run && self.restored.is_some() {
+            self.restore_failure = None;
+        }
+        match (code, signal) {
             (0, 0) => self.complete_gpu_move(),
-            (EXIT_SHORTAGE, 0) if self.restored.is_some() => {
+            (EXIT_SHORTAGE, 0) if self.restored.is_some() && !may_have_run => {
                 self.restored = None;
                 self.fail_start(PrepareError::shortage(self.last_log_line()));
             }
-            (EXIT_SHORTAGE, 0) => self.leave_without_gpus(&self.last_log_line()),
+            (EXIT_SHORTAGE, 0) if self.restored.is_none() => self.leave_without_gpus(&self.last_log_line()),
             (_, 0) => self.fail_gpu_move(self.last_log_line()),
             (_, libc::SIGALRM) => self.fail_gpu_move("the GPU driver did not answer in time".to_owned()),
             _ if !self.is_killed && deaths + 1 < gpu::MOVER_DEATHS_MAX => self.start_gpu_move(deaths + 1),
