@@ -13,6 +13,7 @@ use std::time::Duration;
 use gpun_depot::KEPT_FOR;
 use gpun_depot::attempt::{DepositOutcome, SealedAttempt, TrainingFolder};
 use gpun_depot::client::{is_passing, patiently};
+use gpun_depot::error::DepotError;
 use gpun_depot::training::TRAINING_FOLDER;
 use gpun_proto::pb::DepotOccasion;
 
@@ -21,6 +22,7 @@ pub(crate) use super::errands::was_killed;
 use crate::checkpoint::{self, JobContents, handover};
 use crate::container::data;
 use crate::container::helpers::HelperGroup;
+use crate::launch::error::Shortage;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
@@ -51,6 +53,18 @@ fn attempt_in(dir: &JobDir) -> io::Result<SealedAttempt> {
 
 /// Fetches what a job needs before its container is made: its checkpoint, or the files from which a sealed job starts.
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
+    fetch_and_begin_attempt(dir).map_err(full_depot_as_shortage)
+}
+
+/// Lets a job wait for a depot that has no room to record its attempt. Any other failure counts against its checkpoint.
+fn full_depot_as_shortage(error: io::Error) -> io::Error {
+    match DepotError::from(error) {
+        DepotError::NoRoom(why) => Shortage(format!("the depot has no room: {why}")).into(),
+        other => other.into(),
+    }
+}
+
+fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
     checkpoint::fetch(dir)?;
     let spec = dir.read_launch()?;
     let Some(slot) = spec.slot() else { return Ok(()) };
@@ -264,7 +278,22 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::launch::error::is_shortage;
     use crate::launch::testing;
+
+    #[test]
+    fn a_full_depot_does_not_count_against_a_checkpoint() {
+        let rows = [
+            (DepotError::NoRoom("No space left on device".to_owned()), true),
+            (DepotError::Io(io::ErrorKind::StorageFull.into()), true),
+            (DepotError::Missing("it is missing".to_owned()), false),
+            (DepotError::Invalid("it is damaged".to_owned()), false),
+        ];
+        for (error, expected) in rows {
+            let error = full_depot_as_shortage(error.into());
+            assert_eq!(is_shortage(&error), expected, "{error}");
+        }
+    }
 
     #[test]
     fn a_job_that_was_ended_before_its_start_gets_its_line() {
