@@ -24,7 +24,7 @@ enum Input {
     PastFailure,
 }
 
-/// Gives the inputs to a restarted node with a running job, and counts the failures that its last stream carries.
+/// Passes the inputs to a restarted node with a running job, and counts the failures reported on its last stream.
 fn reported_failures(inputs: &[Input]) -> usize {
     let record =
         Record { wish: Instructions::default(), warning: None, notices: Notices::default(), done: Sent::default() };
