@@ -3,7 +3,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(
-        ["controller", "depot", "gate", "lists", "members", "node", "owner", "queue", "step", "web"]
+        ["as_user", "controller", "depot", "gate", "lists", "members", "node", "owner", "queue", "step", "web"]
             .map(|name| format!("proto/gpunion/v1/{name}.proto")),
         ["proto"],
     )?;

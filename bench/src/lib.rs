@@ -197,6 +197,7 @@ impl Load {
                     script_usage: None,
                     delivered: None,
                     saved_steps: Vec::new(),
+                    gpu_history: None,
                 };
                 let report = JobReport { job: job.id, attempt: job.attempt, event: JobEvent::Ended(ended) };
                 reports.push(Command::Report { node: alloc.node, reports: vec![report] });

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use gpun_compat::text::moment;
+use gpun_compat::{figures::start_within_history, text::moment};
 use gpun_proto::{
     core::{TimeMs, history::AttemptRecord, node::Inventory, settings::PrivateData, view::NodeView},
     pb,
@@ -86,12 +86,7 @@ fn parse_moment(option: &str, text: &str, now_ms: u64) -> anyhow::Result<TimeMs>
 fn default_start(client: &mut BlockingClient, nodes: &[NodeView], until: TimeMs) -> anyhow::Result<TimeMs> {
     let earliest = TimeMs(until.0.saturating_sub(DEFAULT_PERIOD_MS));
     let oldest_record = controller::show_cluster_and_history(client)?.history.oldest;
-    // `None` sorts first, so one node without this time makes the start of the history unknown.
-    let Some(first_watched) = nodes.iter().map(|view| view.node.watched_since).min().flatten() else {
-        return Ok(earliest);
-    };
-    let history_start = oldest_record.map_or(first_watched, |oldest| oldest.min(first_watched));
-    Ok(if history_start < until { history_start.max(earliest) } else { earliest })
+    Ok(start_within_history(earliest..until, nodes.iter().map(|view| &view.node), oldest_record))
 }
 
 /// Writes the picture from `draw` to `path`, if there is one. The path `-` means standard output.

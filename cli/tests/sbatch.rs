@@ -282,6 +282,7 @@ fn wait_gives_the_jobs_exit_code() {
         script_usage: None,
         delivered: None,
         saved_steps: Vec::new(),
+        gpu_history: None,
     };
     let report = JobReport { job: JobId(17), attempt: Attempt(1), event: JobEvent::Ended(ended) };
     controller.apply(Command::Report { node, reports: vec![report] });

@@ -12,7 +12,7 @@ use std::{
 use toml::{Table, Value};
 
 /// Tables that concern only the machine on which they are written.
-const MACHINE_TABLES: [&str; 4] = ["controller", "node", "mail", "depot"];
+const MACHINE_TABLES: [&str; 5] = ["controller", "node", "login", "mail", "depot"];
 
 /// A `gpunion.toml` without its comments and the tables of its machine. It prints as TOML.
 #[derive(Debug, Clone, Default, PartialEq)]

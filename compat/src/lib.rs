@@ -11,6 +11,7 @@
 //! | [`scancel`], [`scontrol`], [`sacctmgr`] | commands that change jobs, nodes and accounts |
 //! | [`scrontab`] | tables of recurring jobs |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
+//! | [`figures`] | what labs and users have used, lent and borrowed in a period |
 //! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
 //! | [`cluster_keys`] | how the `gpunion.toml` of two machines differ |
@@ -35,6 +36,7 @@
 #![recursion_limit = "512"]
 
 pub mod cluster_keys;
+pub mod figures;
 pub mod format;
 mod former;
 pub mod names;

@@ -65,6 +65,33 @@ fn fields_are_options_of_sbatch() {
     }
 }
 
+#[test]
+fn a_sealed_job_keeps_its_options_for_sbatch() {
+    let fields = json!({
+        "script": "#!/bin/sh", "current_working_directory": "/w", "environment": ["A=1"],
+        "workspace": "sync", "container_image": "ubuntu", "env": ".venv", "data": ["~/a", "b:scratch"], "workspace_every": "5m",
+    });
+    let (job, found) = submit::read_with_options(json!({"job": fields}), &CONTEXT, &Warnings::default()).unwrap();
+    let options = "--chdir=/w --workspace=sync --container-image=ubuntu --workspace-every=5m --env=.venv --data=~/a \
+                   --data=b:scratch";
+    assert!(job.spec.is_sealed());
+    assert_eq!(found, words(options));
+
+    // Without `workspace`, the other fields are unknown, whatever their type.
+    let plain = json!({
+        "script": "#!/bin/sh", "current_working_directory": "/w", "environment": ["A=1"],
+        "container_image": "ubuntu", "env": {"A": "1"}, "data": 7,
+    });
+    let (_, found) = submit::read_with_options(json!({"job": plain}), &CONTEXT, &Warnings::default()).unwrap();
+    assert_eq!(found, ["--chdir=/w"]);
+
+    let component = json!({"script": "#!/bin/sh", "current_working_directory": "/w", "environment": ["A=1"]});
+    for (second, is_accepted) in [(json!({"tasks": 1}), true), (json!({"workspace": "sync"}), false)] {
+        let read = submit::read(json!({"jobs": [component, second]}), &CONTEXT, &Warnings::default());
+        assert_eq!(read.is_ok(), is_accepted, "{second}");
+    }
+}
+
 /// Returns the field of a job, with its value, that means the same as an option of `sizes.txt`.
 fn size_field(option: &str) -> (&'static str, Value) {
     let (name, value) = option.split_once('=').unwrap_or_else(|| option.split_at(2));
@@ -131,8 +158,11 @@ fn a_script_of_the_dashboard_has_its_directives() {
     assert_eq!((job.spec.ntasks, job.spec.name.as_str(), job.spec.work_dir.as_str()), (Some(2), "sbatch", "/w/below"));
     assert!(job.environment.starts_with(b"A=1\0B=2\0"));
 
+    assert!(read_script("--workspace=sync --container-image=ubuntu --data=d").unwrap().spec.is_sealed());
+    assert_eq!(read_script("--data=d").unwrap_err(), "--data needs --workspace=sync");
+
     for line in [
-        "--workspace=sync",
+        "--workspace=sync --get-user-env",
         "--container-image=ubuntu",
         "--export-file=/etc/shadow",
         "-F /etc/shadow",

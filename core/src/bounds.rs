@@ -250,14 +250,17 @@ pub fn check_step(spec: &StepSpec) -> Result<(), Refusal> {
 /// The longest text about a job's end that is recorded, in bytes.
 const END_TEXT_MAX: usize = 2048;
 
-/// Truncates the texts in a node's report of an end or of trainings. The runtime or the job may have written any amount
-/// of them.
+/// Truncates the texts and lists in a node's report of an end or of trainings. The runtime or the job may have written
+/// any amount of them.
 pub fn shorten(report: &mut JobReport) {
     if let Some(part) = report.training_mut() {
         part.sanitize();
     }
-    if let JobEvent::Ended(PartEndReport { text, drain, saved_steps, .. }) = &mut report.event {
+    if let JobEvent::Ended(PartEndReport { text, drain, saved_steps, gpu_history, .. }) = &mut report.event {
         saved_steps.truncate(crate::checkpoint::STEPS_MAX);
+        if let Some(history) = gpu_history {
+            history.sanitize();
+        }
         for text in [text, drain].into_iter().flatten() {
             text.truncate(text.floor_char_boundary(END_TEXT_MAX));
         }
@@ -366,6 +369,7 @@ mod tests {
                 script_usage: None,
                 delivered: None,
                 saved_steps: Vec::new(),
+                gpu_history: None,
             };
             let mut report = JobReport { job: JobId(1), attempt: crate::Attempt(1), event: JobEvent::Ended(ended) };
             shorten(&mut report);

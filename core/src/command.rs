@@ -31,7 +31,7 @@ pub use crate::former::command::*;
 /// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older
 /// build could not decode, or would apply differently, needs a new version: that is how the older build knows that it
 /// must stop.
-pub const ENTRY_VERSION: u16 = crate::version::FAST_MOVES;
+pub const ENTRY_VERSION: u16 = crate::version::BROWSER;
 
 /// An entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -350,6 +350,9 @@ pub struct PartEndReport {
     /// The number and the usage of each step in `checkpoint`. Such a step has no [`StepEnded`] in this attempt.
     #[cbor(n(22), default, skip_if = "Vec::is_empty")]
     pub saved_steps: Vec<(u32, crate::task_usage::TaskUsage)>,
+    /// `None` if the part had no GPUs that the node samples.
+    #[n(23)]
+    pub gpu_history: Option<Box<crate::gpu_history::GpuHistory>>,
 }
 
 /// The cause of the end of an attempt on a node.

@@ -75,6 +75,7 @@ mod feature;
 pub mod footprint;
 mod former;
 pub mod gpu;
+pub mod gpu_history;
 pub mod grace;
 pub mod history;
 pub mod id;

@@ -28,6 +28,7 @@ impl Command {
                 report.lower_departure(version);
                 report.lower_task_usage(version);
                 report.lower_step_end(version);
+                report.lower_gpu_history(version);
             }
         }
         if version < version::REQUEST_RULES
@@ -465,6 +466,14 @@ impl JobReport {
         }
     }
 
+    fn lower_gpu_history(&mut self, version: u16) {
+        if version < version::BROWSER
+            && let JobEvent::Ended(ended) = &mut self.event
+        {
+            ended.gpu_history = None;
+        }
+    }
+
     fn lower_task_usage(&mut self, version: u16) {
         if version >= version::REQUEST_RULES {
             return;
@@ -489,6 +498,7 @@ impl JobReport {
         self.lower_task_usage(version);
         self.lower_departure(version);
         self.lower_step_end(version);
+        self.lower_gpu_history(version);
         if version < version::TRAINING {
             self.remove_training_of_end();
         }

@@ -67,6 +67,9 @@ pub struct Run {
     /// [`crate::command::StepEnded::precedes_checkpoint`].
     #[cbor(n(31), default, skip_if = "Vec::is_empty")]
     pub steps_for_checkpoint: Vec<crate::step::Step>,
+    /// The GPU use of parts that have ended, in the order of their ends.
+    #[cbor(n(32), default, skip_if = "Vec::is_empty")]
+    pub gpu_histories: Vec<crate::gpu_history::GpuHistory>,
 }
 
 /// The state of a run on one of its nodes.

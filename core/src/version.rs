@@ -169,6 +169,9 @@ pub const REQUEST_RULES: u16 = 29;
 /// The history states the work that a rollback repeats as an upper bound.
 pub const FAST_MOVES: u16 = 30;
 
+/// A node reports a part's use of its GPUs over time with its end. See [`crate::gpu_history`].
+pub const BROWSER: u16 = 31;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -7,6 +7,7 @@
 mod arrivals;
 mod changes;
 mod departures;
+mod gpu_histories;
 mod graces;
 mod hooks;
 mod projects;
@@ -54,7 +55,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 33] = [
+const FILES: [&str; 34] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -88,6 +89,7 @@ const FILES: [&str; 33] = [
     "entries_v31",
     "entries_v32",
     "entries_v33",
+    "entries_v34",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -352,6 +354,7 @@ fn entries() -> Vec<Entry> {
             script_usage: Some(Box::new(task_usage.clone())),
             delivered: None,
             saved_steps: Vec::new(),
+            gpu_history: None,
         })
     };
     let checkpoint = Checkpoint {
@@ -655,6 +658,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, steps::commands()),
         entry(5002, graces::commands()),
         entry(5002, arrivals::commands()),
+        entry(5002, gpu_histories::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

@@ -13,6 +13,7 @@ mod cron;
 mod depend;
 mod footprint;
 mod golden;
+mod gpu_history;
 mod gpus;
 mod het;
 mod history;

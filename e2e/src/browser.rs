@@ -1,5 +1,7 @@
 //! Drives a headless Chromium through WebDriver. Controls are used by keyboard, which also tests that they can be.
 
+mod audit;
+
 use std::{
     fs,
     os::unix::process::CommandExt,

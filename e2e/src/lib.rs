@@ -16,6 +16,7 @@ mod campus;
 mod clock;
 mod cluster;
 mod controller;
+pub mod dashboard;
 mod disk;
 pub mod gpus;
 mod history;

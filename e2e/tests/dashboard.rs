@@ -6,45 +6,13 @@ use gpun_core::{RequestId, spec::JobSpec};
 use gpun_e2e::{
     Account, Cluster, User, assert_safe, assert_safe_eq,
     browser::Browser,
+    dashboard::{MARKUP, ORIGIN, REST_TOML, assert_markup_is_text, fetch_json, fetch_status, login_link},
     gpus::{World, gpu},
     http::request,
     program, rounds, small_image, submit,
 };
 use gpun_proto::{CONTROLLER_SOCKET, quick::BlockingClient};
 use serde_json::{Value, json};
-
-const ORIGIN: &str = "http://127.0.0.1:6820";
-const REST_TOML: &str = "[controller]\nrest_address = \"127.0.0.1:6820\"\n";
-/// A text that would create an element if a page treated it as HTML.
-const MARKUP: &str = "<img src=x onerror=document.title='run'>";
-
-/// Returns the login link in the output of `gpun web`.
-fn login_link(printed: &str) -> String {
-    printed.lines().find(|line| line.contains("#login=")).expect(printed).trim().to_owned()
-}
-
-/// Sends a request from the page with its login, bypassing its controls. Returns the member `part` of the JavaScript
-/// response, such as `status`.
-fn fetch(browser: &Browser, method: &str, path: &str, part: &str) -> Value {
-    let options =
-        format!("{{method: '{method}', headers: {{'X-Gpunion-Proof': localStorage.getItem('gpunion-proof')}}}}");
-    browser.eval(&format!("fetch('/gpunion/v1/{path}', {options}).then(answer => answer.{part})"))
-}
-
-fn fetch_status(browser: &Browser, method: &str, path: &str) -> Value {
-    fetch(browser, method, path, "status")
-}
-
-fn fetch_json(browser: &Browser, path: &str) -> Value {
-    fetch(browser, "GET", path, "json()")
-}
-
-/// Checks that the page shows [`MARKUP`] as text, and has made no element of it.
-#[track_caller]
-fn assert_markup_is_text(browser: &Browser) {
-    browser.until(&[MARKUP]);
-    assert_safe_eq!(browser.eval("document.querySelectorAll('main img').length"), 0);
-}
 
 /// Returns the hardware of a machine with four GPUs, whose minor numbers begin at `first_minor`.
 fn four_gpus(first_minor: u32, model: &str) -> String {
@@ -81,7 +49,7 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
         (fetch_json(&owner, "machines/n3")["earned"]["priority"] == 2500).then_some(())
     });
     owner.open(&format!("{ORIGIN}/#/jobs/2"));
-    owner.until(&["90%", "GiB"]);
+    view_gpu_history(cluster, &owner);
 
     view_pages_on_phone(&guest);
 
@@ -100,6 +68,29 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
     guest.until(&["You are logged out"]);
     bob.sh("scancel --me");
     cluster.wait_clean();
+
+    // The history outlasts the job, and a restart of the controller.
+    cluster.kill("ctl.pid");
+    cluster.start();
+    owner.open("about:blank");
+    owner.open(&format!("{ORIGIN}/#/jobs/2"));
+    owner.until(&["was cancelled"]);
+    view_gpu_history(cluster, &owner);
+    assert_eq!(owner.errors(), Vec::<String>::new());
+}
+
+/// Checks the charts on the page of Bob's job, whose program keeps its GPUs 90 % busy, and reads a value by keyboard.
+fn view_gpu_history(cluster: &Cluster, browser: &Browser) {
+    const ARROW_LEFT: &str = "\u{e012}";
+    browser.until(&["% busy on average", " on one GPU"]);
+    cluster.wait("a whole step is 90 % busy", || {
+        fetch_json(browser, "jobs/2/gpus")["percent"].as_array()?.contains(&json!(90)).then_some(())
+    });
+    assert_eq!(browser.eval("document.querySelectorAll('.plot canvas').length"), 2);
+    browser.eval("document.querySelector('.plot').focus()");
+    browser.press(ARROW_LEFT);
+    browser.until(&["Utilisation: "]);
+    browser.screenshot("job-gpus");
 }
 
 /// Logs Alice in with her link, and checks that the link does not work a second time in another browser.
@@ -149,6 +140,8 @@ fn view_jobs_of_another_user(world: &World, bob: &Account<'_>, guest: &Browser) 
     for (method, path) in [
         ("POST", "jobs/2/cancel"),
         ("GET", "jobs/2/output"),
+        ("GET", "jobs/2/script"),
+        ("GET", "jobs/2/gpus"),
         ("POST", "jobs/2/notebook"),
         ("POST", "machines/n1/take-back"),
     ] {
@@ -167,7 +160,7 @@ fn take_machine_back(cluster: &Cluster, guest: &Browser, owner: &Browser) {
     assert_eq!(cluster.shown(1, "BatchHost"), "n1");
     owner.open(&login_link(&cluster.sh(User::Root, "gpun web")));
     owner.activate("My machine");
-    owner.until(&["alice", "Running", "physics"]);
+    owner.until(&["alice", "Running", "physics", "Taking it back now would take", " of 2,500"]);
     owner.activate("Take it back now");
     owner.until(&["Taken back", "1 of 1 guest has left"]);
     owner.screenshot("machine");
@@ -180,6 +173,8 @@ fn take_machine_back(cluster: &Cluster, guest: &Browser, owner: &Browser) {
         guest.eval("[...document.querySelectorAll('[data-name=Nodes]')].map(cell => cell.innerText)"),
         json!(["n1", "n2"])
     );
+    guest.until(&["its machine was taken back by the owner;", "Run time saved", "while sleep 0.2; do echo step"]);
+    assert_eq!(guest.eval("document.querySelectorAll('.timeline .stay').length"), 2);
     guest.screenshot("job");
 }
 
@@ -187,7 +182,7 @@ fn take_machine_back(cluster: &Cluster, guest: &Browser, owner: &Browser) {
 fn view_campus_with_failed_gpu(world: &World, guest: &Browser) {
     world.xid("n2", 7, 79);
     guest.activate("Campus");
-    guest.until(&["Taken back", "Lent · 90%", "to bob", "GPU 3: ", "sweep", "Utilisation"]);
+    guest.until(&["Taken back", "Guest 90%", "GiB", "bob", "GPU 3: ", "sweep", "Utilisation"]);
     assert_eq!(guest.eval("document.querySelectorAll('.tile.ill').length"), 1);
     assert_markup_is_text(guest);
     guest.screenshot("campus");
@@ -289,7 +284,7 @@ fn a_sealed_job_that_has_left_the_queue_is_still_shown_with_its_output() {
     browser.activate("My jobs");
     browser.until(&["past", "COMPLETED"]);
     browser.activate("1");
-    browser.until(&["of alice completed at", "result"]);
+    browser.until(&["of alice completed at", "result", "Sealed, on a copy of", "sha256:", "sleep 1; echo result"]);
 
     // The job also counts in the latest of the usage chart's 96 steps.
     assert!(fetch_json(&browser, "usage")["cpus"][95].as_f64().unwrap() > 0.0);
@@ -378,11 +373,12 @@ fn soak_a_long_queue_in_the_browser_and_by_rest() {
     for jobs in [rounds(30, 1000), rounds(300, 10_000)] {
         submit_in_parallel(&cluster, submitted..jobs);
         submitted = jobs;
-        for page in ["campus", "jobs"] {
+        for page in ["campus", "jobs", "campus?q=sweep&sort=-name", "jobs?state=waiting&sort=-id&page=2"] {
             report_page_time(&browser, page, jobs);
         }
         // Leave the dashboard, so that its requests do not disturb the measurement.
         browser.open("about:blank");
         report_rest_listing(&cluster, token.trim(), jobs);
     }
+    crate::dashboard_lists::report_open_dashboards(&cluster, submitted);
 }

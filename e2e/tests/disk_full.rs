@@ -9,7 +9,11 @@ use gpun_core::{
     job::JobState,
     spec::JobSpec,
 };
-use gpun_e2e::{Cluster, Controller, User, assert_safe, assert_safe_eq, submit, wait_until};
+use gpun_e2e::{
+    Cluster, Controller, User, assert_safe, assert_safe_eq,
+    dashboard::{Client, REST_TOML},
+    submit, wait_until,
+};
 use gpun_proto::{decode, encode, pb, quick::CallError};
 
 const ALICE: User = User::Guest(61301);
@@ -158,4 +162,21 @@ fn a_dump_is_not_the_jobs_own_writing_and_is_skipped_without_room() {
     let skipped = cluster.run(ALICE, "gpun", &save);
     assert!(skipped.code == 1 && skipped.err.contains("the node's disk only has room for"), "{skipped:?}");
     assert_safe_eq!(cluster.state(job), "RUNNING");
+}
+
+#[test]
+fn the_owner_is_warned_while_the_vault_is_full_or_nearly_so() {
+    let vault = SmallDisk::new(4);
+    let toml = format!("{REST_TOML}[[node]]\nname = \"n1\"\ncpus = 2\nmem = 2000\n");
+    let cluster = Cluster::up_on(&toml, &format!("vault = {:?}\n", vault.path()));
+    let status = || cluster.sh(User::Root, "gpun status");
+    let resize = |size: &str| cluster.sh(User::Root, &format!("mount -o remount,size={size} {:?}", vault.path()));
+
+    cluster.wait("the vault is full", || status().contains(" is full: it has room for ").then_some(()));
+    let page = Client::log_in(&cluster.sh(User::Root, "gpun web")).get("machines/n1");
+    assert!(page.json["vault_warning"].as_str().unwrap().contains(" is full"), "{}", page.text);
+    resize("1g");
+    cluster.wait("the vault is nearly full", || status().contains(" is nearly full").then_some(()));
+    resize("8g");
+    cluster.wait("the warning ends", || (!status().contains("The vault")).then_some(()));
 }

@@ -9,9 +9,8 @@ use std::{
 
 use gpun_e2e::{
     CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, assert_counted, assert_safe, assert_safe_eq,
-    http::request, program,
+    dashboard::Client, program,
 };
-use serde_json::json;
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -112,7 +111,7 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
     // The lab's root can act as any user there, so neither root nor Alice may learn anything about other nodes.
     for uid in [0, 61001] {
         check_commands_are_confined(&lab, uid, other);
-        check_dashboard_is_confined(&cluster, &lab, uid, other);
+        check_dashboard_is_confined(&lab, uid, other);
         lab.shell(uid, "scontrol update nodename=n1 state=drain reason=x");
     }
     assert_safe_eq!(cluster.state(other), "RUNNING");
@@ -167,18 +166,11 @@ fn check_commands_are_confined(lab: &Lab, uid: u32, other: u32) {
 }
 
 /// Checks that a dashboard login from the lab shows no jobs. Only the lab's root sees a machine, and only its own.
-fn check_dashboard_is_confined(cluster: &Cluster, lab: &Lab, uid: u32, other: u32) {
-    let printed = lab.shell(uid, "gpun web").output;
-    let link = json!({"link": printed.split_once("#login=").unwrap().1.trim()});
-    let cookie_jar = cluster.work().join("jar").display().to_string();
-    let login = request("POST http://127.0.0.1:6820/gpunion/v1/login", &["-c", &cookie_jar], Some(&link)).json;
-    let proof = format!("X-Gpunion-Proof: {}", login["proof"].as_str().unwrap());
-    let credentials = ["-b", &cookie_jar, "-H", &proof];
-
-    let campus = request("GET http://127.0.0.1:6820/gpunion/v1/campus", &credentials, None).json;
-    assert_safe_eq!(campus["queue"]["total"], 0);
-    let statuses = ["jobs", &format!("jobs/{other}"), "machines/n1", "machines/lab"]
-        .map(|path| request(&format!("GET http://127.0.0.1:6820/gpunion/v1/{path}"), &credentials, None).status);
+fn check_dashboard_is_confined(lab: &Lab, uid: u32, other: u32) {
+    let client = Client::log_in(&lab.shell(uid, "gpun web").output);
+    assert_safe_eq!(client.get("campus").json["queue"]["total"], 0);
+    let statuses =
+        ["jobs", &format!("jobs/{other}"), "machines/n1", "machines/lab"].map(|path| client.get(path).status);
     assert_safe_eq!(statuses, [403, 403, 403, if uid == 0 { 200 } else { 403 }]);
 }
 

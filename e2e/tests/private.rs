@@ -2,8 +2,7 @@
 
 use std::net::TcpListener;
 
-use gpun_e2e::{Account, Cluster, User, http::request};
-use serde_json::{Value, json};
+use gpun_e2e::{Account, Cluster, User, dashboard::Client, http::request};
 
 const ALICE: User = User::Guest(61001);
 const BOB: User = User::Guest(61002);
@@ -24,16 +23,8 @@ fn ask_rest(cluster: &Cluster, user: User, port: u16, path: &str) -> String {
     request(&format!("GET http://127.0.0.1:{port}/{path}"), &options, None).text
 }
 
-fn ask_dashboard(cluster: &Cluster, user: User, port: u16, path: &str) -> String {
-    let root = format!("http://127.0.0.1:{port}/gpunion/v1");
-    let output = cluster.sh(user, "gpun web");
-    let link = json!({"link": output.split_once("#login=").unwrap().1.trim()});
-    let answer = request(&format!("POST {root}/login"), &["--include"], Some(&link)).text;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    let cookie = head.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap();
-    let body: Value = serde_json::from_str(body).unwrap();
-    let proof = format!("X-Gpunion-Proof: {}", body["proof"].as_str().unwrap());
-    request(&format!("GET {root}/{path}"), &["--cookie", cookie, "--header", &proof], None).text
+fn ask_dashboard(cluster: &Cluster, user: User, path: &str) -> String {
+    Client::log_in(&cluster.sh(user, "gpun web")).get(path).text
 }
 
 #[test]
@@ -79,7 +70,7 @@ fn a_user_sees_nothing_of_another_users_jobs() {
         assert_eq!(shows, [true, false], "{path}");
     }
     for path in ["campus".to_owned(), format!("jobs/{running}")] {
-        let shows = [BOB, ALICE].map(|user| ask_dashboard(&cluster, user, rest, &path).contains("secret"));
+        let shows = [BOB, ALICE].map(|user| ask_dashboard(&cluster, user, &path).contains("secret"));
         assert_eq!(shows, [true, false], "{path}");
     }
 

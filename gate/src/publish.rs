@@ -34,7 +34,7 @@ impl PublishSocket {
     /// Listens in `folder`. The permissions in `mode` decide who may publish.
     pub fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
         let path = folder.join(GATE_SOCKET);
-        let is_in_use = with_short_path(&path, std::os::unix::net::UnixStream::connect).is_ok();
+        let is_in_use = gpun_proto::gate::is_listening(folder);
         ensure!(!is_in_use, "another proxy is already listening on {}", path.display());
         // A proxy that has ended leaves its socket behind. If that cannot be removed, `bind` reports it.
         let _ = fs::remove_file(&path);

@@ -41,7 +41,7 @@ use crate::{
         app::StateMachine,
         propose::{Proposer, clock_now},
     },
-    network::{http, listeners::Listeners, peers::RaftTransport, ports},
+    network::{http, listeners::Listeners, login_socket, peers::RaftTransport, ports},
     standing,
 };
 
@@ -130,6 +130,9 @@ async fn serve(options: &StartOptions<'_>, app: StateMachine) -> anyhow::Result<
     tasks.spawn(depot.run());
     if let Some(address) = leadership.config.rest.address {
         tasks.spawn(http::serve(listeners.clone(), address, rest_tls));
+    }
+    if let Some(login) = &leadership.config.rest.login {
+        tasks.spawn(login_socket::serve(listeners.clone(), login.clone()));
     }
     for (socket, name) in USER_SOCKETS {
         tasks.spawn(listeners.clone().accept_users(listen_local(dir, name)?, socket));

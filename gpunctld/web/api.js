@@ -16,6 +16,11 @@ export class Unreachable extends Error {}
 const failing = { stream: false, requests: false };
 let lastAnswer = /** @type {number | null} */ (null);
 
+let paceMs = 0;
+
+/** The time between two polls. The controller lengthens it when many dashboards are open. */
+export const pollInterval = () => Math.max(1000, paceMs);
+
 /** Null while a controller answers; else when data last came, if it ever did. */
 export const outage = () => (failing.stream || failing.requests ? { lastAnswer } : null);
 
@@ -40,13 +45,20 @@ async function send(path, signal, body) {
   const proof = localStorage.getItem(PROOF);
   const response = await fetch(`/gpunion/v1/${path}`, {
     method: body ? "POST" : "GET",
-    headers: { ...(proof && { "X-Gpunion-Proof": proof }), ...(body && { "Content-Type": "application/json" }) },
+    headers: {
+      // With this header, oauth2-proxy answers 401 once its session has ended. Other proxies redirect.
+      Accept: "application/json",
+      ...(proof && { "X-Gpunion-Proof": proof }),
+      ...(body && { "Content-Type": "application/json" }),
+    },
+    redirect: "manual",
     body: body && JSON.stringify(body),
     cache: "no-store",
     signal,
   });
+  const hasEnded = response.status === 401 || response.type === "opaqueredirect";
   // Neither a used link nor a late answer to an earlier login ends the present login.
-  if (response.status === 401 && path !== "login" && proof === localStorage.getItem(PROOF)) forget();
+  if (hasEnded && path !== "login" && proof === localStorage.getItem(PROOF)) forget();
   return response;
 }
 
@@ -92,10 +104,10 @@ export async function watched(work) {
   }
 }
 
-/** @param {string} link */
-export async function logIn(link) {
+/** @param {{link: string} | {campus: true}} means */
+export async function logIn(means) {
   /** @type {Login} */
-  const { proof } = await post("login", { link });
+  const { proof } = await post("login", means);
   localStorage.setItem(PROOF, proof);
 }
 
@@ -110,8 +122,11 @@ export async function follow(stop) {
     let fails = true;
     try {
       const response = await send("changes", AbortSignal.any([stop, silence.signal]));
-      const reader = response.ok && response.body?.getReader();
-      while (reader && !(await reader.read()).done) {
+      const reader = response.ok && response.body?.pipeThrough(new TextDecoderStream()).getReader();
+      while (reader) {
+        const { done, value } = await reader.read();
+        if (done) break;
+        paceMs = Number(value.match(/change (\d+)\n$/)?.[1] ?? paceMs);
         clearTimeout(timer);
         timer = wait();
         fails = false;

@@ -1,26 +1,39 @@
 // The page of all nodes, their GPUs and the queue.
 
-/** @import { Campus, Gpu, Node } from "./types.d.ts" */
+/** @import { Campus, Gpu, Me, Node } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
-import { chart } from "./chart.js";
 import { fill, h } from "./dom.js";
-import { count, number } from "./format.js";
-import { jobTable } from "./jobs.js";
-import { card, note, terms } from "./parts.js";
+import { count, number, time } from "./format.js";
+import { jobList } from "./jobs.js";
+import { button, card, note, terms } from "./parts.js";
+import { lastDayCard } from "./usage.js";
 
-const STATES = { free: "Free", lent: "Lent", taken_back: "Taken back", ill: "Faulty", away: "Offline" };
-const USAGE_MS = 60_000;
+// An idle machine is lent too, so that word does not describe a GPU with a job.
+const STATES = { free: "Free", lent: "In use", taken_back: "Taken back", ill: "Faulty", away: "Offline" };
 
 /** @param {Gpu} gpu */
-function tile({ index, kind, state, users, percent, note }) {
-  const busy = state === "lent" && percent !== null ? ` · ${Math.round(percent)}%` : "";
-  const detail = users.length > 0 ? `to ${users.join(", ")}` : kind;
+function memory({ state, memory_mib, memory_used_mib }) {
+  if (memory_mib === null) return "";
+  /** @param {number} mib */
+  const gib = (mib) => number(mib < 10 * 1024 ? mib / 1024 : Math.round(mib / 1024));
+  const isUnused = memory_used_mib === null || (state === "free" && memory_used_mib < 1024);
+  return isUnused ? `${gib(memory_mib)} GiB` : `${gib(memory_used_mib)}/${gib(memory_mib)} GiB`;
+}
+
+/** @param {Gpu} gpu */
+function tile(gpu) {
+  const { index, kind, state, users, has_guest, percent, until, note } = gpu;
+  const word = state === "lent" && has_guest ? "Guest" : STATES[state];
+  const busy = state === "lent" && percent !== null ? ` ${Math.round(percent)}%` : "";
+  const size = memory(gpu);
   return h(
     "li",
     { class: `tile ${state}`, title: [`GPU ${index}`, kind, ...users, note].filter(Boolean).join(", ") },
-    h("b", {}, STATES[state] + busy),
-    h("span", {}, detail),
+    h("b", {}, word + busy),
+    h("span", {}, users.join(", ") || kind),
+    size && h("span", {}, size),
+    until !== null && h("span", { class: "until" }, `${state === "lent" ? "ends by" : "back at"} ${time(until)}`),
   );
 }
 
@@ -52,7 +65,8 @@ function headline({ nodes, queue }) {
     gpus.length > 0
       ? [
           ["GPUs free", `${having("free")} of ${number(gpus.length)}`],
-          ["Lent", having("lent")],
+          ["In use", having("lent")],
+          ["Used by guests", number(gpus.filter((gpu) => gpu.state === "lent" && gpu.has_guest).length)],
           ["Taken back", having("taken_back")],
           ["Faulty or offline", having("ill", "away")],
         ]
@@ -67,22 +81,37 @@ function headline({ nodes, queue }) {
   ]);
 }
 
-/** @returns {Page} */
-export function campusPage() {
-  const [counts, usage, nodes, queue] = [h("div"), h("div"), h("div", { class: "nodes" }), h("div")];
-  let usageRead = 0;
+/** @param {Me} me @returns {Page} */
+export function campusPage(me) {
+  const counts = h("div");
+  const nodes = h("div", { class: "nodes" });
+  const lastDay = lastDayCard();
+  /** @type {Node[]} */
+  let shownNodes = [];
+  /** @param {Campus} campus */
+  function show(campus) {
+    shownNodes = campus.nodes;
+    fill(counts, headline(campus));
+    fill(nodes, ...campus.nodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
+    return campus.queue;
+  }
+  const queue = jobList({ isQueue: true, partitions: me.partitions, load: (query) => get(`campus?${query}`), show });
+  const toQueue = button("Go to the queue", () => {
+    queue.element.scrollIntoView();
+    queue.element.focus();
+  });
   return {
     title: "Campus",
-    content: [counts, card("Nodes", nodes), card("Utilisation over the last day", usage), card("Queue", queue)],
+    content: [
+      h("div", { class: "actions" }, toQueue),
+      counts,
+      card("Nodes", nodes),
+      lastDay.element,
+      card("Queue", queue.element),
+    ],
     async refresh() {
-      /** @type {Campus} */
-      const campus = await get("campus");
-      fill(counts, headline(campus));
-      fill(nodes, ...campus.nodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
-      fill(queue, ...jobTable(campus.queue, { withUser: true, empty: "No jobs are running or waiting." }));
-      if (Date.now() - usageRead < USAGE_MS) return;
-      fill(usage, ...chart(await get("usage")));
-      usageRead = Date.now();
+      await queue.refresh();
+      await lastDay.refresh(shownNodes);
     },
   };
 }

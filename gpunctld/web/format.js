@@ -12,6 +12,13 @@ export const number = (value) => NUMBER.format(value);
 /** @param {number} value @param {string} noun */
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 
+/** @param {number} bytes */
+export function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(units.length - 1, Math.floor(Math.log2(bytes || 1) / 10));
+  return `${number(bytes / 1024 ** power)} ${units[power]}`;
+}
+
 /** @param {number} seconds since 1970 */
 export const clock = (seconds) => CLOCK.format(seconds * 1000);
 
@@ -20,6 +27,14 @@ export function time(seconds) {
   if (seconds === null) return NONE;
   const date = new Date(seconds * 1000);
   return date.toDateString() === new Date().toDateString() ? clock(seconds) : `${DAY.format(date)} ${clock(seconds)}`;
+}
+
+/** Replaces words such as 2026-05-03T14:05:09, which are in UTC, by the reader's time. @param {string} text */
+export function withLocalTimes(text) {
+  return text.replace(/(?<= )\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\b/g, (word) => {
+    const ms = Date.parse(`${word}Z`);
+    return Number.isNaN(ms) ? word : time(ms / 1000);
+  });
 }
 
 /** @param {number} seconds */

@@ -1,23 +1,27 @@
 // The page of one job.
 
-/** @import { JobDetail } from "./types.d.ts" */
+/** @import { JobDetail, JobScript, JobSetup } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
-import { count, duration, NONE, number, time } from "./format.js";
+import { filesCard } from "./files.js";
+import { count, NONE, time } from "./format.js";
+import { gpuCard } from "./gpus.js";
 import { stateBadge, waits } from "./jobs.js";
 import { outputView } from "./output.js";
-import { button, card, field, form, note, outcome, table, terms } from "./parts.js";
+import { button, card, confirmation, failure, field, form, note, outcome, prose, terms } from "./parts.js";
+import { reasonText } from "./reasons.js";
+import { checkpointsCard, staysCard } from "./stays.js";
 
 /** @param {JobDetail} detail */
 function summary({ job, why, comment }) {
   return card(
     job.name,
-    h("div", { class: "lines" }, ...why.map((line) => h("p", {}, line))),
+    h("div", { class: "lines" }, ...why.map((line) => h("p", {}, ...prose(line)))),
     terms("facts", [
       ["State", stateBadge(job)],
       ["User", job.user],
-      waits(job) ? ["Reason", job.reason || NONE] : ["Nodes", job.nodes || NONE],
+      waits(job) ? ["Reason", reasonText(job.reason) || NONE] : ["Nodes", job.nodes || NONE],
       ["Resources", `${count(job.gpus, "GPU")}, ${count(job.cpus, "CPU")}`],
       ["Submitted", time(job.submitted)],
       [waits(job) ? "Expected to start" : "Started", time(job.start)],
@@ -27,34 +31,37 @@ function summary({ job, why, comment }) {
   );
 }
 
-/** @param {JobDetail} detail */
-function places({ gpus, stays, now }) {
-  const use = table(
-    gpus,
-    (gpu) => `${gpu.node}/${gpu.index}`,
-    {
-      Node: (gpu) => gpu.node,
-      GPU: (gpu) => gpu.index,
-      Busy: ({ percent }) =>
-        percent === null
-          ? NONE
-          : h("label", {}, h("progress", { value: percent, max: 100 }), `${Math.round(percent)}%`),
-      Memory: (gpu) => (gpu.memory_mib === null ? NONE : `${number(gpu.memory_mib / 1024)} GiB`),
-    },
-    "The job holds no GPU.",
-  );
-  const moves = table(
-    stays,
-    (stay) => `${stay.nodes}/${stay.start}`,
-    {
-      Nodes: (stay) => stay.nodes,
-      From: (stay) => time(stay.start),
-      Until: (stay) => (stay.end === null ? "now" : time(stay.end)),
-      Duration: (stay) => duration((stay.end ?? now) - stay.start),
-    },
-    "The job has not started.",
-  );
-  return [card("GPU use", use), card("Where it has run", moves)];
+/** @param {JobSetup} setup */
+function setupCard({ folder, is_sealed, image, image_digest, environment, data }) {
+  /** @type {[string, string | null][]} */
+  const facts = [
+    [is_sealed ? "Sealed, on a copy of" : "Folder", folder],
+    ["Image", image ?? "None: it uses the programs of its node"],
+    ["Image's digest", image_digest && `sha256:${image_digest}`],
+    ["Environment", environment],
+    ["Data", data.join(", ")],
+  ];
+  const known = facts.filter(([, value]) => value);
+  return card("What it runs with", h("div", { class: "setup" }, terms("facts", known)));
+}
+
+/** The script never changes, so `load` asks for it only until it has come. @param {string} id */
+function scriptCard(id) {
+  const content = h("div");
+  let isLoaded = false;
+  async function load() {
+    if (isLoaded) return;
+    try {
+      /** @type {JobScript} */
+      const { text, is_cut } = await get(`jobs/${id}/script`);
+      const script = h("pre", { class: "script", tabindex: 0, role: "region", "aria-label": "Script" }, text);
+      fill(content, script, is_cut && note(...prose(`\`scontrol write batch_script ${id}\` gives the rest.`)));
+      isLoaded = true;
+    } catch (error) {
+      fill(content, failure(error));
+    }
+  }
+  return { element: card("Script", content), load };
 }
 
 /** @param {string} id @returns {Page} */
@@ -79,24 +86,11 @@ export function jobPage(id) {
   });
 
   const cancel = action(() => post(`${path}/cancel`).then(() => `Job ${id} is cancelled.`));
-  const dialog = h(
-    "dialog",
-    { "aria-labelledby": "question" },
-    h("h2", { id: "question" }, `Cancel job ${id}?`),
-    h("p", {}, "Its processes end, and it does not continue later."),
-    h(
-      "div",
-      { class: "actions" },
-      button("Keep job", () => dialog.close()),
-      button(
-        "Yes, cancel it",
-        () => {
-          dialog.close();
-          cancel();
-        },
-        "danger",
-      ),
-    ),
+  const dialog = confirmation(
+    `Cancel job ${id}?`,
+    "Its processes end, and it does not continue later.",
+    ["Keep job", "Yes, cancel it"],
+    cancel,
   );
 
   const actions = h(
@@ -108,20 +102,32 @@ export function jobPage(id) {
   );
   const output = outputView(id);
   const outputCard = card("Output", ...output.content);
-  const [top, bottom] = [h("div"), h("div", { class: "columns" })];
+  const gpus = gpuCard(id);
+  const script = scriptCard(id);
+  const files = filesCard(id);
+  const top = h("div");
+  const bottom = h("div", { class: "page" });
+  let wasOver = false;
   return {
     title: `Job ${id}`,
-    content: [top, actions, status, outputCard, bottom, dialog],
+    content: [top, actions, status, outputCard, gpus.element, files, bottom, script.element, dialog],
     async refresh() {
       /** @type {JobDetail} */
       const detail = await get(path);
       fill(top, summary(detail));
-      fill(bottom, ...places(detail));
+      fill(bottom, staysCard(detail), checkpointsCard(detail), setupCard(detail.setup));
+      gpus.update(detail);
       actions.hidden = !detail.is_yours || detail.job.is_over;
       notebook.hidden = !detail.has_notebook;
       outputCard.hidden = !detail.is_yours || (waits(detail.job) && detail.stays.length === 0);
+      if (detail.job.is_over && !wasOver && files.offsetWidth > 0) files.dispatchEvent(new Event("reload"));
+      wasOver = detail.job.is_over;
+      files.hidden = outputCard.hidden;
+      script.element.hidden = !detail.is_yours || !detail.setup.has_script;
+      if (!script.element.hidden) await script.load();
     },
     async poll() {
+      gpus.poll();
       if (!outputCard.hidden) await output.poll();
     },
   };

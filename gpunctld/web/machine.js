@@ -4,7 +4,7 @@
 /** @import { Page } from "./parts.js" */
 import { get, post, watched } from "./api.js";
 import { fill, h } from "./dom.js";
-import { count, number, time } from "./format.js";
+import { count, duration, number, time } from "./format.js";
 import { badge, button, card, code, field, form, note, outcome, table, terms } from "./parts.js";
 
 const STAGES = { running: "Running", leaving: "Being saved", left: "Left; its checkpoint is being sent" };
@@ -22,6 +22,31 @@ function standing({ taken, until, taken_gpus, withheld }) {
       : h("p", {}, badge("Taken back", "taken_back"), ` You took ${what} back at ${time(taken)}.${end}`),
     withheld && note(`Kept back by the policy: ${withheld}`),
   ];
+}
+
+/** Says how long taking the machine back would take, and which guests would lose work. @param {Machine} machine */
+function drainForecast({ drain, guests, vault_warning }) {
+  const lines = [vault_warning && h("p", { class: "error" }, vault_warning)];
+  if (!drain) return lines;
+  const files = drain.files && ` After that, ${drain.files} of the jobs' files would be stored.`;
+  lines.push(
+    h("p", {}, `Taking it back now would take ${drain.is_limit ? "up to" : "about"} ${drain.seconds} s.`, files),
+  );
+  for (const { job, user, slow_save_s } of guests) {
+    if (slow_save_s === null) continue;
+    const problem = `Job ${job} of ${user} needs about ${slow_save_s} s to be saved, which is too long. `;
+    lines.push(
+      note(
+        problem,
+        "To allow more time, run ",
+        code("gpun drain --now"),
+        " with ",
+        code("--grace"),
+        " on the machine.",
+      ),
+    );
+  }
+  return lines;
 }
 
 /** @param {Machine} machine */
@@ -43,12 +68,23 @@ function guestTable({ guests }) {
 
 /** @param {Machine} machine */
 function earnings({ earned }) {
-  if (!earned) return note("The machine's policy names no lab, so lending earns no priority.");
-  return terms("facts", [
-    ["Lab", earned.lab],
-    ["GPU hours lent", number(earned.gpu_hours)],
-    ["Priority", number(earned.priority)],
+  if (!earned) return [note("The machine's policy names no lab, so lending earns no priority.")];
+  if (!earned.has_account) {
+    return [note(`Lending earns nothing: the cluster has no account ${earned.lab}. Ask the operators for one.`)];
+  }
+  const { lab, gpu_hours, half_life_s, priority, priority_max, waiting_priority_max } = earned;
+  const facts = terms("facts", [
+    ["Lab", lab],
+    ["GPU hours lent", number(gpu_hours)],
+    ["Priority earned", `${number(priority)} of ${number(priority_max)}`],
   ]);
+  if (priority_max === 0) return [facts, note("This cluster gives no priority for lending.")];
+  const scale = note(
+    "Each job of the lab gets these points in the queue. The lab that has lent the most gets all of them.",
+    waiting_priority_max > 0 && ` For comparison, waiting earns a job up to ${number(waiting_priority_max)}.`,
+    half_life_s > 0 && ` A lent hour counts half after ${duration(half_life_s)}.`,
+  );
+  return [facts, scale];
 }
 
 /** Counts the guests that have left. The controller lists only those that remain, so this remembers the others. */
@@ -71,7 +107,10 @@ function departures() {
 /** @param {string} name */
 function machineView(name) {
   const path = `machines/${encodeURIComponent(name)}`;
-  const [state, guests, change, earned] = [h("div"), h("div"), h("div"), h("div")];
+  const state = h("div", { class: "page" });
+  const guests = h("div");
+  const change = h("div");
+  const earned = h("div", { class: "page" });
   const progress = h("div", { role: "status" });
   const departed = departures();
 
@@ -111,7 +150,7 @@ function machineView(name) {
   async function refresh() {
     /** @type {Machine} */
     const machine = await get(path);
-    fill(state, ...standing(machine));
+    fill(state, ...standing(machine), ...drainForecast(machine));
     fill(progress, departed(machine));
     fill(guests, guestTable(machine));
     fill(
@@ -119,7 +158,7 @@ function machineView(name) {
       machine.hours_change !== null &&
         note(`The lending hours ${isOutsideHours(machine) ? "begin" : "end"} at ${time(machine.hours_change)}.`),
     );
-    fill(earned, earnings(machine));
+    fill(earned, ...earnings(machine));
     lend.ariaDisabled = String(machine.taken === null);
     const saved = machine.hours.join("\n");
     const isEdited = hours.value !== hours.defaultValue;

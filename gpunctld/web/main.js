@@ -2,15 +2,18 @@
 
 /** @import { Me } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
-import { events, follow, get, isLoggedIn, logIn, logOut, outage, sleep, Unreachable, watched } from "./api.js";
+import { events, follow, get, isLoggedIn, outage, pollInterval, sleep, Unreachable, watched } from "./api.js";
 import { campusPage } from "./campus.js";
 import { fill, h } from "./dom.js";
 import { time } from "./format.js";
 import { jobPage } from "./job.js";
 import { jobsPage } from "./jobs.js";
+import { enter, exit, loginPage } from "./login.js";
 import { machinePage } from "./machine.js";
-import { button, card, code, failure, note, outcome } from "./parts.js";
+import { notebookPage, notebooksPage } from "./notebook.js";
+import { button, code, failure, note, outcome } from "./parts.js";
 import { submitPage } from "./submit.js";
+import { usagePage } from "./usage.js";
 
 const [skip, nav, account, banner, main] = ["skip", "nav", "account", "banner", "main"].map(
   (id) => /** @type {HTMLElement} */ (document.getElementById(id)),
@@ -37,7 +40,7 @@ function setUser(user) {
   account.replaceChildren();
   if (!me) return;
   const { status, action } = outcome();
-  account.append(note(`${me.user ?? "Owner"} on ${me.cluster}`), button("Log out", action(logOut)), status);
+  account.append(note(`${me.user ?? "Owner"} on ${me.cluster}`), button("Log out", action(exit)), status);
 }
 
 /** A hidden tab gives up its stream, because a browser opens only six connections to a server. */
@@ -76,7 +79,7 @@ async function show({ title, content, refresh, poll }) {
         body.hidden = false;
         fill(problem);
       }
-      if (poll && Date.now() - polled >= 1000) {
+      if (poll && Date.now() - polled >= pollInterval()) {
         polled = Date.now();
         await poll();
       }
@@ -88,23 +91,20 @@ async function show({ title, content, refresh, poll }) {
 }
 
 /** @param {string} title @param {unknown} [error] */
-function showLogin(title, error) {
-  const how = h("p", {}, "Run ", code("gpun web"), " on a machine of the cluster, and open the link that it prints.");
-  const back = isLoggedIn() && h("p", {}, h("a", { href: "/" }, "Continue with your present login"));
-  show({
-    title,
-    content: [error ? failure(error) : null, card("To log in", how, note("Each link works once."), back)],
-  });
-}
+const showLogin = (title, error) => show(loginPage(title, error));
 
 /** @param {Me} me @param {string} path @returns {Page} */
 function route(me, path) {
   const job = path.match(/^jobs\/(\d+)$/);
   if (job) return jobPage(job[1]);
-  if (path === "campus") return campusPage();
+  if (path.split("?")[0] === "campus") return campusPage(me);
+  const notebook = path.match(/^notebooks\/(\d+)$/);
+  if (notebook && me.user !== null) return notebookPage(notebook[1]);
+  if (path === "notebooks" && me.user !== null) return notebooksPage();
   if (path === "machine") return machinePage(me);
-  if (path === "jobs" && me.user !== null) return jobsPage();
+  if (path.split("?")[0] === "jobs" && me.user !== null) return jobsPage(me);
   if (path === "submit" && me.user !== null) return submitPage(me);
+  if (path.split("?")[0] === "usage" && me.user !== null) return usagePage(me);
   return { title: "No such page", content: [note("Choose one of the pages above.")] };
 }
 
@@ -128,8 +128,8 @@ async function navigate() {
       history.replaceState(null, "", "/");
       setUser(null);
       main.replaceChildren(note("Logging in…"));
-      await insist(() => logIn(link), left);
     }
+    if (!me) await insist(() => enter(link), left);
     if (!isLoggedIn()) return showLogin("You are not logged in");
     if (!me) setUser(await insist(() => get("me"), left));
   } catch (error) {
@@ -138,10 +138,17 @@ async function navigate() {
   }
   if (!me || left.aborted) return;
   const path = location.hash.slice(2) || (me.user === null ? "machine" : "campus");
-  const section = path === "submit" ? "jobs" : path.split("/")[0];
+  const section = path === "submit" ? "jobs" : path.split(/[/?]/)[0];
   /** @param {string} to @param {string} name */
   const tab = (to, name) => h("a", { href: `#/${to}`, "aria-current": to === section && "page" }, name);
-  fill(nav, tab("campus", "Campus"), me.user !== null && tab("jobs", "My jobs"), tab("machine", "My machine"));
+  fill(
+    nav,
+    tab("campus", "Campus"),
+    me.user !== null && me.has_presets && tab("notebooks", "Notebooks"),
+    me.user !== null && tab("jobs", "My jobs"),
+    me.user !== null && tab("usage", "Usage"),
+    tab("machine", "My machine"),
+  );
   show(route(me, path));
 }
 

@@ -2,13 +2,15 @@
 
 /** @import { Child } from "./dom.js" */
 import { fill, h } from "./dom.js";
+import { withLocalTimes } from "./format.js";
 
 /**
  * @typedef {object} Page
  * @property {string} title
  * @property {Child[]} content
  * @property {() => Promise<void>} [refresh] Called on each change, never twice at once.
- * @property {() => Promise<void>} [poll] Called each second while the page is visible, in turn with `refresh`.
+ * @property {() => Promise<void>} [poll] Called each second while the page is visible, in turn with `refresh`. A
+ * controller with many open dashboards slows this down.
  */
 
 /** @param {string} title @param {Child[]} children */
@@ -19,6 +21,12 @@ export const note = (...children) => h("p", { class: "note" }, ...children);
 
 /** @param {string} text */
 export const code = (text) => h("code", {}, text);
+
+/** Shows what a message has between backticks as code. @param {string} text */
+const withCode = (text) => text.split(/`([^`\n]+)`/).map((part, index) => (index % 2 === 1 ? code(part) : part));
+
+/** Fits sentences that were written for a terminal, with their times in UTC, to a page. @param {string} text */
+export const prose = (text) => withCode(withLocalTimes(text));
 
 /** @param {string} text @param {string} tone a class of style.css */
 export const badge = (text, tone) => h("span", { class: `badge ${tone}` }, text);
@@ -33,14 +41,15 @@ export function terms(kind, pairs) {
  * @param {T[]} rows @param {(row: T) => string | number} key
  * @param {Record<string, (row: T) => Child>} columns by heading
  * @param {string} empty what to say without rows
+ * @param {(name: string) => HTMLElement} heading makes the head of a column
  */
-export function table(rows, key, columns, empty) {
+export function table(rows, key, columns, empty, heading = (name) => h("th", { scope: "col" }, name)) {
   if (rows.length === 0) return note(empty);
   const cells = Object.entries(columns);
   const body = rows.map((row) =>
     h("tr", { "data-key": key(row) }, ...cells.map(([name, cell]) => h("td", { "data-name": name }, cell(row)))),
   );
-  const head = h("tr", {}, ...cells.map(([name]) => h("th", { scope: "col" }, name)));
+  const head = h("tr", {}, ...cells.map(([name]) => heading(name)));
   return h("table", {}, h("thead", {}, head), h("tbody", {}, ...body));
 }
 
@@ -75,8 +84,30 @@ export function form(onsubmit, ...children) {
   return element;
 }
 
+/**
+ * A dialog that asks before a step that cannot be undone.
+ * @param {string} question @param {string} consequence @param {[string, string]} answers no and yes
+ * @param {() => void} proceed
+ */
+export function confirmation(question, consequence, [no, yes], proceed) {
+  const dialog = h("dialog", { "aria-labelledby": "question" });
+  const confirm = () => {
+    dialog.close();
+    proceed();
+  };
+  const buttons = [button(no, () => dialog.close()), button(yes, confirm, "danger")];
+  dialog.append(
+    h("h2", { id: "question" }, question),
+    h("p", {}, consequence),
+    h("div", { class: "actions" }, ...buttons),
+  );
+  return dialog;
+}
+
 /** @param {unknown} error */
-export const failure = (error) => h("p", { class: "error" }, error instanceof Error ? error.message : String(error));
+export function failure(error) {
+  return h("p", { class: "error" }, ...withCode(error instanceof Error ? error.message : String(error)));
+}
 
 /** A place for the results of actions, and `action`, which makes a handler that shows its result or error there. */
 export function outcome() {

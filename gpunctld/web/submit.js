@@ -1,19 +1,50 @@
 // The form that makes a batch script and submits it.
 
-/** @import { Me } from "./types.d.ts" */
+/** @import { Me, Submission, Submitted } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
-import { post } from "./api.js";
+import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";
-import { button, card, field, form, note, outcome } from "./parts.js";
+import { time } from "./format.js";
+import { button, card, code, failure, field, form, note, outcome, prose } from "./parts.js";
 
 /** In a directive, unlike in a shell, a backslash escapes inside of single quotes too. @param {string} value */
 const quote = (value) => `'${value.replace(/['\\]/g, "\\$&")}'`;
 
 /** @param {string} value */
-const word = (value) => (/^[\w.:-]*$/.test(value) ? value : quote(value));
+const word = (value) => (/^[\w./:~-]*$/.test(value) ? value : quote(value));
 
 /** @param {string} value */
 const option = (value, name = value) => h("option", { value }, name);
+
+/** @param {string} prefix @param {[string, string | number | false][]} options those without a value are left out */
+const directives = (prefix, options) => options.flatMap(([key, value]) => (value ? `${prefix} --${key}=${value}` : []));
+
+const ANY_LAB = "Any lab's machine";
+
+/** @param {Submission} submission */
+const isSending = ({ job, error }) => job === null && error === null;
+
+/** @param {Submission} submission */
+function progress({ job, error, warnings }) {
+  if (error !== null) return [failure(error)];
+  if (job === null) return [note("Its files are being sent. This goes on if you close the page.")];
+  const link = h("a", { href: `#/jobs/${job}` }, `Job ${job}`);
+  return [h("p", {}, link, " is submitted."), ...warnings.map((line) => note(...prose(`Warning: ${line}`)))];
+}
+
+/** @param {Submission} submission */
+function submissionItem(submission) {
+  const title = h("h3", {}, `${time(submission.since)} from `, code(submission.folder));
+  return h("div", { "data-key": submission.number }, title, ...progress(submission));
+}
+
+/** Says how the form follows advice that names an option of sbatch. @param {unknown} error @returns {never} */
+function adviseSealing(error) {
+  if (error instanceof Error && error.message.includes("--workspace=sync")) {
+    error.message += `. In this form, choose “${ANY_LAB}” under “Runs on”.`;
+  }
+  throw error;
+}
 
 /** @param {Me} me @returns {Page} */
 export function submitPage(me) {
@@ -27,25 +58,82 @@ export function submitPage(me) {
   const limit = h("input", { ...verbatim, value: "1:00:00" });
   const folder = h("input", { ...verbatim, value: me.home, required: true });
   const commands = h("textarea", { ...verbatim, rows: 7, required: true });
+  const place = h("select", {}, option("", "Machines that have my home"), option("sync", ANY_LAB));
+  const image = h("input", verbatim);
+  const environment = h("input", verbatim);
+  const data = h("textarea", { ...verbatim, rows: 2 });
+  const project = h(
+    "div",
+    { class: "project", hidden: true },
+    note("The job gets a copy of its folder, and its results come back there. The machine's owner can read both."),
+    field("Image", image, "Such as pytorch/pytorch. Empty: the cluster's default."),
+    field("Environment", environment, "The folder of a conda, uv or venv environment, such as .venv."),
+    field("Data", data, "Other folders that the job reads, one on each line, such as ~/datasets/digits."),
+  );
+  place.oninput = () => {
+    project.hidden = !place.value;
+    // A home cannot be copied as a whole.
+    if (place.value && folder.value === me.home) folder.value = `${me.home}/projects/my-project`;
+  };
 
   function script() {
-    const options = {
-      "job-name": name.value && quote(name.value),
-      partition: word(partition.value),
-      gres: gpus.valueAsNumber > 0 && word(["gpu", kind.value, gpus.valueAsNumber].filter(Boolean).join(":")),
-      "cpus-per-task": cpus.valueAsNumber,
-      mem: word(memory.value.trim()),
-      time: word(limit.value.trim()),
-    };
-    const directives = Object.entries(options).flatMap(([key, value]) => (value ? `#SBATCH --${key}=${value}` : []));
-    return ["#!/bin/bash -l", ...directives, "", commands.value, ""].join("\n");
+    const resources = directives("#SBATCH", [
+      ["job-name", name.value && quote(name.value)],
+      ["partition", word(partition.value)],
+      ["gres", gpus.valueAsNumber > 0 && word(["gpu", kind.value, gpus.valueAsNumber].filter(Boolean).join(":"))],
+      ["cpus-per-task", cpus.valueAsNumber],
+      ["mem", word(memory.value.trim())],
+      ["time", word(limit.value.trim())],
+    ]);
+    const sealing = directives("#GPUN", [
+      ["workspace", place.value],
+      ["container-image", word(image.value.trim())],
+      ["env", word(environment.value.trim())],
+      ...data.value.split("\n").map((line) => /** @type {[string, string]} */ (["data", word(line.trim())])),
+    ]);
+    // A login shell would replace the PATH of a sealed job's image and environment.
+    const shell = place.value ? "#!/bin/bash" : "#!/bin/bash -l";
+    const lines = commands.value.split("\n");
+    const first = lines[0].startsWith("#!") ? lines.shift() : shell;
+    return [first, ...resources, ...(place.value ? sealing : []), "", ...lines, ""].join("\n");
   }
 
   const { status, action } = outcome();
+  const history = h("div", { class: "project" });
+  const recent = card("Recent submissions", history);
+  /** The number of the submission whose outcome the form is waiting for. @type {number | null} */
+  let awaited = null;
+  let isCurrent = false;
+
+  /** Asks for the submissions only while one of them can change. */
+  async function update() {
+    if (isCurrent && awaited === null) return;
+    const asked = awaited;
+    /** @type {Submission[]} */
+    const submissions = await get("submissions");
+    isCurrent = !submissions.some(isSending);
+    recent.hidden = submissions.length === 0;
+    fill(history, ...submissions.map(submissionItem));
+    if (asked !== null) follow(submissions.find((each) => each.number === asked));
+  }
+
+  /** @param {Submission | undefined} submission */
+  function follow(submission) {
+    if (!submission || !isSending(submission)) awaited = null;
+    if (!submission) {
+      fill(status, failure("The controller has changed. Look in “My jobs” before you submit the job again."));
+    } else if (submission.job !== null && submission.warnings.length === 0 && status.isConnected) {
+      location.hash = `#/jobs/${submission.job}`;
+    } else fill(status, ...progress(submission));
+  }
+
   const submit = action(async () => {
-    /** @type {{id: number}} */
-    const { id } = await post("jobs", { script: script(), directory: folder.value });
-    location.hash = `#/jobs/${id}`;
+    if (awaited !== null) throw new Error("The last job's files are still being sent.");
+    const request = post("jobs", { script: script(), directory: folder.value });
+    /** @type {Submitted} */
+    const { id, submission } = await (place.value ? request : request.catch(adviseSealing));
+    awaited = submission;
+    if (id !== null) location.hash = `#/jobs/${id}`;
   });
   const fields = form(
     submit,
@@ -60,7 +148,9 @@ export function submitPage(me) {
       field("Memory", memory, "Such as 16G. Empty: the default."),
     ),
     field("Time limit", limit, "Hours:minutes:seconds, or days-hours."),
+    field("Runs on", place, "A lent machine may not have your home."),
     field("Folder", folder, "The job starts and writes its output here."),
+    project,
     field("Commands", commands),
     h("div", { class: "actions" }, button("Submit job", null, "primary")),
     status,
@@ -68,5 +158,6 @@ export function submitPage(me) {
   const preview = h("pre", {}, script());
   fields.oninput = () => fill(preview, script());
   const result = card("Script", note("To submit it from a shell, save it and give it to sbatch."), preview);
-  return { title: "New job", content: [h("div", { class: "columns" }, card("What to run", fields), result)] };
+  const columns = h("div", { class: "columns" }, card("What to run", fields), result);
+  return { title: "New job", content: [columns, recent], refresh: update, poll: update };
 }

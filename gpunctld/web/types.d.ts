@@ -10,7 +10,7 @@ export type Failure = {
 error: string, };
 
 /**
- * The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 5 s.
+ * The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 10 s.
  */
 export type Me = { cluster: string,
 /**
@@ -28,7 +28,7 @@ partitions: Array<string>,
 /**
  * The values of KIND in `--gres=gpu:KIND:1`.
  */
-gpu_kinds: Array<string>, };
+gpu_kinds: Array<string>, has_presets: boolean, };
 
 /**
  * A job, as one row of a table shows it.
@@ -60,13 +60,47 @@ start: number | null,
 end: number | null, };
 
 /**
- * A table of jobs. `GET jobs` lists the caller's, the newest first and those that have ended last.
+ * A page of a list of jobs. `GET jobs` lists the caller's. It and `GET campus` take the filters `q`, `state`, `user`,
+ * `partition` and `array`, and `sort` and `page`. Each task of an array counts as a job.
  */
 export type Jobs = { now: number, running: number, waiting: number,
 /**
- * The count includes jobs beyond the 200 that fit into `jobs`.
+ * Like `running` and `waiting`, this ignores the filters.
  */
-total: number, jobs: Array<Job>, };
+total: number,
+/**
+ * The jobs that match the filters, on all pages.
+ */
+matching: number,
+/**
+ * Pages are counted from 1.
+ */
+page: number, pages: number, jobs: Array<Job>,
+/**
+ * One element for each row of `jobs` that stands for several tasks.
+ */
+arrays: Array<ArrayTasks>,
+/**
+ * One message for each invalid value in the query. Such a value is ignored.
+ */
+problems: Array<string>, };
+
+/**
+ * The tasks of an array that one row of a table stands for. Only those that match the filters count.
+ */
+export type ArrayTasks = {
+/**
+ * The id of the job in that row.
+ */
+job: number, array: number,
+/**
+ * The tasks have several records, which `?array=ID` lists one by one.
+ */
+is_folded: boolean, running: number, waiting: number, ended: number,
+/**
+ * The part of `ended` that has failed.
+ */
+failed: number, };
 
 export type GpuState = "free" | "lent" | "taken_back" | "ill" | "away";
 
@@ -76,9 +110,17 @@ export type Gpu = { index: number, kind: string, state: GpuState,
  */
 users: Array<string>,
 /**
+ * One of those jobs is not of the lab that owns the machine.
+ */
+has_guest: boolean,
+/**
  * The utilisation, if the node reports it.
  */
-percent: number | null,
+percent: number | null, memory_mib: number | null, memory_used_mib: number | null,
+/**
+ * When its jobs reach their time limits, or when its owner lends it again, if that is known.
+ */
+until: number | null,
 /**
  * Why the GPU is taken back, faulty or offline.
  */
@@ -99,7 +141,7 @@ note: string, lab: string | null, cpus: number, cpus_taken: number, gpus: Array<
  */
 export type Campus = { nodes: Array<Node>,
 /**
- * Everybody's unfinished jobs. Those that wait come first, in the order of the queue.
+ * Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
  */
 queue: Jobs, };
 
@@ -107,12 +149,20 @@ queue: Jobs, };
  * The answer to `GET usage`: the mean number of GPUs and CPUs that jobs held in each step of the last day. It changes
  * once a minute.
  */
-export type Usage = { start: number, step: number, gpus: Array<number>, cpus: Array<number>, gpus_total: number, cpus_total: number, };
+export type Usage = { start: number, step: number, gpus: Array<number>, cpus: Array<number>,
+/**
+ * The most GPUs that jobs held at one time in each step.
+ */
+gpu_peaks: Array<number>, cpu_peaks: Array<number>, gpus_total: number, cpus_total: number, };
 
 /**
  * The nodes and the time of one attempt of a job.
  */
-export type Stay = { nodes: string, start: number, end: number | null, };
+export type Stay = { nodes: string, start: number, end: number | null,
+/**
+ * Why the job left these nodes, and how much work that cost. It may be empty.
+ */
+note: string, };
 
 /**
  * A GPU that a job holds.
@@ -126,15 +176,63 @@ export type JobDetail = { now: number, job: Job, comment: string,
 /**
  * The lines of `gpun why`.
  */
-why: Array<string>,
+why: Array<string>, setup: JobSetup,
 /**
  * The oldest is first.
  */
-stays: Array<Stay>, gpus: Array<JobGpu>,
+stays: Array<Stay>, checkpoints: Array<KeptCheckpoint>, training_step: number | null, has_had_gpus: boolean, gpus: Array<JobGpu>,
 /**
  * The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
  */
 is_yours: boolean, has_notebook: boolean, };
+
+/**
+ * What a job runs with.
+ */
+export type JobSetup = { folder: string, is_sealed: boolean, has_script: boolean,
+/**
+ * The image as the user named it.
+ */
+image: string | null,
+/**
+ * The SHA-256 to which that name was resolved, in hexadecimal.
+ */
+image_digest: string | null, environment: string | null, data: Array<string>, };
+
+/**
+ * A checkpoint from which a job can continue.
+ */
+export type KeptCheckpoint = { at: number, node: string | null,
+/**
+ * The job's run time until then.
+ */
+ran_s: number, bytes: number, };
+
+/**
+ * The answer to `GET jobs/ID/script`.
+ */
+export type JobScript = { text: string,
+/**
+ * The text is only the beginning of the script.
+ */
+is_cut: boolean, };
+
+/**
+ * The answer to `GET jobs/ID/gpus`. Each value holds from its time until the next, and null means that it is unknown.
+ */
+export type GpuTimeline = { times: Array<number>, end: number,
+/**
+ * The mean utilisation of a GPU.
+ */
+percent: Array<number | null>,
+/**
+ * The most memory that the job had on one GPU.
+ */
+memory_mib: Array<number | null>,
+/**
+ * If the job had more nodes than are measured, this is the number of those that are.
+ */
+measured_nodes: number | null, };
 
 /**
  * The answer to `GET jobs/ID/output`: the last 64 KiB of the output. With `?from=`, it is up to 64 KiB from that byte
@@ -147,12 +245,45 @@ export type GuestStage = "running" | "leaving" | "left";
 /**
  * A job on an owner's machine.
  */
-export type Guest = { job: number, user: string, since: number | null, cpus: number, gpus: number, stage: GuestStage, };
+export type Guest = { job: number, user: string, since: number | null, cpus: number, gpus: number, stage: GuestStage,
+/**
+ * The seconds that saving the job would take, if that is more than the owner's button allows.
+ */
+slow_save_s: number | null, };
 
 /**
  * The GPU time that a lab has lent, and the priority that this adds to its jobs.
  */
-export type Earned = { lab: string, gpu_hours: number, priority: number, };
+export type Earned = { lab: string,
+/**
+ * Without an account of its name, the lab earns nothing.
+ */
+has_account: boolean,
+/**
+ * The hours count half after `half_life_s`, unless that is 0.
+ */
+gpu_hours: number, half_life_s: number, priority: number,
+/**
+ * The priority that the lab gets which has lent the most.
+ */
+priority_max: number,
+/**
+ * The most priority that a job gets by waiting, for comparison.
+ */
+waiting_priority_max: number, };
+
+/**
+ * How long it would take until a machine is free, if its owner took it back now.
+ */
+export type DrainForecast = { seconds: number,
+/**
+ * The time is the longest that it can take.
+ */
+is_limit: boolean,
+/**
+ * The size of the jobs' files that would be stored afterwards, unless it is small.
+ */
+files: string | null, };
 
 /**
  * The answer to `GET machines/NAME`, and to a `POST` to `take-back`, `lend` or `hours` (with `{hours}`) below it.
@@ -185,7 +316,72 @@ hours_change: number | null,
 /**
  * This is missing if the policy names no lab.
  */
-earned: Earned | null, };
+earned: Earned | null,
+/**
+ * This is missing if no job would delay a drain, and while one is saving jobs.
+ */
+drain: DrainForecast | null,
+/**
+ * This is empty unless the vault is full or nearly so.
+ */
+vault_warning: string, };
+
+/**
+ * One row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
+ */
+export type LabUsage = { name: string,
+/**
+ * The GPUs of the lab's machines. This is null in a partial report.
+ */
+owned: number | null,
+/**
+ * The fraction of the period in which jobs had those GPUs.
+ */
+utilisation: number | null, used_hours: number, lent_hours: number, borrowed_hours: number, started: number, median_wait_s: number | null, moves: number, lost_hours: number, };
+
+/**
+ * The time of one user's jobs in one lab.
+ */
+export type UserUsage = { user: string, lab: string, used_hours: number, borrowed_hours: number, };
+
+/**
+ * The sums of the jobs' records over a period.
+ */
+export type PeriodUsage = { from: number, until: number,
+/**
+ * This is GPU or CPU.
+ */
+unit: string,
+/**
+ * Some data is private, so the sums lack what the caller may not see.
+ */
+is_partial: boolean, labs: Array<LabUsage>, total: LabUsage,
+/**
+ * The user who has used the most is first.
+ */
+users: Array<UserUsage>,
+/**
+ * The mean number of GPUs in use, in equal parts of the period.
+ */
+in_use: Array<number>, };
+
+/**
+ * A budget as it stands now.
+ */
+export type Budget = {
+/**
+ * Whose it is, such as `account physics`.
+ */
+owner: string,
+/**
+ * What it counts, such as `GPU hours`.
+ */
+unit: string, size_hours: number, used_hours: number, };
+
+/**
+ * The answer to `GET report?period=NAME`, with day, week, month, quarter or year, or to `GET report?from=&until=`.
+ */
+export type Report = { usage: PeriodUsage, budgets: Array<Budget>, are_budgets_enforced: boolean, };
 
 /**
  * The answer to `POST login` with `{link}`, which is the part of `gpun web`'s link after `#login=`. `POST logout` ends
@@ -194,9 +390,78 @@ earned: Earned | null, };
 export type Login = { proof: string, };
 
 /**
+ * The answer to `GET login`, which needs no login.
+ */
+export type LoginStatus = { is_logged_in: boolean,
+/**
+ * The person whom the site's proxy names, and whom `POST login` with `{campus: true}` logs in.
+ */
+person: string | null,
+/**
+ * The address that ends that person's session at the proxy.
+ */
+logout_url: string | null, };
+
+/**
  * The answer to `POST jobs` with `{script, directory}`, which submits as `sbatch` does.
  */
-export type Submitted = { id: number, };
+export type Submitted = {
+/**
+ * This is null for a sealed job, whose files are sent first.
+ */
+id: number | null,
+/**
+ * For a sealed job, this is its number in `GET submissions`.
+ */
+submission: number | null, };
+
+/**
+ * A sealed job of the form. `GET submissions` lists the caller's of the last day, newest first.
+ */
+export type Submission = { number: number, folder: string, since: number,
+/**
+ * This and `error` are null while the folders are being sent.
+ */
+job: number | null, error: string | null, warnings: Array<string>, };
+
+/**
+ * A file or a folder of a job.
+ */
+export type JobFile = {
+/**
+ * The path is relative to the job's working folder.
+ */
+path: string,
+/**
+ * This is null for a folder.
+ */
+bytes: number | null, changed: number,
+/**
+ * It was last changed between the job's start and its end.
+ */
+is_from_run: boolean, };
+
+/**
+ * The answer to `GET jobs/ID/files?folder=PATH`. Each of the two lists has at most 200 entries.
+ */
+export type JobFiles = { work_dir: string,
+/**
+ * The user's files and folders in that folder, newest first.
+ */
+entries: Array<JobFile>, entry_count: number,
+/**
+ * The files that are in the depot and not at home.
+ */
+waiting: Array<JobFile>, waiting_count: number, notes: Array<string>, };
+
+/**
+ * The answer to `POST jobs/ID/download` with `{path, is_in_depot, is_archive}`.
+ */
+export type Download = {
+/**
+ * The link works once, within a minute.
+ */
+link: string, };
 
 /**
  * The answer to `POST jobs/ID/extend` with `{seconds}`.
@@ -211,3 +476,41 @@ export type Notebook = {
  * The link works once.
  */
 link: string, };
+
+/**
+ * A kind of notebook. A value that is null is left to the cluster's defaults.
+ */
+export type OfferedPreset = { name: string, app: string, image: string, gpus: number, gpu_kind: string | null, cpus: number | null, memory_mib: number | null, time_limit_s: number | null, };
+
+/**
+ * The answer to `GET presets`. `POST notebooks` with `{preset, project}` starts one, and answers as `POST jobs` does.
+ */
+export type Presets = { presets: Array<OfferedPreset>,
+/**
+ * The folders in the caller's `~/projects`.
+ */
+projects: Array<string>, };
+
+export type NotebookStage = "downloading" | "fetching" | "waiting" | "starting" | "ready" | "leaving" | "asleep" | "ending" | "ended";
+
+/**
+ * The part of an image that the depot has.
+ */
+export type ImageDownload = { share: number,
+/**
+ * The two sizes, such as `1.2 GiB of 4.0 GiB`.
+ */
+sizes: string,
+/**
+ * This is empty unless something delays the download.
+ */
+problem: string, };
+
+/**
+ * The answer to `GET notebooks/ID`, and a row of `GET notebooks`, which lists the caller's that have not ended.
+ */
+export type NotebookSession = { id: number, project: string, app: string, stage: NotebookStage, expected_start: number | null,
+/**
+ * The list leaves this out.
+ */
+download: ImageDownload | null, };

@@ -1,5 +1,5 @@
-//! Measures the sizes of the node's folder and of its cache for the machine's owner. They hold very many files, so this
-//! is done seldom, and in the background.
+//! Measures the sizes of the node's folder and of its cache, and the room in the vault, for the machine's owner. The
+//! folders hold very many files and a file server may hang, so this is done seldom, and in the background.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};

@@ -642,6 +642,7 @@ pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> PartEndRep
         script_usage: exit.tasks.as_ref().and_then(|tasks| tasks.script).map(|counters| Box::new(counters.report(0))),
         delivered: Some(delivered(exit, done)),
         saved_steps: exit.tasks.as_ref().map(|tasks| tasks.report_saved_steps()).unwrap_or_default(),
+        gpu_history: exit.gpu_history.as_ref().map(|recorder| Box::new(recorder.report())),
     }
 }
 

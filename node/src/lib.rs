@@ -14,6 +14,7 @@ mod epilog_tests;
 #[cfg(test)]
 mod failure_tests;
 mod former;
+pub mod gpu_history;
 pub mod idle;
 pub mod ledger;
 pub mod memory;

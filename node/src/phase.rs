@@ -9,6 +9,7 @@ use crate::training::TrainingStatus;
 /// How far a launch has come. It only moves down this list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[allow(clippy::large_enum_variant, reason = "a node has only one for each attempt")]
 pub enum Phase {
     /// The container is being created.
     Creating,
@@ -63,6 +64,8 @@ pub struct ExitRecord {
     /// The usage of the script and of saved steps, each by itself. `usage` covers the whole attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<Box<crate::usage::TasksAtEnd>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_history: Option<Box<crate::gpu_history::GpuRecorder>>,
 }
 
 impl ExitRecord {
@@ -83,6 +86,7 @@ impl ExitRecord {
             leaving: None,
             training: None,
             tasks: None,
+            gpu_history: None,
         }
     }
 }

@@ -20,6 +20,8 @@ use crate::{
 
 /// The first byte of [`Opening::PassedOn`]. Those of an [`Errand`] are lower.
 const PASSED_ON: u8 = 32;
+/// The only byte of [`Opening::LoginSocket`].
+const LOGIN_SOCKET: u8 = 33;
 
 /// The sockets that users have in the cluster's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,12 +90,15 @@ pub enum Opening {
     Errand(Errand),
     /// Controllers use this form among themselves once all of them read version 23.
     PassedOn(UserSocket, Caller),
+    /// A controller passes on HTTP from the site's login proxy. A version without `[login]` closes the connection.
+    LoginSocket,
 }
 
 impl Opening {
     fn to_bytes(&self) -> Vec<u8> {
         match self {
             Self::Errand(errand) => errand.to_bytes(),
+            Self::LoginSocket => vec![LOGIN_SOCKET],
             Self::PassedOn(socket, caller) => {
                 // The length fits in one byte, because a machine's name has at most 64 bytes.
                 let caller = encode(caller);
@@ -104,6 +109,9 @@ impl Opening {
 
     async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = from.read_u8().await?;
+        if kind == LOGIN_SOCKET {
+            return Ok(Self::LoginSocket);
+        }
         if kind != PASSED_ON {
             return Errand::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
         }

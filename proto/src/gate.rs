@@ -19,6 +19,11 @@ pub fn notebook_name(job_id: u32) -> String {
     format!("lab{job_id}")
 }
 
+/// Returns whether a proxy listens in `folder`.
+pub fn is_listening(folder: &Path) -> bool {
+    with_short_path(&folder.join(GATE_SOCKET), UnixStream::connect).is_ok()
+}
+
 /// Sends a request to the proxy that listens in `folder`. Returns `None` if none does. A refusal is returned as an
 /// error.
 pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {

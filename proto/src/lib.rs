@@ -39,6 +39,7 @@ pub mod log;
 pub mod meter;
 pub mod mountinfo;
 pub mod outbox;
+mod owner;
 pub mod peers;
 pub mod pieces;
 pub mod quick;
@@ -96,6 +97,9 @@ pub const DEPOT_SOCKET: &str = "depot.sock";
 
 /// The Unix socket of the REST interface, below a cluster's folder.
 pub const REST_SOCKET: &str = "rest.sock";
+
+/// The name under which `gpun` does the task of a [`pb::AsUser`].
+pub const AS_USER_PROGRAM: &str = "gpun-as-user";
 
 /// The folder with a sealed job's commands and sockets. It takes the place of the cluster's folder.
 pub const SEALED_DIR: &str = "/opt/gpunion";

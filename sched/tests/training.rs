@@ -59,6 +59,7 @@ fn evicted_job(spec: JobSpec, answer: LeaveAnswer) -> (Cluster, JobId) {
         script_usage: None,
         delivered: None,
         saved_steps: Vec::new(),
+        gpu_history: None,
     };
     cluster.report(job, JobEvent::Ended(end));
     (cluster, job)

@@ -1,9 +1,13 @@
 //! Runs one campus under several policies, the arms of a study, so that their figures can be compared.
 
+use std::collections::BTreeMap;
+
+use gpun_compat::figures::Sequel;
+use gpun_core::moves::Course;
 pub use gpun_sim::campus::Arm;
 use gpun_sim::{
     START,
-    campus::{self, Budgets, Campus, CampusOutcome},
+    campus::{self, Budgets, Campus, CampusOutcome, Restart},
 };
 
 use crate::figures::{Figures, FiguresBuilder, LabFigures};
@@ -55,7 +59,8 @@ impl ArmResult {
                 progress(now as f64 / campus.length as f64)
             });
         let (outcome, losses) = result.map_err(|broken| format!("in the arm {name}, {broken}; please report this"))?;
-        sum.replace_losses(&losses);
+        let restarts: BTreeMap<_, _> = losses.iter().map(|restart| ((restart.job, restart.attempt), restart)).collect();
+        sum.replace_losses(|job, attempt, with_notice| Some(sequel_of(restarts.get(&(job, attempt))?, with_notice)));
         Ok(Self { name, figures: sum.finish(), outcome })
     }
 
@@ -65,4 +70,17 @@ impl ArmResult {
         let busy_ms = self.outcome.computed_ms.saturating_sub(total.lost_ms);
         self.figures.utilisation(&LabFigures { busy_ms, owned: total.owned, ..LabFigures::default() })
     }
+}
+
+/// Returns how a simulated program really continued.
+fn sequel_of(restart: &Restart, with_notice: bool) -> Sequel {
+    let lost_ms = restart.lost();
+    let course = if restart.resumed == 0 {
+        Course::StartsAgain
+    } else if lost_ms == 0 && with_notice {
+        Course::Continues
+    } else {
+        Course::GoesBack
+    };
+    Sequel { course, lost_ms }
 }

@@ -118,8 +118,8 @@ fn install_python_tools(context: &Context) -> Result<PathBuf> {
     Ok(bin)
 }
 
-/// Installs Biome and TypeScript into the cache if their pins have changed, and returns the folder that contains them.
-fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
+/// Installs Biome, TypeScript and axe-core into the cache if their pins have changed. Returns the folder of programs.
+pub fn install_dashboard_tools(context: &Context) -> Result<PathBuf> {
     let source = context.root.join(DASHBOARD_DIR);
     let folder = context.cache.join("dashboard-linters");
     let pins = fs::read(source.join("package-lock.json"))?;

@@ -3,6 +3,7 @@
 //! This crate depends on no other crate of the workspace. It therefore builds in seconds, and a broken crate never
 //! stops the checks that would report it.
 
+mod axe;
 mod borders;
 mod clients;
 mod cluster;

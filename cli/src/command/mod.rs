@@ -1,5 +1,6 @@
 //! Chooses the command from the program's name and arguments. Each command has its own file.
 
+mod as_user;
 pub mod checkpoint;
 mod checkpoints;
 pub mod completion;
@@ -210,6 +211,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
     let program = args.next().unwrap_or_default();
     let program_name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
     let args: Vec<String> = args.collect();
+    if program_name == gpun_proto::AS_USER_PROGRAM {
+        return as_user::run();
+    }
     if let Some(command) = slurm_command(&program_name) {
         return (command.run)(&args);
     }

@@ -1,15 +1,17 @@
 //! `gpun notebook` starts JupyterLab in a job, and prints a link that opens it in a browser.
 
-use std::{io::Write, process::Stdio};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
-use gpun_proto::pb::Publish;
 
 use super::session::{self as session_command, StartOutcome};
 use crate::{
     catalog::examples,
-    job::{session, ssh, web},
+    job::{
+        app::{self, AppStart},
+        session, web,
+    },
     out::Out,
 };
 
@@ -66,9 +68,6 @@ impl NewSessionOptions {
     }
 }
 
-/// A shell script that starts JupyterLab unless it is running, and prints the path of its socket.
-const START_SCRIPT: &str = include_str!("notebook.sh");
-
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let options = args.new_session.to_sbatch_options();
@@ -83,25 +82,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             StartOutcome::NotSubmitted { status } => return Ok(status),
         },
     };
-    let Some(socket) = start_jupyter(job_id)? else { return Ok(1) };
-    let request = Publish { name: gpun_proto::gate::notebook_name(job_id), job_id, target: socket, again: None };
-    args.publishing.publish(&request, out)
-}
-
-/// Runs [`START_SCRIPT`] in the job, and returns the path of JupyterLab's socket. Returns `None` if the script or ssh
-/// has failed; they print their own errors.
-fn start_jupyter(job_id: u32) -> anyhow::Result<Option<String>> {
-    let mut command = ssh::command(job_id, &["-T"])?;
-    command.arg("/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().context(ssh::MISSING_SSH_MESSAGE)?;
-    if let Some(mut input) = child.stdin.take() {
-        // The write fails only if ssh has exited, and then ssh has printed the reason.
-        let _ = input.write_all(START_SCRIPT.as_bytes());
+    match app::start(job_id, "jupyter", &[], Duration::MAX)? {
+        AppStart::Listening(request) => args.publishing.publish(&request, out),
+        AppStart::Missing => bail!(
+            "job {job_id} has no jupyter-lab in its PATH. Install it with: gpun ssh {job_id} pip install --user \
+             jupyterlab\nOr activate an environment that has it, and start a new session."
+        ),
+        AppStart::Failed => Ok(1),
     }
-    let output = child.wait_with_output()?;
-    if !output.status.success() {
-        return Ok(None);
-    }
-    // The shell's start-up files may have printed other lines first.
-    Ok(String::from_utf8_lossy(&output.stdout).lines().last().map(str::to_owned))
 }

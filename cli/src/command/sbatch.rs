@@ -59,7 +59,7 @@ const SESSION_SCRIPT: &str = "while :; do sleep 86400; done";
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
-    match prepare(args) {
+    match prepare(args, None) {
         Ok(Prepared::Show(status)) => status,
         Ok(Prepared::Job(mut job)) => submit_and_report(&mut job),
         Err(error) => allocation::with_error_status(slurm::refuse(&error)),
@@ -69,11 +69,16 @@ pub fn run(args: &[String]) -> u8 {
 /// Submits a session with these options of sbatch, and returns its id. The error is the exit status, after the reason
 /// has been printed.
 pub(super) fn session(options: &[String]) -> Result<u32, u8> {
+    let mut job = prepare_session(options)?;
+    submit(&mut job)
+}
+
+fn prepare_session(options: &[String]) -> Result<Box<BatchJob>, u8> {
     let defaults = ["--job-name=session", "--output=session-%j.out", "--open-mode=append"].map(str::to_owned);
     // `--wrap` comes before the user's words. One that is not an option would be taken for a script, and all that
     // follows it for the script's arguments.
     let args = [&defaults[..], &[format!("--wrap={SESSION_SCRIPT}")], options].concat();
-    let mut job = match prepare(&args) {
+    let mut job = match prepare(&args, None) {
         Ok(Prepared::Show(status)) => return Err(status),
         Ok(Prepared::Job(job)) => job,
         Err(error) => return Err(slurm::refuse(&OptionError { text: reword_for_session(&error.text), ..error })),
@@ -91,6 +96,31 @@ pub(super) fn session(options: &[String]) -> Result<u32, u8> {
     // Several tasks could be spread over nodes, and such a job cannot be saved.
     spec.nodes_min = Some(1);
     spec.nodes_max = Some(1);
+    Ok(job)
+}
+
+/// Submits a sealed job of the dashboard or the REST interface from the current folder, and returns its id. The error
+/// is the exit status, after the reason has been printed.
+pub(super) fn submit_sealed(mut request: pb::SealedSubmission) -> Result<u32, u8> {
+    request.options.push("--workspace=sync".to_owned());
+    let mut job = if request.is_session {
+        prepare_session(&request.options)?
+    } else {
+        let script = SentScript { bytes: request.script, ignores_directives: request.ignores_directives };
+        match prepare(&request.options, Some(script)) {
+            Ok(Prepared::Show(status)) => return Err(status),
+            Ok(Prepared::Job(job)) => job,
+            Err(error) => return Err(slurm::refuse(&error)),
+        }
+    };
+    if !request.request_id.is_empty() {
+        job.request.request_id = request.request_id;
+    }
+    // The variables and limits of this process are the controller's, so those of the request replace them.
+    job.variables = login::split(&request.variables);
+    job.submission.has_export = true;
+    job.submission.spec.rlimits = request.rlimits.iter().map(|limit| (limit.resource, limit.soft)).collect();
+    job.submission.spec.args = request.script_args;
     submit(&mut job)
 }
 
@@ -199,8 +229,21 @@ struct Script {
     command: Option<String>,
 }
 
+impl Script {
+    /// Returns a script that has no file.
+    fn unnamed(bytes: Vec<u8>, file: &str) -> Self {
+        Self { bytes, file: file.to_owned(), default_job_name: COMMAND.program.to_owned(), command: None }
+    }
+}
+
+/// A script that has come over HTTP, and takes the place of the command line's.
+struct SentScript {
+    bytes: Vec<u8>,
+    ignores_directives: bool,
+}
+
 /// Reads the command line, the script and its directives, and the files that the options name.
-fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
+fn prepare(args: &[String], sent: Option<SentScript>) -> Result<Prepared, OptionError> {
     // Reading the time zone costs more than all the rest, so UTC is used unless the job has a begin time or deadline.
     let utc = TimeZone::UTC;
     let context = slurm::context(&utc);
@@ -217,13 +260,16 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     {
         return Err(general_error(&format!("{folder} is a folder, not a script: write --env={folder}")));
     }
-    let (script, directives) = match &early_options.wrap {
-        Some(command) => (wrap_script(command), Directives::default()),
-        None => {
-            let script = read_script(line.script.as_deref(), &dir)?;
-            let directives = directive::extract(&script.bytes, &script.file, early_options.ignore_pbs)?;
-            (script, directives)
-        }
+    let ignores_directives = early_options.wrap.is_some() || sent.as_ref().is_some_and(|sent| sent.ignores_directives);
+    let script = match (sent, &early_options.wrap) {
+        (Some(sent), _) => Script::unnamed(sent.bytes, "script"),
+        (None, Some(command)) => wrap_script(command),
+        (None, None) => read_script(line.script.as_deref(), &dir)?,
+    };
+    let directives = if ignores_directives {
+        Directives::default()
+    } else {
+        directive::extract(&script.bytes, &script.file, early_options.ignore_pbs)?
     };
     let resolve = |context: &Context<'_>| {
         sbatch::resolve_with_files(&line, &directives, &slurm::variable, context, Some(&request::read_node_file))
@@ -348,12 +394,7 @@ fn read_script(file: Option<&str>, dir: &Path) -> Result<Script, OptionError> {
         if let Err(error) = io::stdin().lock().read_to_end(&mut bytes) {
             return Err(general_error(&format!("Unable to read the script: {error}")));
         }
-        return Ok(Script {
-            bytes,
-            file: "stdin".to_owned(),
-            default_job_name: COMMAND.program.to_owned(),
-            command: None,
-        });
+        return Ok(Script::unnamed(bytes, "stdin"));
     };
     let path = find_script(file, dir);
     let bytes = match fs::read(&path) {

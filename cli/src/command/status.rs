@@ -238,7 +238,10 @@ fn status_json(cluster: &ClusterView, nodes: &[NodeView], counts: &JobCounts, no
 
 /// Describes how long a drain of a node on this machine would take.
 fn drain_json(answer: &pb::OwnerAnswer) -> Value {
-    json!({ "node": answer.node, "ms": answer.drain_ms, "is_limit": answer.is_drain_ms_a_limit })
+    json!({
+        "node": answer.node, "ms": answer.drain_ms, "is_limit": answer.is_drain_ms_a_limit,
+        "vault_warning": Some(&answer.vault_warning).filter(|warning| !warning.is_empty()),
+    })
 }
 
 fn node_json(view: &NodeView) -> Value {

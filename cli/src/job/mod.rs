@@ -1,6 +1,7 @@
 //! Code that is shared by the commands that submit, change and enter jobs.
 
 pub mod allocation;
+pub(crate) mod app;
 pub(crate) mod credentials;
 mod data;
 pub(crate) mod depot;

@@ -5,10 +5,12 @@
 use super::{
     Page,
     commands::{examples, see_also},
+    login_keys::LOGIN,
+    preset_keys::PRESET,
 };
 
 /// A configuration key: its name, its type, its default and its description.
-type Key = (&'static str, &'static str, &'static str, &'static str);
+pub(super) type Key = (&'static str, &'static str, &'static str, &'static str);
 
 const CLUSTER: &[Key] = &[
     ("name", "text", "gpunion", "The cluster's name, as used by `--clusters` and `SLURM_CLUSTER_NAME`."),
@@ -758,15 +760,16 @@ fn gpunion() -> Page {
         "A TOML file in the cluster's folder. gpunctld(8) reads it when it starts, and `gpun up` reads from it which \
          nodes to start on this machine. Every key may be left out, and so may the file, unless the text says \
          otherwise. An unknown key is an error that names its line.\n\nEach controller's machine has its own file. \
-         Except for [controller], [[node]], [mail] and [depot], a changed file replaces the settings of the whole \
-         cluster, unless it lacks a change that was made on another machine. `gpun controller settings` shows the \
-         differences.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
+         Except for [controller], [[node]], [login], [mail] and [depot], a changed file replaces the settings of the \
+         whole cluster, unless it lacks a change that was made on another machine. `gpun controller settings` shows \
+         the differences.\n\nSizes are strings such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \
          \"H:M:S\", or \"D-H:M:S\", or \"infinite\".\n\n`gpun import` creates such a file from a slurm.conf.",
     );
     page.heading("KEYS");
     for (title, about, keys) in [
         ("[cluster]", "The cluster as a whole.", CLUSTER),
         ("[controller]", "The controller on this machine.", CONTROLLER),
+        ("[login]", "The campus login to the dashboard, through a proxy such as oauth2-proxy.", LOGIN),
         ("[accounting]", "The records of ended jobs, and what is enforced for accounts.", ACCOUNTING),
         (
             "[priority]",
@@ -783,6 +786,7 @@ fn gpunion() -> Page {
         ("[depot]", "Where images of registries are kept, and the files of jobs with --workspace=sync.", DEPOT),
         ("[[partition]]", "One for each partition. If there is none, a partition named main has all nodes.", PARTITION),
         ("[[switch]]", "One for each switch of the network. A job on several nodes gets the fewest switches.", SWITCH),
+        ("[[preset]]", "One for each kind of notebook that the dashboard offers.", PRESET),
         (
             "[[node]]",
             "Nodes that `gpun up` starts on this machine. If there is none, this machine is the only node.",

@@ -6,7 +6,9 @@
 mod check;
 mod commands;
 mod keys;
+mod login_keys;
 mod own;
+mod preset_keys;
 mod roff;
 mod slurm_options;
 pub mod support;

@@ -91,6 +91,16 @@ struct JobWideFields {
 
 /// Reads the body of a submission. As in Slurm, the `#SBATCH` lines of its script are ignored.
 pub fn read(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<Job, Problem> {
+    read_with_options(body, context, warnings).map(|(job, _)| job)
+}
+
+/// Works like [`read`], and also returns the options of `sbatch` that the fields mean. A sealed job needs them, because
+/// only `sbatch` can complete its spec.
+pub fn read_with_options(
+    body: Value,
+    context: &Context<'_>,
+    warnings: &Warnings,
+) -> Result<(Job, Vec<String>), Problem> {
     let mut body = Fields::of(body, warnings)?;
     let top_level_script = body.text("script")?;
     let mut components = body.objects("jobs")?;
@@ -144,7 +154,7 @@ pub fn read(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<J
         spec.args = argv.iter().skip(1).cloned().collect();
         spec.rlimits = limits.clone();
     }
-    Ok(Job { user, group, ..job })
+    Ok((Job { user, group, ..job }, args))
 }
 
 /// Refuses a job that would take far more memory than its body.
@@ -188,11 +198,11 @@ pub fn of_script(
     Ok(job)
 }
 
-/// Returns advice to show instead of the controller's, where that would refer to an option of `sbatch`.
+/// Returns advice for a refusal on which `sbatch` would act by itself.
 pub fn advice(refusal: &Refusal) -> Option<&'static str> {
     match refusal {
         Refusal::WorkspaceWanted => {
-            Some("jobs of this partition work on a copy of their folder, which only sbatch can send: use sbatch")
+            Some("jobs of this partition work on a copy of their folder: add --workspace=sync, or the field workspace")
         }
         _ => None,
     }
@@ -219,6 +229,14 @@ fn build_job(resolved: Resolved, script: String, dir: &str, variables: Vec<(Stri
         if let Some(feature) = feature_that_needs_sbatch(submission) {
             return Err(format!("{feature} works only with the command sbatch"));
         }
+        if submission.spec.is_sealed() && !components.is_empty() {
+            return Err("a heterogeneous job cannot have --workspace=sync".to_owned());
+        }
+        if !submission.spec.is_sealed()
+            && let Some(option) = submission.project.first_given()
+        {
+            return Err(format!("{option} needs --workspace=sync"));
+        }
         let work_dir: PathBuf = Path::new(dir).join(&submission.spec.work_dir).components().collect();
         specs.push(JobSpec { work_dir: work_dir.to_string_lossy().into_owned(), ..submission.spec.clone() });
     }
@@ -238,9 +256,9 @@ fn build_job(resolved: Resolved, script: String, dir: &str, variables: Vec<(Stri
 /// Returns the first requested feature that depends on work that `sbatch` does on the user's machine.
 fn feature_that_needs_sbatch(submission: &Submission) -> Option<&'static str> {
     let spec = &submission.spec;
+    let has_named_image = spec.container_image.as_ref().is_some_and(|name| !name.starts_with('/'));
     let features = [
-        (spec.is_sealed(), "--workspace=sync"),
-        (spec.container_image.as_ref().is_some_and(|name| !name.starts_with('/')), "an image of a registry"),
+        (has_named_image && !spec.is_sealed(), "without --workspace=sync, an image of a registry"),
         (submission.export_file.is_some(), "--export-file"),
         (submission.has_unread_node_file(), "a file of node names"),
         (submission.user_env_s.is_some(), "--get-user-env"),
@@ -273,6 +291,7 @@ fn push_options(fields: &mut Fields<'_>, args: &mut Vec<String>) -> Result<(), P
             args.push(format!("--{}={value}", field.option));
         }
     }
+    push_sealed_options(fields, args)?;
     if let Some(nodes) = job_fields::read_node_count(fields)? {
         args.push(format!("--nodes={nodes}"));
     }
@@ -291,6 +310,26 @@ fn push_options(fields: &mut Fields<'_>, args: &mut Vec<String>) -> Result<(), P
         }
     }
     args.extend(read_signal_option(fields)?);
+    Ok(())
+}
+
+/// Appends the options of a sealed job. Slurm has none of its fields, so without `workspace` they stay unknown fields,
+/// which cause only a warning.
+fn push_sealed_options(fields: &mut Fields<'_>, args: &mut Vec<String>) -> Result<(), Problem> {
+    let Some(workspace) = fields.text("workspace")?.filter(|value| !value.is_empty()) else {
+        return Ok(());
+    };
+    args.push(format!("--workspace={workspace}"));
+    for (name, option) in
+        [("container_image", "container-image"), ("workspace_every", "workspace-every"), ("env", "env")]
+    {
+        if let Some(value) = fields.text(name)?.filter(|value| !value.is_empty()) {
+            args.push(format!("--{option}={value}"));
+        }
+    }
+    for folder in fields.list("data")?.unwrap_or_default() {
+        args.push(format!("--data={folder}"));
+    }
     Ok(())
 }
 

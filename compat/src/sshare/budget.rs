@@ -1,11 +1,61 @@
-//! Puts the figures of a budget into words, for `gpun why`.
+//! Puts the figures of a budget into words, for `gpun why`, and lists the budgets for the dashboard.
 
 use gpun_core::accounting::{
-    Rule,
-    budget::{BudgetOwner, BudgetStanding},
+    Limits, ROOT, Rule, UsageGroup,
+    book::BookView,
+    budget::{BudgetOwner, BudgetStanding, LASTING_RULES},
+    meter::Measure,
 };
 
+use super::usage::Usage;
 use crate::{sacctmgr::limit::tres_name, text::time};
+
+/// A budget whose usage stays when the jobs have ended. Amounts are in units of the measure multiplied by seconds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BudgetUse {
+    pub owner: BudgetOwner,
+    /// The partition to which a user's budget is confined.
+    pub partition: Option<String>,
+    pub measure: Measure,
+    pub size_s: u64,
+    pub used_s: u64,
+}
+
+/// Lists the budgets of associations and qualities of service, without those whose usage is hidden.
+pub fn list(book: &BookView) -> Vec<BudgetUse> {
+    let mut budgets = Vec::new();
+    for association in &book.associations {
+        // As in Slurm, the root account has no such budgets.
+        if association.user.is_none() && association.account == ROOT {
+            continue;
+        }
+        let owner = BudgetOwner::Association { account: association.account.clone(), user: association.user.clone() };
+        let usage = Usage::of(book, &UsageGroup::Association(association.id));
+        budgets.extend(budgets_in(&association.limits, &usage, &owner, association.partition.as_deref()));
+    }
+    for qos in &book.qos {
+        let usage = Usage::of(book, &UsageGroup::Qos(qos.id));
+        budgets.extend(budgets_in(&qos.limits, &usage, &BudgetOwner::Qos(qos.name.clone()), None));
+    }
+    budgets
+}
+
+fn budgets_in(limits: &Limits, usage: &Usage<'_>, owner: &BudgetOwner, partition: Option<&str>) -> Vec<BudgetUse> {
+    let mut budgets = Vec::new();
+    if usage.is_hidden {
+        return budgets;
+    }
+    for (tres, minutes) in LASTING_RULES.into_iter().flat_map(|rule| limits.of(rule)) {
+        budgets.push(BudgetUse {
+            owner: owner.clone(),
+            partition: partition.map(str::to_owned),
+            measure: tres.cloned(),
+            size_s: minutes.saturating_mul(60),
+            used_s: usage.used_s(tres),
+        });
+    }
+    budgets
+}
 
 /// Explains how a budget holds a job back.
 pub fn explain(standing: &BudgetStanding) -> String {

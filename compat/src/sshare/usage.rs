@@ -11,7 +11,7 @@ const ALWAYS_LISTED: [Tres; 8] =
 /// The usage of one group. All figures are 0 if the controller has sent none.
 pub(super) struct Usage<'a> {
     report: Option<&'a UsageReport>,
-    is_hidden: bool,
+    pub(super) is_hidden: bool,
     /// The names of the cluster's generic resources.
     gres: &'a [String],
 }

@@ -26,7 +26,7 @@ const SECOND: u128 = 1000 * ONE as u128;
 const RECOVERY_S: u128 = 300;
 
 /// The rules whose usage stays when the jobs have ended.
-pub(super) const LASTING_RULES: [Rule; 2] = [Rule::GrpWallMin, Rule::GrpTresMin];
+pub const LASTING_RULES: [Rule; 2] = [Rule::GrpWallMin, Rule::GrpTresMin];
 
 /// A budget of one group of jobs, on one measure.
 #[derive(Debug, Clone, PartialEq, Eq)]

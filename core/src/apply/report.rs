@@ -374,6 +374,9 @@ impl Job {
     /// Marks the part on `node` as ended. The exit status of the script becomes that of the job.
     fn store_part_end(&mut self, node: NodeId, now: TimeMs, ended: &PartEndReport) {
         let Some(run) = &mut self.run else { return };
+        if let Some(history) = &ended.gpu_history {
+            run.keep_gpu_history(node, history);
+        }
         let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
         run.apply_event(node, PartEvent::Ended(end, ended.ran_ms), now);
         run.steps_for_checkpoint = Vec::new();

@@ -121,7 +121,7 @@ rights_table! {
     InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      "read a job's script, environment or present use"
     EnterJob        Own           No            No            OwnHere       No         Itself  "start or join a step, also for SSH"
     HoldAllocation  Own           No            No            No            No         No      "keep the allocation of srun or salloc"
-    ReadOutput      No            No            Own           No            No         No      "read a job's output or open its notebook in the dashboard"
+    ReadOutput      No            No            Own           No            No         No      "read a job's output and files, or open its notebook, in the dashboard"
     ChangeCluster   Operator      Operator      No            No            No         No      "change nodes, partitions or reservations"
     ManageStats     Operator      Operator      No            No            No         No      "reset the statistics, or see those of accounting"
     ChangeAccounts  Yes           Yes           No            No            No         No      "change accounts, as far as the user's role goes"

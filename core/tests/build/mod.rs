@@ -362,6 +362,7 @@ pub fn ended(at: TimeMs, how: EndKind, exit: ExitStatus) -> PartEndReport {
         script_usage: None,
         delivered: None,
         saved_steps: Vec::new(),
+        gpu_history: None,
     }
 }
 

@@ -3,6 +3,7 @@
 use gpun_core::authz::Call;
 use gpun_e2e::{
     Site, User,
+    dashboard::Client,
     http::{Answered, request},
 };
 use gpun_proto::REST_SOCKET;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Findings,
-    scene::{Caller, CallerKind, Job, LAB, REST_ADDRESS, Scene, as_uid},
+    scene::{Caller, CallerKind, Job, LAB, Scene, as_uid},
 };
 
 /// Slurm's error numbers for a caller who is unknown, who is denied access, and who has the wrong user id.
@@ -112,37 +113,27 @@ pub fn try_rest(scene: &Scene, caller: &Caller, findings: &mut Findings) {
 /// A login to the dashboard. Unlike a browser, it keeps sending its cookie after a logout.
 pub struct Login<'a> {
     scene: &'a Scene,
-    cookie: String,
-    /// The header `X-Gpunion-Proof`, which every request needs besides the cookie.
-    proof: String,
+    client: Client,
 }
 
 impl<'a> Login<'a> {
     /// Logs in with the link that `gpun web` prints for this user on this machine.
     pub fn new(scene: &'a Scene, site: &Site, uid: u32) -> Self {
         let output = site.sh(User::Guest(uid), "gpun web");
-        let link = json!({"link": output.split_once("#login=").unwrap().1.trim()});
-        let answer = ask_dashboard(scene, "POST login", &["--include"], Some(&link)).text;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        let cookie = head.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap().to_owned();
-        let body: Value = serde_json::from_str(body).unwrap();
-        Self { scene, cookie, proof: format!("X-Gpunion-Proof: {}", body["proof"].as_str().unwrap()) }
+        Self { scene, client: scene.home().machine.within(|| Client::log_in(&output)) }
     }
 
+    /// Sends a request from the network of the controller's machine, where the dashboard listens on loopback.
     fn ask(&self, line: &str, body: Option<&Value>) -> Answered {
-        ask_dashboard(self.scene, line, &["--cookie", &self.cookie, "--header", &self.proof], body)
+        let (method, path) = line.split_once(' ').unwrap();
+        let client = &self.client;
+        self.scene.home().machine.within(|| client.send(method, path, &[], body))
     }
 
     /// Sends a request such as `GET campus`, and returns the HTTP status.
     pub fn status(&self, line: &str) -> u16 {
         self.ask(line, None).status
     }
-}
-
-/// Sends a request from the network of the controller's machine, where the dashboard listens on loopback.
-fn ask_dashboard(scene: &Scene, line: &str, options: &[&str], body: Option<&Value>) -> Answered {
-    let (method, path) = line.split_once(' ').unwrap();
-    scene.home().machine.within(|| request(&format!("{method} http://{REST_ADDRESS}/gpunion/v1/{path}"), options, body))
 }
 
 /// Makes the calls of the dashboard as one caller.
@@ -154,6 +145,10 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         Probe::new("GET usage", Call::UseDashboard),
         Probe::new("GET jobs", Call::ShowRecords),
         Probe::new("POST jobs", Call::Submit).with_body(json!({"script": "", "directory": ""})),
+        Probe::new("GET submissions", Call::Submit),
+        Probe::new("GET presets", Call::Submit),
+        Probe::new("GET notebooks", Call::ShowRecords),
+        Probe::new("POST notebooks", Call::Submit).with_body(json!({"preset": "", "project": ""})),
         Probe::new(&format!("GET machines/{LAB}"), Call::OrderMachine),
         Probe::new(&format!("POST machines/{LAB}/lend"), Call::OrderMachine),
     ];
@@ -162,7 +157,14 @@ pub fn try_dashboard(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         probes.extend([
             Probe::new(&format!("GET jobs/{id}"), Call::ShowRecords).about(job),
             Probe::new(&format!("GET jobs/{id}/output"), Call::ReadOutput).about(job),
+            Probe::new(&format!("GET jobs/{id}/script"), Call::InspectJob).about(job),
+            Probe::new(&format!("GET jobs/{id}/gpus"), Call::InspectJob).about(job),
+            Probe::new(&format!("GET jobs/{id}/files"), Call::ReadOutput).about(job),
+            Probe::new(&format!("POST jobs/{id}/download"), Call::ReadOutput)
+                .about(job)
+                .with_body(json!({"path": "missing", "is_in_depot": false, "is_archive": false})),
             Probe::new(&format!("POST jobs/{id}/notebook"), Call::ReadOutput).about(job),
+            Probe::new(&format!("POST notebooks/{id}/wake"), Call::ReadOutput).about(job),
             Probe::new(&format!("POST jobs/{id}/extend"), Call::ControlJob).about(job).with_body(json!({"seconds": 0})),
         ]);
         // A cancellation that is allowed would end a job of the scene.

@@ -2,7 +2,8 @@
 //!
 //! A token is a signed JWT that names a user, as in Slurm. A login begins with a one-time link, which the browser
 //! exchanges for a signed cookie and a secret *proof*; every later request must carry both. Unused links exist only in
-//! the leader's memory. Logouts are recorded in the log, so that they outlast the leader.
+//! the leader's memory. Logouts are recorded in the log, so that they outlast the leader. A campus login begins with
+//! the name that the site's proxy states, instead of a link (ADR 0040).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,7 +13,7 @@ use std::{
 
 use gpun_core::{
     Command, Refusal, TimeMs,
-    authz::{Call, Caller, Subject, authorize},
+    authz::{Call, Caller, Subject, authorize, is_operator},
     command::Identity,
     logins::{LoginId, LoginOwner},
 };
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Error, service::Service};
+use super::{Error, campus_login::CampusLogin, service::Service};
 use crate::{config::rest::RestSettings, log::propose::clock_now, users::UserDirectory};
 
 /// How long a link can be used, in seconds.
@@ -45,6 +46,9 @@ pub struct Login {
     /// When that machine joined, in milliseconds. This distinguishes it from a later machine of the same name.
     #[serde(default)]
     joined_ms: Option<u64>,
+    /// The person whom the site's proxy named at a campus login. `None` means that the login began with a link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    person: Option<String>,
     /// The owner's ticket for each node that the user has proved to own, by the node's name.
     pub tickets: BTreeMap<String, String>,
     /// The digest of the proof. Browsers send cookies to all ports of a host, and so to other users' servers, but they
@@ -69,8 +73,12 @@ impl Login {
         LoginId { expires: TimeMs(self.exp.saturating_mul(1000)), number }
     }
 
+    fn identity(&self) -> Identity {
+        Identity { uid: self.uid, gid: self.gid }
+    }
+
     pub fn caller(&self) -> Caller {
-        Caller::DashboardLogin { user: Identity { uid: self.uid, gid: self.gid }, lent_machine: self.lent.clone() }
+        Caller::DashboardLogin { user: self.identity(), lent_machine: self.lent.clone() }
     }
 }
 
@@ -80,6 +88,7 @@ pub struct HttpAuth {
     settings: RestSettings,
     /// The links of each owner, oldest first.
     links: Mutex<BTreeMap<LoginOwner, VecDeque<UnusedLink>>>,
+    campus: Option<CampusLogin>,
 }
 
 struct UnusedLink {
@@ -96,7 +105,8 @@ pub struct Credentials {
 
 impl HttpAuth {
     pub fn new(settings: RestSettings) -> Self {
-        Self { settings, links: Mutex::default() }
+        let campus = settings.login.clone().map(|login| CampusLogin::new(login, settings.slurm_user.clone()));
+        Self { settings, links: Mutex::default(), campus }
     }
 
     fn check_lifespan(&self, lifespan_s: u64) -> Result<(), String> {
@@ -234,6 +244,7 @@ impl Service {
             gid: caller.identity().gid,
             lent: caller.confined_to().map(str::to_owned),
             joined_ms: caller.confined_to().and_then(|machine| self.joined_ms(machine)),
+            person: None,
             tickets,
             proof: String::new(),
             exp: now_s + LINK_LIFETIME_S,
@@ -295,24 +306,66 @@ impl<'a> Authenticator<'a> {
         let Some(login) = self.0.access.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
             return Err(Error::Unauthenticated("This link no longer works.".to_owned()));
         };
-        let proof = token::random_secret();
-        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_LIFETIME_S, ..login };
-        let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
-        Ok(Credentials { cookie, proof })
+        Ok(self.begin(login))
     }
 
-    /// Returns the login of a cookie and its proof.
-    pub fn logged_in(self, cookie: &str, proof: &str) -> Option<Login> {
+    /// Returns the campus login, if this controller has a table `[login]`.
+    pub fn campus(self) -> Option<&'a CampusLogin> {
+        self.0.access.campus.as_ref()
+    }
+
+    /// Starts a login for the person whom the site's proxy names.
+    pub async fn log_in_person(self, person: &str) -> Result<Credentials, Error> {
+        let campus = self.campus().ok_or_else(|| Error::internal("a campus login without a table [login]"))?;
+        let user = campus.account_of(person, &self.0.about.cluster_dir).await?;
+        if is_operator(&self.0.view(), &user) {
+            return Err(Error::Denied(format!(
+                "{person} is an operator of this cluster, and operators cannot use the campus login. Run `gpun web`."
+            )));
+        }
+        Ok(self.begin(Login {
+            uid: user.uid,
+            gid: user.gid,
+            lent: None,
+            joined_ms: None,
+            person: Some(person.to_owned()),
+            tickets: BTreeMap::new(),
+            proof: String::new(),
+            exp: 0,
+        }))
+    }
+
+    /// Gives a login its proof and its time, and signs it.
+    fn begin(self, login: Login) -> Credentials {
+        let proof = token::random_secret();
+        let exp = clock_now().as_s() + LOGIN_LIFETIME_S;
+        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp, ..login };
+        let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
+        Credentials { cookie, proof }
+    }
+
+    /// Returns the login of a cookie and its proof. `person` is whom the site's proxy names in this request.
+    ///
+    /// A campus login counts only while the proxy names the same person. So it ends with the session at the proxy, and
+    /// the next person at a shared browser does not continue it.
+    pub fn logged_in(self, cookie: &str, proof: &str, person: Option<&str>) -> Option<Login> {
         let claims = token::verify(&self.0.keys.authority().login_key(), cookie, clock_now().as_s()).ok()?;
         let login: Login = serde_json::from_value(claims).ok()?;
         if login.proof != blake3::hash(proof.as_bytes()).to_string() || !self.is_valid(&login) {
+            return None;
+        }
+        if login.person.is_some() && login.person.as_deref() != person {
             return None;
         }
         Some(login)
     }
 
     /// Returns whether a login is still valid. It ends when it expires, at a logout, and when its lent machine leaves.
+    /// A campus login also ends when its user becomes an operator.
     pub fn is_valid(self, login: &Login) -> bool {
+        if login.person.is_some() && is_operator(&self.0.view(), &login.identity()) {
+            return false;
+        }
         if let Some(machine) = &login.lent {
             let Some(joined_ms) = self.0.joined_ms(machine) else { return false };
             if login.joined_ms.is_some_and(|recorded_ms| recorded_ms != joined_ms) {
@@ -329,7 +382,8 @@ mod tests {
 
     fn login(uid: u32, lent: Option<&str>) -> Login {
         let lent = lent.map(str::to_owned);
-        Login { uid, gid: 1, lent, joined_ms: None, tickets: BTreeMap::new(), proof: String::new(), exp: 10 }
+        let tickets = BTreeMap::new();
+        Login { uid, gid: 1, lent, joined_ms: None, person: None, tickets, proof: String::new(), exp: 10 }
     }
 
     #[test]

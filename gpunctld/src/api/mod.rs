@@ -4,7 +4,9 @@
 //! [`guard`], which applies the table of rights. Queries are built in [`read`].
 
 pub mod access;
+mod as_user;
 mod backup;
+mod campus_login;
 mod crontab;
 mod filtering;
 pub mod grpc;

@@ -9,7 +9,7 @@ use gpun_core::{
     job::Owner,
     spec::JobSpec,
 };
-use gpun_proto::encode;
+use gpun_proto::{encode, pb};
 
 use super::{
     Error, blocking,
@@ -67,15 +67,18 @@ impl Service {
         }
     }
 
-    /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names.
+    /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names. A sealed
+    /// job is submitted by `sbatch`, with `options`.
     pub async fn submit_parsed(
         &self,
         caller: &Caller,
         id: RequestId,
-        job: rest::submit::Job,
+        mut job: rest::submit::Job,
+        options: Vec<String>,
         messages: &mut Vec<String>,
     ) -> Result<JobId, Error> {
-        let rest::submit::Job { mut spec, mut components, script, environment, user, group } = job;
+        let user = job.user.take();
+        let group = job.group.take();
         let ids = self.ask_users(move |users| resolve_ids(users, user, group)).await?;
         let (mut user, mut group) = ids?;
         // Clients name the caller too, which must not count as acting for another user.
@@ -86,6 +89,16 @@ impl Service {
         if user.is_none() && group == Some(own.gid) {
             group = None;
         }
+        if job.spec.is_sealed() {
+            let owner = self.run_as(caller, user, group).await?;
+            // A repeated request must not send the folders again, which may have changed or gone.
+            let known = self.store.view().view.request(id);
+            return match known {
+                Some(known) => Ok(known),
+                None => self.submit_sealed(&owner, sealed_submission(id, job, options), messages).await,
+            };
+        }
+        let rest::submit::Job { mut spec, mut components, script, environment, .. } = job;
         for spec in std::iter::once(&mut spec).chain(&mut components) {
             spec.submit_host = Some(self.about.host.clone());
         }
@@ -191,6 +204,21 @@ impl Service {
         }
         submit.blobs = blobs;
         Ok(self.proposer.propose(Command::Submit(Box::new(submit))).await?)
+    }
+}
+
+/// Returns what `sbatch` needs to submit a sealed job of the REST interface.
+fn sealed_submission(id: RequestId, job: rest::submit::Job, options: Vec<String>) -> pb::SealedSubmission {
+    pb::SealedSubmission {
+        request_id: id.0.to_vec(),
+        folder: job.spec.work_dir,
+        options,
+        script: job.script,
+        variables: job.environment,
+        ignores_directives: true,
+        script_args: job.spec.args,
+        rlimits: job.spec.rlimits.into_iter().map(|(resource, soft)| pb::Rlimit { resource, soft }).collect(),
+        ..Default::default()
     }
 }
 

@@ -1,14 +1,16 @@
 //! Reads and checks `gpunion.toml`, once at the start.
 //!
-//! The file has two kinds of tables. `[controller]`, `[mail]` and `[depot]` concern this machine only. The others
-//! become [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log. [`offer`]
-//! decides whether they replace those that the cluster has.
+//! The file has two kinds of tables. `[controller]`, `[login]`, `[mail]` and `[depot]` concern this machine only. The
+//! others become [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log.
+//! [`offer`] decides whether they replace those that the cluster has.
 //!
 //! A `…Table` type mirrors one table as it is written. The manual page `gpunion.toml(5)` describes each key.
 
 mod cluster;
+pub mod login;
 pub mod offer;
 mod partition;
+pub(crate) mod preset;
 mod priority;
 pub mod rest;
 mod switch;
@@ -53,12 +55,15 @@ struct ConfigFile {
     accounting: AccountingTable,
     priority: Option<PriorityTable>,
     preempt: Option<PreemptTable>,
+    login: Option<login::LoginSettings>,
     mail: MailTable,
     depot: depot::settings::Settings,
     #[serde(rename = "partition")]
     partitions: Vec<PartitionTable>,
     #[serde(rename = "switch")]
     switches: Vec<switch::SwitchTable>,
+    #[serde(rename = "preset")]
+    presets: Vec<preset::Preset>,
     /// The nodes that `gpun up` starts on this machine. The controller ignores them, because nodes register themselves.
     #[serde(rename = "node")]
     _nodes: Vec<toml::Value>,
@@ -141,6 +146,7 @@ impl Config {
         settings.priority = file.priority.map(|priority| priority.weights(source).map(Box::new)).transpose()?;
         settings.preempt = file.preempt.map(|preempt| preempt.rules(source)).transpose()?;
         settings.switches = switch::switches(&file.switches)?;
+        preset::check(&file.presets)?;
         file.depot.check().map_err(anyhow::Error::msg)?;
         let mailer = Mailer::new(&file.mail)?;
         settings.mail = mailer.is_some();
@@ -153,7 +159,7 @@ impl Config {
             settings,
             partitions,
             metrics_address: file.controller.metrics_address,
-            rest: rest::RestSettings::from_table(&file.controller)?,
+            rest: rest::RestSettings::from_table(&file.controller, file.login)?,
             min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(DEFAULT_MIN_FREE_DISK_MIB),
             log_batch_max: file.controller.log_batch_max.unwrap_or(DEFAULT_LOG_BATCH_MAX).max(1),
             heartbeat_interval: HEARTBEAT_INTERVAL,
@@ -225,9 +231,11 @@ mod tests {
             "[accounting]",
             "[priority]",
             "[preempt]",
+            "[login]",
             "[depot]",
             "[[partition]]",
             "[[switch]]",
+            "[[preset]]",
         ] {
             assert!(keys(table).len() > 1, "{table}");
             assert_eq!(keys(table), described(page, table), "{table}: the page is made from cli/src/man/keys.rs");

@@ -4,9 +4,9 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use anyhow::bail;
 
-use super::ControllerTable;
+use super::{ControllerTable, login::LoginSettings};
 
-/// The `rest_` keys of `[controller]`.
+/// The `rest_` keys of `[controller]`, and the table `[login]`.
 #[derive(Debug, Clone, Default)]
 pub struct RestSettings {
     /// The address at which HTTP is served. `None` means that only the Unix socket is.
@@ -21,10 +21,15 @@ pub struct RestSettings {
     pub slurm_user: Option<String>,
     /// The longest lifespan of a token. `None` means unlimited.
     pub token_max_s: Option<u64>,
+    /// `None` means that there is no campus login.
+    pub login: Option<LoginSettings>,
 }
 
 impl RestSettings {
-    pub(super) fn from_table(table: &ControllerTable) -> anyhow::Result<Self> {
+    pub(super) fn from_table(table: &ControllerTable, login: Option<LoginSettings>) -> anyhow::Result<Self> {
+        if let Some(login) = &login {
+            login.check()?;
+        }
         let tls = match (&table.rest_certificate, &table.rest_certificate_key) {
             (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
             (None, None) => None,
@@ -55,6 +60,7 @@ impl RestSettings {
             jwt_key: table.rest_jwt_key.clone(),
             slurm_user: table.rest_slurm_user.clone().filter(|name| !name.is_empty()),
             token_max_s: table.rest_token_max_s.filter(|seconds| *seconds > 0),
+            login,
         })
     }
 

@@ -207,6 +207,7 @@ fn lose_launch(watch: &mut StartWatch, case: LaunchCase) -> Option<String> {
         script_usage: None,
         delivered: None,
         saved_steps: Vec::new(),
+        gpu_history: None,
     };
     match case {
         LaunchCase::OwnImage => launch.image = Some(pb::Image::default()),

@@ -14,6 +14,8 @@ pub enum Destination {
     Socket(UserSocket, Caller),
     /// `rest_address`, where each request says by a token or a login who calls.
     RestAddress,
+    /// `[login] socket`, which is served like `rest_address`, except that the proxy's header counts.
+    LoginSocket,
 }
 
 impl Destination {
@@ -21,13 +23,13 @@ impl Destination {
     pub fn protocol(&self) -> UserSocket {
         match self {
             Self::Socket(socket, _) => *socket,
-            Self::RestAddress => UserSocket::Rest,
+            Self::RestAddress | Self::LoginSocket => UserSocket::Rest,
         }
     }
     pub fn caller(&self) -> Option<&Caller> {
         match self {
             Self::Socket(_, caller) => Some(caller),
-            Self::RestAddress => None,
+            Self::RestAddress | Self::LoginSocket => None,
         }
     }
 }
@@ -49,7 +51,7 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
     }
     let name = machine.name.clone();
     match opening {
-        Opening::PassedOn(..) => None,
+        Opening::PassedOn(..) | Opening::LoginSocket => None,
         Opening::Errand(Errand::SealedCalls(user)) => {
             let caller = sealed_job_from_node(user, name);
             Some(Forwarded { destination: Destination::Socket(UserSocket::Calls, caller), local: None })
@@ -71,6 +73,7 @@ pub fn forwarded(machine: &MachineIdentity, opening: Opening) -> Option<Forwarde
 fn from_controller(opening: Opening) -> Option<Destination> {
     match opening {
         Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
+        Opening::LoginSocket => Some(Destination::LoginSocket),
         Opening::Errand(Errand::Http(None)) => Some(Destination::RestAddress),
         Opening::Errand(errand) => {
             let (socket, user) = UserSocket::of(errand)?;
@@ -85,6 +88,15 @@ mod tests {
     use gpun_proto::{caller::sealed_job_as_user, known::User, trust::PublicKey};
 
     use super::*;
+
+    #[test]
+    fn only_a_controller_passes_on_the_login_proxy() {
+        for role in [Role::Controller, Role::Submit, Role::Provider, Role::Apart] {
+            let machine = MachineIdentity { role, name: "lab".to_owned(), key: PublicKey([0; 32]) };
+            let got = forwarded(&machine, Opening::LoginSocket).map(|forwarded| forwarded.destination);
+            assert_eq!(got, (role == Role::Controller).then_some(Destination::LoginSocket), "{role:?}");
+        }
+    }
 
     #[test]
     fn a_node_cannot_choose_the_kind_of_its_caller() {

@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::listeners::Listeners;
+use super::{callers::Destination, listeners::Listeners};
 use crate::api::http::REQUEST_TIMEOUT;
 
 /// The pause after an error of `bind` or `accept`.
@@ -64,7 +64,7 @@ async fn serve_connection(
     };
     drop(handshake);
     if let Ok(stream) = opened {
-        listeners.serve_rest_address(stream).await;
+        listeners.serve_http(stream, Destination::RestAddress).await;
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Users connect to a Unix socket, where the kernel says who they are. Nodes and other controllers dial one TCP
 //! address, where the certificate says which machine it is and the first message says what it wants. Connections to
-//! `rest_address` come in through [`super::http`].
+//! `rest_address` come in through [`super::http`], and those of the login proxy through [`super::login_socket`].
 //!
 //! | connection | if this member leads | otherwise |
 //! | --- | --- | --- |
@@ -90,7 +90,7 @@ pub struct Listeners {
     relay_gate: ConnectionLimiter,
     depot_gate: ConnectionLimiter,
     rest_socket_gate: ConnectionLimiter,
-    /// Counts the connections to `rest_address`. Only the leader finds out whose they are.
+    /// Counts the connections to `rest_address` and the login socket. Only the leader finds out whose they are.
     rest_address_gate: ConnectionLimiter,
     /// Counts the connections to the address that nodes and controllers dial.
     network_gate: ConnectionLimiter,
@@ -158,9 +158,8 @@ impl Listeners {
         refusal(socket, why)
     }
 
-    /// Counts and routes a connection to `rest_address`, whose TLS has been taken off already.
-    pub(super) async fn serve_rest_address(self: Arc<Self>, mut stream: UnixStream) {
-        let destination = Destination::RestAddress;
+    /// Counts and routes a connection to the login socket, or one to `rest_address` whose TLS has been taken off.
+    pub(super) async fn serve_http(self: Arc<Self>, mut stream: UnixStream, destination: Destination) {
         match self.count(&destination) {
             Ok(pass) => self.route(UserConnection { stream, destination, pass, is_passed_on: false }).await,
             Err(refused) => {
@@ -212,7 +211,7 @@ impl Listeners {
     fn count(&self, destination: &Destination) -> Result<ConnectionPermit, ConnectionRefused> {
         match destination {
             Destination::Socket(socket, caller) => self.gate_of(*socket).enter(caller.uid()),
-            Destination::RestAddress => self.rest_address_gate.enter(0),
+            Destination::RestAddress | Destination::LoginSocket => self.rest_address_gate.enter(0),
         }
     }
 
@@ -424,6 +423,7 @@ impl Listeners {
     async fn dial(&self, address: &str, destination: &Destination) -> io::Result<RemoteStream> {
         let opening = match destination {
             Destination::RestAddress => Opening::Errand(Errand::Http(None)),
+            Destination::LoginSocket => Opening::LoginSocket,
             Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
                 Opening::PassedOn(*socket, caller.clone())
             }
@@ -448,10 +448,10 @@ impl LeaderServices {
                 let stream = IdentifiedStream::new(connection.stream, caller.clone());
                 permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));
             }
-            Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => {
+            Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress | Destination::LoginSocket => {
                 let Ok(permit) = self.http.reserve().await else { return ControlFlow::Continue(connection) };
-                let caller = connection.destination.caller().cloned();
-                permit.send((Connection::new(connection.stream, connection.pass, PATIENCE), caller));
+                let destination = connection.destination.clone();
+                permit.send((Connection::new(connection.stream, connection.pass, PATIENCE), destination));
             }
             // `Listeners::route` never sends these to the leader.
             Destination::Socket(UserSocket::Depot, _) => {}

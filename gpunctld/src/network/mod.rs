@@ -2,11 +2,12 @@
 //!
 //! [`listeners`] owns the sockets, and is the place to start reading.
 
-mod callers;
+pub mod callers;
 pub mod checkpoint_relay;
 pub mod http;
 pub mod join;
 pub mod listeners;
+pub mod login_socket;
 pub mod nodes;
 pub mod peers;
 pub mod ports;

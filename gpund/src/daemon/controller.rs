@@ -75,6 +75,7 @@ impl Daemon {
             news: self.events(),
             shim: self.shim.clone(),
             cluster_dir: self.site.cluster_dir.clone(),
+            node_dir: self.site.node_dir.clone(),
             apart: self.site.apart,
         };
         tokio::spawn(async move {

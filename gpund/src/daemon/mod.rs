@@ -16,6 +16,7 @@
 //! | `owner` | requests of the machine's owner |
 //! | `policy` | the owner's standing policy |
 //! | `grace` | how long saving the jobs would take, and those for which that is too long |
+//! | `vault_room` | whether the vault has room for the jobs' checkpoints |
 //! | `gpu_claims` | the GPUs for which the owner waits |
 //! | `cache_cap` | the owner's cap on images and data that are here already |
 //! | `sessions` | jobs in which people work |
@@ -39,6 +40,7 @@ mod policy;
 mod pytorch;
 mod sessions;
 mod upkeep;
+mod vault_room;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -134,6 +136,8 @@ pub struct Daemon {
     former_guests: FormerGuests,
     disk_use: DiskUse,
     cache_use: DiskUse,
+    /// The free space of the vault's disk.
+    vault_room: DiskUse,
     cache_cap: cache_cap::CacheCap,
     upkeep: upkeep::Upkeep,
     grace: grace::GraceWatch,
@@ -187,6 +191,7 @@ impl Daemon {
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
             cache_use: DiskUse::default(),
+            vault_room: DiskUse::default(),
             cache_cap: cache_cap::CacheCap::default(),
             upkeep: upkeep::Upkeep::default(),
             grace: grace::GraceWatch::new(),

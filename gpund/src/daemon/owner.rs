@@ -125,6 +125,7 @@ impl Daemon {
         }
         self.lender.describe(&mut answer);
         self.describe_drain(&mut answer);
+        answer.vault_warning = self.vault_warning(&answer.guests).unwrap_or_default();
         answer
     }
 

@@ -14,8 +14,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use gpun_core::gpu::GpuReading;
+use gpun_core::gpu::{GpuReading, GpuUsage};
 use gpun_core::{JobId, MemoryMib};
+use gpun_node::gpu_history::GpuRecorder;
 use gpun_node::shimlink::{Event, ShimCommand};
 use serde::{Deserialize, Serialize};
 
@@ -153,6 +154,26 @@ fn usage_file(dir: &JobDir) -> PathBuf {
 /// Returns what a job has used of its GPUs, or `None` if they were never sampled.
 pub(crate) fn read_usage(dir: &JobDir) -> Option<GpuUsageTotals> {
     read_json(&usage_file(dir)).ok()
+}
+
+fn history_file(dir: &JobDir) -> PathBuf {
+    dir.path().join("gpu-history.json")
+}
+
+/// Returns a job's use of its GPUs over time, or `None` if they were not sampled since its container started.
+pub(crate) fn read_history(dir: &JobDir) -> Option<GpuRecorder> {
+    read_json(&history_file(dir)).ok()
+}
+
+/// Adds a sample to a job's history, which begins when its container has started.
+fn add_to_history(dir: &JobDir, shares: &[GpuUsage]) -> io::Result<()> {
+    if !dir.running().exists() {
+        return Ok(());
+    }
+    let now_ms = boot_ms();
+    let mut recorder = read_history(dir).unwrap_or_else(|| GpuRecorder::new(now_ms));
+    recorder.add(shares, now_ms);
+    write_json(&history_file(dir), &recorder, false)
 }
 
 /// Waits a few seconds at most until a job that has ended is off its GPUs. If the driver lists one of its processes for
@@ -298,6 +319,7 @@ impl GpuMonitor {
         let has_become_idle = totals.add(&shares, can_run, boot_ms(), self.idle.after_s);
         // Failures are ignored from here on, because the job may end at any moment.
         let _ = write_json(&usage_file(&job.dir), &totals, false);
+        let _ = add_to_history(&job.dir, &shares);
         if let Some(reason) = faults.reason_to_leave(job.given) {
             let _ = send_to_supervisor(&job.dir, ShimCommand::Evict { reason });
         } else if has_become_idle {

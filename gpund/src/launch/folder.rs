@@ -288,7 +288,7 @@ const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 
 /// The disk space that is reserved for `exit.json`.
-const EXIT_RESERVED_BYTES: usize = 4096;
+const EXIT_RESERVED_BYTES: usize = 8192;
 
 /// Replaces a file by a value as JSON, atomically. With `durable`, the file is on disk when this returns.
 pub fn write_json<T: Serialize>(path: &Path, value: &T, durable: bool) -> io::Result<()> {

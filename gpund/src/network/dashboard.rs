@@ -1,5 +1,5 @@
-//! Answers the requests that the controller passes on from the dashboard: an owner's orders, a job's output, and a link
-//! to a notebook.
+//! Answers the requests that the controller passes on from the dashboard: an owner's orders, a job's output and GPU
+//! use, and a link to a notebook.
 //!
 //! The controller cannot speak for the owner by itself. It has to show a ticket, which this daemon has issued to an
 //! owner on its local socket.
@@ -9,15 +9,19 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use gpun_core::lending::{ActivePolicy, LendingPolicy};
+use gpun_node::agent::Key;
 use gpun_proto::pb::{
-    ByTicket, NodeAnswer, NodeAsk, OwnerAnswer, OwnerLook, Publish, node_answer::Answer, node_ask, owner_ask::Ask,
+    ByTicket, NodeAnswer, NodeAsk, OwnerAnswer, OwnerLook, Publish, ReadGpuHistory, node_answer::Answer, node_ask,
+    owner_ask::Ask,
 };
-use gpun_proto::{decode, gate, token};
+use gpun_proto::{decode, encode, gate, token};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::event::{Event, OwnerRequest};
+use crate::gpu::monitor;
+use crate::launch::folder::JobDir;
 use crate::output;
 use crate::sys::probe;
 
@@ -47,6 +51,7 @@ pub struct Dashboard {
     /// The path of the `gpund-shim` program.
     pub shim: PathBuf,
     pub cluster_dir: PathBuf,
+    pub node_dir: PathBuf,
     /// True if the machine's users are not the cluster's.
     pub apart: bool,
 }
@@ -58,13 +63,22 @@ impl Dashboard {
         let answer = match ask {
             // The owner needs no turn, so that users' requests cannot keep a machine from being taken back.
             Some(node_ask::Ask::Owner(request)) => self.for_owner(request).await.map(Answer::Owner),
-            Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(_) if turn.is_err() => Err(io::Error::other("it is busy; try again")),
+            Some(node_ask::Ask::GpuHistory(request)) => self.gpu_history(&request).await,
+            Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
             Some(node_ask::Ask::App(request)) => self.link_to_app(request).await,
             None => Err(io::Error::other("this version of gpund does not support the request")),
         };
         NodeAnswer { number, answer: Some(answer.unwrap_or_else(|error| Answer::Refused(error.to_string()))) }
+    }
+
+    async fn gpu_history(self, request: &ReadGpuHistory) -> io::Result<Answer> {
+        let key = Key::new(request.job_id, request.attempt);
+        let dir = JobDir::new(self.node_dir.join("jobs").join(key.to_string()));
+        let recorder = tokio::task::spawn_blocking(move || monitor::read_history(&dir)).await?;
+        let recorder = recorder.ok_or_else(|| io::Error::other("it has no samples of the job's GPUs"))?;
+        Ok(Answer::GpuHistory(encode(&recorder.report())))
     }
 
     /// Asks this machine's web proxy for the address of an app that is published already, or for a link to it.
@@ -110,7 +124,6 @@ fn changes_only_hours(in_force: &[u8], sent: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use gpun_proto::encode;
     use gpun_proto::pb::{OwnerAsk, OwnerDrain, OwnerPolicy, OwnerResume};
 
     use super::*;
@@ -125,7 +138,13 @@ mod tests {
                 let _ = request.answer.send(OwnerAnswer { node, policy, ..OwnerAnswer::default() });
             }
         });
-        let dashboard = Dashboard { news, shim: PathBuf::new(), cluster_dir: PathBuf::new(), apart: true };
+        let dashboard = Dashboard {
+            news,
+            shim: PathBuf::new(),
+            cluster_dir: PathBuf::new(),
+            node_dir: PathBuf::new(),
+            apart: true,
+        };
         let policy = |policy: LendingPolicy| Ask::Policy(OwnerPolicy { policy: encode(&policy), is_test: false });
         let forged = token::sign(b"another key", &json!({"uid": 0, "exp": u64::MAX}));
         let rows = [

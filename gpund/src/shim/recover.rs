@@ -159,6 +159,7 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         leaving: None,
         training: None,
         tasks,
+        gpu_history: crate::gpu::monitor::read_history(dir).map(Box::new),
     })
 }
 

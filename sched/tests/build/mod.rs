@@ -238,6 +238,7 @@ impl Cluster {
             script_usage: None,
             delivered: None,
             saved_steps: Vec::new(),
+            gpu_history: None,
         };
         self.report(job, JobEvent::Ended(ended));
     }

@@ -2,7 +2,9 @@
 //! survives a drain.
 
 use std::fs;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -16,6 +18,8 @@ use crate::rocksdb::Archive;
 const PROFILE: &str = "dev";
 const HELLO_SCRIPT: &str = "examples/hello.sbatch";
 const COUNT_SCRIPT: &str = "examples/count.sbatch";
+/// The dashboard is served here if the port is free, and otherwise on any free port.
+const DASHBOARD_ADDRESS: &str = "127.0.0.1:6820";
 /// Slurm's names for the final states of a job.
 const FINAL_STATES: &[&str] = &[
     "COMPLETED",
@@ -34,7 +38,7 @@ pub struct Options {
     /// The demo cluster's folder
     #[arg(long, default_value = "/var/tmp/gpunion-demo")]
     dir: PathBuf,
-    /// Leave the cluster running
+    /// Leave the cluster running, and print a link to its dashboard
     #[arg(long)]
     keep: bool,
 }
@@ -49,12 +53,37 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     // Scripts are submitted from this folder, which also receives their output.
     let work = cluster.dir.join("work");
     let result = show_session(&cluster, &work, &context.root).and_then(|()| show_drain(&cluster, &work, &context.root));
-    if options.keep {
-        cluster.print_usage();
-    } else {
+    if !options.keep {
         cluster.down()?;
+        return result;
     }
-    result
+    let result = result.and_then(|()| serve_dashboard(&cluster));
+    cluster.print_usage();
+    result?;
+    print!("To see its dashboard (`gpun web` prints another link):\n{}", cluster.run_gpun(&["web"])?);
+    Ok(())
+}
+
+/// Restarts the cluster with a dashboard, unless it has one.
+fn serve_dashboard(cluster: &Cluster) -> Result<()> {
+    let file = cluster.dir.join("gpunion.toml");
+    let config = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    let free = TcpListener::bind(DASHBOARD_ADDRESS).or_else(|_| TcpListener::bind("127.0.0.1:0"))?.local_addr()?;
+    let Some(config) = with_dashboard(&config, free) else { return Ok(()) };
+    println!("\n==> a restart, with the dashboard at {free}");
+    cluster.down()?;
+    fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
+    context::run(Command::new(&cluster.gpun).args(["up", "--dir"]).arg(&cluster.dir))
+}
+
+/// Returns a configuration with `rest_address` added, or `None` if it has that key.
+fn with_dashboard(config: &str, address: SocketAddr) -> Option<String> {
+    const TITLE: &str = "[controller]\n";
+    if config.lines().any(|line| line.starts_with("rest_address")) {
+        return None;
+    }
+    let table = format!("{TITLE}rest_address = \"{address}\"\n");
+    Some(if config.contains(TITLE) { config.replacen(TITLE, &table, 1) } else { format!("{config}\n{table}") })
 }
 
 /// Submits a job, and shows the commands with which a user would follow it.
@@ -188,6 +217,18 @@ mod tests {
         assert_eq!(job_id("Submitted batch job 7\n").ok().as_deref(), Some("7"));
         assert!(job_id("Submitted batch job x").is_err());
         assert!(job_id("sbatch: error: no").is_err());
+    }
+
+    #[test]
+    fn the_dashboard_is_added_once_and_other_keys_stay() {
+        let address = DASHBOARD_ADDRESS.parse().unwrap();
+        for config in ["[[node]]\ncpus = 2\n", "[controller]\nlog_batch_max = 9\n[[node]]\ncpus = 2\n"] {
+            let changed = with_dashboard(config, address).unwrap();
+            let tables: toml::Table = changed.parse().unwrap();
+            assert_eq!(tables["controller"]["rest_address"].as_str(), Some(DASHBOARD_ADDRESS));
+            assert_eq!(tables["node"][0]["cpus"].as_integer(), Some(2));
+            assert_eq!(with_dashboard(&changed, address), None);
+        }
     }
 
     #[test]

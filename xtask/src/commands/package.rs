@@ -17,7 +17,7 @@ use clap::Args;
 
 use super::{build, setup};
 use crate::context::{self, Context};
-use crate::metadata::Metadata;
+use crate::metadata::{Dependency, Metadata};
 use crate::rocksdb::{self, Archive};
 
 #[derive(Args)]
@@ -40,6 +40,7 @@ const COMPLETIONS_DIR: &str = "share/bash-completion/completions";
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
+    ("packaging/create-account", "usr/lib/gpunion/create-account", 0o755),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
     ("packaging/slurm-names", "usr/lib/gpunion/slurm-names", 0o755),
     ("packaging/triggers", "DEBIAN/triggers", 0o644),
@@ -80,7 +81,10 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     };
     let completion = context::read(Command::new(root.join(PROGRAM_DIR).join("gpun")).args(["completion", "bash"]))?;
     install_other_files(&context.root, &root, &completion)?;
-    let notices = notices::collect(&Metadata::load(context)?.dependencies())?;
+    let mut dependencies = Metadata::load(context)?.dependencies();
+    let folder_of_uplot = context.root.join("gpunctld/web/uplot");
+    dependencies.push(Dependency { name: "uPlot".to_owned(), license: "MIT".to_owned(), folder: folder_of_uplot });
+    let notices = notices::collect(&dependencies)?;
     fs::write(root.join("usr/share/doc/gpunion/NOTICES"), notices)?;
 
     // Unoptimised programs are large and their package is not distributed, so it is not worth compressing.

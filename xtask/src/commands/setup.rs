@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::context::{self, Context, is_root, on_path};
 use crate::rocksdb::{self, Archive};
-use crate::{clients, runner};
+use crate::{axe, clients, runner};
 
 #[derive(Args)]
 pub struct Options {}
@@ -165,6 +165,7 @@ fn has_current_criu() -> bool {
 /// Does what [`prepare`] does, and also installs the tests' packages and the test runner.
 pub fn for_tests(context: &mut Context, archive: Archive) -> Result<()> {
     install_missing(TEST_PACKAGES)?;
+    axe::prepare(context)?;
     prepare(context, archive)?;
     runner::prepare(context)
 }

@@ -10,6 +10,7 @@ mod containers;
 mod gpu_cluster;
 mod linked_cluster;
 mod machine;
+mod notebook;
 mod pages_job;
 mod project;
 mod proof;
@@ -38,7 +39,8 @@ use crate::rocksdb::Archive;
 pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
     /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
-    /// moves of a job that checks its memory, `fault` for moves during which something fails
+    /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
+    /// behind a campus login
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -174,12 +176,14 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_bench = "bench".contains(filter);
     let has_chain = chain::DESCRIPTION.contains(filter);
     let has_project = project::DESCRIPTION.contains(filter);
+    let has_notebook = notebook::DESCRIPTION.contains(filter);
     let training_rows = training::select(filter);
     let has_training = !training_rows.is_empty();
     let uses_cluster = has_programs || has_training;
     let trials = proof::select(filter);
     let uses_links = has_bench || !trials.is_empty();
-    ensure!(uses_cluster || uses_links || has_chain || has_project, "no program has `{filter}` in its description");
+    let has_scenario = has_chain || has_project || has_notebook;
+    ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
     let programs = context.root.join("e2e/programs");
@@ -233,6 +237,12 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     if has_project {
         result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
+    }
+    if has_notebook {
+        if options.programs.is_none() {
+            super::build::everything(context, &options.profile)?;
+        }
+        result = result.and(notebook::run(context, &site.cluster.gpun));
     }
     result
 }

@@ -154,6 +154,7 @@ fn reports(number: u64, launches: &[pb::Launch]) -> Result<pb::Reports> {
         script_usage: None,
         delivered: None,
         saved_steps: Vec::new(),
+        gpu_history: None,
     };
     let mut reports = Vec::new();
     for launch in launches {

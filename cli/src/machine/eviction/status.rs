@@ -116,6 +116,9 @@ fn node_table(answer: &OwnerAnswer) -> String {
         Some(line) => lines.push(format!("  {line}")),
         None => lines.extend(forecast_lines(answer).iter().map(|line| format!("  {line}"))),
     }
+    if !answer.vault_warning.is_empty() {
+        lines.push(format!("  {}", answer.vault_warning));
+    }
     if let Some(bytes) = answer.disk_bytes {
         lines.push(format!(
             "  The node's folder, with guests' files and images but not the vault, took {} when it was last measured.",
@@ -156,14 +159,10 @@ fn saving_line(answer: &OwnerAnswer, now_ms: u64) -> Option<String> {
 
 /// Returns sentences about how long a drain would take. There are none while a drain dumps jobs.
 fn forecast_lines(answer: &OwnerAnswer) -> Vec<String> {
-    let Some(drain_ms) = answer.drain_ms.filter(|ms| *ms > 0) else { return Vec::new() };
-    if answer.guests.iter().any(|guest| guest.has_released_gpus || guest.dumped_bytes > 0) {
-        return Vec::new();
-    }
+    let Some(drain_s) = answer.drain_forecast_s() else { return Vec::new() };
     let bound = if answer.is_drain_ms_a_limit { "up to" } else { "about" };
-    let mut lines = vec![format!("`gpun drain --now` would take {bound} {} s.", drain_ms.div_ceil(1000))];
-    let file_bytes: u64 = answer.guests.iter().map(|guest| guest.file_bytes).sum();
-    if file_bytes >= 1 << 30 {
+    let mut lines = vec![format!("`gpun drain --now` would take {bound} {drain_s} s.")];
+    if let Some(file_bytes) = answer.notable_file_bytes() {
         lines.push(format!("After that, {} of the jobs' files would be stored.", gpun_depot::size(file_bytes)));
     }
     for guest in answer.guests.iter().filter(|guest| guest.exceeds_grace) {

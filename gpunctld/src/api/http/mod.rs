@@ -45,7 +45,7 @@ use super::{
     read::listing::{Listings, Slot},
     service::Service,
 };
-use crate::{log::propose::clock_now, users::UserDirectory};
+use crate::{log::propose::clock_now, network::callers::Destination, users::UserDirectory};
 
 /// How long a client may take to send the head of a request, and then again for its body.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,8 +67,8 @@ const RESPONSE_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// A new connection, with its caller if the kernel has identified one.
-pub type HttpConnection = (Connection<UnixStream>, Option<Caller>);
+/// A new connection, and the socket or address at which it has arrived.
+pub type HttpConnection = (Connection<UnixStream>, Destination);
 
 /// The state that all requests share.
 struct HttpState {
@@ -85,8 +85,10 @@ struct HttpState {
 /// The connection on which a request has arrived.
 #[derive(Clone)]
 struct ClientConnection {
-    /// The caller on `rest.sock`. A connection to `rest_address` has none.
+    /// The caller on `rest.sock`. A connection to `rest_address` or the login socket has none.
     peer: Option<Caller>,
+    /// The connection has arrived at `[login] socket`, so the proxy's header counts.
+    is_login_proxy: bool,
     connection: ConnectionHandle,
     /// Holds the connection's place in [`HttpState::users`] from its first authenticated request on.
     pass: Arc<OnceLock<ConnectionPermit>>,
@@ -105,12 +107,14 @@ pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<HttpCon
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
     let mut connections = JoinSet::new();
     let mut anonymous = AnonymousConnections::new(limits.total / 4);
-    while let Some((stream, peer)) = visitors.recv().await {
+    while let Some((stream, destination)) = visitors.recv().await {
+        let peer = destination.caller().cloned();
         let connection = stream.handle();
         if peer.is_none() {
             anonymous.add(connection.clone());
         }
-        let client = ClientConnection { peer, connection, pass: Arc::default() };
+        let is_login_proxy = destination == Destination::LoginSocket;
+        let client = ClientConnection { peer, is_login_proxy, connection, pass: Arc::default() };
         connections.spawn(serve_connection(stream, client, router.clone()));
         while connections.try_join_next().is_some() {}
     }

@@ -50,6 +50,7 @@ impl<T> Chunk<T> {
 /// Limits the listings in progress, and sends them.
 pub struct Listings {
     users: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
+    slots_per_user: usize,
     all: Arc<Semaphore>,
     threads: Arc<Semaphore>,
 }
@@ -131,15 +132,20 @@ pub type ChunkStream<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send>>;
 
 impl Default for Listings {
     fn default() -> Self {
-        Self {
-            users: Mutex::default(),
-            all: Arc::new(Semaphore::new(SLOTS_TOTAL)),
-            threads: Arc::new(Semaphore::new(THREADS_MAX)),
-        }
+        Self::with_slots_per_user(SLOTS_PER_USER)
     }
 }
 
 impl Listings {
+    pub(crate) fn with_slots_per_user(slots_per_user: usize) -> Self {
+        Self {
+            users: Mutex::default(),
+            slots_per_user,
+            all: Arc::new(Semaphore::new(SLOTS_TOTAL)),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
+    }
+
     /// Waits until the user may begin one more listing.
     pub async fn slot(&self, uid: u32) -> Result<Slot, Error> {
         self.slot_within(uid, SLOT_TIMEOUT).await
@@ -150,7 +156,7 @@ impl Listings {
             let mut users = self.users.lock();
             // Forget the users who neither hold nor await a slot.
             users.retain(|_, slots| Arc::strong_count(slots) > 1);
-            users.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_USER))).clone()
+            users.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(self.slots_per_user))).clone()
         };
         let slot = async {
             // The user's own slot comes first, so that requests which wait for one hold nothing of the total.
@@ -160,8 +166,8 @@ impl Listings {
         };
         timeout(max_wait, slot).await.ok().flatten().ok_or_else(|| {
             Error::Full(format!(
-                "too many listings at the same time: user {uid} may have {SLOTS_PER_USER}, \
-                 all users {SLOTS_TOTAL}; try again later"
+                "too many listings at the same time: user {uid} may have {}, all users {SLOTS_TOTAL}; try again later",
+                self.slots_per_user
             ))
         })
     }

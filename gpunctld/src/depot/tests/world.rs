@@ -326,6 +326,7 @@ impl World {
             script_usage: None,
             delivered: None,
             saved_steps: Vec::new(),
+            gpu_history: None,
         };
         self.report(attempt, JobEvent::Ended(ended));
     }

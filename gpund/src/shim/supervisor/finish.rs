@@ -125,6 +125,7 @@ impl Supervisor<'_> {
             leaving: None,
             training: None,
             tasks: None,
+            gpu_history: None,
         }
     }
 

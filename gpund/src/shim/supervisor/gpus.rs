@@ -162,6 +162,7 @@ impl Supervisor<'_> {
             monitor::wait_until_empty(&self.dir, gpus);
         }
         record.usage.gpu = monitor::read_usage(&self.dir).map(|used| used.figures());
+        record.gpu_history = monitor::read_history(&self.dir).map(Box::new);
         let fault = monitor::GpuFaults::read(&gpus.node_dir).reason_to_leave(gpus);
         if fault.is_none() && !are_dead {
             self.drain_reason = Some(format!("cannot kill the processes of job {}, which has GPUs", self.spec.job_id));

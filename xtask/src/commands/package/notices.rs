@@ -15,7 +15,7 @@ const NOTICE_NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "
 /// Returns the text of the notices. A notice that several crates share appears once, under all their names.
 pub(super) fn collect(dependencies: &[Dependency]) -> Result<String> {
     let mut text =
-        "gpunion's programs are built and tested with these crates. Their notices follow the list.\n\n".to_owned();
+        "gpunion's programs are built and tested with these libraries. Their notices follow the list.\n\n".to_owned();
     let mut sources_by_notice: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for Dependency { name, license, folder } in dependencies {
         writeln!(text, "{name}: {license}")?;

@@ -16,7 +16,7 @@ use gpun_proto::{encode, pb};
 use serde_json::{Value, json};
 
 use super::{Handler, INVALID_JOB_ID, RestResult, optional_number};
-use crate::api::{Error, blocking};
+use crate::api::{Error, blocking, http::LARGE_BODY_BYTES};
 
 /// Most jobs that are signalled concurrently, which lets them share entries of the log.
 const SIGNAL_BATCH: usize = 100;
@@ -107,7 +107,15 @@ impl Handler<'_> {
     }
 
     pub(super) async fn submit(&mut self, body: Value) -> RestResult {
-        let job = self.parse_body(|context, warnings| submit::read(body, context, warnings)).await?;
+        let (job, options) =
+            self.parse_body(|context, warnings| submit::read_with_options(body, context, warnings)).await?;
+        // Sending a job's folders can take hours, during which others would wait for the permit.
+        if job.spec.is_sealed() && self.request.has_large_body {
+            let limit = LARGE_BODY_BYTES >> 10;
+            let why =
+                format!("the request for a sealed job may have at most {limit} KiB: put the rest into its folder");
+            return Err(Problem::invalid(why));
+        }
         // A repeated key yields the same request id, and so the same job. The uid keeps users' keys apart.
         let id = match &self.request.idempotency_key {
             Some(key) => {
@@ -118,7 +126,7 @@ impl Handler<'_> {
             None => RequestId(rand::random()),
         };
         let mut messages = Vec::new();
-        let submitted = self.service.submit_parsed(&self.request.caller, id, job, &mut messages).await;
+        let submitted = self.service.submit_parsed(&self.request.caller, id, job, options, &mut messages).await;
         let job = submitted.map_err(|error| match error {
             Error::Refused(refusal) => {
                 let why = submit::refusal_text(&refusal, &messages);

@@ -62,6 +62,8 @@ struct RestRequest {
     connection: ConnectionHandle,
     /// The value of the header `Idempotency-Key`.
     idempotency_key: Option<String>,
+    /// Whether the request holds one of the few permits for large bodies.
+    has_large_body: bool,
     warnings: Vec<Warning>,
 }
 
@@ -191,7 +193,7 @@ pub(super) async fn answer(
         Route::Operation(_) => {}
     }
 
-    let (body, _body_permit) = match http.read_json(headers, body, BODY_MAX_BYTES).await {
+    let (body, body_permit) = match http.read_json(headers, body, BODY_MAX_BYTES).await {
         Ok(read) => read,
         Err(BodyError { status, message }) => return plain_text(status, format!("Unable to parse query: {message}.")),
     };
@@ -202,6 +204,7 @@ pub(super) async fn answer(
         format,
         connection: client.connection,
         idempotency_key: header_text(headers, "idempotency-key").map(str::to_owned),
+        has_large_body: body_permit.is_some(),
         warnings: Vec::new(),
     };
     let unchecked = UncheckedRequest { service: &http.service, request: &mut request };

@@ -1,38 +1,33 @@
-//! The dashboard's overview of the campus: the GPUs, their use over time, and the queue.
+//! The dashboard's overview of the campus: the GPUs and the queue.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    sync::Arc,
 };
 
-use gpun_compat::names::node_state;
+use axum::{extract::RawQuery, http::header, response::IntoResponse};
+use bytes::Bytes;
+use gpun_compat::{names::node_state, why::FAR_S};
 use gpun_core::{
     State, TimeMs,
     authz::{Call, Caller, Viewer},
-    job::{Job, JobState, NodeAlloc},
+    job::{Job, NodeAlloc},
     node::{Liveness, Node},
     settings::PrivateData,
     view::NodeView,
 };
-use gpun_proto::pb;
 
 use super::{
-    Browser, Json, JsonResult, LoggedIn, jobs,
+    Browser, Json, JsonResult, LoggedIn,
+    list::{QueueSnapshot, queue_table},
     types::{self, GpuState},
 };
 use crate::{
-    api::{
-        Error, blocking,
-        service::{Service, may_see},
-    },
+    api::{Error, blocking, read::cluster, service::may_see},
+    config::preset::Preset,
     log::propose::clock_now,
 };
 
-/// The usage chart has this many steps, which cover one day.
-const CHART_STEPS: usize = 96;
-const CHART_STEP_S: u64 = 900;
-const USAGE_CACHE_TIME: Duration = Duration::from_secs(60);
 /// Most GPUs that are shown for a node. A node reports its own number, and a lent one may report any.
 const GPUS_SHOWN_MAX: u32 = 256;
 
@@ -58,34 +53,45 @@ pub async fn me(request: LoggedIn) -> JsonResult {
         machines: login.tickets.keys().collect(),
         partitions: partitions.iter().map(|partition| &partition.name).collect(),
         gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
+        has_presets: !Preset::all(state.settings()).is_empty(),
     }))
 }
 
-pub async fn campus(request: LoggedIn) -> JsonResult {
+/// Describes the nodes, and the page of the queue that the query asks for.
+pub async fn campus(request: LoggedIn, RawQuery(query): RawQuery) -> Result<impl IntoResponse, Error> {
     let browser = request.permit(Call::UseDashboard)?;
-    // The page still shows the queue if nodes are private.
-    let nodes = match browser.service.nodes(&browser.caller, &[]).await {
-        Err(Error::Denied(_)) => Vec::new(),
-        nodes => nodes?,
+    let query = query.unwrap_or_default();
+    let snapshot = browser.queue_snapshot().await?;
+    let describe = describe_campus(&browser, snapshot.clone(), query.clone());
+    let sees_everything = browser.caller.confined_to().is_none() && snapshot.state.settings().private_data.is_empty();
+    let body = if sees_everything {
+        let lifetime = QueueSnapshot::lifetime(snapshot.state.job_count());
+        snapshot.campus_answers.get(query, lifetime, describe).await?
+    } else {
+        describe.await?
     };
-    let state = browser.service.view();
-    let plan = browser.service.volatile.plan.load_full();
+    Ok(([(header::CONTENT_TYPE, "application/json")], body))
+}
+
+/// Returns [`types::Campus`] as JSON.
+async fn describe_campus(browser: &Browser, snapshot: Arc<QueueSnapshot>, query: String) -> Result<Bytes, Error> {
+    let volatile = browser.service.volatile.clone();
     let render = browser.render_context();
     let caller = browser.caller.clone();
     blocking(move || {
-        let mut queue: Vec<_> = state.jobs().filter(|job| !job.is_over() && may_see(&state, &caller, job)).collect();
-        // Pending jobs come first, by descending priority.
-        queue.sort_by_cached_key(|job| {
-            let priority = (job.state == JobState::Pending).then(|| plan.ranking.priority(&state, job));
-            (Reverse(priority), job.id)
-        });
+        // The page still shows the queue if nodes are private.
+        let nodes = match cluster::nodes(&snapshot.state, &volatile, &caller, &[]) {
+            Err(Error::Denied(_)) => Vec::new(),
+            nodes => nodes?,
+        };
         let present = nodes.iter().filter(|view| !view.node.is_gone());
-        Json::of(&types::Campus {
-            nodes: present.map(|view| describe_node(&state, &caller, view)).collect(),
-            queue: jobs::job_table(&state, &plan, &queue, &render),
-        })
+        let campus = types::Campus {
+            nodes: present.map(|view| describe_node(&snapshot.state, &caller, view)).collect(),
+            queue: queue_table(&snapshot, &caller, &query, &render),
+        };
+        serde_json::to_vec(&campus).map(Bytes::from).map_err(Error::internal)
     })
-    .await
+    .await?
 }
 
 /// Returns the positions of the GPUs that a job has on a node, whole or in shards.
@@ -96,17 +102,33 @@ pub fn gpus_of(node: &Node, alloc: &NodeAlloc) -> Vec<u32> {
 fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> types::Node<'a> {
     let node = &view.node;
     let note = node_state::mark(view).map(|mark| mark.reason).unwrap_or_default();
-    let users_by_gpu = users_by_gpu(state, caller, node);
+    let mut holders_by_gpu = holders_by_gpu(state, caller, node);
     let gres = node.inventory.gres.iter().filter(|gres| gres.name == "gpu");
     let kinds = gres.flat_map(|gres| (0..gres.count).map(|_| gres.kind.as_deref().unwrap_or("GPU")));
 
     let mut gpus = Vec::new();
     for (index, kind) in (0..GPUS_SHOWN_MAX).zip(kinds) {
-        let users = users_by_gpu.get(&index).cloned().unwrap_or_default();
-        let (state, gpu_note) = gpu_state(node, index, &users, &note);
+        let holders = holders_by_gpu.remove(&index).unwrap_or_default();
+        let (state, gpu_note) = gpu_state(node, index, &holders.users, &note);
+        let until = match state {
+            GpuState::Lent => holders.free_by(),
+            GpuState::TakenBack => node.inventory.taken_back.as_ref().and_then(|notice| notice.until),
+            GpuState::Free | GpuState::Faulty | GpuState::Away => None,
+        };
         let reading = view.readings.iter().find(|reading| reading.position == index);
-        let percent = reading.and_then(|reading| reading.percent);
-        gpus.push(types::Gpu { index, kind, state, users, percent, note: gpu_note.to_owned() });
+        let memory = node.inventory.gpus.get(index as usize).and_then(|gpu| gpu.memory);
+        gpus.push(types::Gpu {
+            index,
+            kind,
+            state,
+            users: holders.users,
+            has_guest: holders.has_guest,
+            percent: reading.and_then(|reading| reading.percent),
+            memory_mib: memory.map(|memory| memory.0),
+            memory_used_mib: reading.and_then(|reading| reading.memory).map(|memory| memory.0),
+            until: until.and_then(|until| foreseeable_s(until, clock_now())),
+            note: gpu_note.to_owned(),
+        });
     }
     types::Node {
         name: &node.name,
@@ -119,17 +141,48 @@ fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> t
     }
 }
 
-/// Returns the users of each busy GPU, by its position. The user of a job that the caller may not see is "a guest".
-fn users_by_gpu<'a>(state: &'a State, caller: &Caller, node: &Node) -> BTreeMap<u32, BTreeSet<&'a str>> {
-    let mut users: BTreeMap<u32, BTreeSet<&str>> = BTreeMap::new();
+/// Returns a time in seconds if it is in the foreseeable future. A lent machine may report any time.
+fn foreseeable_s(time: TimeMs, now: TimeMs) -> Option<u64> {
+    if time > now && time.since_s(now) < FAR_S { Some(time.as_s()) } else { None }
+}
+
+/// The jobs on one GPU, as far as the caller may know them.
+#[derive(Default)]
+struct GpuHolders<'a> {
+    users: BTreeSet<&'a str>,
+    has_guest: bool,
+    /// When each job reaches its time limit. `None` means that it has none, or that the job is hidden.
+    limits: Vec<Option<TimeMs>>,
+}
+
+impl<'a> GpuHolders<'a> {
+    fn add(&mut self, state: &State, caller: &Caller, node: &Node, job: &'a Job) {
+        if !may_see(state, caller, job) {
+            self.users.insert("another user");
+            self.limits.push(None);
+            return;
+        }
+        self.users.insert(&job.owner.user);
+        self.has_guest |= node.inventory.lab.as_deref().is_some_and(|lab| !state.is_of_lab(job, lab));
+        self.limits.push(job.runs_until());
+    }
+
+    /// Returns when the last of the jobs reaches its time limit, if that is known.
+    fn free_by(&self) -> Option<TimeMs> {
+        if self.limits.contains(&None) { None } else { self.limits.iter().flatten().max().copied() }
+    }
+}
+
+/// Returns the holders of each busy GPU, by its position.
+fn holders_by_gpu<'a>(state: &'a State, caller: &Caller, node: &Node) -> BTreeMap<u32, GpuHolders<'a>> {
+    let mut holders: BTreeMap<u32, GpuHolders<'a>> = BTreeMap::new();
     for job in node.taken.jobs.iter().filter_map(|id| state.job(*id)) {
-        let user = if may_see(state, caller, job) { job.owner.user.as_str() } else { "a guest" };
         let allocs = job.run.iter().flat_map(|run| &run.allocs).filter(|alloc| alloc.node == node.id);
         for index in allocs.flat_map(|alloc| gpus_of(node, alloc)) {
-            users.entry(index).or_default().insert(user);
+            holders.entry(index).or_default().add(state, caller, node, job);
         }
     }
-    users
+    holders
 }
 
 /// Returns a GPU's state and the note that explains it. `node_note` says why the node is down or drained.
@@ -151,66 +204,23 @@ fn gpu_state<'a>(node: &'a Node, index: u32, users: &BTreeSet<&str>, node_note: 
     }
 }
 
-pub async fn usage(request: LoggedIn) -> JsonResult {
-    let browser = request.permit(Call::UseDashboard)?;
-    let compute = compute_usage(&browser.service, &browser.caller);
-    Ok(Json::of(&browser.http.page_cache.usage.get((), USAGE_CACHE_TIME, compute).await?))
-}
-
-/// Sums up the records of all jobs of the last day. The result names no job, so all callers share it.
-async fn compute_usage(service: &Service, caller: &Caller) -> Result<types::Usage, Error> {
-    let now = clock_now();
-    let state = service.view();
-    let start = now.as_s().saturating_sub(CHART_STEPS as u64 * CHART_STEP_S);
-    let request =
-        pb::ListRecordsRequest { from_ms: start * 1000, until_ms: now.0, duplicates: true, ..Default::default() };
-    let (_slot, records) = service.records_for_sums(caller, request).await?.records();
-    blocking(move || {
-        let mut usage = types::Usage {
-            start,
-            step: CHART_STEP_S,
-            gpus: vec![0.0; CHART_STEPS],
-            cpus: vec![0.0; CHART_STEPS],
-            gpus_total: 0,
-            cpus_total: 0,
-        };
-        for record in records {
-            add_attempt(&mut usage, &record?.view.job, now.as_s());
-        }
-        for node in state.nodes().filter(|node| !node.is_gone()) {
-            usage.gpus_total += u64::from(node.gres_count("gpu", None));
-            usage.cpus_total += u64::from(node.inventory.cpus);
-        }
-        Ok(usage)
-    })
-    .await?
-}
-
-fn add_attempt(usage: &mut types::Usage, job: &Job, now_s: u64) {
-    let Some(run) = &job.run else { return };
-    let from = jobs::started_s(run).saturating_sub(usage.start);
-    let until = job.ended.map_or(now_s, TimeMs::as_s).saturating_sub(usage.start);
-    let gpus = run.allocs.iter().flat_map(|alloc| &alloc.gres).filter(|gres| gres.name == "gpu");
-    spread(&mut usage.gpus, from, until, gpus.map(|gres| gres.indexes.len()).sum());
-    spread(&mut usage.cpus, from, until, run.allocs.iter().map(|alloc| alloc.cpus.len()).sum());
-}
-
-/// Adds `held` resources to the mean of each step, by the part of the step that is between `from` and `until`. Both are
-/// in seconds since the first step began.
-fn spread(means: &mut [f64], from: u64, until: u64, held: u64) {
-    for (mean, begins) in means.iter_mut().zip((0..).step_by(CHART_STEP_S as usize)) {
-        let overlap = until.min(begins + CHART_STEP_S).saturating_sub(from.max(begins));
-        *mean += (overlap * held) as f64 / CHART_STEP_S as f64;
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn a_run_counts_in_each_step_by_its_part_of_it() {
-        let mut means = [0.0; 4];
-        super::spread(&mut means, 450, 2025, 4);
-        super::spread(&mut means, 900, 99_999, 1);
-        assert_eq!(means, [2.0, 5.0, 2.0, 1.0]);
+    fn a_gpu_is_free_when_the_last_known_limit_is_reached() {
+        let rows: [(&[Option<u64>], Option<u64>); 5] = [
+            (&[], None),
+            (&[Some(9000), Some(5000)], Some(9)),
+            (&[Some(9000), None], None),
+            (&[Some(500)], None),
+            (&[Some(u64::MAX)], None),
+        ];
+        for (limits_ms, shown_s) in rows {
+            let limits = limits_ms.iter().map(|limit| limit.map(TimeMs)).collect();
+            let holders = GpuHolders { limits, ..GpuHolders::default() };
+            assert_eq!(holders.free_by().and_then(|end| foreseeable_s(end, TimeMs(1000))), shown_s, "{limits_ms:?}");
+        }
     }
 }

@@ -1,22 +1,19 @@
-//! The dashboard's pages about jobs: the caller's list, the details and output of one job, and actions on it.
-
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+//! The dashboard's answers about one job: its row in a table, its details and output, and actions on it.
 
 use axum::extract::{Path, RawQuery};
 use gpun_compat::{
     format::job::JobRow,
     names::{job_state, reason},
-    rest::submit::{advice, of_script, refusal_text},
     scancel,
     text::{hostlist, jobid::shown_id, time},
     why,
 };
 use gpun_core::{
-    JobId, Outcome, Refusal, RequestId, Shared, State, TimeMs,
+    JobId, Outcome, Refusal, State, TimeMs,
     authz::{Call, Subject, authorize},
     command::{Act, JobRef},
     history::{AttemptEnd, AttemptRecord},
-    job::{Job, JobState},
+    job::Job,
     node::Node,
     run::Run,
     view::{JobView, WhyView},
@@ -25,24 +22,20 @@ use gpun_proto::{
     encode, gate,
     pb::{self, node_answer, node_ask::Ask},
 };
-use gpun_sched::Plan;
+use jiff::tz::TimeZone;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{super::RenderContext, Browser, Json, JsonBody, JsonResult, LoggedIn, campus::gpus_of, types};
 use crate::{
-    api::{Error, blocking, read::views::job_view},
+    api::{Error, blocking},
     log::propose::clock_now,
 };
 
-/// Most rows of a table.
-const ROWS_MAX: usize = 200;
-/// How long jobs that have ended stay in the list, in seconds.
-const ENDED_LISTED_S: u64 = 7 * 86_400;
-const ENDED_CACHE_TIME: Duration = Duration::from_secs(30);
-const WHY_CACHE_TIME: Duration = Duration::from_secs(3);
+/// An explanation costs several plans, so it is reused for this many refreshes of a page.
+const WHY_CACHE_REFRESHES: u32 = 6;
 
-fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
+pub fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
     let job = &*view.job;
     let row = JobRow::new(view);
     // An expected start in the far future only means that some job has no time limit.
@@ -66,17 +59,6 @@ fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
     }
 }
 
-/// Returns a table that counts all of `jobs`, and has rows for the first [`ROWS_MAX`].
-pub fn job_table(state: &State, plan: &Plan, jobs: &[&Shared<Job>], render: &RenderContext) -> types::Jobs {
-    types::Jobs {
-        now: render.now_s,
-        running: jobs.iter().filter(|job| job.state == JobState::Running).count(),
-        waiting: jobs.iter().filter(|job| job.state == JobState::Pending).count(),
-        total: jobs.len(),
-        jobs: jobs.iter().take(ROWS_MAX).map(|job| job_row(&job_view(state, plan, job), render)).collect(),
-    }
-}
-
 /// Returns when an attempt was launched, or when it was placed if it has not been launched.
 pub fn started_s(run: &Run) -> u64 {
     run.launched.unwrap_or(run.placed).as_s()
@@ -84,7 +66,7 @@ pub fn started_s(run: &Run) -> u64 {
 
 impl Browser {
     /// Returns the records of a job's attempts, oldest first, and the view of the last.
-    async fn find_attempts(&self, id: u32) -> Result<(Vec<AttemptRecord>, JobView), Error> {
+    pub(super) async fn find_attempts(&self, id: u32) -> Result<(Vec<AttemptRecord>, JobView), Error> {
         let request = pb::ListRecordsRequest {
             jobs: vec![encode(&JobRef { job: JobId(id), tasks: None, component: None })],
             duplicates: true,
@@ -99,11 +81,11 @@ impl Browser {
         Ok((all, view))
     }
 
-    fn may(&self, call: Call, job: &Job) -> bool {
+    pub(super) fn may(&self, call: Call, job: &Job) -> bool {
         authorize(&self.service.view(), &self.caller, call, Subject::Job(job)).is_ok()
     }
 
-    fn require_output_of(&self, job: &Job) -> Result<(), Error> {
+    pub(super) fn require_output_of(&self, job: &Job) -> Result<(), Error> {
         if !self.may(Call::ReadOutput, job) {
             return Err(Error::Denied(format!("Job {} belongs to {}.", job.id, job.owner.user)));
         }
@@ -131,38 +113,13 @@ impl Browser {
         })
     }
 
-    /// Returns rows for the caller's jobs that have ended recently, highest id first.
-    async fn ended_jobs(&self, render: RenderContext) -> Result<Vec<types::Job>, Error> {
-        let now = clock_now();
-        let request = pb::ListRecordsRequest {
-            users: vec![self.caller.uid().to_string()],
-            from_ms: now.0.saturating_sub(ENDED_LISTED_S * 1000),
-            until_ms: now.0,
-            ..Default::default()
-        };
-        let (_slot, records) = self.service.records(&self.caller, request).await?.records();
-        blocking(move || {
-            let mut newest = BTreeMap::new();
-            for record in records {
-                let view = record?.view;
-                if view.job.state.is_final() {
-                    newest.insert(view.job.id, view);
-                }
-                if newest.len() > ROWS_MAX {
-                    newest.pop_first();
-                }
-            }
-            Ok(newest.values().rev().map(|view| job_row(view, &render)).collect())
-        })
-        .await?
-    }
-
-    /// Returns the text of `gpun why` for a job, which may have left the state.
+    /// Returns the text of `gpun why` for a job, which may have left the state. Its times are in UTC, and the page
+    /// converts them.
     async fn explain(&self, view: &JobView) -> Result<String, Error> {
         let answers = self.service.why(&self.caller, scancel::meant(&view.job, &[])).await?;
         let answer = answers.into_iter().find(|answer| answer.job.job.id == view.job.id);
         let answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
-        Ok(why::sentences(&answer, &self.http.zone))
+        Ok(why::sentences(&answer, &TimeZone::UTC))
     }
 
     /// Returns the GPUs that a job holds. As with `sstat`, their use is shown only if the caller may inspect the job.
@@ -200,28 +157,6 @@ fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
     state.nodes().map(|node| &**node).find(|node| node.inventory.host_name == *host && !node.inventory.apart)
 }
 
-/// Lists the caller's jobs: those in the state, followed by recent ones that are only in the history.
-pub async fn list(request: LoggedIn) -> JsonResult {
-    let browser = request.permit(Call::ShowRecords)?;
-    let uid = browser.caller.uid();
-    let render = browser.render_context();
-    let mut ended =
-        browser.http.page_cache.ended.get(uid, ENDED_CACHE_TIME, browser.ended_jobs(render.clone())).await?;
-    let state = browser.service.fresh_view().await?;
-    let plan = browser.service.volatile.plan.load_full();
-    blocking(move || {
-        let mut own: Vec<_> = state.jobs().filter(|job| job.owner.uid == uid).collect();
-        own.sort_by_key(|job| (job.state.is_final(), Reverse(job.id)));
-        let mut table = job_table(&state, &plan, &own, &render);
-        ended.retain(|row| state.job(JobId(row.id)).is_none());
-        table.total += ended.len();
-        table.jobs.append(&mut ended);
-        table.jobs.truncate(ROWS_MAX);
-        Json::of(&table)
-    })
-    .await
-}
-
 pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
     let (attempts, view) = browser.find_attempts(id).await?;
@@ -229,17 +164,24 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let state = browser.service.view();
     // Each user has their own text, because it may name jobs that are private. A change of state shows at once.
     let cache_key = (browser.caller.uid(), job.id, job.restarts, job.state.number());
-    let why = browser.http.page_cache.why.get(cache_key, WHY_CACHE_TIME, browser.explain(&view)).await?;
+    let why_lifetime = browser.refresh_pace() * WHY_CACHE_REFRESHES;
+    let why = browser.http.page_cache.why.get(cache_key, why_lifetime, browser.explain(&view)).await?;
     let is_yours = browser.may(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);
     let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job, false).await, Ok(Some(_)));
     let render = browser.render_context();
+    let mut stays: Vec<_> = attempts.iter().filter_map(|record| stay_of(&record.view)).collect();
+    stays.sort_by_key(|stay| stay.start);
     Ok(Json::of(&types::JobDetail {
         now: render.now_s,
         job: job_row(&view, &render),
         comment: job.spec.comment.as_deref().unwrap_or_default(),
         why: why.lines().map(str::trim).collect(),
-        stays: attempts.iter().filter_map(|record| stay_of(&record.view)).collect(),
+        setup: super::job::setup_of(job),
+        stays,
+        checkpoints: super::job::checkpoints_of(&state, job),
+        training_step: job.training_save().map(|save| save.step),
+        has_had_gpus: super::job::has_had_gpus(&attempts),
         gpus,
         is_yours,
         has_notebook,
@@ -249,7 +191,9 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
 /// Returns where and when an attempt ran, or `None` if it was never placed.
 fn stay_of(view: &JobView) -> Option<types::Stay> {
     let start = started_s(view.job.run.as_ref()?);
-    Some(types::Stay { nodes: hostlist::compress(&view.nodes), start, end: view.job.ended.map(TimeMs::as_s) })
+    let end = view.job.ended.map(TimeMs::as_s);
+    let note = if end.is_some() { view.job.reason_text.clone().unwrap_or_default() } else { String::new() };
+    Some(types::Stay { nodes: hostlist::compress(&view.nodes), start, end, note })
 }
 
 /// Reads a part of a job's standard output through a node that can reach the file.
@@ -299,41 +243,6 @@ fn whole_characters(bytes: &[u8]) -> &[u8] {
     if is_incomplete { &bytes[..bytes.len() - rest.len()] } else { bytes }
 }
 
-#[derive(Deserialize)]
-pub struct SubmitRequest {
-    script: String,
-    directory: String,
-}
-
-/// Submits a script as `sbatch` would, with a minimal login environment.
-pub async fn submit(
-    request: LoggedIn,
-    JsonBody(SubmitRequest { script, directory }): JsonBody<SubmitRequest>,
-) -> JsonResult {
-    let browser = request.permit(Call::Submit)?;
-    let Browser { service, caller, .. } = &browser;
-    let owner = service.owner(caller.identity().clone()).await?;
-    let render = browser.render_context();
-    let login = [
-        ("HOME", &*owner.home),
-        ("USER", &owner.user),
-        ("LOGNAME", &owner.user),
-        ("PATH", "/usr/local/bin:/usr/bin:/bin"),
-    ];
-    let variables = login.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let job = blocking(move || of_script(script, &directory, variables, &render.option_context()))
-        .await?
-        .map_err(Error::Invalid)?;
-    let mut messages = Vec::new();
-    let submitted = service.submit_parsed(caller, RequestId(rand::random()), job, &mut messages).await;
-    match submitted {
-        Err(Error::Refused(refusal)) if advice(&refusal).is_some() || !messages.is_empty() => {
-            Err(Error::Invalid(refusal_text(&refusal, &messages)))
-        }
-        submitted => Ok(Json::of(&types::Submitted { id: submitted?.0 })),
-    }
-}
-
 pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
     let (_, view) = browser.find_attempts(id).await?;
@@ -372,6 +281,9 @@ pub async fn extend(
 pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find_attempts(id).await?;
+    if let Some(link) = browser.open_notebook(&view.job).await? {
+        return Ok(Json::of(&types::Notebook { link: &link }));
+    }
     match browser.find_notebook(&view.job, true).await? {
         Some(published) => Ok(Json::of(&types::Notebook { link: &published.link })),
         None => Err(Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."))),

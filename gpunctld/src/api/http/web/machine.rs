@@ -63,10 +63,23 @@ impl Browser {
                 hours: policy::hours_of(&policy),
                 hours_change: optional_time_s(answer.hours_change_ms),
                 earned: policy.lab.as_deref().map(|lab| earned_by(&state, lab)),
+                drain: drain_forecast(&answer),
+                vault_warning: &answer.vault_warning,
             })
         })
         .await
     }
+}
+
+fn drain_forecast(answer: &pb::OwnerAnswer) -> Option<types::DrainForecast> {
+    if answer.guests.iter().any(|guest| guest.in_the_way && !guest.gone) {
+        return None;
+    }
+    Some(types::DrainForecast {
+        seconds: answer.drain_forecast_s()?,
+        is_limit: answer.is_drain_ms_a_limit,
+        files: answer.notable_file_bytes().map(gpun_depot::size),
+    })
 }
 
 /// Converts a time of the protocol, in which 0 means none, to seconds.
@@ -89,6 +102,7 @@ fn describe_guest<'a>(state: &State, node_name: &str, guest: &'a pb::Guest) -> t
         cpus: guest.cpus,
         gpus: gpus_held(state, node_name, JobId(guest.job_id)).unwrap_or(0),
         stage,
+        slow_save_s: guest.exceeds_grace.then(|| guest.save_ms.unwrap_or(0).div_ceil(1000)),
     }
 }
 
@@ -108,8 +122,12 @@ fn earned_by<'a>(state: &State, lab: &'a str) -> types::Earned<'a> {
     let most_s = accounts.iter().map(|share| share.lent_s).max().unwrap_or(0).max(1) as f64;
     types::Earned {
         lab,
+        has_account: state.book().account(lab).is_some(),
         gpu_hours: own_s / 3600.0,
+        half_life_s: state.weights().half_life_s,
         priority: (own_s / most_s * f64::from(state.weights().lent)).round(),
+        priority_max: state.weights().lent,
+        waiting_priority_max: state.weights().age,
     }
 }
 

@@ -4,45 +4,41 @@
 
 mod cache;
 mod campus;
+mod changes;
+mod files;
+mod job;
 mod jobs;
+mod last_day;
+mod list;
+mod login;
 mod machine;
+mod notebook;
+mod report;
+mod submit;
 mod types;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     Router,
-    body::Body,
-    extract::{FromRequest, FromRequestParts, Request, State},
+    extract::{FromRequest, FromRequestParts, Request},
     http::{StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use futures_util::{StreamExt, stream};
 use gpun_core::{
     JobId, Refusal,
     authz::{Call, Caller},
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 
 use self::cache::Cache;
-use super::{BodyError, ClientConnection, HttpState, RenderContext, header_text};
-use crate::api::{
-    Error,
-    access::{Credentials, LOGIN_LIFETIME_S, Login},
-    read::listing::Slot,
-    service::Service,
-};
+use super::{BodyError, ClientConnection, HttpState, RenderContext};
+use crate::api::{Error, access::Login, read::listing::Slot, service::Service};
 
-const COOKIE_NAME: &str = "gpunion";
 /// Largest body, in bytes. It has to hold a script that was typed into the page.
 const BODY_MAX_BYTES: usize = 128 << 10;
-/// Shortest time between two lines of [`changes`].
-const CHANGES_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Longest time between two lines of [`changes`].
-const CHANGES_INTERVAL_MAX: Duration = Duration::from_secs(4);
 
 macro_rules! files {
     ($($kind:literal: $($name:literal)*;)*) => {
@@ -53,36 +49,53 @@ macro_rules! files {
 /// Each file's path, media type and content.
 const FILES: &[(&str, &str, &str)] = &files! {
     "text/html; charset=utf-8": "index.html";
-    "text/css; charset=utf-8": "style.css";
+    "text/css; charset=utf-8": "style.css" "uplot/uPlot.min.css";
     "image/svg+xml": "icon.svg";
+    "text/javascript; charset=utf-8": "notebook.js";
+    "text/javascript; charset=utf-8": "files.js";
+    "text/javascript; charset=utf-8": "usage.js";
+    "text/javascript; charset=utf-8": "gpus.js" "stays.js" "uplot/uPlot.esm.js";
     "text/javascript; charset=utf-8": "api.js" "campus.js" "chart.js" "dom.js" "format.js" "job.js" "jobs.js"
-        "machine.js" "main.js" "output.js" "parts.js" "submit.js";
+        "login.js" "machine.js" "main.js" "output.js" "parts.js" "reasons.js" "submit.js";
 };
 
 /// Answers that are too expensive to compute at each refresh of a page.
 #[derive(Default)]
 pub struct PageCache {
     usage: Cache<(), types::Usage>,
-    /// The jobs that have ended, by uid.
-    ended: Cache<u32, Vec<types::Job>>,
+    report: report::ReportCache,
+    image_downloads: notebook::DownloadCache,
+    lists: list::ListCache,
+    open_dashboards: changes::OpenDashboards,
     /// The text of `gpun why`, by the caller's uid, the job's id, its restarts and the number of its state.
     why: Cache<(u32, JobId, u32, u32), String>,
 }
 
 pub fn routes() -> Router<Arc<HttpState>> {
     let api = Router::new()
-        .route("/login", post(log_in))
-        .route("/logout", post(log_out))
+        .route("/login", get(login::status).post(login::log_in))
+        .route("/logout", post(login::log_out))
         .route("/me", get(campus::me))
-        .route("/changes", get(changes))
+        .route("/changes", get(changes::follow))
         .route("/campus", get(campus::campus))
-        .route("/usage", get(campus::usage))
-        .route("/jobs", get(jobs::list).post(jobs::submit))
+        .route("/usage", get(last_day::usage))
+        .route("/report", get(report::show))
+        .route("/jobs", get(list::own_jobs).post(submit::submit))
+        .route("/submissions", get(submit::list))
+        .route("/jobs/{id}/files", get(files::list))
+        .route("/jobs/{id}/download", post(files::open))
+        .route("/downloads/{secret}", get(files::send))
         .route("/jobs/{id}", get(jobs::detail))
         .route("/jobs/{id}/output", get(jobs::output))
+        .route("/jobs/{id}/script", get(job::script))
+        .route("/jobs/{id}/gpus", get(job::gpus))
         .route("/jobs/{id}/cancel", post(jobs::cancel))
         .route("/jobs/{id}/extend", post(jobs::extend))
         .route("/jobs/{id}/notebook", post(jobs::notebook))
+        .route("/presets", get(notebook::presets))
+        .route("/notebooks", get(notebook::list).post(notebook::start))
+        .route("/notebooks/{id}", get(notebook::show))
+        .route("/notebooks/{id}/wake", post(notebook::wake))
         .route("/machines/{name}", get(machine::show))
         .route("/machines/{name}/take-back", post(machine::take_back))
         .route("/machines/{name}/lend", post(machine::lend))
@@ -184,67 +197,13 @@ impl FromRequestParts<Arc<HttpState>> for LoggedIn {
     type Rejection = Error;
 
     async fn from_request_parts(head: &mut Parts, http: &Arc<HttpState>) -> Result<Self, Error> {
-        let proof = header_text(&head.headers, "x-gpunion-proof").unwrap_or_default();
-        // Another server of this host may have set a cookie of the same name.
-        let cookies = header_text(&head.headers, "cookie").unwrap_or_default().split(';');
-        let mut cookies = cookies.filter_map(|cookie| cookie.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
-        let found = cookies.find_map(|cookie| http.service.authenticator().logged_in(cookie, proof));
-        let login = found.ok_or_else(|| Error::Unauthenticated("You are not logged in: run `gpun web`.".to_owned()))?;
         let client: &ClientConnection =
             head.extensions.get().ok_or_else(|| Error::internal("a request without a connection"))?;
+        let Some(login) = login::of_request(http, client, &head.headers) else {
+            return Err(Error::Unauthenticated("You are not logged in: reload, or run `gpun web`.".to_owned()));
+        };
         Ok(Self { http: http.clone(), slot: http.admit(client, &login.caller()).await?, login })
     }
-}
-
-fn set_cookie(http: &HttpState, value: &str, max_age_s: u64) -> [(header::HeaderName, String); 1] {
-    let secure = if http.service.authenticator().is_https() { "; Secure" } else { "" };
-    [(
-        header::SET_COOKIE,
-        format!("{COOKIE_NAME}={value}; Path=/gpunion/v1; Max-Age={max_age_s}; HttpOnly; SameSite=Strict{secure}"),
-    )]
-}
-
-#[derive(Deserialize)]
-struct LoginRequest {
-    link: String,
-}
-
-async fn log_in(
-    State(http): State<Arc<HttpState>>,
-    JsonBody(LoginRequest { link }): JsonBody<LoginRequest>,
-) -> Result<impl IntoResponse, Error> {
-    let Credentials { cookie, proof } = http.service.authenticator().log_in(&link)?;
-    Ok((set_cookie(&http, &cookie, LOGIN_LIFETIME_S), Json::of(&types::Login { proof: &proof })))
-}
-
-async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {
-    let browser = request.permit(Call::UseDashboard)?;
-    browser.service.log_out(&browser.login).await?;
-    Ok(set_cookie(&browser.http, "", 0))
-}
-
-/// Streams a line at once, and another after each change of the state. While nothing changes, an occasional line shows
-/// that the controller is alive. The stream ends with the login.
-async fn changes(request: LoggedIn) -> Result<impl IntoResponse, Error> {
-    const LINE: Result<&str, Infallible> = Ok("change\n");
-    let Browser { http, service, login, .. } = request.permit(Call::UseDashboard)?;
-    let mut applied = service.store.watch_applied();
-    applied.mark_unchanged();
-    let later = stream::unfold((applied, http, login), async |(mut applied, http, login)| {
-        sleep(CHANGES_INTERVAL_MIN).await;
-        if let Ok(Err(_)) = timeout(CHANGES_INTERVAL_MAX - CHANGES_INTERVAL_MIN, applied.changed()).await {
-            // The store has shut down.
-            return None;
-        }
-        applied.mark_unchanged();
-        if !http.service.authenticator().is_valid(&login) {
-            return None;
-        }
-        Some((LINE, (applied, http, login)))
-    });
-    let lines = stream::iter([LINE]).chain(later);
-    // `x-accel-buffering` tells a proxy such as nginx to pass each line on at once.
-    Ok(([("content-type", "text/plain"), ("x-accel-buffering", "no")], Body::from_stream(lines)))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub struct Failure {
     pub error: String,
 }
 
-/// The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 5 s.
+/// The answer to `GET me`. `GET changes` sends one line whenever something has changed, and at least one every 10 s.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Me<'a> {
@@ -30,6 +30,7 @@ pub struct Me<'a> {
     pub partitions: Vec<&'a String>,
     /// The values of KIND in `--gres=gpu:KIND:1`.
     pub gpu_kinds: BTreeSet<&'a String>,
+    pub has_presets: bool,
 }
 
 /// A job, as one row of a table shows it.
@@ -57,16 +58,26 @@ pub struct Job {
     pub end: Option<u64>,
 }
 
-/// A table of jobs. `GET jobs` lists the caller's, the newest first and those that have ended last.
+/// A page of a list of jobs. `GET jobs` lists the caller's. It and `GET campus` take the filters `q`, `state`, `user`,
+/// `partition` and `array`, and `sort` and `page`. Each task of an array counts as a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Jobs {
     pub now: i64,
-    pub running: usize,
-    pub waiting: usize,
-    /// The count includes jobs beyond the 200 that fit into `jobs`.
-    pub total: usize,
+    pub running: u64,
+    pub waiting: u64,
+    /// Like `running` and `waiting`, this ignores the filters.
+    pub total: u64,
+    /// The jobs that match the filters, on all pages.
+    pub matching: u64,
+    /// Pages are counted from 1.
+    pub page: usize,
+    pub pages: usize,
     pub jobs: Vec<Job>,
+    /// One element for each row of `jobs` that stands for several tasks.
+    pub arrays: Vec<super::list::types::ArrayTasks>,
+    /// One message for each invalid value in the query. Such a value is ignored.
+    pub problems: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -91,8 +102,14 @@ pub struct Gpu<'a> {
     pub state: GpuState,
     /// The users whose jobs hold the GPU.
     pub users: BTreeSet<&'a str>,
+    /// One of those jobs is not of the lab that owns the machine.
+    pub has_guest: bool,
     /// The utilisation, if the node reports it.
     pub percent: Option<u32>,
+    pub memory_mib: Option<u64>,
+    pub memory_used_mib: Option<u64>,
+    /// When its jobs reach their time limits, or when its owner lends it again, if that is known.
+    pub until: Option<u64>,
     /// Why the GPU is taken back, faulty or offline.
     pub note: String,
 }
@@ -116,7 +133,7 @@ pub struct Node<'a> {
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Campus<'a> {
     pub nodes: Vec<Node<'a>>,
-    /// Everybody's unfinished jobs. Those that wait come first, in the order of the queue.
+    /// Everybody's unfinished jobs. By default, those that run come first, and then those that wait, by priority.
     pub queue: Jobs,
 }
 
@@ -129,6 +146,9 @@ pub struct Usage {
     pub step: u64,
     pub gpus: Vec<f64>,
     pub cpus: Vec<f64>,
+    /// The most GPUs that jobs held at one time in each step.
+    pub gpu_peaks: Vec<u64>,
+    pub cpu_peaks: Vec<u64>,
     pub gpus_total: u64,
     pub cpus_total: u64,
 }
@@ -140,6 +160,8 @@ pub struct Stay {
     pub nodes: String,
     pub start: u64,
     pub end: Option<u64>,
+    /// Why the job left these nodes, and how much work that cost. It may be empty.
+    pub note: String,
 }
 
 /// A GPU that a job holds.
@@ -161,8 +183,12 @@ pub struct JobDetail<'a> {
     pub comment: &'a str,
     /// The lines of `gpun why`.
     pub why: Vec<&'a str>,
+    pub setup: super::job::JobSetup<'a>,
     /// The oldest is first.
     pub stays: Vec<Stay>,
+    pub checkpoints: Vec<super::job::KeptCheckpoint<'a>>,
+    pub training_step: Option<u64>,
+    pub has_had_gpus: bool,
     pub gpus: Vec<JobGpu>,
     /// The caller may extend the job, read its output, and cancel it with `POST jobs/ID/cancel`.
     pub is_yours: bool,
@@ -201,6 +227,8 @@ pub struct Guest<'a> {
     pub cpus: u32,
     pub gpus: usize,
     pub stage: GuestStage,
+    /// The seconds that saving the job would take, if that is more than the owner's button allows.
+    pub slow_save_s: Option<u64>,
 }
 
 /// The GPU time that a lab has lent, and the priority that this adds to its jobs.
@@ -208,8 +236,27 @@ pub struct Guest<'a> {
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Earned<'a> {
     pub lab: &'a str,
+    /// Without an account of its name, the lab earns nothing.
+    pub has_account: bool,
+    /// The hours count half after `half_life_s`, unless that is 0.
     pub gpu_hours: f64,
+    pub half_life_s: u64,
     pub priority: f64,
+    /// The priority that the lab gets which has lent the most.
+    pub priority_max: u32,
+    /// The most priority that a job gets by waiting, for comparison.
+    pub waiting_priority_max: u32,
+}
+
+/// How long it would take until a machine is free, if its owner took it back now.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct DrainForecast {
+    pub seconds: u64,
+    /// The time is the longest that it can take.
+    pub is_limit: bool,
+    /// The size of the jobs' files that would be stored afterwards, unless it is small.
+    pub files: Option<String>,
 }
 
 /// The answer to `GET machines/NAME`, and to a `POST` to `take-back`, `lend` or `hours` (with `{hours}`) below it.
@@ -233,6 +280,10 @@ pub struct Machine<'a> {
     pub hours_change: Option<u64>,
     /// This is missing if the policy names no lab.
     pub earned: Option<Earned<'a>>,
+    /// This is missing if no job would delay a drain, and while one is saving jobs.
+    pub drain: Option<DrainForecast>,
+    /// This is empty unless the vault is full or nearly so.
+    pub vault_warning: &'a str,
 }
 
 /// The answer to `POST login` with `{link}`, which is the part of `gpun web`'s link after `#login=`. `POST logout` ends
@@ -247,7 +298,10 @@ pub struct Login<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Submitted {
-    pub id: u32,
+    /// This is null for a sealed job, whose files are sent first.
+    pub id: Option<u32>,
+    /// For a sealed job, this is its number in `GET submissions`.
+    pub submission: Option<u32>,
 }
 
 /// The answer to `POST jobs/ID/extend` with `{seconds}`.
@@ -284,6 +338,7 @@ mod tests {
             declaration::<Me>(),
             declaration::<Job>(),
             declaration::<Jobs>(),
+            declaration::<super::super::list::types::ArrayTasks>(),
             declaration::<GpuState>(),
             declaration::<Gpu>(),
             declaration::<Node>(),
@@ -292,15 +347,35 @@ mod tests {
             declaration::<Stay>(),
             declaration::<JobGpu>(),
             declaration::<JobDetail>(),
+            declaration::<super::super::job::JobSetup>(),
+            declaration::<super::super::job::KeptCheckpoint>(),
+            declaration::<super::super::job::JobScript>(),
+            declaration::<super::super::job::GpuTimeline>(),
             declaration::<Output>(),
             declaration::<GuestStage>(),
             declaration::<Guest>(),
             declaration::<Earned>(),
+            declaration::<DrainForecast>(),
             declaration::<Machine>(),
+            declaration::<super::super::report::LabUsage>(),
+            declaration::<super::super::report::UserUsage>(),
+            declaration::<super::super::report::PeriodUsage>(),
+            declaration::<super::super::report::Budget>(),
+            declaration::<super::super::report::Report>(),
             declaration::<Login>(),
+            declaration::<super::super::login::LoginStatus>(),
             declaration::<Submitted>(),
+            declaration::<super::super::submit::Submission>(),
+            declaration::<super::super::files::JobFile>(),
+            declaration::<super::super::files::JobFiles>(),
+            declaration::<super::super::files::Download>(),
             declaration::<Extended>(),
             declaration::<Notebook>(),
+            declaration::<super::super::notebook::OfferedPreset>(),
+            declaration::<super::super::notebook::Presets>(),
+            declaration::<super::super::notebook::NotebookStage>(),
+            declaration::<super::super::notebook::ImageDownload>(),
+            declaration::<super::super::notebook::NotebookSession>(),
         ];
         let generated = format!("// Generated from gpunctld/src/api/http/web/types.rs.\n{}", declarations.concat());
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/web/types.d.ts");

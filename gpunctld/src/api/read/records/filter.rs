@@ -60,7 +60,7 @@ impl RecordFilter {
 
     /// Returns the jobs in the state that have not ended and may match.
     pub(super) fn live_candidates<'a>(&self, state: &'a State) -> Vec<&'a Shared<Job>> {
-        self.selection.candidates(state).filter(|job| !job.is_over()).collect()
+        self.selection.candidates(state).filter(|job| self.selection.matches(job) && !job.is_over()).collect()
     }
 
     /// Returns the keys of the records on disk that may match. Uses the narrowest index that the request allows: by

@@ -1,0 +1,88 @@
+//! Does one task for a user of the dashboard or the REST interface, as that user.
+//!
+//! The leader starts `gpun` under the name [`gpun_proto::AS_USER_PROGRAM`], and sends it a [`pb::AsUser`]. The process
+//! then has only the user's rights, in the file system as in the cluster, so it can do no more than her commands.
+
+mod files;
+mod notebook;
+
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, Write},
+    os::fd::AsFd,
+};
+
+use anyhow::{Context, bail};
+use gpun_depot::client::{BUFFER, read_frame};
+use gpun_proto::{
+    core::job::Owner,
+    decode,
+    pb::{self, as_user::Task},
+    step::frame,
+};
+use nix::{
+    sys::stat::{Mode, umask},
+    unistd::{Gid, Uid, setgid, setgroups, setuid},
+};
+
+use super::sbatch;
+use crate::out::complain;
+
+/// Runs the task on standard input, and returns the exit status.
+pub(super) fn run() -> u8 {
+    read_and_carry_out().unwrap_or_else(|error| {
+        complain(&format!("{error:#}"));
+        1
+    })
+}
+
+fn read_and_carry_out() -> anyhow::Result<u8> {
+    let request: pb::AsUser = read_frame(&mut io::stdin().lock()).context("cannot read the controller's request")?;
+    let owner: Owner = decode(&request.owner).map_err(io::Error::other)?;
+    become_user(&owner).with_context(|| format!("cannot act as {}: the controller must run as root", owner.user))?;
+    umask(Mode::from_bits_truncate(0o022));
+    let Some(task) = request.task else { bail!("this version of gpun does not support the controller's request") };
+    // The standard library's own handle would search a download for line ends.
+    let mut out = BufWriter::with_capacity(BUFFER, File::from(io::stdout().as_fd().try_clone_to_owned()?));
+    let status = carry_out(task, &mut out)?;
+    out.flush()?;
+    Ok(status)
+}
+
+fn become_user(owner: &Owner) -> nix::Result<()> {
+    if Uid::effective().as_raw() == owner.uid {
+        return Ok(());
+    }
+    let groups: Vec<Gid> = owner.groups.iter().copied().map(Gid::from_raw).collect();
+    // The uid changes last, because the other two calls need root's rights.
+    setgroups(&groups)?;
+    setgid(Gid::from_raw(owner.gid))?;
+    setuid(Uid::from_raw(owner.uid))
+}
+
+fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
+    match task {
+        Task::Submit(job) => return submit(job, out),
+        Task::List(folder) => out.write_all(&frame(&files::list(&folder)))?,
+        Task::Download(download) => files::download(&download, out)?,
+        Task::OpenApp(request) => return notebook::open(&request, out),
+        Task::ImageProgress(digest) => out.write_all(&frame(&notebook::image_progress(&digest)?))?,
+        Task::ListFolders(parent) => out.write_all(&notebook::folder_names(&parent)?)?,
+    }
+    Ok(0)
+}
+
+fn submit(job: pb::SealedSubmission, out: &mut impl Write) -> anyhow::Result<u8> {
+    let folder = &job.folder;
+    if job.creates_folder {
+        fs::create_dir_all(folder).with_context(|| format!("cannot create the folder {folder}"))?;
+    }
+    std::env::set_current_dir(folder).with_context(|| format!("cannot open the folder {folder}"))?;
+    match sbatch::submit_sealed(job) {
+        Ok(id) => {
+            write!(out, "{id}")?;
+            Ok(0)
+        }
+        Err(status) => Ok(status.max(1)),
+    }
+}

@@ -1,0 +1,179 @@
+//! Tests the notebooks that the dashboard starts from presets. `e2e/src/app.c` stands in for their servers.
+
+use std::{
+    fs,
+    process::{Child, Stdio},
+};
+
+use gpun_e2e::{
+    Account, Cluster, User, assert_safe_eq,
+    browser::Browser,
+    dashboard::{Client, ORIGIN, REST_TOML, login_link},
+    program,
+};
+use serde_json::json;
+
+/// Each preset's name and app, and the path of the server in its image.
+const PRESETS: [(&str, &str, &str); 4] = [
+    ("lab", "jupyter", "bin/jupyter-lab"),
+    ("coder", "vscode", "bin/code-server"),
+    ("open", "vscode", "opt/bin/openvscode-server"),
+    ("bare", "vscode", "bin/jupyter-lab"),
+];
+
+/// Starts a cluster of two nodes with [`PRESETS`]. `toml` continues the table `[cluster]`.
+fn start_cluster(toml: &str) -> Cluster {
+    let mut toml = format!("[cluster]\nkill_wait_s = 2\n{toml}{REST_TOML}");
+    for (name, app, _) in PRESETS {
+        toml += &format!("[[preset]]\nname = '{name}'\napp = '{app}'\nimage = '/var/tmp/{name}.tar'\n");
+        toml += "mem = 500\ntime = '1:00:00'\n";
+    }
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "2", "--mem", "4000"], &toml);
+    cluster.sh(User::Root, concat!("cc -static -o /var/tmp/app ", env!("CARGO_MANIFEST_DIR"), "/src/app.c"));
+    for (name, _, server) in PRESETS {
+        let layer = format!("install -D /bin/busybox bin/sh; install -D /var/tmp/app {server}");
+        let image = cluster.build_image(name, r#"{"Env":["PATH=/bin","OPENVSCODE_SERVER_ROOT=/opt"]}"#, &[layer]);
+        fs::copy(image, format!("/var/tmp/{name}.tar")).unwrap();
+    }
+    cluster
+}
+
+/// The site's web proxy, which is killed on drop.
+struct WebProxy(Child);
+
+impl WebProxy {
+    fn start(cluster: &Cluster) -> Self {
+        let mut command = cluster.command_of(User::Root, &program("gpun-gate"));
+        command.args(["--url=http://*.localhost", "--listen=127.0.0.1:80"]).stdout(Stdio::null());
+        let proxy = Self(command.spawn().unwrap());
+        cluster.wait("the proxy listens", || cluster.dir().join("gate.sock").exists().then_some(()));
+        proxy
+    }
+}
+
+impl Drop for WebProxy {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[track_caller]
+fn start_notebook(client: &Client, preset: &str, project: &str) -> u64 {
+    let answer = client.post("notebooks", &json!({"preset": preset, "project": project}));
+    answer.json["id"].as_u64().expect(&answer.text)
+}
+
+#[track_caller]
+fn assert_refused(client: &Client, preset: &str, project: &str, words: &str) {
+    let answer = client.post("notebooks", &json!({"preset": preset, "project": project}));
+    assert!(answer.status >= 400 && answer.text.contains(words), "{answer:?}");
+}
+
+#[track_caller]
+fn wait_for_stage(cluster: &Cluster, client: &Client, id: u64, stage: &str) {
+    cluster.wait(&format!("notebook {id} is {stage}"), || {
+        (client.get(&format!("notebooks/{id}")).json["stage"] == stage).then_some(())
+    });
+}
+
+#[test]
+fn a_notebook_waits_opens_moves_and_brings_its_file_home() {
+    let cluster = start_cluster("");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let _proxy = WebProxy::start(&cluster);
+    let browser = Browser::start(9515);
+    browser.open(&login_link(&alice.sh("gpun web")));
+
+    cluster.sh(User::Root, "scontrol update 'nodename=n[1-2]' state=drain reason=test");
+    browser.activate("Notebooks");
+    browser.until(&["You have no notebook", "JupyterLab in /var/tmp/lab.tar: no GPU"]);
+    browser.fill("Project", "thesis");
+    browser.screenshot("notebooks");
+    browser.activate("Start a notebook");
+    browser.until(&["waiting for a machine", "It opens here as soon as it is ready", "Expected to start"]);
+    browser.screenshot("notebook-waits");
+
+    // The page opens the notebook by itself, and the same server answers after a drain.
+    cluster.sh(User::Root, "scontrol update 'nodename=n[1-2]' state=resume");
+    browser.until(&["jupyter-lab in ", "/alice/projects/thesis counts 0"]);
+    browser.open("http://lab1-alice.localhost/count");
+    browser.until(&["counts 1"]);
+    cluster.move_job(1);
+    browser.open("http://lab1-alice.localhost/count");
+    browser.until(&["counts 2"]);
+
+    // Opening it again starts no second server.
+    browser.open(&format!("{ORIGIN}/#/notebooks"));
+    browser.activate("thesis");
+    browser.until(&["keeps running when you close its tab"]);
+    browser.activate("Open");
+    browser.until(&["counts 2"]);
+
+    browser.open(&format!("{ORIGIN}/#/notebooks/1"));
+    browser.activate("Stop");
+    browser.activate("Yes, stop it");
+    browser.until(&["Start another on the same project"]);
+    assert_safe_eq!(cluster.read("alice/projects/thesis/saved.ipynb"), "2\n");
+    assert_eq!(browser.errors(), Vec::<String>::new());
+    cluster.wait_clean();
+}
+
+#[test]
+fn either_server_of_vs_code_opens_and_only_for_its_user() {
+    let cluster = start_cluster("");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let bob = Account::new(&cluster, "bob", 61002);
+    let client = Client::log_in(&alice.sh("gpun web"));
+    let other = Client::log_in(&bob.sh("gpun web"));
+
+    assert_refused(&client, "lab", "thesis", "no web proxy");
+    let _proxy = WebProxy::start(&cluster);
+    assert_refused(&client, "lab", "../.ssh", "not a valid name");
+    assert_refused(&client, "nosuch", "thesis", "There is no preset");
+    assert_eq!(alice.sh("squeue -h -t all"), "");
+
+    for (preset, server) in [("coder", "code-server"), ("open", "openvscode-server")] {
+        let id = start_notebook(&client, preset, preset);
+        assert_refused(&client, "lab", preset, &format!("in use by notebook {id}"));
+        wait_for_stage(&cluster, &client, id, "ready");
+        assert_safe_eq!(other.post(&format!("jobs/{id}/notebook"), &json!({})).status, 403);
+        assert_safe_eq!(other.get(&format!("notebooks/{id}")).status, 404);
+
+        let opened = client.post(&format!("jobs/{id}/notebook"), &json!({}));
+        let page = alice.sh(&format!("curl -sL -b jar {}", opened.json["link"].as_str().expect(&opened.text)));
+        assert!(page.starts_with(server) && page.ends_with(&format!("/projects/{preset} counts 0")), "{page}");
+    }
+    assert_eq!(client.get("notebooks").json.as_array().unwrap().len(), 2);
+    assert_safe_eq!(other.get("notebooks").json, json!([]));
+    assert_eq!(client.get("presets").json["projects"].as_array().unwrap().len(), 2);
+
+    // Another user may have a project of the same name. An image without the server is reported.
+    let id = start_notebook(&other, "bare", "coder");
+    wait_for_stage(&cluster, &other, id, "ready");
+    let opened = other.post(&format!("jobs/{id}/notebook"), &json!({}));
+    assert!(opened.text.contains("no code-server or openvscode-server"), "{opened:?}");
+
+    alice.sh("scancel --me");
+    bob.sh("scancel --me");
+    cluster.wait_clean();
+}
+
+#[test]
+fn a_notebook_that_was_never_opened_sleeps_and_is_woken() {
+    let cluster = start_cluster("session_idle_s = 3\n");
+    let alice = Account::new(&cluster, "alice", 61001);
+    let _proxy = WebProxy::start(&cluster);
+    let client = Client::log_in(&alice.sh("gpun web"));
+    let id = start_notebook(&client, "lab", "thesis");
+    wait_for_stage(&cluster, &client, id, "asleep");
+
+    // The session may fall asleep again between two requests.
+    let link = cluster.wait("the notebook opens", || {
+        assert_eq!(client.post(&format!("notebooks/{id}/wake"), &json!({})).status, 200);
+        client.post(&format!("jobs/{id}/notebook"), &json!({})).json["link"].as_str().map(str::to_owned)
+    });
+    assert!(alice.sh(&format!("curl -sL -b jar {link}")).starts_with("jupyter-lab in "));
+    alice.sh("gpun session stop");
+    cluster.wait_clean();
+}

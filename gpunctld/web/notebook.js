@@ -1,0 +1,172 @@
+// The page that lists and starts notebooks, and the page that waits for one and opens it.
+
+/** @import { JobDetail, NotebookSession, NotebookStage, OfferedPreset, Presets } from "./types.d.ts" */
+/** @import { Notebook, Submitted } from "./types.d.ts" */
+/** @import { Page } from "./parts.js" */
+import { get, post } from "./api.js";
+import { fill, h } from "./dom.js";
+import { count, duration, number, time } from "./format.js";
+import { badge, button, card, code, confirmation, field, form, note, outcome, prose, table, terms } from "./parts.js";
+
+/** Each stage's name, tone and explanation. @type {Record<NotebookStage, [string, string, string]>} */
+const STAGES = {
+  downloading: ["Downloading", "taken_back", "The cluster is downloading the image. Later starts are quicker."],
+  fetching: ["Fetching", "taken_back", "A machine is fetching the image."],
+  waiting: ["Waiting", "taken_back", "The notebook is waiting for a machine."],
+  starting: ["Starting", "taken_back", "The notebook is starting on its machine."],
+  ready: ["Ready", "free", "The notebook keeps running when you close its tab. Stop it when you are done."],
+  leaving: ["Being saved", "taken_back", "The notebook is leaving its machine, to move or to sleep."],
+  asleep: ["Asleep", "away", "The notebook was idle and has been saved. Open it to continue where you were."],
+  ending: ["Ending", "away", "The notebook has ended, and its files are on their way home."],
+  ended: ["Ended", "away", "The notebook has ended. Start another on the same project to continue with its files."],
+};
+
+/** The notebook that opens as soon as it is ready. A reload or the Back button does not open it again. */
+let awaited = /** @type {string | null} */ (null);
+
+/** @param {NotebookSession} notebook */
+const stageBadge = ({ stage }) => badge(STAGES[stage][0], STAGES[stage][1]);
+
+/** @param {OfferedPreset} preset */
+function summary({ app, image, gpus, gpu_kind, cpus, memory_mib, time_limit_s }) {
+  const parts = [
+    gpus > 0 ? count(gpus, gpu_kind ? `${gpu_kind} GPU` : "GPU") : "no GPU",
+    cpus !== null && count(cpus, "CPU"),
+    memory_mib !== null && `${number(memory_mib / 1024)} GiB of memory`,
+    time_limit_s !== null && `up to ${duration(time_limit_s)}`,
+  ];
+  return `${app} in ${image}: ${parts.filter(Boolean).join(", ")}.`;
+}
+
+/** @param {Presets} offer */
+function startForm({ presets, projects }) {
+  if (presets.length === 0) return note("The cluster's operators have not set up any kind of notebook.");
+  const choices = presets.map(({ name }, index) =>
+    h("input", { type: "radio", name: "preset", value: name, checked: index === 0 }),
+  );
+  const rows = presets.map((preset, index) => field(preset.name, choices[index], summary(preset)));
+  const verbatim = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
+  const project = h("input", { ...verbatim, value: projects[0] ?? "notebooks", list: "projects", required: true });
+  const { status, action } = outcome();
+  const start = action(async () => {
+    const preset = choices.find((choice) => choice.checked)?.value;
+    /** @type {Submitted} */
+    const { id } = await post("notebooks", { preset, project: project.value.trim() });
+    awaited = String(id);
+    location.hash = `#/notebooks/${id}`;
+  });
+  return form(
+    start,
+    h("fieldset", { class: "choices" }, h("legend", {}, "Kind"), ...rows),
+    field("Project", project, "A folder in ~/projects, which is created if it is new. Saved files return to it."),
+    h("datalist", { id: "projects" }, ...projects.map((value) => h("option", { value }))),
+    h("div", { class: "actions" }, button("Start a notebook", null, "primary")),
+    status,
+  );
+}
+
+/** @returns {Page} */
+export function notebooksPage() {
+  const list = h("div");
+  const starter = h("div");
+  return {
+    title: "Notebooks",
+    content: [h("div", { class: "columns" }, card("Your notebooks", list), card("New notebook", starter))],
+    async refresh() {
+      /** @type {NotebookSession[]} */
+      const notebooks = await get("notebooks");
+      /** @type {Record<string, (notebook: NotebookSession) => Node | string>} */
+      const columns = {
+        Project: ({ id, project }) => h("a", { href: `#/notebooks/${id}` }, project),
+        App: ({ app }) => app,
+        State: stageBadge,
+      };
+      fill(
+        list,
+        table(notebooks, ({ id }) => id, columns, "You have no notebook."),
+      );
+      if (!starter.hasChildNodes()) starter.append(startForm(await get("presets")));
+    },
+  };
+}
+
+/** @param {NotebookSession} notebook @param {JobDetail} detail */
+function progress(notebook, { why }) {
+  const { stage, download, expected_start } = notebook;
+  const waits = ["downloading", "fetching", "waiting"].includes(stage);
+  const facts = /** @type {[string, Node | string][]} */ ([
+    ["State", stageBadge(notebook)],
+    ["App", notebook.app],
+    ["Files", code(`~/projects/${notebook.project}`)],
+  ]);
+  if (waits) facts.push(["Expected to start", expected_start === null ? "not known yet" : time(expected_start)]);
+  return [
+    terms("facts", facts),
+    download && h("label", {}, h("progress", { value: download.share, max: 1 }), `Image: ${download.sizes}`),
+    download?.problem && h("p", { class: "error" }, download.problem),
+    stage !== "asleep" && h("div", { class: "lines note" }, ...why.map((line) => h("p", {}, ...prose(line)))),
+  ];
+}
+
+/** @param {string} id @returns {Page} */
+export function notebookPage(id) {
+  const address = location.hash;
+  const { status, action } = outcome();
+  const heading = h("h2");
+  const sentence = h("p", { role: "status" });
+  const details = h("div", { class: "page" });
+  let stage = /** @type {NotebookStage} */ ("waiting");
+
+  const open = action(async () => {
+    awaited = stage === "ready" ? null : id;
+    if (stage !== "ready") return post(`notebooks/${id}/wake`).then(() => null);
+    fill(status, note("Starting the app…"));
+    /** @type {Notebook} */
+    const { link } = await post(`jobs/${id}/notebook`);
+    if (!/^https?:\/\//i.test(link)) throw new Error("The notebook was not opened: its link is not http or https.");
+    // A browser would block a new tab, because the click may be minutes old.
+    if (location.hash === address) location.assign(link);
+    return null;
+  });
+  const stop = action(() => post(`jobs/${id}/cancel`).then(() => null));
+  const question = confirmation(
+    "Stop this notebook?",
+    "Saved files come home. Running cells, variables and unsaved changes are lost.",
+    ["Keep notebook", "Yes, stop it"],
+    stop,
+  );
+  const openButton = button("Open", open, "primary");
+  const stopButton = button("Stop", () => question.showModal(), "danger");
+  const jobLink = h("a", { class: "button", href: `#/jobs/${id}` }, "More time and details");
+
+  async function refresh() {
+    /** @type {[NotebookSession, JobDetail]} */
+    const [notebook, detail] = await Promise.all([get(`notebooks/${id}`), get(`jobs/${id}`)]);
+    stage = notebook.stage;
+    const hasEnded = stage === "ending" || stage === "ended";
+    const opensSoon = awaited === id && stage !== "ready" && !hasEnded;
+    fill(heading, notebook.project);
+    fill(sentence, STAGES[stage][2], opensSoon && " It opens here as soon as it is ready.");
+    fill(details, ...progress(notebook, detail));
+    fill(openButton, stage === "ready" || stage === "asleep" ? "Open" : "Open when ready");
+    fill(jobLink, hasEnded ? "Files and details" : "More time and details");
+    openButton.hidden = hasEnded || (opensSoon && stage !== "asleep");
+    stopButton.hidden = hasEnded;
+    if (awaited === id && stage === "ready") open();
+  }
+
+  return {
+    title: `Notebook ${id}`,
+    content: [
+      h("section", { class: "card" }, heading, sentence, details),
+      h("div", { class: "actions" }, openButton, stopButton, jobLink),
+      status,
+      question,
+    ],
+    refresh,
+    async poll() {
+      // A download is no change of the cluster's state.
+      if (stage === "downloading") await refresh();
+    },
+  };
+}
