@@ -51,7 +51,7 @@ fn a_queue_is_folded_filtered_and_sorted_by_its_address() {
     until_rows(&cluster, &browser, &["1", "Array 2"]);
     browser.fill("Search", "BOB");
     until_rows(&cluster, &browser, &["1"]);
-    assert_eq!(browser.eval("location.hash"), "#/campus?sort=name&q=BOB");
+    assert_eq!(browser.eval("location.hash"), "#/campus?q=BOB&sort=name");
     browser.open("about:blank");
     browser.open(&format!("{ORIGIN}/#/campus?sort=name&q=BOB"));
     until_rows(&cluster, &browser, &["1"]);

@@ -40,6 +40,9 @@ const FILTERS: [(&str, &str, &str); 9] = [
     ("jobs", "sort", "-id"),
 ];
 
+/// Evaluates to the first backtick or ISO time that a page shows, with the rest of its line.
+const FIND_TERMINAL_NOTATION: &str = r"document.body.innerText.match(/(`|\d{4}-\d\d-\d\dT).*/)?.[0] ?? null";
+
 /// Returns the number of GPUs that the job on a node has. Nodes count from 1.
 fn running_gpus(node: usize) -> usize {
     RUNNING_GPUS_MIN + (node - 1) % 4
@@ -136,6 +139,9 @@ impl PageAudit {
         faults.extend(self.browser.errors());
         if self.browser.eval("document.documentElement.scrollWidth <= innerWidth") != true {
             faults.push("it is wider than the screen".to_owned());
+        }
+        if let Some(found) = self.browser.eval(FIND_TERMINAL_NOTATION).as_str() {
+            faults.push(format!("it shows {found}, which is meant for a terminal"));
         }
         self.faults.extend(faults.iter().map(|fault| format!("{name}: {fault}")));
         self.browser.screenshot_whole_page(&name);

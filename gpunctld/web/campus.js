@@ -6,11 +6,14 @@ import { get } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number, time } from "./format.js";
 import { jobList } from "./jobs.js";
-import { button, card, note, terms } from "./parts.js";
+import { button, card, note, prose, terms } from "./parts.js";
 import { lastDayCard } from "./usage.js";
 
 // An idle machine is lent too, so that word does not describe a GPU with a job.
 const STATES = { free: "Free", lent: "In use", taken_back: "Taken back", ill: "Faulty", away: "Offline" };
+
+/** With more GPUs than this, a phone shows each as a small square until the user asks for details. */
+const DETAILED_GPUS_MAX = 32;
 
 /** @param {Gpu} gpu */
 function memory({ state, memory_mib, memory_used_mib }) {
@@ -33,7 +36,8 @@ function tile(gpu) {
     h("b", {}, word + busy),
     h("span", {}, users.join(", ") || kind),
     size && h("span", {}, size),
-    until !== null && h("span", { class: "until" }, `${state === "lent" ? "ends by" : "back at"} ${time(until)}`),
+    until !== null &&
+      h("span", { class: "until" }, state === "lent" ? "ends by " : "back at ", h("time", {}, time(until))),
   );
 }
 
@@ -42,14 +46,16 @@ function nodeBox({ name, state, lab, cpus, cpus_taken, gpus, note: why }) {
   const kinds = new Set(gpus.map((gpu) => gpu.kind));
   const notes = gpus.filter((gpu) => gpu.note && gpu.note !== why).map((gpu) => `GPU ${gpu.index}: ${gpu.note}`);
   const taken = `${cpus_taken} of ${count(cpus, "CPU")} in use`;
+  const free = gpus.filter((gpu) => gpu.state === "free").length;
+  const facts = [lab, ...kinds, state, free > 0 && `${free} free`];
   return h(
     "div",
     { class: "node", "data-key": name },
-    h("h3", {}, name, " ", h("small", {}, [lab, ...kinds, state].filter(Boolean).join(" · "))),
+    h("h3", {}, name, " ", h("small", {}, facts.filter(Boolean).join(" · "))),
     gpus.length > 0
       ? h("ul", {}, ...gpus.map(tile))
       : h("label", {}, h("progress", { value: cpus_taken, max: cpus }), taken),
-    ...[why, ...notes].map((text) => text && note(text)),
+    ...[why, ...notes].map((text) => text && note(...prose(text))),
   );
 }
 
@@ -85,12 +91,18 @@ function headline({ nodes, queue }) {
 export function campusPage(me) {
   const counts = h("div");
   const nodes = h("div", { class: "nodes" });
+  const details = button("Show details of each GPU", () => {
+    details.ariaPressed = String(details.ariaPressed !== "true");
+  });
+  details.ariaPressed = "false";
+  const detailsSwitch = h("div", { class: "gpu-details" }, details);
   const lastDay = lastDayCard();
   /** @type {Node[]} */
   let shownNodes = [];
   /** @param {Campus} campus */
   function show(campus) {
     shownNodes = campus.nodes;
+    detailsSwitch.hidden = campus.nodes.flatMap((node) => node.gpus).length <= DETAILED_GPUS_MAX;
     fill(counts, headline(campus));
     fill(nodes, ...campus.nodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
     return campus.queue;
@@ -105,7 +117,7 @@ export function campusPage(me) {
     content: [
       h("div", { class: "actions" }, toQueue),
       counts,
-      card("Nodes", nodes),
+      card("Nodes", detailsSwitch, nodes),
       lastDay.element,
       card("Queue", queue.element),
     ],

@@ -85,6 +85,8 @@ export function timeChart(format = number) {
   function options() {
     return {
       legend: { show: false },
+      // The last label of the time axis is centred on the right edge.
+      padding: [null, 32, null, null],
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false } },
       scales: { y: { range: (_plot, _min, max) => [0, Math.max(max ?? 0, data.top ?? 0) || 1] } },
       axes: [

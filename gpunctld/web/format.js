@@ -41,7 +41,9 @@ export function withLocalTimes(text) {
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);
   const hours = Math.floor(minutes / 60);
-  if (hours >= 24) return `${Math.floor(hours / 24)} d ${hours % 24} h`;
-  if (hours > 0) return `${hours} h ${minutes % 60} min`;
+  /** @param {number} rest @param {string} unit */
+  const unlessZero = (rest, unit) => (rest > 0 ? ` ${rest} ${unit}` : "");
+  if (hours >= 24) return `${Math.floor(hours / 24)} d${unlessZero(hours % 24, "h")}`;
+  if (hours > 0) return `${hours} h${unlessZero(minutes % 60, "min")}`;
   return minutes > 0 ? `${minutes} min` : `${Math.max(0, Math.floor(seconds))} s`;
 }

@@ -5,7 +5,7 @@
 import { get, post, watched } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, duration, number, time } from "./format.js";
-import { badge, button, card, code, field, form, note, outcome, table, terms } from "./parts.js";
+import { badge, button, card, code, field, form, note, outcome, prose, table, terms } from "./parts.js";
 
 const STAGES = { running: "Running", leaving: "Being saved", left: "Left; its checkpoint is being sent" };
 
@@ -26,7 +26,7 @@ function standing({ taken, until, taken_gpus, withheld }) {
 
 /** Says how long taking the machine back would take, and which guests would lose work. @param {Machine} machine */
 function drainForecast({ drain, guests, vault_warning }) {
-  const lines = [vault_warning && h("p", { class: "error" }, vault_warning)];
+  const lines = [vault_warning && h("p", { class: "error" }, ...prose(vault_warning))];
   if (!drain) return lines;
   const files = drain.files && ` After that, ${drain.files} of the jobs' files would be stored.`;
   lines.push(
@@ -35,16 +35,7 @@ function drainForecast({ drain, guests, vault_warning }) {
   for (const { job, user, slow_save_s } of guests) {
     if (slow_save_s === null) continue;
     const problem = `Job ${job} of ${user} needs about ${slow_save_s} s to be saved, which is too long. `;
-    lines.push(
-      note(
-        problem,
-        "To allow more time, run ",
-        code("gpun drain --now"),
-        " with ",
-        code("--grace"),
-        " on the machine.",
-      ),
-    );
+    lines.push(note(problem, ...prose("To allow more time, run `gpun drain --now` with `--grace` on the machine.")));
   }
   return lines;
 }
@@ -176,7 +167,7 @@ export function machinePage(me) {
   }
   const views = me.machines.map(machineView);
   async function refresh() {
-    for (const view of views) await view.refresh();
+    await Promise.all(views.map((view) => view.refresh()));
   }
   return { title, content: views.map((view) => view.content), refresh, poll: () => watched(refresh()) };
 }

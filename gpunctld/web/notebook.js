@@ -103,7 +103,7 @@ function progress(notebook, { why }) {
   return [
     terms("facts", facts),
     download && h("label", {}, h("progress", { value: download.share, max: 1 }), `Image: ${download.sizes}`),
-    download?.problem && h("p", { class: "error" }, download.problem),
+    download?.problem && h("p", { class: "error" }, ...prose(download.problem)),
     stage !== "asleep" && h("div", { class: "lines note" }, ...why.map((line) => h("p", {}, ...prose(line)))),
   ];
 }

@@ -3,7 +3,7 @@
 /** @import { JobDetail } from "./types.d.ts" */
 import { h, svg } from "./dom.js";
 import { count, duration, NONE, size, time } from "./format.js";
-import { card, note, table } from "./parts.js";
+import { card, note, prose, table } from "./parts.js";
 
 /** Positions are percentages, so that text has the same size at every width. @param {JobDetail} detail */
 function timeLine({ job, stays, checkpoints, now }) {
@@ -44,7 +44,7 @@ export function staysCard(detail) {
       From: (stay) => time(stay.start),
       Until: (stay) => (stay.end === null ? "now" : time(stay.end)),
       Duration: (stay) => duration((stay.end ?? now) - stay.start),
-      "Why it left": (stay) => stay.note || NONE,
+      "Why it left": (stay) => h("span", {}, ...prose(stay.note || NONE)),
     },
     "The job has not started.",
   );

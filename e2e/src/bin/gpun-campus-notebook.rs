@@ -188,6 +188,8 @@ fn call_on(browser: &Browser, selector: &str, index: usize, method: &str) {
 fn run_cell(browser: &Browser, index: usize, line: &str, result: &str) {
     call_on(browser, ".jp-Notebook .cm-content", index, "focus");
     browser.press(line);
+    // JupyterLab skips a cell while its kernel starts. The status bar shows the kernel only after a key was pressed.
+    browser.until(&["| Idle"]);
     browser.press_with(SHIFT, ENTER);
     browser.until(&[result]);
 }
@@ -240,7 +242,6 @@ fn main() {
 
     browser.until(&["Python 3 (ipykernel)"]);
     call_on(&browser, ".jp-LauncherCard[data-category=Notebook]", 0, "click");
-    browser.until(&["| Idle"]);
     run_cell(&browser, 0, "number = 6 * 7; number * 1001", "42042");
 
     // The tab is not reloaded, and only the same kernel knows the variable.

@@ -14,7 +14,8 @@ use crate::context::{self, Context};
 pub(super) const DESCRIPTION: &str = "a notebook in a browser, behind oauth2-proxy";
 
 const PROXY_PACKAGE: &str = "oauth2-proxy=7.15.1";
-const PROVIDER_PACKAGE: &str = "oidc-provider-mock==0.4.8";
+/// Later versions of the provider need a newer Python than Debian 12 has, and this one fails with a later Authlib.
+const PROVIDER_PACKAGES: [&str; 2] = ["oidc-provider-mock==0.3.4", "authlib==1.6.12"];
 
 /// `gpun` must be in a target folder in which the whole workspace is built.
 pub(super) fn run(context: &Context, gpun: &Path) -> Result<()> {
@@ -34,8 +35,8 @@ fn install_provider(venv: &Path) -> Result<()> {
     if !venv.join("bin/pip").is_file() {
         context::run(Command::new(PYTHON).args(["-m", "venv"]).arg(venv))?;
     }
-    let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", PROVIDER_PACKAGE];
-    context::run(Command::new(venv.join("bin/pip")).args(pip))
+    let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input"];
+    context::run(Command::new(venv.join("bin/pip")).args(pip).args(PROVIDER_PACKAGES))
 }
 
 /// Writes the image with JupyterLab, unless it exists.
