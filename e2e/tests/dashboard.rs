@@ -330,17 +330,6 @@ fn submit_in_parallel(cluster: &Cluster, numbers: Range<usize>) {
     });
 }
 
-/// Loads a page afresh, and prints the time until its table shows a row.
-fn report_page_time(browser: &Browser, page: &str, jobs: usize) {
-    browser.open("about:blank");
-    browser.open(&format!("{ORIGIN}/#/{page}"));
-    let row_height = "document.querySelector('tbody tr')?.offsetHeight";
-    let wait_for_row = format!(
-        "new Promise(done => {{ const look = () => {row_height} ? done(performance.now()) : setTimeout(look, 5); look() }})"
-    );
-    println!("soak: ms until #/{page} shows {jobs} jobs = {:.0}", browser.eval(&wait_for_row).as_f64().unwrap());
-}
-
 /// Lists all jobs by REST and checks their number. Prints the time, the controller's memory and the answer's size.
 fn report_rest_listing(cluster: &Cluster, token: &str, jobs: usize) {
     let file = cluster.work().join("jobs.json");
@@ -359,13 +348,10 @@ fn report_rest_listing(cluster: &Cluster, token: &str, jobs: usize) {
 }
 
 #[test]
-fn soak_a_long_queue_in_the_browser_and_by_rest() {
+fn soak_a_long_queue_by_rest() {
     let toml = format!("[cluster]\nmax_job_count = 100000\n{REST_TOML}");
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
-    let browser = Browser::start(9515);
     let token = cluster.sh(User::Root, "gpun token");
-    browser.open(&login_link(&cluster.sh(User::Root, "gpun web")));
-    browser.until(&["No jobs are running or waiting"]);
 
     // With the only node drained, all jobs stay in the queue.
     cluster.sh(User::Root, "scontrol update nodename=n1 state=drain reason=test");
@@ -373,12 +359,6 @@ fn soak_a_long_queue_in_the_browser_and_by_rest() {
     for jobs in [rounds(30, 1000), rounds(300, 10_000)] {
         submit_in_parallel(&cluster, submitted..jobs);
         submitted = jobs;
-        for page in ["campus", "jobs", "campus?q=sweep&sort=-name", "jobs?state=waiting&sort=-id&page=2"] {
-            report_page_time(&browser, page, jobs);
-        }
-        // Leave the dashboard, so that its requests do not disturb the measurement.
-        browser.open("about:blank");
         report_rest_listing(&cluster, token.trim(), jobs);
     }
-    crate::dashboard_lists::report_open_dashboards(&cluster, submitted);
 }

@@ -151,21 +151,22 @@ fn controller_cpu_s(cluster: &Cluster) -> f64 {
     fields.skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap()).sum::<f64>() / 100.0
 }
 
-/// Keeps many dashboards of root open, and prints the share of a core that the controller uses meanwhile. Half of them
-/// show the campus, a quarter the campus with a search of their own, and a quarter root's jobs.
-pub fn report_open_dashboards(cluster: &Cluster, jobs: usize) {
-    let dashboards = rounds(4, 200);
-    let client = &Client::log_in(&cluster.sh(User::Root, "gpun web"));
+/// Keeps many dashboards open, and prints the share of a core that the controller uses meanwhile. Of each five, two
+/// show the campus, one a search of its own, one the user's jobs, and one a different waiting job up to `last_job`.
+pub fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: usize) {
+    let dashboards = rounds(5, 200);
     let refreshes = &AtomicUsize::new(0);
     let stop = &AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = Stop(stop);
         for number in 0..dashboards {
-            let path = match number % 4 {
+            let path = match number % 5 {
                 0 => "jobs".to_owned(),
                 1 => format!("campus?q=sweep+{number}&sort=name"),
+                2 => format!("jobs/{}", last_job - number),
                 _ => "campus".to_owned(),
             };
+            let client = &clients[number % clients.len()];
             scope.spawn(move || keep_page_open(client, &path, refreshes, stop));
             // Dashboards that were opened together would refresh together, and share more work than real ones do.
             thread::sleep(Duration::from_millis(25));
@@ -176,6 +177,6 @@ pub fn report_open_dashboards(cluster: &Cluster, jobs: usize) {
         let last = first + dashboards * rounds(1, 8);
         cluster.wait("the dashboards have refreshed", || (refreshes.load(Ordering::Relaxed) >= last).then_some(()));
         let percent = (controller_cpu_s(cluster) - cpu_before_s) / begun.elapsed().as_secs_f64() * 100.0;
-        println!("soak: % of a core for {dashboards} open dashboards, with {jobs} jobs = {percent:.1}");
+        println!("soak: % of a core for {dashboards} open dashboards = {percent:.1}");
     });
 }

@@ -4,7 +4,7 @@
 use gpun_e2e::{
     Account, Cluster, User,
     browser::Browser,
-    dashboard::{ORIGIN, REST_TOML, fetch_json, login_link},
+    dashboard::{Client, ORIGIN, REST_TOML, fetch_json, login_link},
     gpus::{World, gpu},
     rounds,
 };
@@ -48,7 +48,7 @@ fn running_gpus(node: usize) -> usize {
     RUNNING_GPUS_MIN + (node - 1) % 4
 }
 
-/// Returns the GPUs of a node. Those for a job that only sleeps report a utilisation, so that the tiles look real.
+/// Returns the GPUs of a node. Those for a job that only sleeps report some use, so that the tiles look real.
 fn hardware(node: usize, nodes: usize) -> String {
     let (model, memory_mib) = MODELS[node % MODELS.len()];
     let mut sections = String::new();
@@ -56,7 +56,7 @@ fn hardware(node: usize, nodes: usize) -> String {
         let minor = u32::try_from((node - 1) * GPUS_PER_NODE + index).unwrap();
         sections += &gpu(model, memory_mib, minor, minor + 1);
         if node > 1 && node < nodes && index < running_gpus(node) {
-            sections += &format!("utilisation = {}\n", 60 + minor * 7 % 40);
+            sections += &format!("utilisation = {}\nused_mib = {}\n", 60 + minor * 7 % 40, 12_000 + 1000 * node);
         }
     }
     sections
@@ -106,6 +106,13 @@ fn start_jobs(world: &World, users: &[Account<'_>], nodes: usize) {
 /// Submits jobs that wait, each of which has a name of its own.
 fn submit_waiting(user: Account<'_>, count: usize, name: &str, options: &str) {
     user.sh(&format!("seq {count} | xargs -P 8 -I N sbatch -J {name}-N -t 2:00:00 {options} --wrap true"));
+}
+
+/// Runs `gpun web` as the owner of one machine. All nodes run on this one, so the others' sockets are hidden meanwhile.
+fn link_for_owner_of_n1(cluster: &Cluster) -> String {
+    let sockets = cluster.dir().join(gpun_proto::step::SOCKET_FOLDER);
+    let hide = "mkdir hidden; mv owner-*.sock hidden; mv hidden/owner-n1.sock .";
+    cluster.sh(User::Root, &format!("cd {}; {hide}; gpun web; mv hidden/* .; rmdir hidden", sockets.display()))
 }
 
 /// Returns a JavaScript condition that holds when the page shows a text.
@@ -254,12 +261,12 @@ fn soak_every_page_of_a_busy_campus_is_accessible() {
     audit.visit_hidden_parts();
     audit.report_filter_times();
 
-    // Root owns all machines.
-    audit.browser.open(&login_link(&cluster.sh(User::Root, "gpun web")));
+    audit.browser.open(&login_link(&link_for_owner_of_n1(cluster)));
     audit.browser.until(&["root on gpus"]);
     audit.visit("machine", "machine", "Lending hours");
     audit.browser.open("about:blank");
-    crate::dashboard_lists::report_open_dashboards(cluster, waiting);
+    let clients = [alice, bob, carol].map(|user| Client::log_in(&user.sh("gpun web")));
+    crate::dashboard_lists::report_open_dashboards(cluster, &clients, last_job.trim().parse().unwrap());
 
     // The waiting jobs are cancelled first, because they would take the place of the others.
     for options in ["--state=PENDING", ""] {
@@ -268,5 +275,11 @@ fn soak_every_page_of_a_busy_campus_is_accessible() {
         }
     }
     cluster.wait_clean();
+
+    // These pages read the records of all jobs that have ended. Each period has a cache of its own.
+    audit.browser.open(&login_link(&alice.sh("gpun web")));
+    audit.browser.until(&["alice on gpus"]);
+    audit.visit("jobs-ended", "jobs", "CANCELLED");
+    audit.visit("usage-ended", "usage?period=week", "Find a lab or user");
     assert!(audit.faults.is_empty(), "{}", audit.faults.join("\n"));
 }

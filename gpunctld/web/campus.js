@@ -15,6 +15,9 @@ const STATES = { free: "Free", lent: "In use", taken_back: "Taken back", ill: "F
 /** With more GPUs than this, a phone shows each as a small square until the user asks for details. */
 const DETAILED_GPUS_MAX = 32;
 
+/** Puts n2 before n10. */
+const BY_NUMBER = new Intl.Collator("en", { numeric: true });
+
 /** @param {Gpu} gpu */
 function memory({ state, memory_mib, memory_used_mib }) {
   if (memory_mib === null) return "";
@@ -101,10 +104,10 @@ export function campusPage(me) {
   let shownNodes = [];
   /** @param {Campus} campus */
   function show(campus) {
-    shownNodes = campus.nodes;
+    shownNodes = campus.nodes.toSorted((one, other) => BY_NUMBER.compare(one.name, other.name));
     detailsSwitch.hidden = campus.nodes.flatMap((node) => node.gpus).length <= DETAILED_GPUS_MAX;
     fill(counts, headline(campus));
-    fill(nodes, ...campus.nodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
+    fill(nodes, ...shownNodes.map(nodeBox), campus.nodes.length === 0 && note("No node has joined."));
     return campus.queue;
   }
   const queue = jobList({ isQueue: true, partitions: me.partitions, load: (query) => get(`campus?${query}`), show });
@@ -121,9 +124,8 @@ export function campusPage(me) {
       lastDay.element,
       card("Queue", queue.element),
     ],
-    async refresh() {
-      await queue.refresh();
-      await lastDay.refresh(shownNodes);
-    },
+    refresh: queue.refresh,
+    // The chart can take longer than the rest, which does not wait for it.
+    poll: () => lastDay.refresh(shownNodes),
   };
 }

@@ -55,7 +55,8 @@ const BODY_MAX_BYTES: usize = 16 << 20;
 const LARGE_BODY_BYTES: usize = 256 << 10;
 const LARGE_BODIES_MAX: usize = 8;
 
-/// Every response has these headers. The policy lets a page load only our files, and never turn text into markup.
+/// Every response has these headers, unless it has its own. The policy lets a page load only our files, and never turn
+/// text into markup.
 const RESPONSE_HEADERS: [(header::HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -126,9 +127,9 @@ async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConn
         let answered = router.clone().oneshot(request);
         async move {
             let mut response = answered.await?;
-            response
-                .headers_mut()
-                .extend(RESPONSE_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            for (name, value) in RESPONSE_HEADERS {
+                response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+            }
             Ok::<Response, Infallible>(response)
         }
     });

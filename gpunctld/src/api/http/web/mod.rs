@@ -2,6 +2,7 @@
 //!
 //! A handler takes a [`LoggedIn`] request, names its row in the table of rights, and answers with one of the [`types`].
 
+mod assets;
 mod cache;
 mod campus;
 mod changes;
@@ -39,25 +40,6 @@ use crate::api::{Error, access::Login, read::listing::Slot, service::Service};
 
 /// Largest body, in bytes. It has to hold a script that was typed into the page.
 const BODY_MAX_BYTES: usize = 128 << 10;
-
-macro_rules! files {
-    ($($kind:literal: $($name:literal)*;)*) => {
-        [$($((concat!("/", $name), $kind, include_str!(concat!("../../../../web/", $name))),)*)*]
-    };
-}
-
-/// Each file's path, media type and content.
-const FILES: &[(&str, &str, &str)] = &files! {
-    "text/html; charset=utf-8": "index.html";
-    "text/css; charset=utf-8": "style.css" "uplot/uPlot.min.css";
-    "image/svg+xml": "icon.svg";
-    "text/javascript; charset=utf-8": "notebook.js";
-    "text/javascript; charset=utf-8": "files.js";
-    "text/javascript; charset=utf-8": "usage.js";
-    "text/javascript; charset=utf-8": "gpus.js" "stays.js" "uplot/uPlot.esm.js";
-    "text/javascript; charset=utf-8": "api.js" "campus.js" "chart.js" "dom.js" "format.js" "job.js" "jobs.js"
-        "login.js" "machine.js" "main.js" "output.js" "parts.js" "reasons.js" "submit.js";
-};
 
 /// Answers that are too expensive to compute at each refresh of a page.
 #[derive(Default)]
@@ -100,12 +82,7 @@ pub fn routes() -> Router<Arc<HttpState>> {
         .route("/machines/{name}/take-back", post(machine::take_back))
         .route("/machines/{name}/lend", post(machine::lend))
         .route("/machines/{name}/hours", post(machine::set_hours));
-    let mut router = Router::new().nest("/gpunion/v1", api);
-    for &(path, media_type, content) in FILES {
-        let serve_file = get(async move || ([(header::CONTENT_TYPE, media_type)], content));
-        router = router.route(path.trim_end_matches("index.html"), serve_file);
-    }
-    router
+    assets::routes().nest("/gpunion/v1", api)
 }
 
 /// A response with a JSON body.
@@ -203,19 +180,5 @@ impl FromRequestParts<Arc<HttpState>> for LoggedIn {
             return Err(Error::Unauthenticated("You are not logged in: reload, or run `gpun web`.".to_owned()));
         };
         Ok(Self { http: http.clone(), slot: http.admit(client, &login.caller()).await?, login })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_file_that_another_one_names_is_served() {
-        let named = FILES.iter().flat_map(|(.., text)| text.split('"'));
-        let named = named.filter(|word| [".js", ".css", ".svg"].iter().any(|end| word.ends_with(end)));
-        for name in named {
-            assert!(FILES.iter().any(|(path, ..)| path[1..] == *name.trim_start_matches(['.', '/'])), "{name}");
-        }
     }
 }
