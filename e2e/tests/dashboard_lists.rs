@@ -174,7 +174,8 @@ pub fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: u
         let first = refreshes.load(Ordering::Relaxed);
         let begun = Instant::now();
         let cpu_before_s = controller_cpu_s(cluster);
-        let last = first + dashboards * rounds(1, 8);
+        // The measurement outlasts the longest cache, which is that of a waiting job's explanation.
+        let last = first + dashboards * rounds(1, 13);
         cluster.wait("the dashboards have refreshed", || (refreshes.load(Ordering::Relaxed) >= last).then_some(()));
         let percent = (controller_cpu_s(cluster) - cpu_before_s) / begun.elapsed().as_secs_f64() * 100.0;
         println!("soak: % of a core for {dashboards} open dashboards = {percent:.1}");

@@ -2,11 +2,15 @@
 
 use std::{
     fs,
+    io::{self, Read},
+    net::{TcpListener, TcpStream},
     process::{Child, Stdio},
+    sync::OnceLock,
+    thread,
 };
 
 use gpun_e2e::{
-    Account, Cluster, User, assert_safe_eq,
+    Account, Cluster, Registry, User, assert_safe_eq,
     browser::Browser,
     dashboard::{Client, ORIGIN, REST_TOML, login_link},
     program,
@@ -175,5 +179,53 @@ fn a_notebook_that_was_never_opened_sleeps_and_is_woken() {
     });
     assert!(alice.sh(&format!("curl -sL -b jar {link}")).starts_with("jupyter-lab in "));
     alice.sh("gpun session stop");
+    cluster.wait_clean();
+}
+
+/// Relays connections from port 5001 to the registry. Each stalls after 1 MiB, until `release` is set.
+fn relay_registry_until(release: &'static OnceLock<()>) {
+    let listener = TcpListener::bind("127.0.0.1:5001").unwrap();
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let mut server = TcpStream::connect("127.0.0.1:5000").unwrap();
+            let mut requests = client.try_clone().unwrap();
+            let mut to_server = server.try_clone().unwrap();
+            thread::spawn(move || io::copy(&mut requests, &mut to_server));
+            thread::spawn(move || {
+                io::copy(&mut (&server).take(1 << 20), &mut client)?;
+                release.wait();
+                io::copy(&mut server, &mut client)
+            });
+        }
+    });
+}
+
+#[test]
+fn the_page_of_a_notebook_shows_the_download_of_its_image() {
+    static RELEASE: OnceLock<()> = OnceLock::new();
+    let toml = format!(
+        "{REST_TOML}[depot]\nregistries = ['http://127.0.0.1:5001']\n\
+         [[preset]]\nname = 'lab'\nimage = '127.0.0.1:5001/lab'\nmem = 500\n"
+    );
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "1000"], &toml);
+    let registry = Registry::start(&cluster, 5000, false);
+    registry.push("lab", "latest", &"x".repeat(4 << 20));
+    relay_registry_until(&RELEASE);
+    let alice = Account::new(&cluster, "alice", 61001);
+    let _proxy = WebProxy::start(&cluster);
+    let browser = Browser::start(9515);
+    browser.open(&login_link(&alice.sh("gpun web")));
+    browser.activate("Notebooks");
+    browser.activate("Start a notebook");
+    browser.until(&["The cluster is downloading the image", "Image: ", " MiB"]);
+    cluster.wait("a part has arrived", || {
+        browser.eval("document.querySelector('progress').value").as_f64().filter(|share| (0.05..0.5).contains(share))
+    });
+    assert_eq!(browser.serious_violations(), Vec::<String>::new());
+    browser.screenshot("notebook-downloads");
+
+    RELEASE.set(()).unwrap();
+    browser.until(&["the image has no jupyter-lab"]);
+    alice.sh("scancel --me");
     cluster.wait_clean();
 }

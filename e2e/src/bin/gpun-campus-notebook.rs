@@ -71,7 +71,7 @@ fn start_campus(programs: &Path) -> Campus {
     let home = &campus.0[0];
     let create = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/create-account");
     let toml = format!(
-        "[cluster]\nname = 'campus'\n\
+        "[cluster]\nname = 'campus'\nsession_idle_s = 20\n\
          [login]\nsocket = '{FOLDER}/login.sock'\nproxy_user = '{PROXY_UID}'\nheader = 'X-Forwarded-Email'\n\
          domain = 'example.edu'\ncreate = '{create}'\nlogout_url = '/oauth2/sign_out'\n\
          [[preset]]\nname = 'JupyterLab'\nimage = '{FOLDER}/jupyterlab.tar'\nmem = 1500\ntime = '1:00:00'\n\
@@ -226,6 +226,21 @@ fn assert_notebook_is_at_home(results: &[&str]) {
     assert_eq!(fs::metadata(path).unwrap().uid(), fs::metadata(home).unwrap().uid());
 }
 
+/// Submits a job with the form that reads the notebook's file on a lab's machine, and finds its result on the job's page.
+fn submit_job_to_a_lab(home: &Site, browser: &Browser) {
+    browser.activate("My jobs");
+    browser.activate("New job");
+    browser.tab_to("Runs on");
+    browser.press("A");
+    browser.fill("Folder", &format!("{FOLDER}/carol/projects/thesis"));
+    browser.fill("Image", &format!("{FOLDER}/jupyterlab.tar"));
+    let script = format!("#!/bin/sh{ENTER}#SBATCH --exclude={}{ENTER}cat {NOTEBOOK_FILE} > copy.ipynb", home.name);
+    browser.fill("Commands", &script);
+    browser.activate("Submit job");
+    browser.until(&["COMPLETED", "copy.ipynb", "during the job"]);
+    assert_ne!(home.shown(2, "BatchHost"), home.name);
+}
+
 fn main() {
     let programs = PathBuf::from(std::env::args_os().nth(1).expect("the folder of the programs"));
     let campus = start_campus(&programs);
@@ -250,14 +265,24 @@ fn main() {
     save_notebook(&browser, "42084");
     browser.screenshot("jupyterlab");
 
-    browser.open(&format!("http://{PROXY_ADDRESS}/#/notebooks/1"));
+    // Without an open tab the notebook falls asleep, and the same kernel answers once it is opened again.
+    let notebook_page = format!("http://{PROXY_ADDRESS}/#/notebooks/1");
+    browser.open(&notebook_page);
+    browser.until(&["Asleep"]);
+    browser.activate("Open");
+    browser.until(&["42084"]);
+    run_cell(&browser, 2, "number * 1003", "42126");
+    save_notebook(&browser, "42126");
+
+    browser.open(&notebook_page);
     browser.activate("Stop");
     browser.activate("Yes, stop it");
     browser.until(&["Start another on the same project"]);
-    assert_notebook_is_at_home(&["42042", "42084"]);
+    assert_notebook_is_at_home(&["42042", "42084", "42126"]);
+    submit_job_to_a_lab(home, &browser);
 
     // Logging out also ends the session at the proxy.
     browser.activate("Log out");
     browser.until(&["Sign in with OpenID Connect"]);
-    println!("the notebook has kept its kernel through a drain, and is at home");
+    println!("the notebook has kept its kernel through a drain and a sleep, and is at home");
 }

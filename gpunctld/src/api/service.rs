@@ -30,7 +30,7 @@ use super::{
     read::{
         cluster,
         jobs::JobListing,
-        listing::{Chunk, Listing, Listings},
+        listing::{Chunk, Listing, Listings, Slot},
         records::{self, RecordListing, Visibility},
         views,
     },
@@ -161,29 +161,21 @@ impl Service {
         request: pb::ListRecordsRequest,
     ) -> Result<Listing<pb::ListRecordsReply>, Error> {
         require_a_visible_job(&self.view(), caller, &request.jobs)?;
-        self.list_records(caller, request, Visibility::Of(caller.clone())).await
+        let (slot, mut records) = self.open_records(caller, request, Visibility::Of(caller.clone())).await?;
+        Ok(Listing::new(slot, move || records.next_chunk()))
     }
 
-    /// Lists the records of all jobs, for sums that name none of them.
-    pub async fn records_for_sums(
-        &self,
-        caller: &Caller,
-        request: pb::ListRecordsRequest,
-    ) -> Result<Listing<pb::ListRecordsReply>, Error> {
-        self.list_records(caller, request, Visibility::All).await
-    }
-
-    async fn list_records(
+    /// Prepares to read records. [`Visibility::All`] is for sums that name no job. Keep the slot while they are read.
+    pub(crate) async fn open_records(
         &self,
         caller: &Caller,
         request: pb::ListRecordsRequest,
         visibility: Visibility,
-    ) -> Result<Listing<pb::ListRecordsReply>, Error> {
+    ) -> Result<(Slot, RecordListing), Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let state = self.fresh_view().await?;
         let plan = self.volatile.plan.load_full();
-        let mut records = RecordListing::new(request, visibility, self.users.clone(), state, plan, self.store.mirror());
-        Ok(Listing::new(slot, move || records.next_chunk()))
+        Ok((slot, RecordListing::new(request, visibility, self.users.clone(), state, plan, self.store.mirror())))
     }
 
     /// Returns the named nodes, or all if `names` is empty, sorted by name.

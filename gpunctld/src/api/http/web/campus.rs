@@ -65,8 +65,7 @@ pub async fn campus(request: LoggedIn, RawQuery(query): RawQuery) -> Result<impl
     let describe = describe_campus(&browser, snapshot.clone(), query.clone());
     let sees_everything = browser.caller.confined_to().is_none() && snapshot.state.settings().private_data.is_empty();
     let body = if sees_everything {
-        let lifetime = QueueSnapshot::lifetime(snapshot.state.job_count());
-        snapshot.campus_answers.get(query, lifetime, describe).await?
+        snapshot.campus_answers.get(query, browser.snapshot_lifetime(), describe).await?
     } else {
         describe.await?
     };

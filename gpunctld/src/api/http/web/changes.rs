@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{super::HttpState, Browser, LoggedIn, list::QueueSnapshot};
+use super::{super::HttpState, Browser, LoggedIn};
 use crate::api::{Error, access::Login, service::Service};
 
 /// Each open dashboard lengthens the pace of all by this much, so together they refresh at most 40 times a second.
@@ -20,6 +20,13 @@ const PACE_MIN: Duration = Duration::from_millis(500);
 const PACE_MAX: Duration = Duration::from_secs(10);
 /// The time between two lines while nothing changes, unless the pace is slower.
 const IDLE_INTERVAL: Duration = Duration::from_secs(4);
+
+/// A snapshot of the queue is reused for this long for each job that it has. A job's entry takes a microsecond or two to
+/// make, so snapshots take a few percent of a core however long the queue is, and a short queue is always current.
+const SNAPSHOT_LIFETIME_PER_JOB: Duration = Duration::from_micros(50);
+/// For each group of this many open dashboards, a snapshot is reused that long once more.
+const DASHBOARDS_PER_LIFETIME: usize = 40;
+const SNAPSHOT_LIFETIME_MAX: Duration = Duration::from_secs(5);
 
 /// Counts the open streams. Each holds a clone.
 #[derive(Clone, Default)]
@@ -31,17 +38,27 @@ impl OpenDashboards {
     }
 }
 
+fn snapshot_lifetime(dashboards: usize, job_count: usize) -> Duration {
+    let factor = job_count.saturating_mul((dashboards / DASHBOARDS_PER_LIFETIME).max(1));
+    SNAPSHOT_LIFETIME_PER_JOB.saturating_mul(factor.try_into().unwrap_or(u32::MAX)).min(SNAPSHOT_LIFETIME_MAX)
+}
+
 /// Returns the shortest time between two refreshes of a page. It outlasts a snapshot, so that the refresh which a
 /// change causes shows that change.
 fn pace(dashboards: usize, job_count: usize) -> Duration {
     let for_dashboards = PACE_PER_DASHBOARD.saturating_mul(dashboards.try_into().unwrap_or(u32::MAX));
-    for_dashboards.max(QueueSnapshot::lifetime(job_count)).clamp(PACE_MIN, PACE_MAX)
+    for_dashboards.max(snapshot_lifetime(dashboards, job_count)).clamp(PACE_MIN, PACE_MAX)
 }
 
 impl Browser {
     /// Returns the present [`pace`].
     pub(super) fn refresh_pace(&self) -> Duration {
         pace(self.http.page_cache.open_dashboards.count(), self.service.view().job_count())
+    }
+
+    /// Returns for how long a snapshot of the queue is reused at present.
+    pub(super) fn snapshot_lifetime(&self) -> Duration {
+        snapshot_lifetime(self.http.page_cache.open_dashboards.count(), self.service.view().job_count())
     }
 }
 
@@ -96,10 +113,18 @@ pub async fn follow(request: LoggedIn) -> Result<impl IntoResponse, Error> {
 mod tests {
     #[test]
     fn many_dashboards_and_a_long_queue_slow_the_pace() {
-        for (dashboards, jobs, pace_ms) in
-            [(1, 0, 500), (20, 10_000, 500), (200, 10_000, 5000), (1, 40_000, 2000), (usize::MAX, usize::MAX, 10_000)]
-        {
+        // Each row has the open dashboards, the jobs, the pace and the lifetime of a snapshot.
+        let rows = [
+            (1, 0, 500, 0),
+            (20, 10_000, 500, 500),
+            (200, 100, 5000, 25),
+            (200, 10_000, 5000, 2500),
+            (1, 40_000, 2000, 2000),
+            (usize::MAX, usize::MAX, 10_000, 5000),
+        ];
+        for (dashboards, jobs, pace_ms, lifetime_ms) in rows {
             assert_eq!(super::pace(dashboards, jobs).as_millis(), pace_ms, "{dashboards} {jobs}");
+            assert_eq!(super::snapshot_lifetime(dashboards, jobs).as_millis(), lifetime_ms, "{dashboards} {jobs}");
         }
     }
 }

@@ -13,7 +13,7 @@ use gpun_core::{
     authz::{Call, Subject, authorize},
     command::{Act, JobRef},
     history::{AttemptEnd, AttemptRecord},
-    job::Job,
+    job::{Job, JobState},
     node::Node,
     run::Run,
     view::{JobView, WhyView},
@@ -32,8 +32,8 @@ use crate::{
     log::propose::clock_now,
 };
 
-/// An explanation costs several plans, so it is reused for this many refreshes of a page.
-const WHY_CACHE_REFRESHES: u32 = 6;
+/// The explanation of a waiting job costs several plans, so it is reused for this many refreshes of a page.
+const WHY_CACHE_REFRESHES: u32 = 12;
 
 pub fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
     let job = &*view.job;
@@ -162,10 +162,14 @@ pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
     let state = browser.service.view();
-    // Each user has their own text, because it may name jobs that are private. A change of state shows at once.
-    let cache_key = (browser.caller.uid(), job.id, job.restarts, job.state.number());
-    let why_lifetime = browser.refresh_pace() * WHY_CACHE_REFRESHES;
-    let why = browser.http.page_cache.why.get(cache_key, why_lifetime, browser.explain(&view)).await?;
+    let why = if job.state == JobState::Pending {
+        // Each user has their own text, because it may name jobs that are private. A new reason shows at once.
+        let key = (browser.caller.uid(), job.id, job.restarts, reason::word(&view));
+        let lifetime = browser.refresh_pace() * WHY_CACHE_REFRESHES;
+        browser.http.page_cache.why.get(key, lifetime, browser.explain(&view)).await?
+    } else {
+        browser.explain(&view).await?
+    };
     let is_yours = browser.may(Call::InspectJob, job);
     let gpus = browser.held_gpus(&state, job, is_yours);
     let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job, false).await, Ok(Some(_)));

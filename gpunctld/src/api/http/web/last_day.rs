@@ -15,7 +15,7 @@ use gpun_proto::pb;
 
 use super::{Json, JsonResult, LoggedIn, types};
 use crate::{
-    api::{Error, blocking, service::Service},
+    api::{Error, blocking, read::records::Visibility, service::Service},
     log::propose::clock_now,
 };
 
@@ -36,12 +36,10 @@ async fn compute_usage(service: &Service, caller: &Caller) -> Result<types::Usag
     let state = service.view();
     let start = TimeMs(now.0.saturating_sub(STEPS as u64 * STEP_MS));
     let request = pb::ListRecordsRequest { from_ms: start.0, until_ms: now.0, duplicates: true, ..Default::default() };
-    let (_slot, records) = service.records_for_sums(caller, request).await?.records();
+    let (_slot, records) = service.open_records(caller, request, Visibility::All).await?;
     blocking(move || {
         let mut holdings = Holdings::default();
-        for record in records {
-            holdings.add_attempt(&state, &record?.view.job, start..now);
-        }
+        records.visit_unsorted(|record| holdings.add_attempt(&state, &record.view.job, start..now))?;
         let gpus = Steps::of(&holdings.distinct_gpus());
         let cpus = Steps::of(&holdings.cpus);
         let mut usage = types::Usage {

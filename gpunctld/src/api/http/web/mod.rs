@@ -49,8 +49,8 @@ pub struct PageCache {
     image_downloads: notebook::DownloadCache,
     lists: list::ListCache,
     open_dashboards: changes::OpenDashboards,
-    /// The text of `gpun why`, by the caller's uid, the job's id, its restarts and the number of its state.
-    why: Cache<(u32, JobId, u32, u32), String>,
+    /// The text of `gpun why`, by the caller's uid, the job's id, its restarts and the reason why it waits.
+    why: Cache<(u32, JobId, u32, String), String>,
 }
 
 pub fn routes() -> Router<Arc<HttpState>> {

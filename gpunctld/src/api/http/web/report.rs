@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::{Browser, Json, JsonResult, LoggedIn, cache::Cache};
 use crate::{
-    api::{Error, blocking},
+    api::{Error, blocking, read::records::Visibility},
     leader::retention,
     log::propose::clock_now,
 };
@@ -174,19 +174,18 @@ async fn add_up(browser: &Browser, period: Range<TimeMs>) -> Result<PeriodUsage,
     // Later records show what became of a job that moved within the period.
     let request =
         pb::ListRecordsRequest { from_ms: period.start.0, until_ms: u64::MAX, duplicates: true, ..Default::default() };
-    let (_slot, records) = browser.service.records(&browser.caller, request).await?.records();
-    let state = browser.service.view();
     let caller = browser.caller.clone();
+    let (_slot, records) = browser.service.open_records(&caller, request, Visibility::Of(caller.clone())).await?;
+    let state = browser.service.view();
     blocking(move || {
         let viewer = Viewer::new(&state, &caller);
         let mut sum = FiguresBuilder::new(&machines(&state, viewer), period.start, period.end);
-        for record in records {
-            let record = record?;
+        records.visit_unsorted(|record| {
             // The listing has all jobs in the queue, even if their usage is private.
             if viewer.sees_usage_of_job(&record.view.job) {
-                sum.add(&record);
+                sum.add(record);
             }
-        }
+        })?;
         Ok(describe_usage(sum, viewer))
     })
     .await?

@@ -150,38 +150,48 @@ impl RecordListing {
         Ok(Chunk::Last(chunk))
     }
 
-    /// Returns the locations of all matching records, in the order of the answer.
-    fn select(&self, filter: &RecordFilter) -> Result<Vec<RecordLocation>, Error> {
-        let mut selected = BTreeMap::new();
-        for job in filter.live_candidates(&self.state) {
-            let record = self.live_record(job);
-            if self.is_wanted(filter, &record) {
-                selected.insert(SortKey::new(&record.view.job, u64::MAX), RecordLocation::State(job.id));
-            }
-        }
+    /// Calls `visit` with every matching attempt, and reads each only once. Those of one job come oldest first. The
+    /// records lack their steps and the long parts of their requests.
+    pub(crate) fn visit_unsorted(&self, mut visit: impl FnMut(&AttemptRecord)) -> Result<(), Error> {
+        let filter = RecordFilter::new(&self.request, &self.users, &self.state, &mut pb::ListRecordsReply::default())?;
+        self.visit_matches(&filter, |record, _| visit(record))
+    }
 
-        let mut damage = None;
+    fn visit_matches(
+        &self,
+        filter: &RecordFilter,
+        mut visit: impl FnMut(&AttemptRecord, RecordLocation),
+    ) -> Result<(), Error> {
         for key in filter.stored_candidates(&*self.mirror)? {
             let Some(bytes) = history::read_record(&*self.mirror, key)? else { continue };
-            let mut record = match decode::<AttemptRecord>(&bytes) {
-                Ok(record) => record,
-                Err(error) => {
-                    damage = Some(damaged_record(error));
-                    continue;
-                }
-            };
+            let mut record: AttemptRecord = decode(&bytes).map_err(damaged_record)?;
             let job = &record.view.job;
             let has_more = record.step_places > 0 || job.spec.long.is_some() || had_kept_files(job);
             // The filter must see the state that the answer will show.
             update_kept_files(&self.state, &*self.mirror, &mut record.view.job)?;
             if self.is_wanted(filter, &record) {
-                selected.insert(SortKey::new(&record.view.job, key.ended.0), RecordLocation::Disk { key, has_more });
+                visit(&record, RecordLocation::Disk { key, has_more });
             }
         }
-        if let Some(error) = damage {
-            return Err(error);
+        for job in filter.live_candidates(&self.state) {
+            let record = self.live_record(job);
+            if self.is_wanted(filter, &record) {
+                visit(&record, RecordLocation::State(job.id));
+            }
         }
+        Ok(())
+    }
 
+    /// Returns the locations of all matching records, in the order of the answer.
+    fn select(&self, filter: &RecordFilter) -> Result<Vec<RecordLocation>, Error> {
+        let mut selected = BTreeMap::new();
+        self.visit_matches(filter, |record, location| {
+            let ended_ms = match location {
+                RecordLocation::State(_) => u64::MAX,
+                RecordLocation::Disk { key, .. } => key.ended.0,
+            };
+            selected.insert(SortKey::new(&record.view.job, ended_ms), location);
+        })?;
         if !self.request.duplicates {
             keep_last_attempts(&mut selected);
         }

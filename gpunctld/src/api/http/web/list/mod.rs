@@ -30,7 +30,10 @@ use super::{
     types::{Job, Jobs},
 };
 use crate::{
-    api::{Error, blocking, read::views::job_view},
+    api::{
+        Error, blocking,
+        read::{records::Visibility, views::job_view},
+    },
     log::propose::clock_now,
 };
 
@@ -57,15 +60,14 @@ pub struct ListCache {
 }
 
 impl Browser {
-    /// Returns a snapshot that is at most [`QueueSnapshot::lifetime`] old.
+    /// Returns a snapshot that is at most [`Browser::snapshot_lifetime`] old.
     pub(super) async fn queue_snapshot(&self) -> Result<Arc<QueueSnapshot>, Error> {
-        let lifetime = QueueSnapshot::lifetime(self.service.view().job_count());
         let take = async {
             let state = self.service.fresh_view().await?;
             let plan = self.service.volatile.plan.load_full();
             blocking(move || Arc::new(QueueSnapshot::new(state, plan))).await
         };
-        self.http.page_cache.lists.snapshot.get((), lifetime, take).await
+        self.http.page_cache.lists.snapshot.get((), self.snapshot_lifetime(), take).await
     }
 
     /// Reads the caller's jobs that have ended recently from the history.
@@ -78,20 +80,21 @@ impl Browser {
             until_ms: now.0,
             ..Default::default()
         };
-        let (_slot, records) = self.service.records(&self.caller, request).await?.records();
+        let (_slot, records) =
+            self.service.open_records(&self.caller, request, Visibility::Of(self.caller.clone())).await?;
         let render = self.render_context();
         blocking(move || {
             let mut ended = EndedJobs::new();
-            for record in records {
-                let view = record?.view;
+            records.visit_unsorted(|record| {
+                let view = &record.view;
                 if view.job.state.is_final() {
                     let entry = ListEntry::new(&view.job, 0, view.partitions.clone(), &view.nodes);
-                    ended.insert(entry.id, EndedJob { entry, row: job_row(&view, &render) });
+                    ended.insert(entry.id, EndedJob { entry, row: job_row(view, &render) });
                 }
                 if ended.len() > ENDED_LISTED_MAX {
                     ended.pop_first();
                 }
-            }
+            })?;
             Ok(Arc::new(ended))
         })
         .await?

@@ -1,6 +1,6 @@
 //! Prepares the jobs of the state for listing, once for all browsers.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gpun_core::{
@@ -13,11 +13,6 @@ use gpun_sched::Plan;
 
 use super::{super::cache::Cache, query::ListEntry};
 use crate::api::service::may_see;
-
-/// A snapshot is reused for this long for each job that it has. A job's entry takes about a microsecond to make, so
-/// snapshots take a few percent of a core however long the queue is, and a short queue is always current.
-const LIFETIME_PER_JOB: Duration = Duration::from_micros(50);
-const LIFETIME_MAX: Duration = Duration::from_secs(5);
 
 /// A state and a plan, with a [`ListEntry`] for each job.
 pub struct QueueSnapshot {
@@ -44,11 +39,6 @@ impl QueueSnapshot {
             jobs.push(SnapshotJob { job: job.clone(), uid: job.owner.uid, is_over: job.is_over(), entry });
         }
         Self { state, plan, jobs, campus_answers: Cache::default() }
-    }
-
-    /// Returns how long a snapshot of this many jobs is reused.
-    pub fn lifetime(job_count: usize) -> Duration {
-        LIFETIME_PER_JOB.saturating_mul(job_count.try_into().unwrap_or(u32::MAX)).min(LIFETIME_MAX)
     }
 
     /// Returns the entries of the unfinished jobs that the caller may see.
