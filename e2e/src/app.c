@@ -1,11 +1,12 @@
 // Stands in for JupyterLab and for VS Code's servers, in an image without libraries.
 //
 // It listens on the Unix socket that its arguments name. It answers each request with its name, its folder and the number of
-// requests for /count so far, and saves that number to a file.
+// requests for /count so far, and saves that number to a file. Like VS Code, it watches folders of the image.
 
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/inotify.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -27,6 +28,11 @@ int main(int argc, char **argv) {
     int server = socket(AF_UNIX, SOCK_STREAM, 0);
     if (!getcwd(folder, sizeof folder) || bind(server, (struct sockaddr *)&address, sizeof address) || listen(server, 8)) return 1;
     signal(SIGPIPE, SIG_IGN);
+    const char *watched[] = {"/", "/bin", "/bin/sh", "/tmp"};
+    int watches = inotify_init();
+    for (size_t i = 0; i < sizeof watched / sizeof *watched; i++) {
+        if (inotify_add_watch(watches, watched[i], IN_DELETE_SELF) < 0) return 1;
+    }
 
     for (int count = 0;;) {
         char head[8192] = "";

@@ -67,6 +67,13 @@ impl Browser {
         self.post("goog/cdp/execute", json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": params}));
     }
 
+    /// Closes the tab, and continues in an empty one. A page that is merely left may keep its connections open.
+    pub fn replace_tab(&self) {
+        let handle = self.post("window/new", json!({"type": "tab"}))["handle"].clone();
+        assert_eq!(request(&format!("DELETE {}/window", self.session), &[], None).status, 200);
+        self.post("window", json!({"handle": handle}));
+    }
+
     /// Navigates to a URL.
     pub fn open(&self, url: &str) {
         self.post("url", json!({"url": url}));

@@ -132,7 +132,7 @@ fn either_server_of_vs_code_opens_and_only_for_its_user() {
     let other = Client::log_in(&bob.sh("gpun web"));
 
     assert_refused(&client, "lab", "thesis", "no web proxy");
-    let _proxy = WebProxy::start(&cluster);
+    let proxy = WebProxy::start(&cluster);
     assert_refused(&client, "lab", "../.ssh", "not a valid name");
     assert_refused(&client, "nosuch", "thesis", "There is no preset");
     assert_eq!(alice.sh("squeue -h -t all"), "");
@@ -157,6 +157,9 @@ fn either_server_of_vs_code_opens_and_only_for_its_user() {
     wait_for_stage(&cluster, &other, id, "ready");
     let opened = other.post(&format!("jobs/{id}/notebook"), &json!({}));
     assert!(opened.text.contains("no code-server or openvscode-server"), "{opened:?}");
+    drop(proxy);
+    let opened = other.post(&format!("jobs/{id}/notebook"), &json!({}));
+    assert!(opened.text.contains("no web proxy"), "{opened:?}");
 
     alice.sh("scancel --me");
     bob.sh("scancel --me");

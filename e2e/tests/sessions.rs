@@ -130,11 +130,14 @@ fn an_idle_session_sleeps_and_the_next_connection_wakes_it_where_it_was() {
 }
 
 /// A Python program that CRIU cannot save. It takes its argument as its process name, and prints a line when it is
-/// ready. As `caller` it has a connection to a process outside the job, as `tracer` a traced child, and otherwise the
-/// descriptor of a message queue, a kind that CRIU does not know.
+/// ready. As `caller` it has a connection to a process outside the job, as `tracer` a traced child, and as `shell` it
+/// keeps `/dev/tty` open in a terminal of its parent. Otherwise it has the descriptor of a message queue, a kind that
+/// CRIU does not know.
 const UNSAVABLE: &str = "import ctypes, os, socket, sys, time\nlibc = ctypes.CDLL(None)\nlibc.prctl(15, sys.argv[1].encode())\n\
     if sys.argv[1] == 'caller':\n    s = socket.socket(socket.AF_UNIX); s.connect('outside')\n\
     elif sys.argv[1] == 'tracer':\n    child = os.fork() or time.sleep(1000)\n    libc.ptrace(0x4206, child, 0, 0)\n\
+    elif sys.argv[1] == 'shell':\n    out = os.dup(1)\n    if os.forkpty()[0]: os.wait(); sys.exit()\n    \
+    os.open('/dev/tty', os.O_RDWR); os.dup2(out, 1)\n\
     else:\n    libc.mq_open(b'/queue', os.O_CREAT, 0o600, None)\n\
     print(flush=True); time.sleep(1000)\n";
 
@@ -153,6 +156,7 @@ fn what_cannot_be_saved_is_ended_and_named_and_the_rest_moves() {
     let rows = [
         ("sleep", "unshare -Ur sh -c \"echo; exec sleep 1000\""),
         ("caller", "python3 unsavable.py caller"),
+        ("shell", "python3 unsavable.py shell"),
         ("queue", "python3 unsavable.py queue"),
         ("tracer", "python3 unsavable.py tracer"),
     ];

@@ -33,8 +33,8 @@ const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which browsers keep a cookie, in seconds. The cookie is valid only as long as the job lives.
 const COOKIE_LIFETIME_S: u64 = 400 * 86_400;
 
-const NOT_ADMITTED: &str = "This browser is not authorised. A link works once, within a minute: get a new one from \
-    `gpun notebook` or `gpun publish`.";
+const NOT_ADMITTED: &str = "This browser is not authorised, or the app has ended. A link works once, within a minute: get a \
+    new one from the dashboard, `gpun notebook` or `gpun publish`.";
 
 type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 
@@ -103,7 +103,11 @@ impl Gate {
                 page(StatusCode::GONE, &format!("Job {job} has ended."), &[])
             }
             TunnelError::NotListening => {
-                let text = format!("Nothing is listening at {} in job {job}.", endpoint.target);
+                let text = format!(
+                    "Nothing is listening at {} in job {job}. If the job has started again, open its notebook \
+                     again in the dashboard or with `gpun notebook {job}`.",
+                    endpoint.target
+                );
                 page(StatusCode::BAD_GATEWAY, &text, &reload_soon)
             }
             TunnelError::Unreachable => {

@@ -14,7 +14,9 @@ import { reasonText } from "./reasons.js";
 import { checkpointsCard, staysCard } from "./stays.js";
 
 /** @param {JobDetail} detail */
-function summary({ job, why, comment }) {
+function summary({ job, why, comment, is_yours }) {
+  const array = job.label.match(/^(\d+)_/)?.[1];
+  const allTasks = `#/${is_yours ? "jobs" : "campus"}?array=${array}`;
   return card(
     job.name,
     h("div", { class: "lines" }, ...why.map((line) => h("p", {}, ...prose(line)))),
@@ -27,6 +29,7 @@ function summary({ job, why, comment }) {
       [waits(job) ? "Expected to start" : "Started", time(job.start)],
       [job.is_over ? "Ended" : "Reaches its limit", time(job.end)],
     ]),
+    array && note(`This page shows only ${job.label}. `, h("a", { href: allTasks }, "All tasks of the array")),
     comment && note(`Comment: ${comment}`),
   );
 }

@@ -97,6 +97,9 @@ const showLogin = (title, error) => show(loginPage(title, error));
 function route(me, path) {
   const job = path.match(/^jobs\/(\d+)$/);
   if (job) return jobPage(job[1]);
+  // Lists show a task as ARRAY_NUMBER, but its page has its own id. A search finds it.
+  const task = path.match(/^jobs\/(\d+_\d+)$/);
+  if (task) location.replace(`#/jobs?q=${task[1]}`);
   if (path.split("?")[0] === "campus") return campusPage(me);
   const notebook = path.match(/^notebooks\/(\d+)$/);
   if (notebook && me.user !== null) return notebookPage(notebook[1]);

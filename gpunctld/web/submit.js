@@ -54,8 +54,13 @@ export function submitPage(me) {
   const gpus = h("input", { type: "number", min: 0, value: me.gpu_kinds.length > 0 ? 1 : 0 });
   const kind = h("select", {}, option("", "Any"), ...me.gpu_kinds.map((each) => option(each)));
   const cpus = h("input", { type: "number", min: 1, value: 1 });
-  const memory = h("input", verbatim);
-  const limit = h("input", { ...verbatim, value: "1:00:00" });
+  const memory = h("input", { ...verbatim, pattern: " *\\d+[KMGTkmgt]?[Bb]? *", title: "A size such as 16G or 500M" });
+  const limit = h("input", {
+    ...verbatim,
+    value: "1:00:00",
+    pattern: " *([\\d:\\-]+|UNLIMITED|INFINITE) *",
+    title: "A time such as 2:00:00 for two hours, or 3-0 for three days",
+  });
   const folder = h("input", { ...verbatim, value: me.home, required: true });
   const commands = h("textarea", { ...verbatim, rows: 7, required: true });
   const place = h("select", {}, option("", "Machines that have my home"), option("sync", ANY_LAB));

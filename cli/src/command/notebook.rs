@@ -9,7 +9,7 @@ use super::session::{self as session_command, StartOutcome};
 use crate::{
     catalog::examples,
     job::{
-        app::{self, AppStart},
+        app::{self, AppStart, JobHome},
         session, web,
     },
     out::Out,
@@ -71,18 +71,20 @@ impl NewSessionOptions {
 /// Runs the command and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let options = args.new_session.to_sbatch_options();
-    let job_id = match session_command::select_job(args.job.as_deref())? {
+    let job = match session_command::select_job(args.job.as_deref())? {
         Some(id) if !options.is_empty() => bail!(
             "these options are for a new session, but you have session {id}: `gpun notebook {id}` opens it, and \
              `gpun session start` starts another"
         ),
-        Some(id) => session::wait_until_it_runs(id)?.job.id.0,
+        Some(id) => session::wait_until_it_runs(id)?.job,
         None => match session_command::start(&options)? {
-            StartOutcome::Running(view) => view.job.id.0,
+            StartOutcome::Running(view) => view.job,
             StartOutcome::NotSubmitted { status } => return Ok(status),
         },
     };
-    match app::start(job_id, "jupyter", &[], Duration::MAX)? {
+    let job_id = job.id.0;
+    let home = if job.spec.is_sealed() { JobHome::Private } else { JobHome::Shared };
+    match app::start(job_id, "jupyter", home, &[], Duration::MAX)? {
         AppStart::Listening(request) => args.publishing.publish(&request, out),
         AppStart::Missing => bail!(
             "job {job_id} has no jupyter-lab in its PATH. Install it with: gpun ssh {job_id} pip install --user \

@@ -20,6 +20,13 @@ const MISSING_STATUS: i32 = 3;
 const OUTPUT_MAX_BYTES: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A sealed job has a home of its own, which moves with it.
+#[derive(Clone, Copy)]
+pub(crate) enum JobHome {
+    Private,
+    Shared,
+}
+
 /// The result of [`start`].
 pub(crate) enum AppStart {
     /// The app listens, and this request publishes it.
@@ -31,9 +38,19 @@ pub(crate) enum AppStart {
 }
 
 /// Starts the app `jupyter` or `vscode` in a job unless it runs there, and waits at most `patience` until it listens.
-pub(crate) fn start(job_id: u32, app: &str, ssh_options: &[&str], patience: Duration) -> anyhow::Result<AppStart> {
+pub(crate) fn start(
+    job_id: u32,
+    app: &str,
+    home: JobHome,
+    ssh_options: &[&str],
+    patience: Duration,
+) -> anyhow::Result<AppStart> {
+    let home = match home {
+        JobHome::Private => "private",
+        JobHome::Shared => "shared",
+    };
     let mut command = ssh::command(job_id, &[&["-T"], ssh_options].concat())?;
-    command.args(["/bin/sh", "-s", app]);
+    command.args(["/bin/sh", "-s", app, home]);
     run_script(command, job_id, patience)
 }
 

@@ -136,11 +136,8 @@ impl Daemon {
     /// first seems to run and then still holds its files.
     pub(crate) fn wait_if_dying(&self) {
         let Ok(pid) = fs::read_to_string(&self.pid_file) else { return };
-        let status_file = format!("/proc/{}/status", pid.trim());
         let started = Instant::now();
-        while fs::read_to_string(&status_file).is_ok_and(|status| is_dying(&status))
-            && started.elapsed() < KILLED_EXIT_TIMEOUT
-        {
+        while is_process_dying(pid.trim()) && started.elapsed() < KILLED_EXIT_TIMEOUT {
             thread::sleep(POLL_INTERVAL);
         }
     }
@@ -210,7 +207,8 @@ impl Daemon {
     /// may be removed before the process exits.
     pub fn wait_end(&self, pid: Pid, timeout: Duration) -> anyhow::Result<()> {
         let started = Instant::now();
-        while self.runs_as(pid.as_raw()) {
+        // A process holds its locks until its last thread is gone, which can be well after its first.
+        while self.runs_as(pid.as_raw()) || is_process_dying(&pid.to_string()) {
             if started.elapsed() > timeout {
                 bail!(
                     "{} (process {pid}) did not exit within {} s of SIGTERM: see {}, or kill it with `kill -9 {pid}`",
@@ -223,6 +221,10 @@ impl Daemon {
         }
         Ok(())
     }
+}
+
+fn is_process_dying(pid: &str) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| is_dying(&status))
 }
 
 /// Returns whether the text of `/proc/PID/status` shows a process that has got SIGKILL or is exiting, and still has a

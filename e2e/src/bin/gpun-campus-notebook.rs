@@ -258,15 +258,18 @@ fn main() {
     browser.until(&["Python 3 (ipykernel)"]);
     call_on(&browser, ".jp-LauncherCard[data-category=Notebook]", 0, "click");
     run_cell(&browser, 0, "number = 6 * 7; number * 1001", "42042");
+    save_notebook(&browser, "42042");
 
     // The tab is not reloaded, and only the same kernel knows the variable.
     take_machine_back(home, labs);
     run_cell(&browser, 1, "number * 1002", "42084");
     save_notebook(&browser, "42084");
+    assert!(!browser.text().contains("readonly database"), "{}", browser.text());
     browser.screenshot("jupyterlab");
 
     // Without an open tab the notebook falls asleep, and the same kernel answers once it is opened again.
     let notebook_page = format!("http://{PROXY_ADDRESS}/#/notebooks/1");
+    browser.replace_tab();
     browser.open(&notebook_page);
     browser.until(&["Asleep"]);
     browser.activate("Open");

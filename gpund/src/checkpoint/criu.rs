@@ -92,7 +92,8 @@ pub fn explain_failure(dir: &JobDir, log_name: &str) -> String {
     if let Some(message) = first_error(&log) {
         let is_automounted = message.contains("has unreachable sharing");
         let cause = if is_automounted { "it can see an automounted folder; " } else { "" };
-        return format!("{cause}CRIU says `{}`", message.trim());
+        let words: Vec<&str> = message.split_whitespace().collect();
+        return format!("{cause}CRIU says `{}`", words.join(" "));
     }
     let message = runtime_error::message(&dir.log_from(0));
     if message.is_empty() {

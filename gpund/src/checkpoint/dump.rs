@@ -22,8 +22,8 @@ use super::unsavable::ObstacleRemover;
 use super::vault::{Vault, received};
 use super::view::ContainerView;
 use super::{
-    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes, page_server,
-    swrk, timing,
+    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes,
+    overlay_watches, page_server, swrk, timing,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
@@ -331,6 +331,8 @@ impl Dumper<'_> {
         paused_steps.write(&folder.join("img"))?;
         criu::install_wrapper(&Linux, self.dir, self.criu, &self.spec.identity)?;
         let init_pid = self.dir.read_running()?.ok_or_else(|| io::Error::other("it is not running"))?.init_pid;
+        let pids = self.cgroups.processes(&Linux, &self.spec.cgroup());
+        overlay_watches::write_cache(&folder.join("work"), init_pid, &pids, self.deadline)?;
         let automounts = mounts::dump_options(self.spec, &ContainerView::read(self.dir, self.spec)?, init_pid)?;
         fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), format!("{}{automounts}", bundle::CRIU_OPTIONS_TEXT))
     }

@@ -66,6 +66,7 @@ mod mounts;
 mod named_files;
 mod notes;
 mod optional;
+mod overlay_watches;
 mod page_server;
 mod page_stream;
 pub(crate) mod pages_in_memory;

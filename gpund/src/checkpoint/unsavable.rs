@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use gpun_init::door;
@@ -96,7 +96,8 @@ impl<'a> ObstacleRemover<'a> {
         let members = self.processes();
         let blamed = match find_culprit(log) {
             Some(Culprit::Process(pid)) => vec![pid],
-            Some(Culprit::Socket(inode)) => members.iter().copied().filter(|pid| holds_socket(*pid, inode)).collect(),
+            Some(Culprit::Socket(inode)) => holders_of(&format!("socket:[{inode}]"), &members),
+            Some(Culprit::ControllingTerminal) => holders_of("/dev/tty", &members),
             None => Vec::new(),
         };
         // CRIU cannot attach to a process that a debugger traces. The debugger is to blame then.
@@ -167,10 +168,14 @@ impl<'a> ObstacleRemover<'a> {
     }
 }
 
-fn holds_socket(pid: i32, inode: u64) -> bool {
+/// Returns those of `pids` that have `file` open, by its name in `/proc/PID/fd`.
+fn holders_of(file: &str, pids: &[i32]) -> Vec<i32> {
+    pids.iter().copied().filter(|pid| holds(*pid, Path::new(file))).collect()
+}
+
+fn holds(pid: i32, file: &Path) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    let socket = PathBuf::from(format!("socket:[{inode}]"));
-    descriptors.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == socket))
+    descriptors.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == file))
 }
 
 /// Returns the program's name in backticks. Its arguments are left out: others read this too, and they may be secret.
@@ -191,6 +196,8 @@ enum Culprit {
     Process(i32),
     /// The inode of a socket that leads out of the job.
     Socket(u64),
+    /// `/dev/tty`, which dash and `less` keep open. CRIU refuses it if the terminal is another process's.
+    ControllingTerminal,
 }
 
 /// Finds the culprit in CRIU's log. The log contains names of the job's files, so the job can forge the result.
@@ -198,7 +205,12 @@ fn find_culprit(log: &str) -> Option<Culprit> {
     let mut current = None;
     for line in log.lines() {
         if criu::is_error_line(line) {
-            return current;
+            // CRIU checks the terminals after all processes, so the last of those is not to blame.
+            return if line.contains("ctty inheritance detected") {
+                Some(Culprit::ControllingTerminal)
+            } else {
+                current
+            };
         } else if let Some(pid) = number_after(line, "Dumping task (pid:") {
             current = i32::try_from(pid).ok().map(Culprit::Process);
         } else if line.contains("Dumping external sockets") {
@@ -231,7 +243,9 @@ mod tests {
         let harmless = "(00.00) Error (criu/util.c:1): rlimit: Can't setup RLIMIT_NOFILE\n";
         let outside =
             "(00.02) unix: Dumping external sockets\n(00.02) unix: Runaway socket: ino 71 peer_ino 70 family 1\n";
+        let terminal = "(00.02) Error (criu/tty.c:1): tty: ctty inheritance detected sid/pgrp 9 (ctty pid_real 6)\n";
         let rows = [
+            (format!("{}{terminal}", task(5)), Some(Culprit::ControllingTerminal)),
             (format!("{harmless}{}{}{error}{}", task(5), task(6), task(7)), Some(Culprit::Process(6))),
             (format!("{}{outside}{error}", task(5)), Some(Culprit::Socket(70))),
             (format!("{}(00.02) unix: Dumping external sockets\n{error}", task(5)), None),

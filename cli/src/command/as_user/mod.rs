@@ -73,16 +73,23 @@ fn carry_out(task: Task, out: &mut impl Write) -> anyhow::Result<u8> {
 }
 
 fn submit(job: pb::SealedSubmission, out: &mut impl Write) -> anyhow::Result<u8> {
-    let folder = &job.folder;
-    if job.creates_folder {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create the folder {folder}"))?;
+    let folder = job.folder.clone();
+    let is_new = job.creates_folder && fs::symlink_metadata(&folder).is_err();
+    if is_new {
+        fs::create_dir_all(&folder).with_context(|| format!("cannot create the folder {folder}"))?;
     }
-    std::env::set_current_dir(folder).with_context(|| format!("cannot open the folder {folder}"))?;
+    std::env::set_current_dir(&folder).with_context(|| format!("cannot open the folder {folder}"))?;
     match sbatch::submit_sealed(job) {
         Ok(id) => {
             write!(out, "{id}")?;
             Ok(0)
         }
-        Err(status) => Ok(status.max(1)),
+        Err(status) => {
+            if is_new {
+                // This fails, and so keeps the folder, if anything has been put there meanwhile.
+                let _ = fs::remove_dir(&folder);
+            }
+            Ok(status.max(1))
+        }
     }
 }

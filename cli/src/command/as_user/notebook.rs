@@ -12,7 +12,7 @@ use gpun_proto::{
 use crate::{
     cluster,
     job::{
-        app::{self, AppStart},
+        app::{self, AppStart, JobHome},
         depot,
     },
 };
@@ -24,7 +24,8 @@ const FOLDERS_MAX: usize = 200;
 /// Starts an app in a job unless it runs, publishes it, and prints a one-time link. Returns the exit status.
 pub(super) fn open(request: &pb::OpenApp, out: &mut impl Write) -> anyhow::Result<u8> {
     // A user's configuration of ssh can run programs, and she may have no shell on this machine.
-    let publish = match app::start(request.job_id, &request.app, &["-F", "/dev/null"], START_TIMEOUT)? {
+    let ssh_options = ["-F", "/dev/null"];
+    let publish = match app::start(request.job_id, &request.app, JobHome::Private, &ssh_options, START_TIMEOUT)? {
         AppStart::Listening(publish) => publish,
         AppStart::Missing => {
             let programs = if request.app == "jupyter" { "jupyter-lab" } else { "code-server or openvscode-server" };

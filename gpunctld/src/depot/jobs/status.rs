@@ -230,7 +230,7 @@ impl JobFiles {
                 _ => format!("`gpun workspace pull --all {label}` then fetches them"),
             };
             return vec![format!(
-                "the last files of attempt {} are still on {node}, which sends them if it is back within {KEPT_DAYS} \
+                "the last files of attempt {} are still on {node}, which tries to send them for {KEPT_DAYS} \
                  days; {then}",
                 attempt.number
             )];

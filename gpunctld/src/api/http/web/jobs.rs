@@ -290,7 +290,7 @@ pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     }
     match browser.find_notebook(&view.job, true).await? {
         Some(published) => Ok(Json::of(&types::Notebook { link: &published.link })),
-        None => Err(Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."))),
+        None => Err(Error::NotFound(browser.why_no_notebook(&view.job).await?)),
     }
 }
 

@@ -220,6 +220,18 @@ impl Browser {
         Ok(Some(String::from_utf8_lossy(&link).into_owned()))
     }
 
+    /// Says why a job has no notebook that can be opened.
+    pub(super) async fn why_no_notebook(&self, job: &Job) -> Result<String, Error> {
+        let id = job.id;
+        if NotebookApp::of(&job.spec).is_none() {
+            return Ok(format!("The job has no notebook: `gpun notebook {id}` starts one."));
+        }
+        if !self.has_web_proxy().await? {
+            return Ok(NO_PROXY_MESSAGE.to_owned());
+        }
+        Ok(format!("Notebook {id} is not ready to be opened. Its page under Notebooks shows its state."))
+    }
+
     /// Asks the depot about a download. It answers only the user who wants the image, and may be unreachable.
     async fn image_download(&self, owner: &Owner, image: Digest) -> Result<Option<ImageDownload>, Error> {
         let task = Task::ImageProgress(image.0.to_vec());
@@ -299,7 +311,13 @@ pub async fn start(
         let _claim = claim;
         runner.submit(session).await
     });
-    let (id, _) = submission.await.map_err(Error::internal)??;
+    let (id, _) = submission.await.map_err(Error::internal)?.map_err(|error| match error {
+        Error::Invalid(why) => Error::Invalid(format!(
+            "The notebook cannot start: {why}. If that is about its image or its resources, tell the cluster's \
+             operators, who have set up {preset:?}."
+        )),
+        other => other,
+    })?;
     Ok(Json::of(&types::Submitted { id: Some(id.0), submission: None }))
 }
 

@@ -65,6 +65,7 @@ pub async fn submit(
         ("PATH", "/usr/local/bin:/usr/bin:/bin"),
     ];
     let variables = login.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let directory = expand_home(directory.trim(), &owner.home);
     let folder = directory.clone();
     let job = blocking(move || of_script(script, &directory, variables, &render.option_context()))
         .await?
@@ -75,6 +76,14 @@ pub async fn submit(
         types::Submitted { id: Some(submit_plain(&browser, job).await?.0), submission: None }
     };
     Ok(Json::of(&answer))
+}
+
+/// Replaces a leading `~` as a shell would.
+fn expand_home(path: &str, home: &str) -> String {
+    match path.strip_prefix('~') {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("{home}{rest}"),
+        _ => path.to_owned(),
+    }
 }
 
 async fn submit_plain(browser: &Browser, job: Job) -> Result<JobId, Error> {
@@ -146,6 +155,15 @@ pub async fn list(request: LoggedIn) -> JsonResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_may_begin_with_the_home() {
+        for (typed, meant) in
+            [("~", "/h/a"), ("~/projects/x", "/h/a/projects/x"), ("~bob/x", "~bob/x"), ("/x/~", "/x/~")]
+        {
+            assert_eq!(expand_home(typed, "/h/a"), meant);
+        }
+    }
 
     #[test]
     fn submissions_are_bounded_and_none_is_forgotten_while_it_is_sent() {
