@@ -151,10 +151,25 @@ fn controller_cpu_s(cluster: &Cluster) -> f64 {
     fields.skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap()).sum::<f64>() / 100.0
 }
 
-/// Keeps many dashboards open, and prints the share of a core that the controller uses meanwhile. Of each five, two
-/// show the campus, one a search of its own, one the user's jobs, and one a different waiting job up to `last_job`.
+/// Prints the share of a core that the controller uses with one open dashboard, and with many.
 pub fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: usize) {
-    let dashboards = rounds(5, 200);
+    // The second measurement outlasts the longest cache, which is that of a waiting job's explanation.
+    for (dashboards, refreshes) in [(1, rounds(1, 6)), (rounds(5, 200), rounds(1, 13))] {
+        let percent = measure_open_dashboards(cluster, clients, last_job, dashboards, refreshes);
+        println!("soak: % of a core that the controller uses with {dashboards} open dashboards = {percent:.1}");
+    }
+}
+
+/// Keeps dashboards open until each has refreshed `refreshes_each` times, and returns the percentage of a core that the
+/// controller has used. Of each five, two show the campus, one a search of its own, one the user's jobs, and one a
+/// different waiting job up to `last_job`.
+fn measure_open_dashboards(
+    cluster: &Cluster,
+    clients: &[Client],
+    last_job: usize,
+    dashboards: usize,
+    refreshes_each: usize,
+) -> f64 {
     let refreshes = &AtomicUsize::new(0);
     let stop = &AtomicBool::new(false);
     thread::scope(|scope| {
@@ -174,10 +189,8 @@ pub fn report_open_dashboards(cluster: &Cluster, clients: &[Client], last_job: u
         let first = refreshes.load(Ordering::Relaxed);
         let begun = Instant::now();
         let cpu_before_s = controller_cpu_s(cluster);
-        // The measurement outlasts the longest cache, which is that of a waiting job's explanation.
-        let last = first + dashboards * rounds(1, 13);
+        let last = first + dashboards * refreshes_each;
         cluster.wait("the dashboards have refreshed", || (refreshes.load(Ordering::Relaxed) >= last).then_some(()));
-        let percent = (controller_cpu_s(cluster) - cpu_before_s) / begun.elapsed().as_secs_f64() * 100.0;
-        println!("soak: % of a core for {dashboards} open dashboards = {percent:.1}");
-    });
+        (controller_cpu_s(cluster) - cpu_before_s) / begun.elapsed().as_secs_f64() * 100.0
+    })
 }
