@@ -13,6 +13,7 @@ use gpun_e2e::{
     Account, Cluster, Registry, User, assert_safe_eq,
     browser::Browser,
     dashboard::{Client, ORIGIN, REST_TOML, login_link},
+    gpus::{World, gpu},
     program,
 };
 use serde_json::json;
@@ -25,21 +26,31 @@ const PRESETS: [(&str, &str, &str); 4] = [
     ("bare", "vscode", "bin/jupyter-lab"),
 ];
 
-/// Starts a cluster of two nodes with [`PRESETS`]. `toml` continues the table `[cluster]`.
-fn start_cluster(toml: &str) -> Cluster {
-    let mut toml = format!("[cluster]\nkill_wait_s = 2\n{toml}{REST_TOML}");
+/// Returns the settings of the dashboard and of [`PRESETS`], each of which asks for `gpus` GPUs.
+fn dashboard_toml(gpus: u32) -> String {
+    let mut toml = REST_TOML.to_owned();
     for (name, app, _) in PRESETS {
         toml += &format!("[[preset]]\nname = '{name}'\napp = '{app}'\nimage = '/var/tmp/{name}.tar'\n");
-        toml += "mem = 500\ntime = '1:00:00'\n";
+        toml += &format!("gpus = {gpus}\nmem = 500\ntime = '1:00:00'\n");
     }
+    toml
+}
+
+/// Starts a cluster of two nodes with [`PRESETS`]. `toml` continues the table `[cluster]`.
+fn start_cluster(toml: &str) -> Cluster {
+    let toml = format!("[cluster]\nkill_wait_s = 2\n{toml}{}", dashboard_toml(0));
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "2", "--mem", "4000"], &toml);
+    build_images(&cluster);
+    cluster
+}
+
+fn build_images(cluster: &Cluster) {
     cluster.sh(User::Root, concat!("cc -static -o /var/tmp/app ", env!("CARGO_MANIFEST_DIR"), "/src/app.c"));
     for (name, _, server) in PRESETS {
         let layer = format!("install -D /bin/busybox bin/sh; install -D /var/tmp/app {server}");
         let image = cluster.build_image(name, r#"{"Env":["PATH=/bin","OPENVSCODE_SERVER_ROOT=/opt"]}"#, &[layer]);
         fs::copy(image, format!("/var/tmp/{name}.tar")).unwrap();
     }
-    cluster
 }
 
 /// The site's web proxy, which is killed on drop.
@@ -182,6 +193,24 @@ fn a_notebook_that_was_never_opened_sleeps_and_is_woken() {
     });
     assert!(alice.sh(&format!("curl -sL -b jar {link}")).starts_with("jupyter-lab in "));
     alice.sh("gpun session stop");
+    cluster.wait_clean();
+}
+
+#[test]
+fn a_notebook_has_the_gpu_of_its_preset() {
+    let world = World::up(&[("n1", "", String::new()), ("n2", "", gpu("A100", 128, 0, 1))], &dashboard_toml(1), "");
+    let cluster = &world.cluster;
+    build_images(cluster);
+    let alice = Account::new(cluster, "alice", 61001);
+    let _proxy = WebProxy::start(cluster);
+    let client = Client::log_in(&alice.sh("gpun web"));
+    let id = start_notebook(&client, "lab", "thesis");
+    wait_for_stage(cluster, &client, id, "ready");
+    let opened = client.post(&format!("jobs/{id}/notebook"), &json!({}));
+    let page = alice.sh(&format!("curl -sL -b jar {}", opened.json["link"].as_str().expect(&opened.text)));
+    assert!(page.starts_with("jupyter-lab in "), "{page}");
+    assert_eq!(alice.sh(&format!("gpun ssh {id} 'echo /dev/nvidia[0-9]'")), "/dev/nvidia0\n");
+    alice.sh("scancel --me");
     cluster.wait_clean();
 }
 
