@@ -1,4 +1,4 @@
-//! Tests the notebooks that the dashboard starts from presets. `e2e/src/app.c` stands in for their servers.
+//! Tests the notebooks that the dashboard starts from presets. `e2e/src/app.c` replaces their servers.
 
 use std::{
     fs,

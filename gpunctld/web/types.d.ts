@@ -77,16 +77,16 @@ matching: number,
  */
 page: number, pages: number, jobs: Array<Job>,
 /**
- * One element for each row of `jobs` that stands for several tasks.
+ * This has an element for each row of `jobs` that represents several tasks.
  */
 arrays: Array<ArrayTasks>,
 /**
- * One message for each invalid value in the query. Such a value is ignored.
+ * This has a message for each invalid value in the query. Such a value is ignored.
  */
 problems: Array<string>, };
 
 /**
- * The tasks of an array that one row of a table stands for. Only those that match the filters count.
+ * The tasks of an array that one row of a table represents. Only those that match the filters count.
  */
 export type ArrayTasks = {
 /**
@@ -110,7 +110,7 @@ export type Gpu = { index: number, kind: string, state: GpuState,
  */
 users: Array<string>,
 /**
- * One of those jobs is not of the lab that owns the machine.
+ * Whether one of those jobs is not of the lab that owns the machine.
  */
 has_guest: boolean,
 /**
@@ -187,7 +187,7 @@ stays: Array<Stay>, checkpoints: Array<KeptCheckpoint>, training_step: number | 
 is_yours: boolean, has_notebook: boolean, };
 
 /**
- * What a job runs with.
+ * The folder, image, environment and data of a job.
  */
 export type JobSetup = { folder: string, is_sealed: boolean, has_script: boolean,
 /**
@@ -327,7 +327,7 @@ drain: DrainForecast | null,
 vault_warning: string, };
 
 /**
- * One row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
+ * A row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
  */
 export type LabUsage = { name: string,
 /**
@@ -366,7 +366,7 @@ users: Array<UserUsage>,
 in_use: Array<number>, };
 
 /**
- * A budget as it stands now.
+ * A budget and its present use.
  */
 export type Budget = {
 /**
@@ -374,7 +374,7 @@ export type Budget = {
  */
 owner: string,
 /**
- * What it counts, such as `GPU hours`.
+ * The unit that the budget counts, such as `GPU hours`.
  */
 unit: string, size_hours: number, used_hours: number, };
 
@@ -437,7 +437,7 @@ path: string,
  */
 bytes: number | null, changed: number,
 /**
- * It was last changed between the job's start and its end.
+ * Whether the file was last changed between the job's start and its end.
  */
 is_from_run: boolean, };
 

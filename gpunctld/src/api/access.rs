@@ -335,7 +335,7 @@ impl<'a> Authenticator<'a> {
         }))
     }
 
-    /// Gives a login its proof and its time, and signs it.
+    /// Adds a proof and the time to a login, and signs it.
     fn begin(self, login: Login) -> Credentials {
         let proof = token::random_secret();
         let exp = clock_now().as_s() + LOGIN_LIFETIME_S;

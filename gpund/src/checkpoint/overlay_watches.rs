@@ -80,8 +80,12 @@ fn watches_of(pid: i32) -> Vec<WatchedFile> {
 /// Parses a line of `/proc/PID/fdinfo/FD`, such as `inotify wd:3 ino:1a8102 sdev:2c mask:fc6`.
 fn parse_watch(line: &str) -> Option<WatchedFile> {
     let fields = line.strip_prefix("inotify ")?;
-    let number = |name| u64::from_str_radix(fields.split(' ').find_map(|field| field.strip_prefix(name))?, 16).ok();
-    Some(WatchedFile { device: number("sdev:")?, inode: number("ino:")? })
+    Some(WatchedFile { device: hex_field(fields, "sdev:")?, inode: hex_field(fields, "ino:")? })
+}
+
+fn hex_field(fields: &str, name: &str) -> Option<u64> {
+    let digits = fields.split(' ').find_map(|field| field.strip_prefix(name))?;
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Converts `MAJOR:MINOR` to the kernel's own number, which has 20 bits for the minor.

@@ -44,7 +44,7 @@ use crate::api::{
     as_user::{QUERY_TIMEOUT, UserProcess},
 };
 
-/// How long a link works, and how long a download may stand still.
+/// How long a link works, and how long a download may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A sealed job's output and folders get their times when they come home, which is shortly after its end.
 const DELIVERY_S: u64 = 5;
@@ -66,7 +66,7 @@ pub struct JobFile {
     /// This is null for a folder.
     pub bytes: Option<u64>,
     pub changed: u64,
-    /// It was last changed between the job's start and its end.
+    /// Whether the file was last changed between the job's start and its end.
     pub is_from_run: bool,
 }
 

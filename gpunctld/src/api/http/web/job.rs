@@ -28,7 +28,7 @@ const SCRIPT_SHOWN_MAX_BYTES: usize = 256 << 10;
 /// Most attempts whose GPU use is shown. A recurring job has any number of them.
 const ATTEMPTS_SHOWN_MAX: usize = 32;
 
-/// What a job runs with.
+/// The folder, image, environment and data of a job.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct JobSetup<'a> {

@@ -33,7 +33,7 @@ const NAMED_PERIODS: [(&str, u64); 5] = [("day", 1), ("week", 7), ("month", 30),
 /// The sums of the periods that end now, by their days and, if the caller sees only a part, by the caller's uid.
 pub type ReportCache = Cache<(u64, Option<u32>), PeriodUsage>;
 
-/// One row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
+/// A row of `gpun report`. Hours are multiplied by GPUs, or by CPUs on a campus without GPUs.
 #[derive(Clone, Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct LabUsage {
@@ -79,13 +79,13 @@ pub struct PeriodUsage {
     pub in_use: Vec<f64>,
 }
 
-/// A budget as it stands now.
+/// A budget and its present use.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Budget {
     /// Whose it is, such as `account physics`.
     pub owner: String,
-    /// What it counts, such as `GPU hours`.
+    /// The unit that the budget counts, such as `GPU hours`.
     pub unit: String,
     pub size_hours: f64,
     pub used_hours: f64,

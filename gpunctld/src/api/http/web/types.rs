@@ -74,9 +74,9 @@ pub struct Jobs {
     pub page: usize,
     pub pages: usize,
     pub jobs: Vec<Job>,
-    /// One element for each row of `jobs` that stands for several tasks.
+    /// This has an element for each row of `jobs` that represents several tasks.
     pub arrays: Vec<super::list::types::ArrayTasks>,
-    /// One message for each invalid value in the query. Such a value is ignored.
+    /// This has a message for each invalid value in the query. Such a value is ignored.
     pub problems: Vec<String>,
 }
 
@@ -102,7 +102,7 @@ pub struct Gpu<'a> {
     pub state: GpuState,
     /// The users whose jobs hold the GPU.
     pub users: BTreeSet<&'a str>,
-    /// One of those jobs is not of the lab that owns the machine.
+    /// Whether one of those jobs is not of the lab that owns the machine.
     pub has_guest: bool,
     /// The utilisation, if the node reports it.
     pub percent: Option<u32>,

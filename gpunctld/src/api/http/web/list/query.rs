@@ -30,7 +30,7 @@ pub struct ListEntry {
     pub array: Option<u32>,
     /// The task's number in its array. The record of the tasks that still wait has `u32::MAX`.
     task: u32,
-    /// The number of jobs that the record stands for.
+    /// The number of jobs that the record represents.
     tasks: u64,
     phase: Phase,
     is_failure: bool,
@@ -116,7 +116,7 @@ impl JobCounts {
     }
 }
 
-/// One record, or all matching records of an array.
+/// A row shows one record, or all matching records of an array.
 pub struct ListRow<'a> {
     /// The record that the row shows. Of an array, it is the first in the default order.
     pub entry: &'a ListEntry,
@@ -196,7 +196,7 @@ pub struct ListQuery {
     is_descending: bool,
     /// Pages are counted from 1, and 0 means the first too.
     page: usize,
-    /// One message for each value that is ignored because it is invalid.
+    /// This has a message for each value that is ignored because it is invalid.
     pub problems: Vec<String>,
 }
 

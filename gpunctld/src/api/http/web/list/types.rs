@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// The tasks of an array that one row of a table stands for. Only those that match the filters count.
+/// The tasks of an array that one row of a table represents. Only those that match the filters count.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct ArrayTasks {
