@@ -45,7 +45,7 @@ fn start_cluster(toml: &str) -> Cluster {
 }
 
 fn build_images(cluster: &Cluster) {
-    cluster.sh(User::Root, concat!("cc -static -o /var/tmp/app ", env!("CARGO_MANIFEST_DIR"), "/src/app.c"));
+    cluster.sh(User::Root, concat!("cc -static -o /var/tmp/app '", env!("CARGO_MANIFEST_DIR"), "/src/app.c'"));
     for (name, _, server) in PRESETS {
         let layer = format!("install -D /bin/busybox bin/sh; install -D /var/tmp/app {server}");
         let image = cluster.build_image(name, r#"{"Env":["PATH=/bin","OPENVSCODE_SERVER_ROOT=/opt"]}"#, &[layer]);

@@ -29,30 +29,35 @@ impl Cluster {
         command.args(["build", "--bins", "--profile", profile]).args(context.locked());
         context::run(command.args(PACKAGES.iter().flat_map(|name| ["--package", name])))?;
         println!("built in {}", seconds(started.elapsed()));
+        Ok(Self::of_built_programs(context, profile, dir))
+    }
+
+    /// Returns a cluster of the programs that have been built in a cargo profile. It is not started.
+    pub fn of_built_programs(context: &Context, profile: &str, dir: &Path) -> Self {
         let gpun = context.binaries(if profile == "dev" { "debug" } else { profile }).join("gpun");
-        Ok(Self { gpun, dir: dir.to_owned() })
+        Self { gpun, dir: dir.to_owned() }
     }
 
     /// Starts the cluster, passing `options` to `gpun up`.
     pub fn up(&self, options: &[&str]) -> Result<()> {
         println!("\n==> gpun up --nodes 2 --dir {} {}", self.dir.display(), options.join(" "));
-        context::run(Command::new(&self.gpun).args(["up", "--nodes", "2", "--dir"]).arg(&self.dir).args(options))
+        context::run(context::command(&self.gpun).args(["up", "--nodes", "2", "--dir"]).arg(&self.dir).args(options))
     }
 
     pub fn down(&self) -> Result<()> {
         println!("\n==> gpun down --dir {}", self.dir.display());
-        context::run(Command::new(&self.gpun).args(["down", "--dir"]).arg(&self.dir))
+        context::run(context::command(&self.gpun).args(["down", "--dir"]).arg(&self.dir))
     }
 
     /// Runs `gpun` for this cluster's folder, and returns its output.
     pub fn run_gpun(&self, arguments: &[&str]) -> Result<String> {
-        context::read(Command::new(&self.gpun).args(arguments).env("GPUN_DIR", &self.dir))
+        context::read(context::command(&self.gpun).args(arguments).env("GPUN_DIR", &self.dir))
     }
 
     /// Returns a command that runs `words` through the links in the cluster's `bin` folder, such as `sbatch`.
     pub fn command(&self, words: &[&str]) -> Result<Command> {
         let (name, arguments) = words.split_first().context("a command has a name")?;
-        let mut command = Command::new(self.dir.join("bin").join(name));
+        let mut command = context::command(self.dir.join("bin").join(name));
         command.args(arguments).env("GPUN_DIR", &self.dir);
         Ok(command)
     }

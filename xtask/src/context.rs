@@ -1,10 +1,12 @@
 //! Locates the clone, the cache and the build folder, and runs cargo and other commands.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
+
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
 /// The folders and settings that every cargo call uses.
 pub struct Context {
@@ -36,15 +38,8 @@ impl Context {
 
     /// Returns a cargo command that runs in the clone, with the target folder and the prebuilt RocksDB set.
     pub fn cargo(&self) -> Command {
-        let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        let mut command = command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root).stdin(Stdio::null());
-        // `cargo run` describes the xtask package to its child. A build script that watches one of these variables
-        // would run again in every second call.
-        for (name, _) in std::env::vars_os() {
-            if name.to_str().is_some_and(describes_a_package) {
-                command.env_remove(&name);
-            }
-        }
         command.env("CARGO_TARGET_DIR", &self.target);
         if self.ci {
             // A fresh clone in another folder cannot use the incremental cache, which takes time and gigabytes.
@@ -74,6 +69,35 @@ impl Context {
     pub fn binaries(&self, profile: &str) -> PathBuf {
         self.target.join(profile)
     }
+}
+
+/// Returns a command without the variables that `cargo run` has set for xtask.
+///
+/// A build script that watches one of them would run again in every second call. A job inherits them from `sbatch`, and
+/// is warned of each folder in them that it cannot see.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(describes_a_package) {
+            command.env_remove(&name);
+        }
+    }
+    let xtask = std::env::current_exe().unwrap_or_default();
+    match variable(LIBRARY_PATH).and_then(|path| users_libraries(&path, &xtask)) {
+        Some(path) => command.env(LIBRARY_PATH, path),
+        None => command.env_remove(LIBRARY_PATH),
+    };
+    command
+}
+
+/// Returns a library path without the folders that cargo has added for the program `xtask`, or `None` if none is left.
+fn users_libraries(path: &OsStr, xtask: &Path) -> Option<OsString> {
+    let is_cargos = |folder: &Path| {
+        let is_built = xtask.parent().is_some_and(|built| folder.starts_with(built));
+        is_built || folder.iter().any(|name| name == "rustlib" || name == "toolchains")
+    };
+    let own = std::env::join_paths(std::env::split_paths(path).filter(|folder| !is_cargos(folder))).ok()?;
+    (!own.is_empty()).then_some(own)
 }
 
 /// Runs a command with its output shown, and fails unless it succeeds.
@@ -170,6 +194,15 @@ mod tests {
         assert_eq!(folder(Some("t"), false), "/clone/t");
         assert_eq!(folder(None, true), "/cache/target");
         assert_eq!(folder(None, false), "/clone/target");
+    }
+
+    #[test]
+    fn only_the_users_own_libraries_are_passed_on() {
+        let of_cargo = "/var/tmp/a b/target/debug/deps:/var/tmp/a b/target/debug:/h/.rustup/toolchains/1.95/lib:\
+                        /usr/lib/rustlib/x86_64-unknown-linux-gnu/lib";
+        let xtask = Path::new("/var/tmp/a b/target/debug/xtask");
+        assert_eq!(users_libraries(of_cargo.as_ref(), xtask), None);
+        assert_eq!(users_libraries(format!("{of_cargo}:/opt/cuda/lib").as_ref(), xtask), Some("/opt/cuda/lib".into()));
     }
 
     #[test]

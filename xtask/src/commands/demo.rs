@@ -4,7 +4,6 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -16,6 +15,7 @@ use crate::rocksdb::Archive;
 
 /// Unoptimised programs build in half the time, and are fast enough for the demo.
 const PROFILE: &str = "dev";
+const DEFAULT_DIR: &str = "/var/tmp/gpunion-demo";
 const HELLO_SCRIPT: &str = "examples/hello.sbatch";
 const COUNT_SCRIPT: &str = "examples/count.sbatch";
 /// The dashboard is served here if the port is free, and otherwise on any free port.
@@ -36,7 +36,7 @@ const FINAL_STATES: &[&str] = &[
 #[derive(Args)]
 pub struct Options {
     /// The demo cluster's folder
-    #[arg(long, default_value = "/var/tmp/gpunion-demo")]
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Leave the cluster running, and print a link to its dashboard
     #[arg(long)]
@@ -50,9 +50,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     setup::prepare(context, Archive::Quick)?;
     let cluster = Cluster::build(context, PROFILE, &options.dir)?;
     cluster.up(&[])?;
-    // Scripts are submitted from this folder, which also receives their output.
-    let work = cluster.dir.join("work");
-    let result = show_session(&cluster, &work, &context.root).and_then(|()| show_drain(&cluster, &work, &context.root));
+    let result = show_jobs(&cluster, &context.root);
     if !options.keep {
         cluster.down()?;
         return result;
@@ -64,6 +62,24 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Runs the demo with the programs that are built, in a cluster that is removed unless it fails.
+pub fn test(context: &Context) -> Result<()> {
+    let dir = PathBuf::from(format!("{DEFAULT_DIR}-{}", std::process::id()));
+    let cluster = Cluster::of_built_programs(context, PROFILE, &dir);
+    cluster.up(&[])?;
+    let result = show_jobs(&cluster, &context.root);
+    cluster.down()?;
+    result?;
+    fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))
+}
+
+fn show_jobs(cluster: &Cluster, root: &Path) -> Result<()> {
+    // Scripts are submitted from this folder, which also receives their output.
+    let work = cluster.dir.join("work");
+    show_session(cluster, &work, root)?;
+    show_drain(cluster, &work, root)
+}
+
 /// Restarts the cluster with a dashboard, unless it has one.
 fn serve_dashboard(cluster: &Cluster) -> Result<()> {
     let file = cluster.dir.join("gpunion.toml");
@@ -73,7 +89,7 @@ fn serve_dashboard(cluster: &Cluster) -> Result<()> {
     println!("\n==> a restart, with the dashboard at {free}");
     cluster.down()?;
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
-    context::run(Command::new(&cluster.gpun).args(["up", "--dir"]).arg(&cluster.dir))
+    context::run(context::command(&cluster.gpun).args(["up", "--dir"]).arg(&cluster.dir))
 }
 
 /// Returns a configuration with `rest_address` added, or `None` if it has that key.
@@ -130,8 +146,10 @@ fn show_drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     wait_for_lines(work, &output, read_lines(&output_file).len() + 3)?;
     cluster.run_and_show(work, &["squeue"])?;
     let second = cluster.node_of(&id)?;
-    let counted = read_lines(&output_file);
+    let mut counted = read_lines(&output_file);
     println!("$ cat {output}\n{}", counted.join("\n"));
+    // The node warns of each folder in the user's own variables that the job cannot see.
+    counted.retain(|line| !line.contains("warning: "));
     cluster.run_and_show(work, &["scancel", &id])?;
     cluster.run_and_show(work, &["gpun", "resume", "--node", &first])?;
     let is_gapless = counted.iter().zip(1..).all(|(line, number)| line.starts_with(&format!("{number} ")));

@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{build, check, ci, setup};
+use super::{build, check, ci, demo, setup};
 use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
@@ -32,6 +32,7 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     ci::run_static_checks(context, &mut parts);
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, "dev")) {
+        parts.run("demo", || demo::test(context));
         parts.run("tests", || run_tests(context, runner::nextest(context, "default").args(EVERYTHING), &mut tally));
         // nextest cannot run doc tests.
         parts.run("doc tests", || {
