@@ -543,6 +543,7 @@ fn sample_node(id: u32, gpus: Option<(&str, u32)>, features: &[&str], weight: u3
         cpu_layout: None,
         runs_projects: false,
         saves_trainings: false,
+        resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
         data_bytes_max: None,

@@ -26,8 +26,8 @@ impl State {
             return None;
         }
         if self.lacks_only_nodes_for_training(owner, spec) {
-            let text = "the nodes that suit the job run a version without --checkpoint=training; ask an operator to \
-                        upgrade them, or submit it without that option";
+            let text = "the nodes that suit the job run a version without --checkpoint=training, best or --resume; \
+                        ask an operator to upgrade them, or submit it with --checkpoint=auto";
             return Some(text.to_owned());
         }
         let nodes = self.nodes_asked_for(spec);
@@ -47,13 +47,11 @@ impl State {
     }
 
     fn lacks_only_nodes_for_training(&self, owner: &Owner, spec: &JobSpec) -> bool {
-        if !spec.saves_training() {
-            return false;
-        }
         let mut spec = spec.clone();
         fill_in_defaults(self, &mut spec);
-        self.would_accept(owner, &spec).is_err()
-            && self.would_accept(owner, &JobSpec { checkpoint: None, ..spec }).is_ok()
+        spec.saves_training()
+            && self.would_accept(owner, &spec).is_err()
+            && self.would_accept(owner, &JobSpec { checkpoint: None, default_checkpoint: None, ..spec }).is_ok()
     }
 
     fn nodes_asked_for(&self, spec: &JobSpec) -> Vec<&Node> {

@@ -119,6 +119,25 @@ pub struct CheckpointOptions {
     /// apply to those saves too, and `by_itself` turns off only the checkpoints of memory.
     #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
     pub training: bool,
+    /// Whether the job gets each protection that it can have, and none that it cannot have is an error. `training` is
+    /// then set too, unless the job's script cannot start again.
+    #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
+    pub best: bool,
+    /// The time that all runs may take together. Until then, a saved training goes back to the queue at its time limit.
+    /// 0 means that it does not.
+    #[cbor(n(5), default, skip_if = "is_zero")]
+    pub total_s: u64,
+}
+
+impl CheckpointOptions {
+    /// Returns true if a partition may have these options. The others are a promise about one job's program.
+    pub fn suit_a_partition(self) -> bool {
+        self.total_s == 0 && (self.best || !self.training)
+    }
+}
+
+pub(crate) fn is_zero(seconds: &u64) -> bool {
+    *seconds == 0
 }
 
 /// A node's notice that its owner has taken back the machine or some of its GPUs.

@@ -109,6 +109,9 @@ pub enum DepotEvent {
     /// A running job has saved its own work since the checkpoint with this manifest, and the depot has those files.
     #[n(8)]
     CheckpointOutdated(#[n(0)] JobId, #[n(1)] Digest),
+    /// The user has discarded the saved training of a job that has ended.
+    #[n(9)]
+    TrainingDiscarded(#[n(0)] JobId),
 }
 
 impl JobSpec {

@@ -214,7 +214,7 @@ fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
         Some(preemption) if preemption.mode == PreemptMode::Checkpoint && job.end_order.is_none() => {
             Some(preemption.grace_s)
         }
-        _ => None,
+        _ => job.rehearsed_grace_s(),
     };
     let training = state.desired_training(job);
     let departure = training.and_then(|training| training.departure);

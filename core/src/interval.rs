@@ -112,7 +112,8 @@ impl State {
             return None;
         }
         let partition = self.partition(&run.partition);
-        let named_s = workspace.every_s.or_else(|| partition?.workspace_every_s);
+        let of_best_s = job.spec.protection().best.then_some(INTERVAL_MIN_S);
+        let named_s = workspace.every_s.or_else(|| partition?.workspace_every_s).or(of_best_s);
         if self.is_saved_periodically(job, node) || !self.is_lent(node) {
             return workspace_interval(named_s, Exposure::Covered);
         }

@@ -107,6 +107,7 @@ pub mod project;
 pub mod queue;
 pub mod quota;
 pub mod reboot;
+pub mod rehearsal;
 pub mod reservation;
 pub mod run;
 pub mod savable;

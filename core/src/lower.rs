@@ -14,6 +14,7 @@ use crate::{
     partition::Partition,
     settings::Settings,
     spec::JobSpec,
+    training::ProblemKind,
     version,
 };
 
@@ -43,6 +44,9 @@ impl Command {
         }
         if version < version::REQUEST_RULES && self.uses_new_user_commands() {
             return Err(Refusal::Upgrading);
+        }
+        if version < version::LASTING_TRAININGS {
+            self.lower_below_lasting_trainings()?;
         }
         if version < version::FAST_MOVES {
             self.remove_save_forecasts(version);
@@ -127,6 +131,30 @@ impl Command {
             _ => {}
         }
         Ok(())
+    }
+
+    fn lower_below_lasting_trainings(&mut self) -> Result<(), Refusal> {
+        let needs_later_version = match self {
+            Self::Submit(submit) => specs(submit).any(JobSpec::needs_lasting_trainings),
+            Self::SetCrontab(table) => table.entries.iter().any(|entry| entry.submit.spec.needs_lasting_trainings()),
+            Self::Configure { partitions, .. } => partitions.iter().any(|partition| is_best(partition.checkpoint)),
+            Self::Act { act: Act::UpdatePartition { change, .. } | Act::CreatePartition { change, .. }, .. } => {
+                is_best(change.checkpoint)
+            }
+            Self::Act { act: Act::Depot(news), .. } => matches!(news, DepotEvent::TrainingDiscarded(_)),
+            Self::RegisterNode { inventory, .. } => {
+                inventory.resumes_trainings = false;
+                false
+            }
+            Self::Report { reports, .. } => {
+                for part in reports.iter_mut().filter_map(JobReport::training_mut) {
+                    part.problem.take_if(|problem| problem.kind == ProblemKind::Incomplete);
+                }
+                false
+            }
+            _ => false,
+        };
+        if needs_later_version { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
     fn lower_below_training(&mut self, version: u16) -> Result<(), Refusal> {
@@ -395,6 +423,10 @@ fn changes_shares_fields(change: &PartitionChange) -> bool {
     let admits = change.qos.is_some() || change.no_root.is_some() || change.needs_reservation.is_some();
     let has_defaults = change.for_gpus.is_some() || change.checkpoint.is_some() || change.seals.is_some();
     preempts || admits || has_defaults || change.billing.is_some()
+}
+
+fn is_best(options: Option<CheckpointOptions>) -> bool {
+    options.is_some_and(|options| options.best)
 }
 
 fn sets_checkpoint_preemption(change: &Change) -> bool {

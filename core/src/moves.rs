@@ -262,7 +262,7 @@ impl Job {
     }
 
     /// Returns the duration of the job's `run` without suspensions, or `None` if the run was never launched.
-    fn run_time_s(&self, run: &Run, now: TimeMs) -> Option<u64> {
+    pub(crate) fn run_time_s(&self, run: &Run, now: TimeMs) -> Option<u64> {
         let elapsed_s = run.script_end().unwrap_or(now).since_s(run.launched?);
         Some(elapsed_s.saturating_sub(self.suspended_ms(now) / 1000))
     }

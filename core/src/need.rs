@@ -106,6 +106,8 @@ pub struct MachineRequirements<'a> {
     pub data_bytes: u64,
     /// Whether the node must have [`Inventory::saves_trainings`].
     pub needs_training: bool,
+    /// Whether the node must have [`Inventory::resumes_trainings`].
+    pub needs_resuming: bool,
 }
 
 impl<'a> MachineRequirements<'a> {
@@ -123,7 +125,13 @@ impl<'a> MachineRequirements<'a> {
             needs_projects: workspace.is_some_and(Workspace::needs_projects),
             data_bytes,
             needs_training: spec.saves_training(),
+            needs_resuming: spec.saves_training() && (spec.protection().best || spec.resume.is_some()),
         }
+    }
+
+    /// Returns true if the version of `node` can do what the job asks for its trainings.
+    pub fn admits_trainings_of(&self, node: &Inventory) -> bool {
+        (node.saves_trainings || !self.needs_training) && (node.resumes_trainings || !self.needs_resuming)
     }
 
     /// Returns true if `node` is such a machine.
@@ -132,7 +140,7 @@ impl<'a> MachineRequirements<'a> {
         runs_this_kind_of_job
             && (node.apart || !self.only_apart)
             && (node.runs_projects || !self.needs_projects)
-            && (node.saves_trainings || !self.needs_training)
+            && self.admits_trainings_of(node)
             && node.data_bytes_max.is_none_or(|max| self.data_bytes <= max)
             && self.can_run_image(node)
             && self.disk_gib <= node.tmp_disk.0 >> 10

@@ -132,6 +132,9 @@ pub struct Inventory {
     /// Whether the node can run jobs with `--checkpoint=training`.
     #[cbor(n(31), default, skip_if = "is_false")]
     pub saves_trainings: bool,
+    /// Whether the node can run jobs with `--checkpoint=best` or `--resume`.
+    #[cbor(n(60), default, skip_if = "is_false")]
+    pub resumes_trainings: bool,
     /// The most memory that a lent node expects to save of one job within its owner's grace. `None` means any.
     #[n(35)]
     pub saves_max: Option<MemoryMib>,

@@ -319,6 +319,14 @@ pub enum Refusal {
     #[n(107)]
     #[error("jobs of this partition work on a copy of their folder: say --workspace=sync or --workspace=shared")]
     WorkspaceWanted,
+    /// A saved training cannot be continued.
+    #[n(160)]
+    #[error("{why}")]
+    Resume {
+        /// The problem and its remedy, in words.
+        #[n(0)]
+        why: String,
+    },
     #[n(130)]
     #[error("a recurring job is changed by editing its table")]
     Recurs,

@@ -63,7 +63,7 @@ impl State {
 
     /// Returns true if a job can leave `node` without losing its work, by a checkpoint or by a save of its training.
     pub fn can_move(&self, job: &Job, node: &Inventory) -> bool {
-        job.spec.saves_training() || self.why_unsavable(job, node).is_none()
+        job.is_training() || self.why_unsavable(job, node).is_none()
     }
 
     fn has_checkpoints_off(&self, job: &Job) -> bool {

@@ -346,6 +346,15 @@ pub struct JobSpec {
     /// Whether the job shares its nodes only with jobs of the same user. See [`crate::tenant`].
     #[cbor(n(150), default, skip_if = "is_false")]
     pub exclusive_user: bool,
+    /// The options of the job's partition at the submission, if they are `best` and `checkpoint` is `None`. Only the
+    /// state machine sets it.
+    #[n(160)]
+    pub default_checkpoint: Option<CheckpointOptions>,
+    #[n(161)]
+    pub resume: Option<Box<crate::training::Resumption>>,
+    /// Whether the job is a rehearsal. See [`crate::rehearsal`].
+    #[cbor(n(162), default, skip_if = "is_false")]
+    pub is_rehearsal: bool,
 }
 
 fn is_false(value: &bool) -> bool {

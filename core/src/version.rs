@@ -172,6 +172,11 @@ pub const FAST_MOVES: u16 = 30;
 /// A node reports a part's use of its GPUs over time with its end. See [`crate::gpu_history`].
 pub const BROWSER: u16 = 31;
 
+/// A job with a saved training stays in the state after its end, and a new job can take over its saves. It can go back
+/// to the queue at its time limit. Jobs and partitions can ask for the best protection that a job can have. Adds
+/// rehearsals.
+pub const LASTING_TRAININGS: u16 = 32;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

@@ -8,8 +8,10 @@ use gpun_core::{
         AdminLevel, AssociationChange, Change, ExceededLimit, Limit, QosChange, QosFlag, QosListChange, Rule, Tres,
         TresClass, UsageGroup, change::AssociationKey, limit::LimitEdit, usage::requested_tres,
     },
+    checkpoint::CheckpointOptions,
     command::{Act, Identity, JobChange},
     job::Owner,
+    node::Inventory,
     partition::Partition,
     settings::{Enforce, Settings},
     spec::JobSpec,
@@ -450,6 +452,21 @@ fn deny_on_limit_counts_the_default_time_of_the_partition() {
         manage(&mut world, &ROOT, vec![limit]).unwrap();
         let spec = JobSpec { time_limit: None, partitions: strings(&["timed"]), ..charged_to(None, Some("low")) };
         assert_eq!(submit_as(&mut world, &ALICE, "alice", spec).map(|_| ()), expected, "{default_minutes:?}");
+    }
+}
+
+#[test]
+fn a_limit_for_each_job_counts_all_runs_of_its_total() {
+    for rule in [(Rule::MaxWallMin, None, 10), (Rule::MaxTresMin, Some(Tres::Cpu), 10)] {
+        for (total_s, is_allowed) in [(600, true), (660, false)] {
+            let mut world = world_with_accounts();
+            world.register("n1", Inventory { saves_trainings: true, resumes_trainings: true, ..cpus(4) });
+            manage(&mut world, &ROOT, vec![limit_qos("low", std::slice::from_ref(&rule), &[])]).unwrap();
+            let checkpoint = Some(CheckpointOptions { total_s, ..CheckpointOptions::default() });
+            let spec = JobSpec { time_limit: Some(minutes(5)), checkpoint, ..charged_to(None, Some("low")) };
+            let job = submit_as(&mut world, &ALICE, "alice", spec).unwrap();
+            assert_eq!(world.state.policy_of(world.job(job), None).is_none(), is_allowed, "{rule:?} {total_s}");
+        }
     }
 }
 

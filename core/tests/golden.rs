@@ -10,6 +10,7 @@ mod departures;
 mod gpu_histories;
 mod graces;
 mod hooks;
+mod lasting;
 mod projects;
 mod recurring;
 mod shares;
@@ -55,7 +56,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 34] = [
+const FILES: [&str; 35] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -90,6 +91,7 @@ const FILES: [&str; 34] = [
     "entries_v32",
     "entries_v33",
     "entries_v34",
+    "entries_v35",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -150,6 +152,7 @@ fn entries() -> Vec<Entry> {
         cpu_layout: None,
         runs_projects: false,
         saves_trainings: false,
+        resumes_trainings: false,
         saves_max: None,
         expects_jobs: false,
         data_bytes_max: None,
@@ -659,6 +662,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, graces::commands()),
         entry(5002, arrivals::commands()),
         entry(5002, gpu_histories::commands()),
+        entry(5002, lasting::commands(&act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }

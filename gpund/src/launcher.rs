@@ -258,7 +258,7 @@ impl NodeSettings {
         let work_dir = absolute("the working folder", &launch.work_dir)?;
         let mut env: Vec<RawText> = launch.environment.iter().cloned().map(RawText).collect();
         let wanted = launch.training.as_ref();
-        let training = wanted.map(|wanted| TrainingSpec::new(wanted.job_id, wanted.seed, work_dir.as_path(), &mut env));
+        let training = wanted.map(|wanted| TrainingSpec::new(wanted, work_dir.as_path(), &mut env));
         Ok(LaunchSpec {
             training,
             gpus: self.gpus.for_launch(gpus.flat_map(|share| share.positions.iter().copied()), launch.gpu_unsavable),

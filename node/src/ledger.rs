@@ -46,6 +46,8 @@ pub struct Notices {
     pub deadline: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub taken_back: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub resumable: String,
 }
 
 impl Notices {
@@ -85,6 +87,20 @@ impl Record {
     /// Returns the message that the job's standard error still lacks when the attempt has ended.
     pub fn end_notice(&self, exit: &ExitRecord) -> Option<&str> {
         self.eviction_notice(exit).or_else(|| self.kill_notice(exit))
+    }
+
+    /// Returns the message that says how to continue the saved training of a job which has ended for good.
+    pub fn resume_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        let Self { wish, notices, done, .. } = self;
+        let status = exit.training.as_ref()?;
+        let returns = wish.training.is_some_and(|training| training.returns_at_limit) && status.saved.is_some();
+        let leaves_saves = match ended_how(exit, done) {
+            EndKind::Exited => (exit.code, exit.signal) != (0, 0) || status.live_fits > 0,
+            EndKind::TimeLimit => !returns,
+            EndKind::Ordered => done.cause == Some(Cause::Cancelled),
+            how => how == EndKind::OutOfMemory,
+        };
+        (leaves_saves && status.has_saves() && !notices.resumable.is_empty()).then_some(&notices.resumable)
     }
 
     /// Returns the message for an ordered end without the SIGTERM that it usually comes with. A job that has to leave

@@ -14,6 +14,13 @@ _REASON_MAX = 256
 
 # Processes in different containers can have the same pid.
 _NAME_PREFIX = os.urandom(8).hex()
+# The processes in which a fit has stopped before its end. Their later fits replace its report, and so repeat this.
+_pids_with_unfinished_fit: set[int] = set()
+
+
+def note_unfinished_fit() -> None:
+    """Makes the next reports tell the node that this process's saves are still needed."""
+    _pids_with_unfinished_fit.add(os.getpid())
 
 
 class Request(NamedTuple):
@@ -52,7 +59,7 @@ class Door:
 
     def report(self, **changes: object) -> None:
         """Changes keys of the report and writes it. `None` removes a key."""
-        self._report.update(changes, pid=os.getpid())
+        self._report.update(changes, pid=os.getpid(), unfinished=os.getpid() in _pids_with_unfinished_fit or None)
         report = {key: value for key, value in self._report.items() if value is not None}
         if "reason" in report:
             reason = str(report["reason"])[:_REASON_MAX]

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from . import _identity, _job, _program, _ranks, _store
-from ._door import Door, Request
+from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
 from ._store import Checkpoint, Store
@@ -184,10 +184,12 @@ class Fit:
                 failure = self._save(step, write, finished=True)
                 if self._vote(self._request_ballot()).leave:
                     self._answer(step, failure)
-        self.close()
+        self._end(state="done", request=None, reason=None)
 
     def close(self) -> None:
         """Ends the fit without saving, as after an exception. It does not wait, and may be called again."""
+        if self.live:
+            note_unfinished_fit()
         self._end(state="done", request=None, reason=None)
 
     def abandon(self, reason: str) -> None:
@@ -317,7 +319,7 @@ class Fit:
             manifest = {
                 "fit": self._identity.name,
                 "parts": self._identity.parts,
-                "attempt": _job.variable("SLURM_RESTART_COUNT"),
+                "attempt": _job.attempt(),
                 "step": step,
                 "finished": finished,
                 "files": files,

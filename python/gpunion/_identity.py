@@ -56,7 +56,7 @@ def difference(identity: Identity, manifests: list[dict[str, Any]]) -> str:
         parts = manifest["parts"]
         if parts.get("the job") != identity.parts["the job"]:
             continue
-        if manifest["finished"] or manifest["attempt"] == _job.variable("SLURM_RESTART_COUNT"):
+        if manifest["finished"] or manifest["attempt"] == _job.attempt():
             continue
         names = sorted(name for name in {*parts, *identity.parts} if parts.get(name) != identity.parts.get(name))
         if any(name.startswith(_program.ARGUMENT_PREFIXES) for name in names):

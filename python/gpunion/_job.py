@@ -31,7 +31,18 @@ def hash_text(text: str) -> str:
 
 def key() -> str:
     """Returns a name of the job. The seed is part of it, because another cluster or a reset one uses the same IDs."""
-    return hash_text(repr([variable(name) for name in ("GPUN_TRAINING_SEED", "SLURM_CLUSTER_NAME", "SLURM_JOB_ID")]))
+    return hash_text(repr([variable("GPUN_TRAINING_SEED"), variable("SLURM_CLUSTER_NAME"), origin()]))
+
+
+def origin() -> str:
+    """Returns the ID of the job that began the saves. With `--resume`, that is an earlier one."""
+    return variable("GPUN_TRAINING_JOB") or variable("SLURM_JOB_ID")
+
+
+def attempt() -> str:
+    """Returns a name that no other start of the script has among those that share the saves. The first has none."""
+    restarts = variable("SLURM_RESTART_COUNT")
+    return f"{variable('SLURM_JOB_ID')}.{restarts}" if variable("GPUN_TRAINING_JOB") else restarts
 
 
 def state_path() -> str:
@@ -52,7 +63,7 @@ def count(name: str) -> int:
     of its own, because appending is not atomic between the clients of a network file system.
     """
     line = f"{hash_text(name)}\n".encode()
-    path = _attempts_file(f"{variable('SLURM_RESTART_COUNT') or 0}-{variable('SLURM_NODEID') or 0}")
+    path = _attempts_file(f"{attempt() or 0}-{variable('SLURM_NODEID') or 0}")
     with open(path, "a+b", buffering=0) as file:
         file.write(line)
         end = file.tell()
@@ -72,7 +83,7 @@ def remember(proposals: Mapping[str, str]) -> dict[str, str]:
 
 def settle(name: str, proposal: str) -> str:
     """Returns the first word that a process on any node has proposed for `name`, in this attempt."""
-    folder = _attempts_file(f"{variable('SLURM_RESTART_COUNT') or 0}-{hash_text(name)}")
+    folder = _attempts_file(f"{attempt() or 0}-{hash_text(name)}")
     own = f"{folder}-{os.urandom(8).hex()}.part"
     os.mkdir(own)
     os.close(os.open(os.path.join(own, proposal), os.O_CREAT | os.O_WRONLY, 0o600))
@@ -94,7 +105,7 @@ def script() -> str:
 
 
 def is_restarted() -> bool:
-    return variable("SLURM_RESTART_COUNT") not in ("", "0")
+    return attempt() not in ("", "0")
 
 
 def attempt_start() -> int:

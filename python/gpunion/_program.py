@@ -83,7 +83,13 @@ def steady_value(name: str, value: str) -> str:
 
     Nothing tells `--data $(hostname)` from a `--data n1` that happens to run on n1, and the latter chooses a training.
     """
-    return steady(value) if _is_destination(name, value) else _without_random_names(value)
+    if not _is_destination(name, value):
+        return _without_random_names(value)
+    # Runs are often named by their job's ID, and a job with `--resume` has another.
+    own = _job.variable("SLURM_JOB_ID")
+    if own != _job.origin() and "SLURM_JOB" in _job.script():
+        value = _stamps.replace(value, {own: _job.origin()})
+    return steady(value)
 
 
 def steady_arguments(arguments: Sequence[str]) -> list[str]:
@@ -240,7 +246,7 @@ def _placeholders() -> dict[str, str]:
     if any(found.values()):
         # Two commands of one attempt that differ only in such words may be different trainings.
         form = [_stamps.replace(each, found.get(each, {})) for each in arguments]
-        name = f"command {_job.variable('SLURM_RESTART_COUNT')} {form}"
+        name = f"command {_job.attempt()} {form}"
         own = _job.hash_text(repr(arguments))
         if _job.remember({name: own})[name] != own:
             found = {}

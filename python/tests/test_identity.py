@@ -7,7 +7,7 @@ import time
 import pytest
 from test_loop import Training, leaving_after
 
-from gpunion import _digest, _identity, _program, _stamps
+from gpunion import _digest, _door, _identity, _program, _stamps
 
 START = time.mktime((2030, 5, 17, 23, 30, 0, 0, 0, -1))
 
@@ -156,3 +156,30 @@ def test_a_restart_without_the_state_folder_says_so(node, capsys):
     node.attempt(lambda: [Training()(), Training()()])
     said = f"gpunion: training starts at step 0: the job has started again, but has no save in {node.state}\n"
     assert capsys.readouterr().err == said
+
+
+def test_a_job_that_takes_the_saves_over_resumes_although_its_run_is_named_by_its_id(node, monkeypatch, capsys):
+    (node.folder / "script").write_text("python t.py --output_dir runs/$SLURM_JOB_ID\n")
+
+    def run(job, program):
+        monkeypatch.setattr(_program, "command", lambda: ["t.py", "--output_dir", f"runs/{job}"])
+        node.attempts = 0
+        node.environment = {"SLURM_JOB_ID": job, "GPUN_TRAINING_JOB": "" if job == "7" else "7"}
+        return node.attempt(program)
+
+    run("7", leaving_after(node, 2))
+    run("9", leaving_after(node, 4))
+    assert "resumes at step 2" in capsys.readouterr().err
+    run("12", Training())
+    assert "resumes at step 4" in capsys.readouterr().err
+
+
+def test_a_fit_that_stops_before_its_end_says_so_in_all_later_reports(node, monkeypatch):
+    monkeypatch.setattr(_door, "_pids_with_unfinished_fit", set())
+    node.attempt(Training())
+    assert "unfinished" not in node.report()
+    node.environment = {"OTHER": "1"}
+    with pytest.raises(ZeroDivisionError):
+        node.attempt(Training({3: lambda: 1 / 0}))
+    node.attempt(Training())
+    assert (node.report()["state"], node.report()["unfinished"]) == ("done", True)

@@ -42,7 +42,7 @@ struct GuestKey {
     account: Option<String>,
     time_limit: TimeLimit,
     is_savable_somewhere: bool,
-    saves_training: bool,
+    is_training: bool,
     uses_gpus: bool,
     /// The rule of earlier entry versions, which holds during an upgrade, reads these instead.
     before_upgrade: [bool; 3],
@@ -57,7 +57,7 @@ impl GuestKey {
             account: spec.account.clone(),
             time_limit: job.time_limit,
             is_savable_somewhere: state.why_unsavable(job, &Inventory::default()).is_none(),
-            saves_training: spec.saves_training(),
+            is_training: job.is_training(),
             uses_gpus: spec.uses_gpus(),
             before_upgrade: [spec.nodes_min() == 1, spec.gpus_of_job() == 0, job.gpu_unsavable],
             may_spread: spec
@@ -125,7 +125,7 @@ impl<'a> NodeRestrictions<'a> {
 
     fn restrictions(&self, state: &State, job: &Job, guest: &GuestKey, now: TimeMs) -> OwnerRestrictions {
         let end = job.time_limit.end_after(now);
-        let is_unsavable_if_spread = guest.may_spread && !guest.saves_training;
+        let is_unsavable_if_spread = guest.may_spread && !guest.is_training;
         let mut restrictions = OwnerRestrictions::default();
         for (node, slots) in &self.on_terms {
             let closes = node.inventory.terms.as_ref().and_then(|terms| terms.closes);

@@ -342,7 +342,7 @@ fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shor
 fn ground_shortage(ground: MachineRequirements<'_>, node: &Inventory) -> Shortage {
     let with_less_data = MachineRequirements { data_bytes: 0, ..ground };
     let without_project = MachineRequirements { needs_projects: false, ..with_less_data };
-    if ground.needs_training && !node.saves_trainings {
+    if !ground.admits_trainings_of(node) {
         Shortage::Training
     } else if with_less_data.admits(node) {
         Shortage::DataCap

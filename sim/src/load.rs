@@ -121,6 +121,7 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
         expects_jobs: true,
         runs_projects: true,
         saves_trainings: true,
+        resumes_trainings: true,
         ..Inventory::default()
     }
 }
@@ -147,11 +148,16 @@ pub(crate) fn add_data(spec: &mut JobSpec, number: u64) {
     }
 }
 
-/// Adds `--checkpoint=training` to every other job that may have it, in every sixth world. `number` is the index of its
-/// submission.
+/// Adds `--checkpoint=training` to every other job that may have it, in every sixth world. Some get `best` or a
+/// total too. `number` is the index of its submission.
 pub(crate) fn add_training(spec: &mut JobSpec, seed: u64, number: u64) {
     if seed % 6 == 5 && number.is_multiple_of(2) && spec.client.is_none() && spec.requeue.is_none() {
-        spec.checkpoint.get_or_insert_default().training = true;
+        let options = spec.checkpoint.get_or_insert_default();
+        options.training = true;
+        options.best = number.is_multiple_of(4);
+        if number.is_multiple_of(6) {
+            options.total_s = 600;
+        }
     }
 }
 
@@ -225,8 +231,7 @@ fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
         checkpoint: dice.percent(30).then(|| CheckpointOptions {
             every_s: dice.range(10, 90),
             by_itself: dice.percent(20),
-            timed: None,
-            training: false,
+            ..CheckpointOptions::default()
         }),
         ..JobSpec::default()
     }

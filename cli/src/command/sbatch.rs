@@ -18,7 +18,7 @@ use gpun_compat::{
         project::EnvironmentRequest,
         python_path,
         sbatch::{self, COMMAND, Line, Resolved},
-        submission::Submission,
+        submission::{Submission, training_option},
     },
     text::jobid,
 };
@@ -89,8 +89,8 @@ fn prepare_session(options: &[String]) -> Result<Box<BatchJob>, u8> {
         complain("gpun session: a session must be a single job on one node; use `gpun ssh` to enter other jobs");
         return Err(1);
     }
-    if spec.saves_training() {
-        complain("gpun session: --checkpoint=training works only with sbatch, because a session does not start again");
+    if let Some(option) = training_option(spec) {
+        complain(&format!("gpun session: {option} works only with sbatch, because a session does not start again"));
         return Err(1);
     }
     // Several tasks could be spread over nodes, and such a job cannot be saved.

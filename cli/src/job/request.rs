@@ -138,7 +138,7 @@ pub fn send(
 ) -> Result<(BlockingClient, pb::SubmitReply), Failure> {
     let started = Instant::now();
     let mut may_exist = false;
-    let needs_trainings = asks_for_training(request);
+    let needed = needed_version(request);
     loop {
         let error = match connect(dir) {
             Ok(mut client) => {
@@ -147,7 +147,7 @@ pub fn send(
                     slurm::check_clusters(&mut client, program, clusters).map_err(Failure::Text)?;
                 }
                 // Each try asks again, because another controller may answer it.
-                let checked = if needs_trainings { require_trainings(&mut client) } else { Ok(()) };
+                let checked = needed.map_or(Ok(()), |needed| require_version(&mut client, needed));
                 match checked.map(|()| client.submit(request)) {
                     Ok(Ok(reply)) => return Ok((client, reply)),
                     Ok(Err(error)) => {
@@ -170,18 +170,24 @@ pub fn send(
     }
 }
 
-fn asks_for_training(request: &pb::SubmitRequest) -> bool {
-    let mut specs = std::iter::once(&request.spec).chain(&request.components);
-    specs.any(|bytes| decode::<JobSpec>(bytes).is_ok_and(|spec| spec.saves_training()))
+/// Returns the version of entries that a request's options for trainings need, and the names of those options.
+fn needed_version(request: &pb::SubmitRequest) -> Option<(u16, &'static str)> {
+    let encoded = std::iter::once(&request.spec).chain(&request.components);
+    let specs: Vec<JobSpec> = encoded.filter_map(|bytes| decode(bytes).ok()).collect();
+    if specs.iter().any(JobSpec::needs_lasting_trainings) {
+        Some((version::LASTING_TRAININGS, "--checkpoint=best, total=TIME, --resume or gpun try"))
+    } else {
+        specs.iter().any(JobSpec::saves_training).then_some((version::TRAINING, "--checkpoint=training"))
+    }
 }
 
-/// Fails if the controller does not know `--checkpoint=training`. It would skip that field, and accept the job.
-fn require_trainings(client: &mut BlockingClient) -> Result<(), CallError> {
-    if controller::show_cluster(client)?.entry_version >= version::TRAINING {
+/// Fails if the controller does not know the options. It would skip their fields, and accept the job.
+fn require_version(client: &mut BlockingClient, (needed, options): (u16, &str)) -> Result<(), CallError> {
+    if controller::show_cluster(client)?.entry_version >= needed {
         return Ok(());
     }
-    let message = "the controller's version does not have --checkpoint=training: upgrade it, or leave the option out";
-    Err(CallError::Status { code: Code::FailedPrecondition as u32, message: message.to_owned() })
+    let message = format!("the controller's version does not have {options}: upgrade it, or leave the option out");
+    Err(CallError::Status { code: Code::FailedPrecondition as u32, message })
 }
 
 /// Returns the error text for a submission that may have created a job. `error` is that of the last try.

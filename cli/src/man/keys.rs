@@ -42,7 +42,8 @@ const CLUSTER: &[Key] = &[
         "min_job_age_s",
         "seconds",
         "300",
-        "How long `squeue` and `scontrol` show a job after it has ended. `sacct` still shows it after that.",
+        "How long `squeue` and `scontrol` show a job after it has ended. `sacct` still shows it after that. A job with \
+         a saved training stays 14 days longer.",
     ),
     (
         "kill_wait_s",
@@ -469,10 +470,11 @@ const PARTITION: &[Key] = &[
     ),
     (
         "checkpoint",
-        "auto, signal, none, every=TIME, every=auto, every=never",
+        "best, auto, signal, none, every=TIME, every=auto, every=never",
         "auto",
         "The default for jobs without `sbatch --checkpoint`, in the same format: \"every=30m\" saves each job that \
-         often. Only a job itself can ask for `training`.",
+         often. With \"best\", which `gpun up` writes for a new cluster, the trainings of batch jobs are saved too, and a \
+         sealed job's files come home every five minutes. Only a job itself can ask for `training` or a total.",
     ),
     ("workspace", "shared or sync", "shared", "The default for batch jobs without `--workspace`."),
     (

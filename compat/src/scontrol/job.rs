@@ -336,7 +336,11 @@ fn optional_lines(row: &JobRow<'_>) -> Vec<String> {
 
 /// Returns the line for a job with `--checkpoint=training`. Its steps are those that the job has reported.
 fn training_line(job: &Job) -> Option<String> {
-    let options = job.spec.checkpoint.filter(|options| options.training)?;
+    let options = job.spec.protection();
+    // Any job may have its partition's `best`, and the lines of one that trains nothing stay Slurm's.
+    if !job.is_training() && !job.spec.checkpoint.is_some_and(|own| own.best) {
+        return None;
+    }
     let saved_step = job.training_save().map(|save| save.step);
     let resumed_step = job.training_status().and_then(|status| status.resumed_step);
     let [saved, resumed] =

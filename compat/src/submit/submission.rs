@@ -242,10 +242,13 @@ impl Submission {
     }
 
     fn check_training_may_requeue(&self) -> Result<(), ValueError> {
-        if self.spec.saves_training() && self.spec.requeue == Some(false) {
-            let text = "--checkpoint=training cannot be used with --no-requeue, because a training resumes when its \
-                        job starts again: leave one of them out";
-            return Err(ValueError::Plain(text.to_owned()));
+        if let Some(option) = training_option(&self.spec)
+            && self.spec.requeue == Some(false)
+        {
+            return Err(ValueError::Plain(format!(
+                "{option} cannot be used with --no-requeue, because a training resumes when its job starts again: \
+                 leave one of them out"
+            )));
         }
         Ok(())
     }
@@ -344,6 +347,17 @@ const NICE_MAX: i64 = 2_147_483_645;
 
 /// The value of `--priority=TOP`. A numeric priority must be lower.
 const TOP_PRIORITY: u32 = u32::MAX - 1;
+
+/// Returns the option for which the job's script must be able to start again, if the request has one.
+pub fn training_option(spec: &JobSpec) -> Option<&'static str> {
+    if spec.resume.is_some() {
+        Some("--resume")
+    } else if spec.protection().total_s > 0 {
+        Some("--checkpoint=total")
+    } else {
+        spec.is_training().then_some("--checkpoint=training")
+    }
+}
 
 /// The setters of the option tables, each named after its option.
 pub(crate) mod set {
@@ -508,11 +522,23 @@ pub(crate) mod set {
     /// Sets `--checkpoint` for `srun` and `salloc`, whose commands cannot be started again.
     pub fn interactive_checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
         checkpoint(submission, given)?;
-        if submission.spec.saves_training() {
-            let text = "--checkpoint=training works only with sbatch, because the job's script must be able to start \
-                        again: pass the option to sbatch";
-            return Err(ValueError::Plain(text.to_owned()));
+        if let Some(option) = super::training_option(&submission.spec) {
+            return Err(ValueError::Plain(format!(
+                "{option} works only with sbatch, because the job's script must be able to start again: pass the \
+                 option to sbatch"
+            )));
         }
+        Ok(())
+    }
+
+    pub fn resume(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let Some(job) = given.value.trim().parse().ok().filter(|job| *job > 0) else {
+            return Err(ValueError::Plain(format!(
+                "--resume: `{}` is not the number of a job; for a task of an array, `sacct -o JobID,JobIDRaw` shows it",
+                given.value
+            )));
+        };
+        submission.spec.resume = Some(Box::new(gpun_core::training::Resumption::of(gpun_core::JobId(job))));
         Ok(())
     }
 

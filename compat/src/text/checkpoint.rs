@@ -1,4 +1,4 @@
-//! The checkpoint setting of a job or a partition: `auto`, `signal`, `training`, `every=30m`.
+//! The checkpoint setting of a job or a partition: `best`, `auto`, `signal`, `training`, `every=30m`, `total=3d`.
 
 use gpun_core::checkpoint::CheckpointOptions;
 
@@ -6,11 +6,14 @@ use super::time;
 
 /// A word that is not a valid checkpoint setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not auto, signal, none, training, every=auto, every=never or every=TIME such as every=30m")]
+#[error(
+    "`{0}` is not best, auto, signal, none, training, total=TIME such as total=3d, every=auto, every=never or \
+     every=TIME such as every=30m"
+)]
 pub struct BadCheckpoint(pub String);
 
 /// Parses a comma-separated list of settings in any case, and ignores blanks around them. Later words override earlier
-/// ones, but none takes back `training`.
+/// ones, but none takes back `training` or `best`.
 pub fn parse(text: &str) -> Result<CheckpointOptions, BadCheckpoint> {
     let mut wanted = CheckpointOptions::default();
     for given in text.split(',').map(str::trim) {
@@ -19,6 +22,13 @@ pub fn parse(text: &str) -> Result<CheckpointOptions, BadCheckpoint> {
             "auto" | "criu" => wanted.by_itself = false,
             "signal" | "none" => wanted.by_itself = true,
             "training" => wanted.training = true,
+            "best" => {
+                wanted.training = true;
+                wanted.best = true;
+            }
+            _ if let Some(total) = word.strip_prefix("total=") => {
+                wanted.total_s = parse_total(total).ok_or_else(|| BadCheckpoint(given.to_owned()))?;
+            }
             "every=auto" | "every=never" => {
                 wanted.every_s = 0;
                 wanted.timed = Some(word == "every=auto");
@@ -32,23 +42,36 @@ pub fn parse(text: &str) -> Result<CheckpointOptions, BadCheckpoint> {
     Ok(wanted)
 }
 
-/// Returns the setting of a job that has the option twice. The later one counts, but an interval and `training` add to
-/// each other, so that neither turns the other off unnoticed.
+/// Reads a time as `--time` does, in which a bare number is minutes, or else one with a unit.
+fn parse_total(text: &str) -> Option<u64> {
+    match time::Limit::parse(text) {
+        Ok(limit) => limit.seconds().filter(|seconds| *seconds > 0),
+        Err(_) => time::span(text),
+    }
+}
+
+/// Returns the setting of a job that has the option twice. The later one counts, but an interval, a total and a saved
+/// training add to each other, so that none turns another off unnoticed.
 pub(crate) fn combine(earlier: CheckpointOptions, later: CheckpointOptions) -> CheckpointOptions {
     let names_interval = interval_word(later).is_some();
-    if later.training && !names_interval {
-        CheckpointOptions { every_s: earlier.every_s, timed: earlier.timed, ..later }
-    } else if earlier.training && names_interval && !later.training && !later.by_itself {
-        CheckpointOptions { every_s: later.every_s, timed: later.timed, ..earlier }
-    } else {
-        later
+    let names_only_times = (names_interval || later.total_s > 0) && !later.training && !later.by_itself;
+    let has_training = earlier.training || earlier.total_s > 0 || later.total_s > 0;
+    let adds_times = names_only_times && has_training;
+    if !later.training && !adds_times {
+        return later;
     }
+    let way = if adds_times { earlier } else { later };
+    let interval = if names_interval { later } else { earlier };
+    let total_s = if later.total_s > 0 { later.total_s } else { earlier.total_s };
+    CheckpointOptions { every_s: interval.every_s, timed: interval.timed, total_s, ..way }
 }
 
 /// Formats a setting so that [`parse`] accepts it.
 pub fn show(wanted: CheckpointOptions) -> String {
     let mut words = Vec::new();
-    if wanted.training {
+    if wanted.best {
+        words.push("best".to_owned());
+    } else if wanted.training {
         words.push("training".to_owned());
     }
     if wanted.by_itself {
@@ -57,6 +80,9 @@ pub fn show(wanted: CheckpointOptions) -> String {
     // With `signal` alone, the interval has no effect.
     if wanted.training || !wanted.by_itself {
         words.extend(interval_word(wanted));
+    }
+    if wanted.total_s > 0 {
+        words.push(format!("total={}", time::long(wanted.total_s)));
     }
     if words.is_empty() { "auto".to_owned() } else { words.join(",") }
 }
@@ -88,6 +114,8 @@ mod tests {
             ("auto,often", None),
             ("training,", None),
             ("train", None),
+            ("total=0", None),
+            ("total=infinite", None),
         ];
         for (text, right) in rows {
             let right =
@@ -107,6 +135,10 @@ mod tests {
             ("Every=30M,training", "training,every=1800s"),
             ("every=never,signal,training", "training,signal,every=never"),
             ("signal,every=90", "signal"),
+            ("training,Best", "best"),
+            ("total=3d,best", "best,total=3-00:00:00"),
+            ("training,total=90", "training,total=01:30:00"),
+            ("best,total=1-12", "best,total=1-12:00:00"),
         ];
         for (text, shown) in rows {
             assert_eq!(show(parse(text).unwrap()), shown, "{text}");
@@ -123,6 +155,10 @@ mod tests {
             ("training", "signal,every=1m", "signal"),
             ("signal", "every=1m", "every=60s"),
             ("every=1m", "auto", "auto"),
+            ("training,every=1m", "total=1h", "training,every=60s,total=01:00:00"),
+            ("total=1h", "best", "best,total=01:00:00"),
+            ("best,total=1h", "every=1m", "best,every=60s,total=01:00:00"),
+            ("best,total=1h", "auto", "auto"),
         ];
         for (earlier, later, shown) in rows {
             assert_eq!(show(combine(parse(earlier).unwrap(), parse(later).unwrap())), shown, "{earlier} {later}");

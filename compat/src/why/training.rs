@@ -3,13 +3,17 @@
 //! The sentences claim no save that the job's ranks have not reported.
 
 use gpun_core::{
+    State,
     job::{Job, JobState},
     moves::Course,
-    training::{ProblemKind, TrainingProblem, TrainingSave},
+    node::Node,
+    savable::Unsavable,
+    training::{ProblemKind, RESUMABLE_DAYS, TrainingProblem, TrainingSave},
     view::WhyView,
 };
 
 use super::rounded_span;
+use crate::text::jobid::shown_id;
 
 /// The time that an owner's drain allows by default.
 const USUAL_GRACE_S: u64 = 60;
@@ -25,7 +29,7 @@ const SAVE_NOT_FOUND: &str = "Its training began at step 0 although a save was r
 /// Returns the sentences about a job's training, one for each line. They may contain the job's own words.
 pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
     let job = &answer.job.job;
-    if !job.spec.saves_training() {
+    if !job.is_training() {
         return Vec::from_iter(advice(answer));
     }
     let mut lines = Vec::new();
@@ -34,16 +38,51 @@ pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
     }
     match job.state {
         JobState::Running | JobState::Suspended => lines.extend(of_running_job(answer)),
-        JobState::Completed => {}
+        JobState::Completed if !job.is_resumable() => {}
         // The sentence about the move names the save.
         JobState::Pending if has_started_again(job) => {}
         _ => lines.extend(job.training_save().map(last_save)),
     }
-    if job.state == JobState::Timeout && job.training_save().is_some() {
-        let id = job.id;
-        lines.push(format!("`scontrol requeue {id}` resumes it from there, as long as `scontrol show job` lists it."));
+    if job.is_resumable() {
+        lines.push(format!("Its {}.", how_to_continue(job)));
     }
     lines
+}
+
+/// Returns the words after "its" that name the commands which continue the training of a job that has ended.
+pub fn how_to_continue(job: &Job) -> String {
+    let requeue = format!("`scontrol requeue {}`", shown_id(job));
+    let resume = format!("`sbatch --resume={} ...`", job.id);
+    let commands = if !job.may_requeue() {
+        resume
+    } else if job.array.is_some() || job.het.is_some() {
+        requeue
+    } else {
+        format!("{requeue}, or with other options by {resume}")
+    };
+    format!("saved training can be continued for {RESUMABLE_DAYS} days: by {commands}")
+}
+
+/// Returns the line that tells the user of a job with `--checkpoint=best` how it is protected on `node`.
+pub fn protection_line(state: &State, job: &Job, node: &Node) -> String {
+    let obstacle = match state.why_unsavable(job, &node.inventory) {
+        Some(Unsavable::TurnedOff) => Some(job.spec.why_never_saved().unwrap_or("--checkpoint turns that off")),
+        Some(Unsavable::SeveralNodes) => Some("it has several nodes"),
+        Some(Unsavable::Gpu) => Some("this node cannot save programs on its GPU"),
+        _ => None,
+    };
+    let mut line = match obstacle {
+        None => "if it has to move, its memory is saved".to_owned(),
+        Some(why) if job.may_requeue() => format!("if it has to move, it starts again, because {why}"),
+        Some(why) => format!("if it has to move, it ends, because {why}"),
+    };
+    if job.spec.saves_training() {
+        line.push_str("; a training with Trainer, Lightning or gpunion.resume is saved, and resumes on any GPU");
+    }
+    if let Some(interval) = state.workspace_interval_on(job, node).filter(|interval| interval.comes_home) {
+        line.push_str(&format!("; its files come home every {}", rounded_span(interval.every_s)));
+    }
+    line
 }
 
 fn of_running_job(answer: &WhyView) -> Vec<String> {
@@ -58,11 +97,18 @@ fn of_running_job(answer: &WhyView) -> Vec<String> {
     if status.resumed_step == Some(0) && status.problem.is_none() && has_missed_its_save(job) {
         lines.push(SAVE_NOT_FOUND.to_owned());
     }
-    if let Some(step) = status.resumed_step.filter(|step| *step > 0) {
+    let is_incomplete = status.problem.is_some_and(|problem| problem.kind == ProblemKind::Incomplete);
+    if let Some(step) = status.resumed_step.filter(|step| *step > 0 && !is_incomplete) {
         lines.push(format!("Its training resumed at step {step}."));
     }
     lines.extend(saved.map(last_save));
     lines.extend(status.problem.map(problem_sentence));
+    if let Some(training) = &job.training
+        && let total_s @ 1.. = job.spec.protection().total_s
+    {
+        let [used, total] = [training.used_s, total_s].map(rounded_span);
+        lines.push(format!("Its earlier runs have taken {used} of its total of {total}."));
+    }
     if status.live_fits > 0 {
         lines.push(schedule_sentence(answer.training_every_s, saved.is_some()));
         lines.extend(slowness_warning(status.step_ms, saved));
@@ -80,6 +126,7 @@ fn problem_sentence(problem: &TrainingProblem) -> String {
         ProblemKind::SaveFailed => "The last attempt to save its training failed",
         ProblemKind::Declined => "A training in it will not be saved",
         ProblemKind::NotLoaded => "A training in it began at step 0 although something was saved",
+        ProblemKind::Incomplete => "A training in it has loaded its save, but not all of its state is back",
     };
     with_reason(what, &problem.reason)
 }

@@ -512,7 +512,7 @@ impl State {
         if self.entry_version() >= crate::version::REQUEST_RULES {
             wall_time = wall_time.or_else(|| self.requested_partitions(spec).next()?.default_time);
         }
-        let size = JobSize::new(&added.tres, spec.nodes_min().into(), wall_time);
+        let size = JobSize::new(&added.tres, spec.nodes_min().into(), spec.time_of_all_runs(wall_time));
         if let Some(policy) = limits.exceeded_job_size(&size) {
             return Some(policy);
         }
@@ -688,7 +688,7 @@ impl State {
         now: TimeMs,
     ) -> Option<ExceededLimit> {
         let increase = UsageIncrease { state: self, tally, added: &start.usage };
-        let size = JobSize::new(&start.usage.tres, start.nodes, Some(start.time_limit));
+        let size = JobSize::new(&start.usage.tres, start.nodes, job.spec.time_of_all_runs(Some(start.time_limit)));
         start.charges.iter().find_map(|charge| {
             let limits = ApplicableLimits::new(self, *charge, job.owner.uid);
             limits

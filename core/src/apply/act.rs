@@ -355,6 +355,9 @@ impl Applier<'_> {
     }
 
     fn requeue(&mut self, who: &Identity, id: JobId, mut mode: RequeueMode) -> Result<(), Refusal> {
+        if let Some(job) = self.state.job(id).filter(|job| job.state.is_final() && job.training.is_some()) {
+            self.state.check_saves_are_unused(job.owner.uid, job.training_origin())?;
+        }
         if self.is_bound_by_rules(who) {
             let mut job = self.state.job(id).ok_or(Refusal::UnknownJob)?.clone();
             if job.state.is_final() {

@@ -27,6 +27,7 @@ impl State {
         if let Some(dependency) = &spec.dependency {
             admit_dependency(self, None, dependency)?;
         }
+        self.admit_resumption(owner.uid, spec)?;
         let limit = self.admit_request(owner, spec, spec.array.as_ref().map_or(1, |array| array.tasks.len()))?;
         if self.entry_version() >= version::REQUEST_RULES {
             self.admit_times(spec, limit)?;
@@ -72,6 +73,7 @@ impl State {
 /// Checks everything but accounting, and returns the time limit in the first partition that accepts the job.
 pub(super) fn admit_resources(state: &State, owner: &Owner, spec: &JobSpec) -> Result<TimeLimit, Refusal> {
     spec.check_training()?;
+    spec.check_rehearsal()?;
     admit_array(state, spec)?;
     admit_licenses(state, spec)?;
     admit_features(state, spec)?;

@@ -203,6 +203,9 @@ fn check_may_recur(submit: &Submit) -> Result<(), Refusal> {
         let why = "a recurring job cannot have --workspace=sync, because nobody would copy its folder for each run";
         return Err(Refusal::Sealing { why: why.to_owned() });
     }
+    if spec.resume.is_some() {
+        return Err(Refusal::Resume { why: "a recurring job cannot have --resume".to_owned() });
+    }
     let has_alternatives = spec.dependency.as_ref().is_some_and(|dependency| dependency.any);
     if has_alternatives {
         return Err(Refusal::Dependency);

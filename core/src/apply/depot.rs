@@ -41,6 +41,7 @@ impl Applier<'_> {
             DepotEvent::CheckpointOutdated(id, manifest) => {
                 self.change_job_if(*id, |job| has_run_past(job, *manifest), outdate_checkpoint)
             }
+            DepotEvent::TrainingDiscarded(id) => self.change_job_if(*id, Job::is_resumable, Job::give_up_saves),
             DepotEvent::Keeper(keeper) => {
                 if keeper.follows(self.state.meta.depot_keeper) {
                     self.state.meta.depot_keeper = Some(*keeper);

@@ -119,11 +119,14 @@ impl Job {
         let hold = mode != RequeueMode::Plain;
         self.checkpoint = None;
         self.moved = None;
-        // The saves of a job are removed when it completes.
-        if self.state == JobState::Completed
+        if self.state == JobState::Completed && !self.is_resumable() {
+            self.give_up_saves();
+        }
+        // A job that has ended gets its total anew.
+        if self.state.is_final()
             && let Some(training) = &mut self.training
         {
-            training.saved = None;
+            training.used_s = 0;
         }
         self.special_exit = mode == RequeueMode::SpecialExit;
         if self.holds_resources() {

@@ -210,6 +210,7 @@ impl Applier<'_> {
             && !job.holds_resources()
         {
             self.bill_run(ran);
+            job.make_mut().count_towards_total(ran, self.now);
         }
         self.record_history(&job, was_over, ran.as_deref());
         self.write_letters(&mut job, old_standing);

@@ -68,8 +68,8 @@ impl Applier<'_> {
 
     /// Applies a change to `partition`, and stores the result.
     fn change_partition(&mut self, mut partition: Partition, change: &PartitionChange) -> Result<u32, Refusal> {
-        if change.checkpoint.is_some_and(|options| options.training) {
-            let what = "the checkpoint mode training, which only a job can ask for,".to_owned();
+        if change.checkpoint.is_some_and(|options| !options.suit_a_partition()) {
+            let what = "the checkpoint mode training or a total, which only a job can ask for,".to_owned();
             return Err(Refusal::Invalid { what });
         }
         if let Some(qos) = &change.qos {

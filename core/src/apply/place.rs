@@ -191,6 +191,7 @@ impl Job {
             bill: bill.map(Box::new),
             ..Run::new(placement.partition, placement.allocs, now)
         });
+        self.limit_run_to_total();
     }
 }
 

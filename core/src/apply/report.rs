@@ -7,7 +7,7 @@
 use super::{
     Applier,
     lifecycle::RequeueMode,
-    record::{WHY_NODE_LOST, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK},
+    record::{WHY_NODE_LOST, WHY_REHEARSED, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK, WHY_TIME_LIMIT},
 };
 use crate::{
     JobId, NodeId, Refusal, Shared, TimeMs,
@@ -416,6 +416,8 @@ impl Job {
             }
             (None, EndKind::RestoreFailed) => self.count_failed_restore(node),
             (None, EndKind::FilesChanged) => self.checkpoint = None,
+            // A restored job would have only the rest of its time limit.
+            (_, EndKind::TimeLimit) if self.is_first_node(node.id) && self.returns_at_limit() => self.checkpoint = None,
             (_, EndKind::GpuUnsavable) => self.gpu_unsavable = true,
             _ => {}
         }
@@ -479,11 +481,13 @@ impl Job {
             }
             EndKind::Released if ran.sleep.is_some() && left == ProgressAtExit::Saved => (left, WHY_SLEPT.to_owned()),
             EndKind::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
+            EndKind::Released if has_begun && ran.rehearsed_grace_s().is_some() => (left, WHY_REHEARSED.to_owned()),
             EndKind::Released if node.is_off_gpu => (left, "it had to leave its node".to_owned()),
             EndKind::Released if has_begun => (left, WHY_TAKEN_BACK.to_owned()),
             EndKind::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
             EndKind::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
             EndKind::Lost if has_begun => (left, WHY_NODE_LOST.to_owned()),
+            EndKind::TimeLimit if self.returns_at_limit() => (left, WHY_TIME_LIMIT.to_owned()),
             _ => return,
         };
         self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
@@ -494,6 +498,10 @@ impl Job {
         self.reason_text.clone_from(&ended.text);
         let requeue_order = EndOrder { cause: EndCause::Requeue { hold: false }, since: now };
         let (state, reason) = match self.effective_end(node.id, ended.how) {
+            EndKind::TimeLimit if self.returns_at_limit() => {
+                self.end_order = Some(requeue_order);
+                return;
+            }
             EndKind::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
             EndKind::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
             EndKind::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),

@@ -74,11 +74,17 @@ impl Applier<'_> {
                 decide_submission(self.state, submitter, spec)?;
             }
         }
-        share_training_option(submit);
+        share_training_option(submit)?;
         let first = self.admit_component(&submit.owner, &mut submit.spec)?;
         self.admit_blobs(submit, &first.spec)?;
         let further = self.admit_further_components(&first.spec, submit)?;
         let mut components: Vec<AdmittedComponent> = std::iter::once(first).chain(further).collect();
+        // The components may be in different partitions, and all or none of them must have their training saved.
+        if components.len() > 1 {
+            for component in &mut components {
+                component.spec.default_checkpoint = None;
+            }
+        }
         if self.version >= version::LIMITS_AND_PARTS {
             self.admit_footprints(submit, &mut components)?;
         }
@@ -237,13 +243,21 @@ impl Applier<'_> {
     }
 }
 
-/// Sets `--checkpoint=training` for all components if one has it, because they leave and start again together.
-fn share_training_option(submit: &mut Submit) {
-    let mut specs = std::iter::once(&submit.spec).chain(&submit.components);
-    let Some(options) = specs.find(|spec| spec.saves_training()).map(|spec| spec.checkpoint) else { return };
-    for spec in std::iter::once(&mut submit.spec).chain(&mut submit.components) {
-        spec.checkpoint = options;
+/// Gives all components the options of the first whose training is saved, because they leave and start again together.
+fn share_training_option(submit: &mut Submit) -> Result<(), Refusal> {
+    if submit.components.is_empty() {
+        return Ok(());
     }
+    let specs = || std::iter::once(&submit.spec).chain(&submit.components);
+    if specs().any(|spec| spec.resume.is_some() || spec.protection().total_s > 0) {
+        let why = "a heterogeneous job can have neither --resume nor a total time; `scontrol requeue` continues it";
+        return Err(Refusal::Resume { why: why.to_owned() });
+    }
+    let Some(options) = specs().filter_map(|spec| spec.checkpoint).find(|options| options.training) else { return Ok(()) };
+    for spec in std::iter::once(&mut submit.spec).chain(&mut submit.components) {
+        spec.checkpoint = Some(options);
+    }
+    Ok(())
 }
 
 /// Writes the site's defaults into a request that leaves them open. Of several partitions, the first counts.
@@ -251,7 +265,8 @@ pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
     let settings = state.settings();
     spec.cpus_total = None;
     // A user who has a training saved has asked for its script to start again.
-    if settings.no_requeue && !spec.saves_training() {
+    let names_training = spec.checkpoint.is_some_and(|options| options.training || options.total_s > 0);
+    if settings.no_requeue && !names_training {
         spec.requeue.get_or_insert(false);
     }
     if settings.append_output {
@@ -261,6 +276,7 @@ pub(crate) fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
         Some(name) => state.partition(name),
         None => state.default_partition(),
     };
+    spec.choose_protection(partition.and_then(|partition| partition.checkpoint));
     let Some(partition) = partition else { return };
     // A job without any time limit gets the time until its deadline.
     let has_no_limit = spec.time_limit.or(partition.default_time).is_none();

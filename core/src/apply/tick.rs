@@ -26,7 +26,7 @@ impl Applier<'_> {
         count as u32
     }
 
-    /// Removes the jobs that ended at least `min_job_age_s` ago. They remain in the history.
+    /// Removes the jobs that have not been needed for `min_job_age_s`. They remain in the history.
     fn purge_ended_jobs(&mut self) -> usize {
         let age_s = self.state.settings.min_job_age_s;
         let expired = due_ids(&self.state.derived.settled, PURGE_MAX, |ended| ended.plus_s(age_s) <= self.now);

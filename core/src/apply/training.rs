@@ -5,6 +5,7 @@ use crate::{
     JobId, MemoryMib, NodeId, State,
     command::{PartEndReport, Placement},
     job::Job,
+    rehearsal::MEMORY_NOT_TRIED,
     run::{PartState, Run},
     training::{FitId, JobTraining, MovedTraining, PartTraining, TrainingSave, seed_of},
     version,
@@ -25,9 +26,10 @@ impl Applier<'_> {
             }
         }
         let orders_before = self.state.desired_training(job);
+        let outlasts_job = self.version >= version::LASTING_TRAININGS;
         self.change_job_unindexed(id, |job| job.note_gpu_memory(part.gpu_memory));
         for component in self.state.component_ids(id, |component| component.training.is_some()) {
-            let store = |job: &mut Job| job.store_training((id, node), part.clone());
+            let store = |job: &mut Job| job.store_training((id, node), part.clone(), outlasts_job);
             // A component that has left its nodes before this one may be in the index of the queue.
             if self.state.job(component).is_some_and(|job| job.holds_resources()) {
                 self.change_job_unindexed(component, store);
@@ -68,7 +70,9 @@ impl Applier<'_> {
     /// Drops a checkpoint of memory that the job only prefers, if the planner has placed it where that is of no use.
     pub(super) fn drop_unplaced_checkpoint(&mut self, id: JobId, placement: &Placement) {
         let Some(job) = self.state.job(id).filter(|job| job.may_resume_anywhere()) else { return };
-        if !self.state.can_restore_at(job, placement) {
+        if job.spec.is_rehearsal {
+            self.change_job(id, |job| job.discard_checkpoint(MEMORY_NOT_TRIED));
+        } else if !self.state.can_restore_at(job, placement) {
             self.change_job(id, |job| job.discard_checkpoint(NO_ROOM_TO_RESTORE));
         }
     }
@@ -79,8 +83,17 @@ impl Applier<'_> {
         // The components of a heterogeneous job are submitted and placed at the same times, so they get the same seed.
         let numbers = [u64::from(job.leader_id().0), job.submitted.0, self.now.0];
         let seed = seed_of(&self.state.settings().cluster_name, numbers);
+        let mut first = JobTraining { seed, ..JobTraining::default() };
+        if job.training.is_none()
+            && let Some(resume) = &job.spec.resume
+        {
+            first = resume.training();
+            // A job that is cancelled while it waits has taken nothing over.
+            self.change_job(resume.job, Job::give_up_saves);
+        }
         self.change_job_unindexed(id, |job| {
-            let training = job.training.get_or_insert_with(|| Box::new(JobTraining { seed, ..JobTraining::default() }));
+            let training = job.training.get_or_insert_with(|| Box::new(first));
+            training.was_interrupted = training.has_saves && training.has_unfinished_fit();
             training.parts.clear();
             if job.checkpoint.is_none() {
                 job.forget_run_time_of_training();
@@ -131,9 +144,10 @@ impl Job {
     }
 
     /// Stores the report of one part, which may belong to another component.
-    fn store_training(&mut self, key: (JobId, NodeId), part: PartTraining) {
+    fn store_training(&mut self, key: (JobId, NodeId), part: PartTraining, outlasts_job: bool) {
         let Some(training) = &mut self.training else { return };
         let saved = part.saved;
+        training.has_saves |= outlasts_job && saved.or(training.saved).is_some();
         let saved_fit = part.saved_fit;
         let is_not_loaded = part.has_not_loaded();
         let saved_before = training.parts.insert(key, part).and_then(|before| before.saved);
@@ -200,6 +214,9 @@ impl Job {
     /// Updates what the job's last move says about its training: from the reports of the attempt that is ending, or
     /// from the step at which a later one has resumed.
     pub(super) fn update_moved_training(&mut self) {
+        if !self.is_training() {
+            return;
+        }
         let (Some(training), Some(moved)) = (&self.training, &mut self.moved) else { return };
         if moved.attempt == self.attempt {
             // A run in which no part has reported, as after a failed restore, may have inherited the description.

@@ -66,7 +66,7 @@ pub(crate) struct Derived {
     pub(crate) queue: OrdMap<QueueKey, WaitingJob>,
     /// The number of waiting jobs of each kind.
     pub(crate) kinds: OrdMap<JobKind, u32>,
-    /// Jobs that are over and whose files have been delivered, by end time.
+    /// Jobs that are over and whose files have been delivered, by [`Job::needed_until`].
     pub(crate) settled: OrdSet<(TimeMs, JobId)>,
     /// Array tasks that have a record of their own, as array, task number and record.
     pub(crate) array_tasks: OrdSet<(JobId, u32, JobId)>,
@@ -247,10 +247,19 @@ impl State {
 
     /// Returns the jobs of a user that hold resources.
     pub(crate) fn running_jobs_of_user(&self, uid: u32) -> impl Iterator<Item = &Shared<Job>> {
+        let running = self.names_of_user(uid).filter(|(_, placed, _)| *placed == Placed::Yes);
+        running.filter_map(|(_, _, id)| self.job(*id))
+    }
+
+    /// Returns the jobs of a user that wait or hold resources.
+    pub(crate) fn open_jobs_of_user(&self, uid: u32) -> impl Iterator<Item = &Shared<Job>> {
+        self.names_of_user(uid).filter_map(|(_, _, id)| self.job(*id))
+    }
+
+    fn names_of_user(&self, uid: u32) -> impl Iterator<Item = &(NameKey, Placed, JobId)> {
         let first = (NameKey { uid, hash: 0 }, Placed::Yes, JobId(0));
         let last = (NameKey { uid, hash: u64::MAX }, Placed::No, JobId(u32::MAX));
-        let running = self.derived.named.range(first..=last).filter(|(_, placed, _)| *placed == Placed::Yes);
-        running.filter_map(|(_, _, id)| self.job(*id))
+        self.derived.named.range(first..=last)
     }
 }
 
@@ -327,10 +336,10 @@ impl Derived {
         if let Some(due) = job.gpu_wait_due() {
             op.on_key(&mut self.gpu_waits, (due, job.id));
         }
-        if let Some(ended) = job.ended
+        if let Some(until) = job.needed_until()
             && job.is_settled()
         {
-            op.on_key(&mut self.settled, (ended, job.id));
+            op.on_key(&mut self.settled, (until, job.id));
         }
     }
 

@@ -53,7 +53,7 @@ pub struct ArrayCounts {
 pub struct State {
     pub(crate) meta: Meta,
     pub(crate) settings: Shared<Settings>,
-    /// Jobs that wait, run or have ended less than `min_job_age_s` ago.
+    /// Jobs that wait, run or have ended less than `min_job_age_s` ago, and those with a training to resume.
     pub(crate) jobs: OrdMap<JobId, Shared<Job>>,
     pub(crate) nodes: OrdMap<NodeId, Shared<Node>>,
     pub(crate) partitions: OrdMap<String, Shared<Partition>>,

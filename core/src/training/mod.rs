@@ -1,4 +1,4 @@
-//! Jobs with `--checkpoint=training`, whose programs save their training at a node's request.
+//! Jobs with `--checkpoint=training` or `best`, whose programs save their training at a node's request.
 //!
 //! Such a job starts its script again on any nodes, and its fits load what they have saved. The saves are files of the
 //! job. The state knows only what the job's ranks have answered, and no other job's safety relies on that.
@@ -14,6 +14,7 @@
 mod moved;
 mod orders;
 mod report;
+mod resume;
 mod status;
 
 use std::collections::BTreeMap;
@@ -26,9 +27,10 @@ pub use self::{
         DesiredTraining, FitId, LeaveAnswer, PartTraining, ProblemKind, REASON_MAX, TrainingDeparture, TrainingProblem,
         TrainingSave,
     },
+    resume::{RESUMABLE_DAYS, Resumption},
     status::{SaveAnswer, TrainingStatus},
 };
-use crate::{JobId, MemoryMib, NodeId, Refusal, job::Job, spec::JobSpec};
+use crate::{JobId, MemoryMib, NodeId, Refusal, checkpoint::CheckpointOptions, job::Job, spec::JobSpec};
 
 /// The record of a job's trainings. A job with the option has one from its first placement on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
@@ -50,17 +52,58 @@ pub struct JobTraining {
     /// See [`PartTraining::saved_fit`].
     #[n(4)]
     pub saved_fit: Option<FitId>,
+    /// The job's folder of saves holds some. Unlike `saved`, this stays set if a fit does not load them.
+    #[cbor(n(5), default, skip_if = "std::ops::Not::not")]
+    pub has_saves: bool,
+    /// A saved fit had not reported its end when the current or last run began.
+    #[cbor(n(6), default, skip_if = "std::ops::Not::not")]
+    pub was_interrupted: bool,
+    /// The time of the runs that have ended. It is counted only for [`CheckpointOptions::total_s`].
+    #[cbor(n(7), default, skip_if = "crate::checkpoint::is_zero")]
+    pub used_s: u64,
 }
 
 impl JobSpec {
-    /// Returns true if the job has `--checkpoint=training`. No partition gives that option to a job.
-    pub fn saves_training(&self) -> bool {
-        self.checkpoint.is_some_and(|options| options.training)
+    /// Returns the job's own checkpoint options, or else the `best` that its partition has given it.
+    pub fn protection(&self) -> CheckpointOptions {
+        self.checkpoint.or(self.default_checkpoint).unwrap_or_default()
     }
 
-    /// Refuses the option for a job whose script cannot start again.
+    /// Returns true if the job's trainings are asked to save themselves, with `--checkpoint=training` or `best`.
+    pub fn saves_training(&self) -> bool {
+        self.protection().training
+    }
+
+    /// Returns true if the user has said that the job is a training. Under `best` alone, it may be any program.
+    pub fn is_training(&self) -> bool {
+        let options = self.protection();
+        options.training && (!options.best || options.total_s > 0 || self.resume.is_some())
+    }
+
+    /// Gives a batch job the `best` of its partition, and leaves trainings out of a `best` that cannot have them.
+    pub(crate) fn choose_protection(&mut self, of_partition: Option<CheckpointOptions>) {
+        if let Some(options) = &mut self.checkpoint
+            && options.total_s > 0
+            && !options.training
+        {
+            options.training = true;
+            options.best = true;
+        }
+        // Each run of a recurring job begins anew, and must not resume the training of the run before it.
+        let is_batch_job = self.client.is_none() && !self.session && self.cron.is_none();
+        let takes_default = self.checkpoint.is_none() && is_batch_job;
+        self.default_checkpoint = of_partition.filter(|options| options.best && takes_default);
+        if !self.is_training()
+            && self.check_restartable().is_err()
+            && let Some(options) = self.checkpoint.as_mut().or(self.default_checkpoint.as_mut())
+        {
+            options.training = false;
+        }
+    }
+
+    /// Refuses a training whose script cannot start again.
     pub(crate) fn check_training(&self) -> Result<(), Refusal> {
-        if self.saves_training() { self.check_restartable() } else { Ok(()) }
+        if self.is_training() { self.check_restartable() } else { Ok(()) }
     }
 
     /// Returns the refusal that the job would get with the option, if any.
@@ -77,6 +120,12 @@ impl JobSpec {
 }
 
 impl Job {
+    /// Returns true if the job is known to be a training that saves itself: by its options, or by a fit's report.
+    pub fn is_training(&self) -> bool {
+        let has_fit = |training: &JobTraining| training.has_saves || training.has_seen_fit();
+        self.spec.is_training() || self.training.as_deref().is_some_and(has_fit)
+    }
+
     /// Returns the newest save of the job's training.
     pub fn training_save(&self) -> Option<TrainingSave> {
         self.training.as_ref()?.saved
@@ -85,7 +134,7 @@ impl Job {
     /// Returns true if the job has a checkpoint of its memory, but would lose no step of its training without it.
     pub fn may_resume_anywhere(&self) -> bool {
         match (&self.checkpoint, self.training_save()) {
-            (Some(checkpoint), Some(save)) => save.ran_s > 0 && save.ran_s >= checkpoint.ran_s,
+            (Some(checkpoint), Some(save)) => self.may_requeue() && save.ran_s > 0 && save.ran_s >= checkpoint.ran_s,
             _ => false,
         }
     }

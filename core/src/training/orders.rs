@@ -15,15 +15,23 @@ impl State {
         if !job.spec.saves_training() {
             return None;
         }
-        Some(DesiredTraining { every_s: self.training_interval_s(job), departure: self.training_departure(job) })
+        Some(DesiredTraining {
+            every_s: self.training_interval_s(job),
+            departure: self.training_departure(job),
+            returns_at_limit: job.has_time_after_limit(),
+            is_optional: !job.spec.is_training(),
+        })
     }
 
     /// Returns the time between the periodic saves of a running job's training, or 0 if it gets none.
     ///
     /// The saves are files of the job, so neither the GPU driver nor the quota of the vault restricts them.
     pub fn training_interval_s(&self, job: &Job) -> u64 {
-        let Some(options) = job.spec.checkpoint.filter(|options| options.training) else { return 0 };
+        let options = job.spec.protection();
         let Some(run) = &job.run else { return 0 };
+        if !options.training {
+            return 0;
+        }
         if options.every_s > 0 {
             return options.every_s;
         }

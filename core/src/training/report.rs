@@ -70,6 +70,9 @@ pub enum ProblemKind {
     /// A fit began at step 0 although something was saved.
     #[n(2)]
     NotLoaded,
+    /// A fit has loaded its save, but that lacks something which its loop carries from step to step.
+    #[n(3)]
+    Incomplete,
 }
 
 /// The reason why a training is not saved or has not resumed.
@@ -102,7 +105,8 @@ pub enum LeaveAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct PartTraining {
-    /// The number of fits that have a living rank on this node.
+    /// The number of fits that have a living rank on this node. In the report of the part's end, it is above 0 if a fit
+    /// has not reported its own.
     #[cbor(n(0), default)]
     pub live_fits: u32,
     /// The newest save that was committed in this attempt.
@@ -174,4 +178,10 @@ pub struct DesiredTraining {
     /// Set together with [`crate::desired::DesiredJob::departs_after_s`].
     #[n(1)]
     pub departure: Option<TrainingDeparture>,
+    /// At its time limit, the job saves and waits as at a drain. It then goes back to the queue if it has saved.
+    #[cbor(n(2), default, skip_if = "std::ops::Not::not")]
+    pub returns_at_limit: bool,
+    /// The job has only `best`, and may run no training at all.
+    #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
+    pub is_optional: bool,
 }

@@ -49,6 +49,10 @@ impl PartTraining {
 }
 
 impl JobTraining {
+    pub(super) fn has_seen_fit(&self) -> bool {
+        self.parts.values().any(PartTraining::has_seen_fit)
+    }
+
     fn problems(&self) -> impl Iterator<Item = &TrainingProblem> {
         self.parts.values().filter_map(|part| part.problem.as_ref())
     }
@@ -74,7 +78,7 @@ impl Job {
         let training = self.training.as_deref()?;
         let parts = training.parts.values();
         Some(TrainingStatus {
-            has_reported: parts.clone().any(PartTraining::has_seen_fit),
+            has_reported: training.has_seen_fit(),
             live_fits: parts.clone().map(|part| part.live_fits).max().unwrap_or(0),
             saved: training.saved,
             resumed_step: training.resumed_step(),

@@ -1,5 +1,7 @@
 //! Tests jobs with `--checkpoint=training`: their admission, their orders, and what is said about their moves.
 
+mod lasting;
+
 use crate::build::*;
 use gpun_core::{
     Attempt, Command, JobId, Refusal, TimeLimit,
@@ -22,7 +24,8 @@ use gpun_core::{
     version,
 };
 
-const TRAINING: CheckpointOptions = CheckpointOptions { every_s: 0, by_itself: false, timed: None, training: true };
+const TRAINING: CheckpointOptions = 
+    CheckpointOptions { every_s: 0, by_itself: false, timed: None, training: true, best: false, total_s: 0 };
 
 fn node() -> Inventory {
     Inventory { saves_trainings: true, ..cpus(4) }

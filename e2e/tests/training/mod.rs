@@ -4,6 +4,7 @@
 //! protocol is enough for a program that cannot use the Python package.
 
 mod failures;
+mod lasting;
 mod moves;
 mod package;
 mod provisions;

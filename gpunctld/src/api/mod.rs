@@ -20,6 +20,7 @@ pub mod metrics;
 mod names;
 mod queue;
 pub mod read;
+mod resume;
 pub mod service;
 mod step;
 mod submission;

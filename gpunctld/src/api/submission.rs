@@ -56,7 +56,8 @@ impl Service {
         if let Some(job) = known {
             return Ok(job);
         }
-        if let Err(error) = self.filter_submission(caller, &mut submission.job, &mut submission.files, messages).await {
+        let ValidSubmission { job, files } = &mut submission;
+        if let Err(error) = self.complete_submission(caller, job, files, messages).await {
             // An earlier try may have been applied meanwhile, and its user must not be told that there is no job.
             return self.fresh_view().await?.request(id).ok_or(error);
         }
@@ -114,7 +115,7 @@ impl Service {
         messages: &mut Vec<String>,
     ) -> Result<Option<Estimate>, Error> {
         let ValidSubmission { mut job, mut files } = self.validate(caller, submission).await?;
-        self.filter_submission(caller, &mut job, &mut files, messages).await?;
+        self.complete_submission(caller, &mut job, &mut files, messages).await?;
         // An estimate plans every job, which occupies a thread for longer than a listing does.
         let _slot = self.listings.slot(job.owner.uid).await?;
         let state = self.view();
@@ -129,12 +130,25 @@ impl Service {
         Ok(estimated?)
     }
 
+    /// Adds what the request takes from a job that it resumes, and then what the site's filter changes.
+    async fn complete_submission(
+        &self,
+        caller: &Caller,
+        job: &mut JobRequest,
+        files: &mut JobFiles,
+        messages: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        self.prepare_resumption(job, files).await?;
+        self.filter_submission(caller, job, files, messages).await
+    }
+
     async fn validate(&self, caller: &Caller, mut submission: Submission) -> Result<ValidSubmission, Error> {
         for spec in std::iter::once(&mut submission.spec).chain(&mut submission.components) {
             // A digest from outside could name another user's script.
             spec.long = None;
             spec.is_filtered = false;
             spec.cron = None;
+            spec.default_checkpoint = None;
         }
         let specs = std::iter::once(&submission.spec).chain(&submission.components);
         check_submission(specs, &submission.script, &submission.environment)?;

@@ -215,8 +215,8 @@ fn parse_default_time(text: &str) -> anyhow::Result<TimeLimit> {
 
 fn parse_checkpoint(text: &str) -> anyhow::Result<CheckpointOptions> {
     let options = checkpoint::parse(text)?;
-    if options.training {
-        bail!("only a job can ask for `training`, because it changes the job's environment: give it to sbatch");
+    if !options.suit_a_partition() {
+        bail!("only a job can ask for `training` or a total; with `best`, the trainings of all batch jobs are saved");
     }
     Ok(options)
 }

@@ -248,8 +248,9 @@ impl Depot {
                 lists.extend(sent);
             }
         }
-        // The remaining folders belong to jobs that the state does not have.
-        for key in stored {
+        // The remaining folders belong to jobs that the state does not have. A waiting job may resume one of them.
+        let resumed: BTreeSet<_> = jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
+        for key in stored.into_iter().filter(|key| !resumed.contains(&key.id)) {
             lists.extend(self.jobs.with(key, sweep_forgotten_job)?);
         }
         Ok(lists)

@@ -6,7 +6,8 @@ use std::cell::OnceCell;
 
 use gpun_compat::{
     submit::environment::{AllocatedNode, AllocationFacts, environment, hook_variables},
-    text::{array, hostlist, mount::Mount, pattern},
+    text::{array, hostlist, jobid::shown_id, mount::Mount, pattern},
+    why::training::{how_to_continue, protection_line},
 };
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, State,
@@ -115,7 +116,7 @@ pub fn assemble(
             ..container
         });
     }
-    let course = course_line(job, node, &places, &paths);
+    let course = protection_notice(state, job, node).unwrap_or_else(|| course_line(job, node, &places, &paths));
     Ok(pb::Launch {
         args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
         environment: script_environment(state, job, run, &read_blob(blobs, id, job.environment)?, cluster_dir),
@@ -134,7 +135,7 @@ pub fn assemble(
 pub fn appends_output(job: &Job) -> bool {
     match job.spec.open_mode {
         Some(mode) => mode == OpenMode::Append,
-        None => job.spec.saves_training() && job.restarts > 0,
+        None => job.is_training() && job.restarts > 0,
     }
 }
 
@@ -197,9 +198,23 @@ fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mo
         gpu_unsavable: job.gpu_unsavable,
         session: spec.session,
         warn,
-        training: job.training.as_ref().map(|training| pb::Training { seed: training.seed, job_id: job.leader_id().0 }),
+        training: training_launch(state, job),
         ..pb::Launch::default()
     }
+}
+
+fn training_launch(state: &State, job: &Job) -> Option<pb::Training> {
+    let training = job.training.as_ref()?;
+    Some(pb::Training {
+        seed: training.seed,
+        job_id: job.training_origin().0,
+        is_best: job.spec.protection().best,
+        is_taken_over: job.spec.resume.is_some(),
+        has_saves: training.has_saves,
+        // With several nodes, the fit may run on another one this time.
+        awaits_fit: training.was_interrupted && total_node_count(state, job) == 1,
+        awaited_fit: training.saved_fit.map(|fit| fit.0),
+    })
 }
 
 /// Returns the number of a job's nodes, summed over all components if the job is heterogeneous.
@@ -235,6 +250,15 @@ fn add_checkpoint(launch: &mut pb::Launch, round: &LaunchRound<'_>, job: &Job) {
 fn checkpoint_manifest(job: &Job, steps_back: u32) -> Vec<u8> {
     let saved = job.checkpoint.as_ref().and_then(|latest| latest.back(steps_back));
     saved.map(|saved| saved.manifest.0.to_vec()).unwrap_or_default()
+}
+
+/// Returns the first line of a job with `best`, at its first start.
+///
+/// The output of a plain job that has only its partition's default must stay what it is under Slurm.
+fn protection_notice(state: &State, job: &Job, node: &Node) -> Option<String> {
+    let is_wanted = job.spec.checkpoint.is_some() || job.spec.is_sealed();
+    let is_due = job.spec.protection().best && is_wanted && job.restarts == 0;
+    is_due.then(|| format!("gpun: job {}: {}", shown_id(job), protection_line(state, job, node)))
 }
 
 /// Returns the line that tells the user how a moved job continues, or an empty string if there is nothing to tell.
@@ -449,8 +473,10 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
     } else {
         String::new()
     };
+    let has_training = job.spec.saves_training();
     pb::Notices {
         taken_back,
+        resumable: if has_training { format!("gpun: job {}: its {}", shown_id(job), how_to_continue(job)) } else { String::new() },
         deadline: format!("{cancelled} DUE TO DEADLINE ***"),
         cancelled: format!("{cancelled} ***"),
         time_limit: format!("{cancelled} DUE TO TIME LIMIT ***"),

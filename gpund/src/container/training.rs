@@ -34,13 +34,18 @@ pub(super) fn provide(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<
     }
     if spec.mounts_training_folder() {
         let state = training.state.as_path();
-        let real = make_state_folder(sys, spec, state).map_err(|error| {
-            PrepareError::request(format!(
-                "cannot create {}, in which the training is saved: {error}; set GPUN_TRAINING_STATE to a mounted folder",
-                state.display()
-            ))
-        })?;
-        binds.push(Bind::of_user(&real, &in_container(SAVES), false));
+        match make_state_folder(sys, spec, state) {
+            Ok(real) => binds.push(Bind::of_user(&real, &in_container(SAVES), false)),
+            // The folder is then not in the list of those that outlive the container, and a fit says so.
+            Err(error) if training.is_best => tracing::debug!(%error, "cannot create the folder of the saves"),
+            Err(error) => {
+                return Err(PrepareError::request(format!(
+                    "cannot create {}, in which the training is saved: {error}; set GPUN_TRAINING_STATE to a mounted \
+                     folder",
+                    state.display()
+                )));
+            }
+        }
     }
     Ok(binds)
 }
@@ -96,7 +101,7 @@ mod tests {
 
     #[test]
     fn only_a_job_with_the_option_gets_package_and_door_and_its_steps_share_the_door() {
-        let training = Some(TrainingSpec { seed: 1, state: "/data/p/saves".into(), is_named: true });
+        let training = Some(TrainingSpec { seed: 1, state: "/data/p/saves".into(), is_named: true, ..TrainingSpec::default() });
         let sys = RecordingSys::with(&[("/jobs/7.2/run/script", ""), ("/jobs/7.2/containers/step_0/run/script", "")]);
         let dir = JobDir::new("/jobs/7.2");
         assert!(provide(&sys, &dir, &spec()).unwrap().is_empty());

@@ -34,8 +34,9 @@ pub(super) fn check(
     spec: &LaunchSpec,
     root: &mut PreparedRoot,
 ) -> Result<(), PrepareError> {
+    let Some(training) = &spec.training else { return Ok(()) };
     // A sealed job's save counts only once it is in the depot, and a restored job has passed this check before.
-    if spec.training.is_none() || spec.sealed.is_some() || spec.resume.is_some() {
+    if spec.sealed.is_some() || spec.resume.is_some() {
         return Ok(());
     }
     let Some(state) = state_folder_in(&root.env) else { return Ok(()) };
@@ -44,13 +45,16 @@ pub(super) fn check(
     let Ok(resolved) = view.resolve(&root.binds, &state) else { return Ok(()) };
     match backing_of(&resolved, &root.binds, dir) {
         Backing::Host(folder) => {
-            if spec.part.is_none() && has_run_before(&spec.env) && is_missing_or_empty(sys, &folder) {
+            let expects_saves = training.has_saves || (!training.is_best && has_run_before(&spec.env));
+            if spec.part.is_none() && expects_saves && is_missing_or_empty(sys, &folder) {
                 root.warning.get_or_insert_default().push_str(&no_saves_warning(spec, &state));
             }
             Ok(())
         }
         // The root of a job without an image is read-only, so the ranks report that they cannot save.
         Backing::Root if matches!(spec.root, Root::Host { .. }) => Ok(()),
+        // A fit finds in the list of folders that it cannot be saved, and says so.
+        _ if training.is_best => Ok(()),
         Backing::Root | Backing::Private => Err(refusal(&state)),
     }
 }
@@ -139,7 +143,7 @@ mod tests {
     /// Returns a job without an image that works in `/var/tmp/w`, and its root.
     fn job_and_root(state: &str, variable: &str) -> (LaunchSpec, PreparedRoot) {
         let env = vec![RawText::from(format!("GPUN_TRAINING_STATE={state}").as_str()), RawText::from(variable)];
-        let training = Some(TrainingSpec { seed: 1, state: state.into(), is_named: true });
+        let training = Some(TrainingSpec { seed: 1, state: state.into(), is_named: true, ..TrainingSpec::default() });
         let job = LaunchSpec { training, env: env.clone(), ..spec() };
         let mounts = [
             ("/jobs/7.2/tmp", "/tmp"),

@@ -151,6 +151,7 @@ fn to_arrived(launch: pb::Launch) -> Arrived<Box<pb::Launch>> {
             over_budget: notices.over_budget,
             deadline: notices.deadline,
             taken_back: notices.taken_back,
+            resumable: notices.resumable,
         },
         launch: Box::new(launch),
     }

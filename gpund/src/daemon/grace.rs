@@ -134,7 +134,7 @@ impl Daemon {
         // A job that saves its training loses little without a dump, so its output is left alone.
         if let Some(slow) = verdict
             && File::create_new(&warned_file).is_ok()
-            && held.wish.training.is_none()
+            && !held.is_training()
             && let Ok(spec) = dir.read_launch_outline()
         {
             let warning = format!("it is unlikely to be saved if {} is taken back: {slow}", spec.node_name);
@@ -209,7 +209,7 @@ impl Daemon {
                 expected = expected.max(forecast.time);
             }
             // The node cannot know how long a job takes to save its own work, or to exit.
-            if guest.exceeds_grace || held.wish.training.is_some() || (forecast.is_none() && held.warning.is_some()) {
+            if guest.exceeds_grace || held.is_training() || (forecast.is_none() && held.warning.is_some()) {
                 limit = Duration::from_secs(EVICTION_GRACE_S);
             } else if forecast.is_none() {
                 let has_parts = held.wish.relays_departure;

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use gpun_depot::training::TRAINING_FOLDER;
 use gpun_init::RUN_DIR;
+use gpun_node::training::AwaitedFit;
+use gpun_proto::pb;
 use serde::{Deserialize, Serialize};
 
 use super::spec::{LaunchSpec, Root};
@@ -25,12 +27,15 @@ pub(crate) const FOLDER_LIST: &str = "training-folders";
 const DOOR_VARIABLE: &str = "GPUN_TRAINING_DOOR";
 const STATE_VARIABLE: &str = "GPUN_TRAINING_STATE";
 const SEED_VARIABLE: &str = "GPUN_TRAINING_SEED";
+const BEST_VARIABLE: &str = "GPUN_TRAINING_BEST";
+const ORIGIN_VARIABLE: &str = "GPUN_TRAINING_JOB";
 const HASH_SEED_VARIABLE: &str = "PYTHONHASHSEED";
 const PATH_VARIABLE: &str = "PYTHONPATH";
 const RESTARTS_VARIABLE: &str = "SLURM_RESTART_COUNT";
 
 /// The settings of a job's trainings.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct TrainingSpec {
     /// The seed of programs that set none.
     pub seed: u32,
@@ -38,24 +43,39 @@ pub struct TrainingSpec {
     pub state: RawText,
     /// The user has named `state`, so it is never removed.
     pub is_named: bool,
+    /// The job has `--checkpoint=best`. It may run no training, so it must start even if none could be saved.
+    pub is_best: bool,
+    /// The job that began the saves, if this one has taken them over.
+    pub origin: Option<u32>,
+    /// Earlier runs have left saves.
+    pub has_saves: bool,
+    pub awaited_fit: Option<AwaitedFit>,
 }
 
 impl TrainingSpec {
-    /// Derives the settings from a job's environment. `job_id` names the default folder.
+    /// Derives the settings from a job's launch and environment.
     ///
     /// A job that another such job has submitted has inherited that job's folder and seed. They are removed from `env`.
-    pub(crate) fn new(job_id: u32, seed: u32, work_dir: &Path, env: &mut Vec<RawText>) -> Self {
+    pub(crate) fn new(wanted: &pb::Training, work_dir: &Path, env: &mut Vec<RawText>) -> Self {
         if value_of(env, DOOR_VARIABLE).is_some() {
             remove_inherited(env);
         }
         let named = value_of(env, STATE_VARIABLE).filter(|value| !value.0.is_empty());
         let state = match &named {
             Some(named) => work_dir.join(named.as_path()),
-            None => work_dir.join(TRAINING_FOLDER).join(job_id.to_string()),
+            None => work_dir.join(TRAINING_FOLDER).join(wanted.job_id.to_string()),
         };
         let state = RawText::from(state.as_path());
         set(env, STATE_VARIABLE, &state.0);
-        Self { seed, state, is_named: named.is_some() }
+        Self {
+            seed: wanted.seed,
+            state,
+            is_named: named.is_some(),
+            is_best: wanted.is_best,
+            origin: wanted.is_taken_over.then_some(wanted.job_id),
+            has_saves: wanted.has_saves,
+            awaited_fit: wanted.awaits_fit.then(|| wanted.awaited_fit.map_or(AwaitedFit::Any, AwaitedFit::Named)),
+        }
     }
 }
 
@@ -108,8 +128,16 @@ impl LaunchSpec {
         let seed = training.seed.to_string();
         set(env, DOOR_VARIABLE, in_container(DOOR).as_os_str().as_encoded_bytes());
         set(env, SEED_VARIABLE, seed.as_bytes());
+        remove(env, BEST_VARIABLE);
+        if training.is_best {
+            set(env, BEST_VARIABLE, b"1");
+        }
         if value_of(env, HASH_SEED_VARIABLE).is_none_or(|value| value.0.is_empty()) {
             set(env, HASH_SEED_VARIABLE, seed.as_bytes());
+        }
+        match training.origin {
+            Some(origin) => set(env, ORIGIN_VARIABLE, origin.to_string().as_bytes()),
+            None => remove(env, ORIGIN_VARIABLE),
         }
         let python_path = with_package_first(value_of(env, PATH_VARIABLE));
         set(env, PATH_VARIABLE, &python_path);
@@ -174,7 +202,7 @@ mod tests {
 
     fn job(env: &str) -> LaunchSpec {
         let mut env = entries(env);
-        let training = Some(TrainingSpec::new(7, 42, Path::new("/w"), &mut env));
+        let training = Some(TrainingSpec::new(&pb::Training { job_id: 7, seed: 42, ..Default::default() }, Path::new("/w"), &mut env));
         LaunchSpec { work_dir: "/w".into(), env, training, ..spec() }
     }
 

@@ -502,6 +502,7 @@ impl Cluster {
             limits: Some(pb::Limits { cpus: 1, cpu_list: "0".into(), memory_mib: 500, ..pb::Limits::default() }),
             script: script.as_bytes().to_vec(),
             notices: Some(pb::Notices {
+                resumable: String::new(),
                 cancelled: cancel_notice(id, ""),
                 time_limit: cancel_notice(id, " DUE TO TIME LIMIT"),
                 out_of_memory: "out of memory".into(),

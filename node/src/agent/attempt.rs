@@ -254,13 +254,16 @@ impl AttemptFacts<'_> {
     fn supervise(&self, step: &mut Step, since_ms: u64) {
         let Self { key, held, wish, is_cut_off, now_ms, .. } = *self;
         if held.done.kill_ms.is_some() && held.waits_to_be_killed() {
-            return self.kill(step, Cause::Released);
+            return self.kill(step, held.done.cause.unwrap_or(Cause::Released));
         }
         if held.done.released_ms.is_some() {
             // The release is no longer wanted. But a job is paused while it is saved, and must stay so while cut off.
             if !is_cut_off || held.done.unsaved {
                 step.acts.push(AgentAction::Stay(key));
             }
+            return;
+        }
+        if self.save_at_limit(step) {
             return;
         }
         self.withdraw_leave(step);

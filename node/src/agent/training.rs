@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempt::AttemptFacts;
 use super::departure::{Grace, RELAY_WAIT_MS};
-use super::{AgentAction, Held, Key, Step, after};
+use super::{AgentAction, Cause, Held, Key, Step, after};
 use crate::training::{Answer, Request, RequestKind, TrainingStatus};
 
 /// A job is asked to save at least this long before its time limit, unless that is more than half of the limit.
@@ -35,6 +35,8 @@ pub enum LeaveProgress {
 pub struct TrainingInstructions {
     pub every_s: u64,
     pub departure: Option<LeaveProgress>,
+    pub returns_at_limit: bool,
+    pub is_optional: bool,
 }
 
 impl From<DesiredTraining> for TrainingInstructions {
@@ -44,7 +46,8 @@ impl From<DesiredTraining> for TrainingInstructions {
             TrainingDeparture::Saved => LeaveProgress::Saved,
             TrainingDeparture::Unsaved => LeaveProgress::Unsaved,
         });
-        Self { every_s: desired.every_s, departure }
+        let DesiredTraining { every_s, returns_at_limit, is_optional, .. } = desired;
+        Self { every_s, departure, returns_at_limit, is_optional }
     }
 }
 
@@ -60,6 +63,8 @@ pub enum SavePurpose {
     OtherPart,
     /// The job may return to an earlier node.
     Return,
+    /// The job has reached its time limit, and goes back to the queue.
+    TimeLimit,
 }
 
 /// The agent's latest request to an attempt's fits.
@@ -102,6 +107,12 @@ impl TrainingSent {
 }
 
 impl Held {
+    /// Returns true if the job saves a training when it has to leave: by its user's word, or because a fit is live.
+    pub fn is_training(&self) -> bool {
+        let has_live_fit = self.training.as_ref().is_some_and(|status| status.live_fits > 0);
+        self.wish.training.is_some_and(|training| !training.is_optional || has_live_fit)
+    }
+
     /// Returns the supervisor's status, if that knows of the agent's latest request.
     fn current_training(&self) -> Option<&TrainingStatus> {
         self.training.as_ref().filter(|status| status.request == self.done.training.request())
@@ -204,6 +215,28 @@ impl AttemptFacts<'_> {
     fn awaits_end_of_script(&self) -> bool {
         let runs_script = self.held.training.as_ref().is_some_and(|status| status.runs_script);
         self.progress_of_all_parts() == Some(LeaveProgress::Saved) && !runs_script && self.wish.end.is_none()
+    }
+
+    /// Has the fits save and wait if the job has reached a time limit after which it runs again, so that no step is
+    /// repeated. They get the time that any job has to exit. Returns false if none of that applies.
+    pub(super) fn save_at_limit(&self, step: &mut Step) -> bool {
+        let Self { key, held, wish, now_ms, .. } = *self;
+        let returns = wish.training.is_some_and(|training| training.returns_at_limit) && wish.end.is_none();
+        let Some(end_ms) = held.end_ms(wish) else { return false };
+        if !returns || !self.may_save_training() || self.is_cut_off || held.done.frozen || now_ms < end_ms {
+            return false;
+        }
+        if held.done.training.purpose() != Some(SavePurpose::TimeLimit) {
+            step.acts.push(AgentAction::AskTraining { key, purpose: SavePurpose::TimeLimit });
+            return true;
+        }
+        let action = match held.training_answer() {
+            Some(Answer::Saved) => AgentAction::Kill { key, cause: Cause::TimeLimit },
+            None if !step.due(after(held.done.training.asked_ms, wish.kill_wait_s), now_ms) => return true,
+            _ => AgentAction::Term { key, cause: Cause::TimeLimit },
+        };
+        step.acts.push(action);
+        true
     }
 
     /// Lets the ranks train on, if the job no longer has to leave.

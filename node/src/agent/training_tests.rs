@@ -41,11 +41,11 @@ const ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Saved
 const NOT_ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Unsaved, 0));
 const SCRIPT_ENDED: Happening =
     Document(|job| job.end = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: TimeMs(0) }));
-const EVERY_40_S: Happening = Document(|job| job.training = Some(DesiredTraining { every_s: 40, departure: None }));
+const EVERY_40_S: Happening = Document(|job| job.training = Some(DesiredTraining { every_s: 40, ..Default::default() }));
 
 fn depart(job: &mut DesiredJob, departure: TrainingDeparture, after_s: u64) {
     job.departs_after_s = Some(after_s);
-    job.training = Some(DesiredTraining { every_s: 0, departure: Some(departure) });
+    job.training = Some(DesiredTraining { departure: Some(departure), ..Default::default() });
 }
 
 /// A node with one running job, and that job's supervisor.
@@ -326,4 +326,25 @@ fn a_job_that_stays_is_saved_in_time_and_not_dumped_in_the_middle_of_that() {
     );
     // The script's node has asked for the save at 43 s.
     check(false, &[("another node", &[(0, EVERY_40_S), (0, TRAINS), (43, SAVES)], "93 keep")]);
+}
+
+#[test]
+fn a_job_that_returns_at_its_limit_is_saved_there_and_gets_no_signal() {
+    const RETURNS_AT_40_S: Happening = Document(|job| {
+        job.time_limit = TimeLimit::Seconds(40);
+        job.training = Some(DesiredTraining { returns_at_limit: true, ..Default::default() });
+    });
+    let gets_more_time = Document(|job| job.time_limit = TimeLimit::Seconds(600));
+    let until_limit = [(0, RETURNS_AT_40_S), (0, TRAINS), (21, SAVES)];
+    let then = |later: &[(u64, Happening)]| [&until_limit[..], later].concat();
+    check(
+        true,
+        &[
+            ("saved", &then(&[(42, SAVES)]), "20 keep, 40 leave, 42 kill"),
+            ("the save fails", &then(&[(42, FAILS)]), "20 keep, 40 leave, 42 term, 72 kill"),
+            ("no answer", &until_limit, "20 keep, 40 leave, 70 term"),
+            ("no fit", &[(0, RETURNS_AT_40_S)], "20 keep, 40 leave, 40 term, 70 kill"),
+            ("a longer limit", &then(&[(41, gets_more_time)]), "20 keep, 40 leave, 41 withdraw"),
+        ],
+    );
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::training::FitId;
+use serde::{Deserialize, Serialize};
 
 use super::fit_report::{FitReport, FitState, printable};
 use super::{Answer, CommittedSave, Remark, Request, RequestKind, TrainingStatus};
@@ -49,6 +50,18 @@ pub struct Door {
     has_finished_fit: bool,
     /// A rank has died without having reported the end of its fit.
     has_broken_fit: bool,
+    /// The fit that an earlier run has left unfinished, until it reports in this one.
+    awaited: Option<AwaitedFit>,
+}
+
+/// A fit that has saves and has not reported its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AwaitedFit {
+    /// The number in its [`FitId`].
+    Named(u32),
+    /// Several fits were saved together, so any counts.
+    Any,
 }
 
 impl Door {
@@ -62,7 +75,14 @@ impl Door {
             paused_ms: None,
             has_finished_fit: false,
             has_broken_fit: false,
+            awaited: None,
         }
+    }
+
+    /// Records that earlier runs have left saves, and which of their fits is unfinished.
+    pub fn expect_saves(&mut self, awaited: Option<AwaitedFit>) {
+        self.status.has_earlier_saves = true;
+        self.awaited = awaited;
     }
 
     pub fn status(&self) -> &TrainingStatus {
@@ -129,6 +149,11 @@ impl Door {
         self.status.live_fits = u32::try_from(live_fits.len()).unwrap_or(u32::MAX);
         self.has_finished_fit |= reports.iter().any(|report| report.state == FitState::Done);
         self.has_broken_fit |= reports.iter().filter(|report| report.state.is_live()).count() > live.len();
+        self.has_broken_fit |= reports.iter().any(|report| report.unfinished);
+        self.awaited.take_if(|awaited| match *awaited {
+            AwaitedFit::Named(fit) => reports.iter().any(|report| FitId::of(&report.fit).0 == fit),
+            AwaitedFit::Any => !reports.is_empty(),
+        });
 
         let reported: BTreeSet<&str> = reports.iter().map(|report| report.fit.as_str()).collect();
         self.fits.retain(|name, _| reported.contains(name.as_str()));
@@ -147,14 +172,16 @@ impl Door {
 
     /// Takes in the last reports of a job whose processes are gone. The answer stays as it was while they lived.
     ///
-    /// A fit that has ended with the job stays live, because that tells the controller that its last steps may be lost.
+    /// A fit that has not reported its end stays live, because that tells the controller that its last steps may be
+    /// lost, and that its saves are still needed.
     pub fn close(mut self, reports: &[FitReport], now_ms: u64) -> Self {
         let answer = self.status.answer;
         let answered_saves = self.status.answered_saves;
         self.observe(reports, &BTreeSet::new(), now_ms);
         let unfinished = reports.iter().filter(|report| report.state.is_live());
         let interrupted: BTreeSet<&str> = unfinished.map(|report| report.fit.as_str()).collect();
-        self.status.live_fits = u32::try_from(interrupted.len()).unwrap_or(u32::MAX);
+        let ended_earlier = u32::from(self.has_broken_fit || self.awaited.is_some());
+        self.status.live_fits = u32::try_from(interrupted.len()).unwrap_or(u32::MAX).max(ended_earlier);
         self.status.answer = answer;
         self.status.answered_saves = answered_saves;
         self
@@ -173,7 +200,9 @@ impl Door {
             && let Some(reason) = &report.reason
             && self.status.remark.is_none()
         {
-            self.status.remark = Some(Remark::NotLoaded(reason.clone()));
+            let has_loaded = report.saved_step.is_some() && report.resumed_step.is_some_and(|step| step > 0);
+            let reason = reason.clone();
+            self.status.remark = Some(if has_loaded { Remark::Incomplete(reason) } else { Remark::NotLoaded(reason) });
         }
     }
 

@@ -55,6 +55,9 @@ pub struct FitReport {
     /// The step at which the fit began in this process.
     pub resumed_step: Option<u64>,
     pub reason: Option<String>,
+    /// A fit of this process has stopped before its end, as by an exception.
+    #[serde(default)]
+    pub unfinished: bool,
 }
 
 impl FitReport {
@@ -72,6 +75,7 @@ impl FitReport {
             step_ms: None,
             resumed_step: None,
             reason: None,
+            unfinished: false,
         }
     }
 

@@ -18,7 +18,7 @@ use gpun_core::Attempt;
 use gpun_core::training::{FitId, LeaveAnswer, PartTraining, ProblemKind, TrainingProblem, TrainingSave};
 use serde::{Deserialize, Serialize};
 
-pub use door::{Door, Storage};
+pub use door::{AwaitedFit, Door, Storage};
 pub use fit_report::{FitReport, FitState, REPORT_BYTES_MAX, is_report_file};
 
 /// The reason that is reported if the node has stopped waiting for an answer.
@@ -97,6 +97,8 @@ pub enum Remark {
     Declined(String),
     /// The fit began at step 0 although something was saved.
     NotLoaded(String),
+    /// The fit has loaded a save that lacks a part of its state.
+    Incomplete(String),
 }
 
 /// The state of an attempt's trainings on this node, as its supervisor sees it.
@@ -130,9 +132,17 @@ pub struct TrainingStatus {
     /// Why the last save has failed. The next one that succeeds clears it.
     pub failure: Option<String>,
     pub remark: Option<Remark>,
+    /// Earlier runs of the job have left saves.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_earlier_saves: bool,
 }
 
 impl TrainingStatus {
+    /// Returns true if the job has a save of this run or an earlier one, even if that has yet to reach the depot.
+    pub fn has_saves(&self) -> bool {
+        self.has_earlier_saves || self.saved.is_some() || self.undelivered.is_some()
+    }
+
     /// Returns true if the fits have been asked to save and leave.
     pub fn is_leaving(&self) -> bool {
         self.request.is_some_and(|request| request.kind == RequestKind::Leave)
@@ -218,6 +228,7 @@ impl TrainingStatus {
         Some(match self.remark.as_ref()? {
             Remark::Declined(reason) => problem(ProblemKind::Declined, reason),
             Remark::NotLoaded(reason) => problem(ProblemKind::NotLoaded, reason),
+            Remark::Incomplete(reason) => problem(ProblemKind::Incomplete, reason),
         })
     }
 }

@@ -179,6 +179,38 @@ fn the_last_report_counts_the_fits_that_were_interrupted() {
 }
 
 #[test]
+fn a_fit_that_has_not_reported_its_end_is_live_in_the_last_report() {
+    let done = |fit| FitReport::new(1, fit, FitState::Done);
+    let awaits_a = Some(AwaitedFit::Named(FitId::of("a").0));
+    // The fit that an earlier run has left, and the reports that come and go. The process 3 is dead.
+    let rows = [
+        (None, vec![done("a")], 0),
+        (None, vec![saved(3, "a", 28)], 1),
+        (None, vec![FitReport { unfinished: true, ..done("a") }], 1),
+        (awaits_a, vec![], 1),
+        (awaits_a, vec![done("b")], 1),
+        (awaits_a, vec![done("a")], 0),
+        (Some(AwaitedFit::Any), vec![done("b")], 0),
+    ];
+    for (awaited, reports, expected) in rows {
+        let mut door = Door::new(Storage::SharedFolder, true, 0);
+        door.expect_saves(awaited);
+        observe(&mut door, &reports, 500);
+        assert_eq!(door.close(&[], 1_000).status().live_fits, expected, "{awaited:?} {reports:?}");
+    }
+}
+
+#[test]
+fn a_reason_beside_a_loaded_save_says_that_the_state_is_incomplete() {
+    let explained = FitReport { resumed_step: Some(5), reason: Some("why".to_owned()), ..training(1, "a") };
+    for (saved_step, expected) in [(Some(5), ProblemKind::Incomplete), (None, ProblemKind::NotLoaded)] {
+        let mut door = Door::new(Storage::SharedFolder, true, 0);
+        observe(&mut door, &[FitReport { saved_step, ..explained.clone() }], 500);
+        assert_eq!(door.status().report(false).problem.map(|problem| problem.kind), Some(expected));
+    }
+}
+
+#[test]
 fn names_and_versions_are_checked() {
     let longest = format!("{}.json", "a".repeat(64));
     assert!(is_report_file("rank_0-a.json") && is_report_file(&longest));

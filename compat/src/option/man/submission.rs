@@ -14,7 +14,10 @@ pub const SUBMISSION: Texts = &[
         it, of `minutes`, `hours`, `days` or `weeks`; also `midnight`, `noon`, `teatime`, `today`, `tomorrow`. Until then the job waits with \
         reason BeginTime. Default: at once."),
     ("chdir", "File names that do not begin with `/` are taken from there too. Default: the folder of the submission."),
-    ("checkpoint", "With `auto` the node saves the job's processes when the machine's owner wants it back, and the job goes on elsewhere at the same \
+    ("checkpoint", "With `best` the job gets each protection that it can have, and a line of its standard error says which: its PyTorch \
+        trainings are saved, its memory is saved where that works, and a sealed job's files come home every five minutes. With `total=3d`, a job \
+        whose training is saved goes back to the queue at its time limit, until its runs have taken that time together; the time has a unit, or is \
+        written as for `--time`. The other words choose one protection. With `auto` the node saves the job's processes when the machine's owner wants it back, and the job goes on elsewhere at the same \
         instruction. With `signal` or `none` the job gets the signal of `--signal` and then SIGTERM instead, and starts again elsewhere; only such a job has \
         io_uring. `every=30m` also saves it that \
         often, so that it can go on after its node is lost. On a lent machine that is done by default, at an interval that follows from \
@@ -22,7 +25,8 @@ pub const SUBMISSION: Texts = &[
         `every=never` nowhere. With `training` the job's PyTorch trainings are saved too, so that they resume on any GPU, also with several GPUs \
         or nodes: the script starts again, and each training loads its state. Hugging Face's Trainer and Lightning need no change, and a plain \
         loop needs three lines, which docs/training.md of the source shows. `training` is refused with `--no-requeue`. Words can be combined, \
-        as in `training,every=30m`; `training,signal` saves the training but not the processes. Slurm does not have it: write it as `#GPUN --checkpoint=every=30m`. Default: auto."),
+        as in `training,every=30m`; `training,signal` saves the training but not the processes. Slurm does not have it: write it as `#GPUN --checkpoint=best`. \
+        Default: the partition's setting, which is `best` in a cluster that `gpun up` has configured; else auto."),
     ("clusters", "Any other name is an error, as there is one cluster; `all` means it too. With it the answer names the cluster."),
     ("comment", "Changed later by `scontrol update`. Default: none."),
     ("constraint", "Names of features as `sinfo -o %f` shows them. `a&b`: both on every node. `a|b`: one of them on every node. Counts and \
@@ -132,6 +136,9 @@ pub const SUBMISSION: Texts = &[
     ("quiet", "Refusals are printed all the same."),
     ("requeue", "It starts again from its script's begin, with `SLURM_RESTART_COUNT` one higher. This is the default."),
     ("reservation", "The user or the account has to be let into it. Default: none; nodes that are reserved for others are not used."),
+    ("resume", "The new job takes over the saves of that job of yours, and continues its training with other options, such as a longer time limit \
+        or other GPUs. Submit it from the same folder, with the same command in the script. It gets the variables that the earlier job was submitted \
+        with. Slurm does not have it."),
     ("signal", "A name, with or without SIG, or a number, and how many seconds before the limit. With `B:` the script alone gets it, otherwise all \
         of the job's processes but the script. `R:` is accepted without effect. Default: no signal."),
     ("sockets-per-node", "Nodes with fewer are not used. Default: any."),

@@ -325,7 +325,7 @@ fn unsavable_gpus(state: &State, job: &Job, run: &Run) -> Option<Cause> {
                 None if job.gpu_unsavable => "an earlier attempt to save it killed it",
                 None => continue,
             };
-            let subject = if job.spec.saves_training() { "the memory of its GPU" } else { "programs on its GPU" };
+            let subject = if job.is_training() { "the memory of its GPU" } else { "programs on its GPU" };
             return Some(text_cause(format!("{subject} cannot be saved: {why}")));
         }
     }
@@ -471,7 +471,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Ground => "what its image or workspace needs".to_owned(),
         Shortage::Projects => "a version of gpunion with --data, --env and --workspace-every".to_owned(),
         Shortage::DataCap => "a cache that is large enough for its data".to_owned(),
-        Shortage::Training => "a version of gpunion with --checkpoint=training".to_owned(),
+        Shortage::Training => "a version of gpunion with its --checkpoint or --resume".to_owned(),
         Shortage::UsedGpuMemory(used) => format!("a GPU with the {} MiB that its training has used", used.0),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) if name == gpun_core::checkpoint::CUT_MEMORY => {

@@ -6,11 +6,7 @@ use std::{
 };
 
 use gpun_core::{Digest, job::Job};
-use gpun_depot::{
-    client::name,
-    error::DepotError,
-    training::{only_training, without_training},
-};
+use gpun_depot::{client::name, error::DepotError, training::without_training};
 use gpun_proto::{
     file::ignore_not_found,
     pb::{DepotAnswer, DepotCopy, DepotOccasion, DepotSnapshot, DepotStart, FileList},
@@ -161,7 +157,7 @@ impl JobFiles {
             let delivered = lists.get(self.record.delivered_list())?;
             let mut left = only_in(&lists.targets(&self.record)?.complete, &[&delivered]);
             if self.record.saves_training {
-                training = only_training(&left);
+                training = lists.saved_training(&self.record)?;
                 left = without_training(&left);
             }
             earlier.push(EarlierFiles { attempt: self.record.attempt, list: self.store_list(&left)?, is_round: false });
@@ -185,7 +181,7 @@ impl JobFiles {
     }
 
     /// Returns the snapshot of a new copy of the workspace together with a saved training, if there is one.
-    fn snapshot_with_training(&self, copy: Digest, training: &FileList) -> Result<Option<DepotSnapshot>, DepotError> {
+    pub(super) fn snapshot_with_training(&self, copy: Digest, training: &FileList) -> Result<Option<DepotSnapshot>, DepotError> {
         if training.entries.is_empty() {
             return Ok(None);
         }

@@ -168,6 +168,8 @@ impl ListReader<'_> {
         let complete = self.targets(record)?.complete;
         let delivered = self.get(record.delivered_list())?;
         add_contents(&mut needed, list::with_new_contents(&delivered, &complete));
+        // A pull brings only a copy of the saves home. The job resumes from those in the depot.
+        add_contents(&mut needed, &self.saved_training(record)?.entries);
         if let Some(delivery) = &record.delivery {
             let target = self.get(&delivery.target)?;
             add_contents(&mut needed, list::with_new_contents(&delivered, &target));
@@ -361,6 +363,7 @@ impl JobFiles {
         let needed = lists.needed_contents(&self.record, has_ended)?;
         let mut kept: HashSet<Digest> = needed.into_iter().map(|(content, _)| content).collect();
         let delivered = lists.get(&self.record.delivered)?;
+        let has_training = !lists.saved_training(&self.record)?.entries.is_empty();
         if has_ended {
             // A file that the job has only moved has its contents among the user's files.
             for content in self.sent_contents().intersection(&kept).chain(&name(&self.record.base)) {
@@ -371,7 +374,7 @@ impl JobFiles {
         kept.extend(lists_of(&self.record).into_iter().filter_map(|list| name(list).ok()));
 
         let plan = self.plan()?;
-        self.record.holds_files = plan.depot_files > 0 || !plan.is_at_home;
+        self.record.holds_files = plan.depot_files > 0 || !plan.is_at_home || has_training;
         // A state that does not know the job may only be behind.
         self.record.is_released |= has_ended && context.job.is_some();
         self.save()?;

@@ -28,6 +28,7 @@ mod rounds;
 mod snapshots;
 mod status;
 mod target;
+mod training;
 
 use std::{
     collections::BTreeMap,

@@ -124,7 +124,7 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
             format!("nothing comes back into .git or .ssh (`pull --all` renames .git to job-{label}.git)")
         }
         WithheldReason::LongPath => "its path is too long (`pull --all` gives it a shorter one)".to_owned(),
-        WithheldReason::Training => "it is the state of its training, which only this job can resume from".to_owned(),
+        WithheldReason::Training => "it is the state of its training".to_owned(),
         WithheldReason::InHome => format!("it is outside the workspace (`pull --all` puts it into job-{label}.home)"),
         WithheldReason::PreviousRound => format!(
             "it is from the copy before the one with which the job started again (`pull --all` puts it into \
@@ -170,6 +170,9 @@ impl JobFiles {
             for path in &snapshot.environments {
                 lines.push(format!("{} was not kept: it is a Python or conda environment", quoted(path)));
             }
+        }
+        if let Some(job) = context.job.filter(|job| job.is_resumable()) {
+            lines.push(format!("its {}", gpun_compat::why::training::how_to_continue(job)));
         }
         if record.has_discarded_files {
             lines.push("some of its files never came home, because you discarded them".to_owned());

@@ -255,6 +255,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
         let copied_ms = self.copy_time_of_array(&job)?;
+        self.depot.jobs.hand_over_training(&state, &self.depot.settings, &job)?;
         let promises_snapshot = version == ClientVersion::Current;
         let begun = self.with_job(&state, JobKey::of(&job), |files, context| {
             files.set_copy_time(copied_ms);

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, JobId, State};
+use gpun_core::{Digest, JobId, State, depot::DepotEvent, job::Job};
 use gpun_depot::{
     KEPT_DAYS,
     client::name,
@@ -332,7 +332,14 @@ impl Session<'_> {
     pub(super) fn discard(&mut self, job_id: u32) -> Result<(), DepotError> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
-        self.with_job(&state, key, |files, context| files.discard(context))?;
+        let had_training = self.with_job(&state, key, |files, context| {
+            let had_training = files.has_saved_training() && context.job.is_some_and(Job::is_resumable);
+            files.discard(context)?;
+            Ok(had_training)
+        })?;
+        if had_training {
+            self.depot.cluster.tell(&DepotEvent::TrainingDiscarded(key.id))?;
+        }
         self.depot.jobs.notify(key.uid);
         Ok(())
     }

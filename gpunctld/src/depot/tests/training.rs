@@ -12,6 +12,7 @@ use gpun_core::{
     command::{Act, EndKind, JobEvent, JobRef},
     moves::Course,
     spec::{JobSpec, OpenMode},
+    training::{PartTraining, TrainingSave},
 };
 use gpun_depot::{
     attempt::{DepositOutcome, SealedAttempt, TrainingFolder},
@@ -25,7 +26,7 @@ use super::{
     outliving::{checkpoint, lent_world, own_process},
     world::{World, write},
 };
-use crate::depot::store::entries;
+use crate::depot::{jobs::JobKey, store::entries};
 
 const STATE: &str = ".gpun-training/1";
 
@@ -220,6 +221,36 @@ fn the_state_of_a_job_that_did_not_complete_serves_a_requeue_and_a_pull() {
     world.deliver(&second);
     world.with_depot(|| world.pull(&second, PullScope::All)).unwrap();
     assert_eq!(saves(&world.workspace()), ["20"]);
+
+    // The pull has brought only a copy.
+    world.act(Act::Requeue { jobs: JobRef { job, tasks: None, component: None }, hold: false });
+    assert_eq!(saves(&start_after_requeue(&world, job).files.workspace), ["20"]);
+}
+
+#[test]
+fn a_job_that_resumes_another_gets_its_saves_and_those_count_once() {
+    for is_pulled in [false, true] {
+        let (_temp, world) = lent_world(None);
+        let source = submit(&world);
+        let first = start(&world);
+        save(&first, 10, 1);
+        let saved = Some(TrainingSave { step: 10, ..TrainingSave::default() });
+        world.report(&first, JobEvent::Training(Box::new(PartTraining { saved, ..PartTraining::default() })));
+        world.end(&first, EndKind::TimeLimit);
+        world.deliver(&first);
+        assert!(world.output().contains("`scontrol requeue 1`"), "{}", world.output());
+        if is_pulled {
+            world.with_depot(|| world.pull(&first, PullScope::All)).unwrap();
+        }
+
+        let mut spec = JobSpec::clone(&world.job(source).spec);
+        spec.take_over_training(&world.job(source)).unwrap();
+        world.submit(spec);
+        assert_eq!(saves(&start(&world).files.workspace), ["10"]);
+        let key = JobKey::of(&world.job(source));
+        assert!(!world.open_depot().jobs.with(key, |files| Ok(files.must_be_kept())).unwrap());
+        assert_eq!(saves(&world.workspace()).len(), usize::from(is_pulled));
+    }
 }
 
 #[test]

@@ -207,7 +207,9 @@ pub(crate) fn end_cause(dir: &JobDir) -> Option<Cause> {
 
 /// Returns the line that tells a job's user why an attempt has ended, unless it has been written or none is needed.
 pub(crate) fn end_notice(dir: &JobDir, exit: &gpun_node::phase::ExitRecord) -> Option<String> {
-    read_record(dir)?.end_notice(exit).map(str::to_owned)
+    let record = read_record(dir)?;
+    let lines: Vec<&str> = record.end_notice(exit).into_iter().chain(record.resume_notice(exit)).collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// Returns whether the controller has asked an attempt to make room for another job.

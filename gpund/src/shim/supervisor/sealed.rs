@@ -171,7 +171,7 @@ impl Supervisor<'_> {
         }
         // The owner may switch the machine off as soon as the drain returns. After a preemption the machine stays, and
         // another job waits for these CPUs and GPUs. But a training's save counts only if it arrives before the report.
-        if !is_leaving || (is_preempted(&self.dir) && undelivered.is_none()) {
+        if undelivered.is_none() && (!is_leaving || is_preempted(&self.dir)) {
             return Ok(());
         }
         // The daemon sends the rest later.
@@ -191,13 +191,17 @@ impl Supervisor<'_> {
             .map_err(|error| error.to_string())
     }
 
-    /// Removes the state of a completed job's training, so that it does not travel to the depot.
-    fn remove_completed_training(&self, record: &ExitRecord) {
-        if let Some(training) = &self.spec.training
-            && self.may_remove_training_state(record)
-            && let Err(error) = workspace::remove_training(&self.dir, training.state.as_path())
-        {
+    /// Removes a state folder that is no longer needed, so that it does not travel to the depot.
+    fn remove_completed_training(&self, record: &mut ExitRecord) {
+        let Some(training) = &self.spec.training else { return };
+        if !self.may_remove_training_state(record) {
+            return;
+        }
+        if let Err(error) = workspace::remove_training(&self.dir, training.state.as_path()) {
             log(&format!("cannot remove the state of the job's training: {error}"));
+        }
+        if let Some(status) = &mut record.training {
+            status.undelivered = None;
         }
     }
 

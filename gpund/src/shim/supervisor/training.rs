@@ -1,6 +1,6 @@
 //! The supervisor's extra duties for a job with `--checkpoint=training`: it shows gpund's requests in the job's door,
-//! reads the ranks' reports, sends a sealed job's saves to the depot, and removes the saves of a job that has
-//! completed.
+//! reads the ranks' reports, sends a sealed job's saves to the depot, and removes the saves that nobody
+//! needs any more.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -66,11 +66,15 @@ impl Trainings {
 impl Supervisor<'_> {
     /// Begins to serve the door of a container that has started. The container of a step shares its job's.
     pub(super) fn open_door(&mut self) {
-        if self.spec.training.is_none() || self.spec.part.is_some() {
+        let Some(training) = &self.spec.training else { return };
+        if self.spec.part.is_some() {
             return;
         }
         let storage = if self.spec.sealed.is_some() { Storage::Depot } else { Storage::SharedFolder };
         let mut door = Door::new(storage, !self.spec.hold, boot_ms());
+        if training.has_saves {
+            door.expect_saves(training.awaited_fit);
+        }
         let mut files = DoorFiles::new(&self.dir);
         if self.is_restore() {
             door.inherit(&files.read().reports);
@@ -204,10 +208,11 @@ impl Supervisor<'_> {
         record.training = Some(Box::new(door.status().clone()));
     }
 
-    /// Returns true if the job has completed, and its saves are in the default folder.
+    /// Returns true if the job's state folder is the default one, and holds nothing from which a training could go on.
     pub(super) fn may_remove_training_state(&self, record: &ExitRecord) -> bool {
         let Some(status) = &record.training else { return false };
-        if !status.runs_script || self.spec.training.as_ref().is_none_or(|training| training.is_named) {
+        let Some(training) = &self.spec.training else { return false };
+        if !status.runs_script || training.is_named {
             return false;
         }
         let has_succeeded = record.kind == ExitKind::Exited && (record.code, record.signal) == (0, 0) && !record.oom;
@@ -216,10 +221,16 @@ impl Supervisor<'_> {
         let was_ended = self.is_killed || agent.done.cause.is_some() || agent.wish.end.is_some();
         // Another node may have sent the job away without a controller. The script's exit code then counts for nothing.
         let is_in_doubt = agent.wish.relays_departure && !self.have_fits_finished;
-        has_succeeded && !was_sent_away && !was_ended && !is_in_doubt
+        if was_sent_away || is_in_doubt {
+            return false;
+        }
+        // A fit may have committed a save just before it died, and not have reported that.
+        let has_unfinished_fit = status.live_fits > 0;
+        let has_no_training = training.is_best && !status.has_saves();
+        !has_unfinished_fit && (has_no_training || (has_succeeded && !was_ended))
     }
 
-    /// Removes the saves of a plain job that has completed. Its exit record must be on disk, or a crash would make it
+    /// Removes the saves of a plain job that no longer needs them. Its exit record must be on disk, or a crash would make it
     /// start again without them. Returns the thread that does the work, which may continue after [`REMOVAL_WAIT`].
     pub(in crate::shim) fn remove_training_state(&self) -> Option<JoinHandle<()>> {
         let Phase::Ended(record) = &self.phase else { return None };

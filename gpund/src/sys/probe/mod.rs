@@ -127,6 +127,7 @@ pub fn inventory(stated: &StatedResources) -> Result<Inventory, StatedError> {
         has_depot: false,
         seals: false,
         saves_trainings: true,
+        resumes_trainings: true,
         saves_max: None,
         apart: false,
         terms: None,

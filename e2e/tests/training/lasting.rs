@@ -1,0 +1,102 @@
+//! Tests that a training reaches its end: past its time limit, after a crash, and in a later job.
+
+use std::fs;
+
+use gpun_e2e::{Cluster, User, small_image};
+
+use super::{ALICE, TOML, TRAINING_ONLY, TrainingJob, drain};
+
+/// The cluster forgets an ordinary job at once, and gives batch jobs `best`.
+fn start_cluster() -> Cluster {
+    let toml = format!("{TOML}min_job_age_s = 2\n[[partition]]\nname = \"main\"\ncheckpoint = \"best\"\n");
+    Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], &toml.replace("kill_wait_s = 2", "kill_wait_s = 60"))
+}
+
+/// Submits the same fit in `job`'s folder again, with these options.
+fn submit_again<'a>(job: &TrainingJob<'a>, options: &[&str]) -> TrainingJob<'a> {
+    TrainingJob::submit(job.cluster, &job.folder, job.name, options, &format!("sh fit.sh {}", job.name))
+}
+
+/// Waits until the cluster has forgotten a job that has ended after all earlier ones.
+fn wait_for_purge(cluster: &Cluster) {
+    let id = cluster.sbatch(ALICE, &["-o", "/dev/null", "--wrap", "true"]).to_string();
+    cluster.wait("it is forgotten", || (cluster.run(ALICE, "scontrol", &["show", "job", &id]).code != 0).then_some(()));
+}
+
+#[test]
+fn a_crashed_training_is_kept_whatever_its_script_returns_and_a_later_job_finishes_it() {
+    let cluster = start_cluster();
+    let line = "sh fit.sh crash & echo $! > crash.pid; while [ ! -e crash.now ]; do sleep 0.1; done; kill -9 $!; wait";
+    let first = TrainingJob::submit(&cluster, cluster.work(), "crash", &[TRAINING_ONLY], line);
+    first.wait_for_steps();
+    let saved = first.save();
+    first.create("now");
+    assert_eq!(cluster.wait_over(first.id), "COMPLETED");
+    let id = first.id;
+    assert!(first.read("out").contains(&format!("`scontrol requeue {id}`")), "{}", first.read("out"));
+    wait_for_purge(&cluster);
+    assert!(first.why().contains(&format!("`sbatch --resume={id} ...`")), "{}", first.why());
+
+    // A run that ends before its training begins removes nothing either.
+    let resume = format!("--resume={id}");
+    let broken = cluster.sbatch(ALICE, &[&resume, "-o", "/dev/null", "--wrap", "echo finished"]);
+    cluster.wait_state(broken, "COMPLETED");
+    let refused = cluster.run(User::Guest(61002), "sbatch", &[&resume, "--wrap", "true"]);
+    assert!(refused.err.contains(&format!("you have no job {id} to resume")), "{}", refused.err);
+
+    wait_for_purge(&cluster);
+    let log = first.read("log").replace("after\n", "");
+    fs::write(first.file("log"), log).unwrap();
+    let last = submit_again(&first, &[&resume]);
+    assert_eq!(last.wait_for_restart(1), saved);
+    last.finish();
+    assert!(!first.state_folder().exists());
+    assert!(!last.read("out").contains("can be continued"), "{}", last.read("out"));
+}
+
+#[test]
+fn a_sealed_training_passes_its_limit_by_itself_and_then_in_another_job() {
+    let cluster = start_cluster();
+    cluster.sh(ALICE, "mkdir p");
+    let image = format!("--container-image={}", small_image(&cluster));
+    let sealed = ["--workspace=sync", image.as_str()];
+    let options = [&sealed[..], &["--checkpoint=best,total=1h", "-t", "10"]].concat();
+    let first = TrainingJob::submit(&cluster, &cluster.work().join("p"), "long", &options, "sh fit.sh long");
+    let id = first.id;
+    first.wait_for_why("is asked to save");
+    first.wait("its first line", || first.read("out").contains("its files come home every 5 min").then_some(()));
+
+    cluster.sh(ALICE, &format!("scontrol update jobid={id} timelimit=0:3"));
+    first.wait("it is saved at two limits", || (cluster.shown(id, "Restarts").parse::<u32>().unwrap() >= 2).then_some(()));
+    cluster.sh(User::Root, &format!("scontrol update jobid={id} timelimit=10"));
+    first.wait_for_why("is asked to save");
+    assert!(first.why().contains("it reached its time limit"), "{}", first.why());
+    drain(&cluster, &first.node(), "--now");
+    first.wait_for_why("is asked to save");
+    cluster.sh(ALICE, &format!("scancel {id}"));
+    assert_eq!(cluster.wait_over(id), "CANCELLED");
+    first.assert_no_step_lost_or_repeated();
+    assert!(first.read("out").contains(&format!("`sbatch --resume={id} ...`")), "{}", first.read("out"));
+
+    let runs = first.starts().len();
+    let resume = format!("--resume={id}");
+    first.create("stop");
+    let second = submit_again(&first, &[&sealed[..], &[resume.as_str()]].concat());
+    second.assert_completes();
+    assert!(second.starts()[runs] >= second.starts()[runs - 1].max(1), "{:?}", second.starts());
+    let listed = cluster.sh(ALICE, "gpun workspace list");
+    assert!(!listed.contains(".gpun-training"), "{listed}");
+}
+
+#[test]
+fn a_job_that_trains_nothing_notices_nothing_of_its_partitions_best() {
+    let cluster = start_cluster();
+    let script = "python3 -c 'import random; print(1)'; exit 3";
+    let plain = cluster.sbatch(ALICE, &["-o", "plain.out", "--wrap", script]);
+    let asking = cluster.sbatch(ALICE, &["--checkpoint=best", "-N", "2", "-o", "asking.out", "--wrap", "true"]);
+    cluster.wait("both end", || cluster.sh(ALICE, &format!("sacct -nX -o State -j {plain},{asking}")).split_whitespace().eq(["FAILED", "COMPLETED"]).then_some(()));
+    assert_eq!(cluster.read("plain.out"), "1\n");
+    assert!(!cluster.work().join(".gpun-training").exists());
+    let line = format!("gpun: job {asking}: if it has to move, it starts again, because it has several nodes; a training");
+    assert!(cluster.read("asking.out").starts_with(&line), "{}", cluster.read("asking.out"));
+}
