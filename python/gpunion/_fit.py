@@ -10,11 +10,11 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _identity, _job, _program, _ranks, _store
+from . import _continuation, _identity, _job, _program, _ranks, _store
 from ._door import Door, Request
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
@@ -45,11 +45,14 @@ def decline(kind: str, reason: str) -> None:
         Door(kind, rank, size).report(state="declined", reason=reason)
 
 
-def begin(kind: str, describe: Callable[[], Mapping[str, object]], own_step: int = 0) -> Fit | None:
+def begin(
+    kind: str, describe: Callable[[], Mapping[str, object]], own_step: int = 0, epochs: range | None = None
+) -> Fit | None:
     """Begins a fit on all ranks. Returns `None` on all of them if it cannot be saved, or outside a job.
 
     `describe` returns what tells this fit from others, by names that complete "the saved training differs in".
     `own_step` is where the training starts if the package loads nothing: the step of the program's own checkpoint.
+    `epochs` is the range of a plain loop.
     """
     if not _job.active():
         return None
@@ -59,7 +62,11 @@ def begin(kind: str, describe: Callable[[], Mapping[str, object]], own_step: int
     ranks = Ranks()
     try:
         ranks = _ranks.join()
-        fit = Fit(ranks, _identity.agree(kind, describe, ranks), own_step)
+        identity = _identity.agree(kind, describe, ranks)
+        first_epochs = None
+        if epochs is not None:
+            identity, first_epochs = _continuation.agree(identity, epochs, ranks)
+        fit = Fit(ranks, identity, own_step, first_epochs)
     except Exception as error:  # noqa: BLE001
         ranks.leave()
         decline(kind, explain(error))
@@ -85,7 +92,7 @@ def _warn_of_settings() -> None:
 class Fit:
     """All ranks call the same methods in the same order. Only `close` and `abandon` may be called by one alone."""
 
-    def __init__(self, ranks: Ranks, identity: _identity.Identity, own_step: int) -> None:
+    def __init__(self, ranks: Ranks, identity: _identity.Identity, own_step: int, epochs: list[int] | None) -> None:
         self.rank = ranks.rank
         self.size = ranks.size
         self.live = True
@@ -94,6 +101,9 @@ class Fit:
         self._ranks = ranks
         self._identity = identity
         self._own_step = own_step
+        self._epochs = epochs
+        # What the report says while nothing has failed: that the fit has resumed without something.
+        self._lack: str | None = None
         self._store = Store(identity.name)
         self._door = Door(identity.name, ranks.rank, ranks.size)
         self._newest_number = 0
@@ -142,16 +152,21 @@ class Fit:
             self.start_over(f"cannot load its checkpoint: {failures[0]}")
         return not failures
 
-    def resumed(self) -> None:
-        """Tells the user and the node that `checkpoint` has been loaded."""
+    def resumed(self, missing: Sequence[str] = (), remedy: str = "") -> None:
+        """Tells the user and the node that `checkpoint` has been loaded, and names what is not back."""
         if self.checkpoint is None or not self.live:
             return
         step = self.checkpoint.step
+        self._lack = f"without {', '.join(missing)}" if missing else None
+        ending = f" {self._lack}; {remedy}" if missing else ""
         if self.checkpoint.finished:
-            self._say(f"training had finished at step {step}; its result is loaded")
+            self._say(f"training had finished at step {step}; its result is loaded{ending}")
         else:
-            self._say(f"training resumes at step {step}")
-        self._door.report(resumed_step=step)
+            self._say(f"training resumes at step {step}{ending}")
+        if step == 0:
+            # Beside step 0, a reason says why nothing was loaded.
+            self._lack = None
+        self._door.report(resumed_step=step, reason=self._lack)
 
     def start_over(self, reason: str) -> None:
         """Forgets `checkpoint`, and says why the training starts without it."""
@@ -188,7 +203,7 @@ class Fit:
 
     def close(self) -> None:
         """Ends the fit without saving, as after an exception. It does not wait, and may be called again."""
-        self._end(state="done", request=None, reason=None)
+        self._end(state="done", request=None, reason=self._lack)
 
     def abandon(self, reason: str) -> None:
         """Stops saving this fit. It does not wait; the other ranks stop at one of their next boundaries."""
@@ -320,6 +335,7 @@ class Fit:
                 "attempt": _job.variable("SLURM_RESTART_COUNT"),
                 "step": step,
                 "finished": finished,
+                "epochs": self._epochs,
                 "files": files,
             }
             self._ranks.first(lambda: self._store.commit(number, manifest))
@@ -371,7 +387,7 @@ class Fit:
                 # A rank casts this second ballot only when it has the result of the first.
                 self._vote(Ballot(leave=1))
         finally:
-            self._door.report(state="saved", request=request.number, reason=None)
+            self._door.report(state="saved", request=request.number, reason=self._lack)
 
     def _answer_lost_save(self, error: RanksError) -> None:
         """A node whose grace has ended kills its ranks also during a save. The others must not return then."""

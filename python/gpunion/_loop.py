@@ -3,6 +3,7 @@
 A save happens inside an epoch, before a batch. A later attempt runs the top of that epoch again, so the objects are
 loaded twice: before the epoch, for the code at its top, and again when the loop over the batches begins. Only then is
 the data known. If it is not the data of the save, the objects get their first state back and the epochs start over.
+The loop's own variables are loaded with the objects.
 """
 
 from __future__ import annotations
@@ -12,17 +13,23 @@ import io
 import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
-from . import _digest, _files, _fit, _generators, _place
+from . import _continuation, _counters, _digest, _files, _fit, _generators, _place
 from ._fit import Fit
-from ._messages import TrainingError, explain, guard
+from ._messages import TrainingError, explain, guard, say_once
 from ._objects import Objects
 from ._optimizers import OptimizerWatch
 from ._place import Place
+from ._variables import Saved, Variables
 
 _KIND = "loop"
 _END = object()
+_ALL_VARIABLES = "the loop's variables"
+_REMEDY = (
+    "the result may differ from that of an undisturbed run, unless you pass such values to gpunion.resume, in a dict"
+    " or as objects with state_dict() and load_state_dict()"
+)
 
 
 class _Pass(NamedTuple):
@@ -39,29 +46,30 @@ class _Pass(NamedTuple):
 class Loop:
     @staticmethod
     def begin(values: Sequence[object], epochs: range, only_loader: object) -> Loop | None:
-        generators = [value for value in values if _generators.is_generator(value)]
         made: list[Objects] = []
 
         def describe() -> dict[str, object]:
             made.append(Objects([value for value in values if not _generators.is_generator(value)]))
             return {
-                "the objects of gpunion.resume": made[0].describe(),
-                "the epochs": epochs,
+                _continuation.OBJECTS: made[0].describe(),
+                _continuation.EPOCHS: epochs,
                 "the data": None if only_loader is None else _describe_data(only_loader),
             }
 
-        fit = _fit.begin(_KIND, describe)
+        fit = _fit.begin(_KIND, describe, epochs=epochs)
         if fit is None:
             return None
-        return Loop(fit, made[0], generators, epochs, OptimizerWatch(values) if fit.rank == 0 else None)
+        return Loop(fit, values, made[0], epochs)
 
-    def __init__(
-        self, fit: Fit, objects: Objects, generators: list[Any], epochs: range, watch: OptimizerWatch | None
-    ) -> None:
+    def __init__(self, fit: Fit, values: Sequence[object], objects: Objects, epochs: range) -> None:
         self._fit = fit
-        self._watch = watch
+        self._watch = OptimizerWatch(values) if fit.rank == 0 else None
         self._objects = objects
-        self._generators = generators
+        self._generators = [value for value in values if _generators.is_generator(value)]
+        self._variables: Variables | None = None
+        with guard("follow the loop's variables"):
+            self._variables = Variables(values, will_load=fit.checkpoint is not None)
+            self._generators += self._variables.generators
         self._epochs = epochs
         self._index = 0
         self._step = 0
@@ -75,6 +83,9 @@ class Loop:
         # The saved state of loaders that this attempt has not seen yet, by the number of their pass.
         self._saved_loaders: dict[int, dict[str, Any]] = {}
         self._snapshot: tuple[list[io.BytesIO], dict[str, Any]] | None = None
+        self._first_variables = Saved()
+        # The names of what is not as it was at the save.
+        self._missing: list[str] = []
         self._first_loaders: list[tuple[Any, dict[str, Any]]] = []
         self._starts_over = False
 
@@ -88,6 +99,8 @@ class Loop:
             with guard("note the state of the random number generators"):
                 self._top = _generators.capture(self._generators)
             self._passes = 0
+            # An epoch that is one step must not pay for a look at the variables.
+            self._follow(lambda variables: variables.begin_epoch(may_have_batches=not self._has_only_steps()))
             step_before = self._step
             yield self._epochs[self._index]
             if self._saved is not None:
@@ -115,6 +128,7 @@ class Loop:
             return
         current = self._begin_pass(number, loader, accumulate)
         self._is_in_pass = True
+        self._follow(Variables.begin_pass)
         try:
             if self._saved is None:
                 current.place.begin_epoch()
@@ -128,9 +142,10 @@ class Loop:
             yield from self._iterate(current, iterator)
         finally:
             self._is_in_pass = False
+            self._follow(Variables.end_pass)
 
     def finish(self) -> None:
-        self._fit.finish(self._step, functools.partial(self._write, None))
+        self._fit.finish(self._step, functools.partial(self._write, None, finished=True))
 
     def abandon(self, reason: str) -> None:
         self._fit.abandon(reason)
@@ -139,6 +154,18 @@ class Loop:
         self._fit.close()
         if self._watch is not None:
             self._watch.close()
+
+    def _has_only_steps(self) -> bool:
+        return self._step > 0 and not self._places and self._saved is None
+
+    def _follow(self, action: Callable[[Variables], object]) -> None:
+        """After a failure here the training is saved without its variables."""
+        if self._variables is not None:
+            try:
+                action(self._variables)
+            except Exception as error:  # noqa: BLE001
+                self._variables = None
+                say_once(f"cannot follow the loop's variables: {explain(error)}")
 
     def _begin_pass(self, number: int, loader: Any, accumulate: int) -> _Pass:
         length = _digest.length(loader)
@@ -189,10 +216,11 @@ class Loop:
                     self._fit.boundary(self._step, write, may_be_uneven=True)
                 self._step += 1
             yield batch
+            self._follow(Variables.end_step)
             if self._watch is not None:
                 self._watch.note_batch()
 
-    def _write(self, current: _Pass | None, folder: Path) -> None:
+    def _write(self, current: _Pass | None, folder: Path, *, finished: bool = False) -> None:
         now = _generators.capture(self._generators)
         try:
             # An epoch may end with gradients that belong to the next one's first step.
@@ -200,6 +228,11 @@ class Loop:
             _generators.restore(now, self._generators)
             others = {number: _capture_loader(place.loader) for number, place in self._places.items()}
             saved = {"index": self._index, "top": now, "pass": None, "loaders": {**self._saved_loaders, **others}}
+            saved["epochs left"] = len(self._epochs) - self._index
+            self._follow(lambda variables: saved.update(variables=self._capture(variables, finished)))
+            if not finished:
+                with guard("read the count of enumerate"):
+                    saved["counters"] = _counters.capture()
             if current is not None:
                 saved["top"] = self._top
                 saved["pass"] = current.number
@@ -210,6 +243,36 @@ class Loop:
         finally:
             _generators.restore(now, self._generators)
 
+    def _capture(self, variables: Variables, finished: bool) -> Saved:
+        saved = variables.capture([place.loader for place in self._places.values()], finished=finished)
+        if saved.at_risk() and not finished and self._fit.rank == 0:
+            say_once(f"the loop changes {', '.join(saved.at_risk())}, which cannot be saved; {_REMEDY}")
+        return saved
+
+    def _restore_variables(self, saved: dict[str, Any], *, at_top: bool = False) -> list[str]:
+        """Returns the names of those that are not back. A save of an older version holds none."""
+        missing = [[_ALL_VARIABLES]]
+        if "variables" in saved:
+            self._follow(lambda variables: missing.append(variables.restore(saved["variables"], at_top=at_top)))
+        return missing[-1]
+
+    def _advance_counters(self, count: int) -> None:
+        with guard("advance enumerate"):
+            self._missing += _counters.advance(count)
+
+    def _report_resumption(self, saved: dict[str, Any]) -> None:
+        self._missing += self._restore_variables(saved)
+        if "counters" in saved:
+            with guard("advance enumerate"):
+                self._missing += _counters.restore(saved["counters"])
+        self._end_loading()
+        self._fit.resumed(sorted(set(self._missing).union(*self._fit.gather(self._missing))), _REMEDY)
+
+    def _end_loading(self) -> None:
+        self._snapshot = None
+        self._first_variables = Saved()
+        self._follow(Variables.end_loading)
+
     def _load(self) -> None:
         checkpoint = self._fit.checkpoint
         if checkpoint is None:
@@ -219,21 +282,34 @@ class Loop:
         def prepare() -> None:
             self._snapshot = (self._objects.snapshot(), _generators.capture(self._generators))
             saved.update(_files.read(self._fit.own_file(checkpoint.folder, _KIND)))
+            self._follow(take_snapshot)
+
+        def take_snapshot(variables: Variables) -> None:
+            self._first_variables = variables.snapshot(saved.get("variables", Saved()))
 
         def load() -> None:
             self._objects.read(checkpoint.folder, saved["files"])
             _generators.restore(saved["top"], self._generators)
 
-        if not (self._fit.try_load(prepare) and self._fit.try_load(load)):
+        if not self._fit.try_load(prepare):
+            self._roll_back()
+            return
+        index = len(self._epochs) - saved["epochs left"] if "epochs left" in saved else saved["index"]
+        if index < 0 and not checkpoint.finished:
+            self._fit.start_over(f"the program's own checkpoint is newer than the one of step {checkpoint.step}")
+            self._end_loading()
+            return
+        if not self._fit.try_load(load):
             self._roll_back()
             return
         self._step = checkpoint.step
-        self._index = len(self._epochs) if checkpoint.finished else saved["index"]
+        self._index = len(self._epochs) if checkpoint.finished else index
         self._saved_loaders = saved["loaders"]
+        self._advance_counters(0 if checkpoint.finished else index)
         if saved["pass"] is None:
-            self._snapshot = None
-            self._fit.resumed()
+            self._report_resumption(saved)
         else:
+            self._restore_variables(saved, at_top=True)
             self._saved = saved
 
     def _return_to_place(self, current: _Pass) -> Iterator[Any]:
@@ -247,6 +323,7 @@ class Loop:
 
         def load() -> None:
             self._objects.read(checkpoint.folder, saved["files"])
+            self._restore_variables(saved)
             data = [*_describe_data(loader), current.accumulate]
             if any(then is not None and then != now for then, now in zip(saved["data"], data)):
                 raise TrainingError("it was saved with other data")
@@ -258,8 +335,8 @@ class Loop:
         if not (self._fit.try_load(load) and self._fit.try_load(replay)):
             self._starts_over = True
             return iter(())
-        self._snapshot = None
-        self._fit.resumed()
+        # The variables are restored once more, because reading the data again may have changed them.
+        self._report_resumption(saved)
         return iterators[0]
 
     def _roll_back(self) -> None:
@@ -268,11 +345,15 @@ class Loop:
             try:
                 self._objects.roll_back(objects)
                 _generators.restore(generators, self._generators)
+                self._follow(lambda variables: variables.restore(self._first_variables))
                 for loader, first in self._first_loaders:
                     _restore_loader(loader, first)
             except Exception as error:  # noqa: BLE001
                 self.abandon(f"its objects may hold a part of the checkpoint, which cannot be undone: {explain(error)}")
-        self._snapshot = None
+        self._end_loading()
+        # An `enumerate` around the epochs has counted the one that is undone.
+        self._advance_counters(-self._index - 1 if self._starts_over else 0)
+        self._missing = []
         self._saved = None
         self._saved_loaders = {}
         self._starts_over = False

@@ -23,14 +23,14 @@ class Numbers:
 
     def __init__(self, owner: object) -> None:
         self._owner = owner
-        self._first = {key: _copied(value) for key, value in self._attributes()}
+        self._first = {key: copied(value) for key, value in self._attributes()}
 
     def changed(self) -> dict[tuple[str, str], Any]:
         """Returns copies of the attributes that are new or different. Their tensors are on the CPU."""
         return {
-            key: _copied(value)
+            key: copied(value)
             for key, value in self._attributes()
-            if key not in self._first or not _equal(_copied(value), self._first[key])
+            if key not in self._first or not _equal(copied(value), self._first[key])
         }
 
     def reset(self) -> None:
@@ -46,7 +46,7 @@ class Numbers:
         for (path, name), saved in changed.items():
             if path not in holders:
                 continue
-            value = _placed(saved)
+            value = placed(saved)
             present = vars(holders[path]).get(name)
             # The program may hold another reference to a list or a dict.
             if isinstance(present, list) and isinstance(value, list):
@@ -100,19 +100,19 @@ def _is_numeric(value: Any, depth: int) -> bool:
     return False
 
 
-def _copied(value: Any) -> Any:
+def copied(value: Any) -> Any:
     if type(value) in (list, tuple):
-        return type(value)(_copied(item) for item in value)
+        return type(value)(copied(item) for item in value)
     if type(value) is dict:
-        return {key: _copied(item) for key, item in value.items()}
+        return {key: copied(item) for key, item in value.items()}
     return _SavedTensor(value) if _is_tensor(value) else copy.copy(value)
 
 
-def _placed(value: Any) -> Any:
+def placed(value: Any) -> Any:
     if type(value) in (list, tuple):
-        return type(value)(_placed(item) for item in value)
+        return type(value)(placed(item) for item in value)
     if type(value) is dict:
-        return {key: _placed(item) for key, item in value.items()}
+        return {key: placed(item) for key, item in value.items()}
     if isinstance(value, _SavedTensor):
         index = None if value.gpu is None else _gpus.index_for(value.gpu)
         return value.tensor.to("cpu" if index is None else f"cuda:{index}", copy=True)

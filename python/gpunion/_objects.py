@@ -164,7 +164,9 @@ def _capture_item(item: Any) -> Any:
 
 
 def _restore(target: Any, state: Any) -> None:
-    if _has_state(target):
+    if is_torch(target, "Optimizer"):
+        _restore_optimizer(target, state)
+    elif _has_state(target):
         if state or not _is_scaler(target):
             target.load_state_dict(state)
     elif _generators.is_generator(target):
@@ -182,6 +184,15 @@ def _restore(target: Any, state: Any) -> None:
         values = [_restored_item(target, index, item) for index, item in enumerate(state)]
         if isinstance(target, list):
             target[:] = values
+
+
+def _restore_optimizer(optimizer: Any, state: Any) -> None:
+    """Loading makes new groups, but the program may set the learning rate through a variable that has an old one."""
+    groups = list(optimizer.param_groups)
+    optimizer.load_state_dict(state)
+    for group, loaded in zip(groups, optimizer.param_groups):
+        group.update(loaded)
+    optimizer.param_groups[: len(groups)] = groups
 
 
 def _restored_item(container: Any, key: Any, item: Any) -> Any:

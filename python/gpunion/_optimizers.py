@@ -28,7 +28,7 @@ class OptimizerWatch:
         register = getattr(sys.modules.get("torch.optim.optimizer"), "register_optimizer_step_post_hook", None)
         if register is not None:
             with guard("watch the optimizer"):
-                self._saved = list(_saved_optimizers(objects, _WRAPPERS_MAX))
+                self._saved = list(saved_optimizers(objects))
                 self._hook = register(self._note_step)
 
     def begin_pass(self, accumulate: int) -> None:
@@ -65,7 +65,7 @@ class OptimizerWatch:
 
     def _note_unknown(self, optimizer: Any) -> None:
         # The program may have put a new optimiser into a dict that it passed to `resume`.
-        self._saved = list(_saved_optimizers(self._objects, _WRAPPERS_MAX))
+        self._saved = list(saved_optimizers(self._objects))
         if optimizer not in self._saved:
             self._others.add(id(optimizer))
             say_once(
@@ -74,7 +74,7 @@ class OptimizerWatch:
             )
 
 
-def _saved_optimizers(value: object, depth: int) -> Iterator[Any]:
+def saved_optimizers(value: object, depth: int = _WRAPPERS_MAX) -> Iterator[Any]:
     """Yields the optimisers among the objects, and those inside wrappers such as Accelerate's."""
     for each in flattened(value):
         if is_torch(each, "Optimizer"):
@@ -82,7 +82,7 @@ def _saved_optimizers(value: object, depth: int) -> Iterator[Any]:
         # A scheduler or a module may refer to an optimiser, but its state does not include that.
         is_wrapper = hasattr(each, "state_dict") and not hasattr(each, "last_epoch") and not is_torch(each, "Module")
         if is_wrapper and depth > 0:
-            yield from _saved_optimizers(getattr(each, "__dict__", {}), depth - 1)
+            yield from saved_optimizers(getattr(each, "__dict__", {}), depth - 1)
 
 
 def _has_usable_gradients(optimizers: list[Any]) -> bool:
