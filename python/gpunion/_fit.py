@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _continuation, _identity, _job, _program, _ranks, _store
+from . import _continuation, _hooks, _identity, _job, _program, _ranks, _store, _unattached
 from ._door import Door, Request
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
@@ -34,10 +34,15 @@ Writer = Callable[[Path], None]
 _live: list[Fit] = []
 
 
+def is_running() -> bool:
+    return bool(_live)
+
+
 def decline(kind: str, reason: str) -> None:
     """Tells the user and the node that a training is not saved. This needs no other rank."""
     if not _job.active():
         return
+    _unattached.settle()
     rank, size = _ranks.world()
     if rank == 0:
         say_once(f"this training is not saved: {reason}")
@@ -123,6 +128,7 @@ class Fit:
             self._report_fresh_start(reason)
             if not reason and self.rank == 0:
                 self._say_if_nothing_is_saved()
+                self._announce()
         else:
             if reason:
                 self._say(f"a newer checkpoint cannot be used: {reason}")
@@ -208,6 +214,7 @@ class Fit:
     def abandon(self, reason: str) -> None:
         """Stops saving this fit. It does not wait; the other ranks stop at one of their next boundaries."""
         if self.live:
+            _unattached.settle()
             say(f"this training is no longer saved: {reason}")
             self._end(state="declined", request=None, reason=reason)
 
@@ -243,6 +250,13 @@ class Fit:
         if all(manifest["parts"].get("the job") != job for manifest in self._store.other_manifests()):
             folder = self._store.folder.parent
             say(f"training starts at step {self._own_step}: the job has started again, but has no save in {folder}")
+
+    def _announce(self) -> None:
+        """The user of `--checkpoint=best` has not chosen this protection, and so may not know of it."""
+        if _job.variable(_hooks.BEST_VARIABLE):
+            with guard("note the training's first start"):
+                if _job.is_first_in_job("announced"):
+                    say("this training is saved from here on, and resumes on any machine")
 
     def _choose_checkpoint(self) -> str:
         """Sets `checkpoint`. Returns why the newest one is not used, or an empty string."""

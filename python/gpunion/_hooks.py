@@ -18,6 +18,7 @@ ATTACHMENTS = {
     "random": "_seeding",
     "numpy.random": "_seeding",
     "torch": "_seeding",
+    "torch.optim.optimizer": "_unattached",
     "transformers.trainer": "_trainer",
     "lightning.pytorch.trainer.trainer": "_lightning",
     "pytorch_lightning.trainer.trainer": "_lightning",
@@ -25,6 +26,12 @@ ATTACHMENTS = {
 
 # The environment before the program and its libraries changed it. It is empty until `install` has run in a job.
 first_environment: "dict[str, str]" = {}
+
+# The node sets this in a job with `--checkpoint=best`, which may train nothing.
+BEST_VARIABLE = "GPUN_TRAINING_BEST"
+
+# The modules whose seeding has been put off, each with the state that its generator had when it was imported.
+unseeded: "dict[str, object]" = {}
 
 
 def install() -> None:
@@ -38,8 +45,20 @@ def install() -> None:
         _attach(module)
 
 
+def generator_state(module: "ModuleType") -> object:
+    """Returns the state of `random` or `numpy.random` in a form that `==` can compare."""
+    if module.__name__ == "random":
+        return module.getstate()
+    state = module.get_state()
+    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else repr(state)
+
+
 def _attach(module: "ModuleType") -> None:
     try:
+        # Seeding writes to the state folder, which a program without PyTorch should not find in its own.
+        if first_environment.get(BEST_VARIABLE) and "torch" not in sys.modules and "random" in module.__name__:
+            unseeded[module.__name__] = generator_state(module)
+            return
         name = f"gpunion.{ATTACHMENTS[module.__name__]}"
         __import__(name)
         sys.modules[name].attach(module)

@@ -85,6 +85,20 @@ def settle(name: str, proposal: str) -> str:
     return os.listdir(folder)[0]
 
 
+def is_first_in_attempt(name: str) -> bool:
+    """Returns true to only one of this attempt's processes that ask for `name`."""
+    own = os.urandom(8).hex()
+    return settle(name, own) == own
+
+
+def is_first_in_job(name: str) -> bool:
+    try:
+        os.mkdir(_attempts_file(name))
+    except FileExistsError:
+        return False
+    return True
+
+
 def script() -> str:
     """Returns the lines of the job's script that are no comments, or an empty string."""
     path = os.path.join(os.path.dirname(variable("GPUN_TRAINING_DOOR")), "script")

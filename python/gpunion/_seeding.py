@@ -1,7 +1,8 @@
 """Seeds `random`, `numpy.random` and `torch` when they are imported, alike in every attempt of the job.
 
 Without this, an unseeded program would split its data differently after a restart. A seed that the program sets comes
-later and wins.
+later and wins. With `--checkpoint=best`, seeding waits for the import of `torch`, and leaves out a generator that has
+been seeded or used by then.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 import sys
 from types import ModuleType
 
-from . import _job, _program
+from . import _hooks, _job, _program
 
 # Children of `multiprocessing` start in no fixed order, so they derive their seeds from their parent's.
 _PARENT_VARIABLE = "GPUN_TRAINING_PARENT"
@@ -20,12 +21,10 @@ _LAUNCH_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
 _process_key = ""
 # The process that `_process_key` belongs to. Forked children that import a library must not all get the same seed.
 _keyed_pid = 0
-# The state of `random` in a child of `multiprocessing` that imported it before the child had its name.
-_unseeded_random: object = None
 
 
 def attach(module: ModuleType) -> None:
-    global _process_key, _keyed_pid, _unseeded_random
+    global _process_key, _keyed_pid
     if not _job.active():
         return
     try:
@@ -35,14 +34,16 @@ def attach(module: ModuleType) -> None:
         # The state folder cannot be written. A fit says so when it begins, and other programs need no message.
         return
     if not _process_key:
+        # A child of `multiprocessing` imports `random` before it has its name.
         if module.__name__ == "random":
-            _unseeded_random = module.getstate()
+            _hooks.unseeded["random"] = _hooks.generator_state(module)
         return
     _keyed_pid = os.getpid()
     os.environ[_PARENT_VARIABLE] = _process_key
-    if _unseeded_random is not None and sys.modules["random"].getstate() == _unseeded_random:
-        _seed(sys.modules["random"])
-    _unseeded_random = None
+    while _hooks.unseeded:
+        name, first_state = _hooks.unseeded.popitem()
+        if _hooks.generator_state(sys.modules[name]) == first_state:
+            _seed(sys.modules[name])
     _seed(module)
 
 

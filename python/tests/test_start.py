@@ -99,3 +99,71 @@ def test_the_pth_file_attaches_an_installed_copy(node, python):
     first = python("-I", "-c", code)
     node.attempts += 1
     assert python("-I", "-c", code) == first
+
+
+FAKE_TORCH = {
+    "__init__.py": "def manual_seed(seed): pass\ndef initial_seed(): return 0\nfrom .optim import optimizer",
+    "optim/__init__.py": "",
+    "optim/optimizer.py": """
+import collections, types
+hooks = collections.OrderedDict()
+def register_optimizer_step_pre_hook(hook):
+    number = len(hooks)
+    hooks[number] = hook
+    return types.SimpleNamespace(id=number, hooks_dict_ref=lambda: hooks, remove=lambda: hooks.pop(number))
+def step():
+    for hook in hooks.values():
+        hook(None, (), {})
+""",
+}
+
+
+@pytest.fixture
+def torch(node, python):
+    (node.folder / "own/torch/optim").mkdir(parents=True)
+    for name, text in FAKE_TORCH.items():
+        (node.folder / "own/torch" / name).write_text(text)
+
+
+def test_with_best_a_program_without_torch_leaves_no_trace(node, python):
+    node.environment = {"GPUN_TRAINING_BEST": "1"}
+    code = "import random, sys; print(*sorted(name for name in sys.modules if 'gpunion' in name))"
+    assert python("-c", code).split() == ["gpunion", "gpunion._hooks"]
+    assert not node.state.exists()
+
+
+@pytest.mark.parametrize("imports", ["import random, torch", "import torch, random"])
+def test_with_best_the_import_of_torch_seeds(node, python, torch, imports):
+    node.environment = {"GPUN_TRAINING_BEST": "1"}
+    first = [python("-c", f"{imports}; {DRAW}") for _ in range(2)]
+    node.attempts += 1
+    assert python("-c", f"{imports}; {DRAW}") == first[0] != first[1]
+    assert python("-c", f"import random; random.seed(1); import torch; {DRAW}") == "0.13436424411240122\n"
+
+
+@pytest.mark.parametrize(("best", "lines"), [("1", [1, 0, 0]), ("", [0, 0, 0])])
+def test_with_best_the_first_fit_of_the_job_says_that_it_is_saved(node, python, best, lines):
+    node.environment = {"GPUN_TRAINING_BEST": best}
+    counts = []
+    for node.attempts, epochs in [(0, 1), (0, 2), (1, 3)]:
+        counts.append(python("-c", f"import gpunion; list(gpunion.resume().range({epochs}))").count("from here on"))
+    assert counts == lines
+
+
+def test_an_optimizer_without_a_training_is_named_once_in_an_attempt_and_then_costs_nothing(node, python, torch):
+    code = "from torch import optimizer; optimizer.step(); optimizer.step(); print(len(optimizer.hooks))"
+    assert python("-c", code).startswith("0\ngpunion: this training is not attached")
+    assert python("-c", code) == "0\n"
+    node.attempts += 1
+    assert python("-c", code).count("not attached") == 1
+
+
+def test_a_later_hook_of_the_program_still_runs(python, torch):
+    code = "from torch import optimizer as o; o.register_optimizer_step_pre_hook(print); o.step(); o.step()"
+    output = python("-c", code)
+    assert (output.count("None"), output.count("gpunion:")) == (2, 1)
+
+
+def test_a_training_that_has_declined_is_not_called_unattached(python, torch):
+    python("-c", "import gpunion; list(gpunion.resume(3).range(1))")
+    assert python("-c", "from torch import optimizer; optimizer.step()") == ""

@@ -1,0 +1,56 @@
+"""Says, once in a job's attempt, that a PyTorch optimiser steps outside any training that the package follows."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import Any
+
+from . import _job
+from ._messages import guard, say
+
+_LINE = (
+    "this training is not attached, so only a checkpoint of memory can keep it, and it cannot go past the time limit;"
+    " to attach it, import gpunion and use run = gpunion.resume(model, optimizer), run.range(epochs) and"
+    " run.batches(loader)"
+)
+_TOPIC = "unattached"
+
+_hook: Any = None
+# Whether the line has been said, or is not to be said.
+_is_settled = False
+
+
+def attach(module: ModuleType) -> None:
+    global _hook
+    # PyTorch has this hook since version 2.0.
+    register = getattr(module, "register_optimizer_step_pre_hook", None)
+    if register is not None and _job.active():
+        _hook = register(_note_step)
+
+
+def settle() -> bool:
+    """Keeps all processes of this attempt from saying the line. Returns whether this process is the first to do so."""
+    global _is_settled
+    if _is_settled:
+        return False
+    _is_settled = True
+    try:
+        return _job.is_first_in_attempt(_TOPIC)
+    except OSError:
+        return _job.variable("RANK") in ("", "0")
+
+
+def _note_step(*_: object) -> None:
+    # A compiled step would be compiled with this function in it.
+    if getattr(sys.modules.get("torch.compiler"), "is_compiling", bool)():
+        return
+    fits = sys.modules.get(f"{__package__}._fit")
+    if not _is_settled and fits is not None and fits.is_running():
+        return
+    with guard("watch the optimizer"):
+        if settle():
+            say(_LINE)
+        # PyTorch is iterating over its hooks, and only the removal of the last one does not make that fail.
+        if next(reversed(_hook.hooks_dict_ref()), None) == _hook.id:
+            _hook.remove()
