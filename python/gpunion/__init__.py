@@ -5,7 +5,7 @@
         for x, y in run.batches(loader):
             ...
 
-These lines do nothing outside a job with `--checkpoint=training`.
+These lines do nothing outside a job with `--checkpoint=best` or `--checkpoint=training`.
 """
 
 # Every Python process of a job imports this module, so it imports the rest of the package only when that is used.

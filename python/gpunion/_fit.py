@@ -34,10 +34,6 @@ Writer = Callable[[Path], None]
 _live: list[Fit] = []
 
 
-def is_running() -> bool:
-    return bool(_live)
-
-
 def decline(kind: str, reason: str) -> None:
     """Tells the user and the node that a training is not saved. This needs no other rank."""
     if not _job.active():
@@ -133,6 +129,8 @@ class Fit:
             if reason:
                 self._say(f"a newer checkpoint cannot be used: {reason}")
             self._door.report(state="training", saved_step=self.checkpoint.step)
+        self._until_end = contextlib.ExitStack()
+        self._until_end.enter_context(_unattached.training())
 
     def own_file(self, folder: Path, name: str) -> Path:
         """Returns the path of a file that only this rank writes and reads."""
@@ -221,6 +219,7 @@ class Fit:
     def _end(self, **report: object) -> None:
         if self.live:
             self.live = False
+            self._until_end.close()
             if self in _live:
                 _live.remove(self)
             self._door.report(**report)

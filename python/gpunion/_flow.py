@@ -57,6 +57,10 @@ class Flow:
         body = self._instructions[index : self._index(loop.argval)] if loop.opname == "FOR_ITER" else []
         return {name for each in body for kind, name in _accesses(each) if kind == "STORE"}
 
+    def assigned_outside(self) -> set[str]:
+        """Returns the variables that the code assigns as `global` or `nonlocal`."""
+        return {each.argval for each in self._instructions if each.opname in ("STORE_GLOBAL", "STORE_DEREF")}
+
     def _index(self, offset: int) -> int:
         index = max(bisect.bisect_right(self._offsets, offset) - 1, 0)
         while self._instructions[index].opname == "EXTENDED_ARG":

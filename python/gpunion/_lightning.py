@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Callable
 
-from . import _digest, _files, _fit, _generators, _job, _program, _versions
+from . import _digest, _files, _fit, _generators, _job, _program, _unattached, _versions
 from ._lightning_data import TrainingData
 from ._lightning_state import TrainerState, flush_loggers, load_model_checkpoint_state
 from ._messages import TrainingError, explain, guard, say_once
@@ -93,7 +93,9 @@ def attach(module: ModuleType) -> None:
                 _admit(package_name, trainer)
             except Exception as error:  # noqa: BLE001
                 _fit.decline(_KIND, explain(error))
-        return original(trainer, *arguments, **options)
+        # The finders of the learning rate and the batch size take steps before the fit begins.
+        with _unattached.training():
+            return original(trainer, *arguments, **options)
 
     _wrap(module.Trainer, "fit", fit)
 

@@ -25,7 +25,7 @@ class Run:
     def range(self, *arguments: int) -> Iterable[int]:
         """Is like the built-in `range`, but begins at the epoch in which the training was saved.
 
-        If the training had finished, the objects get their final state and the loop is empty.
+        If the training had finished, the objects and variables get their final state and the loop is empty.
         """
         epochs = builtins.range(*arguments)
         if not _job.active():

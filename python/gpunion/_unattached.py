@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
@@ -19,6 +21,8 @@ _TOPIC = "unattached"
 _hook: Any = None
 # Whether the line has been said, or is not to be said.
 _is_settled = False
+# Has an entry for each fit that is running.
+_trainings: list[None] = []
 
 
 def attach(module: ModuleType) -> None:
@@ -27,6 +31,16 @@ def attach(module: ModuleType) -> None:
     register = getattr(module, "register_optimizer_step_pre_hook", None)
     if register is not None and _job.active():
         _hook = register(_note_step)
+
+
+@contextlib.contextmanager
+def training() -> Iterator[None]:
+    """Marks the time in which the steps belong to a training that the package follows."""
+    _trainings.append(None)
+    try:
+        yield
+    finally:
+        _trainings.pop()
 
 
 def settle() -> bool:
@@ -45,8 +59,7 @@ def _note_step(*_: object) -> None:
     # A compiled step would be compiled with this function in it.
     if getattr(sys.modules.get("torch.compiler"), "is_compiling", bool)():
         return
-    fits = sys.modules.get(f"{__package__}._fit")
-    if not _is_settled and fits is not None and fits.is_running():
+    if _trainings and not _is_settled:
         return
     with guard("watch the optimizer"):
         if settle():

@@ -106,14 +106,14 @@ class Packer:
         self._find = find
         self._is_steady = is_steady
         self._limit = 0
-        self._overwrites = True
+        self._spared = ""
         self._done: dict[int, _Packed] = {}
 
-    def pack(self, value: Any, bytes_max: int, *, overwrites: bool = True) -> Any:
-        """Raises `NotPlain`."""
+    def pack(self, value: Any, bytes_max: int, *, spared: str = "") -> Any:
+        """Raises `NotPlain`. An array whose origin begins with `spared` is replaced instead of overwritten."""
         bytes_before, count_before = self.bytes, len(self._done)
         self._limit = self.bytes + bytes_max
-        self._overwrites = overwrites
+        self._spared = spared
         try:
             return self._pack(value)
         except Exception as error:
@@ -164,7 +164,7 @@ class Packer:
         packed.attributes = {name: self._pack(item) for name, item in getattr(value, "__dict__", {}).items()}
 
     def _pack_array(self, packed: _Packed, value: Any) -> None:
-        packed.overwrites = self._overwrites
+        packed.overwrites = packed.origin is not None and packed.origin[0] != self._spared
         if is_plain_tensor(value):
             self._spend(_ARRAY_COST + value.numel() * value.element_size())
             packed.content = _numbers.copied(value.detach())

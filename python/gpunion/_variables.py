@@ -11,12 +11,14 @@ import contextlib
 import dataclasses
 import datetime
 import functools
+import inspect
 import os
+import signal
 import time
 from collections.abc import Sequence
 from typing import Any, Callable
 
-from . import _generators, _program
+from . import _flow, _generators, _program
 from ._marks import ATOMS, Marker, is_bystander, is_data_set, saved_objects
 from ._stack import Key, Stack
 from ._values import NotPlain, Origin, Origins, Packer, Unpacker, contents
@@ -122,10 +124,11 @@ class Variables:
         items = set(map(id, self._items().values()))
         packer = self._packer(is_steady)
         unsaved: dict[int, Key] = {}
+        signal_flags = _assigned_by_signal_handlers()
         for key, value in sorted(stack.values.items()):
             is_remade = key not in self._carried and key in self._pass_marks and mark(key) == self._pass_marks[key]
             is_remade = is_remade and mark(key) is not None
-            if is_remade and _may_be_of_the_machine(key, value):
+            if key[1] in signal_flags or (is_remade and _may_be_of_the_machine(key, value)):
                 continue
             has_changed = mark(key) is None or mark(key) != self._marks.get(key)
             if not (has_changed or id(value) in items or self._may_have_changed(key, value, mark(key))):
@@ -134,7 +137,7 @@ class Variables:
             try:
                 if key[1].startswith("_"):
                     raise NotPlain
-                saved.values[key] = packer.pack(value, max(limit, _SMALL_BYTES), overwrites=not is_remade)
+                saved.values[key] = packer.pack(value, max(limit, _SMALL_BYTES), spared=_PASS if is_remade else "")
             except NotPlain:
                 # A data set counts by its length, which grows if it is a replay buffer.
                 is_exempt = (is_bystander(value) and not is_data_set(value)) or id(value) in map(id, loaders)
@@ -219,6 +222,13 @@ def _may_be_of_the_machine(key: Key, value: object) -> bool:
     """Of the single values that the top of an epoch makes, only numbers are restored."""
     is_single = type(value) in ATOMS or isinstance(value, os.PathLike)
     return is_single and (type(value) not in (int, float) or _program.is_place_name(key[1]))
+
+
+def _assigned_by_signal_handlers() -> set[str]:
+    """A signal was sent to this attempt. A flag that says so would end the next one too."""
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    flows = [_flow.of(each.__code__) for each in handlers if inspect.isfunction(each)]
+    return {name for flow in flows for name in flow.assigned_outside()}
 
 
 def _is_recent_reading(value: object) -> bool:

@@ -305,6 +305,31 @@ def test_a_flag_does_not_keep_the_loop_from_setting_up_what_is_not_saved(node):
     assert (len(script.steps), node.report()["reason"]) == (3, "without is_first")
 
 
+def test_a_signal_does_not_end_the_next_attempt(node):
+    text = """
+        import signal
+
+        def note_signal(*_):
+            global must_stop
+            must_stop = True
+
+        must_stop = False
+        signal.signal(signal.SIGUSR1, note_signal)
+        for epoch in run.range(2):
+            for value in run.batches("ab"):
+                if (epoch, value) == (0, "a"):
+                    signal.raise_signal(signal.SIGUSR1)
+                step()
+            if must_stop:
+                break
+        signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+    """
+    script = Script(node, text, stops=[1])
+    node.attempt(script)
+    node.attempt(script)
+    assert len(script.steps) == 4
+
+
 def test_constant_data_is_neither_saved_nor_looked_at_in_a_step(node, monkeypatch):
     marked = []
     mark = _marks.Marker.mark
