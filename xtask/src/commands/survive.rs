@@ -2,7 +2,8 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`project`], [`proof`] and [`training`].
+//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`] and
+//! [`training`].
 
 mod bench;
 mod chain;
@@ -10,6 +11,7 @@ mod containers;
 mod gpu_cluster;
 mod linked_cluster;
 mod machine;
+mod main_job;
 mod notebook;
 mod pages_job;
 mod project;
@@ -21,7 +23,7 @@ mod training_job;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::os::unix::{fs::chown, process::CommandExt};
+use std::os::unix::{fs::chown, fs::symlink, process::CommandExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
@@ -40,7 +42,7 @@ pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
     /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
     /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
-    /// behind a campus login
+    /// behind a campus login, `main job` for students' programs that are drained and pass their time limit
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -157,6 +159,10 @@ config=$(sha256sum config | cut -c-64).json; mv config "$config"
 echo '[{"Config":"'"$config"'","RepoTags":["python:3"],"Layers":["layer.tar"]}]' > manifest.json
 tar -cf "$1" manifest.json "$config" layer.tar"#;
 
+/// The libraries that every distribution's image has, and that the programs of conda and of PyTorch's wheels need.
+const USUAL_LIBRARIES: [&str; 6] =
+    ["libdl.so.2", "libgcc_s.so.1", "libpthread.so.0", "librt.so.1", "libstdc++.so.6", "libutil.so.1"];
+
 /// The test cluster, with the folders of the Python packages, of Apptainer, of downloaded models and of the runs.
 struct TestSite {
     cluster: Cluster,
@@ -182,7 +188,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let uses_cluster = has_programs || has_training;
     let trials = proof::select(filter);
     let uses_links = has_bench || !trials.is_empty();
-    let has_scenario = has_chain || has_project || has_notebook;
+    let students = main_job::select(filter);
+    let has_main_job = !students.is_empty();
+    let has_scenario = has_chain || has_main_job || has_project || has_notebook;
     ensure!(uses_cluster || uses_links || has_scenario, "no program has `{filter}` in its description");
 
     let dir = std::path::absolute(&options.dir)?;
@@ -202,7 +210,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         models: dir.join("models"),
         work: dir.join("work"),
     };
-    if uses_cluster || has_chain {
+    if uses_cluster || has_chain || has_main_job {
         site.install_packages(&programs)?;
     }
 
@@ -235,6 +243,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
     }
+    if has_main_job {
+        result = result.and(main_job::run(context, &site, &students, &dir.join("main-job")));
+    }
     if has_project {
         result = result.and(project::run(context, &site.cluster.gpun, &dir.join("conda"), &dir.join("project")));
     }
@@ -261,6 +272,17 @@ fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> Result<()> {
 /// root, with links followed.
 fn make_python_image(image: &Path, additions: Option<&Path>) -> Result<()> {
     context::run(Command::new("sh").args(["-c", IMAGE_SCRIPT, "sh"]).arg(image).args(additions))
+}
+
+/// Puts links to the [`USUAL_LIBRARIES`] into a folder of additions for [`make_python_image`].
+fn link_usual_libraries(additions: &Path) -> Result<()> {
+    let system_libraries = PathBuf::from(format!("/lib/{}-linux-gnu", std::env::consts::ARCH));
+    let libraries = additions.join(system_libraries.strip_prefix("/")?);
+    fs::create_dir_all(&libraries)?;
+    for name in USUAL_LIBRARIES {
+        symlink(system_libraries.join(name), libraries.join(name))?;
+    }
+    Ok(())
 }
 
 impl TestSite {

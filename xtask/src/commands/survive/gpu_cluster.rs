@@ -24,14 +24,15 @@ const HOME_SETTINGS: &str = "[cluster]\nnode_down_s = 30\n\n[[node]]\nname = \"h
 pub(super) struct GpuCluster {
     /// The machine of the controller and the depot, on which users submit.
     pub home: Cluster,
-    labs: Vec<LabMachine>,
-    world: PathBuf,
+    pub labs: [LabMachine; 2],
+    /// `None` means that the labs have no GPUs.
+    world: Option<PathBuf>,
 }
 
-/// A lent machine with one GPU.
+/// A lent machine with at most one GPU.
 pub(super) struct LabMachine {
-    name: &'static str,
-    cluster: Cluster,
+    pub name: &'static str,
+    pub cluster: Cluster,
 }
 
 impl GpuCluster {
@@ -40,21 +41,33 @@ impl GpuCluster {
         let world = dir.join("world");
         fs::create_dir_all(&world)?;
         context::run(Command::new(doubles.join("build")).arg(&world))?;
-        let mut labs = Vec::new();
         for (minor, name) in LAB_NAMES.into_iter().enumerate() {
             install_driver(&world, name, minor)?;
-            labs.push(LabMachine { name, cluster: Cluster { gpun: gpun.to_owned(), dir: dir.join(name) } });
         }
-        Ok(Self { home: Cluster { gpun: gpun.to_owned(), dir: dir.join("home") }, labs, world })
+        Ok(Self { world: Some(world), ..Self::without_gpus(gpun, dir) })
+    }
+
+    /// Returns a cluster whose labs have room for several jobs that need only CPUs. No daemon runs yet.
+    pub fn without_gpus(gpun: &Path, dir: &Path) -> Self {
+        let cluster = |name| Cluster { gpun: gpun.to_owned(), dir: dir.join(name) };
+        let labs = LAB_NAMES.map(|name| LabMachine { name, cluster: cluster(name) });
+        Self { home: cluster("home"), labs, world: None }
+    }
+
+    fn world(&self) -> Result<&Path> {
+        self.world.as_deref().context("the labs have no GPUs")
     }
 
     /// Copies the hardware's description into an image's root, because a sealed job cannot see the world itself. The
     /// job's GPU memory is then a file of its container, and the node's NVML does not list it.
     pub fn copy_world_into(&self, image_root: &Path) -> Result<()> {
-        let copy = image_root.join(self.world.strip_prefix("/")?);
+        let copy = image_root.join(self.world()?.strip_prefix("/")?);
         for name in LAB_NAMES {
             fs::create_dir_all(driver_root(&copy, name))?;
-            fs::copy(driver_root(&self.world, name).join("machine.ini"), driver_root(&copy, name).join("machine.ini"))?;
+            fs::copy(
+                driver_root(self.world()?, name).join("machine.ini"),
+                driver_root(&copy, name).join("machine.ini"),
+            )?;
         }
         fs::create_dir(copy.join("gpus"))?;
         Ok(fs::set_permissions(copy.join("gpus"), Permissions::from_mode(0o777))?)
@@ -66,10 +79,13 @@ impl GpuCluster {
         fs::write(self.home.dir.join("gpund.toml"), "find_gpus = false\n")?;
         self.home.run_gpun(&["up"])?;
         for lab in &self.labs {
-            println!("==> {} joins, and passes `gpun doctor --gpu`", lab.name);
+            println!("==> {} joins", lab.name);
             let printed = self.home.run_gpun(&["invite", "--apart"])?;
             let invitation = printed.split_whitespace().last().context("gpun invite printed nothing")?;
-            lab.join(invitation, &self.world)?;
+            match &self.world {
+                Some(world) => lab.join_with_gpu(invitation, world)?,
+                None => lab.join(invitation, "find_gpus = false\n", &["--cpus", "8", "--mem", "12000"])?,
+            }
         }
         Ok(())
     }
@@ -93,18 +109,24 @@ impl GpuCluster {
 
     /// Fails if the doubles have noticed a wrong use of the driver.
     pub fn check_driver_calls(&self) -> Result<()> {
-        let violations = fs::read_to_string(self.world.join("violations")).unwrap_or_default();
+        let violations = fs::read_to_string(self.world()?.join("violations")).unwrap_or_default();
         ensure!(violations.is_empty(), "the GPU driver was called wrongly:\n{violations}");
         Ok(())
     }
 }
 
 impl LabMachine {
-    fn join(&self, invitation: &str, world: &Path) -> Result<()> {
+    fn join(&self, invitation: &str, settings: &str, size: &[&str]) -> Result<()> {
         fs::create_dir(&self.cluster.dir)?;
+        fs::write(self.cluster.dir.join("gpund.toml"), settings)?;
+        self.cluster.run_gpun(&[&["join", invitation, "--name", self.name], size].concat())?;
+        Ok(())
+    }
+
+    /// Joins, and passes `gpun doctor --gpu`.
+    fn join_with_gpu(&self, invitation: &str, world: &Path) -> Result<()> {
         // The job of `gpun doctor --gpu` is not sealed, and uses the world itself.
-        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = [{world:?}]\n"))?;
-        self.cluster.run_gpun(&["join", invitation, "--name", self.name, "--cpus", "4", "--mem", "4000"])?;
+        self.join(invitation, &format!("writable = [{world:?}]\n"), &["--cpus", "4", "--mem", "4000"])?;
 
         // `gpun join` has no option for the driver's root. The file that it writes ends with the node's table.
         let mut settings = File::options().append(true).open(self.cluster.dir.join("gpunion.toml"))?;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::gpu_cluster::GpuCluster;
 use super::training_job::TrainingJob;
-use super::{USER, install_from_conda_forge, make_python_image};
+use super::{USER, install_from_conda_forge, link_usual_libraries, make_python_image};
 use crate::clients;
 use crate::context::{self, Context};
 
@@ -30,9 +30,6 @@ const SLOW_UNTIL_MOVED: &str = "0.5";
 const NO_PAUSE: &str = "0";
 
 const JOB_SCRIPT: &str = "#!/bin/sh\n#SBATCH --gres=gpu:1 --cpus-per-task=2 --mem=2G\npython project.py \"$@\"\n";
-
-/// The libraries of glibc that every distribution's image has, and that conda's programs need.
-const GLIBC_LIBRARIES: [&str; 4] = ["libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1"];
 
 /// Runs the scenario in a cluster of its own. All its files are in `dir`, which is emptied first. The environment is
 /// made in `conda` if it is missing.
@@ -56,12 +53,7 @@ pub(super) fn run(context: &Context, gpun: &Path, conda: &Path, dir: &Path) -> R
 
 fn make_image(cluster: &GpuCluster, dir: &Path) -> Result<PathBuf> {
     let root = dir.join("image-root");
-    let system_libraries = PathBuf::from(format!("/lib/{}-linux-gnu", std::env::consts::ARCH));
-    let libraries = root.join(system_libraries.strip_prefix("/")?);
-    fs::create_dir_all(&libraries)?;
-    for name in GLIBC_LIBRARIES {
-        symlink(system_libraries.join(name), libraries.join(name))?;
-    }
+    link_usual_libraries(&root)?;
     cluster.copy_world_into(&root)?;
     let image = dir.join("base.tar");
     make_python_image(&image, Some(&root))?;

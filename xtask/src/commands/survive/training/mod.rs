@@ -21,7 +21,7 @@ use super::{ProgramRun, TestSite};
 use crate::cluster::wait_until;
 use crate::context;
 
-const PROGRAMS_DIR: &str = "e2e/programs/training";
+pub(super) const PROGRAMS_DIR: &str = "e2e/programs/training";
 
 /// Each framework's name, its job's program, and the program that runs its cases without a cluster.
 const FRAMEWORKS: [(&str, &str, &str); 3] = [
@@ -113,6 +113,8 @@ fn all_rows() -> Vec<TrainingRow> {
         let cases = CasesProgram { file, names: &[], variables: &[] };
         add(&format!("cases of {name} without a cluster"), TrainingTest::Cases(cases));
     }
+    let variables = CasesProgram { file: "variable_cases.py", names: &[], variables: &[] };
+    add("cases of a loop's variables without a cluster", TrainingTest::Cases(variables));
     let other_package_name = CasesProgram {
         file: "lightning_cases.py",
         names: &["logged-values", "two-ranks"],
@@ -263,7 +265,7 @@ mod tests {
 
     #[test]
     fn the_filters_of_other_scenarios_select_no_row() {
-        for filter in ["bench", "chain", "project"] {
+        for filter in ["bench", "chain", "main job", "project"] {
             assert!(select(filter).is_empty(), "{filter}");
         }
     }
