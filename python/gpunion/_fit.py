@@ -10,11 +10,11 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _identity, _job, _program, _ranks, _store
+from . import _continuation, _hooks, _identity, _job, _program, _ranks, _store, _unattached
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
@@ -38,6 +38,7 @@ def decline(kind: str, reason: str) -> None:
     """Tells the user and the node that a training is not saved. This needs no other rank."""
     if not _job.active():
         return
+    _unattached.settle()
     rank, size = _ranks.world()
     if rank == 0:
         say_once(f"this training is not saved: {reason}")
@@ -45,11 +46,14 @@ def decline(kind: str, reason: str) -> None:
         Door(kind, rank, size).report(state="declined", reason=reason)
 
 
-def begin(kind: str, describe: Callable[[], Mapping[str, object]], own_step: int = 0) -> Fit | None:
+def begin(
+    kind: str, describe: Callable[[], Mapping[str, object]], own_step: int = 0, epochs: range | None = None
+) -> Fit | None:
     """Begins a fit on all ranks. Returns `None` on all of them if it cannot be saved, or outside a job.
 
     `describe` returns what tells this fit from others, by names that complete "the saved training differs in".
     `own_step` is where the training starts if the package loads nothing: the step of the program's own checkpoint.
+    `epochs` is the range of a plain loop.
     """
     if not _job.active():
         return None
@@ -59,7 +63,11 @@ def begin(kind: str, describe: Callable[[], Mapping[str, object]], own_step: int
     ranks = Ranks()
     try:
         ranks = _ranks.join()
-        fit = Fit(ranks, _identity.agree(kind, describe, ranks), own_step)
+        identity = _identity.agree(kind, describe, ranks)
+        first_epochs = None
+        if epochs is not None:
+            identity, first_epochs = _continuation.agree(identity, epochs, ranks)
+        fit = Fit(ranks, identity, own_step, first_epochs)
     except Exception as error:  # noqa: BLE001
         ranks.leave()
         decline(kind, explain(error))
@@ -85,7 +93,7 @@ def _warn_of_settings() -> None:
 class Fit:
     """All ranks call the same methods in the same order. Only `close` and `abandon` may be called by one alone."""
 
-    def __init__(self, ranks: Ranks, identity: _identity.Identity, own_step: int) -> None:
+    def __init__(self, ranks: Ranks, identity: _identity.Identity, own_step: int, epochs: list[int] | None) -> None:
         self.rank = ranks.rank
         self.size = ranks.size
         self.live = True
@@ -94,6 +102,9 @@ class Fit:
         self._ranks = ranks
         self._identity = identity
         self._own_step = own_step
+        self._epochs = epochs
+        # What the report says while nothing has failed: that the fit has resumed without something.
+        self._lack: str | None = None
         self._store = Store(identity.name)
         self._door = Door(identity.name, ranks.rank, ranks.size)
         self._newest_number = 0
@@ -113,10 +124,13 @@ class Fit:
             self._report_fresh_start(reason)
             if not reason and self.rank == 0:
                 self._say_if_nothing_is_saved()
+                self._announce()
         else:
             if reason:
                 self._say(f"a newer checkpoint cannot be used: {reason}")
             self._door.report(state="training", saved_step=self.checkpoint.step)
+        self._until_end = contextlib.ExitStack()
+        self._until_end.enter_context(_unattached.training())
 
     def own_file(self, folder: Path, name: str) -> Path:
         """Returns the path of a file that only this rank writes and reads."""
@@ -142,16 +156,21 @@ class Fit:
             self.start_over(f"cannot load its checkpoint: {failures[0]}")
         return not failures
 
-    def resumed(self) -> None:
-        """Tells the user and the node that `checkpoint` has been loaded."""
+    def resumed(self, missing: Sequence[str] = (), remedy: str = "") -> None:
+        """Tells the user and the node that `checkpoint` has been loaded, and names what is not back."""
         if self.checkpoint is None or not self.live:
             return
         step = self.checkpoint.step
+        self._lack = f"without {', '.join(missing)}" if missing else None
+        ending = f" {self._lack}; {remedy}" if missing else ""
         if self.checkpoint.finished:
-            self._say(f"training had finished at step {step}; its result is loaded")
+            self._say(f"training had finished at step {step}; its result is loaded{ending}")
         else:
-            self._say(f"training resumes at step {step}")
-        self._door.report(resumed_step=step)
+            self._say(f"training resumes at step {step}{ending}")
+        if step == 0:
+            # Beside step 0, a reason says why nothing was loaded.
+            self._lack = None
+        self._door.report(resumed_step=step, reason=self._lack)
 
     def start_over(self, reason: str) -> None:
         """Forgets `checkpoint`, and says why the training starts without it."""
@@ -184,23 +203,28 @@ class Fit:
                 failure = self._save(step, write, finished=True)
                 if self._vote(self._request_ballot()).leave:
                     self._answer(step, failure)
-        self._end(state="done", request=None, reason=None)
+        self.close(is_wanted=True)
 
-    def close(self) -> None:
-        """Ends the fit without saving, as after an exception. It does not wait, and may be called again."""
-        if self.live:
+    def close(self, *, is_wanted: bool = False) -> None:
+        """Ends the fit without saving. It does not wait, and may be called again.
+
+        Unless the program has wanted the end, as by `break`, the node keeps the saves.
+        """
+        if self.live and not is_wanted:
             note_unfinished_fit()
-        self._end(state="done", request=None, reason=None)
+        self._end(state="done", request=None, reason=self._lack)
 
     def abandon(self, reason: str) -> None:
         """Stops saving this fit. It does not wait; the other ranks stop at one of their next boundaries."""
         if self.live:
+            _unattached.settle()
             say(f"this training is no longer saved: {reason}")
             self._end(state="declined", request=None, reason=reason)
 
     def _end(self, **report: object) -> None:
         if self.live:
             self.live = False
+            self._until_end.close()
             if self in _live:
                 _live.remove(self)
             self._door.report(**report)
@@ -230,6 +254,13 @@ class Fit:
         if all(manifest["parts"].get("the job") != job for manifest in self._store.other_manifests()):
             folder = self._store.folder.parent
             say(f"training starts at step {self._own_step}: the job has started again, but has no save in {folder}")
+
+    def _announce(self) -> None:
+        """The user of `--checkpoint=best` has not chosen this protection, and so may not know of it."""
+        if _job.variable(_hooks.BEST_VARIABLE):
+            with guard("note the training's first start"):
+                if _job.is_first_in_job("announced"):
+                    say("this training is saved from here on, and resumes on any machine")
 
     def _choose_checkpoint(self) -> str:
         """Sets `checkpoint`. Returns why the newest one is not used, or an empty string."""
@@ -322,6 +353,7 @@ class Fit:
                 "attempt": _job.attempt(),
                 "step": step,
                 "finished": finished,
+                "epochs": self._epochs,
                 "files": files,
             }
             self._ranks.first(lambda: self._store.commit(number, manifest))
@@ -373,7 +405,7 @@ class Fit:
                 # A rank casts this second ballot only when it has the result of the first.
                 self._vote(Ballot(leave=1))
         finally:
-            self._door.report(state="saved", request=request.number, reason=None)
+            self._door.report(state="saved", request=request.number, reason=self._lack)
 
     def _answer_lost_save(self, error: RanksError) -> None:
         """A node whose grace has ended kills its ranks also during a save. The others must not return then."""

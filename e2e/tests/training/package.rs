@@ -20,12 +20,11 @@ data = random.sample(range(1000), 7)
 first_numbers = random.getstate()
 model = {"step": 0, "seen": []}
 run = gpunion.resume(model)
-has_begun = False
 for epoch in run.range(10_000):
     for value in run.batches(data):
-        if not has_begun:
+        if "HAS_BEGUN" not in os.environ:
             log(f"begins at {model['step']}")
-            has_begun = True
+            os.environ["HAS_BEGUN"] = "yes"
         time.sleep(0.05)
         model["seen"].append((epoch, value, random.random()))
         model["step"] += 1
