@@ -3,7 +3,10 @@
 //! The causes come from the scheduler that made the decision. This module fetches them together with the figures that
 //! they refer to, and [`gpun_compat::why`] turns them into sentences.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -21,12 +24,13 @@ use gpun_proto::{
         JobId,
         accounting::book::Book,
         command::JobRef,
+        depot::PinnedImage,
         job::{Job, JobState},
         moves::Course,
         view::{Cause, WhyView},
     },
     decode, encode,
-    pb::{self, DepotJobStatuses, depot_ask::Ask},
+    pb::{self, DepotJobStatuses, DepotProgress, depot_ask::Ask},
     quick::BlockingClient,
 };
 use jiff::tz::TimeZone;
@@ -179,12 +183,21 @@ fn fetch_jobs_with_containers(client: &mut BlockingClient, reference: &JobRef) -
 /// Returns the lines about a job's files from `statuses`, and the progress of an image that the job waits for.
 fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, Vec<String>>) -> Vec<String> {
     let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
-    if let Some(image) = job.awaited_image()
-        && let Ok(progress) = depot::progress(image)
-    {
-        lines.push(format!("Image download: {}.", depot::progress_text(&progress)));
-    }
+    lines.extend(job.awaited_image().and_then(|image| download_line(image, depot::progress)));
     lines
+}
+
+/// Describes the depot's download of an image, if there is one. A job also awaits its image while a node fetches that
+/// or the job's data from the depot, and its causes then say so.
+fn download_line(image: &PinnedImage, ask_depot: impl Fn(&PinnedImage) -> io::Result<DepotProgress>) -> Option<String> {
+    if image.is_sent {
+        return None;
+    }
+    match ask_depot(image) {
+        Ok(progress) if progress.done => None,
+        Ok(progress) => Some(format!("Image download: {}.", depot::progress_text(&progress))),
+        Err(error) => Some(format!("The depot cannot be asked how far the image is: {error}.")),
+    }
 }
 
 /// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. The depot answers
@@ -282,4 +295,29 @@ fn last_move_json(job: &Job) -> Value {
         "lost_s_is_upper_bound": moved.course != Course::Continues,
         "cause": moved.cause(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::core::Digest;
+
+    use super::*;
+
+    #[test]
+    fn a_download_is_shown_only_while_the_depot_downloads() {
+        let unknown = DepotProgress { problem: "submit the job again".to_owned(), failed: true, ..Default::default() };
+        let halfway = DepotProgress { bytes: 2, of_bytes: 4, ..DepotProgress::default() };
+        // Whether the user has sent the image, what the depot says of it, and the line.
+        let rows = [
+            (true, unknown, None),
+            (false, DepotProgress { bytes: 4, done: true, ..halfway.clone() }, None),
+            (false, halfway, Some("Image download: 2 bytes of 4 bytes are in the depot.")),
+        ];
+        for (is_sent, progress, right) in rows {
+            let digest = Digest([1; 32]);
+            let image =
+                PinnedImage { digest, bytes: 4, architectures: Vec::new(), is_sent, is_there: false, cuda: None };
+            assert_eq!(download_line(&image, |_| Ok(progress.clone())).as_deref(), right);
+        }
+    }
 }

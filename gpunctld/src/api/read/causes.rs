@@ -20,6 +20,8 @@ use gpun_core::{
 };
 use gpun_sched::{Shortage, Verdict, Why};
 
+use crate::log::propose::clock_now;
+
 /// Most conditions, jobs or GPUs that are named in one explanation.
 const NAMED_MAX: usize = 5;
 
@@ -68,9 +70,7 @@ fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     }
     if why.verdict.awaits_image {
         let nodes = why.verdict.planned_nodes.iter().filter_map(|node| state.node(*node));
-        let names = hostlist::compress(nodes.map(|node| node.name.as_str()));
-        let what = if job.spec.data_folders().is_empty() { "image is" } else { "image and data are" };
-        return vec![text_cause(format!("its {what} being fetched on {names}; it keeps its turn, and is not billed"))];
+        return vec![fetch_on_nodes(job, &nodes.map(|node| &**node).collect::<Vec<_>>())];
     }
     if let Some(refusal) = &why.verdict.refusal {
         let what = format!("its planned start was refused ({refusal}); if that lasts, please report it");
@@ -169,6 +169,19 @@ fn preemption(state: &State, job: &Job) -> Option<Cause> {
 /// Returns whether a text must not name other jobs, because it is made for any caller.
 fn hides_jobs(state: &State) -> bool {
     state.settings().private_data.contains(&PrivateData::Jobs)
+}
+
+/// Says what the nodes of a job fetch from the depot before it starts. They do not report how far they are.
+fn fetch_on_nodes(job: &Job, nodes: &[&Node]) -> Cause {
+    let names = hostlist::compress(nodes.iter().map(|node| node.name.as_str()));
+    let what = match (job.spec.data_folders(), job.spec.workspace.as_ref().and_then(|own| own.environment.as_ref())) {
+        ([], _) => "image is",
+        (_, None) => "image and data are",
+        (_, Some(_)) => "image, environment and data are",
+    };
+    let bytes = nodes.iter().map(|node| node.bytes_to_fetch(job, clock_now())).max().unwrap_or(0);
+    let amount = if bytes > 0 { format!(" (at most {})", gpun_depot::size(bytes)) } else { String::new() };
+    text_cause(format!("its {what} being fetched on {names}{amount}; it keeps its turn, and is not billed"))
 }
 
 /// Says what the job awaits from the depot: its image, or the copy of its folder.
