@@ -134,19 +134,21 @@ fn fate_on_node(guest: &Guest, node_state: &OwnerAnswer) -> Option<String> {
     })
 }
 
+/// A node knows only of the saves that it has made itself, and not whether the cluster runs the job again.
 fn fate_of_former(former: &FormerGuest) -> String {
     if former.is_saved {
         return "was saved, and can continue elsewhere".to_owned();
     }
-    let fate = match former.training_step {
+    let (fate, start) = match former.training_step {
         Some(step) if former.is_training_complete => {
             return format!("can start again elsewhere, and its training was saved at step {step}");
         }
-        Some(step) => format!("was ended, and its training loses what it did after the save at step {step}"),
-        None => "was ended without being saved".to_owned(),
+        Some(step) => ("its training was not saved again", format!("the save at step {step}")),
+        None => ("was not saved", "an earlier save or its beginning".to_owned()),
     };
     let reason = if former.training_problem.is_empty() { &former.reason } else { &former.training_problem };
-    if reason.is_empty() { fate } else { format!("{fate}: {reason}") }
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    format!("has stopped here, and {fate}{reason}. If it may run again, it starts from {start}")
 }
 
 /// Describes a guest's fate as the controller knows it. Returns `None` while the guest is still on its way.
@@ -241,14 +243,23 @@ mod tests {
         let saved = FormerGuest { training_step: Some(12), is_training_complete: true, ..plain.clone() };
         let late = FormerGuest { training_problem: "no answer".to_owned(), ..plain.clone() };
         let rows = [
-            (plain, "was ended without being saved: it uses NCCL"),
+            (
+                plain,
+                "has stopped here, and was not saved: it uses NCCL. If it may run again, it starts from an earlier \
+                 save or its beginning",
+            ),
             (FormerGuest { is_saved: true, ..saved.clone() }, "was saved, and can continue elsewhere"),
             (saved, "can start again elsewhere, and its training was saved at step 12"),
             (
                 FormerGuest { training_step: Some(7), ..late.clone() },
-                "was ended, and its training loses what it did after the save at step 7: no answer",
+                "has stopped here, and its training was not saved again: no answer. If it may run again, it starts \
+                 from the save at step 7",
             ),
-            (late, "was ended without being saved: no answer"),
+            (
+                late,
+                "has stopped here, and was not saved: no answer. If it may run again, it starts from an earlier save \
+                 or its beginning",
+            ),
         ];
         for (former, expected) in rows {
             assert_eq!(fate_of_former(&former), expected);
