@@ -12,7 +12,7 @@ use super::{
     JobContext, JobFiles,
     contents::{not_at_home, target_rules},
     record::{AttemptRecord, JobRecord},
-    target::{Targets, WithheldReason},
+    target::{Targets, WithheldFile, WithheldReason},
 };
 
 /// The most lines of one kind. If more files wait, each line is about a folder.
@@ -25,6 +25,8 @@ const PATH_SHOWN_MAX_BYTES: usize = 300;
 #[derive(Default)]
 pub struct WithheldSummary {
     lines: Vec<String>,
+    /// The lines until the job has ended. It still uses its saved training and its settings, so those are not missing.
+    lines_before_end: Vec<String>,
 }
 
 /// Identifies the files that share a line. Lines are sorted by it.
@@ -58,17 +60,24 @@ pub(super) fn first_and_more(first: &[u8], count: u64) -> String {
 
 impl WithheldSummary {
     pub fn of(targets: &Targets, record: &JobRecord) -> Self {
+        let mut withheld: Vec<&WithheldFile> = targets.withheld.iter().collect();
+        let lines = Self::lines_on(&withheld, targets, record);
+        withheld.retain(|file| !file.is_programs_own());
+        Self { lines, lines_before_end: Self::lines_on(&withheld, targets, record) }
+    }
+
+    fn lines_on(withheld: &[&WithheldFile], targets: &Targets, record: &JobRecord) -> Vec<String> {
         let label = record.label();
         let mut lines: Vec<String> = targets.unsafe_links.iter().take(LINES_MAX).map(unsafe_link_note).collect();
         if targets.unsafe_links.len() > LINES_MAX {
             lines.push(format!("and {} more such links", targets.unsafe_links.len() - LINES_MAX));
         }
         if record.wants_all {
-            return Self { lines };
+            return lines;
         }
-        lines.extend(withheld_lines(targets, label));
+        lines.extend(withheld_lines(withheld, label));
         let pull = format!("`gpun workspace pull --all {label}`");
-        if !targets.withheld.is_empty() {
+        if !withheld.is_empty() {
             lines.push(format!("the depot keeps them for {KEPT_DAYS} days; fetch them with {pull}"));
         }
         // While files are unsent, an entry that the job lacks may be one of those.
@@ -83,15 +92,15 @@ impl WithheldSummary {
                 )
             });
         }
-        Self { lines }
+        lines
     }
 }
 
 /// Returns a line for each withheld file, or for each withheld folder if there are many files.
-fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
-    let names_each_file = targets.withheld.iter().filter(|file| !file.is_programs_own()).count() <= LINES_MAX;
+fn withheld_lines(withheld: &[&WithheldFile], label: &str) -> Vec<String> {
+    let names_each_file = withheld.iter().filter(|file| !file.is_programs_own()).count() <= LINES_MAX;
     let mut groups: BTreeMap<GroupKey<'_>, FileGroup> = BTreeMap::new();
-    for file in &targets.withheld {
+    for file in withheld {
         let is_programs_own = file.is_programs_own();
         let path = if names_each_file && !is_programs_own { &file.path[..] } else { &file.path[..file.top_length] };
         let group = groups.entry(GroupKey { is_programs_own, reason: file.reason, path }).or_default();
@@ -111,7 +120,7 @@ fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
         lines.push(format!("{version}{subject} did not come home: {}", reason_text(*reason, label)));
     }
     if !names_each_file || groups.len() > LINES_MAX {
-        let all = file_count(targets.withheld.len() as u64);
+        let all = file_count(withheld.len() as u64);
         lines.push(format!("`gpun workspace list {label}` lists the {all} that did not come home"));
     }
     lines
@@ -157,7 +166,8 @@ impl JobFiles {
                 "the depot keeps them for {KEPT_DAYS} days; fetch them with `gpun workspace pull {label}`"
             ));
         }
-        lines.extend(plan.withheld.lines.iter().cloned());
+        let withheld = if context.has_ended() { &plan.withheld.lines } else { &plan.withheld.lines_before_end };
+        lines.extend(withheld.iter().cloned());
         for attempt in &record.attempts {
             lines.extend(self.attempt_lines(context, attempt));
         }

@@ -15,10 +15,11 @@ use gpun_core::{
 };
 use gpun_depot::{
     attempt::{DepositOutcome, SealedAttempt, TrainingFolder},
+    client::Depot as Client,
     error::DepotError,
     porter::PullScope,
 };
-use gpun_proto::pb::DepotOccasion;
+use gpun_proto::pb::{DepotJobStatuses, DepotOccasion, depot_ask::Ask};
 
 use super::{
     cases::{print_and_deliver, start_after_requeue},
@@ -116,6 +117,32 @@ fn the_next_attempt_has_the_last_committed_save_and_nothing_of_it_comes_home() {
     world.deliver(&next);
     assert!(!world.output().contains("training"), "{}", world.output());
     assert!(!home.join(STATE).exists() && home.join(".gpun-training/9/weights").exists());
+}
+
+#[test]
+fn the_save_and_the_settings_of_a_job_that_has_moved_are_not_missing_until_it_ends() {
+    let (_temp, world) = lent_world(None);
+    write(&world.workspace(), ".gpunignore", "withheld");
+    submit(&world);
+    let first = start(&world);
+    save(&first, 10, 1);
+    write(&first.files.home, ".config/settings", "1");
+    world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
+    world.end(&first, EndKind::Released);
+    let status_lines = || {
+        let ask = || Client::connect(&world.socket())?.call::<DepotJobStatuses>(Ask::Jobs("1".to_owned()));
+        world.with_depot(ask).unwrap().jobs[0].lines.join("\n")
+    };
+    let second = start(&world);
+    assert!(!status_lines().contains("come home") && !status_lines().contains("pull --all"), "{}", status_lines());
+
+    write(&second.files.workspace, "withheld", "1");
+    world.with_depot(|| world.pull(&second, PullScope::Results)).unwrap();
+    assert!(status_lines().contains("\"withheld\"") && !status_lines().contains(".config"), "{}", status_lines());
+
+    world.end(&second, EndKind::TimeLimit);
+    world.deliver(&second);
+    assert!(status_lines().contains(".config"), "{}", status_lines());
 }
 
 #[test]
