@@ -2,8 +2,9 @@
 //! any moment.
 
 use std::{
+    collections::VecDeque,
     ffi::OsStr,
-    fs::{self, File, Metadata},
+    fs::{self, File, FileType, Metadata},
     io::{self, ErrorKind},
     os::{
         fd::AsRawFd,
@@ -30,6 +31,9 @@ use crate::{
 
 /// A file that was changed less than this many seconds ago may change again without getting a new time.
 const SETTLED_S: i64 = 2;
+
+/// An ignored folder may be huge, so [`any_below`] looks at no more than this many of its entries.
+const SEARCHED_ENTRIES_MAX: usize = 1000;
 
 /// A folder that is held open. Paths given to its methods are relative, as in a list of files.
 #[derive(Debug)]
@@ -183,6 +187,32 @@ pub(crate) fn stamp(metadata: &Metadata) -> u64 {
 pub(crate) fn is_unchanged(old: &FileEntry, new: &FileEntry) -> bool {
     let is_same_file = old.kind == new.kind && old.stamp != 0 && old.stamp == new.stamp;
     is_same_file && old.size == new.size && old.modified_ns == new.modified_ns
+}
+
+/// Searches a folder for a file or link, the upper levels first. It passes over the names that `admits` refuses, and
+/// over what cannot be read.
+pub(crate) fn any_below(
+    folder: &Path,
+    admits: fn(&OsStr) -> bool,
+    is_wanted: impl Fn(&Path, FileType) -> bool,
+) -> bool {
+    let mut pending = VecDeque::from([folder.to_owned()]);
+    let mut searched = 0;
+    while let Some(folder) = pending.pop_front() {
+        for item in fs::read_dir(folder).into_iter().flatten().flatten() {
+            searched += 1;
+            if searched > SEARCHED_ENTRIES_MAX {
+                return false;
+            }
+            match item.file_type() {
+                _ if !admits(&item.file_name()) => {}
+                Ok(kind) if kind.is_dir() => pending.push_back(item.path()),
+                Ok(kind) if is_wanted(&item.path(), kind) => return true,
+                _ => {}
+            }
+        }
+    }
+    false
 }
 
 pub(crate) fn unix_time_s() -> i64 {

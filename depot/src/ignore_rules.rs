@@ -37,7 +37,7 @@ impl IgnoreRules {
     /// and each `.gitignore` from the repository's top down to the folder's parent. Outside of a repository there are none.
     pub(crate) fn of_git_above(folder: &Path) -> io::Result<Self> {
         let mut rules = Self::default();
-        let Some(top) = folder.ancestors().find(|above| above.join(".git").exists()) else { return Ok(rules) };
+        let Some(top) = repository_top(folder) else { return Ok(rules) };
         // Git passes over a global file that it cannot read, as in another user's home after `su`.
         if let Some(global) = gitconfig_excludes_path().filter(|global| global.is_file()) {
             rules = rules.with_file(top, &global)?;
@@ -51,7 +51,8 @@ impl IgnoreRules {
 
     /// Adds a folder's `.gitignore`, and its `info/exclude` if it is the top of a repository.
     pub(crate) fn with_git_files_of(&self, folder: &Path) -> io::Result<Self> {
-        self.with_file(folder, &git_folder(folder).join("info/exclude"))?.with_file(folder, &folder.join(".gitignore"))
+        self.with_file(folder, &common_git_folder(folder).join("info/exclude"))?
+            .with_file(folder, &folder.join(".gitignore"))
     }
 
     /// Adds an ignore file, if it exists. Its patterns are relative to `folder`.
@@ -97,15 +98,24 @@ impl IgnoreRules {
     }
 }
 
-/// Returns where git keeps the repository whose top is `folder`. In a linked work tree or a submodule, `.git` is a file that says so.
-fn git_folder(folder: &Path) -> PathBuf {
-    let dot_git = folder.join(".git");
+/// Returns the top of the repository that a folder belongs to.
+pub(crate) fn repository_top(folder: &Path) -> Option<&Path> {
+    folder.ancestors().find(|above| above.join(".git").exists())
+}
+
+/// Returns where git keeps the index of the work tree at `top`. In a linked work tree or a submodule, `.git` is a file that says so.
+pub(crate) fn own_git_folder(top: &Path) -> PathBuf {
+    let dot_git = top.join(".git");
     if !dot_git.is_file() {
         return dot_git;
     }
     let pointer = fs::read_to_string(&dot_git).unwrap_or_default();
-    let Some(own) = pointer.strip_prefix("gitdir:") else { return dot_git };
-    let own = folder.join(own.trim());
+    pointer.strip_prefix("gitdir:").map_or(dot_git, |own| top.join(own.trim()))
+}
+
+/// Returns where git keeps what all work trees of a repository share.
+fn common_git_folder(top: &Path) -> PathBuf {
+    let own = own_git_folder(top);
     match fs::read_to_string(own.join("commondir")) {
         Ok(common) => own.join(common.trim()),
         Err(_) => own,

@@ -8,6 +8,7 @@
 //! | [`image_file`] | the formats of image files, and advice for those that cannot run |
 //! | [`list`] | lists of files, and what makes one valid |
 //! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
+//! | [`returned`], [`program_state`] | the results of earlier jobs, and files that only look like results |
 //! | [`send`] | sends a user's folder to the depot |
 //! | [`data`] | sends a job's data folders, within the user's quota |
 //! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
@@ -23,6 +24,7 @@ pub mod data;
 pub mod error;
 mod folder;
 mod former;
+mod git_index;
 mod ignore_rules;
 pub mod image_file;
 pub mod list;
@@ -31,6 +33,8 @@ pub mod name;
 pub mod outgoing;
 pub mod platform;
 pub mod porter;
+pub mod program_state;
+pub mod returned;
 pub mod send;
 pub mod training;
 pub mod unpack;

@@ -5,16 +5,17 @@
 //! | `.git`, `.ssh`, gpunion's own folders | stays |
 //! | a data folder of the job | is sent empty, for the data to be mounted on |
 //! | a link to the job's data, or a folder on the way to one or to a data folder | is sent |
-//! | returned by a job that this one waited for, unless it is a `.env` file | is sent |
 //! | matched by a `.gpunignore` | as that line says |
 //! | `.gpun-training/NUMBER/`, a job's saved training | stays |
-//! | matched by git's rules | as that line says |
+//! | matched by git's rules | as that line says, unless git tracks it or an earlier job has returned it |
 //! | `.env` files, `slurm-*.out`, `__pycache__`, environments | stays |
 //! | any other | is sent |
+//!
+//! As in git, a line with `!` does not reach into a folder that is ignored.
 
 use std::{
-    collections::{HashSet, VecDeque},
-    fmt, fs,
+    collections::{BTreeMap, BTreeSet, HashSet},
+    fmt,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
@@ -23,26 +24,49 @@ use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 use crate::{
     error::with_path,
-    folder::{OpenFolder, ScannedEntry, unix_time_s},
-    ignore_rules::{IgnoreMatch, IgnoreRules},
-    list,
+    folder::{OpenFolder, ScannedEntry, any_below, unix_time_s},
+    git_index,
+    ignore_rules::{IgnoreMatch, IgnoreRules, repository_top},
+    list, program_state,
     training::is_state_of_a_job,
     walk::{IGNORE_FILE, is_protected},
 };
 
-/// An ignored folder may be huge, so at most this many of its entries are searched for a link to the job's data.
-const SEARCHED_ENTRIES_MAX: usize = 1000;
-
 /// A user's folder, divided into what is sent and what stays. The contents of files are not read yet.
+///
+/// In the paths for users, a folder's ends with a slash.
 #[derive(Debug, Default)]
 pub struct OutgoingFiles {
     pub list: FileList,
-    /// The outermost paths that stay. A folder's path ends with a slash.
+    /// The outermost paths that stay.
     pub left_behind: Vec<(PathBuf, StayReason)>,
     /// The outermost paths that git ignores and a `.gpunignore` sends.
     pub sent_despite_git: Vec<PathBuf>,
     /// The Python and conda environments among the paths that stay, except for the job's data folders.
     pub environments: Vec<PathBuf>,
+    /// The outermost paths that git's rules match, and of which files are sent for this reason.
+    pub exempted: BTreeSet<(PathBuf, Exemption)>,
+    /// The paths in `list` of the files and links that are sent only because an earlier job has returned them.
+    pub earlier_results: HashSet<Vec<u8>>,
+    /// For each outermost path that git ignores, the first path in it that stays and looks like a program's own state.
+    pub state_left_behind: BTreeMap<PathBuf, PathBuf>,
+    /// A line for each repository of which it is not known what git tracks.
+    pub git_problems: Vec<String>,
+}
+
+impl OutgoingFiles {
+    /// Returns the list without [`Self::earlier_results`], which may stay if the quota has no room for them.
+    pub fn required(&self) -> FileList {
+        let entries = self.list.entries.iter().filter(|entry| !self.earlier_results.contains(&entry.path));
+        FileList { entries: entries.cloned().collect() }
+    }
+}
+
+/// Why git's rules do not hold a path back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exemption {
+    Tracked,
+    Returned,
 }
 
 /// Why a path is not sent.
@@ -82,49 +106,66 @@ impl fmt::Display for StayReason {
     }
 }
 
+/// What the rules say of a path. A folder that is entered passes it on to its contents.
+#[derive(Default, Clone)]
+enum Verdict {
+    #[default]
+    Sent,
+    /// The path stays unless it has an [`Exemption`]. `outermost` is the path that git's rule has matched.
+    IgnoredByGit {
+        rule: StayReason,
+        outermost: PathBuf,
+    },
+    Stays(StayReason),
+}
+
 /// A folder that is still to be scanned.
 #[derive(Default)]
 struct PendingFolder {
     path: Vec<u8>,
     own_rules: IgnoreRules,
     git_rules: IgnoreRules,
-    /// Set if the folder is entered only for the inherited paths in it, or for the job's data.
-    stays: Option<StayReason>,
+    verdict: Verdict,
 }
 
 struct OutgoingScan<'a> {
     root: PathBuf,
     top: OpenFolder,
-    inherited: HashSet<&'a [u8]>,
+    /// This set and the next also have the folders above their paths.
+    returned: HashSet<&'a [u8]>,
+    tracked: HashSet<Vec<u8>>,
     /// The job's data folders, by their paths without links.
     data: Vec<PathBuf>,
     now_s: i64,
+    has_ignored_paths: bool,
     found: OutgoingFiles,
     pending: Vec<PendingFolder>,
 }
 
-/// Scans a workspace. `inherited` lists what the job's predecessors have returned.
-///
-/// Those files are sent even if they are ignored, because the next job of a chain needs them and git often ignores
-/// results.
-pub fn scan(root: &Path, inherited: &FileList) -> io::Result<OutgoingFiles> {
-    scan_with_data(root, inherited, &[])
+/// Scans a workspace. `returned` lists what [earlier jobs have returned](crate::returned) to it.
+pub fn scan(root: &Path, returned: &FileList) -> io::Result<OutgoingFiles> {
+    scan_with_data(root, returned, &[])
 }
 
 /// Like [`scan`], for a job with these data folders. One that does not exist here is passed over.
-pub fn scan_with_data(root: &Path, inherited: &FileList, data: &[PathBuf]) -> io::Result<OutgoingFiles> {
+pub fn scan_with_data(root: &Path, returned: &FileList, data: &[PathBuf]) -> io::Result<OutgoingFiles> {
     let root = root.canonicalize().map_err(with_path(root))?;
     let mut scan = OutgoingScan {
         top: OpenFolder::open(&root)?,
-        inherited: inherited.entries.iter().map(|entry| entry.path.as_slice()).collect(),
+        returned: returned.entries.iter().map(|entry| entry.path.as_slice()).collect(),
+        tracked: HashSet::new(),
         data: data.iter().filter_map(|folder| folder.canonicalize().ok()).collect(),
         now_s: unix_time_s(),
+        has_ignored_paths: false,
         found: OutgoingFiles::default(),
         pending: vec![PendingFolder { git_rules: IgnoreRules::of_git_above(&root)?, ..PendingFolder::default() }],
         root,
     };
     while let Some(folder) = scan.pending.pop() {
         scan.visit(folder)?;
+    }
+    if !scan.has_ignored_paths {
+        scan.found.git_problems.clear();
     }
     Ok(scan.found)
 }
@@ -135,21 +176,19 @@ impl OutgoingScan<'_> {
         let entries = self.top.scan(&folder.path).map_err(with_path(&location))?;
         folder.own_rules = folder.own_rules.with_file(&location, &location.join(IGNORE_FILE))?;
         folder.git_rules = folder.git_rules.with_git_files_of(&location)?;
+        // Otherwise a job could have an ignored repository sent, by returning one file into it.
+        let is_wanted = matches!(folder.verdict, Verdict::Sent) || self.tracked.contains(&folder.path);
+        if folder.path.is_empty() || (is_wanted && entries.iter().any(|scanned| scanned.name() == b".git")) {
+            self.add_tracked(&folder.path, &location);
+        }
         for scanned in entries {
             if self.is_data_folder(&scanned) {
                 self.found.left_behind.push((shown_path(&scanned), StayReason::Data));
                 add_entry(&mut self.found.list, scanned.entry)?;
                 continue;
             }
-            let stays = self.why_stays(&folder, &scanned);
-            if let Some(reason) = &stays
-                && !self.is_inherited(&scanned)
-                && !self.is_way_to_data(&scanned, reason)
-            {
-                if scanned.is_folder() && self.top.is_environment(&scanned.entry.path) {
-                    self.found.environments.push(list::path(&scanned.entry).to_owned());
-                }
-                self.found.left_behind.push((shown_path(&scanned), reason.clone()));
+            let verdict = self.judge(&folder, &scanned);
+            if !self.admit(&scanned, &verdict) {
                 continue;
             }
             if scanned.is_folder() {
@@ -157,7 +196,7 @@ impl OutgoingScan<'_> {
                     path: scanned.entry.path.clone(),
                     own_rules: folder.own_rules.clone(),
                     git_rules: folder.git_rules.clone(),
-                    stays,
+                    verdict,
                 });
             }
             add_entry(&mut self.found.list, scanned.into_entry(self.now_s))?;
@@ -165,9 +204,79 @@ impl OutgoingScan<'_> {
         Ok(())
     }
 
-    fn is_inherited(&self, scanned: &ScannedEntry) -> bool {
-        let name = scanned.name();
-        self.inherited.contains(scanned.entry.path.as_slice()) && !is_protected(name) && !is_secrets_file(name)
+    /// Adds what git tracks in a folder, whose path in the workspace is `path`.
+    fn add_tracked(&mut self, path: &[u8], location: &Path) {
+        let Some(top) = repository_top(location) else { return };
+        match git_index::tracked_paths(top, location) {
+            Ok(paths) => {
+                for inside in paths {
+                    let tracked = list::join_path(path, &inside);
+                    for part in list::ancestors(&tracked).chain([tracked.as_slice()]).rev() {
+                        if !self.tracked.insert(part.to_vec()) {
+                            break;
+                        }
+                    }
+                }
+            }
+            Err(error) => self.found.git_problems.push(format!(
+                "cannot tell which files git tracks in {}: {error}. Those that an ignore pattern names are not sent; a \
+                 line with `!` in {IGNORE_FILE} sends them",
+                top.components().as_path().display()
+            )),
+        }
+    }
+
+    /// Returns true if a path is sent, and records what its user may want to know about it.
+    fn admit(&mut self, scanned: &ScannedEntry, verdict: &Verdict) -> bool {
+        let path = list::path(&scanned.entry);
+        let reason = match verdict {
+            Verdict::Sent => return true,
+            Verdict::Stays(reason) => reason,
+            Verdict::IgnoredByGit { rule, outermost } => {
+                if self.exempt(scanned, outermost) {
+                    return true;
+                }
+                rule
+            }
+        };
+        if self.is_way_to_data(scanned, reason) {
+            return true;
+        }
+        if scanned.is_folder() && self.top.is_environment(&scanned.entry.path) {
+            self.found.environments.push(path.to_owned());
+        } else if let Verdict::IgnoredByGit { outermost, .. } = verdict {
+            self.has_ignored_paths = true;
+            if !self.found.state_left_behind.contains_key(outermost)
+                && scanned.entry.kind() != Kind::Link
+                && reason_by_name(scanned.name(), scanned.is_folder()).is_none()
+                && program_state::holds_state(&self.root, path, scanned.is_folder())
+            {
+                self.found.state_left_behind.insert(outermost.clone(), shown_path(scanned));
+            }
+        }
+        self.found.left_behind.push((shown_path(scanned), reason.clone()));
+        false
+    }
+
+    /// Returns true if a path that git's rules match is sent nevertheless, and records why.
+    fn exempt(&mut self, scanned: &ScannedEntry, outermost: &Path) -> bool {
+        let Some(exemption) = self.exemption(scanned) else { return false };
+        if !scanned.is_folder() {
+            self.found.exempted.insert((outermost.to_owned(), exemption));
+            if exemption == Exemption::Returned {
+                self.found.earlier_results.insert(scanned.entry.path.clone());
+            }
+        }
+        true
+    }
+
+    fn exemption(&self, scanned: &ScannedEntry) -> Option<Exemption> {
+        let path = scanned.entry.path.as_slice();
+        if self.tracked.contains(path) {
+            Some(Exemption::Tracked)
+        } else {
+            self.returned.contains(path).then_some(Exemption::Returned)
+        }
     }
 
     fn is_data_folder(&self, scanned: &ScannedEntry) -> bool {
@@ -186,7 +295,8 @@ impl OutgoingScan<'_> {
             Kind::Link => self.leads_to_data(&location),
             Kind::Folder if self.data.iter().any(|folder| folder.starts_with(&location)) => true,
             // The links of an environment that stays are of no use without it.
-            Kind::Folder => !self.top.is_environment(&scanned.entry.path) && self.holds_link_to_data(location),
+            Kind::Folder if self.top.is_environment(&scanned.entry.path) => false,
+            Kind::Folder => any_below(&location, |_| true, |path, kind| kind.is_symlink() && self.leads_to_data(path)),
         }
     }
 
@@ -196,68 +306,68 @@ impl OutgoingScan<'_> {
         self.data.iter().any(|folder| target.starts_with(folder) || folder.starts_with(&target))
     }
 
-    /// Searches a folder, the upper levels first.
-    fn holds_link_to_data(&self, folder: PathBuf) -> bool {
-        let mut pending = VecDeque::from([folder]);
-        let mut searched = 0;
-        while let Some(folder) = pending.pop_front() {
-            for item in fs::read_dir(folder).into_iter().flatten().flatten() {
-                searched += 1;
-                if searched > SEARCHED_ENTRIES_MAX {
-                    return false;
-                }
-                match item.file_type() {
-                    Ok(kind) if kind.is_symlink() && self.leads_to_data(&item.path()) => return true,
-                    Ok(kind) if kind.is_dir() => pending.push_back(item.path()),
-                    _ => {}
-                }
-            }
-        }
-        false
-    }
-
-    fn why_stays(&mut self, folder: &PendingFolder, scanned: &ScannedEntry) -> Option<StayReason> {
+    fn judge(&mut self, folder: &PendingFolder, scanned: &ScannedEntry) -> Verdict {
         if is_protected(scanned.name()) {
-            return Some(StayReason::Protected);
+            return Verdict::Stays(StayReason::Protected);
         }
-        if folder.stays.is_some() {
-            return folder.stays.clone();
+        if matches!(folder.verdict, Verdict::Stays(_)) {
+            return folder.verdict.clone();
         }
         let location = self.root.join(list::path(&scanned.entry));
         let own = folder.own_rules.find(&location, scanned.is_folder());
-        if own.is_none() && scanned.is_folder() && is_state_of_a_job(&scanned.entry.path) {
-            return Some(StayReason::Training);
-        }
         let of_git = folder.git_rules.find(&location, scanned.is_folder());
-        let git_ignores = of_git.as_ref().is_some_and(|found| found.is_ignored);
-        match own.or(of_git) {
-            Some(IgnoreMatch { is_ignored: true, line, file }) => {
-                let file = file.strip_prefix(&self.root).unwrap_or(file).to_owned();
-                Some(StayReason::Rule { file, line: line.to_owned() })
+        let ignored = match (own, of_git) {
+            (Some(own), _) if own.is_ignored => return Verdict::Stays(self.reason_of(&own)),
+            (None, _) if scanned.is_folder() && is_state_of_a_job(&scanned.entry.path) => {
+                return Verdict::Stays(StayReason::Training);
             }
-            Some(_) => {
-                if git_ignores {
+            _ if !matches!(folder.verdict, Verdict::Sent) => folder.verdict.clone(),
+            (None, Some(of_git)) if of_git.is_ignored => {
+                Verdict::IgnoredByGit { rule: self.reason_of(&of_git), outermost: shown_path(scanned) }
+            }
+            (None, None) => return self.default_reason(scanned).map_or(Verdict::Sent, Verdict::Stays),
+            (_, of_git) => {
+                if of_git.is_some_and(|of_git| of_git.is_ignored) {
                     self.found.sent_despite_git.push(shown_path(scanned));
                 }
-                None
+                return Verdict::Sent;
             }
-            None => self.default_reason(scanned),
+        };
+        // An exemption lifts only git's rules.
+        match self.exemption(scanned).and_then(|_| self.default_reason(scanned)) {
+            Some(reason) => Verdict::Stays(reason),
+            None => ignored,
         }
     }
 
-    fn default_reason(&self, scanned: &ScannedEntry) -> Option<StayReason> {
-        let name = scanned.name();
-        let is_output = name.starts_with(b"slurm-") && name.ends_with(b".out");
-        if scanned.is_folder() && self.top.is_environment(&scanned.entry.path) {
-            Some(StayReason::Environment)
-        } else if is_secrets_file(name) {
-            Some(StayReason::Secrets)
-        } else if is_output || (scanned.is_folder() && name == b"__pycache__") {
-            Some(StayReason::Generated)
-        } else {
-            None
-        }
+    fn reason_of(&self, rule: &IgnoreMatch<'_>) -> StayReason {
+        let file = rule.file.strip_prefix(&self.root).unwrap_or(rule.file);
+        StayReason::Rule { file: file.to_owned(), line: rule.line.to_owned() }
     }
+
+    fn default_reason(&self, scanned: &ScannedEntry) -> Option<StayReason> {
+        if scanned.is_folder() && self.top.is_environment(&scanned.entry.path) {
+            return Some(StayReason::Environment);
+        }
+        reason_by_name(scanned.name(), scanned.is_folder())
+    }
+}
+
+fn reason_by_name(name: &[u8], is_folder: bool) -> Option<StayReason> {
+    let is_output = name.starts_with(b"slurm-") && name.ends_with(b".out");
+    if is_secrets_file(name) {
+        Some(StayReason::Secrets)
+    } else if is_output || (is_folder && name == b"__pycache__") {
+        Some(StayReason::Generated)
+    } else {
+        None
+    }
+}
+
+/// True if a path may stay because of one of its names, although a job has returned it.
+pub fn may_stay_by_name(path: &[u8]) -> bool {
+    let mut parts = list::ancestors(path).chain([path]);
+    parts.any(|part| is_state_of_a_job(part) || reason_by_name(list::split_path(part).1, true).is_some())
 }
 
 /// True for `.env` and its variants such as `.env.local`, but not for the templates that projects commit.
@@ -288,11 +398,13 @@ pub(crate) fn add_entry(list: &mut FileList, entry: FileEntry) -> io::Result<()>
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use std::fs;
+
     use super::*;
     use crate::{list::tests::list, walk::tests::folder};
 
-    fn sent(found: &OutgoingFiles) -> String {
+    pub(crate) fn sent(found: &OutgoingFiles) -> String {
         let paths: Vec<_> = found.list.entries.iter().map(|entry| String::from_utf8_lossy(&entry.path)).collect();
         paths.join(" ")
     }
@@ -385,5 +497,42 @@ mod tests {
         let temp = folder(".gitignore=c/|.gitignore c/ c/last.pt=1 c/mine.pt=1 .env=1 .git/");
         let found = scan(temp.path(), &list("c/ c/last.pt=1 c/gone.pt=1 .env=1 .git/")).unwrap();
         assert_eq!(sent(&found), "c c/last.pt");
+        assert_eq!(found.exempted, [("c/".into(), Exemption::Returned)].into());
+        assert_eq!(found.state_left_behind, [("c/".into(), "c/mine.pt".into())].into());
+    }
+
+    #[test]
+    fn being_returned_lifts_only_gits_rules_and_only_for_that_path() {
+        // The files beside `.gitignore`, what was returned of them, and what is sent.
+        let rows = [
+            ("c/ c/a=1 c/b=1 .gpunignore=b", "c/ c/a=1 c/b=1", "c c/a"),
+            ("c/ c/a=1 .gpunignore=c/", "c/ c/a=1", ""),
+            ("c/ c/.env=1 slurm-1.out=1 v/ v/pyvenv.cfg=1", "c/ c/.env=1 slurm-1.out=1 v/ v/pyvenv.cfg=1", "c"),
+            (".gpun-training/ .gpun-training/1/", ".gpun-training/ .gpun-training/1/", ".gpun-training"),
+            ("c/ c/key=1 l>c/key m>c", "l>c/key m/ m/key=1", "l m"),
+            ("c/ c/key=1 c/.gpunignore=!key", "c/ c/.gpunignore=1", "c c/.gpunignore"),
+        ];
+        for (entries, returned, right) in rows {
+            let temp = folder(&format!(".gitignore=* {entries}"));
+            assert_eq!(sent(&scan(temp.path(), &list(returned)).unwrap()), right, "{entries}");
+        }
+    }
+
+    #[test]
+    fn what_stays_and_looks_like_a_programs_state_is_told_from_logs_and_data() {
+        let rows = [
+            ("results/ results/table.csv=1", "results/"),
+            ("out-char/ out-char/a.bin=1 model.pt=1", "model.pt out-char/"),
+            ("logs/ logs/run/ logs/run/checkpoints/ logs/run/checkpoints/a=1", "logs/"),
+            ("logs/ logs/a.txt=1 runs/ runs/events.out.tfevents.1=1 a.out=1 slurm-1.out=1", ""),
+            ("outputs/ outputs/.hydra/ outputs/.hydra/a.yaml=1 outputs/train.log=1 results/", ""),
+            ("data/ data/train.pt=1 v/ v/pyvenv.cfg=1 v/a.pth=1 .ipynb_checkpoints/ .ipynb_checkpoints/a=1", ""),
+            ("results/ results/last.pt=1 .gpunignore=results/", ""),
+        ];
+        for (entries, right) in rows {
+            let found = scan(folder(&format!(".gitignore=* {entries}")).path(), &list("")).unwrap();
+            let named: Vec<_> = found.state_left_behind.keys().map(|path| path.to_string_lossy()).collect();
+            assert_eq!(named.join(" "), right, "{entries}");
+        }
     }
 }

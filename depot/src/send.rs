@@ -56,15 +56,20 @@ pub(crate) fn send_for_user(
 
 /// Returns at most how much of the quota [`for_user`] would take for the files of a folder.
 pub(crate) fn unsent_bytes(depot: &mut Depot, root: &Path, found: &FileList) -> io::Result<u64> {
+    Ok(sum_charged(&unsent_files(depot, root, found)?))
+}
+
+/// Returns what these files take of a quota.
+pub(crate) fn sum_charged(files: &[&FileEntry]) -> u64 {
+    files.iter().map(|file| list::charged_size(file)).fold(0, u64::saturating_add)
+}
+
+/// Returns the files of a folder that [`for_user`] would send.
+pub(crate) fn unsent_files<'a>(depot: &mut Depot, root: &Path, found: &'a FileList) -> io::Result<Vec<&'a FileEntry>> {
     let before = latest_list(depot, root.as_os_str().as_bytes())?;
     let before = list::by_path(&before);
-    let mut bytes = 0_u64;
-    for entry in list::files(found) {
-        if before.get(entry.path.as_slice()).is_none_or(|old| !is_unchanged(old, entry)) {
-            bytes = bytes.saturating_add(list::charged_size(entry));
-        }
-    }
-    Ok(bytes)
+    let is_sent = |file: &FileEntry| before.get(file.path.as_slice()).is_some_and(|old| is_unchanged(old, file));
+    Ok(list::files(found).filter(|file| !is_sent(file)).collect())
 }
 
 fn latest_list(depot: &mut Depot, folder: &[u8]) -> io::Result<FileList> {

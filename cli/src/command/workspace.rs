@@ -14,14 +14,20 @@ use gpun_depot::{
     client::Depot,
     error::DepotError,
     file_count, list, merge,
+    outgoing::Exemption,
     porter::{Porter, PullReport, PullScope},
-    size, walk,
+    returned, size,
 };
-use gpun_proto::pb::{DepotJobStatus, DepotJobStatuses, DepotPushReport, FileEntry, depot_ask::Ask, file_entry::Kind};
+use gpun_proto::pb::{
+    DepotJobStatus, DepotJobStatuses, DepotPushReport, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
+};
 
 use crate::{
     catalog::examples,
-    job::depot::{self, with_depot},
+    job::{
+        data::warnings_about_unsent_files,
+        depot::{self, with_depot},
+    },
     out::{Out, complain},
 };
 
@@ -31,7 +37,8 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 /// Show which files a job with --workspace=sync would get, fetch its results, or push changes into it.
 ///
 /// A sealed job gets a copy of its folder, without what git ignores, what `.gpunignore` lists, .git, .ssh, .env files,
-/// Python environments and slurm-*.out. Its new and changed files come home when it ends. If you have changed a file in
+/// Python environments and slurm-*.out. Files that git tracks, or that earlier jobs have returned, do not count as
+/// ignored by git. The job's new and changed files come home when it ends. If you have changed a file in
 /// the meantime, yours is kept, and the job's version becomes NAME.job-JOB. Files that do not come home are listed at
 /// the end of the job's output, and are kept for 14 days.
 #[derive(Args)]
@@ -103,7 +110,9 @@ fn format_file(entry: &FileEntry) -> String {
 
 fn show(folder: &Path, out: &mut Out) -> anyhow::Result<()> {
     let folder = std::path::absolute(folder)?;
-    let scan = depot::scan(&folder)?;
+    // Without a depot, the files are listed before the command fails.
+    let returned = depot::returned_to(&folder);
+    let scan = depot::scan(&folder, returned.as_ref().unwrap_or(&FileList::default()))?;
     for entry in scan.list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
         out.line(&format_file(entry));
     }
@@ -115,8 +124,17 @@ fn show(folder: &Path, out: &mut Out) -> anyhow::Result<()> {
     for path in &scan.sent_despite_git {
         complain(&printable(&format!("sent although git ignores it: {}", path.display())));
     }
-    let terms = with_depot(Depot::terms)?;
-    walk::check_size(&folder, &scan.list, &terms)?;
+    for (path, exemption) in &scan.exempted {
+        let which = match exemption {
+            Exemption::Tracked => "what git tracks",
+            Exemption::Returned => "what earlier jobs have returned, as far as your quota has room",
+        };
+        complain(&printable(&format!("sent although a rule of git names it: {} ({which})", path.display())));
+    }
+    for line in warnings_about_unsent_files(&scan) {
+        complain(&printable(&format!("warning: {line}")));
+    }
+    returned::check_size(&folder, &scan.list, &returned?, &with_depot(Depot::terms)?)?;
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use gpun_depot::{
     list,
     name::Name,
     outgoing::{self, OutgoingFiles},
-    send, size,
+    returned, send, size,
     walk::{self, ListingPurpose},
 };
 use gpun_proto::{
@@ -204,9 +204,14 @@ pub fn pin_and_wait(program: &str, spec: &mut JobSpec) -> io::Result<()> {
 }
 
 /// Lists which files of a workspace are sent and which stay behind. Refuses the user's home and any folder above it.
-pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
+pub(crate) fn scan(folder: &Path, returned: &FileList) -> io::Result<OutgoingFiles> {
     refuse_home(folder)?;
-    outgoing::scan(folder, &FileList::default())
+    outgoing::scan(folder, returned)
+}
+
+/// Returns the paths that jobs have returned to a folder.
+pub(crate) fn returned_to(folder: &Path) -> io::Result<FileList> {
+    with_depot(|depot| returned::of_folder(depot, &canonical_or_unchanged(folder)))
 }
 
 pub(super) fn refuse_home(folder: &Path) -> io::Result<()> {

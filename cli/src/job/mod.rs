@@ -3,7 +3,7 @@
 pub mod allocation;
 pub(crate) mod app;
 pub(crate) mod credentials;
-mod data;
+pub(crate) mod data;
 pub(crate) mod depot;
 pub mod environment;
 mod image_file;

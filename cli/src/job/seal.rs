@@ -17,16 +17,13 @@ use gpun_depot::{
     client::Depot,
     data::{self, DataProgress, DataStage},
     list,
-    outgoing::{self, OutgoingFiles, StayReason},
-    walk,
+    outgoing::{self, Exemption, OutgoingFiles, StayReason},
+    returned, size,
 };
-use gpun_proto::{
-    core::{Digest, depot::Workspace, spec::JobSpec},
-    pb::FileList,
-};
+use gpun_proto::core::{Digest, depot::Workspace, spec::JobSpec};
 
 use super::{
-    data::{Project, Submitter, warnings_about_ignored_folders},
+    data::{Project, Submitter, warnings_about_ignored_folders, warnings_about_unsent_files},
     depot::{self, with_depot},
     request,
     sending::{Amount, SendingLine},
@@ -51,12 +48,14 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
     let script = format!("{}\nscript {}", String::from_utf8_lossy(script), submission.spec.args.join(" "));
     let mut project = scan_project(submission, &folder)?;
     check_no_mount_of_data(&submission.spec, &project.roots())?;
-    let scanned = outgoing::scan_with_data(&folder, &FileList::default(), &project.roots())?;
+    let returned = depot::returned_to(&folder)?;
+    let mut scanned = outgoing::scan_with_data(&folder, &returned, &project.roots())?;
     project.settle_paths(&scanned.list, &script)?;
     let terms = with_depot(Depot::terms)?;
-    walk::check_size(&folder, &scanned.list, &terms)?;
+    returned::check_size(&folder, &scanned.list, &returned, &terms)?;
+    let required = scanned.required();
     if !submission.quiet {
-        report(program, submission, &project, &scanned, &script);
+        report(program, submission, &project, &folder, &scanned, &script)?;
     }
     export_cache_variables(&project, submission);
 
@@ -71,14 +70,14 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         porter: delivering_node()?,
         // A test keeps this placeholder, because a job without a list would wait for its copy.
         list: Some(Digest([0; 32])),
-        bytes: list::bytes(&scanned.list),
+        bytes: list::bytes(&required),
         folders: project.folders(&placeholder_lists(&project)),
         environment: project.environment()?,
         every_s: submission.project.every_s,
     };
 
     let local_image = depot::list_local_image(spec);
-    let mut others = vec![(folder.as_path(), &scanned.list)];
+    let mut others = vec![(folder.as_path(), &required)];
     match &local_image {
         Some((path, files)) => others.push((path.as_path(), files)),
         // A wrong name must not come to light only after a long upload.
@@ -100,6 +99,19 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         // The folder is uploaded later, so that it includes the results of the jobs for which this one waits.
         None
     } else {
+        // Earlier results get the room that data and image have left. Not even `--quiet` hides that some stay.
+        if let Some(line) = with_depot(|depot| Ok(returned::fit_into_quota(depot, &folder, &mut scanned)?))? {
+            complain(&format!("{program}: warning: {}", printable(&line)));
+        }
+        workspace.bytes = list::bytes(&scanned.list);
+        let results_bytes = workspace.bytes.saturating_sub(list::bytes(&required));
+        if results_bytes > terms.bytes_max && !submission.quiet {
+            complain(&format!(
+                "{program}: the job gets {} that earlier jobs have returned, and its node needs room for that; move \
+                 the results that it does not need out of the folder",
+                size(results_bytes)
+            ));
+        }
         Some(depot::upload(&folder, &scanned.list, &mut SendingLine::new(submission.quiet))?)
     };
     spec.workspace = Some(Box::new(workspace));
@@ -148,14 +160,23 @@ fn export_cache_variables(project: &Project, submission: &mut Submission) {
 }
 
 /// Prints what the job will lack. What it may not miss is only shown on a terminal.
-fn report(program: &str, submission: &Submission, project: &Project, workspace: &OutgoingFiles, script: &str) {
+fn report(
+    program: &str,
+    submission: &Submission,
+    project: &Project,
+    folder: &Path,
+    workspace: &OutgoingFiles,
+    script: &str,
+) -> io::Result<()> {
     let spec = &submission.spec;
     report_surprising_files(program, workspace);
     let mut warnings = project.warnings(workspace);
+    warnings.extend(warnings_about_unsent_files(workspace));
+    warnings.extend(project.warnings_about_scratch(depot::returned_to)?);
     warnings.extend(warnings_about_options(submission, |name| std::env::var_os(name).is_some()));
     // A job with a dependency gets the folders that the jobs before it return.
     if spec.dependency.is_none() {
-        warnings.extend(warnings_about_ignored_folders(workspace, script));
+        warnings.extend(warnings_about_ignored_folders(folder, workspace, script));
     }
     let mut hints = Vec::new();
     // An image that the user has chosen may bring the programs.
@@ -173,6 +194,7 @@ fn report(program: &str, submission: &Submission, project: &Project, workspace: 
     for text in hints {
         hint(&printable(&with_place_of_option(text, &spec.args)));
     }
+    Ok(())
 }
 
 /// Returns a line for each option that may not do what its user means. `is_set` is asked for the caller's variables.
@@ -225,6 +247,11 @@ fn report_surprising_files(program: &str, files: &OutgoingFiles) {
     let despite_git: Vec<&Path> = files.sent_despite_git.iter().map(PathBuf::as_path).collect();
     if !despite_git.is_empty() {
         complain(&format!("{program}: sent although git ignores it: {}", list_first_paths(&despite_git)));
+    }
+    let results = files.exempted.iter().filter(|(_, exemption)| *exemption == Exemption::Returned);
+    let results: Vec<&Path> = results.map(|(path, _)| path.as_path()).collect();
+    if !results.is_empty() {
+        complain(&format!("{program}: the job gets what earlier jobs have returned: {}", list_first_paths(&results)));
     }
 }
 

@@ -30,13 +30,13 @@ pub(super) fn listed_bytes(entry: &FileEntry) -> u64 {
 }
 
 /// Returns at most what a data folder takes of the quota beside its contents: its list, its hashes and its record.
-pub(super) fn overhead_bytes(scanned: &FileList) -> u64 {
+pub(crate) fn overhead_bytes(scanned: &FileList) -> u64 {
     let of_entries: u64 = scanned.entries.iter().map(|entry| listed_bytes(entry) + RECORD_BYTES as u64).sum();
     of_entries + 3 * BLOCK_BYTES
 }
 
 /// Returns what the files of a list take of the quota, if no two have the same contents.
-pub(super) fn charged_bytes(scanned: &FileList) -> u64 {
+pub(crate) fn charged_bytes(scanned: &FileList) -> u64 {
     list::files(scanned).map(list::charged_size).fold(0, u64::saturating_add)
 }
 

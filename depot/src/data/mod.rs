@@ -24,6 +24,7 @@ use std::{
 use gpun_core::Digest;
 use gpun_proto::pb::{DepotNeeds, FileList, depot_ask::Ask};
 
+pub(crate) use self::limits::{charged_bytes, overhead_bytes};
 use self::upload::{FolderUpload, Shortcut};
 pub use self::{
     limits::check_limits,

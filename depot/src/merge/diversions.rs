@@ -1,4 +1,6 @@
 //! Files and folders of a job that have another name at home, because their own was taken. Later versions follow them there.
+//!
+//! A diversion to the path's own name marks a file that somebody else has made, and to which the job has only appended.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +23,11 @@ impl Diversions {
 
     pub(super) fn to_vec(&self) -> Vec<DepotDiversion> {
         self.0.iter().map(|(path, name)| DepotDiversion { path: path.clone(), name: name.clone() }).collect()
+    }
+
+    /// True if the job has only appended to the file at this path, without having been given it.
+    pub fn is_shared(&self, job_path: &[u8]) -> bool {
+        self.0.get(job_path).is_some_and(|name| name == list::split_path(job_path).1)
     }
 
     /// Returns where a path of the job is at home.

@@ -200,7 +200,9 @@ impl Merger<'_> {
             MergeAction::Replace => self.put(entry, &staged, &slot),
             MergeAction::ReplaceUnsent => {
                 if !is_contained(&slot.path, &staged) {
-                    self.note(&entry.path, "was not sent to the job, and the job's version has replaced it")?;
+                    let text = "was not sent to the job, and the job's version has replaced it; later jobs get the \
+                                file of this name, unless .gpunignore lists it";
+                    self.note(&entry.path, text)?;
                 }
                 self.put(entry, &staged, &slot)
             }
@@ -335,6 +337,11 @@ impl Merger<'_> {
             )?;
         }
         let append = BegunAppend { index: index as u64, from, at: home_size };
+        if !self.before.contains_key(entry.path.as_slice()) {
+            let name = list::split_path(&slot.relative).1.to_vec();
+            let diversion = Some(DepotDiversion { path: entry.path.clone(), name });
+            self.journal(JournalRecord { diversion, ..JournalRecord::default() })?;
+        }
         // The record must be on disk first, or a try after a power cut would append the same lines again.
         self.staging.write_durably(&JournalRecord { append: Some(append), ..JournalRecord::default() })?;
         self.append(entry, staged, slot, append)

@@ -18,7 +18,7 @@ use crate::{
     client::{Depot, NAMES_MAX, name},
     error::{DepotError, if_present, with_path},
     folder::{OpenFolder, is_unchanged},
-    list, outgoing, walk,
+    list, outgoing, returned, walk,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +34,11 @@ pub fn push(socket: &Path, job_id: u32, waits: &mut dyn FnMut(&str)) -> Result<D
         let before = list::fetch(&mut Depot::for_job(socket, job_id, 0)?, name(&opened.before)?)?;
         let root = Path::new(&opened.folder);
         let data: Vec<PathBuf> = opened.data_folders.iter().map(PathBuf::from).collect();
-        let found = outgoing::scan_with_data(root, &FileList::default(), &data)?.list;
+        // The ignored results that other jobs have returned meanwhile are not the user's changes.
+        let mut returned = returned::of_job(&mut depot, job_id)?;
+        let known = list::by_path(&before);
+        returned.entries.retain(|entry| known.contains_key(entry.path.as_slice()));
+        let found = outgoing::scan_with_data(root, &returned, &data)?.list;
         let top = OpenFolder::open(root)?;
         let mut written = written_entries(&top, &before, found)?;
         walk::check_size(root, &written, &depot.terms()?)?;

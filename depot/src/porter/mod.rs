@@ -4,7 +4,6 @@
 mod output;
 
 use std::{
-    collections::HashSet,
     io,
     path::{Path, PathBuf},
 };
@@ -21,7 +20,7 @@ use crate::{
     error::DepotError,
     list,
     merge::{self, Home, MergeOrder},
-    outgoing, send, size,
+    outgoing, returned, send, size,
     walk::{self, ListingPurpose},
 };
 
@@ -266,8 +265,8 @@ impl Porter {
     fn send_copy(&mut self, task: &DepotTask, copy: &DepotCopy) -> Result<DepotDone, DepotError> {
         let root = list::as_path(&task.path);
         let mut depot = Depot::connect(&self.socket)?;
-        let found = if copy.is_image {
-            walk::walk(root, ListingPurpose::Whole)?
+        let (found, notes) = if copy.is_image {
+            (walk::walk(root, ListingPurpose::Whole)?, Vec::new())
         } else {
             scan_workspace(&mut depot, task, copy)?
         };
@@ -279,7 +278,7 @@ impl Porter {
             }
             sent => sent?,
         };
-        Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), ..DepotDone::default() })
+        Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), notes, ..DepotDone::default() })
     }
 }
 
@@ -291,20 +290,20 @@ fn fetch_if_named(source: &mut Depot, list_name: &[u8]) -> Result<FileList, Depo
     Ok(list::fetch(source, name(list_name)?)?)
 }
 
-/// Lists a workspace with what the job's predecessors have returned. Those files do not count against the site's limits.
-fn scan_workspace(depot: &mut Depot, task: &DepotTask, copy: &DepotCopy) -> Result<FileList, DepotError> {
-    let inherited: FileList = match depot.call(Ask::Inherited(task.job_id)) {
-        Err(DepotError::UnknownRequest) => FileList::default(),
-        answered => answered?,
-    };
+/// Lists a workspace. Also returns lines on the files that the list should have and lacks.
+fn scan_workspace(
+    depot: &mut Depot,
+    task: &DepotTask,
+    copy: &DepotCopy,
+) -> Result<(FileList, Vec<String>), DepotError> {
+    let returned = returned::of_job(depot, task.job_id)?;
     let root = list::as_path(&task.path);
     let data_folders: Vec<PathBuf> = copy.job_folders.iter().map(PathBuf::from).collect();
-    let found = outgoing::scan_with_data(root, &inherited, &data_folders)?.list;
-    let inherited: HashSet<&[u8]> = inherited.entries.iter().map(|entry| entry.path.as_slice()).collect();
-    let mut own = found.clone();
-    own.entries.retain(|entry| !inherited.contains(entry.path.as_slice()));
-    walk::check_size(root, &own, &depot.terms()?)?;
-    Ok(found)
+    let mut found = outgoing::scan_with_data(root, &returned, &data_folders)?;
+    returned::check_size(root, &found.list, &returned, &depot.terms()?)?;
+    let mut notes = Vec::from_iter(returned::fit_into_quota(depot, root, &mut found)?);
+    notes.extend(found.git_problems);
+    Ok((found.list, notes))
 }
 
 /// Cuts the diversions to what the depot remembers. Returns true if some were cut.

@@ -19,9 +19,10 @@ use gpun_depot::{KEPT_FOR, client::name, data::hashes, error::DepotError};
 use gpun_proto::file::ignore_not_found;
 
 use super::{
-    Depot, chains,
+    Depot,
     data::DataRecord,
     jobs::{JobFiles, JobKey},
+    returned,
     store::{UNUSED, YOUNG, age, entries, name_of, visit_list},
 };
 use crate::log::propose::clock_now;
@@ -185,7 +186,7 @@ impl Depot {
                 ignore_not_found(fs::remove_file(file))?;
             }
         }
-        chains::remove_unused(&self.store, uid)?;
+        returned::remove_unused(&self.store, uid)?;
         self.store.quota.count(uid, &folder);
         Ok(())
     }

@@ -20,14 +20,13 @@
 //! | [`session`] | one connection: who may ask for what |
 //! | [`images`], [`registry`] | images, and where they come from |
 //! | [`jobs`] | what a job has written, and how much of it is at home |
-//! | [`chains`] | what a job inherits from those that it waited for |
+//! | [`returned`] | the paths that jobs have returned to each folder |
 //! | [`data`] | users' data folders, and uploads that have broken off |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
 //! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
 //! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
 
-mod chains;
 mod collector;
 mod copy;
 mod data;
@@ -35,6 +34,7 @@ mod images;
 mod jobs;
 mod quota;
 mod registry;
+mod returned;
 mod session;
 pub mod settings;
 mod store;

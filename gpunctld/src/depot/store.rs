@@ -6,7 +6,7 @@
 //! | `users/UID/latest/KEY` | the name of the last list of a folder |
 //! | `users/UID/pins/NAME` | marks a list that was sent for a job which has not started yet |
 //! | `users/UID/data/`, `users/UID/partial/` | see [`super::data`] |
-//! | `users/UID/returned/` | see [`super::chains`] |
+//! | `users/UID/returned/` | see [`super::returned`] |
 //! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
 //! | `users/mark` | see [`super::copy`] |
 //! | `images/` | see [`super::images`] |

@@ -63,6 +63,7 @@ const TEST_PACKAGES: &[Package] = &[
         purpose: "the tests fetch images from it",
     },
     Package { name: "openssh-client", presence: Presence::Program("ssh"), purpose: "`gpun ssh` runs it" },
+    Package { name: "git", presence: Presence::Program("git"), purpose: "tells `sbatch` which files it tracks" },
     Package { name: "curl", presence: Presence::Program("curl"), purpose: "the tests send HTTP requests with it" },
     Package { name: "rsync", presence: Presence::Program("rsync"), purpose: "a workspace's speed is compared with it" },
     Package {

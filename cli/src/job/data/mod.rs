@@ -31,6 +31,7 @@ use gpun_proto::{
 use nix::unistd::Uid;
 
 pub(super) use self::warnings::warnings_about_ignored_folders;
+pub(crate) use self::warnings::warnings_about_unsent_files;
 use self::{
     paths::JobPaths,
     python::{Environment, Python, SELF_CONTAINED_ADVICE},

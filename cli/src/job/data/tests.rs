@@ -225,8 +225,48 @@ fn an_ignored_folder_is_named_if_the_script_uses_it_without_making_it() {
         ("make results results2/a; v/bin/python\n# results/a", false),
     ];
     for (script, is_named) in rows {
-        let lines = warnings_about_ignored_folders(&workspace, script);
+        let lines = warnings_about_ignored_folders(&tree.path("h/w"), &workspace, script);
         assert_eq!(lines.len(), usize::from(is_named), "{script}: {lines:?}");
         assert!(lines.iter().all(|line| line.contains("`mkdir -p results`")), "{lines:?}");
+    }
+}
+
+#[test]
+fn results_that_stay_are_named_with_a_line_that_sends_them_and_never_with_data() {
+    for (file, pattern) in [("results/last.pt", "results/"), ("a/run[1]/last.pt", r"a/run\[1\]/")] {
+        let tree = Tree::new(&format!("h/w/.gitignore=r*/ h/w/{file}=1 h/w/raw/a=1"));
+        let (_, workspace) = prepare(tree.submitter(&[]), "", "").unwrap();
+        let lines = warnings_about_unsent_files(&workspace);
+        assert!(matches!(&lines[..], [line] if line.contains(&format!("`!{pattern}` to .gpunignore"))), "{lines:?}");
+        let advice = warnings_about_ignored_folders(&tree.path("h/w"), &workspace, &format!("train {file} raw/a"));
+        assert_eq!(advice.len(), 2, "{advice:?}");
+        assert!(advice.iter().all(|line| line.contains("--data") == line.contains("raw")), "{advice:?}");
+
+        fs::write(tree.path("h/w/.gpunignore"), format!("!{pattern}")).unwrap();
+        let (_, workspace) = prepare(tree.submitter(&[]), "", "").unwrap();
+        assert!(list::by_path(&workspace.list).contains_key(file.as_bytes()), "{file}");
+    }
+}
+
+#[test]
+fn scratch_on_a_folder_of_results_gets_a_warning() {
+    let tree = Tree::new("h/w/outputs/ h/w/exp/a=1 h/w/tiles/a=1 h/other/last.ckpt=1 h/.cache/hub/a.safetensors=1");
+    let returned_to = |folder: &Path| {
+        Ok(FileList { entries: folder.ends_with("exp").then(|| list::folder_entry(b"a")).into_iter().collect() })
+    };
+    let rows = [
+        ("outputs", DataAccess::Scratch, "`!outputs/`"),
+        ("exp", DataAccess::Scratch, "what the job writes to exp is dropped"),
+        ("~/other", DataAccess::Scratch, "a folder in the workspace"),
+        ("outputs", DataAccess::ReadOnly, ""),
+        ("tiles", DataAccess::Scratch, ""),
+        ("~/.cache/hub", DataAccess::Scratch, ""),
+    ];
+    for (path, access, words) in rows {
+        let data = vec![DataRequest { path: path.to_owned(), access: Some(access) }];
+        let options = ProjectOptions { data, ..ProjectOptions::default() };
+        let project = Project::scan(&options, tree.submitter(&[]), &mut |_| {}).unwrap();
+        let said = project.warnings_about_scratch(returned_to).unwrap().concat();
+        assert!(said.contains(words) && said.is_empty() == words.is_empty(), "{path}: {said}");
     }
 }

@@ -1,12 +1,18 @@
 //! Tells the user what a sealed job will lack, and which option would bring it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use gpun_depot::{
     data::DataScan,
     list,
     outgoing::{OutgoingFiles, StayReason},
+    program_state,
+    walk::IGNORE_FILE,
 };
+use gpun_proto::{core::depot::DataAccess, pb::FileList};
 
 use super::{
     Project,
@@ -56,6 +62,32 @@ impl Project {
         }
         lines.extend(self.editable_sources.iter().filter_map(|source| self.missing_source(source)).take(WARNINGS_MAX));
         lines
+    }
+
+    /// Warns of each `:scratch` folder that holds results. `returned_to` tells what jobs have returned to a folder.
+    pub(crate) fn warnings_about_scratch(
+        &self,
+        returned_to: impl Fn(&Path) -> io::Result<FileList>,
+    ) -> io::Result<Vec<String>> {
+        let mut lines = Vec::new();
+        for (folder, access) in &self.access {
+            if *access != DataAccess::Scratch || self.submitter.is_in_cache(folder, folder) {
+                continue;
+            }
+            if !program_state::is_for_results(folder) && returned_to(folder)?.entries.is_empty() {
+                continue;
+            }
+            let remedy = match folder.strip_prefix(self.paths.workspace()) {
+                Ok(inside) => format!("leave the option out, and {}", advice_to_send(&inside.join(""))),
+                Err(_) => "let the job write to a folder in the workspace".to_owned(),
+            };
+            let shown = self.shown(folder);
+            lines.push(format!(
+                "what the job writes to {shown} is dropped, because of --data={}:scratch; to keep results, {remedy}",
+                quoted(&shown)
+            ));
+        }
+        Ok(lines)
     }
 
     /// Warns of a data folder of git-annex, whose files are links into `.git`.
@@ -180,8 +212,40 @@ impl Project {
     }
 }
 
+/// Returns lines on the ignored files that the job is likely to miss: a program's own state, and those that git may track.
+pub(crate) fn warnings_about_unsent_files(workspace: &OutgoingFiles) -> Vec<String> {
+    let mut lines = workspace.git_problems.clone();
+    for (ignored, state) in workspace.state_left_behind.iter().take(WARNINGS_MAX) {
+        lines.push(format!(
+            "{} is not sent, because git ignores it; if the job continues from it, {}",
+            state.display(),
+            advice_to_send(ignored)
+        ));
+    }
+    if workspace.state_left_behind.len() > WARNINGS_MAX {
+        lines.push("more such files are not sent; `gpun workspace show` lists them".to_owned());
+    }
+    lines
+}
+
+/// Names the line that sends a path which git ignores.
+fn advice_to_send(ignored: &Path) -> String {
+    let mut pattern = String::new();
+    for sign in ignored.to_string_lossy().chars() {
+        if r"\*?[]{}".contains(sign) {
+            pattern.push('\\');
+        }
+        pattern.push(sign);
+    }
+    format!("add the line `!{pattern}` to {IGNORE_FILE}")
+}
+
 /// Returns a line for each ignored folder that the script uses without making it.
-pub(in crate::job) fn warnings_about_ignored_folders(workspace: &OutgoingFiles, script: &str) -> Vec<String> {
+pub(in crate::job) fn warnings_about_ignored_folders(
+    root: &Path,
+    workspace: &OutgoingFiles,
+    script: &str,
+) -> Vec<String> {
     let mut lines = Vec::new();
     for (path, reason) in &workspace.left_behind {
         if let Some(folder) = path.to_str().and_then(|path| path.strip_suffix('/'))
@@ -191,10 +255,15 @@ pub(in crate::job) fn warnings_about_ignored_folders(workspace: &OutgoingFiles, 
             && script::expects_folder(script, path)
         {
             let word = quoted(folder);
-            lines.push(format!(
+            let mut line = format!(
                 "the job will not have the folder {folder} ({reason}): to write there, put `mkdir -p {word}` in the \
-                 script; to read it, add --data={word}"
-            ));
+                 script"
+            );
+            // Nothing comes back from a data folder.
+            if !program_state::is_for_results(&root.join(folder)) {
+                line.push_str(&format!("; to read it, add --data={word}"));
+            }
+            lines.push(line);
         }
     }
     lines

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `users/mark` | see [`super::mark`] | with each write |
 //! | `users/UID/files/NAME` | what a user has sent | never |
-//! | `users/UID/returned/NAME` | see [`crate::depot::chains`] | only by growing |
+//! | `users/UID/returned/NAME` | see [`crate::depot::returned`] | only by growing |
 //! | `users/UID/jobs/JOB/note` | a job's record | after all that it names is there |
 //! | `users/UID/jobs/JOB/files/NAME`, `vault/KIND/NAME` | its contents and checkpoints | never |
 //! | `users/UID/jobs/JOB/output-…` | output that only the depot has, in its streams | with the record |

@@ -17,13 +17,7 @@ use gpun_core::{
     job::{Job, JobState},
     run::PartState,
 };
-use gpun_depot::{
-    client::name,
-    error::DepotError,
-    file_count,
-    merge::{Diversions, join_kept_notes},
-    size,
-};
+use gpun_depot::{client::name, error::DepotError, file_count, merge::join_kept_notes, size};
 use gpun_proto::pb::{
     DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask, FileList,
     depot_task::What, file_entry::Kind,
@@ -31,11 +25,12 @@ use gpun_proto::pb::{
 
 use super::{
     JobContext, JobFiles, PorterProblem,
-    contents::{Garbage, not_at_home},
+    contents::Garbage,
     record::{AttemptRecord, DeliveryRecord},
+    successors::is_copy_due,
     unix_ms,
 };
-use crate::depot::{chains, settings};
+use crate::depot::settings;
 
 /// The pause before a task that has failed is handed out again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -168,7 +163,7 @@ impl JobFiles {
 
     /// Returns the copy that the job waits for. The default value means the workspace as it is now.
     fn wanted_copy(&self, context: JobContext<'_>, job: &Job) -> Option<DepotCopy> {
-        if chains::is_copy_due(context.state, job) {
+        if is_copy_due(context.state, job) {
             return Some(DepotCopy::default());
         }
         if let Some(lost) = &self.activity.lost_copy
@@ -446,12 +441,7 @@ impl JobFiles {
         if is_periodic {
             self.note_interim_files(&merged.after)?;
         }
-        // Without all diversions, a path might name the user's own file, which must not be sent to the next lab.
-        if let Some(job) = context.job
-            && !merged.has_more_diversions
-        {
-            self.remember_for_successors(job, &merged)?;
-        }
+        self.remember_for_successors(&merged)?;
         for note in &merged.notes {
             self.add_note(note);
         }
@@ -463,17 +453,6 @@ impl JobFiles {
         self.activity.files_problem = None;
         self.activity.last_progress = Some(Instant::now());
         self.save_and_collect(context, Garbage::Delivered)
-    }
-
-    /// Notes the paths at home that a delivery has written, so that the job's successors inherit them.
-    fn remember_for_successors(&self, job: &Job, merged: &DepotMerged) -> Result<(), DepotError> {
-        let mut lists = self.lists();
-        let before = lists.get(self.record.delivered_list())?;
-        let after = lists.get(&merged.after)?;
-        let diversions = Diversions::new(&merged.diversions);
-        let arrived = not_at_home(&before, &after).into_iter();
-        let paths: Vec<Vec<u8>> = arrived.map(|entry| diversions.home_path(&entry.path)).collect();
-        Ok(chains::remember(&self.store, job, &paths)?)
     }
 
     /// Records the end of a task, which the job's own user reports, and returns any news for the leader.
@@ -538,10 +517,12 @@ impl JobFiles {
         if job.awaits_copy() {
             let Some(list) = list else { return Ok(Some(DepotEvent::Failed(job.id, done.problem.clone()))) };
             self.take_copy(list)?;
+            self.note_gaps_of_copy(done)?;
             return Ok(Some(DepotEvent::Copied(job.id, list, done.bytes)));
         }
         let Some(lost) = lost else {
-            self.refresh_sent(list.ok_or_else(|| done.problem.clone()));
+            self.refresh_sent(list.ok_or_else(|| done.problem.clone()), !done.notes.is_empty());
+            self.note_gaps_of_copy(done)?;
             return Ok(None);
         };
         let problem = match list {

@@ -27,6 +27,7 @@ mod refresh;
 mod rounds;
 mod snapshots;
 mod status;
+mod successors;
 mod target;
 
 use std::{

@@ -259,8 +259,8 @@ impl JobFiles {
     /// Removes the paths that are not the user's to push, and returns the files among them that the user has written.
     fn leave_out_unpushable(&self, job: &Job, paths: &mut Paths, written: &EntriesByPath) -> Vec<DepotUnsentFile> {
         let diversions = Diversions::new(&self.record.diversions);
-        let mut foreign: HashSet<Vec<u8>> =
-            self.record.diversions.iter().map(|diversion| diversions.home_path(&diversion.path)).collect();
+        let set_aside = self.record.diversions.iter().filter(|diversion| !diversions.is_shared(&diversion.path));
+        let mut foreign: HashSet<Vec<u8>> = set_aside.map(|diversion| diversions.home_path(&diversion.path)).collect();
         let output_files = self.record.streams.iter().map(|stream| &stream.path);
         for absolute in output_files.chain(job.spec.data_folders().iter().map(|folder| &folder.path)) {
             if let Ok(inside) = Path::new(absolute).strip_prefix(self.record.workspace()) {

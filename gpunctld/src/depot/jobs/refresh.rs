@@ -13,7 +13,7 @@ use std::{
 };
 
 use gpun_core::{Attempt, Digest, job::Job};
-use gpun_depot::{client::name, error::DepotError, list, merge::Diversions};
+use gpun_depot::{client::name, error::DepotError, list, merge::Diversions, outgoing::may_stay_by_name};
 use gpun_proto::{
     file::{self, ignore_not_found},
     pb::{FileEntry, FileList, file_entry::Kind},
@@ -21,7 +21,7 @@ use gpun_proto::{
 use prost::Message;
 
 use super::{JobFiles, record::JobRecord, status::first_and_more};
-use crate::depot::{chains, store::read_list};
+use crate::depot::{returned, store::read_list};
 
 /// How long an attempt waits until a porter begins to send the copy.
 const PORTER_WAIT: Duration = Duration::from_secs(60);
@@ -36,8 +36,16 @@ const NAMED_MAX: usize = 50;
 pub(super) struct RefreshRequest {
     attempt: Attempt,
     since: Instant,
-    /// The copy's list, or why the porter cannot send it.
-    answer: Option<Result<Digest, String>>,
+    /// The copy, or why the porter cannot send it.
+    answer: Option<Result<HomeCopy, String>>,
+}
+
+/// A new copy of the workspace.
+#[derive(Clone, Copy)]
+struct HomeCopy {
+    list: Digest,
+    /// The porter has left out files that it should have sent, such as earlier results without room in the quota.
+    has_gaps: bool,
 }
 
 pub(super) type EntriesByPath = BTreeMap<Vec<u8>, FileEntry>;
@@ -59,9 +67,9 @@ impl JobFiles {
     }
 
     /// Records the porter's answer: the list of the copy, or why it cannot be sent.
-    pub(super) fn refresh_sent(&mut self, answer: Result<Digest, String>) {
+    pub(super) fn refresh_sent(&mut self, answer: Result<Digest, String>, has_gaps: bool) {
         if let Some(request) = &mut self.activity.refresh {
-            request.answer = Some(answer);
+            request.answer = Some(answer.map(|list| HomeCopy { list, has_gaps }));
         }
     }
 
@@ -106,7 +114,7 @@ impl JobFiles {
     }
 
     /// Returns the new copy, or why the attempt starts without one. Fails with `Unavailable` while the copy may come.
-    fn await_copy(&mut self, job: &Job) -> Result<Result<Digest, String>, DepotError> {
+    fn await_copy(&mut self, job: &Job) -> Result<Result<HomeCopy, String>, DepotError> {
         let request = match self.activity.refresh.take() {
             Some(request) if request.attempt == job.attempt => request,
             _ => RefreshRequest { attempt: job.attempt, since: Instant::now(), answer: None },
@@ -126,15 +134,15 @@ impl JobFiles {
     }
 
     /// Rewrites the job's lists with the changes in `copy`. The record is changed, but not saved.
-    fn take_changes_of(&mut self, job: &Job, copy: Digest) -> Result<HomeChanges, DepotError> {
-        let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy))?);
+    fn take_changes_of(&mut self, job: &Job, copy: HomeCopy) -> Result<HomeChanges, DepotError> {
+        let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy.list))?);
         let mut record = self.record.clone();
         let mut reader = self.lists();
         let mut lists = Vec::new();
         for list_name in workspace_lists(&mut record) {
             lists.push(by_path(&*reader.get(list_name)?));
         }
-        self.hide_false_changes(job, &lists[0], &mut at_home)?;
+        self.hide_false_changes(job, &lists[0], &mut at_home, copy.has_gaps)?;
         let changes = take_home_changes(&mut lists, &at_home);
         let lists: Vec<FileList> =
             lists.into_iter().map(|entries| FileList { entries: entries.into_values().collect() }).collect();
@@ -168,18 +176,23 @@ impl JobFiles {
         job: &Job,
         before: &EntriesByPath,
         copy: &mut EntriesByPath,
+        has_gaps: bool,
     ) -> Result<(), DepotError> {
         let base = by_path(&*self.lists().get(&self.record.base)?);
-        let inherited = by_path(&chains::inherit(&self.store, job)?);
+        let returned = by_path(&returned::paths_below(&self.store, self.key.uid, Path::new(&job.spec.work_dir))?);
+        let results = self.record.snapshot.as_ref().map_or(&self.record.base, |snapshot| &snapshot.results);
+        let results = by_path(&*self.lists().get(results)?);
         let diversions = Diversions::new(&self.record.diversions);
         let paths: BTreeSet<Vec<u8>> = before.keys().chain(copy.keys()).cloned().collect();
         for path in paths {
             let location = Path::new(self.record.workspace()).join(list::as_path(&path));
             let is_output = self.record.streams.iter().any(|stream| Path::new(&stream.path) == location);
-            // The copy may lack a result that is still at home: it has no `.env`, and an ignored path only if that is
-            // inherited.
-            let is_inherited = inherited.contains_key(&path) && !list::split_path(&path).1.starts_with(b".env");
-            let is_left_behind = !copy.contains_key(&path) && !base.contains_key(&path) && !is_inherited;
+            // The copy may lack a file that the job has made and that is still at home, such as one that `.gpunignore`
+            // names and `pull --all` has brought.
+            let would_be_sent = returned.contains_key(&path) && results.contains_key(&path) && !may_stay_by_name(&path);
+            let may_lack_room = has_gaps && returned.contains_key(&path);
+            let may_stay = may_lack_room || !(base.contains_key(&path) || would_be_sent);
+            let is_left_behind = may_stay && !copy.contains_key(&path);
             if is_output || is_left_behind || diversions.home_path(&path) != path {
                 copy.remove(&path);
                 copy.extend(before.get(&path).map(|entry| (path, entry.clone())));

@@ -131,6 +131,8 @@ struct Session<'a> {
     data_contents: Option<HashSet<Digest>>,
     /// The blobs of a registry's image that the node may fetch.
     image_blobs: HashSet<Digest>,
+    /// The folder whose latest list was last asked for.
+    folder: Option<PathBuf>,
     /// The jobs whose tasks this porter has.
     claimed: Vec<JobKey>,
     /// This session's entry in [`Depot::uploads`].
@@ -166,6 +168,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<I
         sent_contents: None,
         data_contents: None,
         image_blobs: HashSet::new(),
+        folder: None,
         claimed: Vec::new(),
         upload: None,
         has_pulled: false,
@@ -255,7 +258,7 @@ impl Session<'_> {
             Ask::Claim(node) => self.claim(&node, ClientVersion::Current)?.into(),
             Ask::Merged(merged) => self.merged(merged)?.into(),
             Ask::Done(done) => self.done(done)?.into(),
-            Ask::Inherited(job_id) => Reply::with_message(&self.inherited(job_id)?),
+            Ask::Inherited(job_id) => Reply::with_message(&self.returned_paths(job_id)?),
             Ask::Pull(pull) => Reply::with_message(&self.pull(pull, ClientVersion::Current)?),
             Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
             Ask::Discard(job_id) => self.discard(job_id)?.into(),

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -10,7 +11,9 @@ use gpun_depot::{
     KEPT_DAYS,
     client::name,
     error::DepotError,
+    list,
     name::{Name, registry},
+    returned::NEXT_JOB,
 };
 use gpun_proto::{
     encode, file,
@@ -23,11 +26,11 @@ use prost::Message;
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
-    chains, images,
+    images,
     jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
     quota::BLOCK_BYTES,
     registry::Login,
-    settings,
+    returned, settings,
     store::{in_folder, read_list, touch},
 };
 
@@ -80,6 +83,7 @@ impl Session<'_> {
     pub(super) fn latest_list(&mut self, folder: &[u8]) -> Option<Digest> {
         let uid = self.caller.uid();
         self.begin_upload(uid);
+        self.folder = Some(list::as_path(folder).to_owned());
         let latest = self.depot.store.latest(uid, folder);
         // The client sends only what this list lacks. The new file time keeps the collector from removing the rest.
         touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok()
@@ -230,14 +234,18 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Returns the paths that a job inherits from its predecessors (see [`chains`]).
-    pub(super) fn inherited(&self, job_id: u32) -> Result<FileList, DepotError> {
-        let state = self.depot.cluster.state();
-        let key = self.own_job(&state, job_id)?;
-        self.with_job(&state, key, |_, context| match context.job {
-            Some(job) => Ok(chains::inherit(&self.depot.store, job)?),
-            None => Ok(FileList::default()),
-        })
+    /// Returns the paths that jobs have returned to the folder of one of the caller's jobs, or of [`NEXT_JOB`].
+    pub(super) fn returned_paths(&self, job_id: u32) -> Result<FileList, DepotError> {
+        let folder = match &self.folder {
+            Some(folder) if job_id == NEXT_JOB => Some(folder.clone()),
+            _ => {
+                let state = self.depot.cluster.state();
+                let key = self.own_job(&state, job_id)?;
+                state.job(key.id).filter(|job| JobKey::of(job) == key).map(|job| PathBuf::from(&job.spec.work_dir))
+            }
+        };
+        let Some(folder) = folder else { return Ok(FileList::default()) };
+        Ok(returned::paths_below(&self.depot.store, self.caller.uid(), &folder)?)
     }
 
     /// Advances a pull by one request. The answer has tasks to do, a text on what the pull waits for, or the final

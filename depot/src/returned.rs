@@ -1,0 +1,107 @@
+//! The files that earlier jobs have returned to a folder. A later job gets them although git ignores them, as it would
+//! find them at home. Only the user's quota limits them.
+//!
+//! The depot keeps their paths, out of any job's reach.
+
+use std::{cmp::Reverse, collections::HashSet, io, os::unix::ffi::OsStrExt, path::Path};
+
+use gpun_proto::pb::{DepotNeeds, DepotTerms, FileEntry, FileList, depot_ask::Ask};
+
+use crate::{
+    client::Depot,
+    data::{charged_bytes, overhead_bytes},
+    error::DepotError,
+    file_count, list,
+    outgoing::OutgoingFiles,
+    send::{sum_charged, unsent_files},
+    size, walk,
+};
+
+/// In [`Ask::Inherited`], this stands for the job that is about to be submitted from the folder which the connection
+/// has last named in [`Ask::Latest`].
+pub const NEXT_JOB: u32 = 0;
+
+/// Returns the paths that jobs have returned to a folder, and the folders above them. `folder` has no links.
+pub fn of_folder(depot: &mut Depot, folder: &Path) -> io::Result<FileList> {
+    depot.ask(Ask::Latest(folder.as_os_str().as_bytes().to_vec()))?;
+    match of_job(depot, NEXT_JOB) {
+        // A depot of an earlier version looks for a job of that number.
+        Err(DepotError::Denied(_)) => Ok(FileList::default()),
+        answered => Ok(answered?),
+    }
+}
+
+/// Like [`of_folder`], for the folder from which a job was submitted.
+pub(crate) fn of_job(depot: &mut Depot, job_id: u32) -> Result<FileList, DepotError> {
+    match depot.call(Ask::Inherited(job_id)) {
+        Err(DepotError::UnknownRequest) => Ok(FileList::default()),
+        answered => answered,
+    }
+}
+
+/// Refuses a workspace that is over the site's limits without the `returned` paths.
+pub fn check_size(root: &Path, found: &FileList, returned: &FileList, terms: &DepotTerms) -> io::Result<()> {
+    let returned: HashSet<&[u8]> = returned.entries.iter().map(|entry| entry.path.as_slice()).collect();
+    let own = found.entries.iter().filter(|entry| !returned.contains(entry.path.as_slice()));
+    walk::check_size(root, &FileList { entries: own.cloned().collect() }, terms)
+}
+
+/// Takes the earlier results for which the quota has no room out of a workspace's list. Returns a line that names them.
+pub fn fit_into_quota(depot: &mut Depot, root: &Path, files: &mut OutgoingFiles) -> Result<Option<String>, DepotError> {
+    if files.earlier_results.is_empty() {
+        return Ok(None);
+    }
+    let overhead = overhead_bytes(&files.list);
+    let free = match depot.call::<DepotNeeds>(Ask::MakeRoom(0)) {
+        Err(DepotError::UnknownRequest) => return Ok(None),
+        answered => answered?.room,
+    };
+    if charged_bytes(&files.list).saturating_add(overhead) <= free {
+        return Ok(None);
+    }
+    let (results, own): (Vec<&FileEntry>, Vec<&FileEntry>) = unsent_files(depot, root, &files.list)?
+        .into_iter()
+        .partition(|file| files.earlier_results.contains(&file.path));
+    let needed = sum_charged(&own).saturating_add(overhead);
+    let wanted = sum_charged(&results).saturating_add(needed);
+    let room = match depot.call::<DepotNeeds>(Ask::MakeRoom(wanted)) {
+        // The depot's disk is full.
+        Err(DepotError::NoRoom(_)) => free,
+        answered => answered?.room,
+    };
+    if wanted <= room {
+        return Ok(None);
+    }
+    // A quarter is left to the job's checkpoints and its own results.
+    let staying = beyond_room(results, room.saturating_sub(needed) / 4 * 3);
+    let line = staying_line(&staying);
+    let staying: HashSet<Vec<u8>> = staying.into_iter().map(|file| file.path.clone()).collect();
+    files.list.entries.retain(|entry| !staying.contains(&entry.path));
+    Ok(line)
+}
+
+/// Returns the files that do not fit into `room`, the newest first. Those go first because programs resume from them.
+fn beyond_room(mut files: Vec<&FileEntry>, mut room: u64) -> Vec<&FileEntry> {
+    files.sort_by_key(|file| Reverse(file.modified_ns));
+    let mut staying = Vec::new();
+    for file in files {
+        match room.checked_sub(list::charged_size(file)) {
+            Some(rest) => room = rest,
+            None => staying.push(file),
+        }
+    }
+    staying
+}
+
+fn staying_line(staying: &[&FileEntry]) -> Option<String> {
+    let newest = list::path(staying.first()?);
+    let bytes = staying.iter().map(|file| file.size).fold(0, u64::saturating_add);
+    Some(format!(
+        "your quota in the depot has no room for {} ({}) that earlier jobs have returned, so the job starts without \
+         {newest:?}{}. Move the results that it does not need out of the folder, or ask the operators to raise \
+         `user_gib`; `gpun workspace list` shows which of your jobs keep files in the depot",
+        file_count(staying.len() as u64),
+        size(bytes),
+        if staying.len() > 1 { " and others that are older" } else { "" }
+    ))
+}
