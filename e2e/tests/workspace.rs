@@ -204,6 +204,34 @@ fn a_chain_continues_from_what_git_ignores_and_tasks_append_to_one_file() {
 }
 
 #[test]
+fn a_second_job_continues_from_the_ignored_results_of_the_first() {
+    let project = Project::new("[depot]\nworkspace_gib = 0.001\n");
+    project.sh("printf 'results/\\nlogs/\\nold/\\n*.cfg\\n' > .gitignore; echo 3 > epochs.cfg; mkdir logs; echo 1 > logs/a.log");
+    project.sh("git init -q; git add -f epochs.cfg");
+    // The weights alone are over the limit of a workspace.
+    let train = "mkdir -p results; touch results/last; from=$(wc -l < results/last); echo from $from; \
+                 seq $((from + 1)) $(cat epochs.cfg) >> results/last; head -c 2000000 /dev/zero > results/weights";
+    let run = |options: &str| {
+        let job = project.sh(&format!("{} 2> ../said", project.sbatch_line(options, train)));
+        assert_eq!(project.cluster.wait_over(job.trim().parse().unwrap()), "COMPLETED");
+        project.cluster.read("said")
+    };
+    assert_eq!(run(""), "");
+
+    project.sh("echo 4 > epochs.cfg; mkdir old; echo 1 > old/best.pt");
+    let said = run("");
+    assert_eq!(project.sh("head -qn 1 slurm-1.out slurm-2.out; xargs < results/last"), "from 0\nfrom 3\n1 2 3 4\n");
+    assert!(said.contains("add the line `!old/` to .gpunignore") && !said.contains("logs"), "{said}");
+
+    let shown = project.sh("gpun workspace show 2>&1");
+    for words in ["results/ (what earlier jobs have returned", "epochs.cfg (what git tracks)", "not sent: logs/"] {
+        assert!(shown.contains(words), "{shown}");
+    }
+    let said = run("--data=results:scratch");
+    assert!(said.contains("what the job writes to results is dropped"), "{said}");
+}
+
+#[test]
 fn a_job_frees_its_cpus_at_its_end_and_its_results_outlast_the_depots_disk() {
     let project = Project::new("");
     let cluster = &project.cluster;

@@ -36,12 +36,12 @@ use crate::depot::{
 };
 
 /// Returns a file's contents, or an empty text if it is missing.
-fn read(folder: &Path, path: &str) -> String {
+pub(super) fn read(folder: &Path, path: &str) -> String {
     fs::read_to_string(folder.join(path)).unwrap_or_default()
 }
 
 /// Ends the job normally, and brings its files home.
-fn finish(world: &World, attempt: &SealedAttempt) {
+pub(super) fn finish(world: &World, attempt: &SealedAttempt) {
     world.end(attempt, EndKind::Exited);
     world.deliver(attempt);
 }
@@ -59,7 +59,7 @@ fn run_next_epoch(world: &World) {
     world.deliver(&attempt);
 }
 
-fn waiting_for(kind: DependencyKind, job: JobId) -> JobSpec {
+pub(super) fn waiting_for(kind: DependencyKind, job: JobId) -> JobSpec {
     let dependency = Dependency { conditions: vec![Condition::new(kind, job)], ..Dependency::default() };
     JobSpec { dependency: Some(dependency), ..JobSpec::default() }
 }
@@ -433,7 +433,7 @@ pub(super) fn start_after_requeue(world: &World, job: JobId) -> SealedAttempt {
 }
 
 /// Sets the modification time of `top` and of everything below it to `age` ago.
-fn set_age(top: &Path, age: Duration) {
+pub(super) fn set_age(top: &Path, age: Duration) {
     for path in entries(top) {
         set_age(&path, age);
     }

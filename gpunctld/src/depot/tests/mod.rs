@@ -1,7 +1,7 @@
 //! Tests the path of a sealed job's files with the real code of the depot, the node and the porter.
 //!
 //! The three are connected by sockets, on a cluster whose log is a file ([`world`]). [`cases`] and [`access`] test
-//! chosen situations. [`rules`] tests random ones, which it builds from [`operations`] and [`kill`].
+//! chosen situations. [`rules`] tests random ones, which it builds from [`operations`], [`kill`] and [`sent`].
 
 mod access;
 mod cases;
@@ -12,5 +12,7 @@ mod kill;
 mod operations;
 mod outliving;
 mod rules;
+mod sent;
+mod successors;
 mod training;
 mod world;

@@ -7,6 +7,9 @@
 //! them to a third folder too, the *reference*, which shows what running the job at home would have left. The job may
 //! be pulled and evicted. The node, the porter and the depot are killed at random system calls.
 //!
+//! The user then submits a second and a third job by hand. Each must get what git tracks and what the jobs before it
+//! have returned, and nothing else that is ignored (see [`super::sent`]).
+//!
 //! Contents are followed by their *lines*, each of which is written only once (see [`super::operations`]).
 //!
 //! `GPUN_DEPOT_SEEDS=FIRST..END` runs other seeds.
@@ -16,6 +19,7 @@ use std::{
     fs,
     ops::Range,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use gpun_core::{JobId, command::EndKind, spec::JobSpec};
@@ -29,6 +33,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use super::{
     kill::{ClientStep, become_victim_if_ordered, kill_client, kill_depot},
     operations::{FoundFile, Operation, OperationSource, files_in, lines_in},
+    sent::ExemptPaths,
     world::{World, write},
 };
 use crate::depot::quota::bytes_below;
@@ -52,13 +57,15 @@ struct Difference {
     in_reference: Option<FoundFile>,
 }
 
-/// The life of one job, from its submission to the last pull.
+/// The life of a folder's jobs, each from its submission to the last pull.
 struct Trial {
     world: World,
     source: OperationSource,
     activity: HomeActivity,
     reference: PathBuf,
     attempt: SealedAttempt,
+    job_with_kills: u32,
+    exempt: ExemptPaths,
     /// The lines of the files that were at home and not sent. The job could not move or delete those.
     unsent_lines: BTreeSet<String>,
     /// The lines that the job or the user has removed from their own folder.
@@ -69,8 +76,17 @@ struct Trial {
     printed: String,
     /// The steps so far, which a failed trial prints.
     history: Vec<String>,
-    /// The number of kills that hit a process before it had finished.
-    kills: u32,
+    counts: Counts,
+}
+
+/// How often trials have met the cases that they are for.
+#[derive(Debug, Default)]
+struct Counts {
+    /// The kills that hit a process before it had finished.
+    kills: u64,
+    /// The files that were sent although a pattern names them.
+    sent_as_tracked: u64,
+    sent_as_returned: u64,
 }
 
 impl Trial {
@@ -95,26 +111,69 @@ impl Trial {
             }
         }
 
+        let in_git = files.iter().step_by(3).map(|(path, _)| path.clone());
+        let exempt =
+            ExemptPaths::track(&world, in_git.filter(|path| !path.iter().any(|name| name == ".git")).collect());
         world.submit(JobSpec::default());
         let attempt = world.start();
-        let home_lines = lines_in(&world.workspace());
         let mut history = Vec::new();
         for (path, contents) in &files {
             history.push(format!("{path:?} is {:?}", &contents[..contents.len().min(24)]));
         }
         Self {
             activity: [HomeActivity::Nowhere, HomeActivity::Apart, HomeActivity::Anywhere][(seed % 3) as usize],
-            unsent_lines: &home_lines - &lines_in(&attempt.files.workspace),
+            job_with_kills: [1, 2, 1, 3][(seed % 4) as usize],
             history,
             world,
             source,
             reference,
             attempt,
+            exempt,
+            unsent_lines: BTreeSet::new(),
             removed_lines: BTreeSet::new(),
-            home_lines,
+            home_lines: BTreeSet::new(),
             printed: String::new(),
-            kills: 0,
+            counts: Counts::default(),
         }
+    }
+
+    /// Lets the user work in the folder and start another job there. The reference begins anew as a copy of the folder.
+    fn submit_again(&mut self) {
+        let home = self.world.workspace();
+        for _ in 0..3 {
+            let operation = self.source.draw(&home, "");
+            if !matches!(operation, Operation::HardLink(..)) && operation.apply(&home).is_ok() {
+                self.history.push(format!("between jobs: {operation:?}").replace("xx", ""));
+            }
+        }
+        fs::remove_dir_all(&self.reference).unwrap();
+        let mut copy = Command::new("cp");
+        assert!(copy.args(["-RP", "--preserve=mode"]).arg(&home).arg(&self.reference).status().unwrap().success());
+        // The copy has no hard links.
+        if self.history.iter().any(|step| step.starts_with("home: HardLink")) {
+            self.activity = HomeActivity::Anywhere;
+        }
+        self.removed_lines.clear();
+        self.printed.clear();
+        self.world.submit(JobSpec::default());
+        self.attempt = self.world.start();
+        self.history.push(format!("job {} starts", self.attempt.job_id));
+    }
+
+    /// Checks which files a new job has got, and notes what is at home.
+    fn check_start(&mut self) {
+        let at_home = files_in(&self.world.workspace());
+        let sent = files_in(&self.attempt.files.workspace);
+        for path in self.exempt.check_sent(&self.world, &at_home, &sent) {
+            if self.exempt.is_tracked(path) {
+                self.counts.sent_as_tracked += 1;
+            } else {
+                self.counts.sent_as_returned += 1;
+            }
+        }
+        self.home_lines = lines_in(&self.world.workspace());
+        let unsent = at_home.iter().filter(|(path, _)| !sent.contains_key(*path));
+        self.unsent_lines = unsent.flat_map(|(_, file)| file.lines()).cloned().collect();
     }
 
     fn chance(&mut self, probability: f64) -> bool {
@@ -153,13 +212,17 @@ impl Trial {
     /// Takes a step up to three times, and kills its client or the depot each time. The caller then takes it
     /// undisturbed.
     fn attempt_with_kills(&mut self, step: ClientStep) {
+        // Kills take most of a trial's time, so only one of its jobs has them.
+        if self.attempt.job_id != self.job_with_kills {
+            return;
+        }
         for _ in 0..self.source.random.random_range(0..=3) {
             let system_calls = self.source.random.random_range(1..500);
             let is_depot = self.chance(0.35);
             let kill = if is_depot { kill_depot } else { kill_client };
             let is_killed = kill(&self.world, &self.attempt, step, system_calls);
             if is_killed {
-                self.kills += 1;
+                self.counts.kills += 1;
             }
             self.history.push(format!("{step:?}: killed {is_killed}, the depot {is_depot}, after {system_calls}"));
         }
@@ -167,12 +230,18 @@ impl Trial {
 
     /// Pulls the job's files, and returns true if the pull says that it is complete.
     fn pull(&mut self, scope: PullScope) -> bool {
+        let before = files_in(&self.world.workspace());
         self.attempt_with_kills(ClientStep::Pull { all: scope == PullScope::All });
         let report = self.world.with_depot(|| self.world.pull(&self.attempt, scope)).unwrap();
+        self.note_delivery(&before);
         let status = report.status.unwrap();
         self.printed += &[report.notes, status.notes, status.lines].concat().join("\n");
         self.history.push(format!("pulled {scope:?}"));
         !status.is_incomplete
+    }
+
+    fn note_delivery(&mut self, before: &BTreeMap<PathBuf, FoundFile>) {
+        self.exempt.note_delivery(before, &files_in(&self.world.workspace()), &files_in(&self.attempt.files.workspace));
     }
 
     /// Evicts the job, and checks that its next attempt starts with exactly the files that this one left.
@@ -197,6 +266,16 @@ impl Trial {
     }
 
     fn run(&mut self) {
+        self.check_start();
+        self.run_job();
+        for _ in 0..2 {
+            self.submit_again();
+            self.check_start();
+            self.run_job();
+        }
+    }
+
+    fn run_job(&mut self) {
         // The job runs, and may be pulled and evicted halfway.
         if self.chance(0.2) {
             let best = Operation::Write("results/best.pt".into(), self.source.line());
@@ -221,8 +300,10 @@ impl Trial {
         self.world.end(&self.attempt, EndKind::Exited);
         self.attempt_with_kills(ClientStep::Deposit(DepotOccasion::Ended.into()));
         self.world.with_depot(|| self.attempt.deposit(DepotOccasion::Ended)).unwrap();
+        let before = files_in(&self.world.workspace());
         self.attempt_with_kills(ClientStep::Porter);
         self.world.deliver(&self.attempt);
+        self.note_delivery(&before);
         self.check_after_delivery();
 
         // With enough quota, a pull must fetch whatever is still missing.
@@ -306,7 +387,7 @@ impl Trial {
         let may_not_delete = output.contains("nothing is deleted here") || output.contains("is still on lab");
         for Difference { path, at_home, in_reference } in self.differences() {
             let is_postponed = in_reference.is_none() && may_not_delete;
-            let is_aside = path.to_string_lossy().contains(".job-1");
+            let is_aside = path.to_string_lossy().contains(&format!(".job-{}", self.attempt.job_id));
             assert!(
                 is_postponed || is_aside || self.is_named(&path),
                 "rule 1: {path:?} is {at_home:?}, not {in_reference:?}"
@@ -335,7 +416,9 @@ impl Trial {
         let still_valid: String =
             messages.lines().filter(|line| !line.contains("did not come home") && !line.contains("still on")).collect();
         for Difference { path, at_home, in_reference } in self.differences() {
-            let is_renamed = ["job-1", ".git/"].iter().any(|part| path.to_string_lossy().contains(part));
+            let is_renamed = [&format!("job-{}", self.attempt.job_id), ".git/"]
+                .iter()
+                .any(|part| path.to_string_lossy().contains(part));
             let is_named = path.ancestors().any(|part| still_valid.contains(&format!("{part:?}")));
             assert!(is_renamed || is_named, "rule 1, after a pull: {path:?} is {at_home:?}, not {in_reference:?}");
         }
@@ -344,7 +427,7 @@ impl Trial {
 
 /// Runs a trial for each seed. If one fails, prints its steps and what the user was told.
 fn run_trials(seeds: Range<u64>) {
-    let mut kills = 0;
+    let mut counts = Counts::default();
     for seed in seeds.clone() {
         let (_temp, world) = World::create();
         let mut trial = Trial::begin(world, seed);
@@ -352,10 +435,14 @@ fn run_trials(seeds: Range<u64>) {
             eprintln!("seed {seed}\n{}\n{}", trial.history.join("\n"), trial.messages());
             std::panic::resume_unwind(panic);
         }
-        kills += trial.kills;
+        counts.kills += trial.counts.kills;
+        counts.sent_as_tracked += trial.counts.sent_as_tracked;
+        counts.sent_as_returned += trial.counts.sent_as_returned;
     }
-    println!("{kills} kills");
-    assert!(u64::from(kills) >= (seeds.end - seeds.start) / 2, "the kills come too late to hit anything");
+    println!("{counts:?}");
+    let trials = seeds.end - seeds.start;
+    assert!(counts.kills >= trials / 2, "the kills come too late to hit anything");
+    assert!(counts.sent_as_tracked.min(counts.sent_as_returned) >= trials / 8, "too few files are ignored");
 }
 
 #[test]

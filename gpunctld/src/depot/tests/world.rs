@@ -40,9 +40,9 @@ use gpun_depot::{
     attempt::{AttemptFiles, DepositOutcome, SealedAttempt},
     client::Depot as Client,
     error::DepotError,
+    outgoing,
     porter::{Porter, PullReport, PullScope},
-    send,
-    walk::{ListingPurpose, walk},
+    returned, send,
 };
 use gpun_proto::{decode, encode, pb::DepotOccasion};
 
@@ -213,9 +213,12 @@ impl World {
     pub fn submit_with_image(&self, mut spec: JobSpec, image: Digest, bytes: u64) -> JobId {
         let mut list = None;
         if spec.dependency.is_none() {
-            let found = walk(&self.workspace(), ListingPurpose::Out).unwrap();
             let sent = self.with_depot(|| {
-                send::for_user(&mut Client::connect(&self.socket())?, &self.workspace(), found, &mut |_, _| {})
+                let root = self.workspace();
+                let mut depot = Client::connect(&self.socket())?;
+                let mut found = outgoing::scan(&root, &returned::of_folder(&mut depot, &root)?)?;
+                returned::fit_into_quota(&mut depot, &root, &mut found)?;
+                send::for_user(&mut depot, &root, found.list, &mut |_, _| {})
             });
             list = Some(sent.unwrap());
         }
