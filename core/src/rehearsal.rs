@@ -16,7 +16,8 @@ impl JobSpec {
     /// Refuses a rehearsal that would change its user's files or saves.
     pub(crate) fn check_rehearsal(&self) -> Result<(), Refusal> {
         if self.is_rehearsal && (!self.is_sealed() || self.resume.is_some()) {
-            let why = "a rehearsal works on a copy of its folder, so it can have neither --workspace=shared nor --resume";
+            let why =
+                "a rehearsal works on a copy of its folder, so it can have neither --workspace=shared nor --resume";
             return Err(Refusal::Sealing { why: why.to_owned() });
         }
         Ok(())

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Callable, NamedTuple
 
-from . import _continuation, _counters, _digest, _files, _fit, _generators, _place
+from . import _continuation, _counters, _digest, _files, _fit, _generators, _place, _stack
 from ._fit import Fit
 from ._messages import TrainingError, explain, guard, say_once
 from ._objects import Objects
@@ -151,7 +151,7 @@ class Loop:
         self._fit.abandon(reason)
 
     def close(self) -> None:
-        self._fit.close()
+        self._fit.close(is_wanted=_stack.is_leaving_loop())
         if self._watch is not None:
             self._watch.close()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import dis
 import inspect
 import os
 import sys
@@ -107,6 +108,17 @@ def callers() -> Iterator[FrameType]:
 
 def _is_installed(path: str) -> bool:
     return "-packages" + os.sep in path and not path.startswith(_PACKAGE_FOLDER)
+
+
+def is_leaving_loop() -> bool:
+    """Returns whether the program is dropping a loop's iterator by `break` or `return`.
+
+    A generator is closed in the same way by an exception, but the program is then at the instruction that has raised.
+    """
+    for frame in _program_frames():
+        if not frame.f_code.co_flags & inspect.CO_GENERATOR:
+            return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+    return False
 
 
 def _program_frames() -> list[FrameType]:

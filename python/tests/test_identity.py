@@ -1,12 +1,15 @@
 """Which changes between two attempts keep a training, and what is said about the others."""
 
+import contextlib
 import os
 import shutil
+import sys
 import time
 
 import pytest
 from test_loop import Training, leaving_after
 
+import gpunion
 from gpunion import _digest, _door, _identity, _program, _stamps
 
 START = time.mktime((2030, 5, 17, 23, 30, 0, 0, 0, -1))
@@ -171,7 +174,7 @@ def test_a_job_that_takes_the_saves_over_resumes_although_its_run_is_named_by_it
     run("9", leaving_after(node, 4))
     assert "resumes at step 2" in capsys.readouterr().err
     run("12", Training())
-    assert "resumes at step 4" in capsys.readouterr().err
+    assert "resumes at step 6" in capsys.readouterr().err
 
 
 def test_a_fit_that_stops_before_its_end_says_so_in_all_later_reports(node, monkeypatch):
@@ -183,3 +186,22 @@ def test_a_fit_that_stops_before_its_end_says_so_in_all_later_reports(node, monk
         node.attempt(Training({3: lambda: 1 / 0}))
     node.attempt(Training())
     assert (node.report()["state"], node.report()["unfinished"]) == ("done", True)
+
+
+@pytest.mark.parametrize("wrap", [iter, enumerate, lambda steps: (step for step in steps)])
+@pytest.mark.parametrize("way", ["break", "return", "raise", "exit"])
+def test_a_loop_that_the_program_leaves_on_purpose_is_finished(node, monkeypatch, wrap, way):
+    monkeypatch.setattr(_door, "_pids_with_unfinished_fit", set())
+
+    def program():
+        for _ in wrap(gpunion.resume({}).batches([1, 2])):
+            if way == "break":
+                break
+            if way == "return":
+                return 1
+            sys.exit(0) if way == "exit" else int("no number")
+        return 2
+
+    with contextlib.suppress(ValueError, SystemExit):
+        node.attempt(program)
+    assert (node.report()["state"], "unfinished" in node.report()) == ("done", way in ("raise", "exit"))

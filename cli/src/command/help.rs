@@ -38,6 +38,7 @@ const AUDIENCES: [Audience; 3] = [
             "notebook",
             "publish",
             "extend",
+            "try",
             "checkpoint",
             "checkpoints",
             "restore",

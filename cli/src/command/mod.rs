@@ -22,6 +22,7 @@ pub mod man;
 mod notebook;
 mod policy;
 mod publish;
+mod rehearse;
 mod report;
 mod restore;
 mod resume;
@@ -118,6 +119,7 @@ enum OwnCommand {
     Checkpoint(checkpoint::Options),
     Checkpoints(checkpoints::Options),
     Restore(restore::Options),
+    Try(rehearse::Options),
     Why(why::Options),
     Session(session::Options),
     Ssh(ssh::Options),
@@ -156,6 +158,7 @@ impl OwnCommand {
             Self::Checkpoint(options) => checkpoint::run(options, out),
             Self::Checkpoints(options) => checkpoints::run(options, out),
             Self::Restore(options) => restore::run(options, out),
+            Self::Try(options) => rehearse::run(options, out),
             Self::Take(options) => take::run(options, out),
             Self::Policy(options) => policy::run(options, out),
             Self::Why(options) => why::run(options, out),

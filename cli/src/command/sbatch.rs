@@ -24,10 +24,10 @@ use gpun_compat::{
 };
 use gpun_proto::{
     core::{
-        Refusal,
+        Refusal, TimeLimit,
         bounds::check_submission,
         job::{Job, JobState},
-        spec::JobSpec,
+        spec::{JobSpec, OpenMode},
     },
     encode, host_name, pb,
 };
@@ -40,7 +40,7 @@ use crate::{
         environment::{self, Caller},
         login::{self, Variables},
         request::{self, Reply, connect},
-        seal,
+        seal::{self, SentFiles},
     },
     out::{self, complain},
     people::{self, People, Person},
@@ -56,6 +56,9 @@ const MAX_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The script of a session. It does nothing, and works in any image that has a shell.
 const SESSION_SCRIPT: &str = "while :; do sleep 86400; done";
+
+/// The longest time limit of a rehearsal. It ends one whose command was killed, and lets the job start in a short gap.
+const REHEARSAL_TIME: TimeLimit = TimeLimit::Seconds(15 * 60);
 
 /// Runs the command and returns its exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -97,6 +100,43 @@ fn prepare_session(options: &[String]) -> Result<Box<BatchJob>, u8> {
     spec.nodes_min = Some(1);
     spec.nodes_max = Some(1);
     Ok(job)
+}
+
+/// Submits the job of `gpun try`, whose output goes to `output`. Returns its id and what was sent. The error is the exit
+/// status, after the reason has been printed.
+pub(super) fn rehearsal(args: &[String], output: &Path) -> Result<(u32, SentFiles), u8> {
+    let mut job = match prepare(args, None) {
+        Ok(Prepared::Show(status)) => return Err(status),
+        Ok(Prepared::Job(job)) => job,
+        Err(error) => return Err(slurm::refuse(&error)),
+    };
+    let spec = &mut job.submission.spec;
+    spec.is_rehearsal = true;
+    if !spec.needs_home {
+        spec.workspace.get_or_insert_default();
+    }
+    spec.std_out = Some(output.to_string_lossy().replace('%', "%%"));
+    spec.std_err = None;
+    spec.open_mode = Some(OpenMode::Append);
+    spec.time_limit = Some(spec.time_limit.map_or(REHEARSAL_TIME, |own| own.min(REHEARSAL_TIME)));
+    // A rehearsal is one job that starts now, ends once, and tells nobody.
+    spec.time_min = None;
+    spec.dependency = None;
+    spec.begin = None;
+    spec.hold = false;
+    spec.mail = None;
+    if let Some(options) = &mut spec.checkpoint
+        && options.total_s > 0
+    {
+        options.best |= !options.training;
+        options.training = true;
+        options.total_s = 0;
+    }
+    if let Some(array) = &mut spec.array {
+        array.tasks = array.tasks.iter().take(1).collect();
+    }
+    let id = submit(&mut job)?;
+    Ok((id, job.sent))
 }
 
 /// Submits a sealed job of the dashboard or the REST interface from the current folder, and returns its id. The error
@@ -147,6 +187,8 @@ struct BatchJob {
     variables: Variables,
     /// The variables of a login, with `--get-user-env`.
     login_variables: Variables,
+    /// Filled in when the job is sealed.
+    sent: SentFiles,
 }
 
 impl BatchJob {
@@ -163,7 +205,7 @@ impl BatchJob {
     /// Pins the job's images, uploads a sealed job's workspace, and fills in the rest of the request.
     fn complete_request(&mut self) -> anyhow::Result<()> {
         let program = self.program();
-        let Self { submission, components, request, variables, login_variables } = self;
+        let Self { submission, components, request, variables, login_variables, sent } = self;
         let own_uid = nix::unistd::Uid::current().as_raw();
         let job_uid = request.user.unwrap_or(own_uid);
         seal_for_project_options(submission)?;
@@ -171,7 +213,7 @@ impl BatchJob {
             if job_uid != own_uid {
                 bail!("--workspace=sync copies your own files, so it cannot be used with --uid");
             }
-            seal::seal(program, submission, &request.script)?;
+            *sent = seal::seal(program, submission, &request.script)?;
         }
         for spec in std::iter::once(&mut submission.spec).chain(components.iter_mut()) {
             depot::pin(program, spec)?;
@@ -335,7 +377,8 @@ fn prepare(args: &[String], sent: Option<SentScript>) -> Result<Prepared, Option
         ..pb::SubmitRequest::default()
     };
     let components = components.into_iter().map(|component| component.spec).collect();
-    Ok(Prepared::Job(Box::new(BatchJob { submission, components, request, variables, login_variables })))
+    let sent = SentFiles::default();
+    Ok(Prepared::Job(Box::new(BatchJob { submission, components, request, variables, login_variables, sent })))
 }
 
 fn general_error(text: &str) -> OptionError {

@@ -20,7 +20,10 @@ use gpun_depot::{
     outgoing::{self, Exemption, OutgoingFiles, StayReason},
     returned, size,
 };
-use gpun_proto::core::{Digest, depot::Workspace, spec::JobSpec};
+use gpun_proto::{
+    core::{Digest, depot::Workspace, spec::JobSpec},
+    pb::file_entry::Kind,
+};
 
 use super::{
     data::{Project, Submitter, warnings_about_ignored_folders, warnings_about_unsent_files},
@@ -36,10 +39,18 @@ use crate::{
 /// The most paths that one message lists.
 const LISTED_PATHS_MAX: usize = 5;
 
+/// The files of a job's workspace.
+#[derive(Default)]
+pub(crate) struct SentFiles {
+    pub(crate) files: u64,
+    /// The first paths that the job may miss, or an empty string.
+    pub(crate) left_behind: String,
+}
+
 /// Turns a submission into a sealed job: pins its image, and uploads its data folders and its workspace.
 ///
 /// Neither is uploaded for `--test-only`, and the workspace of a job with a dependency is uploaded later.
-pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) -> anyhow::Result<SentFiles> {
     let work_dir = &submission.spec.work_dir;
     let folder = Path::new(work_dir).canonicalize().map_err(|error| anyhow!("{work_dir}: {error}"))?;
     check_paths_in_workspace(&submission.spec, &folder)?;
@@ -90,7 +101,8 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         bail!(reason);
     }
     if submission.test_only {
-        return Ok(depot::pin(program, spec)?);
+        depot::pin(program, spec)?;
+        return Ok(SentFiles::default());
     }
 
     workspace.folders = project.folders(&send_data(&everything, &mut SendingLine::new(submission.quiet))?);
@@ -115,7 +127,8 @@ pub(crate) fn seal(program: &str, submission: &mut Submission, script: &[u8]) ->
         Some(depot::upload(&folder, &scanned.list, &mut SendingLine::new(submission.quiet))?)
     };
     spec.workspace = Some(Box::new(workspace));
-    Ok(())
+    let files = scanned.list.entries.iter().filter(|entry| entry.kind() != Kind::Folder).count() as u64;
+    Ok(SentFiles { files, left_behind: list_first_paths(&missed_paths(&scanned)) })
 }
 
 /// Returns a different name for the list of each data folder, as a placeholder until that is sent.
@@ -232,14 +245,7 @@ fn report_surprising_files(program: &str, files: &OutgoingFiles) {
     if !io::stderr().is_terminal() {
         return;
     }
-    let mut not_sent = Vec::new();
-    for (path, reason) in &files.left_behind {
-        let is_noise = path.ends_with("__pycache__")
-            || matches!(reason, StayReason::Protected | StayReason::Generated | StayReason::Data);
-        if !is_noise {
-            not_sent.push(path.as_path());
-        }
-    }
+    let not_sent = missed_paths(files);
     if !not_sent.is_empty() {
         let paths = list_first_paths(&not_sent);
         complain(&format!("{program}: not sent, so absent in the job: {paths} (`gpun workspace show` shows why)"));
@@ -253,6 +259,19 @@ fn report_surprising_files(program: &str, files: &OutgoingFiles) {
     if !results.is_empty() {
         complain(&format!("{program}: the job gets what earlier jobs have returned: {}", list_first_paths(&results)));
     }
+}
+
+/// Returns the paths that stay behind, without those that no job expects.
+fn missed_paths(files: &OutgoingFiles) -> Vec<&Path> {
+    let mut not_sent = Vec::new();
+    for (path, reason) in &files.left_behind {
+        let is_noise = path.ends_with("__pycache__")
+            || matches!(reason, StayReason::Protected | StayReason::Generated | StayReason::Data);
+        if !is_noise {
+            not_sent.push(path.as_path());
+        }
+    }
+    not_sent
 }
 
 fn list_first_paths(paths: &[&Path]) -> String {

@@ -54,7 +54,9 @@ impl NodeTemplate {
             text.push_str(&format!("def_mem_per_cpu = {mib} # MiB\n"));
         }
         text.push_str("\n[[partition]]\nname = \"main\"\ndefault = true\n");
-        text.push_str("# Batch jobs are saved in each way that they allow, unless they choose one with --checkpoint.\n");
+        text.push_str(
+            "# Batch jobs are saved in each way that they allow, unless they choose one with --checkpoint.\n",
+        );
         text.push_str("checkpoint = \"best\"\n\n");
         text.push_str(&self.nodes_toml(host));
         text

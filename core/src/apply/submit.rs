@@ -253,7 +253,9 @@ fn share_training_option(submit: &mut Submit) -> Result<(), Refusal> {
         let why = "a heterogeneous job can have neither --resume nor a total time; `scontrol requeue` continues it";
         return Err(Refusal::Resume { why: why.to_owned() });
     }
-    let Some(options) = specs().filter_map(|spec| spec.checkpoint).find(|options| options.training) else { return Ok(()) };
+    let Some(options) = specs().filter_map(|spec| spec.checkpoint).find(|options| options.training) else {
+        return Ok(());
+    };
     for spec in std::iter::once(&mut submit.spec).chain(&mut submit.components) {
         spec.checkpoint = Some(options);
     }

@@ -91,7 +91,9 @@ impl JobSpec {
 
     /// Returns true if the request asks for something that came with [`crate::version::LASTING_TRAININGS`].
     pub fn needs_lasting_trainings(&self) -> bool {
-        self.resume.is_some() || self.is_rehearsal || self.checkpoint.is_some_and(|options| options.best || options.total_s > 0)
+        self.resume.is_some()
+            || self.is_rehearsal
+            || self.checkpoint.is_some_and(|options| options.best || options.total_s > 0)
     }
 
     /// Returns the time that per-job limits must allow: `limit`, or the total of a job that returns at its limit.

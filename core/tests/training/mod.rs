@@ -24,7 +24,7 @@ use gpun_core::{
     version,
 };
 
-const TRAINING: CheckpointOptions = 
+const TRAINING: CheckpointOptions =
     CheckpointOptions { every_s: 0, by_itself: false, timed: None, training: true, best: false, total_s: 0 };
 
 fn node() -> Inventory {

@@ -67,7 +67,9 @@ fn a_sealed_training_passes_its_limit_by_itself_and_then_in_another_job() {
     first.wait("its first line", || first.read("out").contains("its files come home every 5 min").then_some(()));
 
     cluster.sh(ALICE, &format!("scontrol update jobid={id} timelimit=0:3"));
-    first.wait("it is saved at two limits", || (cluster.shown(id, "Restarts").parse::<u32>().unwrap() >= 2).then_some(()));
+    first.wait("it is saved at two limits", || {
+        (cluster.shown(id, "Restarts").parse::<u32>().unwrap() >= 2).then_some(())
+    });
     cluster.sh(User::Root, &format!("scontrol update jobid={id} timelimit=10"));
     first.wait_for_why("is asked to save");
     assert!(first.why().contains("it reached its time limit"), "{}", first.why());
@@ -94,9 +96,16 @@ fn a_job_that_trains_nothing_notices_nothing_of_its_partitions_best() {
     let script = "python3 -c 'import random; print(1)'; exit 3";
     let plain = cluster.sbatch(ALICE, &["-o", "plain.out", "--wrap", script]);
     let asking = cluster.sbatch(ALICE, &["--checkpoint=best", "-N", "2", "-o", "asking.out", "--wrap", "true"]);
-    cluster.wait("both end", || cluster.sh(ALICE, &format!("sacct -nX -o State -j {plain},{asking}")).split_whitespace().eq(["FAILED", "COMPLETED"]).then_some(()));
+    cluster.wait("both end", || {
+        cluster
+            .sh(ALICE, &format!("sacct -nX -o State -j {plain},{asking}"))
+            .split_whitespace()
+            .eq(["FAILED", "COMPLETED"])
+            .then_some(())
+    });
     assert_eq!(cluster.read("plain.out"), "1\n");
     assert!(!cluster.work().join(".gpun-training").exists());
-    let line = format!("gpun: job {asking}: if it has to move, it starts again, because it has several nodes; a training");
+    let line =
+        format!("gpun: job {asking}: if it has to move, it starts again, because it has several nodes; a training");
     assert!(cluster.read("asking.out").starts_with(&line), "{}", cluster.read("asking.out"));
 }

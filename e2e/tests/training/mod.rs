@@ -8,6 +8,7 @@ mod lasting;
 mod moves;
 mod package;
 mod provisions;
+mod rehearsal;
 mod sealed;
 
 use std::{

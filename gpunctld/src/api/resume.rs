@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn only_the_variables_of_the_request_are_new() {
-        let joined = with_request_variables(b"LR=1\0SLURM_NTASKS=1\0TERM=xterm\0", b"TMUX=3\0SLURM_NTASKS=2\0TERM=screen\0");
+        let joined =
+            with_request_variables(b"LR=1\0SLURM_NTASKS=1\0TERM=xterm\0", b"TMUX=3\0SLURM_NTASKS=2\0TERM=screen\0");
         assert_eq!(joined, b"LR=1\0TERM=xterm\0SLURM_NTASKS=2\0");
     }
 }

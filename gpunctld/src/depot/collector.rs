@@ -250,7 +250,8 @@ impl Depot {
             }
         }
         // The remaining folders belong to jobs that the state does not have. A waiting job may resume one of them.
-        let resumed: BTreeSet<_> = jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
+        let resumed: BTreeSet<_> =
+            jobs.iter().filter_map(|job| job.spec.resume.as_ref()).map(|resume| resume.job).collect();
         for key in stored.into_iter().filter(|key| !resumed.contains(&key.id)) {
             lists.extend(self.jobs.with(key, sweep_forgotten_job)?);
         }

@@ -476,7 +476,11 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
     let has_training = job.spec.saves_training();
     pb::Notices {
         taken_back,
-        resumable: if has_training { format!("gpun: job {}: its {}", shown_id(job), how_to_continue(job)) } else { String::new() },
+        resumable: if has_training {
+            format!("gpun: job {}: its {}", shown_id(job), how_to_continue(job))
+        } else {
+            String::new()
+        },
         deadline: format!("{cancelled} DUE TO DEADLINE ***"),
         cancelled: format!("{cancelled} ***"),
         time_limit: format!("{cancelled} DUE TO TIME LIMIT ***"),

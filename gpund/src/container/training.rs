@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn only_a_job_with_the_option_gets_package_and_door_and_its_steps_share_the_door() {
-        let training = Some(TrainingSpec { seed: 1, state: "/data/p/saves".into(), is_named: true, ..TrainingSpec::default() });
+        let training =
+            Some(TrainingSpec { seed: 1, state: "/data/p/saves".into(), is_named: true, ..TrainingSpec::default() });
         let sys = RecordingSys::with(&[("/jobs/7.2/run/script", ""), ("/jobs/7.2/containers/step_0/run/script", "")]);
         let dir = JobDir::new("/jobs/7.2");
         assert!(provide(&sys, &dir, &spec()).unwrap().is_empty());

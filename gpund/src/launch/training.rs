@@ -202,7 +202,11 @@ mod tests {
 
     fn job(env: &str) -> LaunchSpec {
         let mut env = entries(env);
-        let training = Some(TrainingSpec::new(&pb::Training { job_id: 7, seed: 42, ..Default::default() }, Path::new("/w"), &mut env));
+        let training = Some(TrainingSpec::new(
+            &pb::Training { job_id: 7, seed: 42, ..Default::default() },
+            Path::new("/w"),
+            &mut env,
+        ));
         LaunchSpec { work_dir: "/w".into(), env, training, ..spec() }
     }
 

@@ -41,7 +41,8 @@ const ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Saved
 const NOT_ALL_SAVED: Happening = Document(|job| depart(job, TrainingDeparture::Unsaved, 0));
 const SCRIPT_ENDED: Happening =
     Document(|job| job.end = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: TimeMs(0) }));
-const EVERY_40_S: Happening = Document(|job| job.training = Some(DesiredTraining { every_s: 40, ..Default::default() }));
+const EVERY_40_S: Happening =
+    Document(|job| job.training = Some(DesiredTraining { every_s: 40, ..Default::default() }));
 
 fn depart(job: &mut DesiredJob, departure: TrainingDeparture, after_s: u64) {
     job.departs_after_s = Some(after_s);

@@ -181,7 +181,11 @@ impl JobFiles {
     }
 
     /// Returns the snapshot of a new copy of the workspace together with a saved training, if there is one.
-    pub(super) fn snapshot_with_training(&self, copy: Digest, training: &FileList) -> Result<Option<DepotSnapshot>, DepotError> {
+    pub(super) fn snapshot_with_training(
+        &self,
+        copy: Digest,
+        training: &FileList,
+    ) -> Result<Option<DepotSnapshot>, DepotError> {
         if training.entries.is_empty() {
             return Ok(None);
         }

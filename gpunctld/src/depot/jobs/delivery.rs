@@ -89,6 +89,10 @@ impl PorterProblem {
 }
 
 impl JobContext<'_> {
+    fn is_rehearsal(&self) -> bool {
+        self.job.is_some_and(|job| job.spec.is_rehearsal)
+    }
+
     /// Returns how long a job stays completing while nothing advances.
     fn patience(&self) -> Duration {
         // This stays below `deliver_within_s`, so that a porter's own problem is reported before the job is overdue.
@@ -102,6 +106,13 @@ impl JobFiles {
     pub fn next_work(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Work, DepotError> {
         if self.activity.is_claimed {
             return Ok(Work::Nothing);
+        }
+        if context.is_rehearsal()
+            && context.has_ended()
+            && !self.record.is_discarded
+            && self.awaited_node(context).is_none()
+        {
+            self.drop_files(context)?;
         }
         let mut tasks = Vec::new();
         if !claimant.is_pull {
@@ -223,6 +234,9 @@ impl JobFiles {
     }
 
     fn may_begin_delivery(&self, context: JobContext<'_>, claimant: Claimant) -> bool {
+        if context.is_rehearsal() {
+            return false;
+        }
         if context.has_ended() {
             let awaits_node = context.job.is_some_and(Job::is_returning) && self.awaited_node(context).is_some();
             return claimant.is_pull || !awaits_node;
@@ -617,6 +631,10 @@ impl JobFiles {
         self.record.has_discarded_files |=
             self.record.holds_files || self.record.attempts.iter().any(AttemptRecord::is_open);
         self.record.notes.extend(self.undone_deletions_line());
+        self.drop_files(context)
+    }
+
+    fn drop_files(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         self.record.is_discarded = true;
         self.record.snapshot = None;
         self.record.earlier.clear();

@@ -49,7 +49,8 @@ impl JobFiles {
     /// Returns the job's saves if they are in `folder` of its workspace.
     fn saves_in(&self, folder: &[u8]) -> Option<Saves> {
         let saved = self.lists().saved_training(&self.record);
-        let list = saved.inspect_err(|error| tracing::warn!(job = self.key.id.0, %error, "cannot read its saves")).ok()?;
+        let list =
+            saved.inspect_err(|error| tracing::warn!(job = self.key.id.0, %error, "cannot read its saves")).ok()?;
         if !list.entries.iter().any(|entry| entry.path == folder) {
             return None;
         }

@@ -38,8 +38,13 @@ use crate::depot::{ClusterLink, jobs::JobKey, store::entries};
 pub(super) fn lent_world(workspace_every_s: Option<u64>) -> (tempfile::TempDir, World) {
     let (temp, world) = World::create();
     let inventory = Inventory::clone(&world.state().node_named("lab").unwrap().inventory);
-    let inventory =
-        Inventory { runs_projects: true, saves_trainings: true, resumes_trainings: true, lab: Some("vision".to_owned()), ..inventory };
+    let inventory = Inventory {
+        runs_projects: true,
+        saves_trainings: true,
+        resumes_trainings: true,
+        lab: Some("vision".to_owned()),
+        ..inventory
+    };
     world.apply(Command::RegisterNode { name: "lab".to_owned(), inventory: Box::new(inventory) });
     let settings = Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Settings::default() };
     let partitions = vec![Partition { workspace_every_s, ..Partition::all_nodes("all") }];

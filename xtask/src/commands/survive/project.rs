@@ -25,6 +25,9 @@ const CONDA_PACKAGES: [&str; 3] = ["python=3.12", "pytorch-cpu=2.13", "scikit-le
 /// The epochs that `project.py` trains.
 const EPOCHS: u32 = 10;
 
+/// The argument of each run of the example. The second continues the first.
+const EXAMPLE_EPOCHS: [&str; 2] = ["--epochs=3", "--epochs=10"];
+
 /// The seconds that `project.py` sleeps after each step until it has moved, so that it cannot end before its drain.
 const SLOW_UNTIL_MOVED: &str = "0.5";
 const NO_PAUSE: &str = "0";
@@ -139,12 +142,19 @@ impl Student<'_> {
     fn run_example(&self) -> Result<()> {
         let weights = self.example().join("results/last.pt");
         println!("==> examples/digits at home");
-        context::read(self.command(&self.example(), "sh").arg("train.sh"))?;
+        for epochs in EXAMPLE_EPOCHS {
+            context::read(self.command(&self.example(), "sh").args(["train.sh", epochs]))?;
+        }
         let expected = take_file(&weights)?;
 
         println!("==> examples/digits on a lab's machine");
-        let mut sbatch = self.sbatch(&self.example());
-        context::read(sbatch.args(["--wait", "--data=~/datasets/digits", "--export=OMP_NUM_THREADS", "train.sh"]))?;
+        for epochs in EXAMPLE_EPOCHS {
+            let mut sbatch = self.sbatch(&self.example());
+            sbatch.args(["--wait", "--output=out", "--data=~/datasets/digits", "--export=OMP_NUM_THREADS"]);
+            context::read(sbatch.args(["train.sh", epochs]))?;
+        }
+        let output = fs::read_to_string(self.example().join("out"))?;
+        ensure!(output.contains("resuming after epoch 3"), "the second job has not continued the first:\n{output}");
         ensure!(take_file(&weights)? == expected, "the example's weights differ from those at home");
         println!("\nThe example's weights are equal bit for bit.");
         Ok(())

@@ -1,0 +1,210 @@
+//! Writes the report of `gpun try` from the records of its job.
+
+use std::{fmt::Write as _, time::Duration};
+
+use gpun_compat::{names::job_state, text::printable::printable};
+use gpun_depot::{file_count, size};
+use gpun_proto::core::{
+    Shared,
+    job::{Job, JobState},
+    moves::Move,
+    rehearsal::MEMORY_NOT_TRIED,
+    training::ProblemKind,
+};
+
+use crate::job::seal::SentFiles;
+
+/// The most lines of the job's output that the report repeats.
+const LINES_MAX: usize = 10;
+
+/// What became of a rehearsal. The jobs are as they were before the command ended them.
+pub(super) enum Outcome {
+    /// The job has ended before it could run anywhere else.
+    EndedEarly(Shared<Job>),
+    Moved {
+        from: String,
+        to: String,
+        job: Shared<Job>,
+        times: MoveTimes,
+    },
+}
+
+pub(super) struct MoveTimes {
+    /// From the request until the job was saved and had left its node.
+    pub(super) leaving: Duration,
+    /// The time in the queue.
+    pub(super) waiting: Duration,
+    /// From the request until the job worked again.
+    pub(super) total: Duration,
+}
+
+pub(super) struct Report {
+    pub(super) text: String,
+    pub(super) has_lost_nothing: bool,
+}
+
+pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -> Report {
+    let mut rows = sent_rows(job, sent);
+    let mut has_lost_nothing = false;
+    let last = match outcome {
+        Outcome::Moved { from, to, job, times } => {
+            let moved = job.moved.as_deref().cloned().unwrap_or_default();
+            rows.push(("memory", memory_text(job, &moved)));
+            rows.push(("training", training_text(job, &moved)));
+            rows.push(("move", move_text(from, to, times)));
+            has_lost_nothing = is_whole(job, &moved) && !has_failed(job);
+            rows.push(("result", result_text(job, has_lost_nothing)));
+            job
+        }
+        Outcome::EndedEarly(job) => {
+            rows.push(("result", early_end_text(job)));
+            job
+        }
+    };
+    // The package says what it cannot save, and a job that fails usually says why at its end.
+    let lines: Vec<&str> = output.lines().filter(|line| has_failed(last) || line.starts_with("gpunion: ")).collect();
+    rows.extend(lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(|line| ("output", (*line).to_owned())));
+
+    let mut text = String::new();
+    let mut previous = "";
+    for (label, value) in &rows {
+        let shown = if *label == previous { String::new() } else { format!("{label}:") };
+        let _ = writeln!(text, "{shown:<10}{}", printable(value));
+        previous = label;
+    }
+    Report { text, has_lost_nothing }
+}
+
+fn sent_rows(job: &Job, sent: &SentFiles) -> Vec<(&'static str, String)> {
+    let bytes = job.spec.workspace.as_ref().map_or(0, |workspace| workspace.bytes);
+    let mut rows = vec![("sent", format!("{} of this folder ({})", file_count(sent.files), size(bytes)))];
+    for folder in job.spec.data_folders() {
+        rows.push(("sent", format!("{} ({})", folder.path, size(folder.bytes))));
+    }
+    rows.extend(job.spec.container_image.iter().map(|image| ("sent", format!("the image {image}"))));
+    if !sent.left_behind.is_empty() {
+        rows.push(("not sent", format!("{} (`gpun workspace show` shows why)", sent.left_behind)));
+    }
+    rows
+}
+
+fn memory_text(job: &Job, moved: &Move) -> String {
+    if job.continues() {
+        let bytes = job.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.bytes);
+        if bytes > 0 { format!("saved ({}), and restored", size(bytes)) } else { "saved, and restored".to_owned() }
+    } else if moved.detail == MEMORY_NOT_TRIED {
+        "saved; a real move restores it if a node for that has room".to_owned()
+    } else if job.spec.protection().by_itself {
+        "not saved: --checkpoint turns that off".to_owned()
+    } else {
+        format!("not kept: {}", if moved.detail.is_empty() { &moved.why } else { &moved.detail })
+    }
+}
+
+fn training_text(job: &Job, moved: &Move) -> String {
+    if !job.spec.saves_training() {
+        return "not saved: that needs --checkpoint=best, and a job that may be requeued".to_owned();
+    }
+    let problem = job.training_status().and_then(|status| status.problem);
+    let mut text = match &moved.training {
+        Some(training) if let Some(why) = &training.why_unsaved => return format!("not saved: {why}"),
+        Some(training) if let Some(save) = training.saved => match training.resumed_step {
+            Some(step) if step == save.step && problem.is_none() => format!("saved at {save}, and resumed there"),
+            Some(step) => format!("saved at {save}, and began again at step {step}"),
+            None => format!("saved at {save}"),
+        },
+        _ if problem.is_some() => "not saved".to_owned(),
+        _ => "none was attached; Trainer and Lightning are, and a plain loop needs gpunion.resume".to_owned(),
+    };
+    if let Some(problem) = problem {
+        let _ = write!(text, ": {}", problem.reason);
+    }
+    text
+}
+
+fn move_text(from: &str, to: &str, times: &MoveTimes) -> String {
+    let [total, leaving, waiting] = [times.total, times.leaving, times.waiting].map(|time| time.as_secs_f64());
+    format!("from {from} to {to} in {total:.1} s: {leaving:.1} s to save and leave, {waiting:.1} s in the queue")
+}
+
+/// Returns true if all of the job's work is back after the move.
+fn is_whole(job: &Job, moved: &Move) -> bool {
+    let problem = job.training_status().and_then(|status| status.problem);
+    let lacks_state = problem.is_some_and(|problem| problem.kind != ProblemKind::SaveFailed);
+    let has_resumed = moved.training.as_ref().is_some_and(|it| it.loses_nothing() && it.resumed_step.is_some());
+    job.continues() || (has_resumed && !lacks_state)
+}
+
+fn has_failed(job: &Job) -> bool {
+    job.state.is_failure()
+}
+
+fn result_text(job: &Job, has_lost_nothing: bool) -> String {
+    if has_failed(job) {
+        format!("it ended as {} after the move", job_state::of(job).long)
+    } else if !has_lost_nothing {
+        "a move costs this job work".to_owned()
+    } else if job.continues() {
+        "it continued where it was".to_owned()
+    } else {
+        "its script started again, and its training lost no step".to_owned()
+    }
+}
+
+fn early_end_text(job: &Job) -> String {
+    let ended = format!("it ended as {} before it had moved", job_state::of(job).long);
+    match &job.reason_text {
+        _ if job.state == JobState::Completed => format!("{ended}; give it work for at least a minute"),
+        Some(reason) => format!("{ended}: {reason}"),
+        None => ended,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_proto::core::{
+        checkpoint::CheckpointOptions,
+        moves::Course,
+        spec::JobSpec,
+        testing,
+        training::{JobTraining, MovedTraining, PartTraining, TrainingProblem, TrainingSave},
+    };
+
+    use super::*;
+
+    fn report_of(moved: Move, problem: Option<TrainingProblem>) -> Report {
+        let checkpoint = Some(CheckpointOptions { training: true, best: true, ..CheckpointOptions::default() });
+        let mut job = testing::job();
+        let parts = [((job.id, gpun_proto::core::NodeId(1)), PartTraining { problem, ..PartTraining::default() })];
+        job.spec = Shared::new(JobSpec { checkpoint, ..JobSpec::default() });
+        job.training = Some(Box::new(JobTraining { parts: parts.into(), ..JobTraining::default() }));
+        job.moved = Some(Box::new(moved));
+        let times = MoveTimes { leaving: Duration::ZERO, waiting: Duration::ZERO, total: Duration::ZERO };
+        let outcome = Outcome::Moved { from: "n1".into(), to: "n2".into(), job: Shared::new(job.clone()), times };
+        of(&job, &SentFiles::default(), &outcome, "epoch 1\ngpunion: \x1b[2Jsaid\n")
+    }
+
+    #[test]
+    fn a_move_counts_as_lossless_only_if_all_is_back() {
+        let resumed_at = |step| {
+            let saved = Some(TrainingSave { step: 40, ..TrainingSave::default() });
+            let training = MovedTraining { saved, is_complete: true, resumed_step: step, ..MovedTraining::default() };
+            Move { training: Some(training), detail: MEMORY_NOT_TRIED.to_owned(), ..Move::default() }
+        };
+        let problem = |kind| Some(TrainingProblem { kind, reason: "why".to_owned() });
+        let rows = [
+            (Move { course: Course::Continues, ..Move::default() }, None, "saved, and restored", true),
+            (Move { detail: "it uses NCCL".to_owned(), ..Move::default() }, None, "not kept: it uses NCCL", false),
+            (resumed_at(Some(40)), None, "saved at step 40, and resumed there", true),
+            (resumed_at(Some(40)), problem(ProblemKind::Incomplete), "began again at step 40: why", false),
+            (resumed_at(Some(0)), problem(ProblemKind::NotLoaded), "began again at step 0: why", false),
+            (resumed_at(None), None, "saved at step 40\n", false),
+        ];
+        for (moved, problem, words, has_lost_nothing) in rows {
+            let report = report_of(moved, problem);
+            assert!(report.text.contains(words), "{}", report.text);
+            assert!(report.text.contains("said") && !report.text.contains(['\x1b']) && !report.text.contains("epoch"));
+            assert_eq!(report.has_lost_nothing, has_lost_nothing, "{}", report.text);
+        }
+    }
+}
