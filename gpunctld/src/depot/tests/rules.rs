@@ -68,6 +68,8 @@ struct Trial {
     exempt: ExemptPaths,
     /// The lines of the files that were at home and not sent. The job could not move or delete those.
     unsent_lines: BTreeSet<String>,
+    /// The same for links, which have no lines. They keep their names if their folder is moved.
+    unsent_links: BTreeMap<PathBuf, FoundFile>,
     /// The lines that the job or the user has removed from their own folder.
     removed_lines: BTreeSet<String>,
     /// The lines that a delivery must not destroy.
@@ -130,6 +132,7 @@ impl Trial {
             attempt,
             exempt,
             unsent_lines: BTreeSet::new(),
+            unsent_links: BTreeMap::new(),
             removed_lines: BTreeSet::new(),
             home_lines: BTreeSet::new(),
             printed: String::new(),
@@ -172,8 +175,11 @@ impl Trial {
             }
         }
         self.home_lines = lines_in(&self.world.workspace());
-        let unsent = at_home.iter().filter(|(path, _)| !sent.contains_key(*path));
-        self.unsent_lines = unsent.flat_map(|(_, file)| file.lines()).cloned().collect();
+        let mut unsent = at_home;
+        unsent.retain(|path, _| !sent.contains_key(path));
+        self.unsent_lines = unsent.values().flat_map(FoundFile::lines).cloned().collect();
+        unsent.retain(|_, file| matches!(file, FoundFile::Link(_)));
+        self.unsent_links = unsent;
     }
 
     fn chance(&mut self, probability: f64) -> bool {
@@ -342,7 +348,7 @@ impl Trial {
         for path in home.keys().chain(reference.keys()).collect::<BTreeSet<_>>() {
             let at_home = home.get(path);
             let in_reference = reference.get(path);
-            if at_home != in_reference && !self.has_unsent_line(at_home) && !self.has_unsent_line(in_reference) {
+            if at_home != in_reference && !self.was_unsent(path, at_home) && !self.was_unsent(path, in_reference) {
                 differences.push(Difference {
                     path: path.clone(),
                     at_home: at_home.cloned(),
@@ -353,8 +359,10 @@ impl Trial {
         differences
     }
 
-    fn has_unsent_line(&self, file: Option<&FoundFile>) -> bool {
-        file.is_some_and(|file| file.lines().iter().any(|line| self.unsent_lines.contains(line)))
+    fn was_unsent(&self, path: &Path, file: Option<&FoundFile>) -> bool {
+        let Some(file) = file else { return false };
+        file.lines().iter().any(|line| self.unsent_lines.contains(line))
+            || self.unsent_links.iter().any(|(unsent, link)| unsent.file_name() == path.file_name() && link == file)
     }
 
     /// Checks both rules after the automatic delivery, which may leave files out if it names them.
