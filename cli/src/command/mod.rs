@@ -193,7 +193,9 @@ pub(crate) fn catalog() -> Catalog {
         // A value may begin with a dash, and the last value of a repeated option counts.
         let command = command.args_override_self(true).mut_args(|arg| {
             let is_option_with_value = !arg.is_positional() && arg.get_action().takes_values();
-            arg.allow_hyphen_values(is_option_with_value)
+            // The arguments of `gpun try` are those of sbatch.
+            let is_command_line = arg.is_required_set() && arg.is_allow_hyphen_values_set();
+            arg.allow_hyphen_values(is_option_with_value || is_command_line)
         });
         // Every command accepts `--json`, but only those that print JSON list it.
         let has_json = command.get_arguments().any(|arg| arg.get_id() == "json");

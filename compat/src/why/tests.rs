@@ -327,7 +327,7 @@ fn a_training_is_described_by_what_it_has_answered() {
 fn the_save_of_an_earlier_run_is_explained_by_what_became_of_it() {
     let saved = Some(TrainingSave { step: 9, fits: 1, ..TrainingSave::default() });
     let options = CheckpointOptions { training: true, ..CheckpointOptions::default() };
-    let training = JobTraining { saved, ..JobTraining::default() };
+    let training = JobTraining { saved, has_saves: true, ..JobTraining::default() };
     let restarted = Job { training: Some(Box::new(training.clone())), ..running_job(options) };
     let timed_out = Job { state: JobState::Timeout, ..restarted.clone() };
 

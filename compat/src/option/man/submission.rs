@@ -161,7 +161,7 @@ pub const SUBMISSION: Texts = &[
     ("wckey", "Kept with the job, for accounting. Default: none."),
     ("workspace", "With `sync` the job is sealed: it sees its image and a copy of its working folder, and nothing else of the cluster \
         or of its node. Its output grows here while it runs, and new and changed files come back at its end. What git ignores stays \
-        here, and so does what `.gpunignore` names; a line with `!` in that file sends what git ignores. `gpun workspace show` lists what \
+        here, unless git tracks it or an earlier job has returned it. What `.gpunignore` names stays too; a line with `!` in that file sends what git ignores. `gpun workspace show` lists what \
         would go. Of the environment it gets Slurm's variables, the \
         language and what `--export` names. It has one node. With `shared` it has your home, whatever its partition's default is. \
         Write `#GPUN --workspace=sync` in a script that Slurm runs too."),

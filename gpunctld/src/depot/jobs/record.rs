@@ -103,6 +103,9 @@ pub struct JobRecord {
     /// The job has `--checkpoint=training`. For any other job, `.gpun-training` is an ordinary folder.
     #[prost(bool, tag = "68")]
     pub saves_training: bool,
+    /// A job with `--resume` has taken over the saves of this one.
+    #[prost(bool, tag = "69")]
+    pub has_given_saves: bool,
     /// The latest attempt when the record came from the depot's copy, or 0. The copy may have lacked its last snapshot.
     #[prost(uint32, tag = "70")]
     pub recalled_attempt: u32,

@@ -32,7 +32,7 @@ impl ListReader<'_> {
     /// Returns the saves in a job's latest snapshot, without those that were sent from home.
     pub(super) fn saved_training(&mut self, record: &JobRecord) -> Result<FileList, DepotError> {
         match &record.snapshot {
-            Some(snapshot) if record.saves_training => {
+            Some(snapshot) if record.saves_training && !record.has_given_saves => {
                 Ok(only_in(&only_training(&*self.get(&snapshot.workspace)?), &[&*self.get(&record.base)?]))
             }
             _ => Ok(FileList::default()),
@@ -76,10 +76,9 @@ impl JobFiles {
     /// Removes the saves that another job has taken, so that they stop counting against the quota.
     fn drop_saves(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         let Some(mut snapshot) = self.record.snapshot.clone() else { return Ok(()) };
+        self.record.has_given_saves = true;
         // After a pull of the saves, a list without them would delete them at home.
-        if self.record.wants_all {
-            self.record.saves_training = false;
-        } else {
+        if !self.record.wants_all {
             snapshot.workspace = self.store_list(&without_training(&*self.lists().get(&snapshot.workspace)?))?;
             self.record.snapshot = Some(snapshot);
         }

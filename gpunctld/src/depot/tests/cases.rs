@@ -423,10 +423,10 @@ fn start_with_help_of_porter(world: &World, attempt: &SealedAttempt) {
     });
 }
 
-/// Places and starts the second attempt of a requeued job.
+/// Places and starts the next attempt of a requeued job.
 pub(super) fn start_after_requeue(world: &World, job: JobId) -> SealedAttempt {
     world.place();
-    let attempt = world.attempt(job, 2);
+    let attempt = world.attempt(job, world.job(job).attempt.0);
     start_with_help_of_porter(world, &attempt);
     world.report_launch(&attempt);
     attempt
