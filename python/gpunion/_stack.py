@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import dis
+import functools
+import glob
 import inspect
 import os
 import sys
@@ -107,7 +109,15 @@ def callers() -> Iterator[FrameType]:
 
 
 def _is_installed(path: str) -> bool:
-    return "-packages" + os.sep in path and not path.startswith(_PACKAGE_FOLDER)
+    is_library = "-packages" + os.sep in path or path.startswith(_library_folders(tuple(sys.path[1:])))
+    return is_library and not path.startswith(_PACKAGE_FOLDER)
+
+
+@functools.lru_cache(maxsize=4)
+def _library_folders(search_path: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the folders into which packages were installed under any name, as by `pip install --target`."""
+    folders = [folder for folder in search_path if os.path.isabs(folder)]
+    return tuple(os.path.join(each, "") for each in folders if glob.glob(f"{glob.escape(each)}/*.dist-info"))
 
 
 def is_leaving_loop() -> bool:

@@ -3,13 +3,14 @@
 import argparse
 import builtins
 import random
+import sys
 import textwrap
 import weakref
 
 import pytest
 
 import gpunion
-from gpunion import _files, _flow, _marks, _variables
+from gpunion import _files, _flow, _marks, _stack, _variables
 
 PARTS = """
 import collections, io, itertools, logging, os, random, time
@@ -462,3 +463,11 @@ def test_a_failure_to_follow_the_variables_costs_only_them(node, monkeypatch):
     node.attempt(script)
     node.attempt(script)
     assert (len(script.steps), node.report()["reason"]) == (3, "without the loop's variables")
+
+
+def test_packages_in_a_folder_of_any_name_are_not_the_program(tmp_path, monkeypatch):
+    (tmp_path / "offer/torch-2.10.0.dist-info").mkdir(parents=True)
+    (tmp_path / "src/mine.egg-info").mkdir(parents=True)
+    monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "offer"), str(tmp_path / "src")])
+    assert not _stack.is_of_program(str(tmp_path / "offer/torch/__init__.py"))
+    assert _stack.is_of_program(str(tmp_path / "src/mine.py"))

@@ -173,11 +173,14 @@ impl Job {
         self.limit_of_total().is_some_and(|limit| limit > self.time_limit)
     }
 
-    /// Returns true if the job goes back to the queue now that it has reached its time limit. A run that has saved
-    /// nothing would only be repeated.
+    /// Returns true if the job goes back to the queue now that it has reached its time limit. A script that has saved
+    /// nothing since its start would only be repeated.
     pub(crate) fn returns_at_limit(&self) -> bool {
         let mut parts = self.training.iter().flat_map(|training| training.parts.values());
-        self.has_time_after_limit() && parts.any(|part| part.saved.is_some())
+        // A restored job may have saved on its previous node.
+        let has_saved =
+            parts.any(|part| part.saved.is_some()) || self.training_save().is_some_and(|save| save.ran_s > 0);
+        self.has_time_after_limit() && has_saved
     }
 
     /// Counts the run that has just ended against the total. `ran` is the job as it was during that run.

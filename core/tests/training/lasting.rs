@@ -186,6 +186,18 @@ fn a_job_that_returns_at_its_limit_does_not_go_back_to_its_memory() {
 }
 
 #[test]
+fn a_job_that_is_restored_just_before_its_limit_returns_with_the_save_of_its_move() {
+    let mut world = new_world();
+    let job = world.submit(with_total(DAY_S));
+    world.start_again("n1", job);
+    world.advance(598);
+    world.report_training("n1", job, left(saved(9, 598), LeaveAnswer::Saved));
+    world.report_now("n1", job, released_with(world.now, Checkpoint { ran_s: 598, ..small_checkpoint() }));
+    world.run(job, 2, AT_LIMIT, live());
+    assert_eq!((world.job_state(job), world.last_move(job).course), (JobState::Pending, Course::StartsAgain));
+}
+
+#[test]
 fn best_saves_the_training_of_each_job_whose_script_can_start_again() {
     let signal = Some(CheckpointOptions { by_itself: true, ..CheckpointOptions::default() });
     // The partition's options and the request → whether the job has `best`, and whether its training is saved.

@@ -72,7 +72,8 @@ fn a_sealed_training_passes_its_limit_by_itself_and_then_in_another_job() {
     });
     cluster.sh(User::Root, &format!("scontrol update jobid={id} timelimit=10"));
     first.wait_for_why("is asked to save");
-    assert!(first.why().contains("it reached its time limit"), "{}", first.why());
+    let why = first.why();
+    assert!(why.contains("it reached its time limit") && !why.contains("failed") && !why.contains("lost"), "{why}");
     drain(&cluster, &first.node(), "--now");
     first.wait_for_why("is asked to save");
     cluster.sh(ALICE, &format!("scancel {id}"));

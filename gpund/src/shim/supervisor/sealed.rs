@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
+use gpun_node::training::Answer;
 use gpun_proto::pb::DepotOccasion;
 
 use super::{OWN_PROGRAM, Supervisor, log};
@@ -174,8 +175,9 @@ impl Supervisor<'_> {
         if undelivered.is_none() && (!is_leaving || is_preempted(&self.dir)) {
             return Ok(());
         }
-        // The daemon sends the rest later.
-        let sent = self.send_now(&parcel, EVICTED_WAIT);
+        // The daemon sends the rest later. The depot takes the files of a job that has ended only after the report, and
+        // the job cannot run again before it has them.
+        let sent = if is_leaving { self.send_now(&parcel, EVICTED_WAIT) } else { Ok(()) };
         if let Some(status) = &mut record.training
             && let Some(save) = undelivered
         {
@@ -209,11 +211,14 @@ impl Supervisor<'_> {
         if record.started_ms == 0 {
             return DepotOccasion::NotStarted;
         }
-        match record.leaving {
-            Some(Leaving::Saved { .. }) => DepotOccasion::Saved,
-            Some(_) => DepotOccasion::Evicted,
-            None if end_cause(&self.dir) == Some(Cause::Released) => DepotOccasion::Evicted,
-            None => DepotOccasion::Ended,
+        let has_saved_to_leave =
+            record.training.as_ref().is_some_and(|status| status.is_leaving() && status.answer == Some(Answer::Saved));
+        match (&record.leaving, end_cause(&self.dir)) {
+            (Some(Leaving::Saved { .. }), _) => DepotOccasion::Saved,
+            (Some(_), _) | (None, Some(Cause::Released)) => DepotOccasion::Evicted,
+            // A job that returns to the queue at its time limit leaves as at a drain.
+            (None, Some(Cause::TimeLimit)) if has_saved_to_leave => DepotOccasion::Evicted,
+            (None, _) => DepotOccasion::Ended,
         }
     }
 
