@@ -5,8 +5,8 @@
 
 use crate::{Refusal, job::Job, spec::JobSpec};
 
-/// The [`crate::moves::Move::detail`] of a rehearsal whose memory and training were both saved. It starts again, because
-/// that is the way in which more can go wrong, and the only one at a time limit.
+/// The [`crate::moves::Move::detail`] of a rehearsal whose memory and training were both saved. It starts again,
+/// because that is the way in which more can go wrong, and the only one at a time limit.
 pub const MEMORY_NOT_TRIED: &str = "its memory was saved too, but a rehearsal tries the save of its training";
 
 /// The time that a rehearsal gets to leave. An owner allows as much by default.

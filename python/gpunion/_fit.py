@@ -260,7 +260,7 @@ class Fit:
         if _job.variable(_hooks.BEST_VARIABLE):
             with guard("note the training's first start"):
                 if _job.is_first_in_job("announced"):
-                    say("this training is saved from here on, and resumes on any machine")
+                    say("from here on, this training is saved for a move or its time limit, and resumes on any machine")
 
     def _choose_checkpoint(self) -> str:
         """Sets `checkpoint`. Returns why the newest one is not used, or an empty string."""

@@ -44,6 +44,20 @@ RESTORED = {
             best = min(best, total)
         result = best, steps, rate, total, value, epoch
     """,
+    "a log that each attempt opens anew": """
+        import csv
+        log = open("log.csv", "w")
+        table = csv.writer(log)
+        table.writerow(["epoch", "value"])
+        for epoch in run.range(3):
+            print("begins", epoch, file=log)
+            for value in run.batches([1, 2, 3]):
+                step(epoch, value)
+                table.writerow([epoch, value])
+        log.close()
+        with open("log.csv") as written:
+            result = written.read()
+    """,
     "prefetched batch": """
         x, y = [random.random()], (0, "first")
         for number in run.range(5):

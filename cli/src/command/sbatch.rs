@@ -102,8 +102,8 @@ fn prepare_session(options: &[String]) -> Result<Box<BatchJob>, u8> {
     Ok(job)
 }
 
-/// Submits the job of `gpun try`, whose output goes to `output`. Returns its id and what was sent. The error is the exit
-/// status, after the reason has been printed.
+/// Submits the job of `gpun try`, whose output goes to `output`. Returns its id and what was sent. The error is the
+/// exit status, after the reason has been printed.
 pub(super) fn rehearsal(args: &[String], output: &Path) -> Result<(u32, SentFiles), u8> {
     let mut job = match prepare(args, None) {
         Ok(Prepared::Show(status)) => return Err(status),

@@ -41,7 +41,11 @@ pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
         JobState::Completed if !job.is_resumable() => {}
         // The sentence about the move names the save.
         JobState::Pending if has_started_again(job) => {}
-        _ => lines.extend(job.training_save().map(last_save)),
+        JobState::Pending => lines.extend(job.training_save().map(last_save)),
+        _ => {
+            lines.extend(job.training_save().map(last_save));
+            lines.extend(job.training_status().and_then(|status| status.problem).map(problem_sentence));
+        }
     }
     if job.is_resumable() {
         lines.push(format!("Its {}.", how_to_continue(job)));

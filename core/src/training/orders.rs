@@ -36,7 +36,7 @@ impl State {
             return options.every_s;
         }
         let nodes = self.nodes_of_all_components(job);
-        let is_timed_by_default = is_long_enough(job) && nodes.iter().any(|node| self.is_lent(node));
+        let is_timed_by_default = is_long_enough(job) && (options.best || nodes.iter().any(|node| self.is_lent(node)));
         if !options.timed.unwrap_or(is_timed_by_default) {
             return 0;
         }

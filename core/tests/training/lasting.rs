@@ -224,7 +224,8 @@ fn best_saves_the_training_of_each_job_whose_script_can_start_again() {
 fn a_job_with_best_counts_as_a_training_only_once_a_fit_has_reported() {
     let mut world = new_world();
     world.configure(settings(), vec![Partition { checkpoint: Some(BEST), ..Partition::all_nodes("batch") }]);
-    let job = start_on_both_nodes(&mut world, tasks(1));
+    let job = start_on_both_nodes(&mut world, JobSpec { time_limit: Some(minutes(60)), ..tasks(1) });
+    assert_eq!(world.state.training_interval_s(world.job(job)), 300, "a program can crash on any machine");
     assert!(!world.state.can_move(world.job(job), &node()));
     world.report_training("n1", job, live());
     assert!(world.state.can_move(world.job(job), &node()));

@@ -36,10 +36,10 @@ use crate::{
 /// after its training has begun, or else after a minute. It is ended when it runs again. The report says what was sent,
 /// what was saved in which way, what was not, and how long the move took.
 ///
-/// No machine is drained, and none of the job's files come back. The exit status is 0 if the move has lost nothing.
+/// No machine is drained, and none of the job's files come back. The exit status is 0 if the job is well protected.
 #[derive(Args)]
 #[command(after_help = examples(&[
-    ("gpun try --env=.venv --data=~/datasets/digits train.sh", "rehearse a job with the arguments that sbatch would get"),
+    ("gpun try --env=.venv --data=~/datasets/digits train.sh", "rehearse with the arguments of sbatch"),
 ]))]
 pub struct Options {
     /// Options of sbatch, the script and its arguments

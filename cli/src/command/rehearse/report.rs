@@ -46,23 +46,24 @@ pub(super) struct Report {
 pub(super) fn of(job: &Job, sent: &SentFiles, outcome: &Outcome, output: &str) -> Report {
     let mut rows = sent_rows(job, sent);
     let mut has_lost_nothing = false;
-    let last = match outcome {
+    let has_ended_early = match outcome {
         Outcome::Moved { from, to, job, times } => {
             let moved = job.moved.as_deref().cloned().unwrap_or_default();
             rows.push(("memory", memory_text(job, &moved)));
             rows.push(("training", training_text(job, &moved)));
             rows.push(("move", move_text(from, to, times)));
-            has_lost_nothing = is_whole(job, &moved) && !has_failed(job);
-            rows.push(("result", result_text(job, has_lost_nothing)));
-            job
+            let verdict = verdict(job, &moved);
+            has_lost_nothing = verdict.is_ok();
+            rows.push(("result", verdict.map_or_else(|flaw| flaw, str::to_owned)));
+            job.state.is_failure()
         }
         Outcome::EndedEarly(job) => {
             rows.push(("result", early_end_text(job)));
-            job
+            true
         }
     };
-    // The package says what it cannot save, and a job that fails usually says why at its end.
-    let lines: Vec<&str> = output.lines().filter(|line| has_failed(last) || line.starts_with("gpunion: ")).collect();
+    // The package says what it cannot save, and a job that ends early usually says why at its end.
+    let lines: Vec<&str> = output.lines().filter(|line| has_ended_early || line.starts_with("gpunion: ")).collect();
     rows.extend(lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(|line| ("output", (*line).to_owned())));
 
     let mut text = String::new();
@@ -127,34 +128,29 @@ fn move_text(from: &str, to: &str, times: &MoveTimes) -> String {
     format!("from {from} to {to} in {total:.1} s: {leaving:.1} s to save and leave, {waiting:.1} s in the queue")
 }
 
-/// Returns true if all of the job's work is back after the move.
-fn is_whole(job: &Job, moved: &Move) -> bool {
-    let problem = job.training_status().and_then(|status| status.problem);
-    let lacks_state = problem.is_some_and(|problem| problem.kind != ProblemKind::SaveFailed);
-    let has_resumed = moved.training.as_ref().is_some_and(|it| it.loses_nothing() && it.resumed_step.is_some());
-    job.continues() || (has_resumed && !lacks_state)
-}
-
-fn has_failed(job: &Job) -> bool {
-    job.state.is_failure()
-}
-
-fn result_text(job: &Job, has_lost_nothing: bool) -> String {
-    if has_failed(job) {
-        format!("it ended as {} after the move", job_state::of(job).long)
-    } else if !has_lost_nothing {
-        "a move costs this job work".to_owned()
-    } else if job.continues() {
-        "it continued where it was".to_owned()
-    } else {
-        "its script started again, and its training lost no step".to_owned()
-    }
+/// Says how the job has kept all of its work, or else what is wrong.
+fn verdict(job: &Job, moved: &Move) -> Result<&'static str, String> {
+    let problem = job.training_status().and_then(|status| status.problem).map(|problem| problem.kind);
+    let training = moved.training.as_ref();
+    let is_unsaved = training.is_some_and(|training| !training.is_complete);
+    let has_resumed = training.is_some_and(|training| training.loses_nothing() && training.resumed_step.is_some());
+    let flaw = match problem {
+        _ if job.state.is_failure() => return Err(format!("it ended as {} after the move", job_state::of(job).long)),
+        _ if job.continues() && is_unsaved => "only its memory was kept, which a time limit or another GPU model loses",
+        _ if job.continues() => return Ok("it continued where it was"),
+        Some(ProblemKind::Incomplete) => "not all of its state is back, so a move may change its result",
+        None | Some(ProblemKind::SaveFailed) if has_resumed => {
+            return Ok("its script started again, and its training lost no step");
+        }
+        _ => "a move costs this job work",
+    };
+    Err(flaw.to_owned())
 }
 
 fn early_end_text(job: &Job) -> String {
     let ended = format!("it ended as {} before it had moved", job_state::of(job).long);
     match &job.reason_text {
-        _ if job.state == JobState::Completed => format!("{ended}; give it work for at least a minute"),
+        _ if job.state == JobState::Completed => format!("{ended}; a rehearsal needs a minute of work"),
         Some(reason) => format!("{ended}: {reason}"),
         None => ended,
     }
@@ -191,6 +187,7 @@ mod tests {
             let training = MovedTraining { saved, is_complete: true, resumed_step: step, ..MovedTraining::default() };
             Move { training: Some(training), detail: MEMORY_NOT_TRIED.to_owned(), ..Move::default() }
         };
+        let unsaved = MovedTraining { why_unsaved: Some("cannot pickle".to_owned()), ..MovedTraining::default() };
         let problem = |kind| Some(TrainingProblem { kind, reason: "why".to_owned() });
         let rows = [
             (Move { course: Course::Continues, ..Move::default() }, None, "saved, and restored", true),
@@ -198,6 +195,7 @@ mod tests {
             (resumed_at(Some(40)), None, "saved at step 40, and resumed there", true),
             (resumed_at(Some(40)), problem(ProblemKind::Incomplete), "began again at step 40: why", false),
             (resumed_at(Some(0)), problem(ProblemKind::NotLoaded), "began again at step 0: why", false),
+            (Move { course: Course::Continues, training: Some(unsaved), ..Move::default() }, None, "only its", false),
             (resumed_at(None), None, "saved at step 40\n", false),
         ];
         for (moved, problem, words, has_lost_nothing) in rows {

@@ -628,8 +628,10 @@ impl JobFiles {
         if self.activity.is_claimed {
             return Err(DepotError::Unavailable(format!("the files of job {} are being delivered", self.label())));
         }
+        // After a pull, the depot may hold nothing but its own copy of a training's saves.
+        let is_all_at_home = self.plan().is_ok_and(|plan| plan.is_at_home && plan.depot_files == 0);
         self.record.has_discarded_files |=
-            self.record.holds_files || self.record.attempts.iter().any(AttemptRecord::is_open);
+            (self.record.holds_files && !is_all_at_home) || self.record.attempts.iter().any(AttemptRecord::is_open);
         self.record.notes.extend(self.undone_deletions_line());
         self.drop_files(context)
     }

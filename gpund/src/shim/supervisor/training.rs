@@ -230,7 +230,7 @@ impl Supervisor<'_> {
         !has_unfinished_fit && (has_no_training || (has_succeeded && !was_ended))
     }
 
-    /// Removes the saves of a plain job that no longer needs them. Its exit record must be on disk, or a crash would make it
+    /// Removes a plain job's needless saves. Its exit record must be on disk, or a crash would make it
     /// start again without them. Returns the thread that does the work, which may continue after [`REMOVAL_WAIT`].
     pub(in crate::shim) fn remove_training_state(&self) -> Option<JoinHandle<()>> {
         let Phase::Ended(record) = &self.phase else { return None };

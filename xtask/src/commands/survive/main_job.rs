@@ -134,7 +134,8 @@ impl Campus<'_> {
 
     /// Follows a drained job to its end, runs the second job, and returns what the table says of them.
     fn finish_row(&self, student: &Student, first: &Job) -> Result<String> {
-        for run in 1..=LAST_RUN {
+        // The script does not begin again after the drain if the job's memory was restored.
+        for run in 2..=LAST_RUN {
             self.wait_for_output(first, |output| output.contains(&format!("run {run} begins")))?;
         }
         self.wait_until_completed(first)?;
@@ -144,6 +145,8 @@ impl Campus<'_> {
         ensure!(steps == SECOND_JOB_STEPS, "job {} has taken {steps} steps instead of those of two epochs", second.id);
 
         let output = first.output();
+        let limits = output.matches("it reached its time limit ***").count();
+        ensure!(limits >= 2, "job {} has passed its time limit {limits} times instead of twice", first.id);
         let resumptions: Vec<&str> = output.lines().filter(|line| line.contains("training resumes at step")).collect();
         ensure!(!resumptions.is_empty(), "job {} has never resumed", first.id);
         if let Some(name) = student.lost_variable {
