@@ -49,7 +49,7 @@ impl Lab {
 
     /// Returns the shell line with which this machine joins a cluster.
     fn join_line(&self, token: &str, options: &str) -> String {
-        format!("{} join {token} --dir {} {options}", program("gpun").display(), self.dir.display())
+        format!("'{}' join {token} --dir {} {options}", program("gpun").display(), self.dir.display())
     }
 
     /// Runs `gpun join` as root.
@@ -285,7 +285,7 @@ fn a_guest_is_never_somebody_else() {
     let lab_passwd = cluster.work().join("passwd");
     fs::write("/etc/passwd", with_accounts(&system_accounts, &["alice", "bob", "dora"])).unwrap();
     fs::write(&lab_passwd, with_accounts(&system_accounts, &["carol", "carl"])).unwrap();
-    let join = format!("{} join {} --name lab --cpus 4 --mem 2000", program("gpun").display(), invite(&cluster, &[]));
+    let join = format!("'{}' join {} --name lab --cpus 4 --mem 2000", program("gpun").display(), invite(&cluster, &[]));
     let output = lab.sh_with_accounts(&lab_passwd, &join);
     assert!(output.contains("What this opens") && !output.contains("cannot save"), "{output}");
     // With this weight, jobs prefer the lab to n1.

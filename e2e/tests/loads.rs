@@ -5,7 +5,7 @@ use gpun_e2e::{Cluster, User, program};
 
 /// Runs `gpun-load`, and returns the rows of the table that it prints, without the header.
 fn run_load(cluster: &Cluster, arguments: &str) -> Vec<String> {
-    let table = cluster.sh(User::Root, &format!("{} {arguments}", program("gpun-load").display()));
+    let table = cluster.sh(User::Root, &format!("'{}' {arguments}", program("gpun-load").display()));
     table.lines().filter(|line| line.starts_with('|')).skip(2).map(str::to_owned).collect()
 }
 
@@ -22,7 +22,7 @@ fn another_cluster_is_compared_and_left_empty() {
     // The load ends by cancelling its user's jobs, so it is refused for a user who already has one.
     other.sh(User::Root, "sbatch --hold --wrap true");
     let refused =
-        other.sh(User::Root, &format!("! {} compare {options} --user root 2>&1", program("gpun-load").display()));
+        other.sh(User::Root, &format!("! '{}' compare {options} --user root 2>&1", program("gpun-load").display()));
     assert!(refused.contains("root has jobs"), "{refused}");
     assert_eq!(other.sh(User::Root, "squeue -h -o %T"), "PENDING\n");
 }

@@ -72,7 +72,7 @@ fn a_job_that_a_shutdown_ends_has_not_come_to_its_end() {
     // it signals every process in the namespace, as systemd does at the end of a shutdown.
     let wrapper = node.root.path().join("machine");
     let shutdown_script = format!(
-        "#!/bin/sh\n[ $$ = 1 ] || exec unshare --pid --fork --mount-proc \"$0\" \"$1\"\n{SHIM} \"$1\" &\n\
+        "#!/bin/sh\n[ $$ = 1 ] || exec unshare --pid --fork --mount-proc \"$0\" \"$1\"\n'{SHIM}' \"$1\" &\n\
          until [ -s {} ]; do sleep 0.05; done\nkill -STOP -1; kill -TERM -1; kill -CONT -1; wait\n",
         spec.stdio.stdout.lossy()
     );
