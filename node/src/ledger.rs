@@ -93,7 +93,8 @@ impl Record {
     pub fn resume_notice(&self, exit: &ExitRecord) -> Option<&str> {
         let Self { wish, notices, done, .. } = self;
         let status = exit.training.as_ref()?;
-        let returns = wish.training.is_some_and(|training| training.returns_at_limit) && status.saved.is_some();
+        let training = wish.training.unwrap_or_default();
+        let returns = training.returns_at_limit && (status.saved.is_some() || training.has_saved_in_run);
         let leaves_saves = match ended_how(exit, done) {
             EndKind::Exited => (exit.code, exit.signal) != (0, 0) || status.live_fits > 0,
             EndKind::TimeLimit => !returns,
@@ -742,6 +743,25 @@ mod tests {
         ];
         for (record, exit, expected) in rows {
             assert_eq!(record.end_notice(&exit), expected, "{record:?} {exit:?}");
+        }
+    }
+
+    #[test]
+    fn a_job_that_returns_by_itself_is_not_told_how_to_continue() {
+        use crate::agent::TrainingInstructions;
+        use crate::training::TrainingStatus;
+
+        let status = TrainingStatus { has_earlier_saves: true, ..TrainingStatus::default() };
+        let exit = ExitRecord { training: Some(Box::new(status)), ..end_with(None) };
+        for (has_saved_in_run, expected) in [(true, None), (false, Some("requeue"))] {
+            let training = TrainingInstructions { returns_at_limit: true, has_saved_in_run, ..Default::default() };
+            let record = Record {
+                wish: Instructions { training: Some(training), ..Instructions::default() },
+                warning: None,
+                notices: Notices { resumable: "requeue".into(), ..Notices::default() },
+                done: Sent { cause: Some(Cause::TimeLimit), ..Sent::default() },
+            };
+            assert_eq!(record.resume_notice(&exit), expected);
         }
     }
 

@@ -19,6 +19,7 @@ impl State {
             every_s: self.training_interval_s(job),
             departure: self.training_departure(job),
             returns_at_limit: job.has_time_after_limit(),
+            has_saved_in_run: job.returns_at_limit(),
             is_optional: !job.spec.is_training(),
         })
     }

@@ -184,4 +184,7 @@ pub struct DesiredTraining {
     /// The job has only `best`, and may run no training at all.
     #[cbor(n(3), default, skip_if = "std::ops::Not::not")]
     pub is_optional: bool,
+    /// Set only with `returns_at_limit`: the job has saved since its script began, perhaps on its previous node.
+    #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
+    pub has_saved_in_run: bool,
 }

@@ -37,6 +37,7 @@ pub struct TrainingInstructions {
     pub departure: Option<LeaveProgress>,
     pub returns_at_limit: bool,
     pub is_optional: bool,
+    pub has_saved_in_run: bool,
 }
 
 impl From<DesiredTraining> for TrainingInstructions {
@@ -46,8 +47,8 @@ impl From<DesiredTraining> for TrainingInstructions {
             TrainingDeparture::Saved => LeaveProgress::Saved,
             TrainingDeparture::Unsaved => LeaveProgress::Unsaved,
         });
-        let DesiredTraining { every_s, returns_at_limit, is_optional, .. } = desired;
-        Self { every_s, departure, returns_at_limit, is_optional }
+        let DesiredTraining { every_s, returns_at_limit, is_optional, has_saved_in_run, .. } = desired;
+        Self { every_s, departure, returns_at_limit, is_optional, has_saved_in_run }
     }
 }
 
