@@ -246,7 +246,7 @@ class Loop:
     def _capture(self, variables: Variables, finished: bool) -> Saved:
         saved = variables.capture([place.loader for place in self._places.values()], finished=finished)
         if saved.at_risk() and not finished and self._fit.rank == 0:
-            say_once(f"the loop changes {', '.join(saved.at_risk())}, which cannot be saved; {_REMEDY}")
+            say_once(f"the loop may change {', '.join(saved.at_risk())}, which cannot be saved; {_REMEDY}")
         return saved
 
     def _restore_variables(self, saved: dict[str, Any], *, at_top: bool = False) -> list[str]:

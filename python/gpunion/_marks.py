@@ -16,12 +16,14 @@ import itertools
 import marshal
 import math
 import os
+import re
 import sys
 import time
 import weakref
 import zlib
+from array import array as PackedArray
 from collections.abc import Collection, Iterable, Sequence
-from types import FunctionType, GeneratorType, MethodType, ModuleType
+from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, Callable
 
 from . import _digest, _generators, _job, _stack
@@ -49,6 +51,11 @@ _BYSTANDER_MODULES = tuple(
     for name in names.split()
 )
 _BYSTANDER_NAMES = ("Logger", "Writer", "ProgressBar", "Timer", "TokenizerBase", "autocast", "device", "memmap")
+# Libraries whose objects in C do not change, or only hold data or transform it.
+_STEADY_LIBRARIES = re.compile(
+    "torch|torchvision|numpy|scipy|pandas|pyarrow|polars|PIL|_?regex|sentencepiece|tiktoken|safetensors|pydantic_core"
+)
+_HEAP_TYPE = 1 << 9
 
 
 class Marker:
@@ -102,7 +109,8 @@ class Marker:
             if not waiting:
                 break
             value = waiting.popleft()
-            if type(value) in ATOMS:
+            kind: Any = type(value)
+            if kind in ATOMS:
                 checksum = _checksum(None if self.is_time(value) else value, checksum)
             elif is_container(value) and len(value) > _ITEMS_MAX and elements_left > 0 and _has_only_atoms(value):
                 elements_left -= len(value) * 8
@@ -115,7 +123,7 @@ class Marker:
                     count = max(elements_left // 2, _ITEMS_MAX)
                     elements_left -= min(count, math.prod(value.shape))
                     checksum = zlib.crc32(_sample(value, count), checksum)
-                elif hasattr(type(value), "__next__"):
+                elif hasattr(kind, "__next__") or _is_opaque(kind):
                     return None
                 else:
                     with contextlib.suppress(Exception):
@@ -129,7 +137,11 @@ class Marker:
             return [_generators.get_state(value)]
         if isinstance(value, (os.PathLike, enum.Enum, range)) or type(value).__module__ == "datetime":
             return [repr(value)]
-        if isinstance(value, (type, ModuleType)):
+        if isinstance(value, (bytearray, PackedArray)):
+            return [len(value), bytes(value[:: len(value) // _LETTERS_MAX + 1])]
+        if isinstance(value, type):
+            return _class_attributes(value)
+        if isinstance(value, ModuleType):
             return []
         if isinstance(value, FunctionType):
             is_own = _stack.is_of_program(value.__code__.co_filename) and not self._is_known(value.__code__)
@@ -144,7 +156,8 @@ class Marker:
         if type(value).__module__.startswith("pandas."):
             # Reading a table rearranges its private parts.
             return [getattr(value, "shape", None)]
-        return [type(value).__name__, *(item for name, item in _attributes(value) if "cache" not in name)]
+        attributes = [item for name, item in _attributes(value) if "cache" not in name]
+        return [type(value).__name__, *attributes, *_class_attributes(type(value))]
 
 
 def saved_objects(objects: Sequence[Any]) -> list[Any]:
@@ -182,6 +195,46 @@ def _is_bystander_class(kind: type) -> bool:
         f"{base.__module__}.".startswith(_BYSTANDER_MODULES) or base.__name__.endswith(_BYSTANDER_NAMES)
         for base in kind.__mro__
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_opaque(kind: type) -> bool:
+    """Returns whether the class keeps its state in a C extension, where a change cannot be seen."""
+    if any(_STEADY_LIBRARIES.fullmatch(_package_of(base)) for base in kind.__mro__):
+        return False
+    for base in kind.__mro__:
+        is_native = not base.__flags__ & _HEAP_TYPE or isinstance(vars(base).get("__new__"), BuiltinFunctionType)
+        if base is ctypes.CDLL or base.__name__ == "SwigPyObject" or (is_native and not _is_of_python(base)):
+            return True
+    return False
+
+
+def _is_of_python(kind: type) -> bool:
+    return _package_of(kind) in sys.builtin_module_names or _stack.is_of_python(_file_of(_package_of(kind)))
+
+
+def _package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_of_program(kind: type) -> bool:
+    file = _file_of(kind.__module__)
+    return kind.__module__ == "__main__" or (bool(file) and _stack.is_of_program(file))
+
+
+def _file_of(module: str) -> str:
+    return getattr(sys.modules.get(module), "__file__", None) or ""
+
+
+def _class_attributes(kind: type) -> list[Any]:
+    """Returns the values that the program's own classes among the bases hold, without their methods."""
+    return [
+        item
+        for base in filter(_is_of_program, kind.__mro__)
+        for name, item in vars(base).items()
+        if not (name.startswith(("__", "_abc_")) or "cache" in name or hasattr(type(item), "__get__"))
+    ]
 
 
 def is_data_set(value: object) -> bool:

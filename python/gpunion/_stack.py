@@ -98,6 +98,10 @@ def is_of_program(path: str) -> bool:
     return not (path.startswith((*_PYTHON_FOLDERS, _PACKAGE_FOLDER)) or _is_installed(path))
 
 
+def is_of_python(path: str) -> bool:
+    return path.startswith(_PYTHON_FOLDERS) and not _is_installed(path)
+
+
 def callers() -> Iterator[FrameType]:
     """Yields the running frames, from the innermost to that of the main module."""
     frame: FrameType | None = sys._getframe(1)
