@@ -23,6 +23,12 @@ def note_unfinished_fit() -> None:
     _pids_with_unfinished_fit.add(os.getpid())
 
 
+def reporting_pids() -> list[str]:
+    """Returns the processes on this node that have reported a fit through this package."""
+    names = os.listdir(os.path.join(_job.variable("GPUN_TRAINING_DOOR"), "reports"))
+    return [os.path.splitext(name)[0].rpartition("-")[2] for name in names]
+
+
 class Request(NamedTuple):
     number: int
     leave: bool

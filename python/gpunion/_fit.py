@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _continuation, _hooks, _identity, _job, _program, _ranks, _store, _unattached
+from . import _continuation, _hooks, _identity, _job, _logs, _program, _ranks, _store, _unattached
 from ._door import Door, Request, note_unfinished_fit
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._ranks import Ballot, Ranks, RanksError
@@ -73,6 +73,7 @@ def begin(
         decline(kind, explain(error))
         return None
     _live.append(fit)
+    _logs.watch()
     if fit.rank == 0:
         with guard("check the job's settings"):
             _warn_of_settings()
@@ -157,9 +158,14 @@ class Fit:
         return not failures
 
     def resumed(self, missing: Sequence[str] = (), remedy: str = "") -> None:
-        """Tells the user and the node that `checkpoint` has been loaded, and names what is not back."""
+        """Restores the logs, says that `checkpoint` has been loaded, and names what is not back.
+
+        Call it when the program has repeated all that it does at the start of a training and of an epoch.
+        """
         if self.checkpoint is None or not self.live:
             return
+        with guard("restore the training's logs"):
+            _logs.restore(self.checkpoint, self.rank)
         step = self.checkpoint.step
         self._lack = f"without {', '.join(missing)}" if missing else None
         ending = f" {self._lack}; {remedy}" if missing else ""
@@ -345,6 +351,7 @@ class Fit:
             number = self._ranks.first(self._store.prepare)
             folder = self._store.unfinished(number)
             self._ranks.each(lambda: self._write_share(folder, write))
+            self._save_logs(folder)
             shares = self._ranks.each(lambda: _store.seal(folder, self.rank))
             files = {name: measures for share in shares for name, measures in share.items()}
             manifest = {
@@ -379,6 +386,13 @@ class Fit:
         write(folder)
         # By this file rank 0 knows that it sees the folder that this rank wrote to.
         self.own_file(folder, "present").touch()
+
+    def _save_logs(self, folder: Path) -> None:
+        own: dict[str, bool] = {}
+        with guard("find the training's logs"):
+            own = _logs.find()
+        found = self._ranks.gather(own)
+        self._ranks.each(lambda: _logs.save(folder, self.rank, found))
 
     def _answer(self, step: int, failure: str) -> None:
         # The number is read only now: a request that reached this node during the save is answered by that save.

@@ -23,7 +23,7 @@ from typing import Any, Callable
 
 from . import _digest, _files, _fit, _generators, _job, _program, _unattached, _versions
 from ._lightning_data import TrainingData
-from ._lightning_state import TrainerState, flush_loggers, load_model_checkpoint_state
+from ._lightning_state import TrainerState, continue_tables, flush_loggers, load_model_checkpoint_state
 from ._messages import TrainingError, explain, guard, say_once
 
 TESTED_VERSIONS = ("2.2", "2.3", "2.4", "2.5", "2.6")
@@ -362,6 +362,7 @@ class _Training:
             return False
         if all(fit.try_load(stage) for stage in stages):
             fit.resumed()
+            continue_tables(self._trainer)
             return True
         # An error here reaches the program: training on from half a checkpoint would give a wrong result.
         shared.seek(0)

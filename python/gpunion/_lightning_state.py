@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import csv
 import dataclasses
 import importlib
 import os
@@ -15,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Callable
 
-from . import _generators
+from . import _generators, _logs
 from ._messages import guard, say_once
 from ._numbers import Numbers
 
@@ -205,12 +206,26 @@ class TrainerState:
 
 
 def flush_loggers(trainer: Any) -> None:
-    """TensorBoard's writer keeps events for up to two minutes, and a saved job is killed."""
-    for logger in trainer.loggers:
-        writer = getattr(logger, "_experiment", None)
-        if writer is not None and type(writer).__name__ == "SummaryWriter":
-            with guard("write the training's log"):
+    """TensorBoard's writer keeps events for up to two minutes and `CSVLogger` 100 rows, and a saved job is killed."""
+    for writer in _writers(trainer):
+        with guard("write the training's log"):
+            if type(writer).__name__ == "SummaryWriter":
                 writer.flush()
+            elif hasattr(writer, "metrics_file_path"):
+                writer.save()
+                _logs.follow(writer.metrics_file_path)
+
+
+def continue_tables(trainer: Any) -> None:
+    """Tells each `CSVLogger` the columns of its restored file. It would raise at one that it has not seen yet."""
+    for writer in _writers(trainer):
+        if hasattr(writer, "metrics_keys") and os.path.isfile(writer.metrics_file_path):
+            with guard("continue the training's log"), open(writer.metrics_file_path, newline="") as file:
+                writer.metrics_keys = next(csv.reader(file), [])
+
+
+def _writers(trainer: Any) -> list[Any]:
+    return [getattr(logger, "_experiment", None) for logger in trainer.loggers]
 
 
 def load_model_checkpoint_state(original: Callable[..., None], callback: Any, state_dict: dict[str, Any]) -> None:

@@ -36,6 +36,7 @@ _LOOP = "_inner_training_loop"
 _NEEDED_NAMES = (_LOOP, "_maybe_log_save_evaluate", "get_batch_samples", "set_initial_training_values", "log")
 _LOOP_PARAMETERS = ("batch_size", "resume_from_checkpoint", "trial")
 _STATE_FILE = "trainer_state.json"
+_REMEDY = "the result may differ from that of an undisturbed run"
 _REPLICATING_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU")
 # Attributes of Trainer that are true if ranks hold different parts of the model.
 _SHARDING_FLAGS = {
@@ -347,7 +348,6 @@ class _Run:
                 with guard("undo the loading of a checkpoint"):
                     self._contents.load(before[0])
             raise _NotLoaded
-        self._fit.resumed()
 
     def _on_epoch_begin(self, original: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         self._batches = None
@@ -394,7 +394,7 @@ class _Run:
         """Undoes what the repeated callbacks have changed, and returns the rest of the epoch's batches."""
         self._saved = None
         self._overridden_for_resuming.close()
-        self._load_again(saved)
+        missing = self._load_again(saved)
         self._earlier_loss = saved.progress["unlogged loss"]
         self._earlier_runtime_s = saved.progress["runtime_s"]
         loader = self._place.loader
@@ -402,18 +402,25 @@ class _Run:
             # Trainer has just started these persistent workers, and with them used up the drawing of their seed.
             loader._iterator = None
         try:
-            return self._place.replay(saved.progress["place"], self._iterate_epoch, self._skipping_loader)
+            batches = self._place.replay(saved.progress["place"], self._iterate_epoch, self._skipping_loader)
         except TrainingError as error:
             say(f"cannot return to the place in the data, so the next epoch begins: {error}")
             self._place.begin_epoch()
-            return iter(())
+            batches = iter(())
+            missing.append("its place in the data")
+        self._fit.resumed(missing, _REMEDY)
+        return batches
 
-    def _load_again(self, saved: Saved) -> None:
+    def _load_again(self, saved: Saved) -> list[str]:
+        """Returns what is not back."""
+        missing = ["the state of its callbacks"]
         with guard("load the checkpoint after the callbacks have begun"):
             self._contents.load(saved)
             self._contents.load_callbacks(saved)
+            missing = []
         with guard("start the persistent workers for evaluation"):
             _start_evaluation_workers(self._trainer, saved.progress["evaluation loaders"])
+        return missing
 
     def _iterate_epoch(self) -> Iterator[Any]:
         loader = self._place.loader
@@ -459,7 +466,7 @@ class _Run:
         return control
 
     def _load_result(self, saved: Saved) -> Any:
-        self._load_again(saved)
+        self._fit.resumed(self._load_again(saved), _REMEDY)
         with guard("set the generators as they were after the training"):
             _generators.restore(saved.progress["generators"])
         return saved.progress["output"]

@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from typing import Any, Callable
 
 from . import _flow, _generators, _program
-from ._logs import Logs
 from ._marks import ATOMS, Marker, is_bystander, is_data_set, saved_objects
 from ._stack import Key, Stack
 from ._values import NotPlain, Origin, Origins, Packer, Unpacker, contents
@@ -49,8 +48,6 @@ class Saved:
     unsaved: dict[Key, int | None] = dataclasses.field(default_factory=dict)
     # Those of `unsaved` that the top of the epoch has made, and that no step has changed.
     remade: set[Key] = dataclasses.field(default_factory=set)
-    # See `Logs.capture`.
-    logs: dict[str, bytes | None] = dataclasses.field(default_factory=dict)
 
     def at_risk(self) -> list[str]:
         return sorted({name for _, name in self.unsaved.keys() - self.remade})
@@ -62,7 +59,6 @@ class Variables:
     def __init__(self, objects: Sequence[Any], *, will_load: bool) -> None:
         stack = Stack()
         self._objects = objects
-        self._logs = Logs()
         self._marker = Marker(objects)
         self._origins = Origins(holds=will_load)
         # The random number generators in variables, which the fit must treat as if they were among `objects`.
@@ -117,7 +113,7 @@ class Variables:
     def capture(self, loaders: Sequence[object], *, finished: bool) -> Saved:
         """Returns what has changed. `loaders` are never named, because the fit finds its place in them."""
         stack = Stack(leaves_loop=finished)
-        saved = Saved(needed=stack.needed if finished else stack.needed | self._carried, logs=self._logs.capture())
+        saved = Saved(needed=stack.needed if finished else stack.needed | self._carried)
         mark = functools.lru_cache(maxsize=None)(lambda key: self._marker.mark(stack.values[key]))
 
         def is_steady(origin: Origin) -> bool:
@@ -158,14 +154,14 @@ class Variables:
     def snapshot(self, loaded: Saved) -> Saved:
         """Returns what undoes a `restore` of `loaded`, and the steps that follow it."""
         packer = self._packer(lambda _: False)
-        snapshot = Saved(logs=self._logs.capture())
+        snapshot = Saved()
         for key, value in Stack().values.items():
             with contextlib.suppress(NotPlain):
                 snapshot.values[key] = packer.pack(value, BYTES_MAX if key in loaded.values else _SMALL_BYTES)
         return snapshot
 
     def restore(self, saved: Saved, *, at_top: bool = False) -> list[str]:
-        """Assigns the saved values, and returns the names of the needed variables and logs that are not back."""
+        """Assigns the saved values, and returns the names of the needed variables that are not back."""
         stack = Stack()
         unpacker = Unpacker({**(self._origins.held or {}), **(self._pass_origins.held or {}), **self._items()})
         missing = set()
@@ -182,7 +178,7 @@ class Variables:
         for key, mark in {} if at_top else saved.unsaved.items():
             if mark is None or key not in stack.values or self._marker.mark(stack.values[key]) != mark:
                 missing.add(key)
-        return sorted({name for _, name in missing}) + self._logs.restore(saved.logs)
+        return sorted({name for _, name in missing})
 
     def _items(self) -> dict[Origin, Any]:
         """Loading replaces the items of the dicts and lists among the objects, so variables must follow them."""

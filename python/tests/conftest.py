@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gpunion import _fit, _hooks, _messages, _program
+from gpunion import _fit, _hooks, _logs, _messages, _program
 
 
 class Killed(BaseException):
@@ -63,6 +63,7 @@ class Node:
         _program._placeholders.cache_clear()
         _messages._said.clear()
         _fit._live.clear()
+        _logs._appended.clear()
         random.seed(0)
         # The calling code is part of a fit's identity, up to the main module.
         main = {"__name__": "__main__", "program": program, "arguments": arguments}

@@ -44,20 +44,6 @@ RESTORED = {
             best = min(best, total)
         result = best, steps, rate, total, value, epoch
     """,
-    "a log that each attempt opens anew": """
-        import csv
-        log = open("log.csv", "w")
-        table = csv.writer(log)
-        table.writerow(["epoch", "value"])
-        for epoch in run.range(3):
-            print("begins", epoch, file=log)
-            for value in run.batches([1, 2, 3]):
-                step(epoch, value)
-                table.writerow([epoch, value])
-        log.close()
-        with open("log.csv") as written:
-            result = written.read()
-    """,
     "prefetched batch": """
         x, y = [random.random()], (0, "first")
         for number in run.range(5):
@@ -187,6 +173,10 @@ NAMED = {
     "iterator": ("numbers = itertools.count()", "next(numbers)", "numbers"),
     "closure": ("tick = (lambda seen: lambda: seen.append(1))([])", "tick()", "tick"),
     "object that is replaced": ("last = Box()", "new = Box(); new.count = last.add(); last = new", "last"),
+    "class attribute": ("class Counts: steps = 0", "Counts.steps += 1", "Counts"),
+    "class attribute behind an object": ("box = type('Shared', (), {'seen': []})()", "box.seen.append(1)", "box"),
+    "buffer": ("import array; data = array.array('i', [0])", "data[0] += 1", "data"),
+    "library in C": ("import ctypes; library = ctypes.CDLL(None)", "library.rand()", "library"),
     "private name": ("_count = 0", "_count += 1", "_count"),
 }
 
@@ -244,7 +234,7 @@ def test_what_cannot_be_saved_is_named_at_the_first_save_and_at_the_resumption(n
     text = f"{before}\nfor value in run.range(5):\n    {body}\n    step()\nresult = 0"
     script = Script(node, text, in_function=in_function, stops=[2, 3])
     node.attempt(script)
-    assert f"the loop changes {variable}, which cannot be saved; the result may differ" in capsys.readouterr().err
+    assert f"the loop may change {variable}, which cannot be saved; the result may differ" in capsys.readouterr().err
     assert "reason" not in node.last_report
     node.attempt(script)
     assert f"training resumes at step 2 without {variable}; the result may differ" in capsys.readouterr().err

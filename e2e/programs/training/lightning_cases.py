@@ -164,6 +164,12 @@ def case(stops: Sequence[int] = STOPS, ranks: int = 1, **options: Any) -> Callab
     return lambda: exact(functools.partial(fit, **options), stops, ranks=ranks)
 
 
+def with_table() -> None:
+    """`CSVLogger` removes the table of a version that exists."""
+    fit(logger=pl.loggers.CSVLogger("logs", version=0), log_every_n_steps=1)
+    harness.result(Path("logs/lightning_logs/version_0/metrics.csv").read_text())
+
+
 class Paired(Model):
     def training_step(self, batch: Any) -> Any:
         return super().training_step([torch.cat(parts) for parts in zip(batch["long"], batch["short"])])
@@ -494,6 +500,7 @@ CASES: dict[str, Callable[[], object]] = {
         [8, 14], model_class=WithoutScheduler, callbacks=lambda: [pl.callbacks.StochasticWeightAveraging(0.01, 2)]
     ),
     "best-model-and-early-stopping": lambda: exact(best_model, [8, 15]),
+    "table": lambda: exact(with_table),
     "several-fits": lambda: exact(two_fits, [3, 9, 15]),
     "tuner": lambda: exact(after_tuner, [8]),
     "last-checkpoint": case([3, 6, 9], callbacks=last_checkpoint, ckpt_path="last"),

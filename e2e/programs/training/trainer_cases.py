@@ -180,6 +180,19 @@ def with_early_stopping() -> None:
     train(callbacks=[stopping], max_steps=30, save_total_limit=2, **EVALUATING, **best, **plateau)
 
 
+def with_logging_callback() -> None:
+    class Logging(TrainerCallback):  # type: ignore[misc]
+        def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            Path(f"steps-{args.process_index}.log").write_text("step\n")
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            with open(f"steps-{args.process_index}.log", "a") as log:
+                print(state.global_step, file=log)
+
+    train(callbacks=[Logging()])
+    harness.result([path.read_text() for path in sorted(Path().glob("steps-*"))])
+
+
 def twice_with_one_trainer() -> None:
     trainer = make_trainer(max_steps=5, load_best_model_at_end=True, **EVALUATING)
     first = trainer.train()
@@ -320,6 +333,7 @@ CASES: dict[str, Callable[[], object]] = {
     "ignore-data-skip": case([4], ignore_data_skip=True, eval_on_start=True, save_only_model=True, **EVALUATING),
     "lora": partial(equal, with_lora, [3, 8]),
     "callback": partial(equal, with_meddling_callback, [2, 4, 7]),
+    "logs-of-two-ranks": partial(equal, with_logging_callback, [2, 7], 2),
     "early-stopping": partial(equal, with_early_stopping, [4, 6, 10]),
     "two-fits": partial(equal, twice_with_one_trainer, [2, 7]),
     "skipped-fit": partial(equal, skipping_finished_fits, [2, 7]),

@@ -29,6 +29,7 @@ for epoch in run.range(10_000):
         model["seen"].append((epoch, value, random.random()))
         model["step"] += 1
         log(f"step {model['step']}")
+        print(model["step"])
     if os.path.exists("loop.stop"):
         break
 
@@ -42,7 +43,7 @@ fn a_plain_loop_with_the_three_lines_resumes_as_if_it_had_not_been_drained() {
     let cluster = start_cluster(2);
     fs::write(cluster.work().join("loop.py"), LOOP).unwrap();
     // The job's `/tmp` is removed with its container, so the package must save in the node's folder instead.
-    let script = "GPUN_TRAINING_STATE=/tmp/saves python3 loop.py";
+    let script = "GPUN_TRAINING_STATE=/tmp/saves python3 loop.py > printed";
     let job = TrainingJob::submit(&cluster, cluster.work(), "loop", &[TRAINING_ONLY], script);
     job.wait_for_steps();
     let printed = drain(&cluster, &job.node(), "--now");
@@ -53,6 +54,8 @@ fn a_plain_loop_with_the_three_lines_resumes_as_if_it_had_not_been_drained() {
     let output = job.read("out");
     assert!(output.contains(&format!("gpunion: training resumes at step {step}")), "{output}");
     assert!(output.contains("gpunion: /tmp/saves does not outlive the job's run"), "{output}");
-    assert_safe_eq!(output.lines().last(), Some("equal"), "{output}");
+    let printed = fs::read_to_string(cluster.work().join("printed")).unwrap();
+    let steps: String = (1..printed.lines().count()).map(|step| format!("{step}\n")).collect();
+    assert_safe_eq!(printed, format!("{steps}equal\n"), "{output}");
     cluster.wait_clean();
 }

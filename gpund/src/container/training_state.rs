@@ -59,7 +59,8 @@ pub(super) fn check(
     }
 }
 
-/// Writes the list of the folders that outlive the container. `docs/training-protocol.md` has its format.
+/// Writes the list of the folders that outlive the container, and of the job's output files.
+/// `docs/training-protocol.md` has its format.
 pub(super) fn write_folder_list(
     sys: &dyn Sys,
     dir: &JobDir,
@@ -77,6 +78,9 @@ pub(super) fn write_folder_list(
         for bind in &root.binds {
             list.extend(list_entry(if is_private(bind, dir) { b'-' } else { b'+' }, &bind.target));
         }
+    }
+    for output in [&root.stdio.stdout, &root.stdio.stderr] {
+        list.extend(list_entry(b'>', output.as_path()));
     }
     let file = dir.run().join(FOLDER_LIST);
     sys.create(&file, &list, 0o644, None).map_err(on_node("cannot write", &file))?;
@@ -177,10 +181,11 @@ mod tests {
     #[test]
     fn the_ranks_are_told_which_folders_outlive_the_container() {
         let sys = RecordingSys::with(&[("/jobs/7.2/run/script", "")]);
-        let (job, root) = job_and_root("/var/tmp/w/s", "A=1");
+        let (job, mut root) = job_and_root("/var/tmp/w/s", "A=1");
+        (root.stdio.stdout, root.stdio.stderr) = ("/out".into(), "/err".into());
         write_folder_list(&sys, &JobDir::new("/jobs/7.2"), &job, &root).unwrap();
         let list = sys.files.borrow()[Path::new("/jobs/7.2/run/training-folders")].clone().unwrap();
-        assert_eq!(list, b"=/var/tmp/w/s\0-/tmp\0-/local\0-/var/tmp\0+/var/tmp/w\0");
+        assert_eq!(list, b"=/var/tmp/w/s\0-/tmp\0-/local\0-/var/tmp\0+/var/tmp/w\0>/out\0>/err\0");
     }
 
     #[test]
