@@ -141,7 +141,12 @@ def _put_back(copy: Path, path: str, descriptors: Sequence[int], foreign: set[st
 
 
 def _put_aside(contents: Path | str, path: str, aside: str) -> str:
+    # Another fit may have resumed at the same step.
+    while os.path.exists(aside) and not _begins_with(contents, aside):
+        aside += "+"
     shutil.copyfile(contents, aside)
+    if os.path.exists(path):
+        shutil.copymode(path, aside)
     return f"{path} has been written anew; what it held before is in {os.path.basename(aside)}"
 
 

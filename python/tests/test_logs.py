@@ -91,8 +91,9 @@ def test_the_line_of_the_resumption_stays_in_a_restored_log(run):
 def test_an_edit_between_two_attempts_is_kept(run):
     run(RUN, "", "append(number)")
     Path("log").write_text("edited\n")
+    Path("log.until-step-2").write_text("other\n")
     run(RUN, "", "append(number)")
-    assert (Path("log").read_text(), Path("log.until-step-2").read_text()) == ("edited\n2\n3\n", "0\n1\n")
+    assert [path.read_text() for path in sorted(Path().glob("log*"))] == ["edited\n2\n3\n", "other\n", "0\n1\n"]
 
 
 def test_the_jobs_own_output_is_no_log(node, run):
