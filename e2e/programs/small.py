@@ -83,6 +83,12 @@ def ring() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     is_hidden = libc.syscall(425, 8, bytes(120)) < 0 and ctypes.get_errno() == errno.ENOSYS
     Path(f"io_uring-{'hidden' if is_hidden else 'there'}").touch()
+    try:
+        server = socket.socket(proto=262)
+    except OSError:
+        # Go's library does the same if the kernel has no Multipath TCP.
+        server = socket.socket()
+    server.listen()
     wait()
 
 

@@ -311,6 +311,12 @@ fn seccomp(spec: &LaunchSpec) -> Value {
     if !absent.is_empty() {
         calls.push(json!({"names": absent, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
     }
+    // Nor can it save a socket of Multipath TCP, which Go's servers use if the kernel has it.
+    if !is_never_saved {
+        let is_multipath = json!({"index": 2, "value": libc::IPPROTO_MPTCP, "op": "SCMP_CMP_EQ"});
+        let errno = libc::EPROTONOSUPPORT;
+        calls.push(json!({"names": ["socket"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno, "args": [is_multipath]}));
+    }
     json!({"defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures, "syscalls": calls})
 }
 

@@ -202,6 +202,21 @@ strict! {
         #[serde(rename = "action")]
         _action: WithError,
         pub errno_ret: Option<u16>,
+        /// With this, only calls with such an argument are refused.
+        pub(crate) args: Option<[Argument; 1]>,
+    }
+
+    /// An argument of the type `int`.
+    pub(crate) struct Argument {
+        pub index: u8,
+        pub value: u32,
+        #[serde(rename = "op")]
+        _operator: Equal,
+    }
+
+    enum Equal {
+        #[serde(rename = "SCMP_CMP_EQ")]
+        Equal,
     }
 
     enum WithError {

@@ -3,7 +3,7 @@
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
 
-use super::config::{AllowedDevice, DeviceKind, Seccomp};
+use super::config::{AllowedDevice, Argument, DeviceKind, Seccomp};
 use crate::sys::device::USUAL;
 
 /// The calling conventions of x86-64 machines.
@@ -22,7 +22,7 @@ struct SystemCall {
 }
 
 /// The calls that a filter can refuse.
-const KNOWN_CALLS: [SystemCall; 12] = [
+const KNOWN_CALLS: [SystemCall; 13] = [
     SystemCall { name: "add_key", x86_64: 248, x32: 248, i386: Some(286) },
     SystemCall { name: "bpf", x86_64: 321, x32: 321, i386: Some(357) },
     SystemCall { name: "delete_module", x86_64: 176, x32: 176, i386: Some(129) },
@@ -34,12 +34,14 @@ const KNOWN_CALLS: [SystemCall; 12] = [
     SystemCall { name: "keyctl", x86_64: 250, x32: 250, i386: Some(288) },
     SystemCall { name: "open_by_handle_at", x86_64: 304, x32: 304, i386: Some(342) },
     SystemCall { name: "request_key", x86_64: 249, x32: 249, i386: Some(287) },
+    SystemCall { name: "socket", x86_64: 41, x32: 41, i386: Some(359) },
     SystemCall { name: "userfaultfd", x86_64: 323, x32: 323, i386: Some(374) },
 ];
 
 /// Offsets in the kernel's `seccomp_data`.
 const CALL_NUMBER_OFFSET: u32 = 0;
 const ARCHITECTURE_OFFSET: u32 = 4;
+const ARGUMENTS_OFFSET: u32 = 16;
 
 /// Compiles the seccomp filter. Fails if it names an architecture or a call that is not known here.
 ///
@@ -53,14 +55,15 @@ pub fn seccomp_program(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
     let mut i386_block = Vec::new();
     for refusal in &seccomp.syscalls {
         let errno = refusal.errno_ret.map_or(libc::EPERM as u32, u32::from);
+        let argument = refusal.args.as_ref().map(|[argument]| argument);
         for name in &refusal.names {
             let Some(call) = KNOWN_CALLS.iter().find(|call| call.name == name) else {
                 return Err(format!("no number for the call {name}"));
             };
-            x86_64_block.extend(refuse_call(call.x86_64, errno));
-            x86_64_block.extend(refuse_call(call.x32 | X32, errno));
+            x86_64_block.extend(refuse_call(call.x86_64, argument, errno));
+            x86_64_block.extend(refuse_call(call.x32 | X32, argument, errno));
             if let Some(number) = call.i386 {
-                i386_block.extend(refuse_call(number, errno));
+                i386_block.extend(refuse_call(number, argument, errno));
             }
         }
     }
@@ -77,8 +80,16 @@ pub fn seccomp_program(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
     Ok(program)
 }
 
-fn refuse_call(number: u32, errno: u32) -> [sock_filter; 2] {
-    [skip_unless_equal(number, 1), return_action(libc::SECCOMP_RET_ERRNO | errno)]
+fn refuse_call(number: u32, argument: Option<&Argument>, errno: u32) -> Vec<sock_filter> {
+    let refuse = return_action(libc::SECCOMP_RET_ERRNO | errno);
+    let Some(argument) = argument else { return vec![skip_unless_equal(number, 1), refuse] };
+    vec![
+        skip_unless_equal(number, 4),
+        load_field(ARGUMENTS_OFFSET + 8 * u32::from(argument.index)),
+        skip_unless_equal(argument.value, 1),
+        refuse,
+        load_field(CALL_NUMBER_OFFSET),
+    ]
 }
 
 fn load_field(offset: u32) -> sock_filter {
@@ -207,8 +218,12 @@ mod tests {
     use super::*;
     use crate::container::tests::spec;
 
-    /// Interprets the filter.
     fn verdict(program: &[sock_filter], architecture: u32, number: u32) -> u32 {
+        interpret(program, [number, architecture, 0, 0, 0, 0, 0, 0, 0])
+    }
+
+    /// Runs the filter on the first words of a `seccomp_data`.
+    fn interpret(program: &[sock_filter], data: [u32; 9]) -> u32 {
         let mut at = 0;
         let mut value = 0;
         loop {
@@ -216,7 +231,7 @@ mod tests {
             at += 1;
             match u32::from(step.code) {
                 BPF_RET => return step.k,
-                code if code == BPF_LD | BPF_ABS => value = if step.k == 0 { number } else { architecture },
+                code if code == BPF_LD | BPF_ABS => value = data[step.k as usize / 4],
                 _ => at += usize::from(if value == step.k { step.jt } else { step.jf }),
             }
         }
@@ -242,6 +257,8 @@ mod tests {
         assert_eq!(refused(AUDIT_X86_64, X32), with(&[175, 176, 304, 313, 320, 321, 323, 528], &absent));
         assert_eq!(refused(AUDIT_I386, 0), with(&[128, 129, 283, 342, 350, 357, 374], &[286, 287, 288, 425]));
         assert_eq!(verdict(&program, 0xc000_00b7, 0), libc::SECCOMP_RET_KILL_THREAD);
+        let multipath_socket = [41, AUDIT_X86_64, 0, 0, 2, 0, 1, 0, 262];
+        assert_eq!(interpret(&program, multipath_socket), libc::SECCOMP_RET_ERRNO | libc::EPROTONOSUPPORT as u32);
     }
 
     #[test]
