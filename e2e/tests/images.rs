@@ -100,3 +100,52 @@ fn check_move_with_many_layers(cluster: &Cluster) {
     assert_eq!(cluster.wait_over(next), "COMPLETED");
     assert_eq!(cluster.read("next"), "124\npython\n");
 }
+
+#[test]
+fn a_job_continues_only_in_the_image_in_which_it_began() {
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
+    let build = |factor: u32| {
+        let layers = [SHELL.to_owned(), format!("echo {factor} > factor")];
+        let built = cluster.build_image(&format!("with-{factor}"), "{}", &layers);
+        cluster.sh(User::Root, &format!("mv {built} train.tar"));
+    };
+    let image = format!("--container-image={}/train.tar", cluster.work().display());
+    let mount = format!("--container-mounts={}:/work", cluster.work().display());
+    let start = |name: &str| {
+        let script =
+            format!("cat /factor; until [ -e /work/{name}.stop ]; do sleep 0.02; done; echo end $(cat /factor)");
+        let job = cluster.sbatch(GUEST, &["-o", name, "--open-mode=append", &image, &mount, "--wrap", &script]);
+        cluster.wait("it has begun", || cluster.read_if(name).filter(|out| !out.is_empty()));
+        job
+    };
+    let finish = |job: u32, name: &str| {
+        cluster.touch(&format!("{name}.stop"));
+        assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+        let output = cluster.read(name);
+        let own: Vec<&str> = output.lines().filter(|line| !line.contains(':')).collect();
+        own.join(", ")
+    };
+
+    // The next node has never had the first image.
+    build(1);
+    let job = start("restarted");
+    let node = cluster.shown(job, "BatchHost");
+    build(2);
+    cluster.sh(User::Root, &format!("gpun drain --now --node {node}"));
+    assert_eq!(finish(job, "restarted"), "1, 2, end 2");
+    let why = cluster.sh(GUEST, &format!("sacct -DX -j {job} -o SystemComment%300"));
+    assert!(why.contains("train.tar was changed or removed"), "{why}");
+
+    // The only node that is left has the second image, although its path has lost it.
+    for (name, change) in [("rebuilt", "cp train.tar second.tar"), ("removed", "cp second.tar train.tar")] {
+        cluster.sh(User::Root, change);
+        let job = start(name);
+        if name == "rebuilt" {
+            build(3);
+        } else {
+            cluster.sh(User::Root, "rm train.tar");
+        }
+        cluster.move_job(job);
+        assert_eq!(finish(job, name), "2, end 2", "{name}");
+    }
+}

@@ -66,6 +66,15 @@ pub(super) fn from_image(
     driver: Option<&Bind>,
     restrictions: &Restrictions<'_>,
 ) -> Result<PreparedRoot, PrepareError> {
+    if image.in_depot.is_none()
+        && let Ok(real) = sys.reach(&image.path, &spec.identity)
+        && let Some(folder) = restrictions.hiding(&real)
+    {
+        let reason =
+            format!("cannot use the image {}: this node hides {} from jobs", image.path.display(), folder.display());
+        // A job that has begun may continue on another node.
+        return Err(if spec.resume.is_some() { PrepareError::node(reason) } else { PrepareError::request(reason) });
+    }
     let mut mounted = image::root(sys, dir, spec, image)?;
     // This adds links, so it must precede the checks of where links lead.
     if let Some(driver) = driver {

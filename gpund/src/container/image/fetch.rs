@@ -11,7 +11,8 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,7 +24,7 @@ use sha2::{Digest, Sha256};
 
 use super::compression::{self, Compression};
 use super::download::DepotAccess;
-use super::layer_store::{StoreFolder, archive_key, depot_key, file_system_id, stacked_ids};
+use super::layer_store::{StoreFolder, archive_key, depot_key, digest_key, file_system_id, stacked_ids};
 use super::manifest::{Image, Layer};
 use super::source::{BlobSource, ImageFile, Opened, Origin, Wanted, digest_mismatch};
 use super::{IMAGE_PERCENT, collect, environment, room, squashfs};
@@ -99,7 +100,12 @@ pub(super) fn fetch_for_job(spec: &LaunchSpec, root: &ImageRoot) -> Result<Image
         image_percent: spec.limits.image_percent,
         image_cache: spec.limits.image_cache,
     };
-    request.fetch(origin)
+    let image = request.fetch(origin)?;
+    if root.in_depot.is_none() {
+        let record = request.store.record_path(&digest_key(&image.digest, spec.user().0));
+        StoreFolder::save_record(&record, &image).map_err(on_node("cannot write", &record))?;
+    }
+    Ok(image)
 }
 
 /// Opens an image on this machine as the job's user, and returns it with its key. A file is opened only once: otherwise
@@ -111,6 +117,13 @@ fn open_local<'a>(spec: &'a LaunchSpec, root: &'a ImageRoot) -> io::Result<(Orig
         return Ok((Origin::Folder { user: &spec.identity, path: &root.path }, key));
     }
     Ok((Origin::File(file), key))
+}
+
+fn digest_of_file(mut file: &File) -> io::Result<String> {
+    file.rewind()?;
+    let digest = blake3::Hasher::new().update_reader(file)?.finalize();
+    file.rewind()?;
+    Ok(format!("blake3:{digest}"))
 }
 
 /// An image that is wanted in a store.
@@ -187,6 +200,7 @@ impl Unpacker<'_> {
             return Err(refused(wanted.name, "a SquashFS or SIF file has no tag and no digest"));
         }
         let id = file_system_id(key);
+        let digest = digest_of_file(&file.file).map_err(|error| self.blame(error))?;
         if !store.hold(&Linux, &id)? {
             let folder = store.make_unfinished(0)?;
             let mut consumed = file.consumed_from(0);
@@ -196,7 +210,7 @@ impl Unpacker<'_> {
         }
         let settings = environment::describe(&store.layer_folder(&id));
         let layer = Layer { diff_id: id.clone(), blob: None, name: String::new(), bytes: 0 };
-        Ok(Image { digest: id, user: Some(String::new()), layers: vec![layer], ..settings })
+        Ok(Image { digest, user: Some(String::new()), layers: vec![layer], ..settings })
     }
 
     fn unpack_layers(&self, source: &BlobSource<'_>) -> Result<Image, PrepareError> {

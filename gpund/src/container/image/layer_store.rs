@@ -7,7 +7,7 @@
 //! | `layers/.NAME.lock` | locked by the fetch that unpacks the layer, so that others wait |
 //! | `layers/.image-KEY.lock` | the same for a whole image |
 //! | `layers/.FETCHER.new/INDEX` | a layer that is being unpacked, renamed once it is verified and on the disk |
-//! | `refs/KEY` | a *record*: the [`Image`] that an archive or an image of the depot was resolved to |
+//! | `refs/KEY` | a *record*: the [`Image`] that an archive, a digest or an image of the depot was resolved to |
 //! | `refs/KEY.part` | the ids of the layers that unfinished fetches of that image have added, one in each line |
 
 use std::collections::BTreeSet;
@@ -55,10 +55,17 @@ pub(super) fn depot_key(image: DepotImage, uid: u32) -> String {
     format!("{}-{uid}", to_hex(&image.digest))
 }
 
+/// Returns the name of the record by which a user's restored jobs find a local image that its path has lost.
+pub(super) fn digest_key(digest: &str, uid: u32) -> String {
+    format!("{}-{uid}", to_hex(&Sha256::digest(digest)))
+}
+
 /// Returns the name of an archive's record. It changes whenever the file or the requested tag or digest does.
 pub(super) fn archive_key(file: &File, wanted: &ImageRoot) -> io::Result<String> {
     let meta = file.metadata()?;
     let identity = (
+        // The records of earlier versions have a digest of a SquashFS file that differs between nodes.
+        "with a digest of the contents",
         meta.dev(),
         meta.ino(),
         meta.size(),
@@ -107,7 +114,16 @@ impl<'a> LayerStore<'a> {
             let Ok(Some(key)) = self.record_key(wanted) else { return Ok(None) };
             self.folder.record_path(&key)
         };
-        let Some(mut image) = self.folder.load_record(self.sys, &record)? else { return Ok(None) };
+        self.load(&record)
+    }
+
+    /// Works like [`LayerStore::find_unpacked`], for a local image that the user's jobs have had on this node.
+    pub fn find_by_digest(&self, digest: &str) -> Result<Option<Image>, PrepareError> {
+        self.load(&self.folder.record_path(&digest_key(digest, self.spec.user().0)))
+    }
+
+    fn load(&self, record: &Path) -> Result<Option<Image>, PrepareError> {
+        let Some(mut image) = self.folder.load_record(self.sys, record)? else { return Ok(None) };
         if !image.env_script.is_empty() {
             let job_env: Vec<String> = self.spec.env.iter().map(RawText::lossy).collect();
             image.env = environment::evaluate(&image.env_script, &job_env);

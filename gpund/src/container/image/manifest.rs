@@ -11,7 +11,7 @@ use crate::sys::budget::BadImage;
 /// A resolved image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// Digest of the manifest (OCI) or the configuration (`docker save`).
+    /// Digest of the manifest (OCI), the configuration (`docker save`) or the file (SquashFS, SIF).
     pub digest: String,
     /// The environment, as `NAME=value`.
     pub env: Vec<String>,

@@ -13,6 +13,7 @@ pub mod compression;
 mod download;
 pub mod environment;
 pub mod fetch;
+mod first_image;
 mod layer_store;
 pub mod manifest;
 pub(super) mod room;
@@ -28,6 +29,7 @@ use gpun_core::savable::WHY_REMAPPED_ROOT;
 
 use gpun_core::cuda::CudaVersion;
 
+pub(crate) use self::first_image::may_outlive_its_path;
 pub(super) use self::layer_store::sync_file_system;
 use self::layer_store::{LayerStore, layer_name};
 use self::manifest::Image;
@@ -130,10 +132,7 @@ pub(crate) fn why_unsavable(dir: &JobDir, spec: &LaunchSpec) -> Option<&'static 
 /// Mounts an image that is unpacked, and lists the binds for the user's home, names and streams.
 pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) -> Result<MountedImage, PrepareError> {
     let store = LayerStore::new(sys, spec);
-    let Some(image) = store.find_unpacked(&job_record(dir), wanted)? else {
-        let reason = format!("the image {} was removed while the job was starting", wanted.path.display());
-        return Err(PrepareError::node(reason));
-    };
+    let image = first_image::choose(sys, dir, spec, wanted, store.find_unpacked(&job_record(dir), wanted)?)?;
     if let Some(driver) = driver_to_check(spec, wanted) {
         check_driver(&image.env, &spec.env, driver)?;
     }

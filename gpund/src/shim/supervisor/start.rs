@@ -111,6 +111,9 @@ impl Supervisor<'_> {
                 }
                 return self.fetch_files();
             }
+            (UNPACK_REFUSED, 0) if !self.is_killed && image::may_outlive_its_path(&self.spec) => {
+                return self.fetch_files();
+            }
             (UNPACK_REFUSED, 0) => PrepareError::request(self.last_log_line()),
             (EXIT_SHORTAGE, 0) => PrepareError::shortage(self.last_log_line()),
             // A Rust program aborts when an allocation fails or a stack overflows.
