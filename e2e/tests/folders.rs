@@ -67,6 +67,10 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
 
     let restricted = "ls /srv/secret; cat /srv/sets/f; touch /srv/sets/new 2>&1 | grep -o Read-only";
     assert_safe_eq!(output_of(&cluster, "cd /srv/sets", restricted), "data\nRead-only\n");
+    let image = cluster.build_image("e", "{}", &["mkdir bin; install -m 755 /bin/busybox bin/sh".to_owned()]);
+    cluster.sh(User::Root, &format!("cp {image} /srv/secret; ln -s /srv/secret/e.tar linked.tar"));
+    let refused = cluster.sh(GUEST, "srun --container-image=./linked.tar sh -c 'echo ran' 2>&1; true");
+    assert!(refused.contains("this node hides /srv/secret from jobs"), "{refused}");
     let warned = output_of(&cluster, "PATH=/srv/secret/bin:$PATH", "true");
     assert!(warned.contains("warning: this job cannot see /srv/secret/bin (PATH)"), "{warned}");
     let warned = cluster.sh(GUEST, "PYTHONPATH=/srv/secret/bin srun true 2>&1");
@@ -84,6 +88,26 @@ fn a_job_has_the_folders_and_the_modules_of_its_node() {
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let warned = cluster.read("staged");
     assert!(warned.contains(&format!("warning: this job has a /srv/local/{job} of its own")), "{warned}");
+}
+
+#[test]
+fn a_saved_job_waits_while_the_scratch_disk_is_full() {
+    let cluster = start_site();
+    cluster.sh(User::Root, "mount -t tmpfs -o mode=755,size=8m local /srv/local");
+    let script = "echo begun >> starts; head -c 3M /dev/urandom > $SLURM_TMPDIR/f; touch ready; \
+                  until [ -e go ]; do sleep 0.1; done; wc -c < $SLURM_TMPDIR/f";
+    let job = cluster.sbatch(GUEST, &["-o", "out", "--wrap", script]);
+    cluster.wait("the job is ready", || cluster.read_if("ready"));
+    cluster.sh(User::Root, "mount -o remount,size=4m /srv/local; gpun drain --node n2; gpun drain --now --node n1");
+    cluster.wait("its scratch folder is removed", || fs::read_dir("/srv/local").ok()?.next().is_none().then_some(()));
+    cluster.sh(User::Root, "head -c 3M /dev/zero > /srv/local/full; gpun resume --node n2");
+    cluster.wait("it is told why it waits", || {
+        cluster.sh(GUEST, &format!("gpun why {job}")).contains("no room for its scratch folder").then_some(())
+    });
+    cluster.sh(User::Root, "rm /srv/local/full; gpun resume --node n1");
+    cluster.touch("go");
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_eq!([cluster.read("starts"), cluster.read("out")], ["begun\n", "3145728\n"]);
 }
 
 #[test]

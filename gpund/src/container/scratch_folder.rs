@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::hostroot::Bind;
 use super::{check_target, fetched_folder};
-use crate::launch::error::{PrepareError, on_node};
+use crate::launch::error::{PrepareError, Shortage, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
@@ -151,8 +151,11 @@ pub(crate) fn receive(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
     }
     let files = make_store(sys, dir, &disk.canonicalize()?)?.join(FILES);
     // `mv` copies if the disk is another file system.
-    let arguments = ["--".to_owned(), fetched.to_string_lossy().into_owned(), files.to_string_lossy().into_owned()];
-    let (succeeded, output) = sys.run(Path::new("mv"), &arguments)?;
+    let arguments = ["LC_ALL=C", "mv", "--", &fetched.to_string_lossy(), &files.to_string_lossy()].map(str::to_owned);
+    let (succeeded, output) = sys.run(Path::new("env"), &arguments)?;
+    if !succeeded && output.contains("No space left on device") {
+        return Err(Shortage(format!("{} has no room for its scratch folder", disk.display())).into());
+    }
     if !succeeded {
         let cause = output.lines().next().unwrap_or_default();
         return Err(io::Error::other(format!("cannot move its scratch folder to {}: {cause}", disk.display())));
