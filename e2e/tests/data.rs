@@ -65,6 +65,7 @@ fn cached_data_is_private_unchangeable_and_kept_within_the_owners_cap() {
     let campus = start_campus(1);
     let [home, lab, ..] = &campus.0;
     check_no_job_changes_the_cache(home);
+    check_equal_files_are_separate(home);
     check_only_its_user_gets_the_data(home, lab);
     check_conda_is_activated_once(home);
     check_cap_spares_what_runs(home, lab);
@@ -92,6 +93,14 @@ fn check_no_job_changes_the_cache(home: &Site) {
         assert!(last_line.contains(r#"/hub" was dropped: "lock", "model";"#), "{output}");
     }
     assert_eq!(home.sh(ALICE, "cat hub/*"), "weights\nold\n");
+}
+
+fn check_equal_files_are_separate(home: &Site) {
+    home.sh(ALICE, "mkdir equal; echo lr=1 | tee equal/one > equal/two; touch -d @1000 equal/*");
+    let script = "stat -c %h ../equal/*; cp -a ../equal /tmp; echo lr=2 > /tmp/equal/two; cat /tmp/equal/one";
+    for data in ["--data=../equal", "--data=../equal:scratch"] {
+        assert_eq!(output_of(home, data, script), "1\n1\nlr=1\n", "{data}");
+    }
 }
 
 fn check_only_its_user_gets_the_data(home: &Site, lab: &Site) {
@@ -160,10 +169,12 @@ fn a_job_moves_with_its_data_and_environment_open() {
 
     // The counting shell is a program of the environment, and holds a file of each kind of folder.
     let holder = format!(
-        "exec 3< data/rows 4> ../hub/lock; read -r row <&3; echo before >&4; rm ../hub/stale; {COUNT}
-        read -r row <&3; echo after >&4; (echo $row; ls ../hub; cat ../hub/lock; python it) > result
+        "exec 3< data/rows 4> ../hub/lock; read -r row <&3; echo before >&4; rm ../hub/stale
+        (cd ../hub; mv model best; chmod 700 best; ln best linked; mv parts moved); {COUNT}
+        read -r row <&3; echo after >&4; (echo $row; cd ../hub; ls; cat lock linked moved/a; python it) > result
         touch data/new 2> /dev/null && echo the data is writable >> result; rm stop"
     );
+    home.sh(ALICE, "mkdir hub/parts; echo part > hub/parts/a");
     fs::write(home.work().join("p/holder"), holder).unwrap();
     let script = "echo start >> starts; exec $VIRTUAL_ENV/bin/busybox sh holder";
     let job = submit(home, ALICE, "--env=.venv --data=../sets/feat --data=../hub:scratch", script);
@@ -178,7 +189,7 @@ fn a_job_moves_with_its_data_and_environment_open() {
     assert_eq!(home.wait_over(job), "COMPLETED", "{}", home.read("p/out"));
     let out = home.read("p/out");
     assert_counted(&out.split_inclusive('\n').filter(|line| !line.contains(':')).collect::<String>());
-    assert_eq!(home.read("p/result"), "second\nlock\nmodel\nbefore\nafter\ntool of it\n");
+    assert_eq!(home.read("p/result"), "second\nbest\nlinked\nlock\nmoved\nbefore\nafter\nweights\npart\ntool of it\n");
     assert_eq!(home.read("p/starts"), "start\n");
-    assert_eq!(home.sh(ALICE, "ls hub; cat p/.venv/pyvenv.cfg | wc -l"), "model\nstale\n1\n");
+    assert_eq!(home.sh(ALICE, "ls hub; cat p/.venv/pyvenv.cfg | wc -l"), "model\nparts\nstale\n1\n");
 }

@@ -21,13 +21,21 @@ pub const OWNED_LAYERS: &str = "layers";
 /// The kernel's limit on the lower layers of one overlay.
 pub(crate) const LAYERS_MAX: usize = 500;
 
-/// With these options the upper folder holds every changed file in full, whatever the kernel's defaults are. A
-/// checkpoint keeps none of the attributes by which it would otherwise refer to a lower layer. Nor does a change to a
-/// file show under its other names, which in a data folder are those of all equal files.
+/// The extended attribute of a file that has no contents of its own, but those of the same path in a lower layer.
+pub(crate) const METACOPY: &str = "trusted.overlay.metacopy";
+
+/// The name of a topmost layer whose files have [`METACOPY`].
+pub(crate) const METACOPY_LAYER: &str = "attributes";
+
+/// With these options the upper folder holds every changed file in full, whatever the kernel's defaults are.
 const WHOLE_FILES: &str = "redirect_dir=off,metacopy=off,index=off";
 
-/// With these options a change of owner copies no contents.
-const ATTRIBUTES_ONLY: &str = "metacopy=on";
+/// With these options files may have [`METACOPY`], and a change of owner or name copies no contents.
+const ATTRIBUTES_ONLY: &str = "metacopy=on,index=off";
+
+fn options_of(overlay: &Overlay) -> &'static str {
+    if overlay.lower.first().is_some_and(|layer| layer == METACOPY_LAYER) { ATTRIBUTES_ONLY } else { WHOLE_FILES }
+}
 
 /// Translates the owners of an image's files to the ids that they get on this machine.
 struct OwnerMap {
@@ -139,7 +147,7 @@ pub(super) fn mount(overlay: &Overlay) -> io::Result<()> {
     let folder = overlay.work.with_file_name(OWNED_LAYERS);
     let Some(owners) = OwnerMap::of(overlay) else {
         let links = link_layers(overlay, &folder)?;
-        return mount_layers(overlay, &links, WHOLE_FILES);
+        return mount_layers(overlay, &links, options_of(overlay));
     };
     // The overlay's `/` has the owner of the upper folder.
     chown(&overlay.upper, Some(owners.top.0), Some(owners.top.1))?;
@@ -157,7 +165,8 @@ fn link_layers(overlay: &Overlay, folder: &Path) -> io::Result<PathBuf> {
 }
 
 fn mount_on_mapped_layers(overlay: &Overlay, folder: &Path, owners: &OwnerMap) -> io::Result<()> {
-    let result = bind_mapped_layers(overlay, folder, owners).and_then(|()| mount_layers(overlay, folder, WHOLE_FILES));
+    let result =
+        bind_mapped_layers(overlay, folder, owners).and_then(|()| mount_layers(overlay, folder, options_of(overlay)));
     // The overlay keeps its own references to the layers. Their mounts must go, because removing the job's folder would
     // remove the store's files through them.
     for index in 0..overlay.lower.len() {
@@ -190,7 +199,7 @@ fn mount_on_changed_layers(overlay: &Overlay, folder: &Path, owners: &OwnerMap) 
     }
     mount_layers(&inner, &link_layers(overlay, folder)?, ATTRIBUTES_ONLY)?;
     let outer = Overlay { lower: vec![String::new()], ..overlay.clone() };
-    let result = owners.apply_to(&inner.target).and_then(|()| mount_layers(&outer, &changed, WHOLE_FILES));
+    let result = owners.apply_to(&inner.target).and_then(|()| mount_layers(&outer, &changed, options_of(overlay)));
     detach(&inner.target);
     result
 }

@@ -21,7 +21,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `store`, `fetch`, `sweep` | write a checkpoint, read it, and remove what nobody needs |
-//! | `tree`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
+//! | `tree`, `attributes`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
 //! | `received` | keep the new chunks of memory that CRIU sends, until they are stored |
 //! | `object`, `secret`, `compression` | the format of one object |
 //! | `journal`, `ahead`, `spool` | let the next node fetch chunks before the job is placed there |
@@ -44,6 +44,7 @@
 //! no chunks with each other. A list is kept until its job has no more use for it, but at most for 30 days.
 
 pub(crate) mod ahead;
+mod attributes;
 mod compression;
 mod depot;
 pub mod direct;

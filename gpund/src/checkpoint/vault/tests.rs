@@ -55,6 +55,7 @@ fn what_is_stored_comes_back_and_damage_is_seen() {
     nix::unistd::mkfifo(&from.join("tmp/fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     fs::set_permissions(from.join("tmp"), Permissions::from_mode(0o1777)).unwrap();
     fs::write(from.join("other"), b"not asked for").unwrap();
+    xattr::set(from.join("tmp/big"), "user.origin", b"\0\xff").unwrap();
 
     let stored = vault.store(&from, &["tmp"], None).unwrap();
     assert_eq!(stored.bytes, big.len() as u64);
@@ -64,6 +65,7 @@ fn what_is_stored_comes_back_and_damage_is_seen() {
     vault.fetch(&stored.manifest, &to, None).unwrap();
     assert_eq!(fs::read(to.join("tmp/big")).unwrap(), big);
     assert_eq!(fs::metadata(to.join("tmp/deep/again")).unwrap().nlink(), 2);
+    assert_eq!(xattr::get(to.join("tmp/big"), "user.origin").unwrap().unwrap(), b"\0\xff");
     assert_eq!(fs::read_link(to.join("tmp/link")).unwrap(), Path::new("/etc/passwd"));
     assert!(fs::metadata(to.join("tmp/fifo")).unwrap().file_type().is_fifo());
     assert_eq!(fs::metadata(to.join("tmp")).unwrap().mode() & 0o7777, 0o1777);

@@ -1,8 +1,8 @@
 //! Converts between a tree of files and the entries of a checkpoint's list.
 //!
 //! [`scan`] lists a tree and plans its chunks. [`sanitize`] checks a list that was fetched, and [`Entry::create`]
-//! recreates each of its files. Owners, modes, times of modification, hard links and an overlay's markers are kept.
-//! Sockets, devices and other extended attributes are not.
+//! recreates each of its files. Owners, modes, times of modification, hard links, the user's extended attributes and an
+//! overlay's markers are kept. Sockets, devices and other extended attributes are not.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
@@ -17,9 +17,11 @@ use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 
+use super::attributes::{self, OPAQUE, UserAttributes};
 use super::pagemap::MemoryCuts;
 use super::received::{ReceivedFile, ReceivedMemory};
 use crate::container::data::CHANGES_FOLDER;
+use crate::sys::overlay::METACOPY;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 use crate::sys::{has_xattr, set_xattr};
@@ -29,9 +31,6 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
 pub const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
-
-/// The extended attribute that marks an overlay's folder as hiding the lower layers.
-const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
 /// In a sealed job's list, the id of an owner who is not among the job's users or groups. That owner is the node.
 const NODE_ID: u32 = u32::MAX;
@@ -51,12 +50,14 @@ pub struct Entry {
     /// For a sealed job, `uid` and `gid` are ids inside its container, or [`NODE_ID`].
     uid: u32,
     gid: u32,
-    /// The folder has [`OPAQUE_XATTR`].
+    /// The folder has [`OPAQUE`].
     #[serde(default)]
     opaque: bool,
     /// The lists of earlier versions have it only for the regular files of a sealed job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     modified: Option<SystemTime>,
+    #[serde(default, skip_serializing_if = "UserAttributes::is_empty")]
+    attributes: UserAttributes,
     #[serde(rename = "what")]
     pub kind: EntryKind,
 }
@@ -71,6 +72,16 @@ pub enum EntryKind {
     Fifo,
     /// A marker that hides a file of an overlay's lower layers.
     Whiteout,
+    /// A folder of a data folder that the job has renamed, with its path in the lower layers. Earlier versions refuse
+    /// a list with one.
+    RenamedFolder(RawText),
+    /// A file of a data folder whose name or attributes the job has changed, but not its contents. Earlier versions
+    /// refuse a list with one.
+    Metacopy {
+        size: u64,
+        /// Its path in the lower layers, if that differs.
+        lower_path: Option<RawText>,
+    },
     /// A regular file that has chunks of its own.
     File {
         size: u64,
@@ -105,19 +116,24 @@ pub enum EntryKind {
 
 impl EntryKind {
     fn is_folder(&self) -> bool {
-        matches!(self, Self::Folder)
+        matches!(self, Self::Folder | Self::RenamedFolder(_))
     }
 
     fn has_contents(&self) -> bool {
         matches!(self, Self::File { .. } | Self::Memory { .. } | Self::Packed { .. } | Self::Named { .. })
     }
 
-    /// Returns the size of a regular file, and otherwise 0.
+    fn is_regular_file(&self) -> bool {
+        self.has_contents() || matches!(self, Self::Metacopy { .. })
+    }
+
+    /// Returns the size of the contents that the checkpoint has or names.
     pub fn size(&self) -> u64 {
         match self {
             Self::File { size, .. } | Self::Memory { size, .. } | Self::Named { size, .. } => *size,
             Self::Packed { size, .. } => *size as u64,
             Self::Folder | Self::Link(_) | Self::Fifo | Self::Whiteout | Self::HardLink(_) => 0,
+            Self::RenamedFolder(_) | Self::Metacopy { .. } => 0,
         }
     }
 
@@ -157,7 +173,7 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
     let mut is_folder_by_path: BTreeMap<PathBuf, bool> = BTreeMap::new();
     let mut link_targets = BTreeSet::new();
     for entry in entries {
-        if !entry.kind.is_covered() {
+        if !entry.kind.is_covered() || !entry.attributes.are_the_users() {
             return Err(super::damaged());
         }
         let path = entry.path.as_path();
@@ -168,6 +184,8 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
             // The streams of a step's tasks are pipes that the node makes there.
             EntryKind::Fifo => !belongs_to_node || path.starts_with("run/steps"),
             EntryKind::Link(_) | EntryKind::Whiteout | EntryKind::Named { .. } => !belongs_to_node,
+            // The kernel looks for a lower path only in the layers of that overlay, which are the user's own data.
+            EntryKind::RenamedFolder(_) | EntryKind::Metacopy { .. } => is_in_data_folder(path),
             EntryKind::HardLink(target) => link_targets.contains(target.as_path()) && !belongs_to_node,
         };
         let is_well_placed = match path.parent() {
@@ -181,7 +199,7 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
             return Err(leads_outside(&entry.path));
         }
         is_folder_by_path.insert(path.to_owned(), is_folder);
-        if entry.kind.has_contents() && !belongs_to_node {
+        if entry.kind.is_regular_file() && !belongs_to_node {
             link_targets.insert(path.to_owned());
         }
         if let Some(slot) = slot {
@@ -189,6 +207,10 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+fn is_in_data_folder(path: &Path) -> bool {
+    path.strip_prefix(CHANGES_FOLDER).is_ok_and(|below| below.iter().count() > 1)
 }
 
 fn is_in_node_folder(path: &Path) -> bool {
@@ -277,6 +299,9 @@ impl ChunkPlan {
             return EntryKind::Named { size, content: content.to_string() };
         }
         let size = metadata.len();
+        if is_in_data_folder(name.as_path()) && has_xattr(path, METACOPY) {
+            return EntryKind::Metacopy { size, lower_path: attributes::read_redirect(path) };
+        }
         if size > 0 && size < PACKED_BELOW {
             return self.add_to_pack(path, size as usize);
         }
@@ -338,6 +363,7 @@ pub fn scan(
 ) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
     let mut entries = Vec::new();
     let mut plan = ChunkPlan::default();
+    let mut attribute_bytes = 0;
     let mut pending: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
     while let Some(path) = pending.pop() {
         let metadata = fs::symlink_metadata(&path)?;
@@ -351,7 +377,8 @@ pub fn scan(
             for child in fs::read_dir(&path)? {
                 pending.push(child?.path());
             }
-            EntryKind::Folder
+            let lower_path = attributes::read_redirect(&path).filter(|_| is_in_data_folder(name.as_path()));
+            lower_path.map_or(EntryKind::Folder, EntryKind::RenamedFolder)
         } else if file_type.is_symlink() {
             EntryKind::Link(RawText::from(fs::read_link(&path)?.as_path()))
         } else if file_type.is_fifo() {
@@ -364,10 +391,11 @@ pub fn scan(
             // A socket is created again by the program that listens on it, and a job has no devices here.
             continue;
         };
-        let opaque = file_type.is_dir() && has_xattr(&path, OPAQUE_XATTR);
+        let opaque = file_type.is_dir() && has_xattr(&path, OPAQUE);
         let (uid, gid) = listed_owner(&metadata, slot);
         let modified = listed_time(&metadata);
-        entries.push(Entry { path: name, mode: metadata.mode(), uid, gid, opaque, modified, kind });
+        let attributes = UserAttributes::read(&path, &mut attribute_bytes)?;
+        entries.push(Entry { path: name, mode: metadata.mode(), uid, gid, opaque, modified, attributes, kind });
     }
     Ok((entries, plan.into_sources()))
 }
@@ -383,6 +411,7 @@ fn received_entry(file: &ReceivedFile, folder: &RawText, metadata: &Metadata, sl
         gid,
         opaque: false,
         modified: listed_time(metadata),
+        attributes: UserAttributes::default(),
         kind: EntryKind::Memory { size, lengths: file.lengths.clone(), chunks: file.chunks.clone() },
     }
 }
@@ -443,6 +472,17 @@ impl Entry {
         let path = join_inside(base, &self.path)?;
         match &self.kind {
             EntryKind::Folder => create_folder(&path)?,
+            EntryKind::RenamedFolder(lower_path) => {
+                create_folder(&path)?;
+                attributes::write_redirect(&path, lower_path)?;
+            }
+            EntryKind::Metacopy { size, lower_path } => {
+                create_file(&path, *size)?;
+                set_xattr(&path, METACOPY, b"")?;
+                if let Some(lower_path) = lower_path {
+                    attributes::write_redirect(&path, lower_path)?;
+                }
+            }
             EntryKind::Link(target) => std::os::unix::fs::symlink(target.as_path(), &path)?,
             EntryKind::Fifo => nix::unistd::mkfifo(&path, Mode::S_IRWXU)?,
             EntryKind::Whiteout => nix::sys::stat::mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?,
@@ -456,8 +496,9 @@ impl Entry {
         }
         std::os::unix::fs::lchown(&path, Some(self.uid), Some(self.gid))?;
         if self.opaque {
-            set_xattr(&path, OPAQUE_XATTR, b"y")?;
+            set_xattr(&path, OPAQUE, b"y")?;
         }
+        self.attributes.write(&path)?;
         // The mode comes after the owner, whose change clears the set-id bits. For a link, it would change the target.
         if !matches!(self.kind, EntryKind::Link(_)) {
             fs::set_permissions(&path, Permissions::from_mode(self.mode & 0o7777))?;
@@ -490,20 +531,30 @@ mod tests {
     use super::*;
 
     /// Builds a list from words: `a/` is a folder, `a>` a symbolic link, `a=b` a hard link to `b`, `a#` a file whose
-    /// contents are named, and `a` any other file. A path that contains `job` belongs to user 5, all others to the
-    /// node.
+    /// contents are named, `a~` one whose contents are in a lower layer, and `a` any other file. A path that contains
+    /// `job` belongs to user 5, all others to the node.
     fn entries(words: &str) -> Vec<Entry> {
         let entry = |word: &str| {
             let (path, kind) = match word.split_once('=') {
                 Some((path, other)) => (path, EntryKind::HardLink(other.into())),
                 None if word.ends_with('/') => (word, EntryKind::Folder),
                 None if word.ends_with('>') => (word, EntryKind::Link("/etc".into())),
+                None if word.ends_with('~') => (word, EntryKind::Metacopy { size: 1, lower_path: Some("/a".into()) }),
                 None if word.ends_with('#') => (word, EntryKind::Named { size: 1, content: String::new() }),
                 None => (word, EntryKind::File { size: 0, chunks: Vec::new() }),
             };
             let path = path.trim_end_matches(['/', '>']).into();
             let uid = if word.contains("job") { 5 } else { NODE_ID };
-            Entry { path, mode: 0o4777, uid, gid: uid, opaque: false, modified: None, kind }
+            Entry {
+                path,
+                mode: 0o4777,
+                uid,
+                gid: uid,
+                opaque: false,
+                modified: None,
+                attributes: Default::default(),
+                kind,
+            }
         };
         words.split(' ').map(entry).collect()
     }
@@ -518,6 +569,7 @@ mod tests {
             "upper/ upper/a> upper/b=upper/a/passwd",
             "tmp/a",
             "overlays/ overlays/0>",
+            "upper/ upper/a~",
             "upper/ upper/a> upper/a/b#",
         ];
         for words in forged {
@@ -528,6 +580,9 @@ mod tests {
         {
             sanitize(&mut entries(words), slot).and(Ok(words)).unwrap_err();
         }
+        let mut with_capabilities = entries("upper/ upper/a");
+        with_capabilities[1].attributes = serde_json::from_str(r#"[["security.capability", ""]]"#).unwrap();
+        sanitize(&mut with_capabilities, None).unwrap_err();
         let mut sound = entries("run/ run/job/ run/init run/job.out upper/ upper/job");
         sanitize(&mut sound, slot).unwrap();
         let made: Vec<_> = sound.iter().map(|entry| (entry.uid, entry.mode)).collect();

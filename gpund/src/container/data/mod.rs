@@ -9,12 +9,12 @@
 //! | path in the cache | content |
 //! | --- | --- |
 //! | `users/UID/files/NAME` | a content that is verified and on the disk |
-//! | `users/UID/files/NAME-MODE-TIME` | a *variant*: a copy for trees that need another mode or time |
 //! | `users/UID/incoming/NAME` | a content that is being fetched, and is never trusted |
 //! | `users/UID/holds/RANDOM` | the names of contents that the collector spares while this file is locked |
 //! | `users/UID/turn`, `queue` | the locks by which the user's fetches take turns |
-//! | `trees/UID-LIST/root` | a complete tree. Use files and leftovers are named as those of layers |
-//! | `trees/UID-LIST/bytes` | the space that the tree takes besides its contents |
+//! | `trees/UID-LIST-2/root` | a complete tree. Use files and leftovers are named as those of layers |
+//! | `trees/UID-LIST-2/attributes` | the layer above it, with each file's mode and time |
+//! | `trees/UID-LIST-2/bytes` | the space that the tree takes besides its contents |
 //! | `used` | at least the space that the store takes, so that few fetches have to measure it |
 
 mod conda_variables;

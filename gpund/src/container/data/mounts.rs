@@ -16,6 +16,7 @@ use crate::container::image_files::ImageFiles;
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::overlay::METACOPY_LAYER;
 use crate::sys::{OWNED_LAYERS, Overlay, Sys, ensure_dirs};
 
 /// The subfolder of a job's folder with its changes to each scratch folder. They count as the job's use of the disk.
@@ -50,7 +51,7 @@ pub(in crate::container) fn binds(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec
         let upper = if folder.is_scratch { changes_folder(dir, index) } else { target.with_file_name("upper") };
         let overlay = Overlay {
             layers: cache.tree_folder(folder.list()),
-            lower: vec![trees::ROOT.to_owned()],
+            lower: vec![METACOPY_LAYER.to_owned(), trees::ROOT.to_owned()],
             upper,
             work: target.with_file_name("work"),
             target,

@@ -21,6 +21,7 @@ use super::contents::{HeldContents, LARGE_BYTES};
 use super::{Cache, Content, measure, trees};
 use crate::container::image::collect;
 use crate::sys::layer::hold;
+use crate::sys::overlay::METACOPY_LAYER;
 
 const MIB: usize = 1 << 20;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -163,11 +164,12 @@ fn a_tree_has_its_lists_modes_and_times_and_only_new_contents_are_fetched() {
     let (second_root, _held) = world.start_job(&cache, second).unwrap();
     world.start_job(&cache, first).unwrap();
     assert_eq!(world.requests(), [(second, 0), (name_of(&new), 0)]);
-    for (path, mode, time) in [("l", 0o644, (0, 1)), ("b", 0o755, (0, 1)), ("c", 0o644, (5, 7))] {
-        let meta = fs::metadata(root.join(path)).unwrap();
+    for (path, mode, time) in [("d/a", 0o644, (0, 1)), ("b", 0o755, (0, 1)), ("c", 0o644, (5, 7))] {
+        let meta = fs::metadata(root.with_file_name(METACOPY_LAYER).join(path)).unwrap();
         assert_eq!((meta.mode() & 0o7777, (meta.mtime(), meta.mtime_nsec())), (mode, time), "{path}");
+        assert_eq!((meta.len(), meta.nlink()), (4, 1), "{path}");
         assert_eq!(fs::read(root.join(path)).unwrap(), b"same");
-        assert_eq!(inode(&second_root.join(path)), meta.ino(), "{path} is stored twice");
+        assert_eq!(inode(&second_root.join(path)), inode(&root.join("l")), "{path} is stored twice");
     }
 
     // Another user gets nothing of this from the cache.
@@ -286,7 +288,7 @@ fn a_tree_that_a_killed_job_has_left_unfinished_is_not_in_use() {
     let cache = world.cache(7, Some(3 * MIB / 2));
     let [first, second] = [1, 2].map(|byte| world.put_list(vec![world.file("a", &vec![byte; MIB])]));
     world.start_job(&cache, first).unwrap();
-    let unfinished = cache.tree_folder(first).with_file_name(format!(".7-{first}.new"));
+    let unfinished = cache.tree_folder(first).with_file_name(format!(".7-{first}-2.new"));
     fs::rename(cache.tree_folder(first), &unfinished).unwrap();
 
     world.start_job(&cache, second).unwrap();

@@ -1,15 +1,15 @@
 //! Makes the tree of a data folder from its list of files.
 //!
-//! A file of a tree is a hard link to its content, so both have one mode and one time of modification. Programs
-//! compare that time: Python ignores a compiled file whose source has another. So a content gets the mode and time of
-//! the first tree that links to it, and a tree that needs others gets a copy.
+//! A tree is two layers of an overlay. In the lower one, each file is a hard link to its content. The upper one gives
+//! each file an inode of its own, with its mode and time and without contents. Otherwise `cp -a` would link equal files
+//! together, and `gzip` would refuse them all.
 //!
 //! A tree is made under a temporary name, and renamed once it is on the disk.
 
 use std::collections::HashMap;
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ use crate::container::image::{self, IMAGE_PERCENT, collect, sync_file_system};
 use crate::launch::error::{PrepareError, Shortage, is_shortage, on_node};
 use crate::launch::spec::{LaunchSpec, UNREACHABLE_TIMEOUT};
 use crate::sys::layer::is_disk_full;
-use crate::sys::{Linux, Sys, tree};
+use crate::sys::overlay::{METACOPY, METACOPY_LAYER};
+use crate::sys::{Linux, Sys, set_xattr, tree};
 
 /// The subfolder of a tree's folder that holds the user's files.
 pub(super) const ROOT: &str = "root";
@@ -36,8 +37,8 @@ pub(super) const ROOT: &str = "root";
 /// The file in a tree's folder for [`own_bytes_of_tree`].
 const OWN_BYTES_FILE: &str = "bytes";
 
-/// The space that a name is assumed to take in its folder.
-const NAME_BYTES: u64 = 64;
+/// The space that an entry is assumed to take: a name in each layer, and an inode.
+const ENTRY_BYTES: u64 = 384;
 
 /// The permissions of a list that a tree keeps. No file gets a set-id bit.
 const MODE_MASK: u32 = 0o777;
@@ -99,8 +100,9 @@ pub(in crate::container) fn own_bytes_of_tree(folder: &Path) -> u64 {
 }
 
 impl Cache {
+    /// The trees of earlier versions lack the suffix and the upper layer, and are left to the collector.
     fn tree_name(&self, list: Digest) -> String {
-        format!("{}-{list}", self.uid)
+        format!("{}-{list}-2", self.uid)
     }
 
     pub(super) fn tree_folder(&self, list: Digest) -> PathBuf {
@@ -150,12 +152,9 @@ impl Cache {
         }
         let (_hold, room) = self.fetch_for_tree(&Content::of_list(&files), open_depot, patience)?;
 
-        let user = self.user();
-        // Two trees at once could each give a loose content its mode and time.
-        let _turn = user.take_turn()?;
         let unfinished = trees_folder(&self.store).join(format!(".{}.new", self.tree_name(name)));
         tree::remove(&unfinished)?;
-        let builder = TreeBuilder { user, room, copies: HashMap::new(), own_bytes: 0 };
+        let builder = TreeBuilder { user: self.user(), room, copies: HashMap::new(), own_bytes: 0 };
         let result = builder.build(&files, &unfinished).and_then(|()| fs::rename(&unfinished, self.tree_folder(name)));
         if result.is_err() {
             // The collector removes what cannot be removed now.
@@ -168,8 +167,8 @@ impl Cache {
 struct TreeBuilder<'a> {
     user: UserFolder,
     room: Room<'a>,
-    /// The latest copy that was made in the tree, by the path that it gets as a variant.
-    copies: HashMap<PathBuf, PathBuf>,
+    /// The latest copy in the tree of each content that can have no more links.
+    copies: HashMap<Digest, PathBuf>,
     /// See [`own_bytes_of_tree`].
     own_bytes: u64,
 }
@@ -177,30 +176,28 @@ struct TreeBuilder<'a> {
 impl TreeBuilder<'_> {
     /// Makes the tree of a checked list in the new folder `into`, and flushes it to the disk.
     fn build(mut self, files: &FileList, into: &Path) -> io::Result<()> {
-        let root = into.join(ROOT);
+        let layers = [into.join(METACOPY_LAYER), into.join(ROOT)];
         fs::create_dir(into)?;
-        self.add_folder(&root, 0o755)?;
-        let names_bytes = files.entries.len() as u64 * NAME_BYTES;
-        self.take_own(names_bytes)?;
+        self.add_folder(&layers, 0o755)?;
+        self.take_own(files.entries.len() as u64 * ENTRY_BYTES)?;
         // The list's check has shown that each path leads only through folders that come before it.
         for entry in &files.entries {
-            let path = root.join(list::path(entry));
+            let paths = layers.each_ref().map(|layer| layer.join(list::path(entry)));
+            let [upper, lower] = &paths;
             match entry.kind() {
-                Kind::Folder => self.add_folder(&path, entry.mode)?,
-                Kind::File => self.add_file(path, entry)?,
+                Kind::Folder => self.add_folder(&paths, entry.mode)?,
+                Kind::File => {
+                    self.link_content(lower, entry)?;
+                    add_attributes(upper, entry)?;
+                }
                 Kind::Link => {
                     self.take_own(entry.content.len() as u64)?;
-                    symlink(list::as_path(&entry.content), &path)?;
+                    symlink(list::as_path(&entry.content), lower)?;
                 }
             }
         }
         fs::write(into.join(OWN_BYTES_FILE), self.own_bytes.to_string())?;
-        sync_file_system(into)?;
-        for (variant, copy) in self.copies {
-            // A variant only saves later trees a copy.
-            let _ = fs::hard_link(copy, variant);
-        }
-        Ok(())
+        sync_file_system(into)
     }
 
     fn take_own(&mut self, bytes: u64) -> io::Result<()> {
@@ -208,49 +205,36 @@ impl TreeBuilder<'_> {
         self.room.take(bytes)
     }
 
-    fn add_folder(&mut self, path: &Path, mode: u32) -> io::Result<()> {
-        self.take_own(BLOCK_BYTES)?;
-        fs::create_dir(path)?;
-        fs::set_permissions(path, Permissions::from_mode(mode & MODE_MASK))
+    fn add_folder(&mut self, paths: &[PathBuf], mode: u32) -> io::Result<()> {
+        for path in paths {
+            self.take_own(BLOCK_BYTES)?;
+            fs::create_dir(path)?;
+            fs::set_permissions(path, Permissions::from_mode(mode & MODE_MASK))?;
+        }
+        Ok(())
     }
 
-    fn add_file(&mut self, path: PathBuf, entry: &FileEntry) -> io::Result<()> {
+    fn link_content(&mut self, path: &Path, entry: &FileEntry) -> io::Result<()> {
         let name = client::name(&entry.content)?;
         let content = self.user.file(name);
-        let meta = fs::metadata(&content)?;
-        if meta.len() != entry.size {
+        if fs::metadata(&content)?.len() != entry.size {
             return Err(wrong_size(name));
         }
-        let variant = self.user.variant(name, entry.mode & MODE_MASK, entry.modified_ns);
-        let source = if let Some(copy) = self.copies.get(&variant) {
-            copy
-        } else if has_attributes(&meta, entry) {
-            &content
-        } else if meta.nlink() == 1 {
-            set_attributes(&File::open(&content)?, entry)?;
-            &content
-        } else {
-            &variant
-        };
-        match fs::hard_link(source, &path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.room.take(entry.size)?,
+        match fs::hard_link(self.copies.get(&name).unwrap_or(&content), path) {
             // ext4 allows 65,000 links to a file.
             Err(error) if error.raw_os_error() == Some(libc::EMLINK) => self.take_own(entry.size)?,
             linked => return linked,
         }
-        let mut copy = File::create_new(&path)?;
-        io::copy(&mut File::open(&content)?, &mut copy)?;
-        set_attributes(&copy, entry)?;
-        self.copies.insert(variant, path);
+        fs::copy(&content, path)?;
+        self.copies.insert(name, path.to_owned());
         Ok(())
     }
 }
 
-fn has_attributes(meta: &Metadata, entry: &FileEntry) -> bool {
-    meta.mode() & MODE_MASK == entry.mode & MODE_MASK && meta.modified().is_ok_and(|time| time == list::modified(entry))
-}
-
-fn set_attributes(file: &File, entry: &FileEntry) -> io::Result<()> {
+fn add_attributes(path: &Path, entry: &FileEntry) -> io::Result<()> {
+    let file = File::create_new(path)?;
+    file.set_len(entry.size)?;
+    set_xattr(path, METACOPY, b"")?;
     file.set_permissions(Permissions::from_mode(entry.mode & MODE_MASK))?;
     file.set_modified(list::modified(entry))
 }

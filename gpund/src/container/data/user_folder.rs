@@ -17,7 +17,7 @@ const FILES: &str = "files";
 const INCOMING: &str = "incoming";
 const HOLDS: &str = "holds";
 
-/// The length of a content's name in hexadecimal digits. The name of a variant is longer.
+/// The length of a content's name in hexadecimal digits. Earlier versions have left copies with longer names.
 const NAME_DIGITS: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -63,15 +63,11 @@ impl UserFolder {
         self.0.join(FILES).join(name.to_string())
     }
 
-    pub(super) fn variant(&self, name: Digest, mode: u32, modified_ns: i64) -> PathBuf {
-        self.0.join(FILES).join(format!("{name}-{mode:o}-{modified_ns}"))
-    }
-
     pub(super) fn incoming(&self, name: Digest) -> PathBuf {
         self.0.join(INCOMING).join(name.to_string())
     }
 
-    /// Waits until no other process adds small contents or makes a tree here. The turn lasts as long as the file.
+    /// Waits until no other process adds small contents here. The turn lasts as long as the file.
     pub(super) fn take_turn(&self) -> io::Result<File> {
         // Locks are not fair. With this one, a process that ends its turn cannot pass the one that waits for it.
         let _next_in_line = Linux.lock_file(&self.0.join("queue"))?;
@@ -115,7 +111,6 @@ impl UserFolder {
         against_new_holds.lock()?;
         let held = self.held_names()?;
         let mut freed_bytes = 0;
-        let mut variants = Vec::new();
         for (entry, meta) in self.stored() {
             let file_name = entry.file_name();
             let Some(name) = file_name.to_string_lossy().get(..NAME_DIGITS).and_then(Digest::from_hex) else {
@@ -124,14 +119,6 @@ impl UserFolder {
             if meta.nlink() == 1 && !held.contains(&name) && is_due(last_use(&meta)) {
                 ignore_not_found(fs::remove_file(entry.path()))?;
                 freed_bytes += allocated_bytes(&meta);
-            } else if file_name.len() > NAME_DIGITS {
-                variants.push((name, entry.path()));
-            }
-        }
-        // A variant takes the place of a content that was removed, which then need not be fetched again.
-        for (name, variant) in variants {
-            if !self.file(name).exists() {
-                fs::rename(variant, self.file(name))?;
             }
         }
         Ok(freed_bytes)
@@ -168,7 +155,7 @@ fn allocated_bytes(meta: &Metadata) -> u64 {
     meta.blocks().saturating_mul(512)
 }
 
-/// Returns when a content was last read, or gained or lost a link. Its time of modification is the user's.
+/// Returns when a content was last read, or gained or lost a link.
 fn last_use(meta: &Metadata) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(meta.atime().max(meta.ctime())).unwrap_or(0))
 }

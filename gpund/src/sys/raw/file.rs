@@ -1,12 +1,10 @@
 //! Opens paths in folders that a job controls, so that its links cannot lead elsewhere. Also handles extended
 //! attributes.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::path::{Path, PathBuf};
-use std::ptr;
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
@@ -91,16 +89,10 @@ pub fn descriptor_path(descriptor: &impl AsRawFd) -> PathBuf {
 
 /// Sets an extended attribute. A link is not followed.
 pub fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
-    let path = c_path(path)?;
-    let name = CString::new(name)?;
-    // SAFETY: both strings end in NUL and the value is a live slice of that length.
-    check(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) }).map(drop)
+    xattr::set(path, name, value)
 }
 
 /// Returns true if a file has an extended attribute. A link is not followed.
 pub fn has_xattr(path: &Path, name: &str) -> bool {
-    let Ok(path) = c_path(path) else { return false };
-    let Ok(name) = CString::new(name) else { return false };
-    // SAFETY: both strings end in NUL; with size 0 nothing is written.
-    unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), ptr::null_mut(), 0) >= 0 }
+    matches!(xattr::get(path, name), Ok(Some(_)))
 }
