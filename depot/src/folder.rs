@@ -141,14 +141,16 @@ impl ScannedEntry {
     /// Describes the file at `location` under the name `path`. Returns `None` for a pipe, a socket or a device.
     pub(crate) fn new(path: Vec<u8>, location: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
         let mut entry = FileEntry { path, mode: metadata.mode() & 0o777, ..FileEntry::default() };
+        let modified_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
         if metadata.is_dir() {
             entry.set_kind(Kind::Folder);
+            entry.modified_ns = modified_ns;
         } else if metadata.is_symlink() {
             entry.set_kind(Kind::Link);
             entry.content = fs::read_link(location)?.into_os_string().into_vec();
         } else if metadata.is_file() {
             entry.size = metadata.len();
-            entry.modified_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
+            entry.modified_ns = modified_ns;
             entry.stamp = stamp(metadata);
         } else {
             return Ok(None);

@@ -79,6 +79,11 @@ pub fn modified(entry: &FileEntry) -> SystemTime {
     if entry.modified_ns < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
 }
 
+/// Returns the folders whose time of modification is known. Programs find their newest checkpoint by that time.
+pub fn dated_folders(list: &FileList) -> impl Iterator<Item = &FileEntry> {
+    list.entries.iter().filter(|entry| entry.kind() == Kind::Folder && entry.modified_ns != 0)
+}
+
 pub fn by_path(list: &FileList) -> BTreeMap<&[u8], &FileEntry> {
     list.entries.iter().map(|entry| (entry.path.as_slice(), entry)).collect()
 }
@@ -101,6 +106,15 @@ pub fn bytes(list: &FileList) -> u64 {
 /// True if both are folders, links to the same place, or files with the same bytes.
 pub fn has_same_contents(one: &FileEntry, other: &FileEntry) -> bool {
     one.kind == other.kind && one.content == other.content
+}
+
+/// True if two entries of one kind have the same mode and time. A folder's time alone is no change to deliver.
+pub fn has_same_attributes(one: &FileEntry, other: &FileEntry) -> bool {
+    match one.kind() {
+        Kind::Link => true,
+        Kind::Folder => one.mode == other.mode,
+        Kind::File => one.mode == other.mode && one.modified_ns == other.modified_ns,
+    }
 }
 
 /// Returns the entries of `after` that `before` lacks, or has with other contents. Modes and times do not count.

@@ -144,7 +144,18 @@ pub(crate) fn unpack_with_cache(
     receive(source, cache, &contents, &mut |index, incoming| {
         let entry = files[index];
         create_file(&into.join(list::path(entry)), entry, (uid, gid), incoming).map_err(with_path(list::path(entry)))
-    })
+    })?;
+    date_folders(list, into)
+}
+
+/// Gives the folders of a checked list their times. Call it when all that is in them has been created below `root`.
+pub fn date_folders(list: &FileList, root: &Path) -> io::Result<()> {
+    for entry in list::dated_folders(list) {
+        let dated =
+            File::open(root.join(list::path(entry))).and_then(|folder| folder.set_modified(list::modified(entry)));
+        dated.map_err(with_path(list::path(entry)))?;
+    }
+    Ok(())
 }
 
 fn create_folder_or_link(path: &Path, entry: &FileEntry) -> io::Result<()> {

@@ -232,6 +232,16 @@ fn a_second_job_continues_from_the_ignored_results_of_the_first() {
 }
 
 #[test]
+fn folders_keep_their_times_in_both_directions() {
+    let project = Project::new("");
+    project.sh("mkdir new old ../set ../set/d; touch new/f old/f; touch -d @2000 new ../set/d; touch -d @1000 old");
+    let script = "stat -c %Y new old ../set/d; echo changed > old/f; mkdir made; touch made/f; touch -d @3000 made";
+    let job = project.submit("-o out --data=../set", script);
+    assert_eq!(project.cluster.wait_over(job), "COMPLETED");
+    assert_eq!(project.sh("cat out; stat -c %Y new old made"), "2000\n1000\n2000\n2000\n1000\n3000\n");
+}
+
+#[test]
 fn a_job_frees_its_cpus_at_its_end_and_its_results_outlast_the_depots_disk() {
     let project = Project::new("");
     let cluster = &project.cluster;

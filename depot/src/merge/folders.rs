@@ -8,6 +8,7 @@ use std::{
         ffi::OsStrExt,
         fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     },
+    time::SystemTime,
 };
 
 use gpun_proto::pb::{FileEntry, file_entry::Kind};
@@ -197,7 +198,7 @@ impl<'a> Merger<'a> {
     }
 
     fn set_folder_mode(&mut self, entry: &FileEntry, slot: &HomeSlot) -> io::Result<()> {
-        let folder = File::open(self.root.subfolder(&self.diversions.home_path(&entry.path))?.path_of(b""))?;
+        let folder = self.open_at_home(&entry.path)?;
         let at_home = slot.existing.as_ref().map_or(0, MetadataExt::mode);
         let given = self.before.get(entry.path.as_slice()).copied().filter(|given| given.kind() == Kind::Folder);
         // `mkdir -p` does not change a folder that exists, and only a private one shows that the job wanted more than that.
@@ -212,6 +213,40 @@ impl<'a> Merger<'a> {
                 self.note(&entry.path, "keeps its mode: you are not allowed to change it")
             }
             changed => changed.and_then(|()| self.pending.add(folder)),
+        }
+    }
+
+    /// Returns the folders whose times the job or this merge changes.
+    fn folders_to_date(&self) -> Vec<&'a FileEntry> {
+        let parents: BTreeSet<&[u8]> = self.changed.values().map(|entry| list::split_path(&entry.path).0).collect();
+        let is_concerned = |folder: &&FileEntry| {
+            let old = self.before.get(folder.path.as_slice());
+            parents.contains(folder.path.as_slice()) || old.is_none_or(|old| old.modified_ns != folder.modified_ns)
+        };
+        list::dated_folders(self.order.after).filter(is_concerned).collect()
+    }
+
+    fn open_at_home(&self, folder: &[u8]) -> io::Result<File> {
+        File::open(self.root.subfolder(&self.diversions.home_path(folder))?.path_of(b""))
+    }
+
+    /// Returns the times that folders have at home, by their paths there. Call it before the merge changes them.
+    pub(super) fn read_folder_times(&self) -> BTreeMap<Vec<u8>, SystemTime> {
+        let time_of = |folder: &FileEntry| {
+            let time = self.open_at_home(&folder.path).and_then(|opened| opened.metadata()?.modified()).ok()?;
+            Some((self.diversions.home_path(&folder.path), time))
+        };
+        self.folders_to_date().into_iter().filter_map(time_of).collect()
+    }
+
+    /// Gives each folder the job's time, or the one that it had at home if that is later.
+    pub(super) fn date_folders(&self, times_at_home: &BTreeMap<Vec<u8>, SystemTime>) {
+        for folder in self.folders_to_date() {
+            let of_job = list::modified(folder);
+            let time =
+                times_at_home.get(&self.diversions.home_path(&folder.path)).map_or(of_job, |own| of_job.max(*own));
+            // The folder may have been deleted here, or belong to another member of a group. Its files have arrived.
+            let _ = self.open_at_home(&folder.path).and_then(|opened| opened.set_modified(time));
         }
     }
 

@@ -6,7 +6,7 @@
 //! 2. What the job has deleted is moved into a folder of kept copies.
 //! 3. A folder of the job is set aside whole if its place is taken, or if it is new and collides with another run's.
 //! 4. Folders are made, and each file is compared with the one at home and merged. `decision.rs` has the table.
-//! 5. All changes are flushed. Only then does the merge count as done.
+//! 5. The folders get the times that the job's have, and all changes are flushed. Only then does the merge count as done.
 //!
 //! No step destroys contents: a file is overwritten only by one that begins with it, or if it is an *interim* version,
 //! which an earlier periodic delivery of the job has brought. A merge that is killed continues from its journal, which
@@ -122,12 +122,14 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     let lock = File::open(order.workspace).map_err(with_path(order.workspace))?;
     let _ = lock.lock();
     let mut merger = Merger::begin(order, root, source)?;
+    let times_at_home = merger.read_folder_times();
     merger.note_missing()?;
     merger.delete_removed();
     merger.set_folders_aside()?;
     merger.note_unsent_leftovers()?;
     merger.make_folders();
     merger.merge_files();
+    merger.date_folders(&times_at_home);
     let report = merger.finish()?;
     kept::remove_expired(order);
     Ok(report)
@@ -207,7 +209,7 @@ impl<'a> Merger<'a> {
             let has_new_contents = old.is_none_or(|old| !list::has_same_contents(old, entry));
             let is_restorable = entry.kind() != Kind::Folder && restorable.contains_key(entry.path.as_slice());
             let comes_again = is_restorable && is_missing(&root, &diversions.home_path(&entry.path));
-            if !has_new_contents && !comes_again && old.is_some_and(|old| has_same_attributes(old, entry)) {
+            if !has_new_contents && !comes_again && old.is_some_and(|old| list::has_same_attributes(old, entry)) {
                 continue;
             }
             if !list::is_safe_at_home(entry, order.workspace) {
@@ -352,10 +354,6 @@ fn stage(
         (Err(error), _) => return Err(with_path(order.workspace)(error)),
     };
     Staging::fill(folder, &merge_id, entries, source)
-}
-
-fn has_same_attributes(one: &FileEntry, other: &FileEntry) -> bool {
-    one.kind() == Kind::Link || (one.mode == other.mode && one.modified_ns == other.modified_ns)
 }
 
 fn refusal_note(entry: &FileEntry) -> String {

@@ -227,9 +227,9 @@ fn is_same_folder(one: &FileList, other: &FileList) -> bool {
     let other = list::by_path(other);
     one.entries.len() == other.len()
         && one.entries.iter().all(|entry| {
-            other.get(entry.path.as_slice()).is_some_and(|twin| {
-                list::has_same_contents(entry, twin) && entry.mode == twin.mode && entry.modified_ns == twin.modified_ns
-            })
+            other
+                .get(entry.path.as_slice())
+                .is_some_and(|twin| list::has_same_contents(entry, twin) && list::has_same_attributes(entry, twin))
         })
 }
 

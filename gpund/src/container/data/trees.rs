@@ -16,7 +16,7 @@ use std::time::Duration;
 use gpun_core::Digest;
 use gpun_depot::client::{self, patiently};
 use gpun_depot::error::DepotError;
-use gpun_depot::{list, size};
+use gpun_depot::{list, size, unpack};
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 
 use super::contents::{Content, wrong_size};
@@ -196,6 +196,7 @@ impl TreeBuilder<'_> {
                 }
             }
         }
+        unpack::date_folders(files, &layers[0])?;
         fs::write(into.join(OWN_BYTES_FILE), self.own_bytes.to_string())?;
         sync_file_system(into)
     }
