@@ -98,6 +98,21 @@ def attach(module: ModuleType) -> None:
             return original(trainer, *arguments, **options)
 
     _wrap(module.Trainer, "fit", fit)
+    loggers = importlib.import_module(f"{package_name}.loggers")
+    for kind in (loggers.CSVLogger, loggers.TensorBoardLogger):
+        if hasattr(kind, "_get_next_version"):
+            _wrap(kind, "_get_next_version", functools.partial(_keep_version, package_name))
+
+
+def _keep_version(package_name: str, original: Method, logger: Any) -> Any:
+    """Gives a logger the `version_N` of the job's first attempt. The program's checkpoints are in that folder too."""
+    version = original(logger)
+    with guard("keep the logger's version"):
+        if _job.active() and importlib.import_module(f"{package_name}.utilities").rank_zero_only.rank == 0:
+            name = repr(["version", os.path.abspath(logger.root_dir), sys.argv])
+            name += str(_job.count(name))
+            version = int(_job.remember({name: str(version)})[name])
+    return version
 
 
 def _wrap(owner: type, name: str, wrapper: Method) -> None:

@@ -5,10 +5,11 @@ No `state_dict()` holds them. Those that did not change are not saved, so they k
 
 from __future__ import annotations
 
+import collections
 import copy
 import sys
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Collection, Iterator
+from typing import Any, Callable
 
 from . import _gpus
 
@@ -21,8 +22,10 @@ _IGNORED_NAMES = ("training",)
 class Numbers:
     """Watches an object and, if it is a module, its submodules. Make it before anything is loaded into the object."""
 
-    def __init__(self, owner: object) -> None:
+    def __init__(self, owner: object, private_names: Collection[str] = ()) -> None:
+        """Of the attributes that begin with `_`, only `private_names` are watched."""
         self._owner = owner
+        self._private_names = private_names
         self._first = {key: copied(value) for key, value in self._attributes()}
 
     def changed(self) -> dict[tuple[str, str], Any]:
@@ -64,7 +67,8 @@ class Numbers:
     def _attributes(self) -> Iterator[tuple[tuple[str, str], Any]]:
         for path, holder in self._holders().items():
             for name, value in getattr(holder, "__dict__", {}).items():
-                if not name.startswith("_") and name not in _IGNORED_NAMES and _is_numeric(value, _DEPTH_MAX):
+                is_watched = name in self._private_names if name.startswith("_") else name not in _IGNORED_NAMES
+                if is_watched and _is_numeric(value, _DEPTH_MAX):
                     yield (path, name), value
 
 
@@ -84,6 +88,19 @@ def _is_array(value: object) -> bool:
     return numpy is not None and isinstance(value, (numpy.ndarray, numpy.generic))
 
 
+def _is_dict(value: Any) -> bool:
+    if type(value) is collections.defaultdict:
+        # Another factory may not be fit for pickling.
+        return value.default_factory in (list, int, float)
+    return type(value) is dict
+
+
+def _map_dict(change: Callable[[Any], Any], original: dict[Any, Any]) -> dict[Any, Any]:
+    mapped = original.copy()
+    mapped.update((key, change(item)) for key, item in original.items())
+    return mapped
+
+
 def _is_numeric(value: Any, depth: int) -> bool:
     if value is None or isinstance(value, (bool, int, float)):
         return True
@@ -95,7 +112,7 @@ def _is_numeric(value: Any, depth: int) -> bool:
         return value.dtype.kind in "biuf" and value.size <= _TENSOR_ELEMENTS_MAX
     if depth > 0 and type(value) in (list, tuple):
         return all(_is_numeric(item, depth - 1) for item in value)
-    if depth > 0 and type(value) is dict:
+    if depth > 0 and _is_dict(value):
         return all(isinstance(key, (str, int)) and _is_numeric(item, depth - 1) for key, item in value.items())
     return False
 
@@ -103,16 +120,16 @@ def _is_numeric(value: Any, depth: int) -> bool:
 def copied(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(copied(item) for item in value)
-    if type(value) is dict:
-        return {key: copied(item) for key, item in value.items()}
+    if _is_dict(value):
+        return _map_dict(copied, value)
     return _SavedTensor(value) if _is_tensor(value) else copy.copy(value)
 
 
 def placed(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(placed(item) for item in value)
-    if type(value) is dict:
-        return {key: placed(item) for key, item in value.items()}
+    if _is_dict(value):
+        return _map_dict(placed, value)
     if isinstance(value, _SavedTensor):
         index = None if value.gpu is None else _gpus.index_for(value.gpu)
         return value.tensor.to("cpu" if index is None else f"cuda:{index}", copy=True)

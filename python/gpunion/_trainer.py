@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable
 
-from . import _digest, _fit, _generators, _place, _trainer_state, _versions
+from . import _digest, _fit, _generators, _job, _place, _trainer_state, _versions
 from ._messages import TrainingError, explain, guard, say, say_once
 from ._trainer_state import Contents, Saved
 
@@ -84,6 +84,25 @@ def attach(module: Any) -> None:
 
     setattr(trainer_class, _LOOP, saving_loop)
     _decline_other_loops(module.CallbackHandler)
+    _follow_rotation(trainer_class, module.get_last_checkpoint)
+
+
+def _follow_rotation(trainer_class: Any, get_last_checkpoint: Callable[[str], str | None]) -> None:
+    """With `save_total_limit`, an earlier attempt may have removed the checkpoint that the program names."""
+    train = trainer_class.train
+
+    @functools.wraps(train)
+    def following_train(trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        named = resume_from_checkpoint
+        with guard("find the program's checkpoint"):
+            is_gone = _job.is_restarted() and isinstance(named, (str, os.PathLike)) and not os.path.exists(named)
+            if is_gone and _foreign_checkpoint(named, trainer.args.output_dir) is None:
+                resume_from_checkpoint = get_last_checkpoint(trainer.args.output_dir) or named
+        if resume_from_checkpoint is not named and trainer.args.process_index == 0:
+            say(f"{named} has been removed, so {resume_from_checkpoint} takes its place")
+        return train(trainer, resume_from_checkpoint, *args, **kwargs)
+
+    trainer_class.train = following_train
 
 
 @contextlib.contextmanager

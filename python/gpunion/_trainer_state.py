@@ -7,6 +7,7 @@ Trainer's own checkpoints do not serve: saving one rotates the user's checkpoint
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import sys
 from pathlib import Path
@@ -45,7 +46,7 @@ class Contents:
         # The class's name keeps one callback's state from another if an attempt has different callbacks.
         self._callbacks = {(index, type(callback).__name__): callback for index, callback in enumerate(callbacks)}
         self._callback_numbers = {key: Numbers(callback) for key, callback in self._callbacks.items()}
-        self._trainer_numbers = Numbers(trainer)
+        self._trainer_numbers = Numbers(trainer, _names_of_subclasses(type(trainer)))
         self._model_numbers = Numbers(trainer.model)
 
     def write(self, fit: Fit, folder: Path, progress: dict[str, Any]) -> None:
@@ -164,6 +165,17 @@ class Contents:
             if name in saved.own["buffers"]:
                 # A cache may have grown, so the buffer takes the saved shape too.
                 buffer.data = saved.own["buffers"][name].to(buffer.device, buffer.dtype, copy=True)
+
+
+def _names_of_subclasses(kind: type) -> set[str]:
+    """Returns the attributes that a subclass uses and Trainer does not, such as TRL's sums for its metrics."""
+    base = sys.modules["transformers.trainer"].Trainer
+    return set().union(*map(_names_in_methods, kind.__mro__)) - _names_in_methods(base)
+
+
+def _names_in_methods(kind: type) -> set[str]:
+    methods = [inspect.unwrap(each) for each in vars(kind).values() if inspect.isfunction(each)]
+    return {name for method in methods if inspect.isfunction(method) for name in method.__code__.co_names}
 
 
 def _exports_state(callback: object) -> bool:

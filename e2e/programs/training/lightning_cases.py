@@ -165,9 +165,10 @@ def case(stops: Sequence[int] = STOPS, ranks: int = 1, **options: Any) -> Callab
 
 
 def with_table() -> None:
-    """`CSVLogger` removes the table of a version that exists."""
-    fit(logger=pl.loggers.CSVLogger("logs", version=0), log_every_n_steps=1)
-    harness.result(Path("logs/lightning_logs/version_0/metrics.csv").read_text())
+    """`CSVLogger` takes a new folder at each start, and removes the table of one that exists."""
+    best = pl.callbacks.ModelCheckpoint(monitor="validation", save_top_k=2, save_last=True)
+    fit(callbacks=lambda: [best], logger=pl.loggers.CSVLogger("logs"), log_every_n_steps=1)
+    harness.result(sorted(Path("logs").rglob("*")), Path("logs/lightning_logs/version_0/metrics.csv").read_text())
 
 
 class Paired(Model):

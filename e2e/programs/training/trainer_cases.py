@@ -1,5 +1,6 @@
 """Stops fits of Hugging Face's Trainer without a cluster, and compares them with undisturbed ones."""
 
+import collections
 import copy
 import inspect
 import os
@@ -193,6 +194,35 @@ def with_logging_callback() -> None:
     harness.result([path.read_text() for path in sorted(Path().glob("steps-*"))])
 
 
+def with_counting_subclass() -> None:
+    class Counting(Trainer):  # type: ignore[misc]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options)
+            self._samples = 0
+            self._sizes: dict[str, Any] = {"train": collections.defaultdict(list)}
+
+        def compute_loss(self, model: Any, inputs: Any, **options: Any) -> Any:
+            self._samples += len(inputs["x"])
+            self._sizes["train"][self.state.global_step % 5].append(len(inputs["x"]))
+            return super().compute_loss(model, inputs, **options)
+
+    trainer = make_trainer(kind=Counting)
+    record(trainer, trainer.train())
+    harness.result(trainer._samples, trainer._sizes)
+
+
+def from_a_checkpoint_that_is_rotated() -> None:
+    if not os.path.exists("output"):
+        make_trainer(max_steps=3, **EVALUATING).train()
+    trainer = make_trainer(save_total_limit=1, **EVALUATING)
+    record(trainer, trainer.train(resume_from_checkpoint="output/checkpoint-3"))
+
+
+def follows_the_rotation() -> None:
+    output = harness.compare(from_a_checkpoint_that_is_rotated, [8])
+    expect_in(output, "so output/checkpoint-6 takes its place", "training resumes at step 8")
+
+
 def twice_with_one_trainer() -> None:
     trainer = make_trainer(max_steps=5, load_best_model_at_end=True, **EVALUATING)
     first = trainer.train()
@@ -334,6 +364,8 @@ CASES: dict[str, Callable[[], object]] = {
     "lora": partial(equal, with_lora, [3, 8]),
     "callback": partial(equal, with_meddling_callback, [2, 4, 7]),
     "logs-of-two-ranks": partial(equal, with_logging_callback, [2, 7], 2),
+    "subclass": partial(equal, with_counting_subclass, [2, 7]),
+    "rotated-checkpoint": follows_the_rotation,
     "early-stopping": partial(equal, with_early_stopping, [4, 6, 10]),
     "two-fits": partial(equal, twice_with_one_trainer, [2, 7]),
     "skipped-fit": partial(equal, skipping_finished_fits, [2, 7]),
