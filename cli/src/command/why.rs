@@ -183,6 +183,8 @@ fn fetch_jobs_with_containers(client: &mut BlockingClient, reference: &JobRef) -
 /// Returns the lines about a job's files from `statuses`, and the progress of an image that the job waits for.
 fn depot_lines(job: &Job, statuses: &BTreeMap<JobId, Vec<String>>) -> Vec<String> {
     let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
+    // The sentences about the job itself have said this.
+    lines.retain(|line| !line.ends_with(&why::training::how_to_continue(job)));
     lines.extend(job.awaited_image().and_then(|image| download_line(image, depot::progress)));
     lines
 }

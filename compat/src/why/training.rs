@@ -45,6 +45,14 @@ pub(super) fn sentences(answer: &WhyView) -> Vec<String> {
         _ => {
             lines.extend(job.training_save().map(last_save));
             lines.extend(job.training_status().and_then(|status| status.problem).map(problem_sentence));
+            if let total_s @ 1.. = job.spec.protection().total_s
+                && job.state == JobState::Timeout
+            {
+                lines.push(format!(
+                    "A job returns at its limit only if that run has saved, and its total of {} is not used up.",
+                    rounded_span(total_s)
+                ));
+            }
         }
     }
     if job.is_resumable() {
@@ -129,7 +137,7 @@ fn problem_sentence(problem: &TrainingProblem) -> String {
     let what = match problem.kind {
         ProblemKind::SaveFailed => "The last attempt to save its training failed",
         ProblemKind::Declined => "A training in it will not be saved",
-        ProblemKind::NotLoaded => "A training in it began at step 0 although something was saved",
+        ProblemKind::NotLoaded => "A training in it has not loaded what was saved",
         ProblemKind::Incomplete => "A training in it has loaded its save, but not all of its state is back",
     };
     with_reason(what, &problem.reason)

@@ -181,7 +181,8 @@ impl Supervisor<'_> {
         if let Some(status) = &mut record.training
             && let Some(save) = undelivered
         {
-            let sent = sent.map_err(|why| format!("not all of the job's files have reached the depot: {why}"));
+            let sent = sent
+                .map_err(|why| format!("not all files have reached the depot, and it counts only if they do: {why}"));
             status.record_delivery(save, carried.and(sent));
         }
         Ok(())
