@@ -164,7 +164,7 @@ pub(crate) fn receive(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Res
 }
 
 /// Removes the job's store, if it has one.
-pub(super) fn remove(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+pub(crate) fn remove(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let Some(store) = store_of(sys, dir) else { return Ok(()) };
     // The bind exists only in the supervisor's mount namespace.
     let _ = sys.unmount(&dir.path().join(FOLDER));

@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 
 use super::Daemon;
 use crate::checkpoint::{self, vault::Vault};
+use crate::container::scratch_folder;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::shim::recover::{self, NodePlaces};
@@ -61,6 +62,10 @@ pub(super) async fn clean_up_attempt(key: Key, folder: PathBuf, cause: Option<Ca
 }
 
 fn remove_folder(folder: &Path) {
+    // The supervisor may have died before it got to this, and only the folder says where the job's scratch folder is.
+    if let Err(error) = scratch_folder::remove(&Linux, &JobDir::new(folder)) {
+        tracing::warn!(path = %folder.display(), %error, "cannot remove a job's scratch folder");
+    }
     if let Err(error) = tree::remove(folder) {
         tracing::warn!(path = %folder.display(), %error, "cannot remove a job's folder; the next start tries again");
     }
@@ -104,4 +109,22 @@ fn known_manifests(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
         }
     }
     manifests
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_scratch_folder_goes_with_its_jobs_folder() {
+        let temp = tempfile::tempdir().unwrap();
+        let [trash, store] = ["trash", "store"].map(|name| temp.path().join(name));
+        fs::create_dir_all(trash.join("7.1-0")).unwrap();
+        fs::create_dir_all(store.join("files/7")).unwrap();
+        std::os::unix::fs::symlink(&store, trash.join("7.1-0/scratch.store")).unwrap();
+        empty_trash(&trash);
+        assert!(!store.exists() && fs::read_dir(&trash).unwrap().next().is_none());
+    }
 }
