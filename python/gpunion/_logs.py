@@ -1,7 +1,7 @@
 """Saves a training's logs with it, because a script that starts again empties those that it opens with `>` or "w".
 
 A log is a file that a process of the job has open for writing at a save, or to which a rank has appended since its
-first fit began. The job's own output is none.
+first fit began. The job's own output is left out.
 """
 
 from __future__ import annotations

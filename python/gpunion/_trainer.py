@@ -84,10 +84,10 @@ def attach(module: Any) -> None:
 
     setattr(trainer_class, _LOOP, saving_loop)
     _decline_other_loops(module.CallbackHandler)
-    _follow_rotation(trainer_class, module.get_last_checkpoint)
+    _follow_rotation(trainer_class)
 
 
-def _follow_rotation(trainer_class: Any, get_last_checkpoint: Callable[[str], str | None]) -> None:
+def _follow_rotation(trainer_class: Any) -> None:
     """With `save_total_limit`, an earlier attempt may have removed the checkpoint that the program names."""
     train = trainer_class.train
 
@@ -97,7 +97,8 @@ def _follow_rotation(trainer_class: Any, get_last_checkpoint: Callable[[str], st
         with guard("find the program's checkpoint"):
             is_gone = _job.is_restarted() and isinstance(named, (str, os.PathLike)) and not os.path.exists(named)
             if is_gone and _foreign_checkpoint(named, trainer.args.output_dir) is None:
-                resume_from_checkpoint = get_last_checkpoint(trainer.args.output_dir) or named
+                newest = sys.modules["transformers.trainer_utils"].get_last_checkpoint(trainer.args.output_dir)
+                resume_from_checkpoint = newest or named
         if resume_from_checkpoint is not named and trainer.args.process_index == 0:
             say(f"{named} has been removed, so {resume_from_checkpoint} takes its place")
         return train(trainer, resume_from_checkpoint, *args, **kwargs)
