@@ -60,7 +60,8 @@ impl Lab {
     /// Runs a shell line as root, with the file `passwd` mounted over `/etc/passwd`. Checks that the line succeeds, and
     /// returns its output.
     fn sh_with_accounts(&self, passwd: &Path, line: &str) -> String {
-        let ran = self.shell(0, &format!("unshare -m sh -c 'mount --bind {} /etc/passwd && {line}'", passwd.display()));
+        let ran =
+            self.shell(0, &format!(r#"unshare -m sh -c "mount --bind {} /etc/passwd && {line}""#, passwd.display()));
         assert!(ran.succeeded, "{}", ran.output);
         ran.output
     }

@@ -43,7 +43,7 @@ fn soak_the_depot_and_checkpoints_of_the_last_release_open_whole() {
     let cluster = Cluster::empty();
     fs::write(cluster.dir().join("gpunion.toml"), TOML).unwrap();
     // `gpun up` puts its own version of the commands on the PATH of `Cluster::sh`.
-    cluster.sh(User::Root, &format!("{} up --dir $GPUN_DIR --cpus 4 --mem 2000", old_gpun.display()));
+    cluster.sh(User::Root, &format!("'{}' up --dir $GPUN_DIR --cpus 4 --mem 2000", old_gpun.display()));
     small_image(&cluster);
 
     let ended = submit_sealed(&cluster, "ended", "", "dd if=/dev/urandom of=large bs=1024 count=200; md5sum large >&2");
@@ -57,7 +57,7 @@ fn soak_the_depot_and_checkpoints_of_the_last_release_open_whole() {
     cluster.sh(User::Root, "gpun drain --now");
     cluster.wait_state(saved, "PENDING");
     cluster.wait_state(plain, "PENDING");
-    cluster.sh(User::Root, &format!("{} down --dir $GPUN_DIR", old_gpun.display()));
+    cluster.sh(User::Root, &format!("'{}' down --dir $GPUN_DIR", old_gpun.display()));
 
     // Only the depot has the image and the held job's input from here on.
     cluster.sh(User::Root, "rm e.tar held/sub/input");
