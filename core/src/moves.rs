@@ -10,6 +10,9 @@
 //! | does not exist, or is outdated by the job's own files | `StartsAgain` | the whole run time, but see [`Loss`] |
 //!
 //! A job that starts again from a saved training loses only the run time since that save. See [`MovedTraining`].
+//!
+//! A move must not end worse than a requeue would have. The cluster cannot see whether a move has broken a program, so a
+//! script that fails within [`FRAGILE_S`] of its restore starts again. That run is not restored, so its result counts.
 
 use minicbor::{Decode, Encode};
 
@@ -23,6 +26,14 @@ pub const NOT_BACK_ON_GPU: &str = "it could not return to its GPU";
 
 /// The beginning of a node's explanation if a process of a restore was killed.
 pub const RESTORE_INTERRUPTED: &str = "its restore was interrupted";
+
+/// For this many seconds after a restore, a job's failure is attributed to the move. A longer time would repeat more
+/// jobs that fail for reasons of their own.
+pub const FRAGILE_S: u64 = 60;
+
+/// The explanation of a failure within [`FRAGILE_S`]. It is stored, so a change needs a new version of entries.
+pub const MOVE_IS_LIKELY_CAUSE: &str = "the move is the likely cause, as it pauses a job and resets its connections to \
+                                        the outside; submit such a job with --requeue --checkpoint=none";
 
 /// The point from which a job's next run begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
@@ -220,6 +231,12 @@ impl Job {
     /// Returns true if the job's next run begins exactly where the last one ended.
     pub fn continues(&self) -> bool {
         self.moved.as_ref().is_some_and(|moved| moved.course == Course::Continues)
+    }
+
+    /// Returns true if the job's run was restored, and has lasted for less than [`FRAGILE_S`].
+    pub(crate) fn is_freshly_restored(&self, now: TimeMs) -> bool {
+        let Some(run) = &self.run else { return false };
+        run.resumed_s.is_some() && self.run_time_s(run, now).unwrap_or(0) < FRAGILE_S
     }
 
     /// Records why an attempt ends. `ran` is the job as it was during that attempt.

@@ -177,6 +177,10 @@ pub const BROWSER: u16 = 31;
 /// rehearsals.
 pub const LASTING_TRAININGS: u16 = 32;
 
+/// A job that fails soon after a restore starts again, and the steps of a restored job know its node by the name of its
+/// first one too.
+pub(crate) const BROKEN_MOVES: u16 = LASTING_TRAININGS;
+
 /// The version that is assumed for a controller or node that does not announce one. Peers announce it from
 /// [`CONTROLLERS`] on.
 pub const ASSUMED_FOR_PEERS: u16 = HET_CONTAINERS;

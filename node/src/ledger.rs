@@ -48,6 +48,9 @@ pub struct Notices {
     pub taken_back: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub resumable: String,
+    /// Empty unless the attempt restores a batch script.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub broken_by_move: String,
 }
 
 impl Notices {
@@ -86,7 +89,15 @@ pub struct Record {
 impl Record {
     /// Returns the message that the job's standard error still lacks when the attempt has ended.
     pub fn end_notice(&self, exit: &ExitRecord) -> Option<&str> {
-        self.eviction_notice(exit).or_else(|| self.kill_notice(exit))
+        self.eviction_notice(exit).or_else(|| self.kill_notice(exit)).or_else(|| self.broken_move_notice(exit))
+    }
+
+    /// Returns the message for a script that has failed by itself soon after its restore.
+    fn broken_move_notice(&self, exit: &ExitRecord) -> Option<&str> {
+        let has_failed = ended_how(exit, &self.done) == EndKind::Exited && (exit.code, exit.signal) != (0, 0);
+        let is_soon = exit.ended_ms.saturating_sub(exit.started_ms) < gpun_core::moves::FRAGILE_S * 1000;
+        let text = self.notices.broken_by_move.as_str();
+        (has_failed && is_soon && self.done.signals == 0 && !text.is_empty()).then_some(text)
     }
 
     /// Returns the message that says how to continue the saved training of a job which has ended for good.
@@ -743,6 +754,18 @@ mod tests {
         ];
         for (record, exit, expected) in rows {
             assert_eq!(record.end_notice(&exit), expected, "{record:?} {exit:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_failure_soon_after_a_restore_names_the_move() {
+        for (text, code, ran_ms, expected) in
+            [("move", 1, 59_999, Some("move")), ("move", 1, 60_000, None), ("move", 0, 5, None), ("", 1, 5, None)]
+        {
+            let notices = Notices { broken_by_move: text.into(), ..Notices::default() };
+            let record = Record { notices, ..Record::default() };
+            let exit = ExitRecord { code, signal: 0, started_ms: 1, ended_ms: 1 + ran_ms, ..end_with(None) };
+            assert_eq!(record.end_notice(&exit), expected, "{text:?} {code} {ran_ms}");
         }
     }
 

@@ -6,8 +6,8 @@ use super::{Applier, task_count};
 use crate::{
     JobId, TimeMs,
     history::{self, AttemptEnd, RecordDeletion},
-    job::{EndCause, Job, JobState},
-    moves::ProgressAtExit,
+    job::{EndCause, Job, JobState, Reason},
+    moves::{MOVE_IS_LIKELY_CAUSE, ProgressAtExit},
     version,
 };
 
@@ -33,6 +33,9 @@ impl Applier<'_> {
             {
                 moved.loss = self.state.loss_of(ran);
                 job.update_moved_training();
+            }
+            if self.version >= version::BROKEN_MOVES {
+                explain_failure_after_restore(job, ran, self.now);
             }
         }
         if job.run.is_none()
@@ -121,6 +124,15 @@ fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
         _ => WHY_NODE_LOST,
     };
     job.note_move(ran, ProgressAtExit::Unsaved, (why, ""), now);
+}
+
+/// Names the move as the likely cause, if this change fails a job soon after its restore.
+fn explain_failure_after_restore(job: &mut Job, ran: &Job, now: TimeMs) {
+    let has_failed = job.state == JobState::Failed && !ran.state.is_final();
+    let is_by_exit = matches!(job.reason, Reason::NonZeroExitCode | Reason::RaisedSignal(_));
+    if has_failed && is_by_exit && ran.signals.is_empty() && job.is_freshly_restored(now) {
+        job.reason_text.get_or_insert_with(|| format!("it failed soon after its restore: {MOVE_IS_LIKELY_CAUSE}"));
+    }
 }
 
 /// Says why an attempt without a [`crate::moves::Move`] left its node, and how much work that cost.

@@ -15,7 +15,7 @@ use crate::{
     command::{EndKind, JobEvent, JobReport, PartEndReport},
     grace::SlowSave,
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
-    moves::{NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
+    moves::{MOVE_IS_LIKELY_CAUSE, NOT_BACK_ON_GPU, ProgressAtExit, RESTORE_INTERRUPTED},
     node::NodeMark,
     quota,
     run::{PartEnd, PartEvent, PartState, Run},
@@ -321,6 +321,7 @@ impl Applier<'_> {
         let fault_limit = self.fault_limit();
         let ends_all_parts = !self.nodes_report_parts();
         let notes_moves = self.version >= version::MOVES;
+        let repeats_broken_moves = self.version >= version::BROKEN_MOVES;
         let awaits_components = self.awaits_other_components(id);
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let is_off_gpu = self.version >= version::SHORTAGES
@@ -342,6 +343,9 @@ impl Applier<'_> {
 
         self.change_job(id, |job| {
             job.store_part_end(node, now, ended);
+            if repeats_broken_moves && job.end_order.is_none() {
+                job.requeue_if_broken_by_move(&attempt, &reporter, ended, now);
+            }
             if job.end_order.is_none() {
                 job.update_checkpoint_at_end(&reporter, ended);
                 // Files that rule out the older checkpoint may still match the newer one.
@@ -405,6 +409,24 @@ impl Job {
         let node = Some(node);
         self.checkpoint =
             Some(Checkpoint { node, ran_s, failed: 0, before, took_ms, is_outdated: false, ..new.clone() });
+    }
+
+    /// Orders a job to start again if its script has failed soon after a restore. See [`crate::moves`].
+    fn requeue_if_broken_by_move(&mut self, ran: &Self, node: &ReportingNode, ended: &PartEndReport, now: TimeMs) {
+        let how = match (self.effective_end(node.id, ended.how), ended.exit) {
+            (EndKind::Exited, ExitStatus { code: 1.., signal: 0 }) => format!("exit code {}", ended.exit.code),
+            (EndKind::Exited, ExitStatus { signal: 1.., .. }) => format!("signal {}", ended.exit.signal),
+            _ => return,
+        };
+        // A signal from the user explains the failure better, and a rehearsal exists to show it.
+        if !self.is_freshly_restored(now) || !self.signals.is_empty() || !self.may_requeue() || self.spec.is_rehearsal {
+            return;
+        }
+        // An older checkpoint would break in the same way.
+        self.checkpoint = None;
+        let why = format!("it failed with {how} soon after its restore on {}", node.name);
+        self.note_move(ran, ProgressAtExit::Unsaved, (&why, MOVE_IS_LIKELY_CAUSE), now);
+        self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
     }
 
     /// Stores the checkpoint of a part that was sent away, or discounts a checkpoint that could not be restored.

@@ -7,7 +7,7 @@ use gpun_core::{
     command::{Act, EndKind, JobEvent, PartEndReport},
     desired::desired,
     job::{Hold, Job, JobState},
-    moves::{Course, RESTORE_INTERRUPTED},
+    moves::{Course, FRAGILE_S, MOVE_IS_LIKELY_CAUSE, RESTORE_INTERRUPTED},
     partition::Partition,
     settings::Settings,
     spec::{JobSpec, WarnSignal},
@@ -393,4 +393,61 @@ fn an_allocation_continues_but_never_goes_back() {
     world.launch("n2", job, 2);
     world.end("n2", job, 2, EndKind::Released, BY_SIGKILL);
     assert_eq!(world.job_state(job), JobState::Preempted);
+}
+
+/// Returns a job that has been drained from n1, and has just been restored on n2.
+fn restored_job(world: &mut World, spec: JobSpec) -> JobId {
+    let job = world.start_job(spec);
+    world.report("n1", job, 1, JobEvent::Saved(saved_after(1)));
+    world.report("n1", job, 1, released_with(world.now, saved_after(2)));
+    world.place(job, &["n2"]);
+    world.launch("n2", job, 2);
+    job
+}
+
+#[test]
+fn a_job_that_fails_soon_after_a_restore_starts_again_once() {
+    for (exit, how) in [(exit_code(3), "exit code 3"), (BY_SIGTERM, "signal 15")] {
+        let mut world = World::new();
+        let job = restored_job(&mut world, tasks(1));
+        world.advance(FRAGILE_S - 1);
+        world.end("n2", job, 2, EndKind::Exited, exit);
+        let record = world.job(job);
+        assert!(record.is_ready() && record.checkpoint.is_none());
+        let moved = record.moved.as_ref().expect("the move is recorded");
+        assert_eq!((moved.course, moved.lost_s), (Course::StartsAgain, FRAGILE_S + 1));
+        assert_eq!(moved.cause(), format!("it failed with {how} soon after its restore on n2: {MOVE_IS_LIKELY_CAUSE}"));
+
+        world.place(job, &["n2"]);
+        world.launch("n2", job, 3);
+        world.end("n2", job, 3, EndKind::Exited, exit);
+        let record = world.job(job);
+        assert_eq!((record.state, record.exit, record.reason_text.as_deref()), (JobState::Failed, exit, None));
+    }
+}
+
+#[test]
+fn any_other_end_of_a_restored_job_is_its_result() {
+    let newest = gpun_core::command::ENTRY_VERSION;
+    let no_requeue = JobSpec { requeue: Some(false), ..tasks(1) };
+    let rows = [
+        ("success", tasks(1), 0, 0, newest, JobState::Completed),
+        ("late", tasks(1), FRAGILE_S, 3, newest, JobState::Failed),
+        ("signalled", tasks(1), 0, 3, newest, JobState::Failed),
+        ("earlier version", tasks(1), 0, 3, version::BROWSER, JobState::Failed),
+        ("no requeue", no_requeue, 0, 3, newest, JobState::Failed),
+    ];
+    for (case, spec, after_s, code, version, state) in rows {
+        let mut world = World::new();
+        let job = restored_job(&mut world, spec);
+        world.advance(after_s);
+        if case == "signalled" {
+            world.act(&ALICE, signal(job)).expect("the job runs");
+        }
+        world.report_as_of(version, "n2", job, JobEvent::Ended(ended(world.now, EndKind::Exited, exit_code(code))));
+        let record = world.job(job);
+        assert_eq!((record.state, record.exit), (state, exit_code(code)), "{case}");
+        let names_the_move = record.reason_text.as_ref().is_some_and(|text| text.contains(MOVE_IS_LIKELY_CAUSE));
+        assert_eq!(names_the_move, case == "no requeue", "{case}");
+    }
 }

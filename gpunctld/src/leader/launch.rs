@@ -17,7 +17,7 @@ use gpun_core::{
     layout::GPU,
     long::LongParts,
     mirror::Table,
-    moves::{Course, Move},
+    moves::{Course, MOVE_IS_LIKELY_CAUSE, Move},
     node::{Inventory, Node, signature},
     run::Run,
     spec::{JobSpec, OpenMode},
@@ -474,8 +474,14 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
         String::new()
     };
     let has_training = job.spec.saves_training();
+    let broken_by_move = if job.has_batch_script() && job.checkpoint.is_some() {
+        format!("{signature}: *** JOB {} AT {{time}} failed soon after its restore: {MOVE_IS_LIKELY_CAUSE} ***", job.id)
+    } else {
+        String::new()
+    };
     pb::Notices {
         taken_back,
+        broken_by_move,
         resumable: if has_training {
             format!("gpun: job {}: its {}", shown_id(job), how_to_continue(job))
         } else {

@@ -152,6 +152,7 @@ fn to_arrived(launch: pb::Launch) -> Arrived<Box<pb::Launch>> {
             deadline: notices.deadline,
             taken_back: notices.taken_back,
             resumable: notices.resumable,
+            broken_by_move: notices.broken_by_move,
         },
         launch: Box::new(launch),
     }

@@ -503,6 +503,7 @@ impl Cluster {
             script: script.as_bytes().to_vec(),
             notices: Some(pb::Notices {
                 resumable: String::new(),
+                broken_by_move: String::new(),
                 cancelled: cancel_notice(id, ""),
                 time_limit: cancel_notice(id, " DUE TO TIME LIMIT"),
                 out_of_memory: "out of memory".into(),

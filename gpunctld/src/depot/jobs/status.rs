@@ -181,6 +181,8 @@ impl JobFiles {
                 lines.push(format!("{} was not kept: it is a Python or conda environment", quoted(path)));
             }
         }
+        let reason = context.job.and_then(|job| job.reason_text.clone());
+        lines.extend(reason.filter(|text| text.ends_with(gpun_core::moves::MOVE_IS_LIKELY_CAUSE)));
         if let Some(job) = context.job.filter(|job| job.is_resumable()) {
             lines.push(format!("its {}", gpun_compat::why::training::how_to_continue(job)));
         }
