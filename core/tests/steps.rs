@@ -339,3 +339,23 @@ fn a_steps_variable_and_options_are_compared_with_its_job() {
     assert_eq!(create_step(&mut world, job, too_much), Err(Refusal::StepMemory));
     assert_eq!(create_step(&mut world, job, StepSpec { needs_gpus: true, ..named_step("a") }), Err(Refusal::Gres));
 }
+
+#[test]
+fn the_first_nodes_name_means_the_current_node_until_the_job_starts_again() {
+    let on = |node: &str| StepSpec { node_list: strings(&[node]), overlap: true, ..named_step("a") };
+    let mut world = World::new();
+    let job = world.start_job(tasks(1));
+    world.report("n1", job, 1, released_with(world.now, small_checkpoint()));
+    world.place(job, &["n2"]);
+    world.launch("n2", job, 2);
+    assert_eq!([on("n1"), on("n2")].map(|spec| create_step(&mut world, job, spec)), [Ok(0), Ok(1)]);
+    assert!(world.state.steps_of(job).all(|step| step.allocs[0].node == world.node_id("n2")));
+    let elsewhere = StepSpec { exclude: strings(&["n1"]), overlap: true, ..named_step("a") };
+    assert!(create_step(&mut world, job, elsewhere).is_err());
+
+    world.end("n2", job, 2, EndKind::Exited, exit_code(1));
+    world.place(job, &["n2"]);
+    world.launch("n2", job, 3);
+    assert!(create_step(&mut world, job, on("n1")).is_err());
+    assert!(create_step(&mut world, job, on("n2")).is_ok());
+}

@@ -58,6 +58,9 @@ impl Applier<'_> {
         if self.version >= version::REQUEST_RULES {
             new.spec.fit_to(&job).map_err(step_refusal)?;
         }
+        if self.version >= version::BROKEN_MOVES {
+            self.state.rename_first_node(&job, &mut new.spec);
+        }
         let allocs = self.state.share_out(&job, &new.spec, self.version).map_err(step_refusal)?;
         if self.version >= version::LIMITS_AND_PARTS && self.state.steps_of(new.job).count() >= LIVE_MAX {
             return Err(Refusal::StepBusy);

@@ -464,6 +464,20 @@ impl<'a> StepLayout<'a> {
 }
 
 impl State {
+    /// Replaces the name of a restored job's first node by that of its current one. The job's host name and variables
+    /// still have the first.
+    pub(crate) fn rename_first_node(&self, job: &Job, spec: &mut StepSpec) {
+        let Some(run) = job.run.as_ref().filter(|run| run.resumed_s.is_some()) else { return };
+        let first = job.moved.as_ref().and_then(|moved| self.node(moved.first_node?));
+        let current = run.script_node().and_then(|id| self.node(id));
+        let (Some(first), Some(current)) = (first, current) else { return };
+        for name in spec.node_list.iter_mut().chain(&mut spec.exclude) {
+            if *name == first.name {
+                name.clone_from(&current.name);
+            }
+        }
+    }
+
     /// Returns the resources that a new step of `job` gets on each of its nodes, under the rules of `version`.
     pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, StepError> {
         let is_single_node = version < version::ALLOCATIONS;

@@ -118,7 +118,8 @@ impl ProgramPart {
     pub(super) fn ranks(&self, nodes: &[StepNode]) -> Result<Vec<Vec<u32>>, String> {
         let task_counts: Vec<u32> = nodes.iter().map(|node| node.tasks).collect();
         let task_hosts = &self.options.task_hosts;
-        if task_hosts.is_empty() {
+        // A single node has all ranks, and in a job that has moved it may have been named by another name.
+        if task_hosts.is_empty() || self.options.job.spec.node_list.len() == 1 {
             return Ok(step::ranks(&task_counts, self.options.distribution));
         }
         let ranks: Vec<Vec<u32>> = nodes.iter().map(|node| ranks_on_node(&node.name, task_hosts)).collect();
