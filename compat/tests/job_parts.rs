@@ -399,3 +399,25 @@ fn a_completed_job_shows_that_its_files_are_missing() {
         assert_eq!(output.contains(comment), is_shown, "{output}");
     }
 }
+
+#[test]
+fn a_saved_job_that_may_not_be_requeued_is_suspended_in_squeue() {
+    let saved =
+        |line: &str| Job { checkpoint: Some(gpun_core::testing::checkpoint()), ..pending_job(sbatch_spec(line)) };
+    let mut run = running_job().run.unwrap();
+    run.parts = vec![gpun_core::run::PartState::Launching { since: at(0) }];
+    let being_restored = Job { state: JobState::Running, run: Some(run), ..saved("--no-requeue") };
+    let rows = [
+        (saved("--no-requeue"), ["all", "S", "PD"], "S SUSPENDED\n"),
+        (being_restored, ["all", "S", "CF"], "S SUSPENDED\n"),
+        (saved("--requeue"), ["all", "PD", "PD,S"], "PD PENDING\n"),
+        (pending_job(sbatch_spec("--no-requeue")), ["all", "PD", "PD,S"], "PD PENDING\n"),
+    ];
+    for (job, filters, expected) in rows {
+        for states in filters {
+            assert_eq!(squeue(&[view(job.clone())], &["-h", "-t", states, "-o", "%t %T"]), expected, "{states}");
+        }
+    }
+    assert_eq!(squeue(&[view(saved("--requeue"))], &["-h", "-t", "S"]), "");
+    assert!(show_job(saved("--no-requeue")).contains("JobState=PENDING"));
+}

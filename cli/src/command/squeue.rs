@@ -230,7 +230,12 @@ impl StateQuery {
             Filter::All => return Self { all: true, ..Self::default() },
             Filter::Only(names) => names,
         };
-        let base_states = names.iter().filter_map(job_state::named).map(JobState::number).collect();
+        let mut states: Vec<JobState> = names.iter().filter_map(job_state::named).collect();
+        // A saved job that waits for a node or for its restore may be shown as suspended.
+        if states.contains(&JobState::Suspended) {
+            states.extend([JobState::Pending, JobState::Running]);
+        }
+        let base_states = states.into_iter().map(JobState::number).collect();
         let has_other_states = names.iter().any(|name| job_state::named(name).is_none() && name.compact != "CG");
         // A job that has been requeued and is still being cleaned up is both pending and completing.
         let completing = names.iter().any(|name| name.compact == "CG");

@@ -86,6 +86,19 @@ pub fn of(job: &Job) -> Name {
     }
 }
 
+/// Returns the name in the columns of `squeue`, where a job that [`is_paused_by_move`] is `SUSPENDED`.
+pub(crate) fn in_queue(job: &Job) -> Name {
+    if is_paused_by_move(job) { base(JobState::Suspended) } else { of(job) }
+}
+
+/// Returns true if a batch job with `--no-requeue` is saved, and waits for a node or for its restore.
+///
+/// Under Slurm such a job never waits again once it has started, so Nextflow gives up one that does.
+fn is_paused_by_move(job: &Job) -> bool {
+    let is_waiting = job.state == JobState::Pending || job.is_configuring();
+    is_waiting && job.checkpoint.is_some() && job.has_batch_script() && !job.may_requeue() && !job.spec.session
+}
+
 /// Returns true if `state` names the job's base state or one of its flags, such as `COMPLETING`.
 pub fn is(job: &Job, state: Name) -> bool {
     // Epilogs count their user's running jobs, and expect their own not to be among them.
@@ -123,7 +136,7 @@ impl Filter {
         match self {
             Self::Active => !job.is_over(),
             Self::All => true,
-            Self::Only(names) => names.iter().any(|name| is(job, *name)),
+            Self::Only(names) => names.iter().any(|name| is(job, *name) || in_queue(job) == *name),
         }
     }
 }
