@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    os::unix::net::UnixListener,
+    os::unix::fs::symlink,
     process::{Child, Command, Stdio},
     thread,
 };
@@ -130,11 +130,12 @@ fn an_idle_session_sleeps_and_the_next_connection_wakes_it_where_it_was() {
 }
 
 /// A Python program that CRIU cannot save. It takes its argument as its process name, and prints a line when it is
-/// ready. As `caller` it has a connection to a process outside the job, as `tracer` a traced child, and as `shell` it
+/// ready. As `caller` it keeps a connection to the controller, as `tracer` a traced child, and as `shell` it
 /// keeps `/dev/tty` open in a terminal of its parent. Otherwise it has the descriptor of a message queue, a kind that
 /// CRIU does not know.
 const UNSAVABLE: &str = "import ctypes, os, socket, sys, time\nlibc = ctypes.CDLL(None)\nlibc.prctl(15, sys.argv[1].encode())\n\
-    if sys.argv[1] == 'caller':\n    s = socket.socket(socket.AF_UNIX); s.connect('outside')\n\
+    if sys.argv[1] == 'caller':\n    while True:\n        \
+    s = socket.socket(socket.AF_UNIX); s.connect('outside'); print(flush=True)\n        while s.recv(100): pass\n\
     elif sys.argv[1] == 'tracer':\n    child = os.fork() or time.sleep(1000)\n    libc.ptrace(0x4206, child, 0, 0)\n\
     elif sys.argv[1] == 'shell':\n    out = os.dup(1)\n    if os.forkpty()[0]: os.wait(); sys.exit()\n    \
     os.open('/dev/tty', os.O_RDWR); os.dup2(out, 1)\n\
@@ -146,9 +147,7 @@ fn what_cannot_be_saved_is_ended_and_named_and_the_rest_moves() {
     let cluster = start_cluster("");
     let alice = Account::new(&cluster, "alice", 61001);
     fs::write(cluster.work().join("alice/unsavable.py"), UNSAVABLE).unwrap();
-    let outside = UnixListener::bind(cluster.work().join("alice/outside")).unwrap();
-    let _accepted = thread::spawn(move || outside.accept());
-    cluster.sh(User::Root, "chmod 777 alice/outside");
+    symlink(cluster.dir().join("ctl.sock"), cluster.work().join("alice/outside")).unwrap();
     let job = alice.session("");
     let mut ssh = alice.shell(&format!("ssh gpun-{job} '{COUNT}' > count")).spawn().unwrap();
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -112,10 +112,7 @@ impl FrozenSocket {
 
     /// Returns whether the connection was reset, and the job has not noticed yet.
     fn has_pending_error(&self) -> bool {
-        // Reading `SO_ERROR` would clear the error, which the job must still get if it continues here.
-        let mut polled = [PollFd::new(self.stream.as_fd(), PollFlags::empty())];
-        poll(&mut polled, PollTimeout::ZERO).is_ok()
-            && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
+        has_pending_error(self.stream.as_fd())
     }
 
     /// Returns whether the socket is connected, or is closed but still has an error or bytes for the job to read.
@@ -185,6 +182,13 @@ impl FrozenSocket {
         unread.extend_from_slice(&sent[start..]);
         Ok(unread)
     }
+}
+
+pub(super) fn has_pending_error(socket: BorrowedFd<'_>) -> bool {
+    // Reading `SO_ERROR` would clear the error, which the job must still get if it continues here.
+    let mut polled = [PollFd::new(socket, PollFlags::empty())];
+    poll(&mut polled, PollTimeout::ZERO).is_ok()
+        && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
 }
 
 fn bytes_under_way() -> io::Error {
@@ -290,18 +294,39 @@ pub fn restore(
     images: &Path,
     view: &ContainerView,
 ) -> io::Result<Vec<(String, OwnedFd)>> {
-    let mut new_sockets = recreate_connections(saved, images, view)?;
+    inherit(recreate_connections(saved, images, view)?, TCP_FIELDS, files, images)
+}
+
+/// The numbers of the fields that describe one family of sockets in `files.img`.
+#[derive(Clone, Copy)]
+pub(super) struct SocketFields {
+    /// The field of the record that holds the others.
+    pub(super) family: u64,
+    pub(super) inode: u64,
+    pub(super) signals: u64,
+}
+
+const TCP_FIELDS: SocketFields = SocketFields { family: file::INET, inode: inet::INODE, signals: inet::SIGNALS };
+
+/// Edits the images so that CRIU inherits `new_sockets` in place of those with these inodes. Returns each socket with
+/// the name by which CRIU asks for it.
+pub(super) fn inherit(
+    mut new_sockets: BTreeMap<u64, OwnedFd>,
+    fields: SocketFields,
+    files: &mut Image,
+    images: &Path,
+) -> io::Result<Vec<(String, OwnedFd)>> {
     let mut inherited = BTreeMap::new();
     for record in &mut files.records {
         let Some(id) = record.number(file::ID) else { continue };
-        let Some(socket) = record.part(file::INET) else { continue };
-        let Some(new_socket) = socket.number(inet::INODE).and_then(|inode| new_sockets.remove(&inode)) else {
+        let Some(socket) = record.part(fields.family) else { continue };
+        let Some(new_socket) = socket.number(fields.inode).and_then(|inode| new_sockets.remove(&inode)) else {
             continue;
         };
         let name = format!("gpun-connection-{id}");
-        record.remove(file::INET);
+        record.remove(fields.family);
         record.set_numbers(file::KIND, [file::KIND_PLAIN]);
-        record.set_bytes(file::PLAIN, plain_file_for_socket(id, &name, &socket).encode());
+        record.set_bytes(file::PLAIN, plain_file_for_socket(id, &name, socket.bytes(fields.signals)).encode());
         inherited.insert(id, (name, new_socket));
     }
     if !inherited.is_empty() {
@@ -343,12 +368,12 @@ fn recreate_connections(
 }
 
 /// Returns the description of a regular file that takes the place of a socket in `files.img`.
-fn plain_file_for_socket(id: u64, name: &str, socket: &Message) -> Message {
+fn plain_file_for_socket(id: u64, name: &str, signals: &[u8]) -> Message {
     let mut file = Message::default();
     file.set_numbers(plain::ID, [id]);
     file.set_numbers(plain::FLAGS, [libc::O_RDWR as u64]);
     file.set_numbers(plain::POSITION, [0]);
-    file.set_bytes(plain::SIGNALS, socket.bytes(inet::SIGNALS));
+    file.set_bytes(plain::SIGNALS, signals);
     // CRIU drops the leading slash before it looks for the name among the inherited files.
     file.set_bytes(plain::NAME, format!("/{name}"));
     file

@@ -334,7 +334,9 @@ impl Dumper<'_> {
         let pids = self.cgroups.processes(&Linux, &self.spec.cgroup());
         overlay_watches::write_cache(&folder.join("work"), init_pid, &pids, self.deadline)?;
         let automounts = mounts::dump_options(self.spec, &ContainerView::read(self.dir, self.spec)?, init_pid)?;
-        fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), format!("{}{automounts}", bundle::CRIU_OPTIONS_TEXT))
+        let sockets = super::unix_connections::dump_options(&pids)?;
+        let options = format!("{}{automounts}{sockets}", bundle::CRIU_OPTIONS_TEXT);
+        fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), options)
     }
 
     /// Runs CRIU, with a page server if one suits the job.

@@ -166,7 +166,7 @@ fn metadata_behind(link: &Path, view: &ContainerView) -> io::Result<Metadata> {
 }
 
 /// Parses a link target of the form `socket:[INODE]`.
-fn socket_inode(target: &Path) -> Option<u64> {
+pub(super) fn socket_inode(target: &Path) -> Option<u64> {
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 

@@ -46,7 +46,16 @@ pub mod inet {
 
 /// Fields of [`file::UNIX`].
 pub mod unix {
+    pub const INODE: u64 = 2;
+    pub const TYPE: u64 = 3;
+    pub const FLAGS: u64 = 5;
+    pub const CRIU_FLAGS: u64 = 6;
+    /// The inode of the other end, or 0.
+    pub const PEER: u64 = 8;
+    pub const SIGNALS: u64 = 9;
     pub const NAME: u64 = 11;
+    /// The bit of [`CRIU_FLAGS`] that marks a socket which the job does not hold.
+    pub const EXTERNAL: u64 = 1;
 }
 
 /// Fields of a record of `fdinfo-N.img`.

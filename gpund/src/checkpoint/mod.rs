@@ -78,6 +78,7 @@ mod save;
 pub(crate) mod stages;
 mod swrk;
 pub(crate) mod timing;
+mod unix_connections;
 mod unsavable;
 pub mod vault;
 mod view;

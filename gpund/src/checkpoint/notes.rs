@@ -3,6 +3,7 @@
 //! [`record`] writes them while the job is still frozen after its dump. [`apply`] uses them just before the restore, to
 //! edit the images so that they fit the new machine.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -19,6 +20,7 @@ use super::connections::{self, SavedSocket};
 use super::held::OpenFiles;
 use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
 use super::local_writes::LocalWrites;
+use super::unix_connections;
 use super::view::{ContainerView, is_of_kernel};
 use super::written::{self, WrittenFile};
 use super::{DumpPurpose, foreign, gpu, labels, lost_folders, mounts, optional, ports, watches};
@@ -47,6 +49,8 @@ struct CheckpointNotes {
     written: Vec<WrittenFile>,
     carried: Vec<CarriedFile>,
     connections: Vec<SavedSocket>,
+    /// The inodes of the Unix sockets whose connections a restore resets.
+    reset_unix_sockets: BTreeSet<u64>,
     local_writes: LocalWrites,
     /// The mount points at which the job saw the node's folders.
     seen_folders: Vec<RawText>,
@@ -85,6 +89,7 @@ pub fn record(
     let root = File::open(format!("/proc/{init_pid}/root"))?;
     let notes = CheckpointNotes {
         connections: connections::record(&open, &images)?,
+        reset_unix_sockets: unix_connections::record(&open, &images)?,
         written: record_written_files(&open, &view, purpose, deadline)?,
         carried: carried::record(&open, &view, &images)?,
         local_writes: LocalWrites::record(dir, spec, &root, &open, &view)?,
@@ -176,7 +181,8 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
         writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }
     carried::restore(&notes.carried, &mut files, &mut remaps, dir, &view, spec)?;
-    let sockets = connections::restore(&notes.connections, &mut files, &images, &view)?;
+    let mut sockets = connections::restore(&notes.connections, &mut files, &images, &view)?;
+    sockets.extend(unix_connections::restore(&notes.reset_unix_sockets, &mut files, &images, &view)?);
     // This comes last, because the steps above make an automounter mount the folders that they look at.
     let mount_options = mounts::adapt(&images, &mut files, spec, &view)?;
     files.write(&images.join(FILES_IMAGE))?;
