@@ -59,6 +59,7 @@ mod registry;
 mod rest;
 mod rights;
 mod sealed;
+mod servers;
 mod sessions;
 mod shares;
 mod shortage;
