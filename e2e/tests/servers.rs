@@ -75,7 +75,7 @@ fn a_workflows_job_stays_active_while_it_waits_and_keeps_its_nodes_name() {
 /// A program that is a client of two Unix sockets and serves on a third. After `go`, it prints what its connections
 /// give, and serves one more client.
 const UNIX_PEER: &str = r"#!/usr/bin/python3
-import os, socket, time
+import errno, os, socket, time
 client = socket.socket(socket.AF_UNIX)
 client.connect('outside')
 log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -92,7 +92,7 @@ for use in [lambda: client.recv(9), lambda: accepted.recv(9), lambda: log.send(b
     try:
         print(use())
     except OSError as error:
-        print(type(error).__name__)
+        print(errno.errorcode[error.errno])
 server.accept()
 ";
 
@@ -118,5 +118,5 @@ fn connections_to_unix_sockets_outside_the_job_are_reset() {
     let _next_client = UnixStream::connect(work.join("served")).unwrap();
     cluster.touch("go");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.read("out"));
-    assert_eq!(cluster.read("out"), "ConnectionResetError\nConnectionResetError\nConnectionRefusedError\nb'inside'\n");
+    assert_eq!(cluster.read("out"), "ECONNRESET\nECONNRESET\nENOTCONN\nb'inside'\n");
 }
