@@ -53,7 +53,8 @@ fn may_reset(socket: &UnixStream) -> bool {
         return false;
     }
     let Ok(peer) = getsockopt(socket, sockopt::PeerCredentials) else { return false };
-    !fs::read(format!("/proc/{}/comm", peer.pid())).is_ok_and(|name| name.starts_with(b"gpun"))
+    let program = fs::read_link(format!("/proc/{}/exe", peer.pid())).unwrap_or_default();
+    !program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"gpun"))
 }
 
 /// Returns the inodes of the sockets that a restore must reset: those that lead outside, and those whose reset by an
