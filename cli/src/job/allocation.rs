@@ -142,21 +142,31 @@ pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: boo
     components::carry_over(specs.iter_mut().collect());
     components::share(specs.iter_mut().collect());
     for spec in &mut specs {
-        super::depot::pin_and_wait(requester.program, spec)
-            .map_err(|error| requester.error_line(&error.to_string()))?;
+        super::depot::pin(requester.program, spec).map_err(|error| requester.error_line(&error.to_string()))?;
     }
     check_submission(&specs, &[], &[]).map_err(|refusal| requester.refusal_text(&specs, &refusal))?;
-    let request_id = random::bytes::<16>().map_err(|error| requester.error_line(&error.to_string()))?.into();
-    let mut encoded = specs.iter().map(encode);
-    let spec = encoded.next().unwrap_or_default();
-    let request = pb::SubmitRequest {
-        request_id,
-        spec,
-        components: encoded.collect(),
+    let request_id = random::bytes::<16>().map_err(|error| requester.error_line(&error.to_string()))?;
+    let request_for = |specs: &[JobSpec], test_only| pb::SubmitRequest {
+        request_id: request_id.into(),
+        spec: specs.first().map(encode).unwrap_or_default(),
+        components: specs.iter().skip(1).map(encode).collect(),
         test_only,
         quiet: requester.quiet,
         ..pb::SubmitRequest::default()
     };
+    // An image is fetched only for a job that would be admitted. A trial also fails if no node could run the job now,
+    // so the submission follows anyway. If that is accepted, the job waits for the image in the queue.
+    let with_images = with_images_fetched(&specs);
+    if test_only {
+        specs = with_images;
+    } else if specs != with_images && is_admitted(requester, &request_for(&with_images, true)) {
+        for spec in &specs {
+            super::depot::wait_for_image(requester.program, spec)
+                .map_err(|error| requester.error_line(&error.to_string()))?;
+        }
+        specs = with_images;
+    }
+    let request = request_for(&specs, test_only);
     match request::submit(requester.program, requester.clusters, &request, &cluster::dir()) {
         Ok(Reply::Job(_)) if test_only => Ok(None),
         Ok(Reply::Job(id)) => Ok(Some(id)),
@@ -171,6 +181,23 @@ pub fn submit(requester: &Requester<'_>, mut specs: Vec<JobSpec>, test_only: boo
         }
         Err(request::Failure::Text(text)) => Err(text),
     }
+}
+
+/// Returns the jobs as they are once the depot has their images.
+fn with_images_fetched(specs: &[JobSpec]) -> Vec<JobSpec> {
+    let mut specs = specs.to_vec();
+    for image in specs.iter_mut().filter_map(|spec| spec.image.as_mut()) {
+        image.is_there = true;
+    }
+    specs
+}
+
+/// Returns true if the controller would admit the job of a trial. Nothing is printed, as the submission follows.
+fn is_admitted(requester: &Requester<'_>, trial: &pb::SubmitRequest) -> bool {
+    let sent = request::send(requester.program, requester.clusters, trial, &cluster::dir());
+    sent.is_ok_and(|(_, reply)| {
+        matches!(reply.result, Some(pb::submit_reply::Result::Estimate(_) | pb::submit_reply::Result::JobId(_)))
+    })
 }
 
 impl Allocation {

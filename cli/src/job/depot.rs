@@ -183,24 +183,23 @@ pub fn progress_text(progress: &DepotProgress) -> String {
     format!("{} of {} are in the depot{problem}", size(progress.bytes), size(progress.of_bytes))
 }
 
-/// Calls [`pin`], and waits until the depot has the image. This is for commands that wait for their job anyway.
-pub fn pin_and_wait(program: &str, spec: &mut JobSpec) -> io::Result<()> {
-    pin(program, spec)?;
-    let Some(image) = &mut spec.image else { return Ok(()) };
+/// Has the depot fetch the image that was [pinned](pin), and waits for that. This is for commands that wait for their
+/// job anyway, once they know that it is admitted.
+pub fn wait_for_image(program: &str, spec: &JobSpec) -> io::Result<()> {
+    let Some(image) = spec.image.as_ref().filter(|image| !image.is_there) else { return Ok(()) };
     let name = spec.container_image.as_deref().unwrap_or_default();
     let mut printer = ProgressPrinter::new(program);
-    while !image.is_there {
+    loop {
         let progress = progress(image)?;
         if progress.failed {
             return Err(io::Error::other(format!("the image {name}: {}", progress.problem)));
         }
         printer.print_if_due(|| format!("fetching {name}: {}", progress_text(&progress)));
-        image.is_there = progress.done;
-        if !progress.done {
-            thread::sleep(DOWNLOAD_POLL_INTERVAL);
+        if progress.done {
+            return Ok(());
         }
+        thread::sleep(DOWNLOAD_POLL_INTERVAL);
     }
-    Ok(())
 }
 
 /// Lists which files of a workspace are sent and which stay behind. Refuses the user's home and any folder above it.

@@ -181,6 +181,11 @@ impl Program {
 
     fn run_tasks(&self) -> u8 {
         if let Some(job) = self.first().options.job_id {
+            for part in &self.parts {
+                if let Err(error) = crate::job::depot::wait_for_image(COMMAND.program, &part.options.job.spec) {
+                    return fail(&format!("srun: error: {error}"), 1);
+                }
+            }
             return match signals::watch() {
                 Ok(signals) => self.run_in_job(job, None, &signals),
                 Err(error) => fail(&format!("srun: error: cannot watch signals: {error}"), 1),

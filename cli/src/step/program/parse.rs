@@ -128,7 +128,7 @@ fn parse_part(
     {
         return Err(OptionError { text: format!("srun: error: {why}\n"), status: x11::NO_DISPLAY_STATUS.into() });
     }
-    depot::pin_and_wait(COMMAND.program, &mut options.job.spec).map_err(|error| option_error(&error.to_string()))?;
+    depot::pin(COMMAND.program, &mut options.job.spec).map_err(|error| option_error(&error.to_string()))?;
     if !line.warning.is_empty() && !options.job.quiet {
         complain(line.warning.trim_end());
     }
