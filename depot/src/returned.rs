@@ -64,17 +64,16 @@ pub fn fit_into_quota(depot: &mut Depot, root: &Path, files: &mut OutgoingFiles)
         .partition(|file| files.earlier_results.contains(&file.path));
     let needed = sum_charged(&own).saturating_add(overhead);
     let wanted = sum_charged(&results).saturating_add(needed);
-    let room = match depot.call::<DepotNeeds>(Ask::MakeRoom(wanted)) {
-        // The depot's disk is full.
-        Err(DepotError::NoRoom(_)) => free,
-        answered => answered?.room,
+    let DepotNeeds { room, is_disk_short, .. } = match depot.call(Ask::MakeRoom(wanted)) {
+        Err(DepotError::NoRoom(_)) => DepotNeeds { room: free, is_disk_short: true, ..DepotNeeds::default() },
+        answered => answered?,
     };
     if wanted <= room {
         return Ok(None);
     }
     // A quarter is left to the job's checkpoints and its own results.
     let staying = beyond_room(results, room.saturating_sub(needed) / 4 * 3);
-    let line = staying_line(&staying);
+    let line = staying_line(&staying, is_disk_short);
     let staying: HashSet<Vec<u8>> = staying.into_iter().map(|file| file.path.clone()).collect();
     files.list.entries.retain(|entry| !staying.contains(&entry.path));
     Ok(line)
@@ -93,13 +92,17 @@ fn beyond_room(mut files: Vec<&FileEntry>, mut room: u64) -> Vec<&FileEntry> {
     staying
 }
 
-fn staying_line(staying: &[&FileEntry]) -> Option<String> {
+fn staying_line(staying: &[&FileEntry], is_disk_short: bool) -> Option<String> {
     let newest = list::path(staying.first()?);
     let bytes = staying.iter().map(|file| file.size).fold(0, u64::saturating_add);
+    let (limit, remedy) = if is_disk_short {
+        ("the depot's disk", "make room in the depot")
+    } else {
+        ("your quota in the depot", "raise `user_gib`; `gpun workspace usage` shows which of your jobs hold the room")
+    };
     Some(format!(
-        "your quota in the depot has no room for {} ({}) that earlier jobs have returned, so the job starts without \
-         {newest:?}{}. Move the results that it does not need out of the folder, or ask the operators to raise \
-         `user_gib`; `gpun workspace list` shows which of your jobs keep files in the depot",
+        "{limit} has no room for {} ({}) that earlier jobs have returned, so the job starts without {newest:?}{}. Move \
+         the results that it does not need out of the folder, or ask the operators to {remedy}",
         file_count(staying.len() as u64),
         size(bytes),
         if staying.len() > 1 { " and others that are older" } else { "" }

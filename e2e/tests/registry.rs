@@ -158,6 +158,23 @@ fn a_hundred_tasks_have_the_image_of_their_submission_by_one_download() {
 }
 
 #[test]
+fn no_image_is_fetched_for_a_submission_that_is_refused() {
+    let cluster = start_cluster();
+    let registry = start_public_registry(&cluster);
+    let [_, refused] = registry.push("refused", "1", "refused\n");
+    for command in ["sbatch -p none $image --wrap true", "srun -p none $image true", "salloc -p none $image true"] {
+        let line = format!("image=--container-image=127.0.0.1:5000/refused:1; ! {command} 2>&1");
+        assert!(cluster.sh(ALICE, &line).contains("nvalid partition"), "{command}");
+    }
+
+    // A download that had begun above would be over before this one.
+    registry.push("admitted", "1", "admitted\n");
+    let srun = "srun --container-image=127.0.0.1:5000/admitted:1 sh -c 'cat /mark'";
+    assert_eq!(cluster.sh(ALICE, srun), "admitted\n");
+    assert_eq!(registry.downloads(&refused), 0);
+}
+
+#[test]
 fn a_damaged_blob_reaches_no_node() {
     let cluster = start_cluster();
     let registry = start_public_registry(&cluster);

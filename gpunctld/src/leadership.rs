@@ -35,7 +35,7 @@ use gpun_core::{
     settings::{Settings, SettingsSource},
 };
 use gpun_proto::{
-    MESSAGE_MAX_BYTES,
+    DEPOT_SOCKET, MESSAGE_MAX_BYTES,
     meter::Metered,
     pb::{
         controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,
@@ -164,7 +164,8 @@ impl Leadership {
         term.tasks.spawn(send_ticks(self.store.clone(), events.clone()));
         volatile.stats.reset(&self.store.view().view);
         if let Some(address) = self.config.metrics_address {
-            term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone()));
+            let depot_socket = Path::new(&self.about.cluster_dir).join(DEPOT_SOCKET);
+            term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone(), depot_socket));
         }
         term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()));
         term.tasks.spawn(crontabs::run(self.store.clone(), proposer.clone()));

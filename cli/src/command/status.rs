@@ -80,10 +80,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (nodes, now_ms) = controller::list_nodes(&mut client, Vec::new())?;
     let jobs = controller::list_jobs(&mut client, &pb::ListJobsRequest::default())?.jobs;
     let counts = JobCounts::of(&jobs);
-    let copy = depot_copy::state(&cluster::dir());
+    let depot = depot_copy::keeper_state(&cluster::dir());
+    let depot_disk = depot.as_ref().and_then(|depot| depot.disk);
+    let copy = depot.filter(|depot| !depot.location.is_empty());
     if args.json {
         let mut status = status_json(&cluster, &nodes, &counts, now_ms);
         status["depot"] = copy.as_ref().map_or(Value::Null, depot_copy::json);
+        status["depot_disk"] = depot_disk.map_or(Value::Null, depot_copy::disk_json);
         status["drains"] = eviction::local_nodes().iter().map(drain_json).collect();
         out.line(&status.to_string());
         return Ok(0);
@@ -101,6 +104,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     if let Some(copy) = &copy {
         out.line(&format!("Depot: on controller {}; {}", copy.keeper, depot_copy::describe(copy)));
+    }
+    if let Some(disk) = depot_disk {
+        out.line(&depot_copy::disk_line(disk));
     }
     print_lab_standings(&mut client, out);
     Ok(0)

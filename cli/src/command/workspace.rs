@@ -1,13 +1,13 @@
 //! `gpun workspace` shows what `sbatch --workspace=sync` would send. It also lists, fetches and discards those files of
 //! sealed jobs that have not come back to the folder from which the job was submitted, and pushes changes
-//! in that folder into a running job.
+//! in that folder into a running job. Finally, it shows and frees what users hold in the depot.
 
 use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use gpun_compat::text::printable::printable;
 use gpun_depot::{
@@ -19,7 +19,8 @@ use gpun_depot::{
     returned, size,
 };
 use gpun_proto::pb::{
-    DepotJobStatus, DepotJobStatuses, DepotPushReport, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
+    DepotJobStatus, DepotJobStatuses, DepotPushReport, DepotSize, DepotUsage, DepotUserUsage, DepotUsers, FileEntry,
+    FileList, depot_ask::Ask, file_entry::Kind,
 };
 
 use crate::{
@@ -28,11 +29,16 @@ use crate::{
         data::warnings_about_unsent_files,
         depot::{self, with_depot},
     },
+    machine::depot_copy,
     out::{Out, complain},
+    people::{self, People},
 };
 
 /// A pull or a push says what it is waiting for after this long.
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
+
+/// Most jobs that the line of one user names.
+const JOBS_PER_USER_MAX: usize = 3;
 
 /// Show which files a job with --workspace=sync would get, fetch its results, or push changes into it.
 ///
@@ -48,6 +54,7 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(2);
     ("gpun workspace push 17", "bring your edits in its folder into the running job 17"),
     ("gpun workspace list", "list your jobs with files that have not come home"),
     ("gpun workspace pull --all 17", "also fetch the files that do not come home automatically"),
+    ("gpun workspace usage", "show which jobs hold your quota in the depot"),
 ]))]
 pub struct Options {
     #[command(subcommand)]
@@ -88,6 +95,44 @@ enum Verb {
         /// The job as squeue names it
         job: String,
     },
+    /// Show how much you hold in the depot, and which jobs hold the most
+    Usage(Whose),
+    /// Remove the depot's copies of the workspaces and data that no job needs; they are sent again when one does
+    ///
+    /// Results, output and checkpoints stay, and so does what was sent in the last five minutes for a job that may be
+    /// about to be submitted. The depot does this by itself when it is short of room.
+    Free(Whose),
+}
+
+/// The users whose files in the depot are meant.
+#[derive(Args)]
+struct Whose {
+    /// Another user, by name or uid (for operators)
+    #[arg(long, conflicts_with = "all")]
+    user: Option<String>,
+    /// All users, and the images from registries (for operators)
+    #[arg(long)]
+    all: bool,
+}
+
+impl Whose {
+    /// Makes a request about these users, and returns the reply.
+    fn ask<T>(&self, request: fn(&mut Depot, DepotUsers) -> Result<T, DepotError>) -> anyhow::Result<T> {
+        let uid = match &self.user {
+            Some(user) => {
+                let uid = user.parse().ok().or_else(|| people::uid_of(user));
+                Some(uid.with_context(|| format!("--user: there is no user {user:?}"))?)
+            }
+            None if self.all => None,
+            None => Some(nix::unistd::geteuid().as_raw()),
+        };
+        match with_depot(|depot| Ok(request(depot, DepotUsers { uid })?)).map_err(DepotError::from) {
+            Err(DepotError::Denied(_)) if self.all || self.user.is_some() => {
+                bail!("only operators may use --user and --all, and not on a lent machine")
+            }
+            reply => Ok(reply?),
+        }
+    }
 }
 
 /// Runs the command, and returns its exit status.
@@ -99,6 +144,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Verb::List { job: None } => list_jobs(out)?,
         Verb::List { job: Some(job) } => list_files(job, out)?,
         Verb::Discard { job } => discard(job, out)?,
+        Verb::Usage(whose) => print_usage(whose, out)?,
+        Verb::Free(whose) => free(whose, out)?,
     }
     Ok(0)
 }
@@ -331,4 +378,51 @@ fn discard(name: &str, out: &mut Out) -> anyhow::Result<()> {
         out.line(&format!("Job {}: discarded {files} ({bytes}).", job.label));
     }
     Ok(())
+}
+
+fn free(whose: &Whose, out: &mut Out) -> anyhow::Result<()> {
+    let freed: DepotSize = whose.ask(|depot, users| depot.call(Ask::Free(users)))?;
+    out.line(&format!("Freed {} in the depot.", size(freed.size)));
+    Ok(())
+}
+
+fn print_usage(whose: &Whose, out: &mut Out) -> anyhow::Result<()> {
+    let usage: DepotUsage = whose.ask(|depot, users| depot.call(Ask::Usage(users)))?;
+    if whose.all {
+        print_users(&usage, out);
+    } else {
+        for user in &usage.users {
+            print_jobs_of(user, usage.quota, out);
+        }
+    }
+    if let Some(disk) = usage.disk {
+        out.line(&depot_copy::disk_line(disk));
+    }
+    Ok(())
+}
+
+fn print_users(usage: &DepotUsage, out: &mut Out) {
+    let mut people = People::default();
+    out.line(&format!("{:<16} {:>10}  LARGEST JOBS", "USER", "HOLDS"));
+    for user in usage.users.iter().filter(|user| user.bytes > 0) {
+        let largest = user.jobs.iter().take(JOBS_PER_USER_MAX);
+        let jobs: Vec<String> = largest.map(|job| format!("{} ({})", job.job_id, size(job.bytes))).collect();
+        let line = format!("{:<16} {:>10}  {}", people.name(user.uid), size(user.bytes), jobs.join(", "));
+        out.line(&printable(line.trim_end()));
+    }
+    out.line(&format!("Each user may hold {}. Images take {}.", size(usage.quota), size(usage.image_bytes)));
+}
+
+fn print_jobs_of(user: &DepotUserUsage, quota: u64, out: &mut Out) {
+    let name = People::default().name(user.uid);
+    out.line(&printable(&format!("User {name} holds {} of a quota of {}.", size(user.bytes), size(quota))));
+    if user.jobs.is_empty() {
+        return;
+    }
+    out.line(&format!("{:<10} {:<6} {:>18} {:>24}", "JOB", "ENDED", "WORKSPACE AND DATA", "RESULTS AND CHECKPOINTS"));
+    for job in &user.jobs {
+        let has_ended = if job.has_ended { "yes" } else { "no" };
+        let own = size(job.bytes.saturating_sub(job.sent_bytes));
+        out.line(&format!("{:<10} {has_ended:<6} {:>18} {own:>24}", job.job_id, size(job.sent_bytes)));
+    }
 }

@@ -1,13 +1,13 @@
-//! Asks the depot about its copy, for `gpun status`, for backups, and before a controller is removed.
+//! Asks the depot about its disk and its copy, for `gpun status`, for backups, and before a controller is removed.
 
 use std::{path::Path, sync::mpsc, thread, time::Duration};
 
 use anyhow::bail;
 use gpun_compat::text::{printable::printable, time};
-use gpun_depot::{client::Depot, error::DepotError};
+use gpun_depot::{client::Depot, error::DepotError, size};
 use gpun_proto::{
     DEPOT_SOCKET,
-    pb::{DepotCopyState, DepotNothing, depot_ask::Ask},
+    pb::{DepotCopyState, DepotDisk, DepotNothing, depot_ask::Ask},
 };
 use serde_json::{Value, json};
 
@@ -33,7 +33,25 @@ fn ask(dir: &Path, request: Ask) -> Result<DepotCopyState, DepotError> {
 
 /// Returns the state of the depot's copy, or `None` if it has none or does not say.
 pub(crate) fn state(dir: &Path) -> Option<DepotCopyState> {
-    ask(dir, Ask::CopyState(DepotNothing {})).ok().filter(|state| !state.location.is_empty())
+    keeper_state(dir).filter(|state| !state.location.is_empty())
+}
+
+/// Like [`state`], but also for a depot without a copy.
+pub(crate) fn keeper_state(dir: &Path) -> Option<DepotCopyState> {
+    ask(dir, Ask::CopyState(DepotNothing {})).ok()
+}
+
+/// Returns the line on the depot's disk.
+pub(crate) fn disk_line(disk: DepotDisk) -> String {
+    let line = format!("Depot's disk: room for {} of {}", size(disk.room), size(disk.size));
+    if !disk.is_full {
+        return line;
+    }
+    format!("{line}; FULL, so files are refused: `gpun workspace usage --all` shows operators who holds the room")
+}
+
+pub(crate) fn disk_json(disk: DepotDisk) -> Value {
+    json!({ "bytes": disk.size, "room_bytes": disk.room, "is_full": disk.is_full })
 }
 
 /// Says where the copy is, and how far it lags.

@@ -385,8 +385,18 @@ const DEPOT: &[Key] = &[
     ("workspace_gib", "GiB", "2", "A larger workspace is refused."),
     ("workspace_files", "number", "50000", "A workspace with more files is refused."),
     ("results_gib", "GiB", "20", "Larger results of a job wait for `gpun workspace pull`."),
-    ("user_gib", "GiB", "100", "How much one user may store there: workspaces, results and uploaded images."),
-    ("images_gib", "GiB", "500", "How much space all images from registries may use."),
+    (
+        "user_gib",
+        "GiB",
+        "a quarter of the depot's disk, at most 100",
+        "How much one user may store there: workspaces, results and uploaded images.",
+    ),
+    (
+        "images_gib",
+        "GiB",
+        "half of the depot's disk, at most 500",
+        "How much space all images from registries may use.",
+    ),
     (
         "deliver_within_s",
         "seconds",

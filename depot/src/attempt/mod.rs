@@ -275,6 +275,7 @@ impl SealedAttempt {
             round: None,
             changing: Vec::new(),
             lacking: HashSet::new(),
+            is_disk_short: false,
         })
     }
 

@@ -48,6 +48,8 @@ pub(super) struct SnapshotUpload {
     pub(super) changing: Vec<Vec<u8>>,
     /// The contents that had no room. [`SnapshotUpload::send`] fills this in.
     pub(super) lacking: HashSet<Vec<u8>>,
+    /// Those lack room on the depot's disk, and not in the user's quota.
+    pub(super) is_disk_short: bool,
 }
 
 /// Why a snapshot lacks a file.
@@ -135,16 +137,19 @@ impl SnapshotUpload {
         let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
         let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
         let mut lacking = content_names(&needs);
+        self.is_disk_short = needs.is_disk_short;
         let chosen = choose(&self.scan, &lacking, &needs, self.quota);
         let sent = match self.round {
             Some(_) => self.put_steady_files(depot, &chosen, &mut lacking),
             None => self.put_files(depot, &chosen, &mut lacking),
         };
         match sent {
-            // Another job of the user has taken the room.
+            // Another job has taken the room.
             Err(DepotError::NoRoom(_)) => {
                 let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
-                lacking = content_names(&depot.call(Ask::Needs(candidate))?);
+                let needs: DepotNeeds = depot.call(Ask::Needs(candidate))?;
+                lacking = content_names(&needs);
+                self.is_disk_short = needs.is_disk_short;
             }
             sent => sent?,
         }

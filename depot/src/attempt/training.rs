@@ -105,6 +105,11 @@ impl SealedAttempt {
                 None if folder.has_files_in(&upload) => return Ok(()),
                 None => return Err(not_carried()),
                 Some(MissingFile::Changing) => {}
+                Some(MissingFile::NoRoom) if upload.is_disk_short => {
+                    return Err(DepotError::NoRoom(
+                        "the depot has no room for it, because its disk is full".to_owned(),
+                    ));
+                }
                 Some(MissingFile::NoRoom) => {
                     return Err(DepotError::NoRoom(format!(
                         "the depot has no room for it (your quota, `user_gib`, is {}, less a quarter for results)",

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use gpun_proto::pb::{DepotTerms, FileEntry, FileList};
+use gpun_proto::pb::{DepotNeeds, DepotTerms, FileEntry, FileList};
 use prost::Message;
 
 use super::{Submission, hashes::RECORD_BYTES};
@@ -59,14 +59,15 @@ pub fn check_limits(submission: &Submission<'_>, terms: &DepotTerms) -> io::Resu
 }
 
 /// Returns the refusal of a submission that does not fit beside what the user's other jobs need.
-pub(super) fn no_room(submission: &Submission<'_>, wanted: u64, room: u64) -> DepotError {
+pub(super) fn no_room(submission: &Submission<'_>, wanted: u64, needs: &DepotNeeds) -> DepotError {
+    let holders = if needs.holders.is_empty() { String::new() } else { format!(", above all {}", needs.holders) };
     DepotError::NoRoom(format!(
-        "the job needs {} more in the depot, but your other jobs, and data that you have sent in the last minutes, \
-         leave only {} of your quota (`user_gib` in gpunion.toml). Wait for those jobs or cancel them, or name only \
-         the folders that this job reads; `gpun workspace list` shows which ended jobs keep files. The largest \
+        "the job needs {} more in the depot, but only {} of your quota (`user_gib` in gpunion.toml) is left. The rest \
+         is held by data that you have sent in the last minutes, or by your other jobs{holders}. Wait for those jobs or \
+         cancel them, or name only the folders that this job reads; `gpun workspace usage` shows more. The largest \
          folders:{}",
         size(wanted),
-        size(room),
+        size(needs.room),
         largest_folders(submission)
     ))
 }

@@ -144,9 +144,9 @@ fn make_room(
     for (root, list) in submission.others {
         wanted += unsent_bytes(depot, root, list)?;
     }
-    let room = depot.call::<DepotNeeds>(Ask::MakeRoom(wanted))?.room;
-    if wanted > room {
-        return Err(limits::no_room(submission, wanted, room));
+    let needs: DepotNeeds = depot.call(Ask::MakeRoom(wanted))?;
+    if wanted > needs.room {
+        return Err(limits::no_room(submission, wanted, &needs));
     }
     Ok(())
 }

@@ -57,6 +57,8 @@ pub fn try_depot(scene: &Scene, caller: &Caller, findings: &mut Findings) {
         (Call::MoveJobFiles, Ask::SpareRoom(0)),
         (Call::UseOwnFiles, Ask::CopyState(pb::DepotNothing {})),
         (Call::ManageCluster, Ask::HandOver(9999)),
+        (Call::ChangeCluster, Ask::Usage(pb::DepotUsers { uid: None })),
+        (Call::ChangeCluster, Ask::Free(pb::DepotUsers { uid: Some(9999) })),
     ];
     for (call, ask) in rows {
         let request = format!("depot {ask:?}");

@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(config.partitions, [Partition::all_nodes("main")]);
         assert_eq!(config.settings.first_job_id, 1);
         assert_eq!((config.settings.user_bytes_max, config.settings.user_saved_max), (Some(1 << 30), None));
-        assert_eq!(config.depot.user_gib.to_string(), "100");
+        assert_eq!(config.depot.user_bytes(), 100 << 30);
     }
 
     #[test]

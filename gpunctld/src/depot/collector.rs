@@ -3,7 +3,8 @@
 //! A user's sent files are copies of files at home. They stay while a job needs them or `sbatch` may reuse them. A
 //! job's own folder may hold the only copy of its files. It stays for [`KEPT_FOR`] if so, however full the quota is.
 //!
-//! Data folders cost the most to send again. They give way last, and the longest unused first.
+//! Data folders cost the most to send again. In a full quota they give way last, and the longest unused first. What
+//! gives way on a full disk is decided in [`super::disk`].
 
 use std::{
     cmp::Reverse,
@@ -23,27 +24,26 @@ use super::{
     data::DataRecord,
     jobs::{JobFiles, JobKey},
     returned,
-    store::{UNUSED, YOUNG, age, entries, name_of, visit_list},
+    store::{SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, visit_list},
 };
 use crate::log::propose::clock_now;
 
 /// File times lag behind the clock by a few milliseconds.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
-/// For this long after its upload, a data folder does not give way unless its job has been submitted.
-const SUBMISSION_WAIT: Duration = Duration::from_secs(300);
-
 /// How thoroughly a sweep removes a user's sent files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SweepDepth {
+pub(super) enum SweepDepth {
     Routine,
+    /// The disk is short of room, so garbage is removed at once.
+    DiskShort,
     /// The user's quota is full, so the files that only spare the next `sbatch` some sending are removed too.
     MakingRoom,
 }
 
 /// The rules of one sweep of a user's files.
 #[derive(Clone, Copy)]
-struct Sweep {
+pub(super) struct Sweep {
     depth: SweepDepth,
     /// When the user's oldest running upload began, or else the sweep.
     uploads_since: Instant,
@@ -51,7 +51,7 @@ struct Sweep {
 
 impl Sweep {
     /// Returns the age up to which a file may belong to an upload that still runs.
-    fn upload_age(self) -> Duration {
+    pub(super) fn upload_age(self) -> Duration {
         self.uploads_since.elapsed() + CLOCK_MARGIN
     }
 
@@ -59,14 +59,22 @@ impl Sweep {
     fn keeps_unnamed_for(self) -> Duration {
         match self.depth {
             SweepDepth::Routine => YOUNG.max(self.upload_age()),
-            SweepDepth::MakingRoom => self.upload_age(),
+            SweepDepth::DiskShort | SweepDepth::MakingRoom => self.upload_age(),
+        }
+    }
+
+    /// Returns the age up to which a list is kept for a job that may be about to be submitted.
+    fn keeps_pins_for(self) -> Duration {
+        match self.depth {
+            SweepDepth::Routine | SweepDepth::MakingRoom => YOUNG,
+            SweepDepth::DiskShort => YOUNG.min(self.upload_age() + SUBMISSION_WAIT),
         }
     }
 
     /// Returns the age up to which the last list of a folder is kept for the next `sbatch`.
     fn keeps_latest_for(self) -> Duration {
         match self.depth {
-            SweepDepth::Routine => UNUSED,
+            SweepDepth::Routine | SweepDepth::DiskShort => UNUSED,
             SweepDepth::MakingRoom => self.upload_age(),
         }
     }
@@ -82,14 +90,19 @@ impl Depot {
         for uid in self.store.users() {
             self.sweep_user(uid, &sealed.remove(&uid).unwrap_or_default(), self.new_sweep(uid, SweepDepth::Routine))?;
         }
-        for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
-            ignore_not_found(fs::remove_file(path))?;
-        }
+        self.remove_interrupted_writes()?;
         self.jobs.forget_all_but(state);
         Ok(())
     }
 
-    fn new_sweep(&self, uid: u32, depth: SweepDepth) -> Sweep {
+    pub(super) fn remove_interrupted_writes(&self) -> io::Result<()> {
+        for path in entries(&self.store.unfinished()).filter(|path| age(path) > YOUNG) {
+            ignore_not_found(fs::remove_file(path))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn new_sweep(&self, uid: u32, depth: SweepDepth) -> Sweep {
         let oldest = self.uploads.lock().iter().filter(|upload| upload.uid == uid).map(|upload| upload.started).min();
         Sweep { depth, uploads_since: oldest.unwrap_or_else(Instant::now) }
     }
@@ -110,8 +123,7 @@ impl Depot {
         let with_reserve = wanted.saturating_add(reserved);
         if !quota.has_room(uid, with_reserve) && quota.begin_recount(uid) {
             let state = self.cluster.state();
-            let of_user = state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed());
-            let jobs: Vec<&Job> = of_user.map(|job| &**job).collect();
+            let jobs = sealed_jobs_of(&state, uid);
             let sweep = self.new_sweep(uid, SweepDepth::MakingRoom);
             self.sweep_user(uid, &jobs, sweep)?;
             for (bytes, unused_min) in [(wanted, Duration::ZERO), (with_reserve, YOUNG)] {
@@ -158,7 +170,7 @@ impl Depot {
     }
 
     /// Removes a user's unneeded files and counts the rest. `jobs` must be all of the user's sealed jobs in the state.
-    fn sweep_user(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
+    pub(super) fn sweep_user(&self, uid: u32, jobs: &[&Job], sweep: Sweep) -> Result<(), DepotError> {
         let lock = self.store.user_lock(uid);
         let _held = lock.lock();
         let folder = self.store.user(uid);
@@ -171,7 +183,7 @@ impl Depot {
             }
         }
         for pin in entries(&folder.join("pins")) {
-            if age(&pin) > YOUNG {
+            if age(&pin) > sweep.keeps_pins_for() {
                 ignore_not_found(fs::remove_file(pin))?;
             } else {
                 lists.extend(name_of(&pin));
@@ -219,7 +231,7 @@ impl Depot {
                     lists.insert(list);
                 }
                 // A running upload has made young what it needs. Its hashes also name the folder's former contents.
-                None if sweep.depth == SweepDepth::MakingRoom && record.sent_ago() <= sweep.upload_age() => {}
+                None if sweep.depth != SweepDepth::Routine && record.sent_ago() <= sweep.upload_age() => {}
                 None => {
                     for name in hashes::contents(&record.hashes()) {
                         unnamed.remove(&name);
@@ -276,17 +288,21 @@ impl Depot {
     }
 }
 
+pub(super) fn sealed_jobs_of(state: &State, uid: u32) -> Vec<&Job> {
+    state.jobs().filter(|job| job.owner.uid == uid && job.spec.is_sealed()).map(|job| &**job).collect()
+}
+
 /// Returns the paths of the whole and the partial files in a user's folder.
 fn sent_files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     entries(&folder.join("files")).chain(entries(&folder.join("partial")))
 }
 
-fn may_read_data(job: &Job) -> bool {
+pub(super) fn may_read_data(job: &Job) -> bool {
     !job.state.is_final() || job.holds_resources()
 }
 
 /// Returns true if no job needs a data folder, and none is about to be submitted with it.
-fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> bool {
+pub(super) fn may_give_way(record: &DataRecord, jobs: &[&Job], sweep: Sweep) -> bool {
     let sent_ago = record.sent_ago();
     if sent_ago <= sweep.upload_age() {
         return false;

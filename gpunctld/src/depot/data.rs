@@ -176,8 +176,8 @@ impl BlobStore {
         Ok(Presence::Beginning(0))
     }
 
-    /// Reads a content from its offset on, and stores it among a user's files without flushing it. The caller checks
-    /// the room.
+    /// Reads a content from its offset on, and stores it among a user's files without flushing it. The caller
+    /// reserves the room.
     pub fn receive_content(&self, uid: u32, content: &DepotContent, from: &mut impl Read) -> Result<(), DepotError> {
         let expected = name(&content.name)?;
         let path = self.file(uid, expected);

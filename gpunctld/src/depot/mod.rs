@@ -23,6 +23,7 @@
 //! | [`returned`] | the paths that jobs have returned to each folder |
 //! | [`data`] | users' data folders, and uploads that have broken off |
 //! | [`store`], [`quota`], [`collector`] | the files, what each user takes, and the removal of what nobody needs |
+//! | [`disk`] | the room on the disk, and what gives way when it is short |
 //! | [`copy`] | the copy from which a lost depot is filled, and the right to serve a depot that can move |
 //! | [`traffic`] | how many bytes its connections have carried |
 //! | [`settings`] | `[depot]` of `gpunion.toml` |
@@ -30,6 +31,7 @@
 mod collector;
 mod copy;
 mod data;
+mod disk;
 mod images;
 mod jobs;
 mod quota;
@@ -81,6 +83,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After this many checks, the files that nobody needs are removed.
 const CHECKS_PER_SWEEP: u64 = 600;
+
+/// After this many checks, the depot looks whether others have filled its disk.
+const CHECKS_PER_DISK_WATCH: u64 = 5;
 
 /// The cluster as the depot sees it. Tests implement this with a log in a file.
 trait ClusterLink: Send + Sync {
@@ -180,17 +185,21 @@ impl Depot {
         store: Store<StateMachine>,
         cluster: &Path,
         own: Member,
-        settings: Settings,
+        mut settings: Settings,
         keep_free: u64,
     ) -> Arc<Self> {
         let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
+        match disk::measure(&folder) {
+            Ok(disk) => settings.fit_to_disk(disk.size),
+            Err(error) => tracing::warn!(%error, "cannot measure the depot's disk; assuming that it is large"),
+        }
         let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
         Self::with_link(Box::new(link), folder, settings, keep_free)
     }
 
     fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
         let copier = Copier::new(&settings, folder.clone());
-        let store = Arc::new(BlobStore::new(folder, settings::bytes(settings.user_gib), keep_free));
+        let store = Arc::new(BlobStore::new(folder, settings.user_bytes(), keep_free));
         let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
         Arc::new(Self {
             cluster,
@@ -262,12 +271,18 @@ impl Depot {
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
             let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
-            if !(has_work || is_sweep_due) || self.keeper_elsewhere().is_some() || self.check_open().is_err() {
+            let for_images = self.images.take_lacking_room();
+            let is_watch_due = for_images > 0 || check % CHECKS_PER_DISK_WATCH == 0;
+            let is_idle = !(has_work || is_sweep_due || is_watch_due);
+            if is_idle || self.keeper_elsewhere().is_some() || self.check_open().is_err() {
                 continue;
             }
             let depot = self.clone();
             let checked = spawn_blocking(move || {
                 depot.tell_leader(&state);
+                if is_watch_due && let Err(error) = depot.watch_disk(for_images) {
+                    tracing::warn!(%error, "cannot measure the depot's disk; retrying later");
+                }
                 if is_sweep_due && let Err(error) = depot.sweep_with_images(&state) {
                     tracing::warn!(%error, "cannot remove unused files from the depot");
                 }

@@ -80,11 +80,16 @@ impl Quota {
             usage.bytes += bytes;
             return Ok(());
         }
-        Err(DepotError::NoRoom(format!(
+        Err(self.refusal())
+    }
+
+    /// Returns the refusal of a file that exceeds the quota. A lent machine may read it, so it names no job.
+    pub fn refusal(&self) -> DepotError {
+        DepotError::NoRoom(format!(
             "this exceeds the {} that a user may have in the depot (`user_gib` in gpunion.toml); `gpun workspace \
-             list` shows which of your jobs keep files there",
+             usage` shows which of your jobs hold the room",
             size(self.limit)
-        )))
+        ))
     }
 
     /// Subtracts the size of a removed file from a user's sum.

@@ -10,6 +10,10 @@ use serde::Deserialize;
 
 use super::registry::Endpoint;
 
+/// The defaults of `user_gib` and `images_gib` on a disk that is large enough.
+const USER_GIB_MAX: f64 = 100.0;
+const IMAGES_GIB_MAX: f64 = 500.0;
+
 /// The depot's settings. Every key may be left out, and a size in GiB may have a fraction.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -36,10 +40,10 @@ pub struct Settings {
     pub workspace_files: u64,
     /// Larger results wait for `gpun workspace pull`.
     pub results_gib: f64,
-    /// The quota of each user.
-    pub user_gib: f64,
-    /// The room for all images from registries together.
-    pub images_gib: f64,
+    /// The quota of each user. `None` leaves it to [`Settings::fit_to_disk`].
+    pub user_gib: Option<f64>,
+    /// The room for all images from registries together. `None` leaves it to [`Settings::fit_to_disk`].
+    pub images_gib: Option<f64>,
     /// If no porter has taken a job's results within this time, the job ends and the results wait for a pull.
     pub deliver_within_s: u64,
 }
@@ -79,8 +83,8 @@ impl Default for Settings {
             workspace_gib: 2.0,
             workspace_files: 50_000,
             results_gib: 20.0,
-            user_gib: 100.0,
-            images_gib: 500.0,
+            user_gib: None,
+            images_gib: None,
             deliver_within_s: 3600,
         }
     }
@@ -92,13 +96,31 @@ pub fn bytes(gib: f64) -> u64 {
 }
 
 impl Settings {
+    /// Fills in the sizes that the site has left out: a quarter of the disk for each user, and half for the images.
+    pub(super) fn fit_to_disk(&mut self, disk_bytes: u64) {
+        // Some network file systems do not tell their size.
+        if disk_bytes == 0 {
+            return;
+        }
+        let disk_gib = disk_bytes as f64 / f64::from(1 << 30);
+        self.user_gib.get_or_insert(USER_GIB_MAX.min(disk_gib / 4.0));
+        self.images_gib.get_or_insert(IMAGES_GIB_MAX.min(disk_gib / 2.0));
+    }
+
+    pub fn user_bytes(&self) -> u64 {
+        bytes(self.user_gib.unwrap_or(USER_GIB_MAX))
+    }
+
+    pub fn images_bytes(&self) -> u64 {
+        bytes(self.images_gib.unwrap_or(IMAGES_GIB_MAX))
+    }
+
     /// Checks the values. The error names the key that is wrong.
     pub fn check(&self) -> Result<(), String> {
         if self.folder.as_ref().is_some_and(|folder| folder.is_relative()) {
             return Err("depot.folder is not an absolute path".to_owned());
         }
-        let sizes = [self.workspace_gib, self.results_gib, self.user_gib, self.images_gib];
-        if sizes.into_iter().any(|gib| bytes(gib) == 0) {
+        if [bytes(self.workspace_gib), bytes(self.results_gib), self.user_bytes(), self.images_bytes()].contains(&0) {
             return Err("sizes in [depot] must be above 0".to_owned());
         }
         for (key, image) in [("default_image", Some(&self.default_image)), ("env_image", self.env_image.as_ref())] {
@@ -210,6 +232,16 @@ mod tests {
         let login = settings.login_for(&settings.endpoint_of("docker.io").unwrap()).unwrap();
         let repositories = ["lab/a/b", "one/tool", "one/tool2", "lab2/a"];
         assert_eq!(repositories.map(|repository| login.shares(repository)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn sizes_that_are_left_out_follow_the_disk() {
+        let rows = [("", 40, [10, 20]), ("", 4000, [100, 500]), ("", 0, [100, 500]), ("user_gib = 70", 40, [70, 20])];
+        for (text, disk_gib, expected) in rows {
+            let mut settings = parse(text).unwrap();
+            settings.fit_to_disk(disk_gib << 30);
+            assert_eq!([settings.user_bytes() >> 30, settings.images_bytes() >> 30], expected, "{text} {disk_gib}");
+        }
     }
 
     #[test]

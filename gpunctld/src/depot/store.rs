@@ -33,11 +33,19 @@ use gpun_proto::{file::ignore_not_found, pb::FileList};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 
-use super::{copy::Recall, quota::Quota};
+use super::{
+    copy::Recall,
+    disk::{Disk, account::UserRoom},
+    quota::Quota,
+};
 
 /// How long a file that nothing refers to is kept. A younger one may belong to a list that is being sent, or to a job
 /// that is being submitted.
 pub const YOUNG: Duration = Duration::from_secs(3600);
+
+/// For this long after it was sent or pinned, something does not give way to other files, because its job may be
+/// about to be submitted.
+pub const SUBMISSION_WAIT: Duration = Duration::from_secs(300);
 
 /// How long something that no job names is kept after its last use.
 pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
@@ -54,8 +62,7 @@ const FLUSHES_AT_ONCE: usize = 32;
 /// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
     root: PathBuf,
-    /// Bytes of the disk that are left to the cluster's state.
-    keep_free: u64,
+    pub disk: Disk,
     pub quota: Quota,
     pub recall: Recall,
     /// A file with an earlier time may have been through a power cut.
@@ -155,13 +162,17 @@ impl BlobStore {
     /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
     pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
         Self {
+            disk: Disk::new(root.clone(), keep_free),
             root,
-            keep_free,
             quota: Quota::new(user_max),
             recall: Recall::default(),
             opened: SystemTime::now(),
             user_locks: Mutex::default(),
         }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     pub fn images(&self) -> PathBuf {
@@ -239,40 +250,18 @@ impl BlobStore {
         self.user(uid).join(format!("pins/{list}"))
     }
 
-    /// Returns how many bytes may still be written to the disk.
-    pub fn disk_room(&self) -> io::Result<u64> {
-        Ok(self.disk_free()?.saturating_sub(self.keep_free))
-    }
-
-    fn disk_free(&self) -> io::Result<u64> {
-        let disk = in_folder(&self.unfinished(), || Ok(nix::sys::statvfs::statvfs(&self.root)?))?;
-        Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
-    }
-
-    /// Fails with `StorageFull` unless the disk has room for `bytes` beside the space that is kept free.
-    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
-        self.check_free(bytes.saturating_add(self.keep_free))
-    }
-
-    /// Like [`BlobStore::check_room`], but a job's lists may take half of the space that is kept free. Without them,
-    /// nobody would learn which of the job's files lack room.
-    pub fn check_room_for_list(&self, bytes: u64) -> io::Result<()> {
-        self.check_free(bytes.saturating_add(self.keep_free / 2))
-    }
-
-    fn check_free(&self, bytes: u64) -> io::Result<()> {
-        if self.disk_free()? < bytes {
-            return Err(io::Error::new(
-                ErrorKind::StorageFull,
-                "the depot's disk is full: tell the cluster's operators",
-            ));
+    /// Returns the room that a user has now. Nothing gives way, so the caller may hold any lock.
+    pub fn user_room(&self, uid: u32) -> io::Result<UserRoom> {
+        if self.quota.used(uid).is_none() {
+            self.quota.count(uid, &self.user(uid));
         }
-        Ok(())
+        let in_quota = self.quota.limit.saturating_sub(self.quota.used(uid).unwrap_or(0));
+        Ok(UserRoom { quota: self.quota.limit, in_quota, on_disk: self.disk.balance()?.room() })
     }
 
     /// Begins a file, if the disk has room for that size.
     pub fn begin(&self, bytes: u64) -> io::Result<NewFile> {
-        self.check_room(bytes)?;
+        self.disk.reserve(bytes)?;
         self.create()
     }
 
@@ -281,8 +270,8 @@ impl BlobStore {
         Ok(NewFile { file: in_folder(&path, || File::create_new(&path))?, path })
     }
 
-    /// Writes exactly `bytes` of a stream into a new file, and returns the name of its contents. The caller checks the
-    /// room.
+    /// Writes exactly `bytes` of a stream into a new file, and returns the name of its contents. The caller reserves
+    /// the room.
     pub fn receive(&self, from: &mut impl Read, bytes: u64) -> io::Result<(NewFile, Digest)> {
         let mut new = self.create()?;
         let mut hasher = blake3::Hasher::new();

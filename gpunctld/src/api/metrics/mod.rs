@@ -1,9 +1,10 @@
 //! Serves metrics for Prometheus, under the names that Slurm 25.11 uses for its own. Only the leader serves them.
 
+mod depot;
 mod gpus;
 mod page;
 
-use std::{collections::BTreeMap, convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use gpun_core::{
     State,
@@ -13,6 +14,7 @@ use gpun_core::{
     settings::PrivateData,
     stats::StatsView,
 };
+use gpun_proto::pb::DepotCopyState;
 use gpun_raft_store::{Status, Store};
 use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -22,11 +24,7 @@ use tokio::{
 };
 
 use self::page::MetricsPage;
-use crate::{
-    depot::traffic::{WITH_NODES, WITH_USERS},
-    leader::volatile::VolatileState,
-    log::app::StateMachine,
-};
+use crate::{leader::volatile::VolatileState, log::app::StateMachine};
 
 /// Most connections that are served at the same time.
 const CONNECTIONS_MAX: usize = 16;
@@ -36,7 +34,12 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves metrics at `address` until the future is dropped.
-pub async fn serve(address: SocketAddr, store: Store<StateMachine>, volatile: Arc<VolatileState>) {
+pub async fn serve(
+    address: SocketAddr,
+    store: Store<StateMachine>,
+    volatile: Arc<VolatileState>,
+    depot_socket: PathBuf,
+) {
     let listener = crate::network::http::listen(address, "metrics").await;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
@@ -47,9 +50,17 @@ pub async fn serve(address: SocketAddr, store: Store<StateMachine>, volatile: Ar
         };
         let store = store.clone();
         let volatile = volatile.clone();
+        let depot_socket = depot_socket.clone();
         let answer = service_fn(move |request: Request<_>| {
-            let answer = answer(&request, &store, &volatile);
-            async move { Ok::<_, Infallible>(answer) }
+            let store = store.clone();
+            let volatile = volatile.clone();
+            let depot_socket = depot_socket.clone();
+            let path = request.uri().path().to_owned();
+            async move {
+                let shows_depot = matches!(path.as_str(), "/metrics" | "/metrics/depot");
+                let depot = if shows_depot { depot::ask_keeper(depot_socket).await } else { None };
+                Ok::<_, Infallible>(answer(&path, &store, &volatile, depot.as_ref()))
+            }
         });
         tokio::spawn(async move {
             let connection =
@@ -61,9 +72,14 @@ pub async fn serve(address: SocketAddr, store: Store<StateMachine>, volatile: Ar
     }
 }
 
-fn answer<B>(request: &Request<B>, store: &Store<StateMachine>, volatile: &VolatileState) -> Response<String> {
+fn answer(
+    path: &str,
+    store: &Store<StateMachine>,
+    volatile: &VolatileState,
+    depot: Option<&DepotCopyState>,
+) -> Response<String> {
     let view = store.view();
-    let text = render_page(request.uri().path(), &view.view, volatile, &store.status());
+    let text = render_page(path, &view.view, volatile, &store.status(), depot);
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "Not found. The metrics are at /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -72,7 +88,13 @@ fn answer<B>(request: &Request<B>, store: &Store<StateMachine>, volatile: &Volat
 }
 
 /// Returns the page at `path`, if there is one. `/metrics` has all metrics except those by user and account.
-fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Status) -> Option<String> {
+fn render_page(
+    path: &str,
+    state: &State,
+    volatile: &VolatileState,
+    status: &Status,
+    depot: Option<&DepotCopyState>,
+) -> Option<String> {
     let mut page = MetricsPage::default();
     let stats = &volatile.stats.view(state);
     match path {
@@ -83,7 +105,7 @@ fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Sta
             write_partitions(&mut page, state);
             write_scheduler(&mut page, stats);
             write_controllers(&mut page, status);
-            write_depot(&mut page);
+            depot::write_depot(&mut page, depot);
         }
         "/metrics/jobs" => write_jobs(&mut page, state),
         "/metrics/nodes" => write_nodes(&mut page, state),
@@ -92,7 +114,7 @@ fn render_page(path: &str, state: &State, volatile: &VolatileState, status: &Sta
         "/metrics/scheduler" => write_scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => write_users(&mut page, state),
         "/metrics/controllers" => write_controllers(&mut page, status),
-        "/metrics/depot" => write_depot(&mut page),
+        "/metrics/depot" => depot::write_depot(&mut page, depot),
         _ => return None,
     }
     Some(page.into_text())
@@ -348,16 +370,6 @@ fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
     page.counter("slurm_sdiag_jobs_completed", "Jobs that completed successfully", stats.jobs.completed);
     page.counter("slurm_sdiag_jobs_canceled", "Jobs that were cancelled", stats.jobs.cancelled);
     page.counter("slurm_sdiag_jobs_failed", "Jobs that failed", stats.jobs.failed);
-}
-
-/// Writes the traffic of this controller's depot. It does not grow while another controller keeps the depot.
-fn write_depot(page: &mut MetricsPage) {
-    for (peers, traffic) in [("nodes", &WITH_NODES), ("users", &WITH_USERS)] {
-        let help = format!("Bytes that the depot has sent to {peers}, while the leader keeps it");
-        page.counter(&format!("gpunion_depot_to_{peers}_bytes_total"), &help, traffic.sent_bytes());
-        let help = format!("Bytes that the depot has received from {peers}, while the leader keeps it");
-        page.counter(&format!("gpunion_depot_from_{peers}_bytes_total"), &help, traffic.received_bytes());
-    }
 }
 
 fn write_controllers(page: &mut MetricsPage, status: &Status) {

@@ -179,7 +179,7 @@ impl RecallRun {
         files.take_copied_record(&record, |name, stream| {
             let key = format!("{prefix}/{name}");
             let Some(size) = self.remote.size(&key)? else { return Ok(()) };
-            store.check_room(size)?;
+            let _room = store.disk.reserve(size)?;
             self.remote.download(&key, size, stream).map(drop)
         })
     }

@@ -8,6 +8,7 @@
 
 use std::{
     fs::File,
+    path::PathBuf,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -17,8 +18,12 @@ use gpun_core::Digest;
 use gpun_depot::name::Name;
 use parking_lot::Mutex;
 
-use super::{BlobClaim, ImageStore, bytes_to_come, partial::PartialBlob, total_size};
-use crate::depot::registry::{Cause, ImageError, Login, Repository};
+use super::{ImageStore, bytes_to_come, partial::PartialBlob, total_size};
+use crate::depot::{
+    disk::Reservation,
+    registry::{Cause, ImageError, Login, Repository},
+    store::touch,
+};
 
 /// Most images that are downloaded at the same time.
 const DOWNLOADS_MAX: usize = 8;
@@ -104,13 +109,11 @@ impl BlobQueue {
 }
 
 impl ImageStore {
-    /// Forgets the failures of a download, and starts it with `login`. A try that is running keeps its own login.
-    pub(super) fn restart_download(self: &Arc<Self>, image: Digest, source: &Name, login: Login) {
+    /// Forgets the failures of a download, and has its next try use `login`.
+    pub(super) fn reset_download(&self, source: &Name, login: Login) {
         let mut transient = self.transient.lock();
         let download = transient.downloads.entry(source.clone()).or_default();
         *download = Download { login, is_running: download.is_running, ..Download::default() };
-        drop(transient);
-        self.start_download_if_due(image, source);
     }
 
     pub(super) fn start_download_if_due(self: &Arc<Self>, image: Digest, source: &Name) {
@@ -134,9 +137,13 @@ impl ImageStore {
         self.adopt_released_images()?;
         let record = self.read_record(image)?;
         let routes = self.routes(source, login)?;
-        routes
-            .first_success(|route| self.fetch_blobs(&route.repository, source, self.missing_blobs(source, &record)))
-            .map_err(|error| routes.explain(error, &source.registry))?;
+        let fetched = routes
+            .first_success(|route| self.fetch_blobs(&route.repository, source, self.missing_blobs(source, &record)));
+        if fetched.as_ref().is_err_and(|error| error.cause == Cause::NoRoom) {
+            self.note_lacking_room(source, self.missing_blobs(source, &record));
+        }
+        fetched.map_err(|error| routes.explain(error, &source.registry))?;
+        touch(&self.record_path(image))?;
         // Each blob has been synced. This makes their names durable too.
         Ok(File::open(self.blobs_folder())?.sync_all()?)
     }
@@ -165,7 +172,7 @@ impl ImageStore {
     fn work_off(&self, queue: &Mutex<BlobQueue>, repository: &Repository, source: &Name) {
         loop {
             let Some((blob, size)) = queue.lock().waiting.pop() else { return };
-            self.claim_blob(blob, BlobClaim { size, partial: self.partial_path(source, blob) });
+            self.claim_blob(blob, self.partial_path(source, blob));
             let fetched = self.fetch_blob(repository, source, blob, size);
             self.release_blob(blob);
             if let Err(error) = fetched {
@@ -175,12 +182,12 @@ impl ImageStore {
     }
 
     /// Waits until no other download is fetching this blob, and marks it as being fetched. Images often share layers.
-    fn claim_blob(&self, blob: Digest, claim: BlobClaim) {
+    fn claim_blob(&self, blob: Digest, partial: PathBuf) {
         let mut transient = self.transient.lock();
         while transient.claimed_blobs.contains_key(&blob) {
             self.blob_released.wait(&mut transient);
         }
-        transient.claimed_blobs.insert(blob, claim);
+        transient.claimed_blobs.insert(blob, partial);
     }
 
     fn release_blob(&self, blob: Digest) {
@@ -188,12 +195,13 @@ impl ImageStore {
         self.blob_released.notify_all();
     }
 
-    /// Checks that the disk has room for the rest of all blobs that are being fetched.
-    fn check_room_for_claimed(&self) -> Result<(), ImageError> {
-        let mut claimed = self.transient.lock().claimed_blobs.clone();
-        claimed.retain(|blob, claim| claim.partial.exists() || !self.blob_path(*blob).exists());
-        let to_come = claimed.into_iter().map(|(blob, claim)| (blob, bytes_to_come(&claim.partial, claim.size)));
-        Ok(self.store.check_room(total_size(to_come))?)
+    /// Asks the depot to make room for the rest of these blobs.
+    fn note_lacking_room(&self, source: &Name, missing: Vec<(Digest, u64)>) {
+        let to_come =
+            missing.into_iter().map(|(blob, size)| (blob, bytes_to_come(&self.partial_path(source, blob), size)));
+        let bytes = total_size(to_come);
+        let mut transient = self.transient.lock();
+        transient.lacking_room = transient.lacking_room.max(bytes);
     }
 
     /// Fetches a claimed blob, unless the depot has it from this repository or from a public one.
@@ -203,9 +211,9 @@ impl ImageStore {
         }
         while !self.has_blob(source, blob) {
             let mut partial = PartialBlob::open(self.partial_path(source, blob))?;
-            self.check_room_for_claimed()?;
+            let room = self.store.disk.reserve(size.saturating_sub(partial.length()))?;
             let is_resumed = partial.length() > 0;
-            match self.complete_blob(repository, source, blob, size, &mut partial) {
+            match self.complete_blob(repository, source, blob, size, &mut partial, room) {
                 Ok(()) => {
                     self.note_delivery(source, blob)?;
                     partial.keep(&self.blob_path(blob))?;
@@ -231,6 +239,7 @@ impl ImageStore {
         blob: Digest,
         size: u64,
         partial: &mut PartialBlob,
+        mut room: Reservation<'_>,
     ) -> Result<(), ImageError> {
         while partial.digest() != blob {
             let offset = partial.length();
@@ -239,6 +248,7 @@ impl ImageStore {
             }
             let pulled = repository.pull_blob(blob, size, offset, |bytes| {
                 self.note_arrival(source);
+                room.consume(bytes.len() as u64);
                 partial.append(bytes)
             });
             let has_grown = partial.length() > offset;

@@ -1,8 +1,8 @@
 //! The depot's cache of container images from registries. Each blob is fetched once, for all users and nodes.
 //!
 //! A submission *pins* its image ([`pin`]): the name is resolved to a digest ([`resolve`]), and the job refers to that
-//! digest from then on. The layers follow in the background ([`download`]), while the job waits. Both steps try a
-//! mirror, the site's login and the user's login in turn ([`routes`]).
+//! digest from then on. The layers follow in the background ([`download`]), once the job has been admitted and
+//! waits. Both steps try a mirror, the site's login and the user's login in turn ([`routes`]).
 //!
 //! Blobs are shared, but the right to them is not. A user gets a *grant* when the registry shows the image to that
 //! user's login or to everyone, and a node may fetch an image only for a job whose owner has one. Users' logins are
@@ -46,13 +46,18 @@ use tokio::{runtime::Handle, sync::Notify};
 
 use self::{download::Download, tags::TagStore};
 use super::{
+    collector::may_read_data,
+    disk::account::{Holding, Worth},
     registry::{Cause, HttpClient, ImageError, Login, Repository},
-    settings::{self, Settings},
-    store::{BlobStore, UNUSED, YOUNG, age, entries, name_of, touch},
+    settings::Settings,
+    store::{BlobStore, SUBMISSION_WAIT, UNUSED, YOUNG, age, entries, name_of, touch},
 };
 
 /// How long the beginning of a blob is kept after its last byte has arrived.
 const PARTIAL_LIFETIME: Duration = Duration::from_secs(86_400);
+
+/// How long a login is remembered for an image whose job has not been submitted. Its data may take hours to send.
+const LOGIN_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The stored description of a pinned image.
 #[derive(Clone, Message)]
@@ -95,14 +100,10 @@ struct TransientState {
     /// Each repository has its own download of an image, under a name from [`with_digest`]. So a password is never
     /// sent to another registry that has the same image.
     downloads: BTreeMap<Name, Download>,
-    /// The blobs that some download is fetching.
-    claimed_blobs: BTreeMap<Digest, BlobClaim>,
-}
-
-#[derive(Clone)]
-struct BlobClaim {
-    size: u64,
-    partial: PathBuf,
+    /// The blobs that some download is fetching, each with the path of its beginning.
+    claimed_blobs: BTreeMap<Digest, PathBuf>,
+    /// The most bytes for which a download has found no room since [`ImageStore::take_lacking_room`].
+    lacking_room: u64,
 }
 
 /// Returns the architectures for which images are fetched: those of the nodes, or this machine's if there is no node.
@@ -243,7 +244,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Checks a login, and restarts the user's unfinished downloads from that registry with it. They need that after a
+    /// Checks a login, and gives it to the user's unfinished downloads from that registry. They need that after a
     /// restart of the controller, which loses all passwords.
     pub fn log_in(self: &Arc<Self>, uid: u32, registry: &str, login: &Login) -> Result<(), ImageError> {
         let endpoint = self.endpoint_of(registry)?;
@@ -263,7 +264,7 @@ impl ImageStore {
                 && let Ok(record) = self.read_record(image)
                 && self.source_for(uid, image, &record).is_ok_and(|own| own == source)
             {
-                self.restart_download(image, &source, login.clone());
+                self.reset_download(&source, login.clone());
             }
         }
         Ok(())
@@ -331,55 +332,102 @@ impl ImageStore {
         news
     }
 
+    /// Returns the room that downloads have lacked since the last call. They try again by themselves.
+    pub fn take_lacking_room(&self) -> u64 {
+        std::mem::take(&mut self.transient.lock().lacking_room)
+    }
+
     /// Removes images that no job names, and then the blobs and names that no image needs.
     ///
     /// Images are counted from the most recently used one on. Those that fit into `images_gib` stay for [`UNUSED`]
     /// after their last use, and the others only for [`YOUNG`].
     pub fn sweep(&self, state: &State) -> io::Result<()> {
         let named: BTreeSet<Digest> = state.jobs().filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
-        self.transient.lock().downloads.retain(|source, download| {
-            download.is_running || name::sha256(&source.version).is_some_and(|image| named.contains(&image))
-        });
-        let limit = settings::bytes(self.settings.images_gib);
         let mut kept_blobs = HashSet::new();
         let mut kept_bytes = 0_u64;
+        let mut lately_pinned = BTreeSet::new();
         for ImageUsage { unused_for, image } in self.images_by_last_use(&named) {
             let record = self.read_record(image).unwrap_or_default();
             let added: Vec<_> = record.blobs().filter(|(blob, _)| !kept_blobs.contains(blob)).collect();
             let bytes_with_image = kept_bytes.saturating_add(total_size(added.iter().copied()));
-            let lifetime = if bytes_with_image > limit { YOUNG } else { UNUSED };
+            let lifetime = if bytes_with_image > self.settings.images_bytes() { YOUNG } else { UNUSED };
             if unused_for.is_some_and(|unused_for| unused_for > lifetime) {
-                file::ignore_not_found(fs::remove_dir_all(self.grants_folder(image)))?;
-                fs::remove_file(self.record_path(image))?;
-            } else {
-                kept_blobs.extend(added.into_iter().map(|(blob, _)| blob));
-                kept_bytes = bytes_with_image;
+                self.remove_record(image)?;
+                continue;
+            }
+            kept_blobs.extend(added.into_iter().map(|(blob, _)| blob));
+            kept_bytes = bytes_with_image;
+            if unused_for.is_some_and(|unused_for| unused_for <= LOGIN_LIFETIME) {
+                lately_pinned.insert(image);
             }
         }
+        self.transient.lock().downloads.retain(|source, download| {
+            let image = name::sha256(&source.version);
+            download.is_running || image.is_some_and(|image| named.contains(&image) || lately_pinned.contains(&image))
+        });
+        self.remove_garbage(YOUNG, PARTIAL_LIFETIME)
+    }
+
+    /// Returns the images, each with what its loss would cost.
+    pub fn holdings(&self, state: &State) -> Vec<Holding<Digest>> {
+        let jobs = state.jobs().filter(|job| may_read_data(job));
+        let mut needed: BTreeSet<Digest> = jobs.filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
+        for (source, download) in &self.transient.lock().downloads {
+            if download.is_running {
+                needed.extend(name::sha256(&source.version));
+            }
+        }
+        let mut holdings = Vec::new();
+        for ImageUsage { unused_for, image } in self.images_by_last_use(&needed) {
+            let unused_for = unused_for.unwrap_or_default();
+            let worth = if unused_for > SUBMISSION_WAIT { Worth::Cache } else { Worth::Needed };
+            let record = self.read_record(image).unwrap_or_default();
+            let bytes = total_size(record.blobs().filter(|(blob, _)| self.blob_path(*blob).exists()));
+            holdings.push(Holding { id: image, worth, unused_for, bytes });
+        }
+        holdings
+    }
+
+    /// Removes those of these images that are caches, and all garbage, because the disk is short of room.
+    pub fn remove_spare(&self, state: &State, images: &[Digest]) -> io::Result<()> {
+        for holding in self.holdings(state) {
+            if holding.worth == Worth::Cache && images.contains(&holding.id) {
+                self.remove_record(holding.id)?;
+            }
+        }
+        self.remove_garbage(SUBMISSION_WAIT, SUBMISSION_WAIT)
+    }
+
+    fn remove_record(&self, image: Digest) -> io::Result<()> {
+        file::ignore_not_found(fs::remove_dir_all(self.grants_folder(image)))?;
+        file::ignore_not_found(fs::remove_file(self.record_path(image)))
+    }
+
+    /// Removes the blobs and names that no image needs, and the beginnings of blobs that no download continues.
+    fn remove_garbage(&self, blob_lifetime: Duration, partial_lifetime: Duration) -> io::Result<()> {
+        let mut needed = HashSet::new();
+        for image in entries(&self.store.images().join("pins")).filter_map(|path| name_of(&path)) {
+            needed.extend(self.read_record(image).unwrap_or_default().blobs().map(|(blob, _)| blob));
+        }
         for path in entries(&self.blobs_folder()) {
-            let is_needed = name_of(&path).is_some_and(|blob| kept_blobs.contains(&blob));
+            let is_needed = name_of(&path).is_some_and(|blob| needed.contains(&blob));
             // A young blob may be a manifest whose record has not been written yet.
-            if !is_needed && age(&path) > YOUNG {
+            if !is_needed && age(&path) > blob_lifetime {
                 if let Some(blob) = name_of(&path) {
                     file::ignore_not_found(fs::remove_dir_all(self.deliveries_folder(blob)))?;
                 }
-                fs::remove_file(path)?;
-            }
-        }
-        self.sweep_partial_blobs()?;
-        self.tags.sweep(|image| self.record_path(image).exists())
-    }
-
-    fn sweep_partial_blobs(&self) -> io::Result<()> {
-        for path in entries(&self.partial_folder()) {
-            // The lock keeps a download from claiming the blob while its file is removed.
-            let transient = self.transient.lock();
-            let is_claimed = transient.claimed_blobs.values().any(|claim| claim.partial == path);
-            if !is_claimed && age(&path) > PARTIAL_LIFETIME {
                 file::ignore_not_found(fs::remove_file(path))?;
             }
         }
-        Ok(())
+        for path in entries(&self.partial_folder()) {
+            // The lock keeps a download from claiming the blob while its file is removed.
+            let transient = self.transient.lock();
+            let is_claimed = transient.claimed_blobs.values().any(|partial| *partial == path);
+            if !is_claimed && age(&path) > partial_lifetime {
+                file::ignore_not_found(fs::remove_file(path))?;
+            }
+        }
+        self.tags.sweep(|image| self.record_path(image).exists())
     }
 
     /// Returns all images: first those that jobs name, then the others from the most recently used one on.

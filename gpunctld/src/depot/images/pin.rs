@@ -1,6 +1,6 @@
 //! Decides which image a user gets for a name: the one that the registry shows now, or during an outage the last one.
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, time::Duration};
 
 use gpun_core::{Digest, cuda::CudaVersion, depot::PinnedImage};
 use gpun_depot::name::{Name, sha256};
@@ -36,9 +36,10 @@ struct ChosenImage {
 }
 
 impl ImageStore {
-    /// Resolves a name with the user's login, grants the image to the user, and starts to download what is missing.
+    /// Resolves a name with the user's login, and grants the image to the user. No layer is fetched yet, because the job
+    /// may be refused. The login is remembered for [`ImageStore::progress`], which starts the download.
     pub fn pin(
-        self: &Arc<Self>,
+        &self,
         uid: u32,
         name: &Name,
         login: Login,
@@ -51,6 +52,7 @@ impl ImageStore {
             Some(chosen) => chosen,
             None => self.ask_registry(uid, name, &login, architectures)?,
         };
+        touch(&self.record_path(digest))?;
         // A complete image keeps its grant, so that a second name for it cannot take it from the user's running jobs.
         let mut is_there = self.is_complete_for(uid, digest, &record);
         if !is_there {
@@ -58,7 +60,7 @@ impl ImageStore {
             self.grant(uid, digest, &source)?;
             is_there = self.missing_blobs(&source, &record).is_empty();
             if !is_there {
-                self.restart_download(digest, &source, login);
+                self.reset_download(&source, login);
             }
         }
         let image = PinnedImage {
@@ -142,7 +144,6 @@ impl ImageStore {
     fn use_last_known(&self, uid: u32, name: &Name, outage: ImageError) -> Result<ChosenImage, ImageError> {
         let Some(tag) = self.last_known(uid, name) else { return Err(outage) };
         let record = self.read_record(tag.image)?;
-        touch(&self.record_path(tag.image))?;
         // Users write a name with `/`, where its stored form has `#`.
         let shown_name = name.to_string().replacen('#', "/", 1);
         let warning = format!("cannot check {shown_name}: {outage}; {}", describe_substitute(name, tag));

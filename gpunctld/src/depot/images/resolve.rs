@@ -22,10 +22,7 @@ use super::{
     routes::{Access, Route},
     with_digest,
 };
-use crate::depot::{
-    registry::{CONFIG_MAX_BYTES, Cause, ImageError, Repository, one_line, parse_digest},
-    settings,
-};
+use crate::depot::registry::{CONFIG_MAX_BYTES, Cause, ImageError, Repository, one_line, parse_digest};
 
 /// An OCI manifest, which has `config` and `layers`, or an index, which has `manifests` for several platforms.
 #[derive(Deserialize)]
@@ -93,7 +90,7 @@ impl ImageStore {
         }
         let mut record = reader.record;
         add_variants(&mut record, variants)?;
-        let limit = settings::bytes(self.settings.images_gib);
+        let limit = self.settings.images_bytes();
         if record.bytes > limit {
             let text =
                 format!("its size is {}, but the depot keeps at most {} of images", size(record.bytes), size(limit));

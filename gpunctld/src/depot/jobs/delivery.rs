@@ -419,15 +419,21 @@ impl JobFiles {
 
     fn unsent_reason(&self, attempt: &AttemptRecord) -> String {
         let node = &attempt.node;
-        let quota = size(self.store.quota.limit);
-        match &attempt.unsent_results {
-            Some(unsent) if unsent.smallest.is_none() => format!("{node} cannot send {}", file_count(unsent.files)),
+        let (what, smallest) = match &attempt.unsent_results {
             Some(unsent) => {
-                let amount = format!("{} ({})", file_count(unsent.files), size(unsent.bytes));
-                format!("the depot has no room for {amount} on {node}; your quota, `user_gib`, is {quota}")
+                let Some(smallest) = unsent.smallest else {
+                    return format!("{node} cannot send {}", file_count(unsent.files));
+                };
+                (format!("{} ({})", file_count(unsent.files), size(unsent.bytes)), smallest)
             }
-            None => format!("the depot has no room for its output on {node}; your quota, `user_gib`, is {quota}"),
-        }
+            None => ("its output".to_owned(), attempt.unsent_output),
+        };
+        let why = if self.is_disk_short(smallest) {
+            "its disk is full".to_owned()
+        } else {
+            format!("your quota, `user_gib`, is {}", size(self.store.quota.limit))
+        };
+        format!("the depot has no room for {what} on {node}; {why}")
     }
 
     /// Keeps a line for the end of the job's errors.

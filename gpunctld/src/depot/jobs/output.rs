@@ -165,7 +165,6 @@ impl JobFiles {
         if new.is_empty() {
             return Ok(());
         }
-        self.store.check_room(new.len() as u64)?;
         // Output that had no room before would overwrite the last lines at home. They are cut off, and written again
         // later.
         if !self.record.last_lines.is_empty() && !self.is_appended(number) && self.errors_stream() == Some(number) {

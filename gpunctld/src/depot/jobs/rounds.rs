@@ -92,6 +92,15 @@ impl JobFiles {
         }
     }
 
+    /// Returns the list of the files that the latest round has replaced, if they may give way to other jobs' files.
+    /// They may not once they are offered to the user, or while a snapshot that is being sent may count on them.
+    pub fn spare_round(&self) -> Option<Digest> {
+        if self.activity.open_uploads > 0 || !self.record.offered_previous_round().is_empty() {
+            return None;
+        }
+        name(&self.record.previous_round.as_ref()?.list).ok()
+    }
+
     /// Removes the files that the latest round has replaced. Returns false if the depot has none.
     pub fn drop_previous_round(&mut self, context: JobContext<'_>) -> Result<bool, DepotError> {
         let Some(previous) = self.record.previous_round.take() else { return Ok(false) };

@@ -265,7 +265,7 @@ impl JobFiles {
             lines.push(format!(
                 "the last {} of its output are still on {node}: {}",
                 size(attempt.unsent_output),
-                self.no_room_text()
+                self.no_room_text(attempt.unsent_output)
             ));
         }
         if !lines.is_empty() {
@@ -275,15 +275,28 @@ impl JobFiles {
             } else {
                 format!("`gpun workspace pull --all {label}` fetches the files that fit")
             };
+            let smallest = attempt.unsent().find_map(|unsent| unsent.smallest);
+            let remedy = if self.is_disk_short(smallest.unwrap_or(attempt.unsent_output)) {
+                "The cluster's operators can make room in the depot"
+            } else {
+                "`gpun workspace usage` shows what uses your quota, and the operators can raise `user_gib`"
+            };
             lines.push(format!(
-                "{node} keeps them for {KEPT_DAYS} days, within its owner's disk limit. `gpun workspace list` shows \
-                 what uses your quota, and the operators can raise `user_gib`; {how}"
+                "{node} keeps them for {KEPT_DAYS} days, within its owner's disk limit. {remedy}; {how}"
             ));
         }
         lines
     }
 
-    fn no_room_text(&self) -> String {
+    /// Returns true if it is the depot's disk that keeps a file of this size out, and not the user's quota.
+    pub(super) fn is_disk_short(&self, bytes: u64) -> bool {
+        self.store.user_room(self.key.uid).is_ok_and(|room| bytes > 0 && room.is_disk_short(bytes))
+    }
+
+    fn no_room_text(&self, bytes: u64) -> String {
+        if self.is_disk_short(bytes) {
+            return "the depot's disk is full".to_owned();
+        }
         format!("the depot has no room (your quota is {})", size(self.store.quota.limit))
     }
 
@@ -308,7 +321,7 @@ impl JobFiles {
         } else if file.size > limit {
             format!("it is larger than your quota of {} in the depot", size(limit))
         } else {
-            self.no_room_text()
+            self.no_room_text(file.size)
         }
     }
 

@@ -18,6 +18,7 @@ use gpun_proto::pb::{DepotAnswer, DepotContent, DepotContents, DepotFolder, Depo
 use super::{Reply, Session};
 use crate::depot::{
     data::{DataRecord, Presence},
+    disk::{DISK_FULL, account::Demand},
     store::{BlobStore, FLUSHED_SINGLY_MAX, read_list, visit_list},
 };
 
@@ -63,6 +64,7 @@ impl Session<'_> {
         }
         let record = self.data_record(folder)?;
         let uid = self.caller.uid();
+        let _room = self.depot.store.disk.reserve_for_list(folder.hashes.len() as u64)?;
         self.depot.charge(uid, folder.hashes.len() as u64, RECORD_OVERDRAFT_BYTES)?;
         let lock = self.depot.store.user_lock(uid);
         let _held = lock.lock();
@@ -110,10 +112,14 @@ impl Session<'_> {
             store.quota.allow_recount(uid);
         }
         let in_quota = self.depot.quota_room(uid, wanted)?;
-        if wanted > 0 && wanted <= in_quota {
-            store.check_room(wanted)?;
+        if wanted > in_quota {
+            return Ok(DepotNeeds { room: in_quota, holders: self.depot.quota_holders(uid), ..DepotNeeds::default() });
         }
-        Ok(DepotNeeds { room: in_quota.min(store.disk_room()?), ..DepotNeeds::default() })
+        if wanted > 0 && !self.depot.make_disk_room(Demand::Whole(wanted))? {
+            return Err(DepotError::NoRoom(DISK_FULL.to_owned()));
+        }
+        // If another writer has taken the room meanwhile, more gives way when the files arrive.
+        Ok(DepotNeeds { room: store.user_room(uid)?.for_results().max(wanted), ..DepotNeeds::default() })
     }
 
     /// Stores the bytes that follow a request. After a refusal, contents are skipped until an answer reports it.
@@ -126,11 +132,10 @@ impl Session<'_> {
         let uid = self.caller.uid();
         let admitted = permit.and_then(|()| {
             self.begin_upload(uid);
-            depot.charge(uid, length.max(BLOCK_BYTES), 0)?;
-            Ok(depot.store.check_room(length)?)
+            depot.admit(uid, length.max(BLOCK_BYTES))
         });
         let mut body = (&mut self.reader).take(length);
-        let stored = admitted.and_then(|()| depot.store.receive_content(uid, content, &mut body));
+        let stored = admitted.and_then(|room| depot.store.receive_content(uid, content, &mut room.reader(&mut body)));
         // After a refusal or a failed write, some of the body is still unread.
         if body.limit() > 0 {
             io::copy(&mut body, &mut io::sink())?;

@@ -47,7 +47,9 @@ impl Session<'_> {
     }
 
     pub(super) fn copy_state(&self) -> DepotCopyState {
+        let disk = self.depot.store.disk.describe();
         let mut shown = DepotCopyState {
+            disk: disk.inspect_err(|error| tracing::debug!(%error, "cannot measure the depot's disk")).ok(),
             keeper: self.depot.cluster.own_number(),
             is_empty: self.depot.store.users().is_empty(),
             ..DepotCopyState::default()

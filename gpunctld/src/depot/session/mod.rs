@@ -42,6 +42,7 @@ use prost::Message;
 
 use super::{
     Depot, FolderUpload,
+    disk::{Reservation, account::Demand},
     jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     quota::BLOCK_BYTES,
     store::BlobStore,
@@ -213,7 +214,7 @@ fn store_upload(
     Ok(StoredFile { name, path })
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
     fn serve_request(&mut self, ask: Ask) -> io::Result<()> {
         // The bytes that follow a request must be read even if the request is denied.
         match (self.permit(&ask), ask) {
@@ -262,6 +263,8 @@ impl Session<'_> {
             Ask::Pull(pull) => Reply::with_message(&self.pull(pull, ClientVersion::Current)?),
             Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
             Ask::Discard(job_id) => self.discard(job_id)?.into(),
+            Ask::Usage(users) => Reply::with_message(&self.depot.usage(users.uid)?),
+            Ask::Free(users) => Reply::with_message(&self.free(users.uid)),
             Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
             Ask::Begin(begin) => self.begin(&begin.lengths, ClientVersion::Version20, JobFiles::running_answer)?.into(),
             Ask::Start(begin) => {
@@ -357,7 +360,9 @@ impl Session<'_> {
         let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
         let mut body = (&mut self.reader).take(size);
         let stored = match admitted {
-            Ok((folder, upload)) => store_upload(&self.depot.store, &mut body, size, &folder, upload),
+            Ok(((folder, room), upload)) => {
+                store_upload(&self.depot.store, &mut room.reader(&mut body), size, &folder, upload)
+            }
             Err(refusal) => Err(refusal),
         };
         // After a refusal or a failed write, some of the body is still unread.
@@ -365,9 +370,10 @@ impl Session<'_> {
         Ok(stored)
     }
 
-    /// Charges an upload to its user, and returns the folder of the user or job that it belongs to.
-    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<PathBuf, DepotError> {
-        let store = &self.depot.store;
+    /// Charges an upload to its user, and returns the folder of the user or job that it belongs to, and its room.
+    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<(PathBuf, Reservation<'a>), DepotError> {
+        let depot = self.depot;
+        let store = &depot.store;
         let job = match self.scope {
             SessionScope::User => None,
             SessionScope::OwnJob(_) => return Err(denied("only a job's node can send its files")),
@@ -382,14 +388,16 @@ impl Session<'_> {
             }
         };
         let is_snapshot_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
-        if is_snapshot_list && size <= list::BYTES_MAX {
-            store.check_room_for_list(size)?;
-            self.depot.charge(uid, size.max(BLOCK_BYTES), LIST_OVERDRAFT_BYTES)?;
+        let bytes = size.max(BLOCK_BYTES);
+        let room = if is_snapshot_list && size <= list::BYTES_MAX {
+            depot.make_disk_room(Demand::Whole(bytes))?;
+            let room = store.disk.reserve_for_list(bytes)?;
+            depot.charge(uid, bytes, LIST_OVERDRAFT_BYTES)?;
+            room
         } else {
-            store.check_room(size)?;
-            self.depot.charge(uid, size.max(BLOCK_BYTES), 0)?;
-        }
-        Ok(job.map_or_else(|| store.user(uid), |key| key.folder(store)))
+            depot.admit(uid, bytes)?
+        };
+        Ok((job.map_or_else(|| store.user(uid), |key| key.folder(store)), room))
     }
 
     /// Flushes the files that were put since the last Settle and returns their names, or returns the first refusal.

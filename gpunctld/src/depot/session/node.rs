@@ -15,6 +15,7 @@ use gpun_proto::pb::{
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
+    disk::account::{Demand, UserRoom},
     jobs::{Admission, AttemptStart, ClientVersion, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
     quota::BLOCK_BYTES,
     store::read_list,
@@ -23,21 +24,11 @@ use crate::depot::{
 /// How long this member's state may be behind what a node knows.
 const STATE_LAG_MAX: Duration = Duration::from_secs(5);
 
-/// The quota divided by this is reserved for results. Periodic checkpoints, and files that wait for a pull, do not take
-/// that part.
-const RESERVE_DIVISOR: u64 = 4;
-
-/// How many bytes a user may add, by both the quota and the disk.
-struct FreeRoom {
-    total: u64,
-    /// The room that is left when the reserve for results is not touched.
-    outside_reserve: u64,
-}
-
 /// How many bytes a snapshot may add.
 struct SnapshotRoom {
     for_results: u64,
     for_others: u64,
+    is_disk_short: bool,
 }
 
 impl Session<'_> {
@@ -282,9 +273,9 @@ impl Session<'_> {
             SessionScope::Deposit(key, ticket) => (key, ticket.attempt),
             _ => self.running_sealed(&state).map(|job| (JobKey::of(&job), job.attempt.0))?,
         };
-        if !more.bytes.is_empty() {
-            self.depot.charge(key.uid, more.bytes.len() as u64, 0)?;
-        }
+        // An empty request only asks for the lengths, and is answered however full the depot is.
+        let _room =
+            if more.bytes.is_empty() { None } else { Some(self.depot.admit(key.uid, more.bytes.len() as u64)?) };
         let answer = self.with_job(&state, key, |files, context| {
             files.append_output(attempt, more)?;
             let every_s = context.interval().map_or(0, |interval| interval.every_s);
@@ -409,15 +400,12 @@ impl Session<'_> {
         Ok(smallest <= available)
     }
 
-    /// Returns the room of a user. If `wanted` bytes do not fit beside the reserve, unneeded files are removed first.
-    fn free_room(&self, uid: u32, wanted: u64) -> Result<FreeRoom, DepotError> {
-        let reserved = self.depot.store.quota.limit / RESERVE_DIVISOR;
-        let in_quota = self.depot.quota_room_beside(uid, wanted, reserved)?;
-        let on_disk = self.depot.store.disk_room()?;
-        Ok(FreeRoom {
-            total: in_quota.min(on_disk),
-            outside_reserve: in_quota.saturating_sub(reserved).min(on_disk - on_disk / RESERVE_DIVISOR),
-        })
+    /// Returns the room of a user. If `wanted` bytes do not fit beside the share of results, things give way first.
+    fn free_room(&self, uid: u32, wanted: u64) -> Result<UserRoom, DepotError> {
+        let store = &self.depot.store;
+        let in_quota = self.depot.quota_room_beside(uid, wanted, UserRoom::results_share(store.quota.limit))?;
+        self.depot.make_disk_room(Demand::Parts(UserRoom::with_results_share(wanted.min(in_quota))))?;
+        Ok(store.user_room(uid)?)
     }
 
     fn snapshot_room(
@@ -430,15 +418,21 @@ impl Session<'_> {
         let room = self.free_room(key.uid, wanted)?;
         let access = self.with_job(state, key, |files, context| Ok(files.reserve_access(context, ticket)))?;
         Ok(SnapshotRoom {
-            for_results: if access.for_results { room.total } else { room.outside_reserve },
-            for_others: if access.for_others { room.total } else { room.outside_reserve },
+            for_results: if access.for_results { room.for_results() } else { room.for_others() },
+            for_others: if access.for_others { room.for_results() } else { room.for_others() },
+            is_disk_short: room.is_disk_short(wanted),
         })
     }
 
     pub(super) fn room_for_checkpoint(&self, wanted: u64) -> Result<DepotNeeds, DepotError> {
         let job = self.running_sealed(&self.depot.cluster.state())?;
         let room = self.free_room(job.owner.uid, wanted)?;
-        Ok(DepotNeeds { names: Vec::new(), room: room.total, room_for_others: room.outside_reserve })
+        Ok(DepotNeeds {
+            room: room.for_results(),
+            room_for_others: room.for_others(),
+            is_disk_short: room.is_disk_short(wanted),
+            ..DepotNeeds::default()
+        })
     }
 
     fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
@@ -466,7 +460,13 @@ impl Session<'_> {
             lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
         }
         let names = lacking.into_iter().flat_map(|(content, _)| content.0).collect();
-        Ok(DepotNeeds { names, room: room.for_results, room_for_others: room.for_others })
+        Ok(DepotNeeds {
+            names,
+            room: room.for_results,
+            room_for_others: room.for_others,
+            is_disk_short: room.is_disk_short,
+            ..DepotNeeds::default()
+        })
     }
 
     /// Ends the deposit of a periodic snapshot that would equal the last.

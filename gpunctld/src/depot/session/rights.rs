@@ -10,12 +10,14 @@ use gpun_proto::pb::depot_ask::Ask;
 use super::{Session, SessionScope};
 
 /// Returns the row of the table that applies to a request.
-fn call_of(ask: &Ask, scope: SessionScope) -> Call {
+fn call_of(ask: &Ask, scope: SessionScope, uid: u32) -> Call {
     match ask {
         // Settle only reports what became of this connection's own uploads.
         Ask::Terms(_) | Ask::Settle(_) => Call::ReachDepot,
         Ask::CopyState(_) => Call::UseOwnFiles,
         Ask::HandOver(_) => Call::ManageCluster,
+        Ask::Usage(users) | Ask::Free(users) if users.uid == Some(uid) => Call::UseOwnFiles,
+        Ask::Usage(_) | Ask::Free(_) => Call::ChangeCluster,
         Ask::Pin(_) | Ask::Progress(_) => Call::PinImage,
         Ask::Job(job) if job.attempt == 0 => Call::UseOwnFiles,
         Ask::Login(_)
@@ -60,7 +62,7 @@ impl Session<'_> {
     /// Checks that this kind of caller may make the request at all. The handlers check which job it is about.
     pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
         self.check_open(ask)?;
-        let call = call_of(ask, self.scope);
+        let call = call_of(ask, self.scope, self.caller.uid());
         match authorize(&self.depot.cluster.state(), &self.caller, call, Subject::Any) {
             Ok(()) => Ok(()),
             // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send

@@ -19,16 +19,17 @@ use gpun_proto::{
     encode, file,
     pb::{
         DepotAnswer, DepotDone, DepotEnter, DepotJobStatus, DepotJobStatuses, DepotMerged, DepotPin, DepotPull,
-        DepotPullState, DepotTask, DepotTerms, FileList,
+        DepotPullState, DepotSize, DepotTask, DepotTerms, FileList,
     },
 };
 use prost::Message;
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
+    disk::account::Demand,
     images,
     jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
-    quota::BLOCK_BYTES,
+    quota::{BLOCK_BYTES, bytes_below},
     registry::Login,
     returned, settings,
     store::{in_folder, read_list, touch},
@@ -39,6 +40,9 @@ const PULL_WAIT: Duration = Duration::from_secs(1);
 
 /// Once an answer has this many bytes, no further job's tasks are added to it.
 const TASKS_MAX_BYTES: usize = 4 << 20;
+
+/// The room that is made for an image's manifests and configurations, which usually take a few KiB.
+const MANIFESTS_BYTES: u64 = 1 << 20;
 
 fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
     DepotAnswer { tasks, ..DepotAnswer::default() }
@@ -62,6 +66,7 @@ impl Session<'_> {
         let uid = self.caller.uid();
         let name = Name::parse(&pin.name).map_err(DepotError::Invalid)?;
         let login = Login { user: pin.user, password: pin.password };
+        self.depot.make_disk_room(Demand::Whole(MANIFESTS_BYTES))?;
         let pinned = self.depot.images.pin(uid, &name, login, &images::architectures(&self.depot.cluster.state()));
         // A registry that does not answer is reported at once, and not as something that the client should wait for.
         let pinned = pinned.map_err(|error| DepotError::Denied(error.to_string()))?;
@@ -335,6 +340,15 @@ impl Session<'_> {
             return Err(no_such_job(job_name));
         }
         Ok(statuses)
+    }
+
+    /// Removes the caches of one user, or of everybody and the images, and returns how much that has freed.
+    pub(super) fn free(&self, only_uid: Option<u32>) -> DepotSize {
+        let store = &self.depot.store;
+        let folder = only_uid.map_or_else(|| store.root().to_owned(), |uid| store.user(uid));
+        let before = bytes_below(&folder);
+        self.depot.remove_caches(only_uid);
+        DepotSize { size: before.saturating_sub(bytes_below(&folder)) }
     }
 
     pub(super) fn discard(&mut self, job_id: u32) -> Result<(), DepotError> {

@@ -33,6 +33,7 @@ use gpun_proto::{
 use super::world::{World, own_ids, write};
 use crate::depot::{
     ClusterLink, FolderUpload,
+    disk::account::Demand,
     jobs::JobKey,
     store::{UNUSED, YOUNG, entries},
 };
@@ -250,6 +251,34 @@ fn a_folder_that_fills_the_quota_can_be_moved_and_rewritten() {
     write(&world.folder, "b/file", &new);
     send(&world, "b").unwrap();
     assert_eq!([&old, &new].map(|contents| stored(&world, contents).exists()), [false, true]);
+}
+
+#[test]
+fn a_full_disk_takes_the_caches_and_nothing_that_a_job_needs_or_has_made() {
+    let (_temp, world) = world_with_data();
+    let folders = ["needed", "unused"];
+    let lists = folders.map(|folder| {
+        write(&world.path(folder), "file", folder);
+        send(&world, folder).unwrap().list
+    });
+    write(&world.workspace(), "input", "first");
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "result", "only copy");
+    world.end(&attempt, EndKind::Exited);
+    world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+    fs::remove_dir_all(&attempt.files.workspace).unwrap();
+    write(&world.workspace(), "input", "second");
+    let held = world.submit(JobSpec { hold: true, ..spec_with(&lists[..1]) });
+    sweep_after(&world, YOUNG * 2);
+
+    let depot = world.open_depot();
+    assert!(!depot.make_disk_room(Demand::Parts(u64::MAX)).unwrap());
+    assert!(depot.store.disk.describe().unwrap().is_full);
+    assert_eq!(["needed", "second", "unused"].map(|text| stored(&world, text).exists()), [true, true, false]);
+    assert!(depot.quota_holders(0).contains(&format!("job {held} (")));
+    world.with_depot(|| world.run_porter()).unwrap();
+    assert_eq!(fs::read_to_string(world.workspace().join("result")).unwrap(), "only copy");
 }
 
 #[test]

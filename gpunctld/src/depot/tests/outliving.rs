@@ -341,6 +341,27 @@ fn a_pull_between_rounds_keeps_no_copy_and_one_last_line_names_all_copies() {
 }
 
 #[test]
+fn a_full_disk_takes_the_files_that_a_round_has_replaced() {
+    let (_temp, world) = lent_world(Some(60));
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    for version in 0..2 {
+        write(&attempt.files.workspace, "last", vec![version; 1 << 20]);
+        assert_eq!(round(&world, &attempt), DepositOutcome::Complete);
+    }
+    let depot = world.open_depot();
+    let used = || depot.usage(Some(0)).unwrap().users[0].bytes >> 20;
+    let before = used();
+    // They are no cache, so `gpun workspace free` leaves them.
+    depot.remove_caches(None);
+    assert_eq!(used(), before);
+    depot.make_disk_room(crate::depot::disk::account::Demand::Parts(u64::MAX)).unwrap();
+    assert_eq!(used(), before - 1);
+    finish(&world, &attempt);
+    assert_eq!(fs::read(world.workspace().join("last")).unwrap()[0], 1);
+}
+
+#[test]
 fn a_round_without_room_keeps_the_earlier_version_and_leaves_the_reserve_to_the_results() {
     let (_temp, world) = lent_world(Some(60));
     world.set_quota(4 << 20);

@@ -157,7 +157,7 @@ impl World {
     pub fn open_depot(&self) -> Arc<Depot> {
         let quota: u64 = fs::read_to_string(self.path("quota")).unwrap().parse().unwrap();
         let settings =
-            Settings { user_gib: quota as f64 / f64::from(1 << 30), deliver_within_s: 0, ..Settings::default() };
+            Settings { user_gib: Some(quota as f64 / f64::from(1 << 30)), deliver_within_s: 0, ..Settings::default() };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let _entered = runtime.enter();
         Depot::with_link(Box::new(self.clone()), self.path("depot"), settings, 0)

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use gpun_core::Digest;
+use gpun_core::{Digest, State};
 
 use super::{
     ALICE, BOB, TestSite, assert_mentions,
@@ -42,6 +42,21 @@ fn a_layer_that_is_cut_continues_where_it_stopped() {
     assert_eq!(offsets(&site, layer), [0, 3 * MIB]);
     assert!(fs::read(site.images.blob_path(layer)).unwrap() == bytes);
     assert_eq!(entries(&site.images.partial_folder()).count(), 0);
+}
+
+#[test]
+fn no_layer_is_fetched_before_a_job_waits_and_the_login_lasts_until_then() {
+    let site = TestSite::new();
+    let image = site.registry.push("tool:1", &[b"layer"], &[]);
+    site.registry.make_private("tool", &["alice"]);
+    site.pin_without_job(&site.registry, ALICE, "tool:1").unwrap();
+    site.images.log_in(ALICE.uid, &site.registry.host, &ALICE.login()).unwrap();
+    site.wait_for_try(image.digest);
+    assert!(offsets(&site, image.layers[0]).is_empty());
+
+    site.images.sweep(&State::default()).unwrap();
+    site.images.progress(ALICE.uid, image.digest);
+    site.wait_for_download(image.digest);
 }
 
 #[test]

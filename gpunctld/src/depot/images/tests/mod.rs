@@ -90,12 +90,18 @@ impl TestSite {
         mirror
     }
 
-    /// Pins an image of the site's registry.
+    /// Pins an image of the site's registry, and starts its download as a waiting job does.
     fn pin(&self, user: TestUser, image: &str) -> Result<PinOutcome, ImageError> {
         self.pin_from(&self.registry, user, image)
     }
 
     fn pin_from(&self, registry: &MockRegistry, user: TestUser, image: &str) -> Result<PinOutcome, ImageError> {
+        let outcome = self.pin_without_job(registry, user, image)?;
+        self.images.progress(user.uid, outcome.image.digest);
+        Ok(outcome)
+    }
+
+    fn pin_without_job(&self, registry: &MockRegistry, user: TestUser, image: &str) -> Result<PinOutcome, ImageError> {
         let name = Name::parse(&format!("{}#{image}", registry.host)).unwrap();
         self.images.pin(user.uid, &name, user.login(), &BTreeSet::from(["x86_64".to_owned()]))
     }

@@ -8,7 +8,7 @@ use prost::Message;
 use super::{BOB, TestSite, assert_mentions, set_age};
 use crate::depot::{
     images::{ImageRecord, PARTIAL_LIFETIME},
-    store::{UNUSED, YOUNG, entries, in_folder},
+    store::{SUBMISSION_WAIT, UNUSED, YOUNG, entries, in_folder},
 };
 
 fn write_aged(path: PathBuf, bytes: &[u8], age: Duration) {
@@ -19,7 +19,7 @@ fn write_aged(path: PathBuf, bytes: &[u8], age: Duration) {
 #[test]
 fn the_longest_unused_images_go_when_all_are_too_large() {
     let mut site = TestSite::new();
-    site.restart(|settings| settings.images_gib = 3.5);
+    site.restart(|settings| settings.images_gib = Some(3.5));
     let images = &site.images;
     // Each image has a layer of 1 GiB of its own, and one that all share.
     let ages = [YOUNG * 2, YOUNG * 3, YOUNG * 4, UNUSED * 2];
@@ -41,6 +41,22 @@ fn the_longest_unused_images_go_when_all_are_too_large() {
     );
     let refusal = images.open(7, Digest([1; 32])).unwrap_err();
     assert_mentions(&refusal.to_string(), &["has not given the job's user access"]);
+}
+
+#[test]
+fn an_image_gives_way_with_its_own_layers_unless_it_was_pinned_just_now() {
+    let site = TestSite::new();
+    let images = &site.images;
+    let old = site.registry.push("old:1", &[b"shared", b"old"], &[]);
+    let new = site.registry.push("new:1", &[b"shared", b"new"], &[]);
+    site.fetch(BOB, "old:1");
+    site.fetch(BOB, "new:1");
+    for path in entries(&images.blobs_folder()).chain([images.record_path(old.digest)]) {
+        set_age(&path, SUBMISSION_WAIT * 2);
+    }
+    images.remove_spare(&State::default(), &[old.digest, new.digest]).unwrap();
+    assert!(!images.blob_path(old.layers[1]).exists());
+    assert!(images.open(BOB.uid, new.digest).is_ok());
 }
 
 #[test]

@@ -1,0 +1,169 @@
+//! The owner of the depot's disk. Each writer reserves its bytes here, so the part that is left to the cluster's state
+//! holds however many write at once.
+//!
+//! [`account`] has the rules, and [`eviction`] applies them to the depot's files. [`usage`] says who holds the room.
+
+pub mod account;
+mod eviction;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::{
+    io::{self, ErrorKind, Read},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
+
+use gpun_proto::pb::DepotDisk;
+use nix::{errno::Errno, sys::statvfs::statvfs};
+use parking_lot::Mutex;
+
+use self::account::{Balance, Demand};
+
+pub const DISK_FULL: &str = "the depot's disk is full: tell the cluster's operators";
+
+/// For this long after a demand has found no room, the disk counts as full unless that room appears.
+const SHORTAGE_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The file system of the depot's folder.
+pub struct Disk {
+    folder: PathBuf,
+    reserve: u64,
+    /// See [`Balance::promised`].
+    promised: AtomicU64,
+    /// Is held while things give way. It comes before the locks of users and jobs.
+    eviction: Mutex<()>,
+    shortage: Mutex<Option<Shortage>>,
+    is_logged_full: AtomicBool,
+}
+
+/// The last demand that did not fit although all had given way that could.
+#[derive(Clone, Copy)]
+struct Shortage {
+    demand: Demand,
+    since: Instant,
+    /// For this long, demands that would fail likewise are refused without another look at the files.
+    pause: Duration,
+}
+
+/// Room that a writer has been granted. What it has not written is given back when this is dropped.
+pub struct Reservation<'a> {
+    disk: &'a Disk,
+    left: u64,
+}
+
+impl<'a> Reservation<'a> {
+    /// Notes that bytes have been written, so that they do not count twice.
+    pub fn consume(&mut self, bytes: u64) {
+        let bytes = bytes.min(self.left);
+        self.left -= bytes;
+        self.disk.promised.fetch_sub(bytes, Ordering::SeqCst);
+    }
+
+    /// Returns a reader of the bytes that are to be written, which consumes the reservation as they pass.
+    pub fn reader<R: Read>(self, from: R) -> ReservedReader<'a, R> {
+        ReservedReader { from, reservation: self }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.consume(self.left);
+    }
+}
+
+/// See [`Reservation::reader`].
+pub struct ReservedReader<'a, R> {
+    from: R,
+    reservation: Reservation<'a>,
+}
+
+impl<R: Read> Read for ReservedReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.from.read(buffer)?;
+        self.reservation.consume(count as u64);
+        Ok(count)
+    }
+}
+
+/// Measures the file system on which a folder is, or will be once it is created.
+pub fn measure(folder: &Path) -> io::Result<Balance> {
+    let disk = match (statvfs(folder), folder.parent()) {
+        (Err(Errno::ENOENT), Some(parent)) if parent.as_os_str().is_empty() => statvfs(".")?,
+        (Err(Errno::ENOENT), Some(parent)) => return measure(parent),
+        (measured, _) => measured?,
+    };
+    Ok(Balance {
+        size: disk.blocks().saturating_mul(disk.fragment_size()),
+        free: disk.blocks_available().saturating_mul(disk.fragment_size()),
+        promised: 0,
+        reserve: 0,
+    })
+}
+
+impl Disk {
+    /// `reserve` bytes are left to the cluster's state.
+    pub fn new(folder: PathBuf, reserve: u64) -> Self {
+        Self {
+            folder,
+            reserve,
+            promised: AtomicU64::new(0),
+            eviction: Mutex::default(),
+            shortage: Mutex::default(),
+            is_logged_full: AtomicBool::new(false),
+        }
+    }
+
+    pub fn balance(&self) -> io::Result<Balance> {
+        let promised = self.promised.load(Ordering::SeqCst);
+        Ok(Balance { promised, reserve: self.reserve, ..measure(&self.folder)? })
+    }
+
+    /// Grants room that is free now, or fails with `StorageFull`. Nothing gives way, so the caller may hold any lock.
+    pub fn reserve(&self, bytes: u64) -> io::Result<Reservation<'_>> {
+        self.reserve_beside(bytes, self.reserve)
+    }
+
+    /// Like [`Disk::reserve`], but lists and hashes may take half of the reserve. Without them, nobody would learn
+    /// which files lack room.
+    pub fn reserve_for_list(&self, bytes: u64) -> io::Result<Reservation<'_>> {
+        self.reserve_beside(bytes, self.reserve / 2)
+    }
+
+    fn reserve_beside(&self, bytes: u64, reserve: u64) -> io::Result<Reservation<'_>> {
+        let measured = measure(&self.folder)?;
+        let grant =
+            |promised| (Balance { promised, reserve, ..measured }.shortfall(bytes) == 0).then(|| promised + bytes);
+        match self.promised.fetch_update(Ordering::SeqCst, Ordering::SeqCst, grant) {
+            Ok(_) => Ok(Reservation { disk: self, left: bytes }),
+            Err(_) => Err(io::Error::new(ErrorKind::StorageFull, DISK_FULL)),
+        }
+    }
+
+    /// Returns what `gpun status` and the metrics show. Caches fill a disk in the normal course, so little room alone
+    /// does not make it full.
+    pub fn describe(&self) -> io::Result<DepotDisk> {
+        let balance = self.balance()?;
+        let shortage = self.shortage.lock().filter(|shortage| shortage.since.elapsed() < SHORTAGE_LIFETIME);
+        let is_full = shortage.is_some_and(|shortage| balance.shortfall(shortage.demand.bytes()) > 0);
+        Ok(DepotDisk { size: balance.size, room: balance.room(), is_full })
+    }
+
+    /// Logs that the disk has become full, or has room again.
+    fn log_change(&self) -> io::Result<()> {
+        let DepotDisk { room, is_full, .. } = self.describe()?;
+        let folder = self.folder.display();
+        match (self.is_logged_full.swap(is_full, Ordering::SeqCst), is_full) {
+            (false, true) => tracing::error!(
+                %folder,
+                room,
+                "the depot's disk is full; `gpun workspace usage --all` shows who holds the room"
+            ),
+            (true, false) => tracing::info!(%folder, room, "the depot's disk no longer counts as full"),
+            _ => {}
+        }
+        Ok(())
+    }
+}
