@@ -21,6 +21,7 @@ mod dashboard_lists;
 mod dashboard_pages;
 mod dashboard_usage;
 mod data;
+mod depot_disk;
 mod devices;
 mod disk_full;
 mod doors;
