@@ -2,8 +2,8 @@
 //!
 //! Each program runs twice: once undisturbed, and once through `gpun drain --now`. It prints lines that begin with
 //! `step` and one that begins with `result`, and those of both runs must be equal. The command also runs the
-//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`] and
-//! [`training`].
+//! measurements of [`mod@bench`] and the scenarios of [`chain`], [`main_job`], [`project`], [`proof`],
+//! [`servers`] and [`training`].
 
 mod bench;
 mod chain;
@@ -17,6 +17,7 @@ mod pages_job;
 mod project;
 mod proof;
 mod sampler;
+mod servers;
 mod training;
 mod training_job;
 
@@ -42,7 +43,8 @@ pub struct Options {
     /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs,
     /// `project` for a project in a conda environment, `training` for `--checkpoint=training`, `every page` for 20
     /// moves of a job that checks its memory, `fault` for moves during which something fails, `notebook` for JupyterLab
-    /// behind a campus login, `main job` for students' programs that are drained and pass their time limit
+    /// behind a campus login, `main job` for students' programs that are drained and pass their time limit,
+    /// `between machines` for programs that notice a move
     #[arg(default_value = "")]
     filter: String,
     /// The folder for the Python packages and the cluster
@@ -187,7 +189,8 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     let has_training = !training_rows.is_empty();
     let uses_cluster = has_programs || has_training;
     let trials = proof::select(filter);
-    let uses_links = has_bench || !trials.is_empty();
+    let servers = servers::select(filter);
+    let uses_links = has_bench || !trials.is_empty() || !servers.is_empty();
     let students = main_job::select(filter);
     let has_main_job = !students.is_empty();
     let has_scenario = has_chain || has_main_job || has_project || has_notebook;
@@ -239,6 +242,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
             result = result.and(bench::run(&move_site, &options.bench));
         }
         result = result.and(proof::run(&move_site, &trials));
+        result = result.and(servers::run(&move_site, &servers, &programs, &dir.join("go")));
     }
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));

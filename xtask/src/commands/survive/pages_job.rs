@@ -82,7 +82,7 @@ pub(super) fn count_instances() -> usize {
     containers.len()
 }
 
-fn sbatch_command(cluster: &LinkedCluster) -> Command {
+pub(super) fn sbatch_command(cluster: &LinkedCluster) -> Command {
     let home = cluster.folder(&cluster.network.home);
     let mut sbatch = Command::new(home.join("bin/sbatch"));
     sbatch.current_dir(cluster.work_folder()).uid(USER).gid(USER);
