@@ -47,6 +47,7 @@ mod lost_depot;
 mod many;
 mod memory;
 mod nested;
+mod node_disk;
 mod nodes;
 mod notebooks;
 mod outliving;

@@ -665,6 +665,24 @@ fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
 }
 
 #[test]
+fn a_guest_that_is_drained_without_a_network_is_sent_later() {
+    let campus = start_campus(1);
+    let [home, lab, ..] = &campus.0;
+    let job = submit(home, ALICE, "", &format!("echo start >> starts; {COUNT}"));
+    home.wait_more_lines("p/out", 2);
+    lab.machine.cut();
+    let said = lab.gpun("drain --now");
+    assert!(said.starts_with("m2 is yours; 1 job was cleared in "), "{said}");
+
+    // The job has no other checkpoint, so it would record a second start without this one.
+    lab.machine.mend();
+    home.wait("the job continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
+    home.wait_more_lines("p/out", 2);
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
+    assert_eq!((home.wait_over(job), home.read("p/starts")), ("COMPLETED".to_owned(), "start\n".to_owned()));
+}
+
+#[test]
 fn a_machine_with_the_only_copy_of_results_leaves_only_by_force() {
     let campus = Campus::empty();
     let [home, lab, ..] = &campus.0;

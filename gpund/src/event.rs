@@ -55,6 +55,8 @@ pub enum LinkEvent {
     AskChunkNames(pb::AskChunkNames),
     /// The source of a job that this node expects says which chunks are stored.
     ChunkNames(pb::ChunkNames),
+    /// The controller says which checkpoints the jobs in this node's vault still need.
+    NeededLists(pb::NeededLists),
     /// The stream has closed.
     Down,
     /// These jobs are on the last document, but their launches come later.

@@ -177,7 +177,7 @@ impl NodeSettings {
 
     /// Returns the folder for files that the node's jobs share.
     pub fn share(&self) -> PathBuf {
-        self.node_dir.join("share")
+        self.node_dir.join(crate::launch::folder::SHARE)
     }
 
     /// Checks a launch and returns what the supervisor must start. For a sealed job it also reserves user ids.

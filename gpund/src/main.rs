@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use gpun_core::node::Inventory;
+use gpun_disk::start_room;
 use gpun_proto::admission::{ConnectionLimiter, ConnectionLimits, raise_file_limit};
 use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
 use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
@@ -213,13 +214,19 @@ fn run(args: &Args, file_limit: u64) -> Result<()> {
     // This also closes a folder that an earlier version made. The unpacked images below it hold other users' files, and
     // programs that would run as root.
     fs::set_permissions(&node_dir, fs::Permissions::from_mode(0o700)).with_context(|| cannot_create(&node_dir))?;
+    start_room::release_if_full(&node_dir);
     let _lock = lock_node(&node_dir, &args.node)?;
     let setup = set_up(args, &dir, &node_dir)?;
     let socket_paths = [setup.sockets.steps.clone(), setup.sockets.owner.clone()];
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let keep_images = Duration::from_secs(u64::from(setup.machine.image_keep_days) * 86_400);
-    runtime.spawn(keep_house(image::store(&setup.site.share()), keep_images, setup.site.means.vault.clone()));
+    runtime.spawn(keep_house(
+        node_dir.clone(),
+        image::store(&setup.site.share()),
+        keep_images,
+        setup.site.means.vault.clone(),
+    ));
     runtime.block_on(serve(setup, ConnectionLimiter::new(ConnectionLimits::for_files(file_limit))))?;
 
     for path in socket_paths {
@@ -361,9 +368,12 @@ fn known_controllers(file: &Path, from_arguments: &[String]) -> Vec<String> {
     controllers
 }
 
-/// Removes old image layers and checkpoints from time to time. Never returns.
-async fn keep_house(image_store: PathBuf, keep_images: Duration, vault: VaultLocation) {
+/// Renews the room for a start, and removes old image layers and checkpoints, from time to time. Never returns.
+async fn keep_house(node_dir: PathBuf, image_store: PathBuf, keep_images: Duration, vault: VaultLocation) {
     loop {
+        if let Err(error) = start_room::keep(&node_dir) {
+            tracing::warn!(%error, "cannot set room aside for a start on a full disk; retrying later");
+        }
         remove_old_layers(image_store.clone(), keep_images).await;
         remove_old_checkpoints(vault.clone()).await;
         tokio::time::sleep(HOUSEKEEPING_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! Sends the parcels of ended sealed jobs to the depot, each by a child process, until the depot has all of them.
 //!
-//! A parcel that the depot cannot take stays for 14 days. All parcels together may take as much of the disk as one job.
-//! Beyond that the oldest are given up, and the depot is told.
+//! A parcel that the depot cannot take stays for 14 days. It is the only copy of a job's results, so it never gives
+//! way. But while all parcels together take more of the disk than one job may, their users start no job on this node.
 //!
 //! Senders run under the owner's caps. The kernel kills a sender whose lists of files exceed that memory. Its parcel is
 //! then sent without a memory limit, one such parcel at a time, because the results would otherwise be lost on a
@@ -17,14 +17,13 @@ use std::time::Duration;
 use gpun_core::MemoryMib;
 use tokio::process::Command;
 use tokio::sync::Notify;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use crate::container::helpers::HelperGroup;
 use crate::launch::parcel::{Parcel, ParcelMark};
 use crate::shim::workspace::{SENT_PART, send_command, was_killed};
-use crate::sys::raw;
-use crate::sys::tree::{self, DiskUsage};
+use crate::sys::{raw, tree};
 
 const SENDERS_MAX: usize = 8;
 
@@ -34,10 +33,7 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// The longest pause between two rounds. It is short because a user's `gpun workspace pull` waits for the next round.
 const RETRY_LONGEST: Duration = Duration::from_secs(15);
 
-const MEASURE_INTERVAL: Duration = Duration::from_secs(600);
-
-/// A younger parcel is never given up for room, so that a short absence of the depot costs no results.
-const SPARED_FOR: Duration = Duration::from_secs(3600);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A node's outbox.
 pub struct Outbox {
@@ -79,8 +75,7 @@ impl Outbox {
         loop {
             let present = Parcel::all(&self.node_dir);
             parcels.retain(|parcel, state| state.next.is_none() || parcel.path().exists());
-            // The newest parcel is never given up, so a single one need not be measured.
-            if present.len() > 1 && measured.elapsed() > MEASURE_INTERVAL {
+            if !present.is_empty() && measured.elapsed() > MEASURE_INTERVAL {
                 measured = Instant::now();
                 self.limit_size(present.clone(), owners_cap());
             }
@@ -103,20 +98,12 @@ impl Outbox {
         }
     }
 
-    /// Measures the parcels in the background, and marks the oldest as abandoned until the rest fits.
-    fn limit_size(&self, parcels: Vec<Parcel>, owners_cap: Option<MemoryMib>) {
-        let Ok(disk) = nix::sys::statvfs::statvfs(&self.node_dir) else { return };
-        let share = disk.blocks().saturating_mul(disk.fragment_size()) / 100 * u64::from(self.disk_percent);
+    /// Measures the parcels in the background, and marks them while they exceed the limit.
+    fn limit_size(&self, parcels: Vec<Parcel>, owners_cap: Option<MemoryMib>) -> Option<JoinHandle<()>> {
+        let disk = gpun_disk::account_of(&self.node_dir).ok()?;
+        let share = disk.size / 100 * u64::from(self.disk_percent);
         let limit = share.min(owners_cap.map_or(u64::MAX, |cap| cap.0.saturating_mul(1 << 20)));
-        spawn_blocking(move || {
-            let sizes: Vec<(Duration, u64)> =
-                parcels.iter().map(|parcel| (parcel.age(), size_of(parcel.path()))).collect();
-            for index in to_abandon(&sizes, limit) {
-                let path = parcels[index].path().display();
-                tracing::warn!(%path, "unsent files of jobs exceed the disk limit; deleting the oldest");
-                let _ = parcels[index].set_mark(ParcelMark::Abandoned);
-            }
-        });
+        Some(spawn_blocking(move || mark_if_over(&parcels, limit)))
     }
 }
 
@@ -181,27 +168,14 @@ async fn run_sender(shim: &Path, cgroup_parent: &str, parcel: &Parcel, group: He
     Command::from(command).output().await
 }
 
-fn size_of(folder: &Path) -> u64 {
-    let unlimited = DiskUsage { bytes: u64::MAX, files: u64::MAX };
-    tree::measure(folder, unlimited).ok().flatten().map_or(0, |amount| amount.bytes)
-}
-
-/// Returns the indexes of the parcels to give up, given their ages and sizes. The newest always stays, because its job
-/// was allowed that size.
-fn to_abandon(parcels: &[(Duration, u64)], limit: u64) -> Vec<usize> {
-    let mut oldest_first: Vec<usize> = (0..parcels.len()).collect();
-    oldest_first.sort_by_key(|index| std::cmp::Reverse(parcels[*index].0));
-    oldest_first.pop();
-    let mut total: u64 = parcels.iter().map(|(_, size)| size).sum();
-    let mut abandoned = Vec::new();
-    for index in oldest_first {
-        let (age, size) = parcels[index];
-        if total > limit && age > SPARED_FOR {
-            total -= size;
-            abandoned.push(index);
+fn mark_if_over(parcels: &[Parcel], limit: u64) {
+    let total = parcels.iter().map(|parcel| tree::bytes_below(parcel.path())).fold(0, u64::saturating_add);
+    for parcel in parcels {
+        let mark = ParcelMark::OverLimit;
+        if let Err(error) = if total > limit { parcel.set_mark(mark) } else { parcel.clear_mark(mark) } {
+            tracing::debug!(path = %parcel.path().display(), %error, "cannot mark a parcel; it may have been sent");
         }
     }
-    abandoned
 }
 
 #[cfg(test)]
@@ -238,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn unsent_results_stay_for_fourteen_days_and_within_the_owners_cap() {
+    fn unsent_results_stay_for_fourteen_days_and_beyond_the_owners_cap_stop_their_users_jobs() {
         let node = tempfile::tempdir_in("/dev/shm").unwrap();
         let parcels =
             [(1, 14 * 24 + 1), (2, 14 * 24 - 1), (3, 2)].map(|(job, hours)| parcel(node.path(), job, HOUR * hours));
@@ -251,14 +225,13 @@ mod tests {
             disk_percent: 100,
             job_ended: Arc::default(),
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async { outbox.limit_size(Parcel::all(node.path()), Some(MemoryMib(1))) });
-        let begun = Instant::now();
-        while stays_after_a_round(&parcels[1]) {
-            assert!(begun.elapsed() < Duration::from_secs(120), "the older parcel is not given up");
-            std::thread::sleep(Duration::from_millis(10));
+        let uid = parcels[1].attempt().unwrap().uid;
+        for (cap, is_over) in [(Some(MemoryMib(1)), true), (None, false)] {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(async { outbox.limit_size(Parcel::all(node.path()), cap).unwrap().await.unwrap() });
+            assert_eq!([uid, uid + 1].map(|uid| Parcel::is_user_over_limit(node.path(), uid)), [is_over, false]);
+            assert!(parcels[1..].iter().all(stays_after_a_round));
         }
-        assert!(stays_after_a_round(&parcels[2]));
     }
 
     #[test]
@@ -279,20 +252,5 @@ mod tests {
         assert_eq!(begin_due_rounds(&mut parcels, later), []);
         parcels.remove(&parcel(0));
         assert_eq!(begin_due_rounds(&mut parcels, later), [(parcel(1), HelperGroup::Large)]);
-    }
-
-    #[test]
-    fn the_oldest_parcels_go_until_the_rest_fits() {
-        // Each row has the parcels' ages in minutes and their sizes, and those that are given up under a limit of 10.
-        let rows: [(&[(u64, u64)], &[usize]); 4] = [
-            (&[(90, 5), (80, 5)], &[]),
-            (&[(70, 4), (90, 4), (80, 4)], &[1]),
-            (&[(90, 20), (80, 20)], &[0]),
-            (&[(90, 1), (50, 20), (40, 20)], &[0]),
-        ];
-        for (parcels, expected) in rows {
-            let parcels: Vec<_> = parcels.iter().map(|(age, size)| (Duration::from_secs(age * 60), *size)).collect();
-            assert_eq!(to_abandon(&parcels, 10), expected, "{parcels:?}");
-        }
     }
 }

@@ -4,25 +4,29 @@
 //! This works on any file system, because it needs no quotas. Asking for a disk's free space costs microseconds, so
 //! that is polled. The folders are measured only when enough has been written for a job to have reached its limit.
 //!
-//! A job over its limit is ended by its supervisor. When the disk is nearly full although no job is over its limit, the
-//! job that takes most beyond what it requested is ended. A job's dump is not the job's own writing, and counts neither
+//! A job over its limit is ended by its supervisor. When the disk is nearly full although no job is over its limit,
+//! caches and older checkpoints give way, and then the job that takes most beyond what it requested returns to the
+//! queue. Files that a job holds open after it has removed their names count too. A job's dump is not the job's own writing, and counts neither
 //! against its limit nor as filling the disk. Nor does what the node prepares for its image count against its limit.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::MemoryMib;
+use gpun_disk::Need;
 use gpun_node::shimlink::{Event, ShimCommand};
 
-use crate::checkpoint::room;
+use crate::checkpoint::room::{self, NodeStores};
 use crate::launch::folder::{CHECKPOINT, DOORS, FALLBACK, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
 use crate::step::own_container;
-use crate::sys::OWNED_LAYERS;
+use crate::sys::cgroup::Cgroups;
 use crate::sys::tree::{self, DiskUsage};
+use crate::sys::{Linux, OWNED_LAYERS, raw, unlinked};
 
 #[doc(hidden)]
 pub use crate::former::scratch::*;
@@ -70,7 +74,7 @@ impl DiskSpace {
 
     /// Returns the number of bytes that must stay free.
     fn reserve(&self) -> u64 {
-        room::kept_free(self.size.bytes)
+        gpun_disk::reserve_of(self.size.bytes)
     }
 }
 
@@ -246,15 +250,28 @@ fn enforce_limits(jobs: &Path, percent: u32, meter: &mut WriteMeter) -> io::Resu
     let survey = measure_jobs(jobs, &disk, percent)?;
     // A dump may have been removed meanwhile.
     disk.free.bytes = disk.free.bytes.max(DiskSpace::of(jobs)?.free.bytes);
+    let is_anybody_over = survey.usages.iter().any(|job| job.violation().is_some());
+    if !is_anybody_over && disk.free.bytes.saturating_add(survey.temporary_bytes) < disk.reserve() {
+        make_room(jobs, disk.reserve());
+        disk.free = DiskSpace::of(jobs)?.free;
+    }
     let free_soon = DiskUsage { bytes: disk.free.bytes.saturating_add(survey.temporary_bytes), ..disk.free };
     let ending = jobs_to_end(&DiskSpace { free: free_soon, ..disk }, &survey.usages);
     // Every poll measures until those jobs have ended, because nothing can be written to a full disk to trigger it.
     meter.measured(if ending.is_empty() { slack(&disk, percent, &survey.usages) } else { DiskUsage::default() });
     for (index, reason) in ending {
         let (dir, spec) = &survey.jobs[index];
-        end_job(dir, spec, reason);
+        end_job(dir, spec, reason, is_anybody_over);
     }
     Ok(())
+}
+
+/// Removes what can give way until there is as much room again as the `reserve`, so that this is seldom needed.
+fn make_room(jobs: &Path, reserve: u64) {
+    let node_dir = jobs.parent().unwrap_or(jobs).to_owned();
+    if let Err(error) = (NodeStores { node_dir, job: None }).fetch_claim(Need::Leave).reserve(reserve) {
+        tracing::debug!(%error, "the disk stays nearly full without its caches and older checkpoints");
+    }
 }
 
 /// The result of measuring all jobs on the node.
@@ -269,6 +286,8 @@ struct Survey {
 
 fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Survey> {
     let mut survey = Survey::default();
+    let cgroups = Cgroups::detect(&Linux)?;
+    let device = fs::metadata(jobs)?.dev();
     for entry in fs::read_dir(jobs)? {
         let dir = JobDir::new(entry?.path());
         // Without a launch, the job has not been started, or has been removed.
@@ -276,12 +295,17 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
         let requested_bytes = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, requested_bytes);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-        survey.temporary_bytes += room::dump_bytes_on_disk(&dir);
+        survey.temporary_bytes += room::dump_bytes_on_disk(&dir, &spec);
         match tree::measure_without(dir.path(), is_written_by_node, limit) {
             Ok(used) => {
                 let is_sealed = spec.sealed.is_some();
+                let named = used.unwrap_or_default();
+                let unnamed = measure_unlinked(&dir, &spec, &cgroups, device);
                 survey.usages.push(JobUsage {
-                    used: used.unwrap_or_default(),
+                    used: DiskUsage {
+                        bytes: named.bytes.saturating_add(unnamed.bytes),
+                        files: named.files.saturating_add(unnamed.files),
+                    },
                     limit,
                     requested_bytes,
                     is_too_deep: used.is_none(),
@@ -293,6 +317,18 @@ fn measure_jobs(jobs: &Path, disk: &DiskSpace, percent: u32) -> io::Result<Surve
         }
     }
     Ok(survey)
+}
+
+/// Measures the files without a name that a job holds in its private folders, which are on `device`.
+fn measure_unlinked(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, device: u64) -> DiskUsage {
+    let Ok(Some(running)) = dir.read_running() else { return DiskUsage::default() };
+    // The files in an image's writable layer have the device of its overlay.
+    let root = raw::cached_status(Path::new(&format!("/proc/{}/root", running.init_pid)));
+    let overlay = root.ok().map(|root| root.device).filter(|root| *root != device);
+    // A plain job's shared folders may be on the same disk.
+    let is_private = |path: &Path| spec.sealed.is_some() || path.starts_with("/tmp") || path.starts_with("/var/tmp");
+    let pids = cgroups.processes(&Linux, &spec.cgroup());
+    unlinked::measure(&pids, |found, path| Some(found) == overlay || (found == device && is_private(path)))
 }
 
 /// Returns true for the folders below a job's folder that hold its dump, the node's commands, or the layers of
@@ -308,10 +344,10 @@ fn is_written_by_node(folder: &Path) -> bool {
 
 /// Has a job's supervisor end it, and waits for the answer. The supervisor may not read a request on a connection that
 /// has been closed.
-fn order_end(dir: &JobDir, reason: String) -> io::Result<()> {
+fn order_end(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
     let mut shim = ShimClient::connect(dir.path())?;
     shim.set_timeout(SUPERVISOR_TIMEOUT)?;
-    let request = shim.send(ShimCommand::Fail { reason })?;
+    let request = shim.send(command)?;
     while let Some(event) = shim.next_event()? {
         if let Event::Done { seq, error, .. } = event
             && seq == request
@@ -322,9 +358,12 @@ fn order_end(dir: &JobDir, reason: String) -> io::Result<()> {
     Err(io::ErrorKind::ConnectionReset.into())
 }
 
-/// Ends a job, and tells its user why.
-fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: String) {
-    if let Err(error) = order_end(dir, reason.clone()) {
+/// Ends a job, and tells its user why. It fails if it `is_over_limit`, and otherwise returns to the queue.
+fn end_job(dir: &JobDir, spec: &LaunchSpec, reason: String, is_over_limit: bool) {
+    let fail = || order_end(dir, ShimCommand::Fail { reason: reason.clone() });
+    // The supervisor of an earlier version can only let its job fail.
+    let starve = || order_end(dir, ShimCommand::Starve { reason: reason.clone() }).or_else(|_| fail());
+    if let Err(error) = if is_over_limit { fail() } else { starve() } {
         // Usually the job has ended, and its files are being removed. If not, the next measurement finds it again.
         return tracing::debug!(job = spec.container_id(), %error, "a job over its share of the disk was not ended");
     }

@@ -49,6 +49,7 @@ pub mod sockets;
 pub mod step;
 pub mod token;
 pub mod trust;
+pub mod vault;
 pub mod x11;
 
 /// The messages and services, generated from the schema.

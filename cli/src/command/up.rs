@@ -213,6 +213,9 @@ fn prepare_folder(dir: &Path, template: &NodeTemplate, host: &str) -> anyhow::Re
     create_folder(dir).with_context(|| {
         format!("cannot create {}: run `gpun up` as root, or choose a folder of your own with --dir", dir.display())
     })?;
+    for node_dir in fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten() {
+        gpun_disk::start_room::release_if_full(&node_dir.path());
+    }
     let config_file = dir.join(cluster::CONFIG_FILE);
     let new_config = config_to_write(dir, template, host)?;
     if let Some(text) = &new_config {

@@ -116,11 +116,20 @@ fn ensure_link(link: &Path, target: &Path) -> anyhow::Result<bool> {
 /// Copies a program so that anyone may run it. The copy is renamed into place, which does not disturb processes that
 /// are running the old file.
 fn copy_program(program: &Path, destination: &Path) -> anyhow::Result<()> {
+    // A machine whose disk is full must still start.
+    if is_copy_of(program, destination) {
+        return Ok(());
+    }
     let temporary = destination.with_extension("new");
     fs::copy(program, &temporary)
         .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)))
         .and_then(|()| fs::rename(&temporary, destination))
         .with_context(|| format!("cannot copy {} to {}", program.display(), destination.display()))
+}
+
+fn is_copy_of(program: &Path, copy: &Path) -> bool {
+    let is_program = fs::symlink_metadata(copy).is_ok_and(|file| file.is_file()) && has_mode_bits(copy, 0o005);
+    is_program && matches!((fs::read(program), fs::read(copy)), (Ok(first), Ok(second)) if first == second)
 }
 
 fn is_visible_in_jobs(program: &Path) -> bool {

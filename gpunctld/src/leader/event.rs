@@ -59,6 +59,8 @@ pub enum LoopEvent {
     AskChunkNames { node: NodeId, request: pb::AskChunkNames },
     /// A node answers an [`LoopEvent::AskChunkNames`].
     ChunkNames { node: NodeId, answer: pb::ChunkNames },
+    /// A node asks which checkpoints the jobs in its vault still need.
+    StoredJobs { node: NodeId, request: pb::StoredJobs },
     /// The set of controllers has changed.
     OtherControllers {
         /// The addresses of all controllers.

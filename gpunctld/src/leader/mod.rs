@@ -17,6 +17,7 @@ pub mod retention;
 pub mod shell;
 mod start_faults;
 pub mod stats;
+mod stored_jobs;
 #[cfg(test)]
 mod tests;
 pub mod volatile;

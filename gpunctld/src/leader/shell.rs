@@ -211,6 +211,9 @@ impl Shell {
             LoopEvent::ChunkNames { node, answer } => {
                 self.pass_on(chunk_names::route_answer(&self.store.view().view, &self.volatile, node, answer));
             }
+            LoopEvent::StoredJobs { node, request } => {
+                self.pass_on(super::stored_jobs::answer(&self.store.view().view, node, &request));
+            }
             LoopEvent::OtherControllers { addresses, told } => {
                 self.announce_controllers(addresses);
                 drop(told);
@@ -497,7 +500,7 @@ impl Shell {
         }
     }
 
-    /// Sends a node a message of another node, unless that would take the room of the messages that its jobs need.
+    /// Sends a node a message that may be dropped, unless that would take the room of the messages that its jobs need.
     fn pass_on(&self, routed: Option<(NodeId, to_node::Message)>) {
         if let Some((node, message)) = routed
             && let Some(outlet) = self.outlets.get(&node)

@@ -165,6 +165,7 @@ impl NodeSession {
                 Some(from_node::Message::Answer(answer)) => LoopEvent::Answered { node, answer },
                 Some(from_node::Message::AskChunkNames(request)) => LoopEvent::AskChunkNames { node, request },
                 Some(from_node::Message::ChunkNames(answer)) => LoopEvent::ChunkNames { node, answer },
+                Some(from_node::Message::StoredJobs(request)) => LoopEvent::StoredJobs { node, request },
                 _ => continue,
             };
             send_event(&self.events, event).await?;

@@ -14,7 +14,7 @@ use super::salt::job_salt;
 use super::save::previous_manifest;
 use super::vault::Vault;
 use super::vault::journal::Journal;
-use super::{handover, in_depot};
+use super::{handover, in_depot, room};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Linux;
@@ -35,14 +35,15 @@ pub(crate) fn announce_last_checkpoint(dir: &JobDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails unless the vault has room to spare for chunks of this much memory, which no list may ever refer to.
-pub(super) fn check_room_ahead(spec: &LaunchSpec, vault: &Vault, memory_bytes: u64) -> io::Result<()> {
+/// Opens the vault for chunks of this much memory, which no list may ever refer to. Fails unless it has room to spare.
+pub(super) fn open_ahead(spec: &LaunchSpec, class: TrafficClass, memory_bytes: u64) -> io::Result<Vault> {
+    let vault = Vault::open_as(&spec.means.vault, class)?;
     let room_bytes = memory_bytes.saturating_mul(ROOM_FACTOR);
     vault.expect(room_bytes, true)?;
     if in_depot::uses_depot(spec) && in_depot::spare_room(spec, room_bytes)? < room_bytes {
         return Err(io::ErrorKind::QuotaExceeded.into());
     }
-    Ok(())
+    Ok(room::for_writing(vault, spec, room::ahead_claim(spec)))
 }
 
 /// Stores the memory of a running job as the chunks that its dump would have. Stops when a dump begins.
@@ -53,8 +54,7 @@ pub fn copy_ahead(dir: &JobDir) -> io::Result<()> {
     }
     let cgroups = Cgroups::detect(&Linux)?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
-    let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
-    check_room_ahead(&spec, &vault, memory_bytes)?;
+    let vault = open_ahead(&spec, TrafficClass::Background, memory_bytes)?;
 
     let salt = job_salt(dir)?;
     let journal = Journal::resume(dir.path());

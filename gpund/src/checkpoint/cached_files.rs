@@ -5,9 +5,10 @@ use std::io::{self, Read};
 use gpun_core::Digest;
 use gpun_depot::client::{Each, Source, is_passing};
 use gpun_depot::unpack::{CachedPaths, ContentCache};
+use gpun_disk::Need;
 use gpun_proto::pb::FileList;
 
-use super::room::kept_free;
+use super::room::NodeStores;
 use crate::container::data::{Cache, Content};
 use crate::launch::spec::{LaunchSpec, VaultRateLimit};
 
@@ -29,10 +30,8 @@ impl<'a> JobContents<'a> {
     }
 
     fn has_room(&self, bytes: u64) -> bool {
-        let Ok(disk) = nix::sys::statvfs::statvfs(self.spec.node_dir()) else { return false };
-        let size = disk.blocks().saturating_mul(disk.fragment_size());
-        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-        fits_cache(bytes, self.spec.limits.image_cache, free.saturating_sub(kept_free(size)))
+        let room = NodeStores::of_job(self.spec).fetch_claim(Need::Start).room();
+        room.is_ok_and(|room| fits_cache(bytes, self.spec.limits.image_cache, room))
     }
 }
 

@@ -10,20 +10,20 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_core::savable::WHY_OWN_NAMESPACES;
+use gpun_disk::Claim;
 use gpun_init::Order;
 use nix::sys::signal::{SIGKILL, killpg};
 use nix::unistd::Pid;
 
 use super::gpu::MoveError;
-use super::room::{self, Reservation};
 use super::stages::{Stage, StageTimer, Volume};
 use super::timing::DumpSize;
 use super::unsavable::ObstacleRemover;
-use super::vault::{Vault, received};
+use super::vault::received;
 use super::view::ContainerView;
 use super::{
     DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, criu, fallback, gpu, handover, in_depot, mounts, notes,
-    overlay_watches, page_server, swrk, timing,
+    overlay_watches, page_server, room, swrk, timing, vault_room,
 };
 use crate::container::{bundle, direct, image};
 use crate::launch::folder::JobDir;
@@ -54,9 +54,18 @@ const OPEN_INIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The message tells the job's user why it cannot be saved. The caller must resume the job with `resume_after_dump`.
 pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<PausedSteps> {
     let purpose = if stays { DumpPurpose::Periodic } else { DumpPurpose::Leaving };
-    let reservation = Reservation::open(dir)?;
-    let paused_steps =
-        dump_into(&reservation, dir, dump_time(within), purpose).inspect_err(|_| discard_failed_dump(dir))?;
+    let spec = dir.read_launch()?;
+    let deadline = Instant::now() + dump_time(within);
+    let claim = room::dump_claim(dir, &spec, purpose.need());
+    let dump_and_claim = || -> io::Result<PausedSteps> {
+        let paused_steps = dump_into(&claim, dir, dump_time(within), purpose)?;
+        if !stays {
+            claim.reserve(0)?;
+            vault_room::claim_before_kill(dir, &spec, deadline)?;
+        }
+        Ok(paused_steps)
+    };
+    let paused_steps = dump_and_claim().inspect_err(|_| discard_failed_dump(dir))?;
     // The mark matters only if the eviction is withdrawn while the job is off its GPUs.
     let _ = handover::mark_whole(dir);
     Ok(paused_steps)
@@ -87,9 +96,9 @@ pub(super) fn discard_failed_dump(dir: &JobDir) {
     }
 }
 
-/// Checks that the job can be saved, claims disk space through `reservation`, pauses the job's steps and dumps it.
+/// Checks that the job can be saved, enlarges `claim` for its dump, pauses the job's steps and dumps it.
 pub(super) fn dump_into(
-    reservation: &Reservation<'_>,
+    claim: &Claim,
     dir: &JobDir,
     within: Duration,
     purpose: DumpPurpose,
@@ -119,18 +128,16 @@ pub(super) fn dump_into(
         make_init_inspectable(dir, spec.identity.uid).map_err(cannot_save)?;
     }
 
-    let vault = Vault::open(&spec.means.vault).map_err(|error| vault_failure(&spec, &error))?;
-    vault.follow_daemon(spec.node_dir()).map_err(|error| vault_failure(&spec, &error))?;
     let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
     // A job that leaves is killed before its private folders are stored, so they need no copy.
     let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
     let total_bytes = memory_bytes.saturating_add(copy_bytes);
     let time_left = deadline.saturating_duration_since(Instant::now());
     timing::check_write_time(dir, &spec, memory_bytes, time_left).map_err(cannot_save)?;
-    reserve_disk(reservation, dir, total_bytes)?;
-    vault.expect(memory_bytes, is_periodic).map_err(|error| vault_failure(&spec, &error))?;
+    reserve_disk(claim, dir, total_bytes)?;
+    vault_room::check_before_dump(dir, &spec, purpose, memory_bytes)?;
     if is_periodic {
-        in_depot::make_room(dir, &spec, &vault, total_bytes).map_err(cannot_save)?;
+        in_depot::make_room(dir, &spec, total_bytes).map_err(cannot_save)?;
     }
 
     obstacles.end_processes_in_other_namespaces()?;
@@ -139,41 +146,39 @@ pub(super) fn dump_into(
         PausedSteps::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
             .map_err(cannot_save)?;
     handover::mark_under_way(dir)?;
-    let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
+    let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, claim, copy_bytes, purpose, deadline };
     dumper.dump_with_retries(&mut paused_steps, &mut obstacles)?;
-    // The first check used an estimate. This one has the real size, and comes while the job can still run on.
-    let stays = is_periodic && !gpu::is_released(dir);
-    let written_bytes = written_bytes(dir)?;
-    vault.expect(written_bytes, stays).map_err(|error| vault_failure(&spec, &error))?;
-    timer.record(&spec, Stage::Dump, Volume { bytes: image_bytes(dir)?, transferred_bytes: written_bytes });
+    timer.record(&spec, Stage::Dump, Volume { bytes: image_bytes(dir)?, transferred_bytes: written_bytes(dir)? });
     Ok(paused_steps)
 }
 
-/// Claims disk space for a dump. An earlier one that is set aside must not take the room that this one needs, also
-/// in a vault on the same disk.
-fn reserve_disk(reservation: &Reservation<'_>, dir: &JobDir, bytes: u64) -> io::Result<()> {
-    if fallback::exists(dir) && reservation.reserve(bytes.saturating_mul(2)).is_err() {
+/// Claims disk space for a dump, in place of an earlier one. One that is set aside must not take the room that this one
+/// needs, also in a vault on the same disk.
+fn reserve_disk(claim: &Claim, dir: &JobDir, bytes: u64) -> io::Result<()> {
+    discard_failed_dump(dir);
+    if fallback::exists(dir) && claim.room()? < bytes.saturating_mul(2) {
         fallback::discard(dir);
     }
-    reservation.reserve(bytes).map_err(cannot_save)
+    claim.reserve(bytes).map_err(|error| cannot_save(room::explain("its dump", error)))
 }
 
-fn cannot_save(why: impl Display) -> io::Error {
+pub(super) fn cannot_save(why: impl Display) -> io::Error {
     io::Error::other(format!("the job cannot be saved: {why}"))
 }
 
-fn vault_failure(spec: &LaunchSpec, error: &io::Error) -> io::Error {
-    cannot_save(format!("the vault {}: {error}", spec.means.vault.at))
+/// Returns the size of the files that CRIU has written.
+pub(super) fn image_file_bytes(dir: &JobDir) -> io::Result<u64> {
+    bytes_of_files(&dir.images())
 }
 
 /// Returns the size of the images, as a restore finds them.
 pub(super) fn image_bytes(dir: &JobDir) -> io::Result<u64> {
-    Ok(bytes_of_files(&dir.images())? + received::progress(&dir.images()).bytes)
+    Ok(image_file_bytes(dir)? + received::progress(&dir.images()).bytes)
 }
 
 /// Returns the size of the dump on the disk, which lacks the memory that the vault has already.
 fn written_bytes(dir: &JobDir) -> io::Result<u64> {
-    Ok(bytes_of_files(&dir.images())? + bytes_of_files(&received::folder_in(&dir.images())).unwrap_or(0))
+    Ok(image_file_bytes(dir)? + bytes_of_files(&received::folder_in(&dir.images())).unwrap_or(0))
 }
 
 fn bytes_of_files(folder: &Path) -> io::Result<u64> {
@@ -193,7 +198,7 @@ struct Dumper<'a> {
     cgroups: &'a Cgroups,
     /// The node's `criu` program.
     criu: &'a Path,
-    reservation: &'a Reservation<'a>,
+    claim: &'a Claim,
     /// The disk space that the copy of the private folders takes, in addition to the images.
     copy_bytes: u64,
     purpose: DumpPurpose,
@@ -292,16 +297,16 @@ impl Dumper<'_> {
             return Ok(());
         }
         let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
-        reserve_disk(self.reservation, self.dir, memory_bytes.saturating_add(self.copy_bytes))
+        reserve_disk(self.claim, self.dir, memory_bytes.saturating_add(self.copy_bytes))
     }
 
     fn freeze_and_dump(&self, paused_steps: &mut PausedSteps) -> io::Result<()> {
         freeze(self.cgroups, &self.spec.cgroup())?;
         self.prepare_folders(paused_steps)?;
         let started = Instant::now();
-        let was_alone = !room::has_other_dumps(self.dir);
+        let was_alone = !room::has_other_dumps(self.spec);
         self.dump_processes()?;
-        if was_alone && !room::has_other_dumps(self.dir) {
+        if was_alone && !room::has_other_dumps(self.spec) {
             let size = DumpSize {
                 bytes: image_bytes(self.dir)?,
                 unchanged_bytes: received::progress(&self.dir.images()).unchanged_bytes,

@@ -10,58 +10,37 @@ use gpun_depot::error::DepotError;
 use gpun_depot::size;
 use gpun_proto::pb::{DepotNeeds, depot_ask::Ask};
 
-use super::save::{last_saved, manifest_of, periodic_checkpoints};
+use super::retention::{newest_manifests, prune};
 use super::vault::Vault;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::Linux;
 
 pub(super) fn uses_depot(spec: &LaunchSpec) -> bool {
     spec.sealed.is_some() && spec.has_depot()
 }
 
-/// Returns the manifests of the job's last checkpoints, at most `count`, the newest last.
-pub(super) fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
-    let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
-    for manifest in periodic_checkpoints(dir).into_iter().chain(last_saved(&Linux, dir)).filter_map(manifest_of) {
-        manifests.retain(|known| *known != manifest);
-        manifests.push(manifest);
-    }
-    manifests.split_off(manifests.len().saturating_sub(count))
-}
-
-/// Removes all but the job's last two checkpoints from the depot. Failure is ignored: what is left is removed by the
-/// next call, or together with the job.
-pub(super) fn prune(dir: &JobDir, spec: &LaunchSpec) {
-    if uses_depot(spec)
-        && let Ok(vault) = Vault::open(&spec.means.vault)
-    {
-        let _ = vault.keep_only(&newest_manifests(dir, spec, 2));
-    }
-}
-
 /// Removes the older of the job's two checkpoints from the depot. Returns false if it has no two there.
-pub(super) fn give_up_older(dir: &JobDir, spec: &LaunchSpec, vault: &Vault) -> io::Result<bool> {
+pub(super) fn give_up_older(dir: &JobDir, spec: &LaunchSpec) -> io::Result<bool> {
     if !uses_depot(spec) || newest_manifests(dir, spec, 2).len() < 2 {
         return Ok(false);
     }
-    vault.keep_only(&newest_manifests(dir, spec, 1))?;
+    Vault::open(&spec.means.vault)?.keep_only(&newest_manifests(dir, spec, 1))?;
     Ok(true)
 }
 
 /// Makes room for a periodic checkpoint, if need be by giving up the older of the job's two.
-pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u64) -> Result<(), DepotError> {
+pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, bytes: u64) -> Result<(), DepotError> {
     if !uses_depot(spec) {
         return Ok(());
     }
     let mut room = spare_room(spec, bytes)?;
     if room < bytes {
         // A drain that was withdrawn may have left chunks that no list refers to.
-        prune(dir, spec);
+        prune(dir, spec, false);
         room = spare_room(spec, bytes)?;
     }
-    if room < bytes && give_up_older(dir, spec, vault)? {
+    if room < bytes && give_up_older(dir, spec)? {
         room = spare_room(spec, bytes)?;
     }
     if room < bytes {

@@ -24,7 +24,8 @@
 //!
 //! - A dump leaves the job frozen. Either the job is killed next, or it is put back on its GPUs and `resume_after_dump`
 //!   resumes it. It does not run before its private folders are copied.
-//! - A dump begins only if the node's disk and the vault have room for it, and if it can be written in time.
+//! - A dump begins only if it has claimed its room (`room`), and if it can be written in time. A job is killed only
+//!   after the room for its checkpoint has been claimed too (`vault_room`).
 //! - A periodic dump is not lost if the job has to leave meanwhile, or cannot return to its GPUs for lack of memory.
 //!   The job then leaves with that dump (`handover`). If it has run since, the dump serves when no newer one does (`fallback`).
 //! - A job whose GPUs the machine's owner has been given is not resumed. It is killed if its dump fails.
@@ -72,6 +73,7 @@ mod page_stream;
 pub(crate) mod pages_in_memory;
 mod ports;
 mod restore;
+pub(crate) mod retention;
 pub(crate) mod room;
 mod salt;
 mod save;
@@ -81,6 +83,7 @@ pub(crate) mod timing;
 mod unix_connections;
 mod unsavable;
 pub mod vault;
+mod vault_room;
 mod view;
 mod watches;
 pub(crate) mod write_watch;
@@ -132,4 +135,13 @@ enum DumpPurpose {
     Leaving,
     /// The job runs on after the dump.
     Periodic,
+}
+
+impl DumpPurpose {
+    fn need(self) -> gpun_disk::Need {
+        match self {
+            Self::Leaving => gpun_disk::Need::Leave,
+            Self::Periodic => gpun_disk::Need::Checkpoint,
+        }
+    }
 }

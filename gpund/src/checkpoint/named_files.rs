@@ -21,11 +21,12 @@ use gpun_proto::background::TrafficClass;
 use nix::unistd::{Whence, lseek};
 
 use super::cached_files::{JobContents, PacedReader};
+use super::in_depot;
 use super::vault::{NamedFiles, NamedTargets, RETRY_TIMEOUT, open_created};
-use super::{in_depot, room};
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::tree::bytes_below;
 
 /// After this many broken connections the files go into chunks, of which a break costs only one.
 const CONNECTIONS_MAX: usize = 5;
@@ -136,7 +137,7 @@ impl NamedUpload<'_> {
     /// Returns true if these files leave room for the rest of the checkpoint. If not, they may still fit as chunks,
     /// which are compressed and packed.
     fn has_room_for(&self, to_send: &[(&Path, u64)]) -> io::Result<bool> {
-        let all_bytes: u64 = self.trees.iter().map(|tree| room::bytes_below(&self.base.join(tree))).sum();
+        let all_bytes: u64 = self.trees.iter().map(|tree| bytes_below(&self.base.join(tree))).sum();
         let named_bytes: u64 = self.files.values().map(|(_, size)| *size).sum();
         let sent_bytes: u64 = to_send.iter().map(|(_, size)| (*size).max(BLOCK_BYTES)).sum();
         let wanted = all_bytes.saturating_sub(named_bytes).saturating_add(sent_bytes);

@@ -15,10 +15,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::{self, JoinHandle};
 
+use gpun_proto::background::TrafficClass;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 
-use super::ahead::check_room_ahead;
+use super::ahead::open_ahead;
 use super::injected_code::{FrozenJob, KNOWS_PROCESSOR, ProcessMemory};
 use super::page_stream::PageStream;
 use super::salt::salt_of_frozen_job;
@@ -145,8 +146,7 @@ impl PageServer {
 }
 
 fn store_early(dir: &JobDir, spec: &LaunchSpec, memory_bytes: u64, arriving: ArrivingChunks) -> io::Result<()> {
-    let vault = Vault::open(&spec.means.vault)?;
-    check_room_ahead(spec, &vault, memory_bytes)?;
+    let vault = open_ahead(spec, TrafficClass::Normal, memory_bytes)?;
     let journal = Journal::begin(dir.path());
     vault.store_arriving(arriving, probe::has_idle_processor, &mut |name| journal.note(&name))
 }

@@ -10,17 +10,20 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gpun_disk::Need;
 use gpun_init::door;
 use gpun_proto::background::TrafficClass;
 
+use super::room::{self, NodeStores};
 use super::salt::propose_salt;
 use super::stages::{Stage, StageTimer, Volume};
 use super::vault::spool::Spool;
 use super::vault::{FetchRequest, Vault, is_unreachable};
 use super::written::FilesChanged;
-use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes, pages_in_memory};
+use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, named_files, notes, pages_in_memory, retention};
 use crate::container::hosts::RESOLVER_COPY;
 use crate::container::{fetched_folder, scratch_folder};
 use crate::launch::error::{EXIT_SHORTAGE, Shortage, is_shortage};
@@ -57,17 +60,28 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let folder = dir.checkpoint();
     let fetched = fetched_folder(dir);
     let timer = StageTimer::start();
-    let vault = Vault::open_as(&spec.means.vault, TrafficClass::Background)?;
+    let vault = open_for_replica(&spec, TrafficClass::Background)?;
+    if let Err(error) = vault.adopt(&retention::newest_manifests(dir, &spec, retention::CHECKPOINTS_KEPT)) {
+        tracing::warn!(%error, "cannot add the job's checkpoints to its index; they stay until the job is over");
+    }
+    let claim = Arc::new(NodeStores::of_job(&spec).fetch_claim(Need::Start));
     let spool = Spool::of(spec.node_dir(), spec.job_id);
     let hold_pages = || pages_in_memory::hold(dir, &spec);
     let request = FetchRequest::new(manifest, &fetched, spec.resume_at).with_spool(spool).on_created(&hold_pages);
+    let request = request.with_claim(Arc::clone(&claim));
     let unpacked = retry_while_unreachable(|| {
         // An earlier try may have left files, and the vault unpacks only into an empty folder.
         pages_in_memory::release(&Linux, dir);
         sys::tree::remove(&folder)?;
         DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
-        vault.unpack(&request, |named| Ok(named_files::receive(&spec, named)?))
-    })?;
+        vault.unpack(&request, |named| {
+            // The cache claims its own room for these files, so this only makes sure that their copies fit.
+            claim.reserve(named.contents.iter().map(|(_, size)| *size).fold(0, u64::saturating_add))?;
+            claim.reserve(0)?;
+            Ok(named_files::receive(&spec, named)?)
+        })
+    });
+    let unpacked = unpacked.map_err(|error| room::reword(error, "the node's disk has no room for its checkpoint"))?;
     propose_salt(dir, unpacked.salt)?;
     if unpacked.needs_replica {
         if vault.postpone_replica(manifest, spec.resume_at, spec.job_id)? {
@@ -76,12 +90,18 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
             retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
         }
     }
-    in_depot::prune(dir, &spec);
+    if in_depot::uses_depot(&spec) {
+        retention::prune(dir, &spec, false);
+    }
     scratch_folder::receive(&Linux, dir, &spec)?;
     fs::rename(fetched.join(IMAGES_FOLDER), folder.join("img"))?;
     DirBuilder::new().mode(0o700).create(folder.join("work"))?;
     timer.record(&spec, Stage::Fetch, Volume { bytes: unpacked.bytes, transferred_bytes: vault.transferred_bytes() });
     Ok(())
+}
+
+fn open_for_replica(spec: &LaunchSpec, class: TrafficClass) -> io::Result<Vault> {
+    Ok(room::for_writing(Vault::open_as(&spec.means.vault, class)?, spec, room::vault_claim(spec, Need::Checkpoint)))
 }
 
 fn retry_while_unreachable<T>(mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
@@ -109,7 +129,7 @@ pub fn replicate(dir: &JobDir) -> io::Result<()> {
     let Some(manifest) = &spec.resume else { return Ok(()) };
     sys::raw::keep_freed_memory();
     let timer = StageTimer::start();
-    let vault = Vault::open(&spec.means.vault)?;
+    let vault = open_for_replica(&spec, TrafficClass::Normal)?;
     retry_while_unreachable(|| vault.replicate(manifest, spec.resume_at))?;
     retry_while_unreachable(|| vault.confirm_replica(manifest, spec.resume_at))?;
     timer.record(&spec, Stage::Replicate, Volume { bytes: 0, transferred_bytes: vault.transferred_bytes() });

@@ -1,124 +1,172 @@
-//! Reserves disk space for dumps. A dump begins only if it leaves free what the node keeps for its owner and for
-//! running jobs.
-//!
-//! A drain dumps all jobs at once, so each dumper writes the size that it expects into `dump.room` in its job's folder.
-//! The file counts for as long as the dumper holds its lock, so a dumper that is killed leaves no reservation behind.
+//! Claims room on the node's disks for a job, and removes what gives way to it. [`gpun_disk`] has the rules.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
+use gpun_disk::{Claim, Expendable, Need, NoRoom, Stores, is_same_disk};
+
+use super::vault::index::JobIndex;
+use super::vault::spool::SPOOLS_FOLDER;
+use super::vault::{Vault, VaultLocation};
 use super::{PRIVATE_FOLDERS, fallback};
+use crate::container::image::{self, collect};
 use crate::container::scratch_folder;
-use crate::launch::folder::JobDir;
-use crate::sys::tree::{self, DiskUsage};
+use crate::launch::folder::{JobDir, SHARE};
+use crate::launch::spec::LaunchSpec;
+use crate::sys::tree::{self, bytes_below};
 
-pub(crate) use crate::sys::budget::kept_free;
+// The first word in the owner of a claim.
+const DUMP: &str = "dump";
+const STORE: &str = "store";
+const FETCH: &str = "fetch";
 
-const RESERVATION_FILE: &str = "dump.room";
-
-/// A dump does not fit on the node's disk.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "its dump needs about {} MiB, but the node's disk only has room for {} MiB",
-    needed.div_ceil(1 << 20),
-    room >> 20
-)]
-struct NoRoom {
-    needed: u64,
-    room: u64,
+/// What one node keeps on its disks.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeStores {
+    pub(crate) node_dir: PathBuf,
+    /// The job for which room is made.
+    pub(crate) job: Option<u32>,
 }
 
-/// The node's disk as one dump finds it, in bytes.
-#[derive(Clone, Copy, Debug)]
-struct DumpSpace {
-    size: u64,
-    free: u64,
-    /// The size of the job's earlier dump, which is removed first.
-    replaced: u64,
-    /// The space that other dumps have reserved and not written yet.
-    promised: u64,
-}
-
-impl DumpSpace {
-    fn admit(self, needed: u64) -> Result<(), NoRoom> {
-        let taken = kept_free(self.size).saturating_add(self.promised);
-        let room = self.free.saturating_add(self.replaced).saturating_sub(taken);
-        if needed <= room { Ok(()) } else { Err(NoRoom { needed, room }) }
-    }
-}
-
-/// A dumper's claim on the disk, which ends when this is dropped.
-pub(super) struct Reservation<'a> {
-    dir: &'a JobDir,
-    file: File,
-}
-
-impl<'a> Reservation<'a> {
-    /// Opens a claim of no bytes.
-    pub(super) fn open(dir: &'a JobDir) -> io::Result<Self> {
-        // The file is created anew, because a dumper that was killed may be stuck in the kernel and still hold its
-        // lock.
-        let path = dir.path().join(RESERVATION_FILE);
-        crate::sys::ignore_not_found(fs::remove_file(&path))?;
-        let file = File::create_new(path)?;
-        file.lock()?;
-        Ok(Self { dir, file })
+impl NodeStores {
+    pub(crate) fn of_job(spec: &LaunchSpec) -> Self {
+        Self { node_dir: spec.node_dir().to_owned(), job: Some(spec.job_id) }
     }
 
-    /// Claims room for a dump of this size, in place of the earlier claim. Fails with `StorageFull` if it does not fit.
-    pub(super) fn reserve(&self, bytes: u64) -> io::Result<()> {
-        let jobs = self.dir.path().parent().unwrap_or(self.dir.path());
-        // Dumpers decide one after the other.
-        let jobs_lock = File::open(jobs)?;
-        jobs_lock.lock()?;
-        let mut promised: u64 = 0;
-        for entry in fs::read_dir(jobs)? {
-            let other = JobDir::new(entry?.path());
-            if other != *self.dir
-                && let Some(reserved) = reserved_bytes(&other)
-            {
-                promised = promised.saturating_add(reserved.saturating_sub(bytes_below(&other.checkpoint())));
+    /// Returns a claim on the disk of the node's folder, for what is fetched into it.
+    pub(crate) fn fetch_claim(self, need: Need) -> Claim {
+        let place = self.node_dir.clone();
+        self.claim(&place, FETCH, need)
+    }
+
+    fn claim(self, place: &Path, kind: &str, need: Need) -> Claim {
+        let owner = owner_name(kind, &self.node_dir, self.job.unwrap_or(0));
+        Claim::new(place, &owner, need, Arc::new(self))
+    }
+
+    fn remove_cache(&self, place: &Path) -> io::Result<bool> {
+        if is_same_disk(&self.node_dir, place) {
+            let mut spools = fs::read_dir(self.node_dir.join(SPOOLS_FOLDER)).into_iter().flatten().flatten();
+            // A job's own spool shrinks as fast as its restore writes.
+            let own_name = self.job.unwrap_or(0).to_string();
+            if let Some(spool) = spools.find(|spool| spool.file_name() != own_name.as_str()) {
+                return tree::remove(&spool.path()).map(|()| true);
             }
         }
-        let disk = nix::sys::statvfs::statvfs(jobs)?;
-        let space = DumpSpace {
-            size: disk.blocks().saturating_mul(disk.fragment_size()),
-            free: disk.blocks_available().saturating_mul(disk.fragment_size()),
-            replaced: bytes_below(&self.dir.checkpoint()),
-            promised,
-        };
-        space.admit(bytes).map_err(|no_room| io::Error::new(io::ErrorKind::StorageFull, no_room))?;
-        self.file.write_all_at(&bytes.to_le_bytes(), 0)
+        let store = image::store(&self.node_dir.join(SHARE));
+        Ok(is_same_disk(&store, place) && collect::free_least_needed(&store)?)
+    }
+
+    /// Removes from the vault what `remove` finds of the first job of which it finds anything.
+    fn remove_from_vault(
+        &self,
+        place: &Path,
+        open_index: impl Fn(u32) -> io::Result<Option<JobIndex>>,
+        remove: fn(&Vault, &JobIndex) -> io::Result<bool>,
+    ) -> io::Result<bool> {
+        let folder = JobIndex::vault_folder(&self.node_dir).filter(|folder| is_same_disk(folder, place));
+        let Some(folder) = folder else { return Ok(false) };
+        let vault = Vault::open(&VaultLocation::folder(folder))?;
+        let mut jobs = JobIndex::jobs(&self.node_dir);
+        jobs.sort_by_key(|job| (Some(*job) != self.job, *job));
+        for job in jobs {
+            let Some(index) = open_index(job)? else { continue };
+            match remove(&vault, &index) {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(job, %error, "cannot make room in the vault; trying the next job"),
+            }
+        }
+        Ok(false)
     }
 }
 
-/// Returns the bytes that a job's dumper has reserved, or `None` if there is no dumper or it has reserved nothing yet.
-fn reserved_bytes(dir: &JobDir) -> Option<u64> {
-    let file = File::open(dir.path().join(RESERVATION_FILE)).ok()?;
-    // A living dumper holds the exclusive lock, so a file that can be locked is a leftover.
-    if file.try_lock_shared().is_ok() {
-        return None;
+impl Stores for NodeStores {
+    fn remove(&self, kind: Expendable, place: &Path) -> bool {
+        let removed = match kind {
+            Expendable::Leftover => {
+                // Between a job's dump and its store, chunks that were written ahead hold the room for its checkpoint.
+                let owners = gpun_disk::owners();
+                let is_storing = |job| owners.contains(&owner_name(STORE, &self.node_dir, job));
+                let open = |job| if is_storing(job) { Ok(None) } else { JobIndex::for_removal(&self.node_dir, job) };
+                self.remove_from_vault(place, open, Vault::remove_leftovers)
+            }
+            Expendable::Cache => self.remove_cache(place),
+            Expendable::OlderCheckpoint => {
+                self.remove_from_vault(place, |job| JobIndex::beside_writers(&self.node_dir, job), Vault::remove_older)
+            }
+        };
+        removed.inspect_err(|error| tracing::warn!(?kind, %error, "cannot make room on the disk")).unwrap_or(false)
     }
-    let mut bytes = [0; 8];
-    file.read_exact_at(&mut bytes, 0).ok()?;
-    Some(u64::from_le_bytes(bytes))
+
+    fn measure(&self, folder: &Path) -> u64 {
+        bytes_below(folder)
+    }
+}
+
+/// A machine may have several nodes, also of different clusters.
+fn owner_prefix(kind: &str, node_dir: &Path) -> String {
+    format!("{kind}-{}-", &blake3::hash(node_dir.as_os_str().as_encoded_bytes()).to_hex()[..16])
+}
+
+fn owner_name(kind: &str, node_dir: &Path, job: u32) -> String {
+    format!("{}{job}", owner_prefix(kind, node_dir))
+}
+
+/// Returns the claim for a dump, which CRIU writes into the job's folder.
+pub(super) fn dump_claim(dir: &JobDir, spec: &LaunchSpec, need: Need) -> Claim {
+    NodeStores::of_job(spec).claim(dir.path(), DUMP, need).filling(&dir.checkpoint())
+}
+
+/// Returns the claim for a job's chunks, or `None` unless its vault is a folder.
+pub(super) fn vault_claim(spec: &LaunchSpec, need: Need) -> Option<Claim> {
+    Some(NodeStores::of_job(spec).claim(spec.means.vault.local_folder()?, STORE, need))
+}
+
+/// Works like [`vault_claim`], for chunks that are not those of a new checkpoint.
+pub(super) fn ahead_claim(spec: &LaunchSpec) -> Option<Claim> {
+    Some(NodeStores::of_job(spec).claim(spec.means.vault.local_folder()?, FETCH, Need::Ahead))
+}
+
+/// Makes `vault` note what it writes in the job's index, and take the room for that from `claim`.
+pub(super) fn for_writing(vault: Vault, spec: &LaunchSpec, claim: Option<Claim>) -> Vault {
+    if spec.means.vault.job.is_some() {
+        return vault;
+    }
+    let index = JobIndex::for_writing(spec.node_dir(), spec.job_id)
+        .inspect_err(|error| tracing::warn!(%error, "cannot open a job's index; only the sweep removes its chunks"));
+    if let Err(error) = JobIndex::set_vault_folder(spec.node_dir(), spec.means.vault.local_folder()) {
+        tracing::debug!(%error, "cannot note the vault's folder; the next writer tries again");
+    }
+    vault.for_job(index.ok(), claim)
+}
+
+/// Puts `what` and "needs" before the text of a [`NoRoom`]. Other errors stay as they are.
+pub(super) fn explain(what: &str, error: io::Error) -> io::Error {
+    if NoRoom::of(&error).is_some() { io::Error::new(error.kind(), format!("{what} needs {error}")) } else { error }
+}
+
+/// Replaces the text of a [`NoRoom`] for a single chunk, whose figures say nothing about the whole.
+pub(super) fn reword(error: io::Error, text: &str) -> io::Error {
+    if NoRoom::of(&error).is_some() { io::Error::new(error.kind(), text) } else { error }
 }
 
 /// Returns whether another job of the node is being dumped.
-pub(super) fn has_other_dumps(dir: &JobDir) -> bool {
-    let Some(Ok(entries)) = dir.path().parent().map(fs::read_dir) else { return false };
-    let mut jobs = entries.flatten().map(|entry| JobDir::new(entry.path()));
-    jobs.any(|job| job != *dir && reserved_bytes(&job).is_some())
+pub(super) fn has_other_dumps(spec: &LaunchSpec) -> bool {
+    let prefix = owner_prefix(DUMP, spec.node_dir());
+    let own_name = owner_name(DUMP, spec.node_dir(), spec.job_id);
+    gpun_disk::owners().iter().any(|owner| owner.starts_with(&prefix) && *owner != own_name)
 }
 
 /// Returns the bytes that a dump in progress, and one that is set aside, take on the disk.
 ///
 /// They will be free again soon, so the node ends no job to regain them.
-pub(crate) fn dump_bytes_on_disk(dir: &JobDir) -> u64 {
-    let in_progress = if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 };
+pub(crate) fn dump_bytes_on_disk(dir: &JobDir, spec: &LaunchSpec) -> u64 {
+    let is_dumping = gpun_disk::owners().contains(&owner_name(DUMP, spec.node_dir(), spec.job_id));
+    let in_progress = if is_dumping { bytes_below(&dir.checkpoint()) } else { 0 };
     in_progress.saturating_add(bytes_below(&fallback::folder(dir)))
 }
 
@@ -145,48 +193,4 @@ fn shares_blocks(dir: &JobDir) -> bool {
         Command::new("cp").arg("--reflink=always").arg(dir.launch()).arg(&trial).stderr(Stdio::null()).status();
     let _ = fs::remove_file(trial);
     copied.is_ok_and(|status| status.success())
-}
-
-/// Returns the size of a tree. A folder that is missing or cannot be measured counts as empty.
-pub(super) fn bytes_below(folder: &Path) -> u64 {
-    let no_limit = DiskUsage { bytes: u64::MAX, files: u64::MAX };
-    tree::measure(folder, no_limit).ok().flatten().map_or(0, |amount| amount.bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const GIB: u64 = 1 << 30;
-
-    #[test]
-    fn a_dump_leaves_the_reserve_and_the_room_of_other_dumps() {
-        // In GiB: the disk's size, what is free, replaced and promised; the largest dump that fits.
-        let rows =
-            [(100, 50, 0, 0, 48), (20, 10, 0, 0, 9), (100, 5, 30, 0, 33), (100, 50, 0, 40, 8), (100, 1, 0, 0, 0)];
-        for (size, free, replaced, promised, room) in rows {
-            let space =
-                DumpSpace { size: size * GIB, free: free * GIB, replaced: replaced * GIB, promised: promised * GIB };
-            let room = room * GIB;
-            assert_eq!(space.admit(room), Ok(()), "{space:?}");
-            assert_eq!(space.admit(room + 1), Err(NoRoom { needed: room + 1, room }), "{space:?}");
-        }
-    }
-
-    #[test]
-    fn a_reservation_lasts_as_long_as_its_dumper() {
-        let jobs = tempfile::tempdir().unwrap();
-        let dir = JobDir::new(jobs.path().join("7.1"));
-        fs::create_dir_all(dir.images()).unwrap();
-        fs::write(dir.images().join("pages"), [1; 8192]).unwrap();
-        let reservation = Reservation::open(&dir).unwrap();
-        assert_eq!(reservation.reserve(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));
-        reservation.reserve(9000).unwrap();
-        assert_eq!(reserved_bytes(&dir), Some(9000));
-        assert!(has_other_dumps(&JobDir::new(jobs.path().join("8.1"))) && !has_other_dumps(&dir));
-        assert!(dump_bytes_on_disk(&dir) >= 8192);
-        drop(reservation);
-        assert_eq!((reserved_bytes(&dir), dump_bytes_on_disk(&dir)), (None, 0));
-    }
 }

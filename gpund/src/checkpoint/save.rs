@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use gpun_disk::{Claim, Need};
 use gpun_node::phase::{Chip, Leaving};
 use gpun_proto::awaited_copies::AwaitedCopies;
 use gpun_proto::background::TrafficClass;
@@ -14,13 +15,17 @@ use serde::{Deserialize, Serialize};
 
 use super::dump::{copy_folder, discard_failed_dump, dump_into, has_own_files, resume_after_dump};
 use super::earlier_nodes;
-use super::room::Reservation;
 use super::salt::job_salt;
 use super::stages::{Stage, StageTimer, Volume};
 use super::vault::journal::Journal;
 use super::vault::received::ReceivedMemory;
-use super::vault::{PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, pages_files};
-use super::{DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, timing};
+use super::vault::{
+    PendingCheckpoint, StoreRequest, StoredCheckpoint, Vault, cut_by_address, is_unreachable, pages_files,
+};
+use super::{
+    DumpPurpose, IMAGES_FOLDER, PRIVATE_FOLDERS, fallback, gpu, handover, in_depot, named_files, retention, room,
+    timing, vault_room,
+};
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::step::away;
@@ -29,6 +34,9 @@ use crate::sys::{self, Linux, Sys};
 
 /// The file in a job's folder that lists the checkpoints taken while the job ran.
 pub const PERIODIC_CHECKPOINTS_FILE: &str = "kept.json";
+
+/// How long the dump of a sealed job that has left waits on this machine's disk for a depot that does not answer.
+const DEPOT_WAIT_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// How much of the complaints of `cp` is passed on.
 const COPY_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -79,10 +87,11 @@ pub fn save_fallback(dir: &JobDir) -> io::Result<()> {
     if written_file.exists() {
         let vault = Vault::open(&spec.means.vault)?;
         vault.follow_daemon(spec.node_dir())?;
+        let vault = room::for_writing(vault, &spec, room::vault_claim(&spec, Need::Leave));
         return read_json::<WrittenDump>(&written_file)?.commit(dir, &spec, &vault);
     }
-    let stored = store(dir, &base, at_ms, DumpUse::Last, TrafficClass::Normal);
-    in_depot::prune(dir, &spec);
+    let stored = store(dir, &base, at_ms, DumpUse::Last, DumpPurpose::Leaving);
+    retention::prune(dir, &spec, stored.is_ok());
     stored
 }
 
@@ -93,20 +102,35 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let copy = copy_folder(dir);
     let base = if has_own_files(dir) { copy.as_path() } else { dir.path() };
     let spec = dir.read_launch()?;
-    // Only the depot can make room for a second try.
-    let dump_use = if in_depot::uses_depot(&spec) { DumpUse::Again } else { DumpUse::Last };
-    // The job's work is lost if this takes too long, so it does not yield to other traffic.
-    let mut stored = store(dir, base, at_ms, dump_use, TrafficClass::Normal);
-    // Each earlier checkpoint may keep its own version of a large file, and this one is worth more than the older.
-    if stored.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::QuotaExceeded)
-        && base.join(IMAGES_FOLDER).is_dir()
-        && Vault::open(&spec.means.vault).and_then(|vault| in_depot::give_up_older(dir, &spec, &vault)).unwrap_or(false)
-    {
-        stored = store(dir, base, at_ms, DumpUse::Last, TrafficClass::Normal);
+    if in_depot::uses_depot(&spec) {
+        let stored = store_in_depot(dir, &spec, base, at_ms);
+        // The chunks of a failed try would take the room of the job's files.
+        retention::prune(dir, &spec, stored.is_ok());
+        return stored;
     }
-    // The depot is pruned after a failure too: the chunks of the failed try would take the room of the job's files.
-    in_depot::prune(dir, &spec);
-    stored
+    // After a failure the supervisor removes the leftovers, because a dump that is set aside may need some of them.
+    store(dir, base, at_ms, DumpUse::Last, DumpPurpose::Leaving).inspect(|()| retention::prune(dir, &spec, true))
+}
+
+/// Stores the dump of a sealed job that has left. Nobody waits for the machine, so this outlasts an absent depot.
+fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> io::Result<()> {
+    let began = Instant::now();
+    let mut may_give_up_older = true;
+    loop {
+        let is_there = Vault::open(&spec.means.vault)?.time();
+        let stored = is_there.and_then(|_| store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving));
+        match &stored {
+            Err(error) if is_unreachable(error) && began.elapsed() < DEPOT_WAIT_MAX => {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.
+            Err(error)
+                if error.kind() == io::ErrorKind::QuotaExceeded
+                    && std::mem::take(&mut may_give_up_older)
+                    && in_depot::give_up_older(dir, spec).unwrap_or(false) => {}
+            _ => return stored,
+        }
+    }
 }
 
 /// Takes a checkpoint of a job that runs on. The job is frozen only while its memory and its private folders are copied
@@ -125,27 +149,33 @@ pub fn take_periodic(dir: &JobDir, within: Duration) -> io::Result<()> {
 ///
 /// `gpund-shim` calls this one, because it has no subscriber for `tracing`.
 pub fn keep_and_log(dir: &JobDir, within: Duration, log: fn(&str)) -> io::Result<()> {
-    let reservation = Reservation::open(dir)?;
-    take_periodic_checkpoint(&reservation, dir, within, log).inspect_err(|_| discard_failed_dump(dir))
+    let spec = dir.read_launch()?;
+    let claim = room::dump_claim(dir, &spec, Need::Checkpoint);
+    take_periodic_checkpoint(&claim, dir, &spec, within, log).inspect_err(|_| discard_failed_dump(dir))
 }
 
 fn take_periodic_checkpoint(
-    reservation: &Reservation<'_>,
+    claim: &Claim,
     dir: &JobDir,
+    spec: &LaunchSpec,
     within: Duration,
     log: fn(&str),
 ) -> io::Result<()> {
-    let spec = dir.read_launch()?;
     let at_ms = Linux.now_ms();
     let copy = copy_folder(dir);
-    let save_count = in_depot::training_save_count(dir, &spec);
+    let save_count = in_depot::training_save_count(dir, spec);
     let cgroups = Cgroups::detect(&Linux)?;
     fallback::discard(dir);
-    let within = timing::periodic_time(&spec, super::handled_bytes(&cgroups, &spec.cgroup()), within);
+    let within = timing::periodic_time(spec, super::handled_bytes(&cgroups, &spec.cgroup()), within);
 
-    let paused_steps = dump_into(reservation, dir, within, DumpPurpose::Periodic)?;
-    let copied = copy_private_folders(dir, &copy);
-    if has_to_leave(dir) {
+    let deadline = Instant::now() + within;
+    let paused_steps = dump_into(claim, dir, within, DumpPurpose::Periodic)?;
+    let copied = copy_private_folders(dir, &copy, deadline);
+    claim.reserve(0)?;
+    if let Some(deadline) = handover::leaving_deadline(dir) {
+        // The job leaves with its own folders, so their copy would only take room from its checkpoint.
+        sys::tree::remove(&copy)?;
+        vault_room::claim_before_kill(dir, spec, deadline)?;
         return handover::mark_whole(dir);
     }
     copied?;
@@ -159,17 +189,17 @@ fn take_periodic_checkpoint(
         log(&error.to_string());
         return Ok(());
     }
-    resume_after_dump(&Linux, dir, &spec, &cgroups)?;
+    resume_after_dump(&Linux, dir, spec, &cgroups)?;
     drop(paused_steps);
     if has_to_leave(dir) {
         fallback::set_aside(dir);
         return Err(io::Error::other("the job has to leave, and has run since this dump"));
     }
 
-    let stored = store(dir, &copy, at_ms, DumpUse::Again, TrafficClass::Background);
-    in_depot::prune(dir, &spec);
+    let stored = store(dir, &copy, at_ms, DumpUse::Again, DumpPurpose::Periodic);
+    retention::prune(dir, spec, stored.is_ok());
     stored?;
-    in_depot::deposit_files(dir, &spec, &copy, save_count, log);
+    in_depot::deposit_files(dir, spec, &copy, save_count, log);
     sys::tree::remove(&dir.checkpoint())
 }
 
@@ -177,8 +207,9 @@ fn has_to_leave(dir: &JobDir) -> bool {
     handover::leaving_deadline(dir).is_some()
 }
 
-/// Creates the folder `copy`, and copies the job's private folders into it. Stops early if the job has to leave.
-fn copy_private_folders(dir: &JobDir, copy: &Path) -> io::Result<()> {
+/// Creates the folder `copy`, and copies the job's private folders into it. Stops early if the job has to leave,
+/// and fails at the `deadline`.
+fn copy_private_folders(dir: &JobDir, copy: &Path, deadline: Instant) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(copy)?;
     let sources = private_folders_in(dir.path()).map(|name| dir.path().join(name));
     // A pipe that nobody reads during the wait could fill up.
@@ -192,6 +223,10 @@ fn copy_private_folders(dir: &JobDir, copy: &Path) -> io::Result<()> {
         }
         if has_to_leave(dir) {
             child.kill()?;
+        } else if Instant::now() >= deadline {
+            child.kill()?;
+            child.wait()?;
+            return Err(io::Error::other("copying its /tmp and its other private folders would pause it for too long"));
         }
         std::thread::sleep(Duration::from_millis(2));
     };
@@ -204,16 +239,18 @@ fn copy_private_folders(dir: &JobDir, copy: &Path) -> io::Result<()> {
 }
 
 /// Returns the names of the private folders that exist in `base`.
-fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static str> {
+pub(super) fn private_folders_in(base: &Path) -> impl Iterator<Item = &'static str> {
     PRIVATE_FOLDERS.into_iter().filter(move |name| base.join(name).is_dir())
 }
 
 /// Stores the images and the private folders that lie in `base`, removes the images, and writes the result file.
-fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: TrafficClass) -> io::Result<()> {
+fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, purpose: DumpPurpose) -> io::Result<()> {
     let timer = StageTimer::start();
     sys::raw::keep_freed_memory();
-    let mut names = vec![IMAGES_FOLDER];
-    names.extend(private_folders_in(base));
+    // The work of a job that has left is lost if this takes too long, so it does not yield to other traffic.
+    let class = if purpose == DumpPurpose::Leaving { TrafficClass::Normal } else { TrafficClass::Background };
+    // The images are last, so that the small files which have not changed make the same packs in each checkpoint.
+    let names: Vec<&str> = private_folders_in(base).chain([IMAGES_FOLDER]).collect();
     let spec = dir.read_launch()?;
     let named = named_files::send(dir, &spec, base, &names, class)?;
     let previous = previous_manifest(dir, &spec);
@@ -237,8 +274,11 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
     }
     let vault = Vault::open_as(&spec.means.vault, class)?;
     vault.follow_daemon(spec.node_dir())?;
+    let vault = room::for_writing(vault, &spec, vault_room::claim_for_store(&spec, purpose)?);
     let journal = Journal::begin(dir.path());
-    let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name))?;
+    let pending = vault.store_checkpoint(&request, &mut |name| journal.note(&name));
+    let is_full = format!("the disk of the vault {} has no room for it", spec.means.vault.at);
+    let pending = pending.map_err(|error| room::reword(error, &is_full))?;
     let volume = Volume { bytes: pending.bytes, transferred_bytes: vault.transferred_bytes() };
     let has_later_mounts = earlier_nodes::has_later_mounts(&images, &names, &spec);
     let written = WrittenDump { pending, at_ms, steps, gpus, gpu_mib, has_later_mounts };
@@ -253,21 +293,19 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64, dump_use: DumpUse, class: Traffi
 /// Removes the images before the kernel writes them to the disk, which the commit needs.
 /// A periodic dump stays fit for [`save_fallback`].
 fn remove_images_before_commit(spec: &LaunchSpec, base: &Path, written: &WrittenDump) -> io::Result<()> {
-    if fallback::taken_ms(base).is_some() {
-        // Pruning the depot removes chunks without a list, and a commit there flushes nothing on this node.
-        if in_depot::uses_depot(spec) {
-            return Ok(());
-        }
-        if write_json(&base.join(WRITTEN_DUMP_FILE), written, false).is_err() {
-            fallback::unmark(base)?;
-        }
+    // A commit in the depot flushes nothing on this node, and may have to be repeated.
+    if in_depot::uses_depot(spec) {
+        return Ok(());
+    }
+    if fallback::taken_ms(base).is_some() && write_json(&base.join(WRITTEN_DUMP_FILE), written, false).is_err() {
+        fallback::unmark(base)?;
     }
     sys::tree::remove(&base.join(IMAGES_FOLDER))
 }
 
-/// Returns the attempt's last checkpoint, or else the one from which it was restored. The depot keeps this one longest.
+/// Returns the attempt's last checkpoint, or else the one from which it was restored. It is kept longest.
 pub(super) fn previous_manifest(dir: &JobDir, spec: &LaunchSpec) -> Option<String> {
-    in_depot::newest_manifests(dir, spec, 1).pop()
+    retention::newest_manifests(dir, spec, 1).pop()
 }
 
 /// Returns the checkpoint's name in the vault, or `None` if the job was not saved.

@@ -10,8 +10,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use gpun_disk::Need;
+
 use super::forecast::SaveSpeed;
-use super::{gpu, room};
+use super::gpu;
+use super::room::NodeStores;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::probe;
@@ -131,12 +134,8 @@ pub(crate) fn measure_unknown_disk(node_dir: &Path) -> io::Result<()> {
     if WriteSpeed::remembered(node_dir).bytes_s > 0 {
         return Ok(());
     }
-    let disk = nix::sys::statvfs::statvfs(node_dir)?;
-    let size = disk.blocks().saturating_mul(disk.fragment_size());
-    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-    if free.saturating_sub(room::kept_free(size)) < TRIAL_MIB << 20 {
-        return Err(io::ErrorKind::StorageFull.into());
-    }
+    let claim = NodeStores { node_dir: node_dir.to_owned(), job: None }.fetch_claim(Need::Ahead);
+    claim.reserve(TRIAL_MIB << 20)?;
     write_json(&speed_file(node_dir), &measure_disk(node_dir)?, false)
 }
 

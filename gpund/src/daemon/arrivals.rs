@@ -15,6 +15,7 @@ use blake3::Hash;
 use gpun_core::JobId;
 use gpun_core::arrival::{ARRIVALS_MAX, Arrival, EXPECTED_MAX_S};
 use gpun_core::prefetch::ATTEMPT_AHEAD;
+use gpun_disk::Need;
 use gpun_node::agent::Key;
 use gpun_node::moving::{JournalPosition, JournalReader};
 use gpun_proto::mountinfo;
@@ -23,6 +24,7 @@ use gpun_proto::pb::{self, FromNode};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Daemon;
+use crate::checkpoint::room::NodeStores;
 use crate::checkpoint::vault::ahead::{AheadFetch, Announcement, SpoolRoom};
 use crate::checkpoint::vault::spool::Spool;
 use crate::container::hostroot;
@@ -33,7 +35,7 @@ use crate::sys::tree;
 const SAVING_INTERVAL: Duration = Duration::from_millis(50);
 const RUNNING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// All spools together take at most the disk's free space divided by this. A restore needs room for the images too.
+/// All spools together take at most the disk's room divided by this. A restore needs room for the images too.
 const FREE_SPACE_DIVISOR: u64 = 3;
 
 /// The jobs that this node expects, or whose launches may still use their spools.
@@ -155,8 +157,8 @@ impl Daemon {
 
     fn start_fetch(&self, order: &Arrival, source: Option<SocketAddr>) -> io::Result<FetchThread> {
         let job = order.expected.job;
-        let disk = nix::sys::statvfs::statvfs(&self.site.node_dir)?;
-        let free_share = disk.blocks_available().saturating_mul(disk.fragment_size()) / FREE_SPACE_DIVISOR;
+        let claim = NodeStores { node_dir: self.site.node_dir.clone(), job: Some(job.0) }.fetch_claim(Need::Ahead);
+        let free_share = gpun_disk::account_of(&self.site.node_dir)?.room(Need::Start) / FREE_SPACE_DIVISOR;
         let all_bytes_max = self.owners_disk_cap().map_or(free_share, |cap| cap.min(free_share));
         let place = self.vault_of(order);
         let fetch = Arc::new(AheadFetch {
@@ -165,6 +167,7 @@ impl Daemon {
             source,
             spool: Spool::of(&self.site.node_dir, job.0),
             room: SpoolRoom::new(order.bytes_max, self.arrivals.spooled_bytes.clone(), all_bytes_max),
+            claim: Some(Arc::new(claim)),
             is_idle: Arc::new(AtomicBool::new(false)),
         });
         let shared = Arc::clone(&fetch);

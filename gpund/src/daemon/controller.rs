@@ -45,6 +45,7 @@ impl Daemon {
             LinkEvent::Asked(request) => self.answer_dashboard(request),
             LinkEvent::AskChunkNames(request) => self.answer_chunk_names(&request),
             LinkEvent::ChunkNames(answer) => self.on_chunk_names(&answer),
+            LinkEvent::NeededLists(answer) => self.on_needed_lists(answer),
             LinkEvent::Deferred(jobs) => self.node.ledger.defer(&jobs),
             LinkEvent::Sync(desired, launches) => self.on_desired(desired, launches),
         }

@@ -151,6 +151,7 @@ impl Daemon {
     fn forget(&mut self, key: Key, as_of: TimeMs) {
         self.lender.dismiss(key);
         self.last_pids.remove(&key);
+        self.stored_jobs.ask_soon();
         // The floor is stored first, because after a restart only it keeps an older document from launching the attempt
         // again.
         if as_of > self.node.ledger.floor() {

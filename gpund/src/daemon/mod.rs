@@ -17,6 +17,7 @@
 //! | `policy` | the owner's standing policy |
 //! | `grace` | how long saving the jobs would take, and those for which that is too long |
 //! | `vault_room` | whether the vault has room for the jobs' checkpoints |
+//! | `stored_jobs` | the checkpoints of jobs that have left |
 //! | `gpu_claims` | the GPUs for which the owner waits |
 //! | `cache_cap` | the owner's cap on images and data that are here already |
 //! | `sessions` | jobs in which people work |
@@ -39,6 +40,7 @@ mod owner;
 mod policy;
 mod pytorch;
 mod sessions;
+mod stored_jobs;
 mod upkeep;
 mod vault_room;
 
@@ -126,6 +128,8 @@ pub struct Daemon {
 
     /// The owner's order, while the machine or some of its GPUs are not lent.
     eviction_order: Option<EvictionOrder>,
+    /// The disk was too full for the order's file, so a restart would undo it.
+    is_order_unstored: bool,
     /// The notice that the link passes on to the controller, from the owner's order and policy.
     taken_back: watch::Sender<Option<EvictionNotice>>,
     lender: Lender,
@@ -138,6 +142,7 @@ pub struct Daemon {
     cache_use: DiskUse,
     /// The free space of the vault's disk.
     vault_room: DiskUse,
+    stored_jobs: stored_jobs::StoredJobs,
     cache_cap: cache_cap::CacheCap,
     upkeep: upkeep::Upkeep,
     grace: grace::GraceWatch,
@@ -184,6 +189,7 @@ impl Daemon {
             departures: departures::Departures::default(),
             arrivals: arrivals::Arrivals::default(),
             eviction_order: None,
+            is_order_unstored: false,
             taken_back: watch::Sender::new(None),
             offer: watch::Sender::default(),
             helper_limits: watch::Sender::default(),
@@ -192,6 +198,7 @@ impl Daemon {
             disk_use: DiskUse::default(),
             cache_use: DiskUse::default(),
             vault_room: DiskUse::default(),
+            stored_jobs: stored_jobs::StoredJobs::default(),
             cache_cap: cache_cap::CacheCap::default(),
             upkeep: upkeep::Upkeep::default(),
             grace: grace::GraceWatch::new(),
@@ -293,6 +300,8 @@ impl Daemon {
             self.send_reports(),
             self.update_sleep_lock(),
             self.check_health(),
+            self.check_stored_jobs(),
+            self.retry_storing_order(),
         ];
         self.reboot_if_ordered();
         waits.into_iter().flatten().fold(SLEEP_MAX, Duration::min)

@@ -20,6 +20,8 @@ use crate::sys::{Linux, probe};
 /// How long a controller counts as reachable after a stream's end. Each change of the owner's terms ends the stream.
 const RECONNECT_WAIT: Duration = Duration::from_secs(5);
 
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 impl Daemon {
     pub(super) fn on_owner_request(&mut self, request: OwnerRequest) {
         // An earlier event of this batch may have changed the order or the policy, and the answer must reflect that.
@@ -60,19 +62,28 @@ impl Daemon {
     fn shut_down(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
         tracing::info!(uid, "the machine is shutting down; evicting its jobs");
         let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;
+        self.is_order_unstored = false;
         self.set_eviction_order(Some(order));
         Ok(())
     }
 
     /// Writes an order to disk, and then puts it in force. One that cannot be written is refused, because a restart
-    /// would undo it.
+    /// would undo it. But a full disk is a reason to take a machine back, so that order is written later.
     fn store_eviction_order(&mut self, order: Option<EvictionOrder>, uid: u32) -> Result<(), String> {
         tracing::info!(uid, ?order, "received an order from the machine's owner");
         let previous = self.eviction_order.as_ref();
         let recorded = record_order(&self.site.node_dir, &mut self.lender, order.as_ref(), previous);
-        recorded.map_err(|error| self.cannot_write(&error))?;
+        self.is_order_unstored = !recorded.map_err(|error| self.cannot_write(&error))?;
         self.set_eviction_order(order);
         Ok(())
+    }
+
+    /// Tries again to write an order for which the disk was too full. Returns when to call this again.
+    pub(super) fn retry_storing_order(&mut self) -> Option<Duration> {
+        if self.is_order_unstored {
+            self.is_order_unstored = eviction::write(&self.site.node_dir, self.eviction_order.as_ref()).is_err();
+        }
+        self.is_order_unstored.then_some(STORE_RETRY_INTERVAL)
     }
 
     /// Puts an order in force. `None` lends the machine again.
@@ -191,18 +202,25 @@ impl Daemon {
     }
 }
 
-/// Writes an order to disk, and counts the promises that it breaks. An order that cannot be written breaks none.
+/// Writes an order to disk, and counts the promises that it breaks. Returns false if the disk is full. An order that
+/// cannot be written for another reason breaks none.
 fn record_order(
     node_dir: &Path,
     lender: &mut Lender,
     order: Option<&EvictionOrder>,
     previous: Option<&EvictionOrder>,
-) -> io::Result<()> {
-    eviction::write(node_dir, order)?;
+) -> io::Result<bool> {
+    let is_stored = match eviction::write(node_dir, order) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            tracing::warn!(%error, "cannot store the owner's order; carrying it out, and storing it when there is room");
+            false
+        }
+        written => written.map(|()| true)?,
+    };
     if let Some(order) = order {
         lender.count_broken(order, previous);
     }
-    Ok(())
+    Ok(is_stored)
 }
 
 #[cfg(test)]

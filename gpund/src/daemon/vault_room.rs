@@ -9,7 +9,6 @@ use gpun_node::agent::Key;
 use gpun_proto::pb::Guest;
 
 use super::Daemon;
-use crate::sys::budget::FreeSpace;
 
 /// A vault with less room is full, even if no job needs it now.
 const FULL_BYTES: u64 = 16 << 20;
@@ -47,7 +46,7 @@ impl Daemon {
 }
 
 fn free_bytes(folder: &Path) -> Option<u64> {
-    Some(FreeSpace::of(folder).ok()?.free.bytes)
+    Some(gpun_disk::account_of(folder).ok()?.room(gpun_disk::Need::Leave))
 }
 
 /// Returns the warning for a vault with `free_bytes`, into which a drain would save `needed_bytes`.

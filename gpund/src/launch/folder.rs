@@ -18,6 +18,9 @@ use serde::de::DeserializeOwned;
 use super::shim_client::{SOCKET, socket_path};
 use super::spec::LaunchSpec;
 
+/// The subfolder of a node's folder for what its jobs share.
+pub(crate) const SHARE: &str = "share";
+
 /// The folder of one `(job, attempt)` on a node. Only root can enter it.
 ///
 /// | name | contents |
@@ -31,7 +34,7 @@ use super::spec::LaunchSpec;
 /// | `tmp/`, `vartmp/`, `runuser/` | the container's `/tmp`, `/var/tmp` and `/run/user` |
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
-/// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
+/// | `checkpoint/` | a dump |
 /// | `page-server.failed` | CRIU writes files of pages from now on |
 /// | `salt` | the secret salt of the names of the job's chunks |
 /// | `parcel/` | see [`super::parcel`] |

@@ -62,8 +62,8 @@ pub(crate) enum ParcelMark {
     Synced,
     /// A round of sending has ended with files left over.
     Waits,
-    /// The parcel must be removed without being sent.
-    Abandoned,
+    /// All parcels of the node together take more of the disk than they may.
+    OverLimit,
 }
 
 impl ParcelMark {
@@ -71,7 +71,7 @@ impl ParcelMark {
         match self {
             Self::Synced => "synced",
             Self::Waits => WAITS_MARK,
-            Self::Abandoned => "abandoned",
+            Self::OverLimit => "over-limit",
         }
     }
 }
@@ -104,6 +104,16 @@ impl Parcel {
     pub(crate) fn all(node_dir: &Path) -> Vec<Self> {
         let entries = fs::read_dir(node_dir.join(OUTBOX_FOLDER)).into_iter().flatten().flatten();
         entries.map(|entry| Self(entry.path())).collect()
+    }
+
+    /// Returns whether a node's outbox is over its limit, and has a parcel of this user.
+    pub(crate) fn is_user_over_limit(node_dir: &Path, uid: u32) -> bool {
+        let is_of_user = |parcel: &Self| parcel.label().is_ok_and(|label| label.uid == uid);
+        Self::all(node_dir).iter().any(|parcel| parcel.has_mark(ParcelMark::OverLimit) && is_of_user(parcel))
+    }
+
+    pub(crate) fn clear_mark(&self, mark: ParcelMark) -> io::Result<()> {
+        ignore_not_found(fs::remove_file(self.0.join(mark.file_name())))
     }
 
     /// Returns the parcel that an attempt has before it is packed.

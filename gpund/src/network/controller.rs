@@ -360,6 +360,7 @@ impl ControllerLink {
             Message::Ask(request) => self.notify(LinkEvent::Asked(request))?,
             Message::AskChunkNames(request) => self.notify(LinkEvent::AskChunkNames(request))?,
             Message::ChunkNames(answer) => self.notify(LinkEvent::ChunkNames(answer))?,
+            Message::NeededLists(answer) => self.notify(LinkEvent::NeededLists(answer))?,
             Message::Relay(request) => {
                 if let Some(steps_at) = self.steps_at {
                     tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), request, steps_at));

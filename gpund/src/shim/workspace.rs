@@ -65,8 +65,13 @@ fn full_depot_as_shortage(error: io::Error) -> io::Error {
 }
 
 fn fetch_and_begin_attempt(dir: &JobDir) -> io::Result<()> {
-    checkpoint::fetch(dir)?;
     let spec = dir.read_launch()?;
+    if spec.sealed.is_some() && Parcel::is_user_over_limit(spec.node_dir(), spec.user().0) {
+        let why = "its disk holds too many results of the user's earlier jobs, which the depot has not taken yet; \
+                   `gpun workspace list` shows them";
+        return Err(Shortage(why.to_owned()).into());
+    }
+    checkpoint::fetch(dir)?;
     let Some(slot) = spec.slot() else { return Ok(()) };
     Parcel::prepare(dir, &spec)?;
     let attempt = attempt_in(dir)?;
@@ -198,7 +203,7 @@ pub fn take_push(dir: &JobDir) -> io::Result<()> {
 /// Returns the process's exit code.
 pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
     let parcel = Parcel::at(path.to_owned());
-    if parcel.has_mark(ParcelMark::Abandoned) || parcel.age() > KEPT_FOR {
+    if parcel.age() > KEPT_FOR {
         // The depot may miss this, but the last lines of the job's output have named the time limit already.
         let _ = parcel.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
         log("gpund-shim: its files were discarded");

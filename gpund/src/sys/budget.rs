@@ -17,29 +17,11 @@ pub use crate::former::sys::budget::*;
 /// The disk space that a file or folder is assumed to take besides its content.
 const ENTRY_BYTES: u64 = 4096;
 
-/// The most of a disk that is kept free, in bytes.
-const KEPT_FREE_MAX: u64 = 2 << 30;
-
-/// Returns how many bytes of a disk of that size are kept free: neither dumps nor images may take them, nor jobs beyond
-/// what they asked for.
-pub(crate) fn kept_free(disk_bytes: u64) -> u64 {
-    (disk_bytes / 20).min(KEPT_FREE_MAX)
-}
-
-/// The size of a disk, and the part that is free for users other than root.
-pub(crate) struct FreeSpace {
-    pub disk_bytes: u64,
-    pub free: DiskUsage,
-}
-
-impl FreeSpace {
-    pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        let disk = nix::sys::statvfs::statvfs(path)?;
-        let bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
-        // File systems that make inodes as they need them report 0.
-        let files = if disk.files() == 0 { u64::MAX } else { disk.files_available() };
-        Ok(Self { disk_bytes: disk.blocks().saturating_mul(disk.fragment_size()), free: DiskUsage { bytes, files } })
-    }
+/// Returns how many more files users other than root can make on the disk that holds `path`.
+pub(crate) fn free_files(path: &Path) -> io::Result<u64> {
+    let disk = nix::sys::statvfs::statvfs(path)?;
+    // File systems that make inodes as they need them report 0.
+    Ok(if disk.files() == 0 { u64::MAX } else { disk.files_available() })
 }
 
 /// Fills a [`Budget`] whenever it runs out.
@@ -108,9 +90,9 @@ impl Budget {
 
     /// Returns a budget of this percentage of the free bytes and inodes on the disk that holds `path`.
     pub fn share_of(path: &Path, percent: u32) -> io::Result<Self> {
-        let free = FreeSpace::of(path)?.free;
-        let entries = if free.files == u64::MAX { u64::MAX } else { percent_of(free.files, percent) };
-        Ok(Self::new(percent_of(free.bytes, percent), entries))
+        let files = free_files(path)?;
+        let entries = if files == u64::MAX { u64::MAX } else { percent_of(files, percent) };
+        Ok(Self::new(percent_of(gpun_disk::account_of(path)?.free, percent), entries))
     }
 
     /// Returns a budget that lasts as long as the supply. It then fails as a full disk does.

@@ -25,6 +25,7 @@ pub mod record;
 pub mod slot;
 pub mod text;
 pub mod tree;
+pub(crate) mod unlinked;
 pub(crate) mod version;
 
 use std::fs::File;

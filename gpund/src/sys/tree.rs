@@ -137,6 +137,11 @@ pub fn measure(path: &Path, limit: DiskUsage) -> io::Result<Option<DiskUsage>> {
     measure_without(path, |_| false, limit)
 }
 
+/// Returns the size of a tree. A folder that is missing or cannot be measured counts as empty.
+pub(crate) fn bytes_below(folder: &Path) -> u64 {
+    measure(folder, DiskUsage { bytes: u64::MAX, files: u64::MAX }).ok().flatten().map_or(0, |usage| usage.bytes)
+}
+
 /// Measures like [`measure`], but skips each folder for whose relative path `is_left_out` returns true.
 pub(crate) fn measure_without(
     path: &Path,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use blake3::Hash;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use gpun_disk::Claim;
 use gpun_node::moving::PieceUse;
 use gpun_proto::background::TrafficClass;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -17,7 +18,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::direct::VaultPeer;
 use super::link_speed::LinkSpeed;
 use super::spool::Spool;
-use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking};
+use super::{CHUNKS, Vault, VaultLocation, object_limit, run_blocking, take_room};
 use crate::sys::probe;
 
 /// How many chunks are requested at once.
@@ -72,6 +73,7 @@ pub(crate) struct AheadFetch {
     pub(crate) source: Option<SocketAddr>,
     pub(crate) spool: Spool,
     pub(crate) room: SpoolRoom,
+    pub(crate) claim: Option<Arc<Claim>>,
     /// Set while no announced chunk remains to be fetched.
     pub(crate) is_idle: Arc<AtomicBool>,
 }
@@ -169,7 +171,9 @@ impl AheadFetch {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             read => read?,
         };
-        self.room.claim((object.len() as u64).max(BLOCK_BYTES))?;
+        let bytes = (object.len() as u64).max(BLOCK_BYTES);
+        self.room.claim(bytes)?;
+        take_room(self.claim.as_ref(), bytes).await?;
         let spool = self.spool.clone();
         run_blocking(move || spool.put(&name, &object)).await
     }
@@ -209,7 +213,8 @@ mod tests {
         for byte in 1..=3 {
             vault.runtime.block_on(vault.backend.put(CHUNKS, &name(byte), vec![byte; OBJECT_BYTES as usize])).unwrap();
         }
-        AheadFetch { place, is_vault_local, source: None, spool: Spool::of(dir, 7), room, is_idle: Arc::default() }
+        let spool = Spool::of(dir, 7);
+        AheadFetch { place, is_vault_local, source: None, spool, room, claim: None, is_idle: Arc::default() }
     }
 
     /// Announces the three chunks, one of them twice, and one that does not exist. Returns when the fetch is idle.

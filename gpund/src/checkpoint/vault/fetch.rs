@@ -8,11 +8,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use blake3::Hash;
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use gpun_disk::Claim;
 use parking_lot::Mutex;
 
 use super::direct::VaultPeer;
@@ -42,11 +44,17 @@ pub(crate) struct FetchRequest<'a> {
     spool: Option<Spool>,
     /// Is called when all files exist, and before any is filled.
     on_created: Option<&'a dyn Fn()>,
+    /// Gives the room for the unpacked files.
+    claim: Option<Arc<Claim>>,
 }
 
 impl<'a> FetchRequest<'a> {
     pub(crate) fn new(manifest: &'a str, into: &'a Path, from: Option<SocketAddr>) -> Self {
-        Self { manifest, into, from, spool: None, on_created: None }
+        Self { manifest, into, from, spool: None, on_created: None, claim: None }
+    }
+
+    pub(crate) fn with_claim(self, claim: Arc<Claim>) -> Self {
+        Self { claim: Some(claim), ..self }
     }
 
     pub(crate) fn with_spool(self, spool: Spool) -> Self {
@@ -73,6 +81,7 @@ struct ChunkReader<'a> {
     salt: [u8; 32],
     peer: Option<&'a VaultPeer>,
     spool: Option<&'a Spool>,
+    claim: Option<&'a Arc<Claim>>,
     /// The spool was filled from `peer` over a slow link, which its chunks should not cross again.
     keeps_spooled: bool,
     began: Instant,
@@ -95,7 +104,8 @@ impl ChunkReader<'_> {
     async fn fill(&self, name: &str, targets: Vec<ChunkTarget>) -> io::Result<()> {
         let secret = SecretName::parse(name)?;
         let contents = self.read(secret).await.map_err(|error| object_error(CHUNKS, &secret.public_name(), &error))?;
-        run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents))).await
+        let claim = self.claim.cloned();
+        run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents, claim.as_deref()))).await
     }
 
     /// Returns the verified contents of a chunk from the nearest place that has them.
@@ -190,6 +200,7 @@ impl Vault {
             salt: list.salt,
             peer: peer.as_ref(),
             spool: request.spool.as_ref(),
+            claim: request.claim.as_ref(),
             keeps_spooled: peer.is_some() && request.spool.as_ref().is_some_and(Spool::is_from_slow_link),
             began: Instant::now(),
             link: Mutex::default(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use gpun_core::Digest;
 use gpun_depot::attempt::ContentHold;
+use gpun_disk::Claim;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -33,14 +34,16 @@ impl ContentList {
     /// Appends a chunk to the file with the index `entry`, or to the packs.
     pub fn add_chunk(&mut self, entry: Option<usize>, name: String) {
         match entry.and_then(|index| self.entries.get_mut(index)).map(|entry| &mut entry.kind) {
-            Some(EntryKind::File { chunks, .. } | EntryKind::Memory { chunks, .. }) => chunks.push(name),
+            Some(
+                EntryKind::File { chunks, .. } | EntryKind::Sparse { chunks, .. } | EntryKind::Memory { chunks, .. },
+            ) => chunks.push(name),
             _ => self.packs.push(name),
         }
     }
 
-    /// Returns the size of all files together.
+    /// Returns the size of all files together, without the holes that the list leaves out.
     pub fn content_bytes(&self) -> u64 {
-        self.entries.iter().map(|entry| entry.kind.size()).fold(0, u64::saturating_add)
+        self.entries.iter().map(|entry| entry.kind.content_bytes()).fold(0, u64::saturating_add)
     }
 
     /// Returns the names of all chunks that are stored.
@@ -88,11 +91,9 @@ impl ContentList {
                 let part = ChunkPart::Packed(at..at.saturating_add(size));
                 placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset: 0, part }));
             }
-            let mut offset = 0;
-            for (name, length) in entry.chunk_names().iter().zip(entry.kind.chunk_lengths()) {
+            for (name, (offset, length)) in entry.chunk_names().iter().zip(entry.kind.chunk_places()) {
                 let part = ChunkPart::Whole { length };
                 placed.push((name.as_str(), ChunkTarget { file: Arc::clone(&file), offset, part }));
-                offset += length as u64;
             }
         }
         Ok(group_by_chunk(placed))
@@ -143,12 +144,13 @@ enum ChunkPart {
 }
 
 impl ChunkTarget {
-    pub fn write(&self, chunk: &[u8]) -> io::Result<()> {
+    pub fn write(&self, chunk: &[u8], claim: Option<&Claim>) -> io::Result<()> {
         let bytes = match &self.part {
             ChunkPart::Whole { length } => (chunk.len() == *length).then_some(chunk),
             ChunkPart::Packed(range) => chunk.get(range.clone()),
         };
         let bytes = bytes.ok_or_else(list_damaged)?;
+        claim.map_or(Ok(()), |claim| claim.take(bytes.len() as u64))?;
         let path = self.file.lock();
         tree::open_created(&path)?.write_all_at(bytes, self.offset)
     }

@@ -20,7 +20,8 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `store`, `fetch`, `sweep` | write a checkpoint, read it, and remove what nobody needs |
+//! | `store`, `fetch` | write a checkpoint, and read it |
+//! | `index`, `prune`, `sweep` | remove what a job no longer needs, and later what no index names |
 //! | `tree`, `attributes`, `pagemap`, `list` | cut files and memory into chunks, and put them together again |
 //! | `received` | keep the new chunks of memory that CRIU sends, until they are stored |
 //! | `object`, `secret`, `compression` | the format of one object |
@@ -31,6 +32,7 @@
 //! # Invariants
 //!
 //! - A list is written only after its chunks are durable, and [`Vault::store`] returns only after the list is.
+//! - A job's chunks are pruned only while none of its writers on this node is at work (see `index`).
 //! - A sweep removes a chunk only if no list refers to it and it is older than a day. A writer relies on an existing
 //!   chunk only if the job's previous list refers to it or it is younger than half a day. So neither needs a lock.
 //!   Both measure ages by the vault's clock, because a node's own may be wrong.
@@ -50,6 +52,7 @@ mod depot;
 pub mod direct;
 mod error;
 mod fetch;
+pub(crate) mod index;
 pub(crate) mod journal;
 mod link_speed;
 mod list;
@@ -57,6 +60,7 @@ mod object;
 mod pace;
 pub(super) mod pagemap;
 mod place;
+mod prune;
 pub(crate) mod received;
 mod remount;
 mod secret;
@@ -70,15 +74,18 @@ mod tree;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use blake3::Hash;
+use gpun_disk::{Claim, Need};
 use gpun_proto::background::TrafficClass;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
 use self::direct::VaultPeer;
+use self::index::JobIndex;
 use self::object::{ObjectParts, damaged, object_limit};
 use self::place::VaultBackend;
 use self::tree::CHUNK_BYTES;
@@ -104,9 +111,6 @@ const CHUNKS: &str = "chunks";
 const TRIALS: &str = "trials";
 /// The kind of the one object whose age tells when the vault was last swept.
 const SWEEP_MARKS: &str = "swept";
-
-/// The free space divided by this is reserved for jobs that have to leave their nodes.
-const RESERVE_DIVISOR: u64 = 5;
 
 /// A checkpoint that has been stored in the vault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,14 +153,19 @@ impl Vault {
         })
     }
 
-    /// Checks that the vault works and has room for `bytes`, before a job depends on it. With `spare`, a part of the
-    /// free space is left for jobs that have to leave. Only a folder's free space is known.
+    /// Makes this client a job's writer, which notes each object in `index` and takes its room from `claim`.
+    pub(crate) fn for_job(self, index: Option<JobIndex>, claim: Option<Claim>) -> Self {
+        Self { backend: self.backend.for_job(index, claim), ..self }
+    }
+
+    /// Checks that the vault works and has room for `bytes` as it is. With `spare`, a part of the room is left for jobs
+    /// that have to leave. Only a folder's room is known.
     pub fn expect(&self, bytes: u64, spare: bool) -> io::Result<()> {
         // Only the trial write matters here, not the time.
         self.time()?;
-        let Some(free) = self.backend.free_bytes()? else { return Ok(()) };
-        let reserved = if spare { free / RESERVE_DIVISOR } else { 0 };
-        if free - reserved < bytes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        let Some(folder) = self.backend.folder() else { return Ok(()) };
+        let room = gpun_disk::account_of(folder)?.room(if spare { Need::Ahead } else { Need::Leave });
+        if room < bytes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Returns the time that the vault stamps on objects now. A node's own clock may be far from it.
@@ -196,4 +205,10 @@ impl Vault {
 /// Runs work that blocks or computes for a while on a thread of its own.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Takes room for `bytes` from a claim, if there is one. That may have to remove things first.
+async fn take_room(claim: Option<&Arc<Claim>>, bytes: u64) -> io::Result<()> {
+    let Some(claim) = claim.cloned() else { return Ok(()) };
+    run_blocking(move || claim.take(bytes)).await
 }

@@ -98,11 +98,19 @@ impl Vault {
         Ok(object)
     }
 
-    /// Returns the public names in the header of a list: those of its chunks, and one or two that name no chunk.
+    /// Works like [`Vault::references_of`], for the list of a checkpoint.
     pub(crate) fn referenced_by(&self, manifest: &str) -> io::Result<Vec<Hash>> {
-        let public_name = SecretName::parse(manifest)?.public_name();
-        let mut object = self.runtime.block_on(self.backend.get(LISTS, &public_name, object_limit(LISTS)))?;
-        Ok(ObjectParts::split(&mut object)?.references)
+        self.runtime.block_on(self.references_of(&SecretName::parse(manifest)?.public_name()))
+    }
+
+    /// Returns the public names in the header of a list: those of its chunks, and one or two that name no chunk. A list
+    /// that the vault lacks has none.
+    pub(super) async fn references_of(&self, list: &Hash) -> io::Result<Vec<Hash>> {
+        match self.backend.get(LISTS, list, LIST_BYTES_MAX).await {
+            Ok(mut object) => Ok(ObjectParts::split(&mut object)?.references),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::bucket::{self, S3_SCHEME};
 use gpun_depot::client::names;
+use gpun_disk::Claim;
 use gpun_proto::background::TrafficClass;
 use gpun_proto::pb::depot_object::Act;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -25,6 +26,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 
 use super::depot::DepotObjects;
 use super::error::Unreachable;
+use super::index::JobIndex;
 use crate::launch::spec::{VaultLocation, VaultRateLimit};
 use crate::sys::ignore_not_found;
 
@@ -38,6 +40,11 @@ impl VaultLocation {
     /// Returns the location of a vault in this folder.
     pub fn folder(path: impl Into<PathBuf>) -> Self {
         Self { at: path.into().to_string_lossy().into_owned(), ..Self::default() }
+    }
+
+    /// Returns `None` for a bucket or the depot.
+    pub(crate) fn local_folder(&self) -> Option<&std::path::Path> {
+        Some(std::path::Path::new(&self.at)).filter(|path| path.is_absolute() && self.job.is_none())
     }
 }
 
@@ -63,6 +70,8 @@ pub struct VaultBackend {
     /// The vault's folder, or `None` for a bucket or the depot.
     folder: Option<PathBuf>,
     pace: Option<VaultRateLimit>,
+    index: Option<JobIndex>,
+    claim: Option<Arc<Claim>>,
 }
 
 #[derive(Debug)]
@@ -79,14 +88,14 @@ impl VaultBackend {
 
     /// Works like [`VaultBackend::open`], with connections to the depot of this class.
     pub fn open_as(place: &VaultLocation, class: TrafficClass) -> io::Result<Self> {
-        let pace = place.pace.clone();
+        let backend = |store, folder| Self { store, folder, pace: place.pace.clone(), index: None, claim: None };
         if let Some((job, attempt)) = place.job {
             let depot = DepotObjects::new(place.at.clone().into(), job, attempt, class);
-            return Ok(Self { store: Storage::Depot(depot), folder: None, pace });
+            return Ok(backend(Storage::Depot(depot), None));
         }
         if place.at.starts_with(S3_SCHEME) {
             let store = bucket::open(&place.at, &place.options, "vault_options")?;
-            return Ok(Self { store: Storage::Objects(store), folder: None, pace });
+            return Ok(backend(Storage::Objects(store), None));
         }
         if !place.at.starts_with('/') {
             let why = format!("`{}` is neither the path of a folder nor s3://BUCKET/PREFIX", place.at);
@@ -95,7 +104,22 @@ impl VaultBackend {
         let folder = PathBuf::from(&place.at);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         let store = LocalFileSystem::new_with_prefix(&folder).map_err(to_io_error)?;
-        Ok(Self { store: Storage::Objects(Arc::new(store)), folder: Some(folder), pace })
+        Ok(backend(Storage::Objects(Arc::new(store)), Some(folder)))
+    }
+
+    pub(super) fn for_job(self, index: Option<JobIndex>, claim: Option<Claim>) -> Self {
+        Self { index, claim: claim.map(Arc::new), ..self }
+    }
+
+    pub(super) fn index(&self) -> Option<&JobIndex> {
+        self.index.as_ref()
+    }
+
+    /// Adds an object to the job's index. The node's disk may be full while the vault is not, so a failure is no error.
+    fn note(&self, kind: &str, name: &Hash) {
+        if let Some(Err(error)) = self.index.as_ref().map(|index| index.note(kind, name)) {
+            tracing::debug!(%error, "cannot add an object to its job's index; only the sweep removes it");
+        }
     }
 
     /// Returns whether the vault is a folder, which other nodes may not share.
@@ -125,6 +149,7 @@ impl VaultBackend {
 
     /// Returns `None` if the object does not exist. It is not read.
     pub(super) async fn look_up(&self, kind: &str, name: &Hash) -> io::Result<Option<FoundObject>> {
+        self.note(kind, name);
         let found = match &self.store {
             Storage::Objects(store) => {
                 let meta = store.head(&object_path(kind, name)).await.map_err(to_io_error);
@@ -152,6 +177,8 @@ impl VaultBackend {
 
     /// Works like [`VaultBackend::put`], for an object that the rate limit has already counted when it arrived.
     pub async fn put_unpaced(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
+        super::take_room(self.claim.as_ref(), bytes.len() as u64).await?;
+        self.note(kind, name);
         match &self.store {
             Storage::Objects(store) => {
                 store.put(&object_path(kind, name), bytes.into()).await.map_err(to_io_error)?;
@@ -164,7 +191,7 @@ impl VaultBackend {
         Ok(())
     }
 
-    /// Works like [`VaultBackend::put`], for an object that is in a file, and returns its size. A folder on the same file
+    /// Works like [`VaultBackend::put`], for an object that is in a file, and returns its size. Look it up first. A folder on the same file
     /// system gets a hard link, so nobody may change that file afterwards.
     pub(super) async fn put_file(&self, kind: &str, name: &Hash, file: PathBuf) -> io::Result<u64> {
         let size = fs::metadata(&file)?.len();
@@ -264,13 +291,6 @@ impl VaultBackend {
         }
         let flushes = stream::iter(paths).map(|path| super::run_blocking(move || flush_path(&path)));
         flushes.buffer_unordered(FLUSHES_AT_ONCE).try_collect().await
-    }
-
-    /// Returns the free space, which is known only for a folder.
-    pub fn free_bytes(&self) -> io::Result<Option<u64>> {
-        let Some(folder) = &self.folder else { return Ok(None) };
-        let disk = nix::sys::statvfs::statvfs(folder)?;
-        Ok(Some(disk.blocks_available().saturating_mul(disk.fragment_size())))
     }
 
     /// Removes the temporary files that killed writers have left in a folder, if `is_old` accepts their time of

@@ -208,6 +208,19 @@ impl Vault {
         Ok(())
     }
 
+    /// Returns the size of the chunks among a dump's `images` that the vault does not have.
+    pub(crate) fn lacking_bytes(&self, images: &Path) -> io::Result<u64> {
+        let mut bytes = 0;
+        for file in std::fs::read_dir(folder_in(images)).into_iter().flatten().flatten() {
+            if let Ok(name) = Hash::from_hex(file.file_name().as_encoded_bytes())
+                && self.runtime.block_on(self.backend.look_up(CHUNKS, &name))?.is_none()
+            {
+                bytes += file.metadata()?.len();
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Stores chunks while their dump is under way, so that the job's next node can fetch them. `on_chunk` gets the
     /// public name of each as soon as the vault has it. Returns when the intake is gone and all its chunks are stored.
     ///

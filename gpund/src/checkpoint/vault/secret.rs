@@ -31,7 +31,7 @@ impl SecretName {
 
     /// Returns the name under which the object is stored. It reveals nothing about the secret name.
     pub fn public_name(&self) -> Hash {
-        Hash::from_bytes(blake3::derive_key("gpunion vault: place", self.0.as_bytes()))
+        Hash::from_bytes(gpun_proto::vault::public_name(self.0.as_bytes()))
     }
 
     /// Returns a token which proves that its sender can read the object, and so may have it removed.

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use blake3::Hash;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -207,13 +207,13 @@ impl<'a> ChunkWriter<'a> {
     async fn store_all_received(
         &self,
         received: &ReceivedMemory,
-        mut on_stored: impl FnMut(SecretName),
+        mut on_stored: impl FnMut(SecretName) -> io::Result<()>,
     ) -> io::Result<()> {
         let names = stream::iter(received.distinct_names()?);
         let stores = names.map(|secret| self.store_received(received.folder(), secret));
         let mut stored = stores.buffer_unordered(self.vault.backend.concurrency());
         while let Some(secret) = stored.try_next().await? {
-            on_stored(secret);
+            on_stored(secret)?;
         }
         Ok(())
     }
@@ -246,27 +246,34 @@ impl Vault {
         request: &StoreRequest<'_>,
         on_chunk: &mut dyn FnMut(Hash),
     ) -> io::Result<PendingCheckpoint> {
+        self.store_chunks(request, &mut |name| {
+            name.inspect(|name| on_chunk(name.public_name()));
+            Ok(())
+        })
+    }
+
+    /// `on_stored` gets the name of each chunk, or `None` for one of zeros, and may end the work with an error.
+    fn store_chunks(
+        &self,
+        request: &StoreRequest<'_>,
+        on_stored: &mut dyn FnMut(Option<SecretName>) -> io::Result<()>,
+    ) -> io::Result<PendingCheckpoint> {
         let previous = self.previous_list(request.before);
         let referenced = previous.as_ref().map(ContentList::chunk_sizes).unwrap_or_default();
         let received = request.received.as_ref();
         let (entries, sources) =
             tree::scan(request.base, request.names, self.slot, &request.named, &request.cuts, received)?;
         let writer = ChunkWriter { referenced, ..ChunkWriter::ahead_of_list(self, request.salt)? };
-        let mut announce = |name: Option<SecretName>| {
-            if let Some(name) = name {
-                on_chunk(name.public_name());
-            }
-        };
 
         if let Some(received) = received {
-            self.runtime.block_on(writer.store_all_received(received, |name| announce(Some(name))))?;
+            self.runtime.block_on(writer.store_all_received(received, |name| on_stored(Some(name))))?;
         }
         let (mut consumed, preserved): (Vec<_>, Vec<_>) =
             sources.into_iter().partition(|source| source.is_part_of_any(&request.consumed));
         consumed.reverse();
         let mut unreleased_bytes = 0;
         let mut chunks = self.runtime.block_on(writer.store_all(consumed, |source, name| {
-            announce(name);
+            on_stored(name)?;
             unreleased_bytes += source.bytes();
             if unreleased_bytes >= CONSUME_STEP_BYTES {
                 unreleased_bytes = 0;
@@ -275,10 +282,7 @@ impl Vault {
             Ok(())
         }))?;
         chunks.reverse();
-        chunks.extend(self.runtime.block_on(writer.store_all(preserved, |_, name| {
-            announce(name);
-            Ok(())
-        }))?);
+        chunks.extend(self.runtime.block_on(writer.store_all(preserved, |_, name| on_stored(name)))?);
 
         let mut list = ContentList { salt: request.salt, entries, packs: Vec::new(), stored_sizes: Vec::new() };
         for chunk in chunks {
@@ -286,6 +290,14 @@ impl Vault {
         }
         list.stored_sizes = writer.sizes_for(&list);
         Ok(PendingCheckpoint { bytes: list.content_bytes(), list, began: writer.began })
+    }
+
+    /// Writes the chunks of a request's files ahead of their checkpoint, as far as it gets before `deadline`.
+    pub(crate) fn store_files_until(&self, request: &StoreRequest<'_>, deadline: Instant) -> io::Result<()> {
+        let stored = self.store_chunks(request, &mut |_| {
+            if Instant::now() < deadline { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) }
+        });
+        stored.map(drop).or_else(|error| if error.kind() == io::ErrorKind::Interrupted { Ok(()) } else { Err(error) })
     }
 
     /// Makes a checkpoint durable.

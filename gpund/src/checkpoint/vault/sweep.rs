@@ -1,4 +1,5 @@
-//! Removes the checkpoints that no job needs, and the chunks that no checkpoint refers to.
+//! Removes by their age the checkpoints and chunks that no node has pruned: those of an earlier version, and of a node
+//! that is gone or has lost an index.
 
 use std::collections::HashSet;
 use std::io;
@@ -6,14 +7,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use gpun_depot::attempt::HOLDS;
 
-use super::object::{LIST_BYTES_MAX, ObjectParts};
 use super::secret::SecretName;
 use super::{CHUNKS, LISTS, SWEEP_MARKS, Vault};
 
-/// How long a list is kept if nobody removes it, as happens when a job is cancelled while it waits.
+/// How long a list is kept if nobody removes it.
 const LIST_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 /// How long a chunk is kept although no list refers to it. It may belong to a list that is being written.
@@ -74,19 +73,17 @@ impl Vault {
 
     /// Removes the lists that `is_obsolete` selects by public name and time of writing. Returns the chunks that the
     /// other lists refer to.
-    async fn remove_lists(&self, is_obsolete: impl Fn(&Hash, SystemTime) -> bool) -> io::Result<HashSet<Hash>> {
+    pub(super) async fn remove_lists(
+        &self,
+        is_obsolete: impl Fn(&Hash, SystemTime) -> bool,
+    ) -> io::Result<HashSet<Hash>> {
         let mut referenced = HashSet::new();
         for (list, written) in self.backend.list(LISTS).await? {
             if is_obsolete(&list, written) {
                 self.backend.delete(LISTS, &list).await?;
                 continue;
             }
-            match self.backend.get(LISTS, &list, LIST_BYTES_MAX).await {
-                Ok(mut object) => referenced.extend(ObjectParts::split(&mut object)?.references),
-                // Somebody has removed the list meanwhile.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
+            referenced.extend(self.references_of(&list).await?);
         }
         Ok(referenced)
     }
@@ -100,8 +97,7 @@ impl Vault {
     ) -> io::Result<usize> {
         let mut objects = self.backend.list(kind).await?;
         objects.retain(|(object, written)| !referenced.contains(object) && may_remove(*written));
-        let removals = stream::iter(&objects).map(|(object, _)| self.backend.delete(kind, object));
-        removals.buffer_unordered(self.backend.concurrency()).try_collect::<()>().await?;
+        self.delete_all(kind, objects.iter().map(|(object, _)| object)).await?;
         Ok(objects.len())
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of whole checkpoints in a vault that is a folder.
 
 mod memory;
+mod pruning;
 mod released;
 
 use std::fs::{self, Permissions};
@@ -185,12 +186,11 @@ fn the_vault_shows_neither_contents_nor_names_nor_keys() {
 }
 
 #[test]
-fn a_fifth_of_the_free_space_is_kept_for_jobs_that_must_leave() {
+fn a_fifth_of_the_room_is_kept_for_jobs_that_must_leave() {
     let dir = tempfile::tempdir().unwrap();
     let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
     for (percent, is_periodic, fits) in [(70, true, true), (90, true, false), (90, false, true)] {
-        let disk = nix::sys::statvfs::statvfs(dir.path()).unwrap();
-        let bytes = disk.blocks_available() * disk.fragment_size() / 100 * percent;
+        let bytes = gpun_disk::account_of(dir.path()).unwrap().room(Need::Leave) / 100 * percent;
         assert_eq!(vault.expect(bytes, is_periodic).is_ok(), fits, "{percent} {is_periodic}");
     }
 }
@@ -211,6 +211,34 @@ fn small_files_share_chunks() {
     vault.fetch(&stored.manifest, &to, None).unwrap();
     for (name, bytes) in files {
         assert_eq!(fs::read(to.join(&name)).unwrap(), bytes, "{name}");
+    }
+}
+
+#[test]
+fn a_file_with_terabytes_of_holes_costs_only_its_data() {
+    use std::os::unix::fs::FileExt;
+
+    const SIZE: u64 = (2 << 40) + 5;
+    let dir = tempfile::tempdir().unwrap();
+    let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+    fs::create_dir_all(from.join("tmp")).unwrap();
+    fs::create_dir(&to).unwrap();
+    let offsets = [0, CHUNK_BYTES as u64 * 9 - 2, 1 << 40, SIZE - 4];
+    let file = fs::File::create(from.join("tmp/db")).unwrap();
+    for offset in offsets {
+        file.write_all_at(b"data", offset).unwrap();
+    }
+    fs::File::create(from.join("tmp/empty")).unwrap().set_len(SIZE).unwrap();
+
+    let vault = Vault::open(&VaultLocation::folder(dir.path().join("vault"))).unwrap();
+    let stored = vault.store(&from, &["tmp"], None).unwrap();
+    assert!(stored.bytes < 16 << 20, "{stored:?}");
+    vault.fetch(&stored.manifest, &to, None).unwrap();
+    assert_eq!(["db", "empty"].map(|name| fs::metadata(to.join("tmp").join(name)).unwrap().len()), [SIZE; 2]);
+    for offset in offsets {
+        let mut found = [0; 4];
+        fs::File::open(to.join("tmp/db")).unwrap().read_exact_at(&mut found, offset).unwrap();
+        assert_eq!(&found, b"data", "{offset}");
     }
 }
 

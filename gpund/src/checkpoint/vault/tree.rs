@@ -12,9 +12,11 @@ use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use gpun_core::Digest;
+use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
+use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, OPAQUE, UserAttributes};
@@ -31,6 +33,9 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
 pub const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
+
+/// A list names at most this many chunks in holes. Up to here it stays readable for earlier versions.
+const LISTED_HOLES_MAX: u64 = 4096;
 
 /// In a sealed job's list, the id of an owner who is not among the job's users or groups. That owner is the node.
 const NODE_ID: u32 = u32::MAX;
@@ -88,6 +93,13 @@ pub enum EntryKind {
         /// The names of its chunks in order. A chunk of zeros has an empty name.
         chunks: Vec<String>,
     },
+    /// A regular file with so many holes that only its other chunks are listed. Earlier versions refuse a list with one.
+    Sparse {
+        size: u64,
+        /// The ascending offsets of `chunks`, each divided by [`CHUNK_BYTES`].
+        positions: Vec<u64>,
+        chunks: Vec<String>,
+    },
     /// A regular file with a process's memory, which is cut by address. Earlier versions refuse a list with one.
     Memory {
         size: u64,
@@ -120,7 +132,10 @@ impl EntryKind {
     }
 
     fn has_contents(&self) -> bool {
-        matches!(self, Self::File { .. } | Self::Memory { .. } | Self::Packed { .. } | Self::Named { .. })
+        matches!(
+            self,
+            Self::File { .. } | Self::Sparse { .. } | Self::Memory { .. } | Self::Packed { .. } | Self::Named { .. }
+        )
     }
 
     fn is_regular_file(&self) -> bool {
@@ -128,9 +143,10 @@ impl EntryKind {
     }
 
     /// Returns the size of the contents that the checkpoint has or names.
-    pub fn size(&self) -> u64 {
+    pub fn content_bytes(&self) -> u64 {
         match self {
             Self::File { size, .. } | Self::Memory { size, .. } | Self::Named { size, .. } => *size,
+            Self::Sparse { .. } => self.chunk_places().iter().map(|(_, length)| *length as u64).sum(),
             Self::Packed { size, .. } => *size as u64,
             Self::Folder | Self::Link(_) | Self::Fifo | Self::Whiteout | Self::HardLink(_) => 0,
             Self::RenamedFolder(_) | Self::Metacopy { .. } => 0,
@@ -141,18 +157,29 @@ impl EntryKind {
     fn is_covered(&self) -> bool {
         match self {
             Self::File { size, chunks } => chunks.len() as u64 == size.div_ceil(CHUNK_BYTES as u64),
+            Self::Sparse { size, positions, chunks } => {
+                let is_inside = positions.last().is_none_or(|last| *last < size.div_ceil(CHUNK_BYTES as u64));
+                positions.len() == chunks.len() && positions.is_sorted_by(|first, next| first < next) && is_inside
+            }
             Self::Memory { size, lengths, chunks } => lengths.len() == chunks.len() && is_cut_of(lengths, *size),
             _ => true,
         }
     }
 
-    /// Returns the lengths of a file's own chunks. A fetched entry must have passed [`sanitize`].
-    pub fn chunk_lengths(&self) -> Vec<usize> {
+    /// Returns the offset and length of each of a file's own chunks. A fetched entry must have passed [`sanitize`].
+    pub fn chunk_places(&self) -> Vec<(u64, usize)> {
+        let place = |size: u64, offset: u64| (offset, (size - offset).min(CHUNK_BYTES as u64) as usize);
         match self {
-            Self::File { size, .. } => {
-                (0..*size).step_by(CHUNK_BYTES).map(|offset| (size - offset).min(CHUNK_BYTES as u64) as usize).collect()
+            Self::File { size, .. } => (0..*size).step_by(CHUNK_BYTES).map(|offset| place(*size, offset)).collect(),
+            Self::Sparse { size, positions, .. } => {
+                positions.iter().map(|position| place(*size, position * CHUNK_BYTES as u64)).collect()
             }
-            Self::Memory { lengths, .. } => lengths.iter().map(|length| *length as usize).collect(),
+            Self::Memory { lengths, .. } => {
+                let next = |end: &mut u64, length: &u32| {
+                    Some((std::mem::replace(end, *end + u64::from(*length)), *length as usize))
+                };
+                lengths.iter().scan(0, next).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -181,6 +208,7 @@ pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
         let belongs_to_node = slot.is_some() && is_in_node_folder(path);
         let is_allowed = match &entry.kind {
             EntryKind::Folder | EntryKind::File { .. } | EntryKind::Memory { .. } | EntryKind::Packed { .. } => true,
+            EntryKind::Sparse { .. } => true,
             // The streams of a step's tasks are pipes that the node makes there.
             EntryKind::Fifo => !belongs_to_node || path.starts_with("run/steps"),
             EntryKind::Link(_) | EntryKind::Whiteout | EntryKind::Named { .. } => !belongs_to_node,
@@ -256,10 +284,8 @@ impl ChunkSource {
     /// Reads the chunk. Fails if a file has become shorter since it was scanned.
     pub fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(self.bytes() as usize);
-        // Root reads a job's files here, so it follows no link and waits for no pipe.
         for FileRange { path, offset, length } in &self.ranges {
-            let mut file =
-                OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+            let mut file = open_to_read(path)?;
             file.seek(SeekFrom::Start(*offset))?;
             if file.take(*length as u64).read_to_end(&mut bytes)? < *length {
                 return Err(io::Error::other(format!("{} changed while it was being saved", path.display())));
@@ -275,6 +301,8 @@ struct ChunkPlan {
     file_chunks: Vec<ChunkSource>,
     packs: Vec<ChunkSource>,
     last_pack_bytes: usize,
+    /// The number of chunks that lie in holes, and are listed nevertheless.
+    listed_holes: u64,
     /// The first name of each file, by device and inode. Further names are hard links.
     first_names: BTreeMap<(u64, u64), RawText>,
 }
@@ -289,35 +317,44 @@ impl ChunkPlan {
         metadata: &Metadata,
         named: &NamedFiles,
         cuts: &MemoryCuts,
-    ) -> EntryKind {
+    ) -> io::Result<EntryKind> {
         let inode = (metadata.dev(), metadata.ino());
         if let Some(first_name) = self.first_names.get(&inode) {
-            return EntryKind::HardLink(first_name.clone());
+            return Ok(EntryKind::HardLink(first_name.clone()));
         }
         self.first_names.insert(inode, name.clone());
         if let Some(&(content, size)) = named.get(path) {
-            return EntryKind::Named { size, content: content.to_string() };
+            return Ok(EntryKind::Named { size, content: content.to_string() });
         }
         let size = metadata.len();
         if is_in_data_folder(name.as_path()) && has_xattr(path, METACOPY) {
-            return EntryKind::Metacopy { size, lower_path: attributes::read_redirect(path) };
+            return Ok(EntryKind::Metacopy { size, lower_path: attributes::read_redirect(path) });
         }
         if size > 0 && size < PACKED_BELOW {
-            return self.add_to_pack(path, size as usize);
+            return Ok(self.add_to_pack(path, size as usize));
         }
         let kind = match cuts.get(path) {
             Some(lengths) if is_cut_of(lengths, size) => {
                 EntryKind::Memory { size, lengths: lengths.clone(), chunks: Vec::new() }
             }
-            _ => EntryKind::File { size, chunks: Vec::new() },
+            _ => self.cut_file(path, size)?,
         };
-        let mut offset = 0;
-        for length in kind.chunk_lengths() {
+        for (offset, length) in kind.chunk_places() {
             let ranges = vec![FileRange { path: path.to_owned(), offset, length }];
             self.file_chunks.push(ChunkSource { entry: Some(index), ranges });
-            offset += length as u64;
         }
-        kind
+        Ok(kind)
+    }
+
+    /// The job chooses a file's length, so the work must depend only on its data.
+    fn cut_file(&mut self, path: &Path, size: u64) -> io::Result<EntryKind> {
+        let positions = if size > CHUNK_BYTES as u64 { data_positions(path, size)? } else { vec![0] };
+        let holes = size.div_ceil(CHUNK_BYTES as u64).saturating_sub(positions.len() as u64);
+        if self.listed_holes + holes > LISTED_HOLES_MAX {
+            return Ok(EntryKind::Sparse { size, positions, chunks: Vec::new() });
+        }
+        self.listed_holes += holes;
+        Ok(EntryKind::File { size, chunks: Vec::new() })
     }
 
     fn add_to_pack(&mut self, path: &Path, size: usize) -> EntryKind {
@@ -336,6 +373,30 @@ impl ChunkPlan {
         self.file_chunks.append(&mut self.packs);
         self.file_chunks
     }
+}
+
+/// Returns the positions of the chunks of a file that do not lie in holes.
+fn data_positions(path: &Path, size: u64) -> io::Result<Vec<u64>> {
+    let file = open_to_read(path)?;
+    let seek = |offset: u64, whence| lseek(&file, offset as i64, whence).map(|found| (found as u64).min(size));
+    let mut positions = Vec::new();
+    let mut offset = 0;
+    while offset < size {
+        let start = match seek(offset, Whence::SeekData) {
+            Ok(start) if start < size => start,
+            Ok(_) | Err(Errno::ENXIO) => break,
+            Err(error) => return Err(error.into()),
+        };
+        let end = seek(start, Whence::SeekHole)?.max(start + 1).div_ceil(CHUNK_BYTES as u64);
+        positions.extend(start / CHUNK_BYTES as u64..end);
+        offset = end * CHUNK_BYTES as u64;
+    }
+    Ok(positions)
+}
+
+/// Root reads a job's files, so it follows no link and waits for no pipe.
+fn open_to_read(path: &Path) -> io::Result<fs::File> {
+    OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
 /// Returns whether a chunk holds only zeros. Such a chunk is not stored, and becomes a hole in the restored file.
@@ -384,7 +445,7 @@ pub fn scan(
         } else if file_type.is_fifo() {
             EntryKind::Fifo
         } else if file_type.is_file() {
-            plan.add_file(entries.len(), &name, &path, &metadata, named, cuts)
+            plan.add_file(entries.len(), &name, &path, &metadata, named, cuts)?
         } else if file_type.is_char_device() && metadata.rdev() == 0 {
             EntryKind::Whiteout
         } else {
@@ -432,7 +493,12 @@ fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
 impl Entry {
     /// Returns the names of the chunks that hold only this file.
     pub fn chunk_names(&self) -> &[String] {
-        if let EntryKind::File { chunks, .. } | EntryKind::Memory { chunks, .. } = &self.kind { chunks } else { &[] }
+        match &self.kind {
+            EntryKind::File { chunks, .. } | EntryKind::Sparse { chunks, .. } | EntryKind::Memory { chunks, .. } => {
+                chunks
+            }
+            _ => &[],
+        }
     }
 
     /// Returns the name and size of the contents, if the entry only names them.
@@ -490,8 +556,9 @@ impl Entry {
                 fs::hard_link(join_inside(base, target)?, &path)?;
                 return Ok(None);
             }
+            EntryKind::Sparse { size, .. } => create_file(&path, *size)?,
             EntryKind::File { .. } | EntryKind::Memory { .. } | EntryKind::Named { .. } | EntryKind::Packed { .. } => {
-                create_file(&path, self.kind.size())?;
+                create_file(&path, self.kind.content_bytes())?;
             }
         }
         std::os::unix::fs::lchown(&path, Some(self.uid), Some(self.gid))?;

@@ -189,9 +189,18 @@ pub(in crate::container) fn remove_until(store: &Path, max_bytes: u64) -> io::Re
     Ok(usage)
 }
 
+/// Works like [`remove_least_needed`], and returns when the disk counts that space as free.
+pub(crate) fn free_least_needed(store: &Path) -> io::Result<bool> {
+    let has_removed = remove_least_needed(store)?;
+    if has_removed {
+        super::layer_store::sync_file_system(store)?;
+    }
+    Ok(has_removed)
+}
+
 /// Frees some disk space: removes what an interrupted fetch has left, or else the least recently used layer or data
 /// that is not in use. Returns false if there is neither.
-pub(super) fn remove_least_needed(store: &Path) -> io::Result<bool> {
+fn remove_least_needed(store: &Path) -> io::Result<bool> {
     let layers = store.join("layers");
     if remove_unfinished(&data::trees_folder(store))? || remove_unfinished(&layers)? {
         return Ok(true);

@@ -7,6 +7,7 @@ use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::Event;
 
 use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
+use crate::checkpoint::retention::{self, CHECKPOINTS_KEPT};
 use crate::checkpoint::{self, fallback, gpu, handover};
 use crate::container::runtime_error::last_line;
 use crate::launch::folder::write_json;
@@ -15,9 +16,6 @@ use crate::sys::ReapedChild;
 
 /// How long a small job may be frozen for a checkpoint. The dumper adds time for a large one.
 const CHECKPOINT_WITHIN_S: u64 = 120;
-
-/// The number of checkpoints that are kept. One is too few, because the newest may not be in the replicated log yet.
-const CHECKPOINTS_KEPT: usize = 2;
 
 impl Supervisor<'_> {
     /// Starts a checkpoint, after which the job continues.
@@ -149,11 +147,8 @@ impl Supervisor<'_> {
             return self.resume_after_dump();
         };
         self.lease.on_resumed_after_dump();
-        while self.checkpoints.len() >= CHECKPOINTS_KEPT {
-            if let Some(Leaving::Saved { manifest, .. }) = self.checkpoints.pop_front() {
-                checkpoint::forget(&self.spec, &manifest);
-            }
-        }
+        // The child has removed the older ones from the vault.
+        self.checkpoints.drain(..self.checkpoints.len().saturating_sub(CHECKPOINTS_KEPT - 1));
         self.record_checkpoint(saved);
     }
 
@@ -228,6 +223,15 @@ impl Supervisor<'_> {
                 self.record_checkpoint(saved);
             }
             Err(why) => log(&format!("cannot store the job's last periodic checkpoint: {why}")),
+        }
+    }
+
+    /// Frees the room that a failed try to save the job has taken in the vault.
+    pub(super) fn remove_leftover_chunks(&self, record: &ExitRecord) {
+        if (record.leaving == Some(Leaving::Lost) || self.unsaved_reason.is_some())
+            && let Err(error) = retention::remove_leftovers(&self.spec)
+        {
+            log(&format!("cannot remove the chunks of a failed checkpoint: {error}"));
         }
     }
 

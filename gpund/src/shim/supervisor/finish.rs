@@ -57,6 +57,7 @@ impl Supervisor<'_> {
         let is_off_gpus = record.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_BACK_ON_GPU));
         self.record_leaving(&mut record);
         self.save_fallback(&record);
+        self.remove_leftover_chunks(&record);
         if self.spec.has_depot() {
             self.hand_over_files(&mut record);
         }
@@ -105,6 +106,9 @@ impl Supervisor<'_> {
         // The job may have ended by itself just before it was killed for its fault.
         if record.signal == SIGKILL && self.fault.is_some() {
             record.reason.clone_from(&self.fault);
+            if self.is_fault_the_nodes {
+                record.kind = ExitKind::NodeFailed;
+            }
         }
         record
     }

@@ -32,6 +32,32 @@ pub(super) fn open_at(dir: &File, path: &Path, flags: libc::c_int, resolve: u64)
     }
 }
 
+/// Some of the facts that `stat` returns.
+pub(crate) struct FileStatus {
+    pub(crate) device: u64,
+    pub(crate) inode: u64,
+    pub(crate) links: u32,
+    pub(crate) allocated_bytes: u64,
+}
+
+/// Returns what the kernel knows of a file without asking a file server or a FUSE daemon, either of which may hang.
+pub(crate) fn cached_status(path: &Path) -> io::Result<FileStatus> {
+    let path = c_path(path)?;
+    let mask = libc::STATX_INO | libc::STATX_NLINK | libc::STATX_BLOCKS;
+    // SAFETY: an all-zero statx is valid; the pointers are those of live values.
+    let found = unsafe {
+        let mut found: libc::statx = std::mem::zeroed();
+        check(libc::statx(libc::AT_FDCWD, path.as_ptr(), libc::AT_STATX_DONT_SYNC, mask, &raw mut found))?;
+        found
+    };
+    Ok(FileStatus {
+        device: libc::makedev(found.stx_dev_major, found.stx_dev_minor),
+        inode: found.stx_ino,
+        links: found.stx_nlink,
+        allocated_bytes: found.stx_blocks.saturating_mul(512),
+    })
+}
+
 /// Returns a copy of a descriptor that all children inherit, with a number of at least `lowest`.
 pub(crate) fn inheritable_copy(fd: &impl AsRawFd, lowest: libc::c_int) -> io::Result<File> {
     // SAFETY: all arguments are integers; the descriptor is new.

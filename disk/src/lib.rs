@@ -1,0 +1,13 @@
+//! The account of a node's disks. Everything that the node writes for a job asks here first.
+//!
+//! [`Account`] says how much room a writer has, and [`make_room`] what gives way if that is too little. Neither does
+//! any I/O. A [`Claim`] applies them to a real disk, and shows the machine's other processes what it has been promised.
+
+mod account;
+mod claim;
+mod promises;
+pub mod start_room;
+
+pub use account::{Account, Disk, Expendable, Need, NoRoom, make_room, reserve_of};
+pub use claim::{Claim, Stores, account_of, is_same_disk};
+pub use promises::owners;

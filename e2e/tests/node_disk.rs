@@ -1,0 +1,208 @@
+//! Tests nodes with small disks: the owner's reserve holds, and no job loses work while something could give way.
+
+use std::{
+    fs,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use gpun_e2e::{Cluster, Disk, User};
+
+const ALICE: User = User::Guest(61311);
+const BOB: User = User::Guest(61312);
+const MIB: u64 = 1 << 20;
+
+/// A cluster of one node, whose vault is a small ext4 file system. The fields are dropped in this order.
+struct SmallVault {
+    cluster: Cluster,
+    disk: Disk,
+    _parent: tempfile::TempDir,
+}
+
+impl SmallVault {
+    fn up(mib: u64) -> Self {
+        let parent = tempfile::tempdir().unwrap();
+        let disk = Disk::mount(&parent.path().join("vault"), mib);
+        let toml = "[cluster]\nkill_wait_s = 2\n[[node]]\nname = \"n1\"\ncpus = 2\nmem = 2000\n";
+        let cluster = Cluster::up_on(toml, &format!("vault = {:?}\n", disk.path()));
+        Self { cluster, disk, _parent: parent }
+    }
+
+    /// Returns the size of all chunks.
+    fn stored_bytes(&self) -> u64 {
+        let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+        let files = entries(&self.disk.path().join("chunks")).flat_map(|folder| entries(&folder.path()));
+        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+    }
+
+    fn wait_until_empty(&self) {
+        self.cluster.wait("the vault has no chunks", || (self.stored_bytes() == 0).then_some(()));
+    }
+}
+
+/// Runs `work`, and returns the greatest value that `measure` has had meanwhile.
+fn peak_during(measure: impl Fn() -> u64 + Sync, work: impl FnOnce()) -> u64 {
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let sampler = scope.spawn(|| {
+            let mut peak = 0;
+            while !is_done.load(Ordering::Relaxed) {
+                peak = peak.max(measure());
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            peak
+        });
+        let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        is_done.store(true, Ordering::Relaxed);
+        worked.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        sampler.join().unwrap()
+    })
+}
+
+fn size_and_free(path: &Path) -> (u64, u64) {
+    let disk = nix::sys::statvfs::statvfs(path).unwrap();
+    (disk.blocks() * disk.fragment_size(), disk.blocks_available() * disk.fragment_size())
+}
+
+/// Starts a job that fills `mib` of its memory with new random bytes whenever the file `NAME.ready` is missing.
+fn start_rewriting(cluster: &Cluster, user: User, name: &str, mib: u32) -> u32 {
+    let script = format!(
+        "#!/usr/bin/python3\nimport os, time\nopen('{name}.starts', 'a').write('x')\nheld = bytearray({mib} << 20)\n\
+         while not os.path.exists('stop'):\n  if not os.path.exists('{name}.ready'):\n    \
+         open('/dev/urandom', 'rb').readinto(held); open('{name}.ready', 'w').close()\n  time.sleep(0.02)\n"
+    );
+    let job = cluster.sbatch_script(user, &["--mem=300", "-o", "/dev/null"], script.as_bytes());
+    cluster.wait("the job has its memory", || cluster.read_if(&format!("{name}.ready")));
+    job
+}
+
+fn rewrite_and_save(cluster: &Cluster, job: u32, name: &str) {
+    let ready = format!("{name}.ready");
+    fs::remove_file(cluster.work().join(&ready)).unwrap();
+    cluster.wait("the memory is rewritten", || cluster.read_if(&ready));
+    cluster.sh(User::Root, &format!("gpun checkpoint --wait {job}"));
+}
+
+#[test]
+fn fifty_checkpoints_take_at_most_three_times_the_job_and_go_with_it() {
+    let vault = SmallVault::up(128);
+    let cluster = &vault.cluster;
+    let job = start_rewriting(cluster, ALICE, "a", 6);
+    rewrite_and_save(cluster, job, "a");
+    let job_bytes = vault.stored_bytes();
+    let peak = peak_during(|| vault.stored_bytes(), || (1..50).for_each(|_| rewrite_and_save(cluster, job, "a")));
+    assert!(job_bytes > 6 * MIB && peak <= 3 * job_bytes, "the job has {job_bytes} bytes, and the vault held {peak}");
+
+    // No attempt is left to release the checkpoints of a job that is cancelled while it waits.
+    cluster.sh(User::Root, "gpun drain --now");
+    cluster.wait_state(job, "PENDING");
+    assert!(vault.stored_bytes() > 6 * MIB);
+    cluster.sh(ALICE, &format!("scancel {job}"));
+    vault.wait_until_empty();
+}
+
+#[test]
+fn an_older_checkpoint_gives_way_to_a_job_that_has_to_leave() {
+    let vault = SmallVault::up(160);
+    let cluster = &vault.cluster;
+    let first = start_rewriting(cluster, ALICE, "a", 35);
+    (0..2).for_each(|_| rewrite_and_save(cluster, first, "a"));
+    let second = start_rewriting(cluster, BOB, "b", 60);
+    assert!(size_and_free(vault.disk.path()).1 < 60 * MIB, "the test needs a vault in which room is short");
+
+    cluster.sh(User::Root, "gpun drain --now; gpun resume");
+    cluster.touch("stop");
+    for (job, starts) in [(first, "a.starts"), (second, "b.starts")] {
+        assert_eq!(cluster.wait_over(job), "COMPLETED");
+        assert_eq!(cluster.read(starts), "x", "{}", cluster.sh(User::Root, &format!("gpun why {job}")));
+    }
+    vault.wait_until_empty();
+}
+
+#[test]
+fn a_job_is_killed_for_a_drain_only_if_its_files_fit() {
+    let vault = SmallVault::up(64);
+    let cluster = &vault.cluster;
+    let submit = |user, name: &str, fill: &str| {
+        let script = format!(
+            "trap 'touch {name}.warned; exit' TERM; printf x >> {name}.starts; [ -e stop ] && exit; {fill}; \
+             touch {name}.ready; until [ -e stop ]; do sleep 0.05; done; cksum /tmp/a > {name}.sum"
+        );
+        let job = cluster.sbatch(user, &["--mem=300", "-o", "/dev/null", "--wrap", &script]);
+        cluster.wait("the job has its files", || cluster.read_if(&format!("{name}.ready")));
+        job
+    };
+
+    // These files are larger than the vault, but compress well. The holes would take hours to read.
+    let fitting = submit(BOB, "b", "yes | head -c 90M > /tmp/a; truncate -s 2T /tmp/db; echo end >> /tmp/db");
+    cluster.sh(User::Root, "gpun drain --now; gpun resume");
+    cluster.touch("stop");
+    assert_eq!(cluster.wait_over(fitting), "COMPLETED");
+    assert_eq!(cluster.read("b.starts"), "x", "{}", cluster.sh(BOB, &format!("gpun why {fitting}")));
+    assert_eq!(cluster.read("b.sum"), cluster.sh(BOB, "yes | head -c 90M | cksum").replace('\n', " /tmp/a\n"));
+    vault.wait_until_empty();
+
+    fs::remove_file(cluster.work().join("stop")).unwrap();
+    let too_large = submit(ALICE, "a", "head -c 90M /dev/urandom > /tmp/a");
+    let (size, _) = size_and_free(vault.disk.path());
+    let used = || size - size_and_free(vault.disk.path()).1;
+    let peak = peak_during(used, || drop(cluster.sh(User::Root, "gpun drain --now")));
+    assert!(peak < size, "the disk was full");
+    cluster.wait_state(too_large, "PENDING");
+    assert!(cluster.read_if("a.warned").is_some());
+    let why = cluster.sh(ALICE, &format!("gpun why {too_large}"));
+    assert!(why.contains("the checkpoint needs about "), "{why}");
+    assert_eq!(vault.stored_bytes(), 0);
+}
+
+/// Starts a cluster whose node has a disk of its own.
+fn up_with_node_disk(mib: u32) -> Cluster {
+    let cluster = Cluster::empty();
+    let node_dir = cluster.dir().join("nodes/n1");
+    cluster.sh(User::Root, &format!("mkdir -p {0:?} && mount -t tmpfs -o size={mib}m,mode=755 none {0:?}", node_dir));
+    let toml = "[cluster]\nkill_wait_s = 2\n[[node]]\nname = \"n1\"\ncpus = 2\nmem = 2000\n";
+    fs::write(cluster.dir().join("gpunion.toml"), toml).unwrap();
+    cluster.start();
+    cluster
+}
+
+#[test]
+fn a_file_without_a_name_counts_against_its_own_job() {
+    let cluster = up_with_node_disk(400);
+    let hold = "head -c 20M /dev/zero > /tmp/a; touch ready; sleep 1000";
+    let neighbour = cluster.sbatch(BOB, &["--mem=300", "-o", "/dev/null", "--wrap", hold]);
+    cluster.wait("the neighbour has its files", || cluster.read_if("ready"));
+    let fill = "exec 3> /tmp/a; rm /tmp/a; while head -c 5M /dev/zero >&3; do sleep 0.05; done";
+    let filler = cluster.sbatch(ALICE, &["--mem=600", "-o", "/dev/null", "--wrap", fill]);
+    assert_eq!(cluster.wait_over(filler), "FAILED");
+    let why = cluster.sh(ALICE, &format!("gpun why {filler}"));
+    assert!(why.contains("it wrote more than the allowed 100 MiB"), "{why}");
+    assert_eq!((cluster.state(neighbour), cluster.shown(neighbour, "Restarts")), ("RUNNING".into(), "0".into()));
+}
+
+#[test]
+fn a_full_disk_requeues_a_job_within_its_limit_and_the_owner_can_take_the_machine_back() {
+    let cluster = up_with_node_disk(400);
+    let hold = "[ -e ready ] || head -c 20M /dev/zero > /tmp/a; touch ready; sleep 1000";
+    let job = cluster.sbatch(BOB, &["--mem=300", "-o", "/dev/null", "--wrap", hold]);
+    cluster.wait("the job has its files", || cluster.read_if("ready"));
+    let ballast = cluster.dir().join("nodes/n1/ballast");
+    let free = size_and_free(ballast.parent().unwrap()).1;
+    cluster.sh(User::Root, &format!("fallocate -l {} {ballast:?}", free - 10 * MIB));
+    cluster.wait("the job has started again", || {
+        (cluster.state(job) == "RUNNING" && cluster.shown(job, "Restarts") == "1").then_some(())
+    });
+
+    cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
+    let said = cluster.sh(User::Root, "gpun drain --now");
+    assert!(said.starts_with("n1 is yours"), "{said}");
+    cluster.wait_state(job, "PENDING");
+    cluster.sh(User::Root, &format!("truncate -s -1M {ballast:?}"));
+    cluster.wait("the order is stored", || cluster.dir().join("nodes/n1/owner.json").exists().then_some(()));
+
+    cluster.kill("nodes/n1/gpund.pid");
+    cluster.sh(User::Root, &format!("! cat /dev/zero >> {ballast:?}"));
+    cluster.start();
+    assert!(cluster.sh(User::Root, "gpun drain --kill").starts_with("n1 is yours"));
+}

@@ -1,0 +1,111 @@
+//! Tests what is removed by a job's index, and that no checkpoint which is still needed suffers.
+
+use super::*;
+
+const JOB: u32 = 7;
+
+/// A vault that the nodes `n1` and `n2` share.
+struct SharedVault(tempfile::TempDir);
+
+impl SharedVault {
+    fn open(&self) -> Vault {
+        Vault::open(&VaultLocation::folder(self.0.path().join("vault"))).unwrap()
+    }
+
+    fn writer(&self, node: &str) -> Vault {
+        self.open().for_job(Some(JobIndex::for_writing(&self.0.path().join(node), JOB).unwrap()), None)
+    }
+
+    fn index(&self, node: &str) -> Option<JobIndex> {
+        JobIndex::for_removal(&self.0.path().join(node), JOB).unwrap()
+    }
+
+    /// Writes one chunk for each byte of `contents`. Without `commits`, they get no list.
+    fn store(&self, node: &str, contents: &[u8], commits: bool) -> String {
+        let from = self.0.path().join("from");
+        fs::create_dir_all(from.join("tmp")).unwrap();
+        fs::write(from.join("tmp/a"), contents.iter().flat_map(|byte| vec![*byte; CHUNK_BYTES]).collect::<Vec<_>>())
+            .unwrap();
+        let vault = self.writer(node);
+        let pending = vault.store_checkpoint(&StoreRequest::new(&from, &["tmp"], [1; 32]), &mut |_| {}).unwrap();
+        if commits { vault.commit(&pending).unwrap().manifest } else { String::new() }
+    }
+
+    fn chunk_count(&self) -> usize {
+        let vault = self.open();
+        vault.runtime.block_on(vault.backend.list(CHUNKS)).unwrap().len()
+    }
+
+    fn is_whole(&self, manifest: &str) -> bool {
+        self.open().fetch(manifest, tempfile::tempdir().unwrap().path(), None).is_ok()
+    }
+}
+
+#[test]
+fn a_jobs_chunks_go_as_soon_as_its_last_two_lists_lack_them() {
+    let shared = SharedVault(tempfile::tempdir().unwrap());
+    let saved = [b"ab", b"ac", b"ad"].map(|contents| shared.store("n1", contents, true));
+    shared.store("n1", b"ex", false);
+    let writer = shared.writer("n1");
+    assert!(shared.index("n1").is_none(), "a writer may rely on chunks that no list names yet");
+    drop(writer);
+    shared.open().prune(&shared.index("n1").unwrap(), &saved[1..]).unwrap();
+    assert_eq!((shared.chunk_count(), saved.each_ref().map(|each| shared.is_whole(each))), (3, [false, true, true]));
+
+    // The next node takes the checkpoints over.
+    shared.writer("n2").adopt(&saved[1..]).unwrap();
+    let newest = shared.store("n2", b"af", true);
+    shared.open().prune(&shared.index("n2").unwrap(), &[saved[2].clone(), newest.clone()]).unwrap();
+    assert_eq!(shared.chunk_count(), 3);
+
+    // The first node removes nothing while the job needs this vault.
+    let needed = [SecretName::parse(&newest).unwrap().public_name()];
+    assert!(!shared.open().remove_job(shared.index("n1").unwrap(), &needed).unwrap());
+    assert!(shared.is_whole(&newest));
+    for node in ["n1", "n2"] {
+        assert!(shared.open().remove_job(shared.index(node).unwrap(), &[]).unwrap());
+        assert!(shared.index(node).is_none());
+    }
+    assert_eq!(shared.chunk_count(), 0);
+}
+
+#[test]
+fn leftovers_and_the_older_checkpoint_give_way_but_nothing_that_another_node_lists() {
+    let shared = SharedVault(tempfile::tempdir().unwrap());
+    let saved = [b"abx", b"acy"].map(|contents| shared.store("n1", contents, true));
+    let vault = shared.open();
+    vault.prune(&shared.index("n1").unwrap(), &saved).unwrap();
+    shared.store("n1", b"de", false);
+    let of_other_node = shared.store("n2", b"bd", true);
+
+    let index = shared.index("n1").unwrap();
+    assert_eq!([(); 2].map(|()| vault.remove_leftovers(&index).unwrap()), [true, false]);
+    assert_eq!(shared.chunk_count(), 6);
+    assert_eq!([(); 2].map(|()| vault.remove_older(&index).unwrap()), [true, false]);
+    assert_eq!(shared.chunk_count(), 5);
+    assert!(shared.is_whole(&saved[1]) && shared.is_whole(&of_other_node));
+}
+
+#[test]
+fn an_older_checkpoint_gives_way_during_a_store_but_not_the_chunks_on_which_that_relies() {
+    let shared = SharedVault(tempfile::tempdir().unwrap());
+    let saved = [b"ab", b"cd"].map(|contents| shared.store("n1", contents, true));
+    shared.open().prune(&shared.index("n1").unwrap(), &saved).unwrap();
+    let _writer = shared.writer("n1");
+    shared.store("n1", b"a", false);
+    let index = JobIndex::beside_writers(&shared.0.path().join("n1"), JOB).unwrap().unwrap();
+    assert!(shared.open().remove_older(&index).unwrap());
+    assert_eq!(shared.chunk_count(), 3);
+}
+
+#[test]
+fn the_checkpoint_from_which_a_job_continues_never_gives_way() {
+    let shared = SharedVault(tempfile::tempdir().unwrap());
+    let [older, newer] = [b"a", b"b"].map(|contents| shared.store("n1", contents, true));
+    let vault = shared.open();
+    vault.prune(&shared.index("n1").unwrap(), &[older.clone(), newer.clone()]).unwrap();
+    // The job's user has sent it back to the older one.
+    shared.writer("n1").adopt(&[newer.clone(), older.clone()]).unwrap();
+    assert!(vault.remove_older(&shared.index("n1").unwrap()).unwrap());
+    assert!(shared.is_whole(&older) && !shared.is_whole(&newer));
+}

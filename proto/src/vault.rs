@@ -1,0 +1,9 @@
+//! What the controller and the nodes must agree on about the vault.
+
+/// The most jobs in one [`crate::pb::StoredJobs`].
+pub const STORED_JOBS_MAX: usize = 1024;
+
+/// Returns the name under which the object with this secret name is stored. It reveals nothing about the secret name.
+pub fn public_name(secret: &[u8; 32]) -> [u8; 32] {
+    blake3::derive_key("gpunion vault: place", secret)
+}
