@@ -3,8 +3,8 @@
 import os
 import time
 
-import jax
-from jax.experimental import multihost_utils
+import jax  # type: ignore[import-not-found]
+from jax.experimental import multihost_utils  # type: ignore[import-not-found]
 
 jax.distributed.initialize()
 total = 0

@@ -122,6 +122,7 @@ impl Subtask {
                 let dir = fs::canonicalize(dir)?;
                 let group = cgroup_parent(&dir, &node);
                 let node_dir = dir.join("nodes").join(&node);
+                recover::kill_supervisors(&Linux, &node_dir)?;
                 recover::end_node_cgroup(&Linux, &group)
                     .with_context(|| format!("cannot remove control group {group}"))?;
                 slot::release(|folder| folder.starts_with(&node_dir));

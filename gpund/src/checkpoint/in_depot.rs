@@ -34,31 +34,37 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, bytes: u64) -> Result<(
     if !uses_depot(spec) {
         return Ok(());
     }
-    let mut room = spare_room(spec, bytes)?;
-    if room < bytes {
+    let fits = |room: &DepotNeeds| room.room_for_others >= bytes;
+    let mut room = ask_room(spec, bytes)?;
+    if !fits(&room) {
         // A drain that was withdrawn may have left chunks that no list refers to.
         prune(dir, spec, false);
-        room = spare_room(spec, bytes)?;
+        room = ask_room(spec, bytes)?;
     }
-    if room < bytes && give_up_older(dir, spec)? {
-        room = spare_room(spec, bytes)?;
+    if !fits(&room) && give_up_older(dir, spec)? {
+        room = ask_room(spec, bytes)?;
     }
-    if room < bytes {
+    if !fits(&room) {
+        let place = if room.is_disk_short { "the depot's disk" } else { "its user's quota in the depot (`user_gib`)" };
         return Err(DepotError::NoRoom(format!(
-            "a checkpoint needs up to {}, but only {} of its user's quota in the depot (`user_gib`) is not reserved \
-             for results",
+            "a checkpoint needs up to {}, but only {} of {place} is not reserved for results",
             size(bytes),
-            size(room)
+            size(room.room_for_others)
         )));
     }
     Ok(())
 }
 
-/// Returns the bytes of the quota that are not reserved for results. A depot too old to tell counts as unlimited.
+/// Returns the room in the depot that is not reserved for results.
 pub(super) fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
-    match spec.open_depot()?.call::<DepotNeeds>(Ask::SpareRoom(wanted)) {
-        Err(DepotError::UnknownRequest) => Ok(u64::MAX),
-        answer => Ok(answer?.room_for_others),
+    Ok(ask_room(spec, wanted)?.room_for_others)
+}
+
+/// A depot too old to tell counts as unlimited.
+fn ask_room(spec: &LaunchSpec, wanted: u64) -> io::Result<DepotNeeds> {
+    match spec.open_depot()?.call(Ask::SpareRoom(wanted)) {
+        Err(DepotError::UnknownRequest) => Ok(DepotNeeds { room_for_others: u64::MAX, ..DepotNeeds::default() }),
+        answer => Ok(answer?),
     }
 }
 

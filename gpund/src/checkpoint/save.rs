@@ -112,7 +112,7 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     store(dir, base, at_ms, DumpUse::Last, DumpPurpose::Leaving).inspect(|()| retention::prune(dir, &spec, true))
 }
 
-/// Stores the dump of a sealed job that has left. Nobody waits for the machine, so this outlasts an absent depot.
+/// Stores the dump of a sealed job that has left. The owner has her machine back, so this outlasts an absent depot.
 fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> io::Result<()> {
     let began = Instant::now();
     let mut may_give_up_older = true;
@@ -120,7 +120,7 @@ fn store_in_depot(dir: &JobDir, spec: &LaunchSpec, base: &Path, at_ms: u64) -> i
         let is_there = Vault::open(&spec.means.vault)?.time();
         let stored = is_there.and_then(|_| store(dir, base, at_ms, DumpUse::Again, DumpPurpose::Leaving));
         match &stored {
-            Err(error) if is_unreachable(error) && began.elapsed() < DEPOT_WAIT_MAX => {
+            Err(error) if is_unreachable(error) && handover::may_wait(dir) && began.elapsed() < DEPOT_WAIT_MAX => {
                 std::thread::sleep(Duration::from_secs(1));
             }
             // Each earlier checkpoint may keep its own version of a large file, and this one is worth more.

@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_node::agent::{Held, Key, Stage};
+use gpun_node::agent::{Eviction, Held, Key, Stage};
 use gpun_proto::pb::owner_ask::Ask;
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
 
 use super::{Daemon, gpu_count};
-use crate::checkpoint::{dumped_bytes, gpu};
+use crate::checkpoint::{dumped_bytes, gpu, handover};
 use crate::event::OwnerRequest;
 use crate::eviction::{self, EvictionOrder};
 use crate::gpu::monitor::GpuFaults;
@@ -42,7 +42,19 @@ impl Daemon {
     fn drain(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
         let previous = self.eviction_order.as_ref();
         let order = EvictionOrder::new(drain, previous, gpu_count(&self.site), uid, probe::now())?;
+        if order.leave == Some(Eviction::Killed) && order.gpus.is_empty() {
+            self.forbid_waiting();
+        }
         self.store_eviction_order(Some(order), uid)
+    }
+
+    /// Keeps the dumps of sealed jobs from waiting for an absent depot, and the owner from waiting for them.
+    fn forbid_waiting(&self) {
+        for key in self.node.ledger.keys() {
+            if let Err(error) = handover::forbid_waiting(&self.disk.job_dir(key)) {
+                tracing::debug!(job = %key, %error, "cannot tell a job's saver not to wait");
+            }
+        }
     }
 
     fn resume(&mut self, uid: u32) -> Result<(), String> {
@@ -62,6 +74,7 @@ impl Daemon {
     fn shut_down(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
         tracing::info!(uid, "the machine is shutting down; evicting its jobs");
         let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;
+        self.forbid_waiting();
         self.is_order_unstored = false;
         self.set_eviction_order(Some(order));
         Ok(())

@@ -190,7 +190,7 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
 
 /// Removes an orphan's runtime, mounts, processes, cgroups, files and socket.
 fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
-    kill_runtime(sys, &dir.bundle())?;
+    kill_workers(sys, &dir.bundle())?;
     let state = spec.runc_root.join(spec.container_id());
     if sys.kind(&state).is_ok() {
         let args = ["--root", &spec.runc_root.to_string_lossy(), "delete", "--force", &spec.container_id()];
@@ -207,19 +207,19 @@ fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitR
     unmounted.and(cleaned).and(socket_removed)
 }
 
-/// Kills the OCI runtime that works on `bundle`, and waits for it.
+/// Kills the processes that have `folder` as an argument, and waits for them.
 ///
-/// The runtime dies with its supervisor, but a moment after the supervisor's lock is released. The clean-up would miss
-/// what it creates in that moment.
-fn kill_runtime(sys: &dyn Sys, bundle: &Path) -> io::Result<()> {
+/// The OCI runtime dies with its supervisor, but a moment after the supervisor's lock is released. The clean-up would
+/// miss what it creates in that moment.
+fn kill_workers(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
     for _ in 0..RUNTIME_KILL_ROUNDS {
-        if processes_with_argument(sys, bundle).is_empty() {
+        if processes_with_argument(sys, folder).is_empty() {
             return Ok(());
         }
-        sys.kill_all(&|| processes_with_argument(sys, bundle));
+        sys.kill_all(&|| processes_with_argument(sys, folder));
         sys.pause(Duration::from_millis(1));
     }
-    Err(io::Error::other("cannot kill the OCI runtime"))
+    Err(io::Error::other(format!("cannot kill the processes that work on {}", folder.display())))
 }
 
 fn processes_with_argument(sys: &dyn Sys, path: &Path) -> Vec<i32> {
@@ -287,6 +287,12 @@ pub fn sweep(sys: &dyn Sys, places: &NodePlaces, keep: &BTreeSet<String>) -> io:
         removed.push(format!("container {id}"));
     }
     Ok(removed)
+}
+
+/// Kills a node's supervisors and their children, which may be waiting for a cluster that the node has left.
+pub fn kill_supervisors(sys: &dyn Sys, node_dir: &Path) -> io::Result<()> {
+    let jobs = node_dir.join("jobs");
+    sys.list(&jobs).unwrap_or_default().iter().try_for_each(|name| kill_workers(sys, &jobs.join(name)))
 }
 
 /// Removes the node's own, empty cgroup when the node is taken down for good.

@@ -242,7 +242,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
             result = result.and(bench::run(&move_site, &options.bench));
         }
         result = result.and(proof::run(&move_site, &trials));
-        result = result.and(servers::run(&move_site, &servers, &programs, &dir.join("go")));
+        result = result.and(servers::run(&move_site, &servers, &programs, &dir.join("caddy")));
     }
     if has_chain {
         result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));

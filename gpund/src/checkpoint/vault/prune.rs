@@ -1,7 +1,7 @@
 //! Removes a job's lists and chunks by its [`JobIndex`], as soon as it no longer needs them.
 //!
 //! Nodes may share a vault, and each has its own index. So only the node on which a job runs can tell from the job's
-//! lists alone which chunks are unused. Any other removal reads all lists, or finds that the job's are not in this vault.
+//! lists alone which chunks are unused. Any other removal reads all lists, unless the job needs no checkpoint.
 
 use std::collections::HashSet;
 use std::io;
@@ -77,7 +77,13 @@ impl Vault {
         if self.has_any_list(needed_lists)? {
             return Ok(false);
         }
-        self.prune(&index, &[])?;
+        if needed_lists.is_empty() {
+            self.prune(&index, &[])?;
+        } else {
+            // The vault may be shared after all, with a node whose last two checkpoints the controller has not heard of.
+            self.runtime.block_on(self.delete_all(LISTS, index.read()?.lists.iter()))?;
+            self.remove_leftovers(&index)?;
+        }
         index.remove()?;
         Ok(true)
     }

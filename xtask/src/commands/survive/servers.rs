@@ -21,6 +21,15 @@ use crate::context;
 /// The states in which Nextflow takes a task that has started for alive.
 const ACTIVE_STATES: [&str; 4] = ["R", "CG", "S", "ST"];
 
+/// Runs Caddy, whose listeners ask for Multipath TCP as Go's do, and a client that connects anew by the host name.
+const CADDY_SCRIPT: &str =
+    "XDG_CONFIG_HOME=/tmp XDG_DATA_HOME=/tmp ./caddy respond --listen :8124 answer >/dev/null 2>&1 &
+for step in $(seq 0 19); do
+    while [ $step = 10 ] && [ ! -e go ]; do sleep 0.1; done
+    echo step $step $(curl --silent --noproxy '*' --retry 10 --retry-connrefused http://$(hostname):8124/)
+done
+kill $! && echo result";
+
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +42,7 @@ pub(super) enum Program {
 impl Program {
     fn description(self) -> &'static str {
         match self {
-            Self::GoServer => "between machines: a Go server",
+            Self::GoServer => "between machines: Caddy, a Go server",
             Self::Jax => "between machines: JAX with two tasks and a pause of 90 s",
             Self::NextflowTask => "between machines: a task polled as by Nextflow, with a wait of six minutes",
         }
@@ -50,7 +59,7 @@ impl Program {
 
     fn sbatch_options(self) -> &'static [&'static str] {
         match self {
-            Self::GoServer => &["--wrap=./server"],
+            Self::GoServer => &["--wrap", CADDY_SCRIPT],
             Self::Jax => &["--ntasks=2", "--wrap=srun venv/bin/python jax_tasks.py"],
             Self::NextflowTask => &[
                 "--no-requeue",
@@ -60,14 +69,12 @@ impl Program {
         }
     }
 
-    /// Puts the program into `work`. Go's compiler is kept in `tools`.
+    /// Puts the program into `work`. Caddy is kept in `tools`.
     fn install(self, sources: &Path, tools: &Path, work: &Path) -> Result<()> {
         match self {
             Self::GoServer => {
-                install_from_conda_forge(tools, &["go-nocgo"])?;
-                let mut go = Command::new(tools.join("bin/go"));
-                go.args(["build", "-o"]).arg(work.join("server")).arg(sources.join("server.go"));
-                context::run(go.env("CGO_ENABLED", "0").env("GOCACHE", tools.join("cache")))
+                install_from_conda_forge(tools, &["caddy"])?;
+                Ok(fs::copy(tools.join("bin/caddy"), work.join("caddy")).map(drop)?)
             }
             Self::Jax => {
                 fs::copy(sources.join("jax_tasks.py"), work.join("jax_tasks.py"))?;

@@ -61,11 +61,12 @@ fn a_jobs_chunks_go_as_soon_as_its_last_two_lists_lack_them() {
     // The first node removes nothing while the job needs this vault.
     let needed = [SecretName::parse(&newest).unwrap().public_name()];
     assert!(!shared.open().remove_job(shared.index("n1").unwrap(), &needed).unwrap());
-    assert!(shared.is_whole(&newest));
-    for node in ["n1", "n2"] {
-        assert!(shared.open().remove_job(shared.index(node).unwrap(), &[]).unwrap());
-        assert!(shared.index(node).is_none());
-    }
+    // Nor does it harm a checkpoint of which the controller has not heard.
+    let superseded = [SecretName::parse(&saved[0]).unwrap().public_name()];
+    assert!(shared.open().remove_job(shared.index("n1").unwrap(), &superseded).unwrap());
+    assert!(shared.is_whole(&newest) && shared.index("n1").is_none());
+
+    assert!(shared.open().remove_job(shared.index("n2").unwrap(), &[]).unwrap());
     assert_eq!(shared.chunk_count(), 0);
 }
 
