@@ -26,7 +26,8 @@ const CADDY_SCRIPT: &str =
     "XDG_CONFIG_HOME=/tmp XDG_DATA_HOME=/tmp ./caddy respond --listen :8124 answer >/dev/null 2>&1 &
 for step in $(seq 0 19); do
     while [ $step = 10 ] && [ ! -e go ]; do sleep 0.1; done
-    echo step $step $(curl --silent --noproxy '*' --retry 10 --retry-connrefused http://$(hostname):8124/)
+    answer=$(curl --silent --fail --noproxy '*' --retry 10 --retry-connrefused http://$(hostname):8124/) || exit
+    echo step $step $answer
 done
 kill $! && echo result";
 
