@@ -63,8 +63,10 @@ def find() -> dict[str, bool]:
     """Flushes the logs that this rank knows of, and returns for each whether it is open from its start."""
     own = _writers.of_this_process()
     _flush(own)
+    foreign = _writers.of_other_programs()
+    _writers.wait_for_pipes(foreign)
     logs = dict.fromkeys(map(os.path.realpath, list(_appended)), False)
-    for writer in [*own, *_writers.of_other_programs()]:
+    for writer in [*own, *foreign]:
         # A database or a mapped array is open for reading too.
         with contextlib.suppress(OSError):
             if not writer.reads or _is_text(writer.path):

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Sequence
 from pathlib import Path
+from time import monotonic, sleep
 from typing import NamedTuple
 
 from . import _door, _job
 
+_PIPE_WAIT_S = 2.0
+_PIPE_POLL_S = 0.005
+
 
 class Writer(NamedTuple):
+    pid: str
     path: str
     descriptor: int
     appends: bool
@@ -33,6 +39,21 @@ def of_other_programs() -> list[Writer]:
     return [writer for writer in writers if writer.path not in of_trainings]
 
 
+def wait_for_pipes(writers: Sequence[Writer]) -> None:
+    """Gives programs such as `tee` a moment to write what was piped to them."""
+    deadline = monotonic() + _PIPE_WAIT_S
+    while any(_has_piped_input(writer.pid) for writer in writers) and monotonic() < deadline:
+        sleep(_PIPE_POLL_S)
+
+
+def _has_piped_input(pid: str) -> bool:
+    """A write to a pipe wakes its reader at once, and the reader sleeps again when it has passed everything on."""
+    with contextlib.suppress(OSError):
+        state = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[0]
+        return state in (b"R", b"D") and Path("/proc", pid, "fd/0").is_fifo()
+    return False
+
+
 def _of(pid: str) -> list[Writer]:
     """A process may close a file or end at any time."""
     writers = []
@@ -44,5 +65,5 @@ def _of(pid: str) -> list[Writer]:
                     flags = int(Path(f"/proc/{pid}/fdinfo/{descriptor}").read_text().split("flags:")[1].split()[0], 8)
                     if flags & (os.O_WRONLY | os.O_RDWR):
                         appends, reads = bool(flags & os.O_APPEND), bool(flags & os.O_RDWR)
-                        writers.append(Writer(path, int(descriptor), appends, reads))
+                        writers.append(Writer(pid, path, int(descriptor), appends, reads))
     return writers

@@ -40,9 +40,12 @@ CONTINUED = {
     "a file that the script removes": (f"rm -f log; {RUN}", "", "append(number)"),
     "a file that nothing empties": (RUN, "", "append(number)"),
 }
+# The second process has opened the file before the first one looks.
+PIPE = f"rm -f log; {{ until [ -e log ]; do sleep 0.01; done; {RUN}; }} |"
+SLOW_TEE = "import sys; log = open('log', 'w', 1); [sum(range(10**6)) and log.write(line) for line in sys.stdin]"
 BESIDE = {
-    # The second process has opened the file before the first one looks.
-    "tee": (f"rm -f log; {{ until [ -e log ]; do sleep 0.01; done; {RUN}; }} | tee log", "", "print(number)"),
+    "tee": (f"{PIPE} tee log", "", "print(number)"),
+    "a reader that falls behind": (f'{PIPE} $PYTHON -c "{SLOW_TEE}"', "", "print(number)"),
     "a compressed file": (RUN, "log = gzip.open('log', 'wt')", "print(number, file=log, flush=True)"),
     "a file that the first step opens": (RUN, "log = None", "log = log or open('log', 'w'); print(number, file=log)"),
 }
