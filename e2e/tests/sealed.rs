@@ -259,8 +259,12 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     let campus = start_campus(2);
     let [home, first, second, _] = &campus.0;
 
-    // The labs accept no incoming connections.
+    // The labs accept no incoming connections, and use the system's runc as the released versions do.
     for lab in [first, second] {
+        let settings = lab.dir().join("gpund.toml");
+        fs::write(&settings, format!("runc = \"runc\"\n{}", fs::read_to_string(&settings).unwrap())).unwrap();
+        lab.gpun("down --keep-jobs");
+        lab.gpun("up");
         lab.machine.run("iptables -A INPUT -i eth0 -p tcp --syn -j DROP");
     }
     second.gpun("drain");

@@ -35,7 +35,8 @@ fn write_program(cluster: &Cluster, name: &str, bytes: impl AsRef<[u8]>) -> Path
 fn restart_with(cluster: &Cluster, toml: &str) -> String {
     fs::write(cluster.dir().join("gpund.toml"), toml).unwrap();
     gpun(cluster, &["down", "--keep-jobs"]);
-    gpun(cluster, &["up"]).err
+    // Without micromamba, the tests run with the system's runc.
+    gpun(cluster, &["up"]).err.split_inclusive('\n').filter(|line| !line.contains("runc before")).collect()
 }
 
 /// Starts a job that counts into the file `name`, and adds a line to `name.begun` at each start. `starter` is a command
@@ -207,6 +208,23 @@ fn write_refusing_runc(cluster: &Cluster, runc: &str, word: &str) -> PathBuf {
     let script =
         format!("#!/bin/sh\ncase \"$*\" in *{word}*) echo no {word} here >&2; exit 1;; esac\nexec {runc} \"$@\"\n");
     write_program(cluster, &format!("runc{word}"), script)
+}
+
+/// The released versions use the system's runc, which on Debian 12 and 13 is 1.1.
+#[test]
+fn a_job_moves_from_the_systems_runc_to_the_packages_and_back() {
+    const SYSTEMS: &str = "runc = \"runc\"\nwritable = [\"/var/tmp\"]\n";
+    let cluster = start_cluster();
+    let usual = fs::read_to_string(cluster.dir().join("gpund.toml")).unwrap_or_default();
+    restart_with(&cluster, SYSTEMS);
+    let job = start_count(&cluster, ALICE, "count", "srun");
+    for toml in [usual.as_str(), SYSTEMS] {
+        restart_with(&cluster, toml);
+        let printed = cluster.move_job(job);
+        assert!(printed.contains("continues on"), "{printed}");
+        cluster.wait_more_lines("count", 5);
+    }
+    finish_count(&cluster, job, "count");
 }
 
 #[test]

@@ -6,12 +6,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use gpun_node::phase::{ExitKind, Phase};
 use gpun_node::shimlink::Event;
+use gpund::config::MachineConfig;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_client::ShimClient;
 use gpund::launch::spec::{LaunchSpec, Limits, Root};
@@ -19,7 +21,7 @@ use gpund::sys::Linux;
 use gpund::sys::identity::Identity;
 use nix::sys::resource::{UsageWho, getrusage};
 
-const RUNC: &str = "runc";
+static RUNC: LazyLock<PathBuf> = LazyLock::new(|| MachineConfig::default().runtime().expect("runc is installed"));
 
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).filter(|a| !a.starts_with('-')).map(|a| a.parse::<u32>());
@@ -107,7 +109,7 @@ impl Bench {
         let bundle = self.root.join("bare");
         fs::create_dir_all(bundle.join("rootfs"))?;
         fs::copy(&self.init, bundle.join("rootfs/true"))?;
-        if !Command::new(RUNC).arg("spec").arg("--bundle").arg(&bundle).status()?.success() {
+        if !Command::new(&*RUNC).arg("spec").arg("--bundle").arg(&bundle).status()?.success() {
             bail!("runc spec failed");
         }
         let path = bundle.join("config.json");
@@ -165,7 +167,7 @@ impl Bench {
         fs::write(bundle.join("config.json"), serde_json::to_vec(&config)?)?;
         let pid_file = bundle.join("pid");
         let run = |args: &[&str]| -> Result<()> {
-            let mut command = Command::new(RUNC);
+            let mut command = Command::new(&*RUNC);
             command.arg("--root").arg(self.root.join("runc")).args(args);
             command.stdin(Stdio::null()).stdout(Stdio::null());
             if !command.status()?.success() {
@@ -201,6 +203,7 @@ impl Bench {
             },
             root: Root::Host { writable: vec![home] },
             cgroup_parent: self.cgroup.clone(),
+            runc: RUNC.clone(),
             runc_root: self.root.join("runc"),
             share: self.root.join("share"),
             init: self.init.clone(),

@@ -17,6 +17,7 @@ use crate::launch::spec::{Hooks, Rlimit, VaultLocation, VaultRateLimit};
 use crate::shim::hooks;
 pub(crate) use crate::sys::find_program;
 use crate::sys::probe::{self, StatedError, StatedResources};
+use crate::sys::runc;
 
 #[doc(hidden)]
 pub use crate::former::config::*;
@@ -130,7 +131,7 @@ impl Args {
 pub struct MachineConfig {
     /// The machine takes only sealed jobs, whatever a controller says.
     pub apart: bool,
-    /// The OCI runtime. `None` means `runc` from the usual folders.
+    /// The OCI runtime. `None` means the package's runc, or the system's if that is newer.
     pub runc: Option<PathBuf>,
     /// Jobs without an image or a device start without the runtime (ADR 0023). `None` means false.
     pub direct_start: Option<bool>,
@@ -479,7 +480,7 @@ impl MachineConfig {
         if let Some(named) = &self.runc {
             return Ok(named.clone());
         }
-        find_program("runc").ok_or(MachineError::NoRuntime)
+        runc::find().ok_or(MachineError::NoRuntime)
     }
 
     /// Returns the path of CRIU, or `None` if it is not installed.

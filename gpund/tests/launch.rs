@@ -508,8 +508,16 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
         assert_eq!(exit.kind, ExitKind::Exited, "{name}: {exit:?}");
     }
 
+    // runc 1.4 starts the job of a user who has a large number and no name, and runc 1.1 refuses it.
+    let mut spec = node.spec();
+    spec.identity.uid = 3_000_000_000;
+    spec.identity.user_name = "3000000000".into();
+    let (exit, _) = node.run(&spec, "#!/bin/sh\necho ran\n");
+    let is_refused = exit.reason.as_ref().is_some_and(|reason| reason.contains("uids and gids must be in range"));
+    assert_eq!(exit.kind, if is_refused { ExitKind::LaunchFailed } else { ExitKind::Exited }, "{exit:?}");
+
     // These launches fail. Each row has a label, the change, and a part of the reason.
-    let refused: [(&str, SpecChange, &str); 7] = [
+    let refused: [(&str, SpecChange, &str); 6] = [
         ("target in the system", |spec| spec.mounts.push(bind_mount("/opt", "/usr/none")), "it does not exist"),
         ("folder on a file", |spec| spec.mounts.push(bind_mount("/opt", "/etc/passwd")), "not a directory"),
         ("target below a file", |spec| spec.mounts.push(bind_mount("/opt", "/etc/passwd/x")), "it does not exist"),
@@ -520,14 +528,6 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
         ),
         ("long target", |spec| spec.mounts.push(bind_mount("/opt", &overlong_path("/data"))), "name too long"),
         ("long output in /tmp", |spec| spec.stdio.stdout = overlong_path("/tmp").as_str().into(), "name too long"),
-        (
-            "user without a name",
-            |spec| {
-                spec.identity.uid = 3_000_000_000;
-                spec.identity.user_name = "3000000000".into();
-            },
-            "uids and gids must be in range",
-        ),
     ];
     for (what, change, reason) in refused {
         let mut spec = node.spec();

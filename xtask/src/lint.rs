@@ -73,7 +73,13 @@ pub fn check(context: &Context) -> Result<()> {
 pub fn test_python_package(context: &Context) -> Result<()> {
     let mut command = Command::new(install_python_tools(context)?.join("pytest"));
     command.current_dir(&context.root).env("PYTHONDONTWRITEBYTECODE", "1");
-    context::run(command.args(["--quiet", "-p", "no:cacheprovider", PYTHON_TESTS_DIR]))
+    let cache = context.target.join("pytest");
+    command.args(["--quiet", "--cache-clear", "-o", &format!("cache_dir={}", cache.display()), PYTHON_TESTS_DIR]);
+    // The run's summary names the failed tests, because their output is far above it.
+    context::run(&mut command).map_err(|error| match fs::read_to_string(cache.join("v/cache/lastfailed")) {
+        Ok(failed) => error.context(failed.replace(": true", "")),
+        Err(_) => error,
+    })
 }
 
 fn run_linter(context: &Context, program: &Path, options: &[&str], files: &[&str]) -> Result<()> {

@@ -8,6 +8,7 @@ mod borders;
 mod clients;
 mod cluster;
 mod commands;
+mod conda;
 mod context;
 mod deny;
 mod lint;

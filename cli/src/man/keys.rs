@@ -556,7 +556,12 @@ const MACHINE: &[Key] = &[
         "false",
         "The machine takes only sealed jobs, regardless of what a controller asks. `gpun join` sets it.",
     ),
-    ("runc", "path", "runc from the usual folders", "The OCI runtime. It is needed also with `direct_start`."),
+    (
+        "runc",
+        "path",
+        "the newest of the package's own, /opt/gpunion/runc/runc and runc from the usual folders",
+        "The OCI runtime. It is needed also with `direct_start`. A job keeps the one with which it began on its node.",
+    ),
     (
         "direct_start",
         "true or false",

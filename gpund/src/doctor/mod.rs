@@ -10,23 +10,24 @@ mod sealed_trial;
 pub mod sealing;
 mod trial;
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::time::Instant;
 
 use serde::Serialize;
 
 use crate::config::{MachineConfig, locate_program};
 use crate::container::{allows_user_namespaces, network};
-use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::version::{Version, find_version};
+use crate::sys::version::{InstalledProgram, Version, find_version};
+use crate::sys::{Linux, runc};
 
 /// The first kernel with `mount_setattr`.
 const KERNEL_MIN: Version = (5, 12);
 /// The first kernel that puts an overlay on mounts with mapped owners.
 const KERNEL_FOR_IMAGES: Version = (5, 19);
 const RUNC_MIN: Version = (1, 1);
+/// The version that the package brings.
+const RUNC_SUPPORTED: Version = (1, 4);
 /// Older versions of CRIU fail on current kernels.
 const CRIU_MIN: Version = (4, 0);
 
@@ -40,6 +41,9 @@ const OLD_KERNEL_WARNING: &str = "before Linux 5.19, each start or move of a job
                                   its files, which takes up to a minute, and such jobs may not be saved; on Ubuntu \
                                   22.04, install the HWE kernel with `apt-get install linux-generic-hwe-22.04`, and \
                                   reboot";
+
+const OLD_RUNC_WARNING: &str = "runc before 1.4 may lack security fixes; on x86-64 the package brings a current one, \
+                                which is used unless gpund.toml names another";
 
 /// The name of the check of what `gpund.toml` names.
 const CONFIG_CHECK: &str = "gpund.toml";
@@ -96,27 +100,6 @@ struct MachineFacts {
     lacking_controllers: Vec<&'static str>,
     runc: Option<InstalledProgram>,
     criu: Option<InstalledProgram>,
-}
-
-#[derive(Clone, Debug)]
-struct InstalledProgram {
-    path: PathBuf,
-    /// The output of `--version`, which is empty if the program does not run.
-    version_output: String,
-}
-
-impl InstalledProgram {
-    fn ask_version(path: PathBuf) -> Self {
-        let version_output = match Command::new(&path).arg("--version").stdin(Stdio::null()).output() {
-            Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
-            Err(_) => String::new(),
-        };
-        Self { path, version_output }
-    }
-
-    fn runs(&self) -> bool {
-        !self.version_output.is_empty()
-    }
 }
 
 fn find_runc(machine: &MachineConfig) -> Option<InstalledProgram> {
@@ -231,7 +214,7 @@ fn judge(facts: &MachineFacts) -> Vec<Finding> {
         check_kernel(&facts.kernel),
         check_user_namespaces(facts),
         check_cgroups(facts),
-        check_program("runc", facts.runc.as_ref(), RUNC_MIN, "run `apt-get install runc`, or name one in gpund.toml"),
+        check_runc(facts.runc.as_ref()),
         check_program("CRIU", facts.criu.as_ref(), CRIU_MIN, INSTALL_CRIU),
     ]
 }
@@ -265,6 +248,13 @@ fn check_cgroups(facts: &MachineFacts) -> Finding {
     let advice =
         "remove cgroup_disable from the kernel's command line; in a container, have these controllers delegated to it";
     Finding::failed(CHECK, format!("{version}, without {}", facts.lacking_controllers.join(", ")), advice)
+}
+
+fn check_runc(runc: Option<&InstalledProgram>) -> Finding {
+    let finding = check_program("runc", runc, RUNC_MIN, "run `apt-get install runc`, or name one in gpund.toml");
+    let version = runc.and_then(|runc| runc::version(&runc.version_output));
+    let is_old = version.is_some_and(|[major, minor, _]| (RUNC_MIN..RUNC_SUPPORTED).contains(&(major, minor)));
+    Finding { warning: is_old.then(|| OLD_RUNC_WARNING.to_owned()), ..finding }
 }
 
 fn check_program(name: &'static str, program: Option<&InstalledProgram>, minimum: Version, advice: &str) -> Finding {
@@ -320,6 +310,15 @@ mod tests {
             let finding = check_kernel(release);
             assert_eq!(finding.advice, None, "{release}");
             assert_eq!(finding.warning.is_some_and(|text| text.contains("linux-generic-hwe")), warns, "{release}");
+        }
+    }
+
+    #[test]
+    fn an_old_runc_passes_with_a_warning() {
+        let rows = [("runc version 1.1.5+ds1", true), ("runc version 1.3.3", true), ("runc version 1.4.1", false)];
+        for (output, warns) in rows {
+            let finding = check_runc(Some(&InstalledProgram { path: "/x".into(), version_output: output.to_owned() }));
+            assert_eq!((finding.advice, finding.warning.is_some()), (None, warns), "{output}");
         }
     }
 

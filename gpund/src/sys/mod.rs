@@ -22,6 +22,7 @@ pub(crate) mod processor;
 pub(crate) mod raw;
 #[cfg(test)]
 pub mod record;
+pub(crate) mod runc;
 pub mod slot;
 pub mod text;
 pub mod tree;

@@ -1,7 +1,31 @@
 //! Reads the version of another program or of the kernel.
 
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
 /// A major and a minor version.
 pub(crate) type Version = (u32, u32);
+
+#[derive(Clone, Debug)]
+pub(crate) struct InstalledProgram {
+    pub(crate) path: PathBuf,
+    /// The output of `--version`, which is empty if the program does not run.
+    pub(crate) version_output: String,
+}
+
+impl InstalledProgram {
+    pub(crate) fn ask_version(path: PathBuf) -> Self {
+        let version_output = match Command::new(&path).arg("--version").stdin(Stdio::null()).output() {
+            Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+            Err(_) => String::new(),
+        };
+        Self { path, version_output }
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        !self.version_output.is_empty()
+    }
+}
 
 /// Returns the first word that looks like a version, and its first two numbers.
 pub(crate) fn find_version(text: &str) -> Option<(&str, Version)> {

@@ -84,6 +84,7 @@ impl TestNode {
             init: self.init.clone(),
             direct_start: false,
             last_pid: None,
+            runc: gpund::config::MachineConfig::default().runtime().unwrap(),
             ..gpund::launch::testing::spec()
         }
     }

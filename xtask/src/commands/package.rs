@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 
 use super::{build, setup};
+use crate::conda;
 use crate::context::{self, Context};
 use crate::metadata::{Dependency, Metadata};
 use crate::rocksdb::{self, Archive};
@@ -40,6 +41,7 @@ const COMPLETIONS_DIR: &str = "share/bash-completion/completions";
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
+    ("packaging/apparmor-profile", "usr/lib/gpunion/apparmor-profile", 0o644),
     ("packaging/create-account", "usr/lib/gpunion/create-account", 0o755),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
     ("packaging/slurm-names", "usr/lib/gpunion/slurm-names", 0o755),
@@ -74,7 +76,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     // Files of an earlier build must not get into the package. The first build finds no folder.
     let _ = fs::remove_dir_all(&root);
 
-    let libraries = if std::env::consts::ARCH == toolchain::ARCH {
+    let libraries = if std::env::consts::ARCH == conda::ARCH {
         install_portable_programs(context, profile, &root)?
     } else {
         install_native_programs(context, profile, &root)?
@@ -98,8 +100,8 @@ pub fn build(context: &mut Context, profile: &str) -> Result<Packages> {
     Ok(Packages { debian, tarball })
 }
 
-/// Builds the programs with the pinned toolchain, and puts them into the package together with CRIU and pasta. Returns
-/// the Debian packages of the libraries that they need.
+/// Builds the programs with the pinned toolchain, and puts them into the package together with CRIU, runc and pasta.
+/// Returns the Debian packages of the libraries that they need.
 fn install_portable_programs(context: &Context, profile: &str, root: &Path) -> Result<String> {
     setup::install_packages()?;
     let mut portable = toolchain::prepare(context)?;
@@ -113,7 +115,9 @@ fn install_portable_programs(context: &Context, profile: &str, root: &Path) -> R
 
 /// Works like [`install_portable_programs`] on an architecture for which nothing is pinned.
 fn install_native_programs(context: &mut Context, profile: &str, root: &Path) -> Result<String> {
-    eprintln!("package: no toolchain is pinned for this architecture; it needs this system's glibc, CRIU and pasta");
+    eprintln!(
+        "package: no toolchain is pinned for this architecture; it needs this system's glibc, CRIU, runc and pasta"
+    );
     setup::prepare(context, Archive::of(profile == "release"))?;
     install_programs(context, profile, root)?;
     let libc = context::read(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;

@@ -1,5 +1,6 @@
 //! `cargo xtask setup` installs what the build and the tests need beyond cargo's dependencies.
 
+use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -8,7 +9,7 @@ use clap::Args;
 
 use crate::context::{self, Context, is_root, on_path};
 use crate::rocksdb::{self, Archive};
-use crate::{axe, clients, runner};
+use crate::{axe, clients, conda, runner};
 
 #[derive(Args)]
 pub struct Options {}
@@ -35,6 +36,11 @@ struct Package {
 /// The path at which `packaging/install-criu` installs CRIU, and at which the node daemon looks for it.
 pub const CRIU: &str = "/opt/gpunion/criu/criu";
 
+/// The folder in which the node daemon looks for the package's runc if it does not run from the package.
+pub const RUNC_FOLDER: &str = "/opt/gpunion/runc";
+
+pub const COPY_RUNC_SCRIPT: &str = "packaging/copy-runc";
+
 /// The packages that the build and a cluster need.
 const PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
@@ -46,6 +52,7 @@ const PACKAGES: &[Package] = &[
     Package { name: "g++", presence: Presence::Program("c++"), purpose: "compiles RocksDB and links it" },
     Package { name: "make", presence: Presence::Program("make"), purpose: "builds small C test helpers" },
     Package { name: "runc", presence: Presence::Program("runc"), purpose: "runs every job's container" },
+    Package { name: "patchelf", presence: Presence::Program("patchelf"), purpose: "prepares the package's runc" },
     Package {
         name: "iptables",
         presence: Presence::Program("iptables-restore"),
@@ -128,7 +135,32 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
         }
         context::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
     }
+    install_packages_runc(context)?;
     rocksdb::prepare(context, archive)
+}
+
+/// Installs the runc that the package brings, so that the tests and the benchmarks use it too.
+fn install_packages_runc(context: &Context) -> Result<()> {
+    let folder = Path::new(RUNC_FOLDER);
+    if std::env::consts::ARCH != conda::ARCH || !is_root() {
+        return Ok(());
+    }
+    if !on_path("micromamba") {
+        if !folder.exists() {
+            eprintln!("setup: jobs run with the system's runc; with micromamba on the PATH they get the package's");
+        }
+        return Ok(());
+    }
+    let mut specs = conda::read_pins(context)?;
+    specs.retain(|spec| spec.starts_with("runc=") || spec.starts_with("libseccomp="));
+    let script = context.root.join(COPY_RUNC_SCRIPT);
+    conda::make_once(folder, &(specs.join("\n") + &fs::read_to_string(&script)?), || {
+        eprintln!("setup: installing the package's runc into {RUNC_FOLDER}");
+        let environment = folder.join("environment");
+        conda::install(&environment, &specs)?;
+        context::run(Command::new(&script).arg(&environment).arg(folder))?;
+        Ok(fs::remove_dir_all(environment)?)
+    })
 }
 
 /// Installs the Debian packages that the build and a cluster need.
@@ -240,7 +272,7 @@ fn has_libclang(usr: &Path) -> bool {
 }
 
 fn entries_with_prefix(folder: &Path, prefix: &str) -> Vec<std::path::PathBuf> {
-    let found = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let found = fs::read_dir(folder).into_iter().flatten().flatten();
     found.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path()).collect()
 }
 
@@ -253,12 +285,12 @@ mod tests {
         let usr = tempfile::tempdir().expect("a temporary folder");
         let lib = usr.path().join("lib/llvm-14/lib");
         let headers = lib.join("clang/14.0.6/include");
-        std::fs::create_dir_all(&headers).expect("a folder");
-        std::fs::write(lib.join("libclang-14.so.1"), "").expect("a file");
+        fs::create_dir_all(&headers).expect("a folder");
+        fs::write(lib.join("libclang-14.so.1"), "").expect("a file");
         assert!(!has_libclang(usr.path()), "the library alone");
-        std::fs::write(headers.join("stdbool.h"), "").expect("a file");
+        fs::write(headers.join("stdbool.h"), "").expect("a file");
         assert!(has_libclang(usr.path()));
-        std::fs::remove_file(lib.join("libclang-14.so.1")).expect("removed");
+        fs::remove_file(lib.join("libclang-14.so.1")).expect("removed");
         assert!(!has_libclang(usr.path()), "the headers alone");
     }
 

@@ -330,7 +330,7 @@ fn check_apart(n1: &Machine, n2: &Machine) -> Result<()> {
     check_helper_limits(n2)?;
     // Remove the AppArmor profile that the job's label names from n1. Debian 12 lacks it too.
     n2.run("grep runc /proc/$(pgrep -f '^/.gpun/init')/attr/current")?;
-    n1.run("apparmor_parser --remove /etc/apparmor.d/runc")?;
+    n1.run("apparmor_parser --remove /etc/apparmor.d/gpunion-runc")?;
     n2.run("test -z \"$(pgrep -u carol)\"; test ! -e /var/tmp/bobs; gpun drain --now")?;
     n1.wait_until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'")?;
     n1.wait_until(output_grows)?;

@@ -16,17 +16,21 @@ pub const GLIBC_MAX: &str = "2.34";
 const VERSIONS_MAX: [(&str, &str); 2] = [("GLIBC_", GLIBC_MAX), ("GCC_", "7.0.0")];
 
 /// The libraries that a program may take from the system.
-const SYSTEM_LIBRARIES: [&str; 9] = [
+const SYSTEM_LIBRARIES: [&str; 10] = [
     "ld-linux-x86-64.so.2",
     "libc.so.6",
     "libdl.so.2",
     "libm.so.6",
     "libpthread.so.0",
+    "libresolv.so.2",
     "librt.so.1",
     "libutil.so.1",
     "libgcc_s.so.1",
     "libuuid.so.1",
 ];
+
+/// The folder of runc, which cannot name it by `$ORIGIN`. `packaging/copy-runc` says why.
+const RUNC_FOLDER: &str = "/usr/lib/gpunion/runc";
 
 /// Checks every program and library below `folder`, and the library `embedded`, which is inside one of the programs.
 pub fn check(folder: &Path, embedded: &Path) -> Result<()> {
@@ -72,8 +76,8 @@ fn find_faults(listing: &str, is_beside: impl Fn(&str) -> bool) -> Vec<String> {
     let mut searches_own_folder = false;
     for search_path in dynamic_entries(listing, "(RPATH)").chain(dynamic_entries(listing, "(RUNPATH)")) {
         for folder in search_path.split(':') {
-            searches_own_folder |= matches!(folder, "$ORIGIN" | "$ORIGIN/.");
-            if !folder.starts_with("$ORIGIN") {
+            searches_own_folder |= matches!(folder, "$ORIGIN" | "$ORIGIN/." | RUNC_FOLDER);
+            if !folder.starts_with("$ORIGIN") && folder != RUNC_FOLDER {
                 faults.push(format!("looks for libraries in {folder}"));
             }
         }
@@ -124,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_program_may_need_only_what_old_systems_or_the_package_have() {
-        let rows: [(&str, Option<&str>, &str, &[&str]); 11] = [
+        let rows: [(&str, Option<&str>, &str, &[&str]); 12] = [
             ("libc.so.6", None, "GLIBC_2.34", &[]),
             ("libc.so.6", None, "GLIBC_2.4", &[]),
             ("libc.so.6", None, "GLIBC_2.35", &["needs GLIBC_2.35"]),
@@ -133,6 +137,7 @@ mod tests {
             ("libgcc_s.so.1", None, "GCC_12.0.0", &["needs GCC_12.0.0"]),
             ("libstdc++.so.6", None, "GLIBCXX_3.4.30", &["needs libstdc++.so.6"]),
             ("libnl-3.so.200", Some("$ORIGIN"), "libnl_3", &[]),
+            ("libnl-3.so.200", Some(RUNC_FOLDER), "libnl_3", &[]),
             ("libnl-3.so.200", None, "libnl_3", &["needs libnl-3.so.200"]),
             ("libnet.so.9", Some("$ORIGIN"), "none", &["needs libnet.so.9"]),
             ("libc.so.6", Some("$ORIGIN:/home/a/lib"), "GLIBC_2.17", &["looks for libraries in /home/a/lib"]),

@@ -98,3 +98,17 @@ fn slurms_names_are_gpunions_only_while_slurm_is_not_installed() {
         assert_eq!(read_in(&system, "usr/share/bash-completion/completions/sbatch"), completion, "{calls}");
     }
 }
+
+#[test]
+fn runcs_profile_is_installed_only_for_an_apparmor_that_can_read_it() {
+    let temp = tempfile::tempdir().unwrap();
+    pack_gpunion(&temp.path().join("new"));
+    for (version, is_installed) in [("3.0", false), ("4.0", true)] {
+        let system = temp.path().join(version);
+        write(&system.join("etc/apparmor.d/abi").join(version), "");
+        run_dpkg(temp.path(), &system, "-i new.deb");
+        assert_eq!(read_in(&system, "etc/apparmor.d/gpunion-runc").is_some(), is_installed, "{version}");
+        run_dpkg(temp.path(), &system, "-r gpunion");
+        assert_eq!(read_in(&system, "etc/apparmor.d/gpunion-runc"), None);
+    }
+}

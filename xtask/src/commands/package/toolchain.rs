@@ -9,14 +9,12 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
-use crate::context::{self, Context, on_path};
+use crate::commands::setup::COPY_RUNC_SCRIPT;
+use crate::conda::{self, make_once};
+use crate::context::{self, Context};
 
-/// The architecture that the pins are for.
-pub const ARCH: &str = "x86_64";
-
-const PINS_FILE: &str = "packaging/toolchain.txt";
 const TOOLS_SCRIPT: &str = "packaging/build-tools";
 const TOOLS_README: &str = "packaging/bundled.txt";
 const TRIPLE: &str = "x86_64-conda-linux-gnu";
@@ -27,7 +25,7 @@ const COMPILERS: [(&str, &str); 3] = [("cc", "gcc"), ("c++", "g++"), ("ar", "ar"
 /// Installs the toolchain if it is missing or its pins have changed. Returns a context whose cargo calls use it.
 pub fn prepare(context: &Context) -> Result<Context> {
     let folder = context.cache.join("package");
-    let specs = parse_pins(&fs::read_to_string(context.root.join(PINS_FILE))?)?;
+    let specs = conda::read_pins(context)?;
     // Cargo does not notice another compiler, so its target folder is removed together with the old one.
     make_once(&folder, &specs.join("\n"), || install(&folder, &specs))?;
     Ok(Context {
@@ -40,62 +38,27 @@ pub fn prepare(context: &Context) -> Result<Context> {
     })
 }
 
-/// Makes CRIU and pasta if they are missing or their recipe has changed. Returns the folder that has their `usr`.
+/// Makes CRIU, runc and pasta if they are missing or their recipe has changed. Returns the folder that has their `usr`.
 /// `portable` is the context that [`prepare`] returned.
 pub fn prepare_tools(context: &Context, portable: &Context) -> Result<PathBuf> {
     let folder = portable.cache.join("tools");
-    let script = context.root.join(TOOLS_SCRIPT);
-    let recipe = fs::read_to_string(&script)? + &fs::read_to_string(context.root.join(TOOLS_README))?;
+    let mut recipe = String::new();
+    for file in [TOOLS_SCRIPT, COPY_RUNC_SCRIPT, TOOLS_README] {
+        recipe += &fs::read_to_string(context.root.join(file))?;
+    }
     make_once(&folder, &recipe, || {
         eprintln!("package: building CRIU once into {}, about a minute", folder.display());
-        let mut command = Command::new(&script);
+        let mut command = Command::new(context.root.join(TOOLS_SCRIPT));
         command.arg(portable.cache.join("toolchain")).arg(context.cache.join("downloads")).arg(&folder);
         context::run(command.stdin(Stdio::null()).stdout(std::io::stderr()))
     })?;
     Ok(folder)
 }
 
-/// Empties `folder` and calls `make`, unless the folder was made with this recipe.
-fn make_once(folder: &Path, recipe: &str, make: impl FnOnce() -> Result<()>) -> Result<()> {
-    let recipe_file = folder.join("recipe");
-    if fs::read_to_string(&recipe_file).is_ok_and(|made| made == recipe) {
-        return Ok(());
-    }
-    if folder.exists() {
-        fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
-    }
-    fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    make()?;
-    // The recipe is written last, so that an interrupted build is repeated.
-    Ok(fs::write(recipe_file, recipe)?)
-}
-
-/// Returns the pins as micromamba's specifications, each of which matches only the file with that checksum.
-fn parse_pins(text: &str) -> Result<Vec<String>> {
-    let mut specs = Vec::new();
-    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (package, sha256) = line.split_once(' ').unwrap_or_default();
-        ensure!(
-            package.matches('=').count() == 2 && sha256.len() == 64,
-            "{PINS_FILE}: `{line}` is not of the form NAME=VERSION=BUILD SHA256"
-        );
-        specs.push(format!("{package}[sha256={sha256}]"));
-    }
-    Ok(specs)
-}
-
 fn install(folder: &Path, specs: &[String]) -> Result<()> {
-    ensure!(
-        on_path("micromamba"),
-        "micromamba is missing: it installs the package's compiler from conda-forge; put it on the PATH and try again"
-    );
     let toolchain = folder.join("toolchain");
     eprintln!("package: installing the compiler once into {}, about 1 GB", toolchain.display());
-    let mut command = Command::new("micromamba");
-    command.args(["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"]);
-    command.arg("--prefix").arg(&toolchain).args(specs);
-    let status = command.stdin(Stdio::null()).stdout(std::io::stderr()).status().context("cannot start micromamba")?;
-    ensure!(status.success(), "micromamba cannot install the packages of {PINS_FILE}: {status}");
+    conda::install(&toolchain, specs)?;
 
     for version in fs::read_dir(toolchain.join("lib/gcc").join(TRIPLE))? {
         let libraries = version?.path();
@@ -116,20 +79,7 @@ fn install(folder: &Path, specs: &[String]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     const PINS: &str = include_str!("../../../../packaging/toolchain.txt");
-
-    #[test]
-    fn every_pin_has_a_build_and_a_checksum() {
-        let sha256 = "a".repeat(64);
-        let specs = parse_pins(&format!("# A comment.\n\nmake=4=h1 {sha256}\n")).unwrap();
-        assert_eq!(specs, [format!("make=4=h1[sha256={sha256}]")]);
-        for line in ["make=4=h1", "make=4=h1 abc", &format!("make=4 {sha256}")] {
-            assert!(parse_pins(line).is_err(), "{line}");
-        }
-        assert!(parse_pins(PINS).unwrap().iter().any(|spec| spec.starts_with("sysroot_linux-64=2.34=")));
-    }
 
     #[test]
     fn the_package_names_the_sources_of_the_pinned_versions() {
@@ -137,25 +87,17 @@ mod tests {
         let script = include_str!("../../../../packaging/build-tools");
         let criu = script.lines().find_map(|line| line.strip_prefix("criu_version=")).unwrap();
         assert!(readme.contains(&format!("criu_{criu}.orig.tar.xz")));
-        for (package, source) in
-            [("libnl", "libnl"), ("protobuf-c", "protobuf-c"), ("passt", "pasta"), ("gxx_impl_linux-64", "libstdc++")]
-        {
+        for (package, source) in [
+            ("libnl", "libnl"),
+            ("protobuf-c", "protobuf-c"),
+            ("passt", "pasta"),
+            ("runc", "runc"),
+            ("libseccomp", "libseccomp"),
+            ("gxx_impl_linux-64", "libstdc++"),
+        ] {
             let pin = PINS.lines().find_map(|line| line.strip_prefix(&format!("{package}="))).unwrap();
             let version = pin.split('=').next().unwrap();
             assert!(readme.contains(&format!("\n{source} {version}: ")), "{package} {version}");
         }
-    }
-
-    #[test]
-    fn a_folder_is_made_again_for_another_recipe_or_after_a_failure() {
-        let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("made");
-        make_once(&folder, "one", || Ok(fs::write(folder.join("old"), "")?)).unwrap();
-        make_once(&folder, "one", || anyhow::bail!("it is there")).unwrap();
-        assert!(folder.join("old").exists());
-        for _ in 0..2 {
-            assert!(make_once(&folder, "two", || anyhow::bail!("it fails")).is_err());
-        }
-        assert!(!folder.join("old").exists());
     }
 }

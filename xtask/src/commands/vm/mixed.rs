@@ -51,7 +51,7 @@ fn check_moves(n1: &Machine, n2: &Machine) -> Result<()> {
     wait_until_counting_on(n1, n2)?;
     n2.run("pgrep -f '^/usr/lib/gpunion/pasta '")?;
     move_job(n1, n2, n1)?;
-    ensure!(n1.run(PRINT_LABEL)?.starts_with("runc"), "the job should have the label of n1's runc");
+    ensure!(n1.run(PRINT_LABEL)?.starts_with("gpunion-runc"), "the job should have the label of n1's runc");
     move_job(n1, n1, n2)?;
     ensure!(n2.run(PRINT_LABEL)? == "unconfined\n", "the job should have lost its label");
     n1.run(

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::sync_disks;
 use crate::clients::PYTHON;
 use crate::cluster::wait_until;
-use crate::commands::setup::CRIU;
+use crate::commands::setup::{CRIU, RUNC_FOLDER};
 use crate::commands::survive::linked_cluster::MoveSite;
 use crate::commands::survive::machine::{LinkSpeed, Network};
 use crate::context;
@@ -76,9 +76,9 @@ fn copy_over_link(site: &MoveSite, link: LinkSpeed, from: &Path, to: &Path) -> R
     Ok(seconds)
 }
 
-/// Runs runc in `bundle` with our CRIU first on the PATH, and returns the seconds that it took.
+/// Runs runc in `bundle` with our runc and CRIU first on the PATH, and returns the seconds that it took.
 fn run_runc(bundle: &Path, arguments: &[&str]) -> Result<f64> {
-    let path = format!("{}:{}", Path::new(CRIU).with_file_name("").display(), std::env::var("PATH")?);
+    let path = format!("{RUNC_FOLDER}:{}:{}", Path::new(CRIU).with_file_name("").display(), std::env::var("PATH")?);
     let mut runc = Command::new("runc");
     runc.args(["--root", "state"]).args(arguments).current_dir(bundle).env("PATH", path);
     let started = Instant::now();
